@@ -18,7 +18,7 @@ settings.register_profile("hafw", deadline=None, suppress_health_check=[HealthCh
 settings.load_profile("hafw")
 ROOT = Path(__file__).resolve().parents[1]
 sys.dont_write_bytecode = False
-"""Or each process would rewrite the assertions of all test files again."""
+"""Without bytecode files, each process would rewrite the assertions of all test files again."""
 SYSTEM_DIRECTORIES = ("tests/fuzz/", "tests/packaging/")
 SYSTEM_MARKERS = {"alone", "online", "timed"}
 SPLIT_DIRECTORIES = ("tests/integration/", "tests/simulation/test_lease", *SYSTEM_DIRECTORIES)
@@ -36,7 +36,7 @@ def read(file):
 
 
 def is_system_test(item):
-    """Tell whether a test is too slow for `make test` by its kind."""
+    """Return True if a test is of a kind that is too slow for `make test`."""
     file = item.nodeid.partition("::")[0]
     markers = {marker.name for marker in item.iter_markers()}
     if "smoke" in markers:
@@ -55,9 +55,12 @@ def pytest_collection_modifyitems(items):
 
 
 class Scheduling(LoadScopeScheduling):  # type: ignore[misc]
-    """Tests of a file that shares what it builds run in one process, all others where there is
-    room. Each process is in a world of its own (`tests/world`); what needs the machine's network
-    goes to the one that has it, which takes that first."""
+    """An xdist scheduler that keeps tests with shared fixtures in one worker.
+
+    In `SPLIT_DIRECTORIES`, other tests go to any free worker. Each worker is isolated by
+    `tests/world`. Tests that need the machine's network go to the worker that has it, which runs
+    them first.
+    """
 
     def _split_scope(self, nodeid):
         file = nodeid.partition("::")[0]
@@ -80,8 +83,11 @@ class Scheduling(LoadScopeScheduling):  # type: ignore[misc]
 
 
 def pytest_sessionstart(session):
-    """Compile what is tested, once: hundreds of daemons start in these tests, and half of their
-    start is that where Python is told not to write bytecode by itself. And Ctrl-C is heard."""
+    """Compile the packages once, and restore the handler for Ctrl-C.
+
+    The tests start hundreds of daemons. Where Python writes no bytecode, compiling takes half of
+    each start.
+    """
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # A shell's background job.
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if not hasattr(session.config, "workerinput"):
@@ -97,7 +103,7 @@ def pytest_xdist_make_scheduler(config, log):
 
 @pytest.fixture(scope="module", autouse=True)
 def _environment_is_left_as_found():
-    """Or what a file leaves behind fails whichever test its process happens to get next."""
+    """Fail a module that changes HAFW_* variables, which would break later tests in its worker."""
 
     def ours():
         return {name: value for name, value in os.environ.items() if name.startswith("HAFW_")}

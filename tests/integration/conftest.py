@@ -1,4 +1,4 @@
-"""What all integration tests share. They need root and say so; they never skip for want of it."""
+"""Fixtures for all integration tests. Without root, these tests fail instead of being skipped."""
 
 import fcntl
 import os
@@ -29,7 +29,7 @@ def _root():
 
 @pytest.fixture(scope="session")
 def _lab_lock():
-    """The right to the lab's names on this machine, which has room for one lab only."""
+    """Hold the lock on the lab's names, because a machine can run only one lab."""
     with Path("/run/hafw-test-lab.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if Lab().state() is not None:
@@ -40,7 +40,7 @@ def _lab_lock():
 
 @pytest.fixture(scope="module")
 def lab_alone(_lab_lock):
-    """No lab, and nobody else who makes one."""
+    """Ensure that no lab is up, and that no other test process starts one."""
     Lab().down()
     yield
     Lab().down()
@@ -48,8 +48,10 @@ def lab_alone(_lab_lock):
 
 @pytest.fixture(scope="module")
 def shared_lab(_lab_lock):
-    """The default lab, ready. It stays for the next module that asks for it, so whoever uses it
-    leaves it whole; what is broken is built anew, and nobody is damped for what was done to it."""
+    """Return the default lab, repaired, ready and with damping cleared.
+
+    The lab stays up for the next module, so tests must leave it intact.
+    """
     lab = Lab()
     built = lab.up()
     lab.heal_all()
@@ -64,13 +66,13 @@ def shared_lab(_lab_lock):
 
 
 def pytest_collection_modifyitems(items):
-    """Those that share a lab come one after the other, last."""
+    """Run the tests that use `shared_lab` together, at the end."""
     items.sort(key=lambda item: "shared_lab" in getattr(item, "fixturenames", ()))
 
 
 @pytest.fixture(scope="module")
 def bare_lab(lab_alone):
-    """The lab's network without daemons."""
+    """Yield the lab's network without daemons."""
     lab = Lab()
     lab.up(bare=True)
     yield lab
@@ -79,14 +81,14 @@ def bare_lab(lab_alone):
 
 @pytest.fixture
 def world(tmp_path):
-    """Two gateways, their syncds not started."""
+    """Yield two gateways whose syncds are not started."""
     with syncd_world(tmp_path) as one:
         yield one
 
 
 @pytest.fixture
 def pair(world):
-    """Their syncds run: gw1 holds the group, gw2 is synced."""
+    """Return two gateways with running syncds: gw1 holds the group and gw2 is synced."""
     world.start()
     world.lead(1, 1)
     world[2].wait_synced()
@@ -96,14 +98,14 @@ def pair(world):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    """One gateway between two hosts, for policies; none is loaded."""
+    """Yield one gateway between two hosts, with no policy loaded."""
     with policy_site(tmp_path_factory.mktemp("policy")) as made:
         yield made
 
 
 @pytest.fixture
 def afresh(site):
-    """The lab's policy, afresh: counters of hafw_policy begin at 0, no flow is left."""
+    """Flush conntrack and reload the lab's policy, which resets the counters of hafw_policy."""
     subprocess.run(["ip", "netns", "exec", site.gateway, "conntrack", "-F"], capture_output=True)
     result = site.apply()
     assert result.ok, result.error
@@ -123,7 +125,7 @@ table inet labels {
 
 @pytest.fixture(scope="module")
 def space():
-    """A namespace whose conntrack tracks strictly and keeps labels."""
+    """Yield a namespace with strict TCP tracking and conntrack labels."""
     with spaces("table") as (name,):
         strict(name)
         # A rule that sets a label makes room for labels in every entry (nf_connlabels_get).
@@ -133,7 +135,7 @@ def space():
 
 @pytest.fixture
 def requests(space):
-    """To ask with; the table is empty."""
+    """Yield a conntrack request socket for `space`, with the table flushed."""
     with entered(space):
         sock = RequestSocket()
     with sock:
@@ -143,7 +145,7 @@ def requests(space):
 
 @pytest.fixture
 def events(space, requests):
-    """Hears what happens in it."""
+    """Yield a conntrack event socket for `space`."""
     with entered(space):
         sock = EventSocket()
     with sock:

@@ -1,6 +1,7 @@
-"""The lab's network, its hosts booted by systemd (`tests/booted`) and set up by the roles page.
+"""A lab whose hosts are booted by systemd (`tests/booted`) and set up as docs/reference/roles.md
+describes.
 
-Without pytest: it runs in a virtual machine too.
+This module does not use pytest, because it also runs in a virtual machine.
 """
 
 import io
@@ -39,14 +40,17 @@ cp {ROOT}/debian/*.service {ROOT}/debian/*.target /lib/systemd/system
 
 
 def added(whole, part):
+    """Return `whole` with `part` merged in: dictionaries recursively, lists by appending."""
     if isinstance(whole, dict):
         return whole | {key: added(whole.get(key), value) for key, value in part.items()}
     return whole + part if isinstance(whole, list) else part
 
 
 def from_the_page(*headings, more=None):
-    """The files that these sections show, by path, and what they say to type. cluster.yaml and
-    policy.yaml are the lab's with what is added."""
+    """Return the files (by path) and the shell commands that sections of the roles page show.
+
+    YAML blocks are merged into the lab's cluster.yaml and policy.yaml.
+    """
     page = (ROOT / "docs/reference/roles.md").read_text()
     sections = dict(part.split("\n", 1) for part in page.split("\n## ")[1:])
     yaml = YAML(typ="safe")
@@ -69,17 +73,19 @@ def from_the_page(*headings, more=None):
 
 
 class Host:
+    """A lab host with its own overlay file system, which systemd can boot."""
+
     def __init__(self, folder, name):
         self.name, self.disk = name, folder / name
         self._booted = [ROOT / "tests/booted", self.disk, name, f"/run/netns/hafw-{name}"]
         self._process = None
 
     def prepare(self, script):
-        """While it is off."""
+        """Run a shell script in the host's file system while the host is off."""
         subprocess.run([*self._booted, "sh", "-ec", script], check=True)
 
     def write(self, files):
-        """While it is off."""
+        """Write files, given by path, into the host's file system while the host is off."""
         for name, text in files.items():
             file = self.disk / f"upper{name}"
             file.parent.mkdir(parents=True, exist_ok=True)
@@ -115,6 +121,7 @@ class Host:
             self._process.wait()
 
     def tried(self, script):
+        """Run a shell script on the booted host and return the result, even if it fails."""
         return subprocess.run(
             ["nsenter", "--target", str(self.pid), "-m", "-n", "-p", "-u", "sh", "-ec", script],
             env={"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}, text=True, check=False, timeout=120,
@@ -127,7 +134,7 @@ class Host:
         return done.stdout
 
     def wait(self, script, timeout_s=30):
-        """Until it succeeds."""
+        """Run a shell script on the host repeatedly until it succeeds."""
         wait_for(
             lambda: f"{self.name}# {script}\n{self.tried(script).stdout}",
             lambda: self.tried(script).returncode == 0 or time.sleep(timeout_s / 100),
@@ -136,7 +143,9 @@ class Host:
 
 
 class BootedLab:
-    """`active` and `backup` are the gateways as the faults should have left them."""
+    """The booted hosts of a lab. `active` and `backup` are the gateways expected in those
+    roles.
+    """
 
     def __init__(self, lab, folder, stack):
         self.lab, self._stack = lab, stack
@@ -145,7 +154,10 @@ class BootedLab:
         self._streams = {}
 
     def install(self, packages, files, typed):
-        """`packages` is a script for all hosts, the rest is for the gateways."""
+        """Run the script `packages` for all hosts, and configure the nodes.
+
+        Every node gets `files`. The gateways also run the commands in `typed`.
+        """
         first, *others = self.hosts.values()
         first.prepare(packages + NOTHING_ENABLED)
         for host in others:
@@ -191,7 +203,9 @@ class BootedLab:
         self.swap()
 
     def connect(self, name, caller, called, address, *, source="", dialled=None):
-        """A TCP connection that `speak` uses from now on. Returns whom the called end sees."""
+        """Open a TCP connection for `speak` to use, and return the source address the server
+        sees.
+        """
         ends = []
         for host, at in ((caller, dialled or address), (called, address)):
             with entered(f"hafw-{host}"):
@@ -208,7 +222,7 @@ class BootedLab:
         return seen[0]
 
     def speak(self, timeout_s):
-        """Each connection so far carries a word there and back."""
+        """Assert that every open connection carries a message in both directions."""
         for way in (0, 1):
             for ends in self._streams.values():
                 ends[way].sendall(b"word")
@@ -222,7 +236,7 @@ class BootedLab:
 
 @contextmanager
 def booted_lab(folder):
-    """Nothing is installed yet. The hosts' journals are left in `folder`."""
+    """Yield a BootedLab with nothing installed, and save the hosts' journals in `folder`."""
     with ExitStack() as stack:
         lab = Lab()
         lab.up(bare=True)

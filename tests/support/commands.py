@@ -1,4 +1,4 @@
-"""hafwctl as an operator types it, beside the lab and outside all of its nodes."""
+"""Run hafwctl as an operator does, outside the lab's nodes."""
 
 import json
 import os
@@ -8,7 +8,7 @@ from typing import Any
 
 
 def hafwctl(*arguments, given=None):
-    """With `given` on its input. Whatever it answers, it never ends with a traceback."""
+    """Run hafwctl with `given` on stdin, and assert that it prints no traceback."""
     environment = {k: v for k, v in os.environ.items() if k not in ("HAFW_NODE", "HAFW_CONFIG")}
     program = "from hafw.cli.main import main; main()"
     done = subprocess.run(
@@ -20,18 +20,20 @@ def hafwctl(*arguments, given=None):
 
 
 def well(*arguments):
+    """Run hafwctl, assert that it succeeds, and return its stdout."""
     done = hafwctl(*arguments)
     assert done.returncode == 0, done.stderr
     return done.stdout
 
 
 def table(*arguments):
+    """Run hafwctl with --json and return the rows."""
     rows: list[dict[str, Any]] = json.loads(well(*arguments, "--json"))
     return rows
 
 
 def told(*arguments):
-    """What a command that is carried out says, on both outputs."""
+    """Run hafwctl, assert that it succeeds, and return its stdout and stderr."""
     done = hafwctl(*arguments)
     assert done.returncode == 0, done.stderr
     return done.stdout + done.stderr

@@ -1,6 +1,6 @@
-"""A syncd that counts what it does between two looks at its beacon: `work_max` in its counters.
+"""A syncd that reports, as the counter `work_max`, the most work done between two beacon checks.
 
-``HAFW_TEST_EVENTS_PER_TURN`` is another bound of what it takes of its event socket in one turn.
+``HAFW_TEST_EVENTS_PER_TURN`` overrides how many conntrack events it reads per loop iteration.
 """
 
 import os
@@ -10,7 +10,7 @@ from sync.daemon import main
 from sync.loop import Syncd
 
 WORK = ("first", "updates", "destroys", "snapshot_entries")
-"""Entries said, from events or from a pass over the table, and entries taken from a snapshot."""
+"""The counters of entries published (from events or a table scan) and read from snapshots."""
 _beacons = Syncd._beacons
 _done_before = 0
 

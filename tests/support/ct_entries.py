@@ -19,7 +19,7 @@ def flow(proto, src, dst, sport=0, dport=0):
 
 
 def entry_of(version, proto, nat, *, zone=0, mark=0):
-    """A flow of the client: plain, or translated at its source, its destination, or both."""
+    """Return an entry for a flow of the client. `nat` is "plain", "snat", "dnat" or "both"."""
     client, server, vip, inner = HOSTS[version]
     if proto in (1, 58):
         orig = flow(proto, client, server, 777, (8 if proto == 1 else 128) << 8)
@@ -43,7 +43,7 @@ def entry_of(version, proto, nat, *, zone=0, mark=0):
 
 
 def many(count, mark=0):
-    """Untranslated UDP flows of one host."""
+    """Return `count` untranslated UDP flows of one host."""
     base = entry_of(4, UDP, "plain", mark=mark)
     found = []
     for index in range(count):

@@ -1,4 +1,4 @@
-"""Two gateways that do not know of each other, and both their conntrack tables."""
+"""Access to the conntrack tables of two gateways that do not synchronize with each other."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.ct_namespaces import World, inside
 
 @dataclass
 class Gateways:
-    """Both gateways' conntrack, and the flows heard on a."""
+    """Request sockets for both gateways, and an event socket for gateway a."""
 
     net: World
     events: EventSocket
@@ -25,7 +25,7 @@ class Gateways:
     requests_b: RequestSocket
 
     def heard(self, proto):
-        """The one flow of `proto` as a's events told it last."""
+        """Return the only flow of `proto`, as the latest event on gateway a reported it."""
         known: dict[FlowKey, FlowEntry] = {}
         for event in self.events.drain(1000):
             if event.entry.key.orig.proto != proto:
@@ -38,6 +38,7 @@ class Gateways:
         return entry
 
     def replicate(self, entry):
+        """Pass an entry through the delta codec and create it on gateway b."""
         (delta,) = decode_deltas(encode_delta(Upsert(entry, 1, Version(1, 1))))
         assert isinstance(delta, Upsert)
         assert self.requests_b.execute([build_create(delta.entry, hold_s=900)]) == [0]

@@ -1,7 +1,7 @@
-"""Namespaces for the conntrack tests, and two independent readers of what the kernel holds.
+"""Namespaces for the conntrack tests, and two independent readers of the kernel's table.
 
-Traffic tests: a client and a server, joined by two gateways that do not know of each other. Which
-one carries the packets is decided by one route at each end, so a move takes one call.
+Traffic tests use a client and a server, joined by two gateways that do not synchronize. Routes at
+both ends decide which gateway carries the packets, so a move takes one call.
 
     client (192.0.2.10 .11) -- a, b -- server (198.51.100.10); the gateways own 198.51.100.254 .253
     client (2001:db8:1::10 ::11)       server (2001:db8:2::10)               2001:db8:2::fe ::fd
@@ -34,16 +34,18 @@ def run(*argv, stdin=None):
 
 
 def inside(space, *argv, stdin=None):
+    """Run a command in a network namespace and return its stdout."""
     return run("ip", "netns", "exec", space, *argv, stdin=stdin)
 
 
 def batch(space, *commands):
-    """`ip` commands, by one process."""
+    """Run several `ip` commands in a namespace, in one process."""
     run("ip", "-n", space, "-batch", "-", stdin="\n".join(commands))
 
 
 @contextmanager
 def spaces(*names):
+    """Create network namespaces, yield their full names, and delete them afterwards."""
     full = [f"{PREFIX}-{name}" for name in names]
     try:
         for name in full:
@@ -62,14 +64,14 @@ def spaces(*names):
 
 
 def strict(space):
-    """What every gateway of ours has: strict TCP, events, timestamps."""
+    """Enable strict TCP tracking, conntrack events and timestamps, as on a hafw gateway."""
     values = {"tcp_loose": 0, "tcp_be_liberal": 0, "events": 1, "timestamp": 1}
     settings = [f"net.netfilter.nf_conntrack_{name}={value}" for name, value in values.items()]
     inside(space, "sysctl", "-qw", *settings)
 
 
 def kernel_tree(space, key):
-    """The raw attributes of one entry, read without the codec's parser."""
+    """Return the raw attributes of one entry, read without the codec's parser."""
     with entered(space):
         sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 12)
     with sock:
@@ -107,7 +109,7 @@ def _listed(line):
     facts: dict[str, str] = {}
     for name, value in re.findall(r"([\w-]+)=(\S+)", line):
         if name in {"src", "dst", "sport", "dport", "type", "code", "id", "srckey", "dstkey"}:
-            # The entry's own id comes last and a third time.
+            # The entry's own id comes last, after the ICMP ids of both directions.
             where = orig if name not in orig else reply if name not in reply else facts
             where[name] = value
         else:
@@ -151,7 +153,7 @@ class World:
     server: str
 
     def carry(self, gateway):
-        """From now on this gateway carries the packets, both ways."""
+        """Route the packets of both directions through `gateway`."""
         number = {self.a: 1, self.b: 2}[gateway]
         near, far = [], []
         for version, family in (("-4", "10.7{}.{}.{}"), ("-6", "fd77:{}{}::{}")):
@@ -182,6 +184,7 @@ _ADDRESSES = {
 
 @contextmanager
 def world():
+    """Build the four namespaces and yield them, with gateway a carrying the traffic."""
     with spaces("client", "a", "b", "server") as names:
         client, a, b, server = names
         for end, own in ((client, "client"), (server, "server")):
@@ -194,7 +197,7 @@ def world():
             _join(client, gateway, number, 1, _ADDRESSES["client"])
             _join(server, gateway, number, 2, _ADDRESSES["server"])
         inside(a, "nft", "-f", "-", stdin=GATEWAY_RULES % {"nat": "", "new": ""})
-        # b has nat hooks but no rule that translates, and takes no new flow: replicas or nothing.
+        # Gateway b has NAT hooks, but translates nothing and drops new flows. Only replicas pass.
         rules = GATEWAY_RULES % {"nat": "ct mark 0xffffffff", "new": "ct state new counter drop"}
         inside(b, "nft", "-f", "-", stdin=rules)
         for gateway in (a, b):
@@ -205,7 +208,7 @@ def world():
 
 
 def _wait_for_neighbours(gateway):
-    """Links come up and link-local addresses settle within a second or so."""
+    """Wait until the gateway can ping both ends, which can take about a second."""
     for address in sorted({text.split("/")[0] for own in _ADDRESSES.values() for text in own}):
         v6 = ":" in address
         family = socket.AF_INET6 if v6 else socket.AF_INET
@@ -229,7 +232,7 @@ def _answers(sock, address, kind):
 
 
 def _join(end, gateway, number, side, owned):
-    """A veth between an end and a gateway, and the gateway's routes to the end's addresses."""
+    """Connect an end to a gateway with a veth pair, and route the end's addresses over it."""
     name, peer = f"gw{number}", f"side{side}"
     run("ip", "link", "add", name, "netns", end, "type", "veth", "peer", peer, "netns", gateway)
     for space, device, host in ((gateway, peer, 1), (end, name, 2)):

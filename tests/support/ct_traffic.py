@@ -1,4 +1,4 @@
-"""Packets through the gateways of `ct_spaces`, sent and seen by hand."""
+"""Send and receive packets through the gateways of `ct_namespaces`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ VIPS = {4: ("198.51.100.254", "198.51.100.253"), 6: ("2001:db8:2::fe", "2001:db8
 
 @dataclass(frozen=True)
 class Path:
-    """Who opens the flow, towards which address, and who answers."""
+    """The endpoints of a flow: the namespace and addresses of its client and of its server."""
 
     opener: str
     source: str
@@ -51,7 +51,7 @@ def open_socket(space, version, kind, address, proto=0):
 
 
 def both_ways(one, two, size):
-    """`size` random bytes in each direction, checked; small enough for the socket buffers."""
+    """Send `size` random bytes in each direction, and assert that they arrive intact."""
     for sender, receiver in ((one, two), (two, one)):
         sent = os.urandom(size)
         got = bytearray()
@@ -95,6 +95,7 @@ def crc32c(data):
 
 
 def sctp(ports, tag, kind, payload=b""):
+    """Return an SCTP packet with one chunk and a valid checksum."""
     chunk = struct.pack(">BBH", kind, 3 if kind == 0 else 0, 4 + len(payload)) + payload
     head, body = struct.pack(">HHI", *ports, tag), chunk + bytes(-len(chunk) % 4)
     return head + struct.pack("<I", crc32c(head + bytes(4) + body)) + body

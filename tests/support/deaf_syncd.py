@@ -1,10 +1,14 @@
-"""A syncd that misses something: what its digests must make up for.
+"""A syncd that misses chosen input, to test that it recovers.
 
-``HAFW_TEST_MISSES``: it says no ``digests``; it misses the first ``destroy`` of its peers, or all
-``events`` of its own kernel about flows of others, or what is in ``flight`` of a snapshot from
-its chunk `LOST_FROM` on, until it asks to go on.
-``HAFW_TEST_RCVBUF`` is another size of its event socket, in bytes. ``HAFW_TEST_CHUNK_S``: so long
-it waits after each chunk of a snapshot.
+``HAFW_TEST_MISSES`` lists the faults:
+
+- ``digests``: it sends no digests.
+- ``destroy``: it ignores the first Destroy from a peer.
+- ``events``: it ignores its kernel's events about replicas.
+- ``flight``: it drops snapshot chunks from `LOST_FROM` on, until it asks to resume.
+
+``HAFW_TEST_RCVBUF`` sets the buffer size of the event socket, in bytes. ``HAFW_TEST_CHUNK_S`` is a
+delay after each snapshot chunk.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Deltas: generated, and two whose bytes are pinned."""
+"""Hypothesis strategies for deltas, and two example deltas whose encoding the tests pin."""
 
 from dataclasses import replace
 from ipaddress import IPv4Address
@@ -29,7 +29,7 @@ HEADER_EPOCH = 7 << 32 | 1
 
 
 def as_sent(entry):
-    """What of an entry travels: not the kernel's id, and of the status the lowest seven bits."""
+    """Return an entry as peers receive it: no kernel id, and only the low seven status bits."""
     return replace(entry, status=entry.status & STATUS_WIRE_MASK, kernel_id=None)
 
 

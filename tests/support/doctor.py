@@ -1,4 +1,4 @@
-"""What the tests of `hafwctl doctor` share."""
+"""Helpers for the tests of `hafwctl doctor`."""
 
 import subprocess
 
@@ -13,17 +13,22 @@ def shell(script, host=None):
 
 
 def pasted(row):
-    """Its commands, as a narrow terminal shows them."""
+    """Return the commands of a finding, wrapped as a narrow terminal shows them."""
     return "\n".join(line for command in row["commands"] for line in command_lines(command, 50))
 
 
 def found(document):
+    """Return the checks that have findings, and assert that no subject is unknown."""
     assert [row for row in document["subjects"] if row["unknown"]] == []
     return [row["check"] for row in document["findings"]]
 
 
 def is_found_and_cured(look, plant, check, cure, host=None):
-    """`cure`: "typed" as it is shown; "fix": also by --fix; else what a person has to add."""
+    """Plant a fault, and assert that doctor finds it and that the suggested commands fix it.
+
+    `cure` is "typed" if those commands suffice, and "fix" if --fix must work too. Any other value
+    is a script that the operator has to run in addition.
+    """
     assert found(look()) == []
     shell(plant, host)
     document = look(fix=cure != "fix")

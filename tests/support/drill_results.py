@@ -1,4 +1,4 @@
-"""The results of drills that went well."""
+"""Example results of successful drills."""
 
 import msgspec
 

@@ -40,7 +40,7 @@ def install(folder, commit):
         subprocess.run(build, cwd=tree, env={**os.environ, "CFLAGS": "-O0 -g0"}, check=True)
     venv.create(folder, symlinks=True)
     [packages] = folder.glob("lib/python3*/site-packages")
-    # It needs the same packages as today's tree, in the same versions.
+    # The release needs the same packages as the working tree, in the same versions.
     (packages / "release.pth").write_text(f"{tree}\n{sysconfig.get_path('purelib')}\n")
     programs = folder / "bin"
     scripts = tomllib.loads((tree / "pyproject.toml").read_text())["project"]["scripts"]
@@ -69,21 +69,22 @@ class MixedLab(Lab):
         self.first = install(folder, commit)
         self.programs = {}
         self._folder = folder
-        # labd starts the same hafwd for all nodes: this one, which each node's link leads on.
+        # labd starts the same hafwd for all nodes, so replace it with a script that follows a
+        # per-node symlink.
         (self.first / "hafwd").rename(self.first / "hafwd-itself")
         _write_script(self.first / "hafwd", f'#!/bin/sh\nexec "{folder}/$HAFW_NODE" "$@"\n')
         for node in self.config.nodes:
             self.choose(node, self.first)
 
     def choose(self, node, programs):
-        """From its next start on."""
+        """Make the node run the release in `programs` from its next start."""
         self.programs[node] = programs
         link = self._folder / node
         link.unlink(missing_ok=True)
         link.symlink_to(programs / ("hafwd-itself" if programs == self.first else "hafwd"))
 
     def hafwctl(self, node, *arguments):
-        """Typed on the node, of the release that it runs."""
+        """Run hafwctl on a node, from the release that the node runs, and return its output."""
         done = self.spawn(
             node, [str(self.programs[node] / "hafwctl"), *arguments],
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,

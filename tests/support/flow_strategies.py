@@ -1,6 +1,6 @@
-"""Hypothesis strategies for flows, and a dumb reader and writer of netlink attributes.
+"""Hypothesis strategies for flows, and a naive reader and writer of netlink attributes.
 
-The reader and the writer know nothing of the codec's precompiled layouts: they are its oracle.
+The reader and the writer do not use the codec's precompiled layouts, so they can be its oracle.
 """
 
 import struct
@@ -34,7 +34,7 @@ BOOLEANS = st.booleans()
 
 
 def read_attributes(data):
-    """(type, nested flag, payload) of each attribute."""
+    """Return (type, nested flag, payload) for each netlink attribute."""
     found = []
     while data:
         length, kind = struct.unpack("=HH", data[:4])
@@ -45,7 +45,7 @@ def read_attributes(data):
 
 
 def read_tree(data):
-    """Attributes as nested dictionaries, trusting the nested flag; a type never comes twice."""
+    """Return attributes as nested dictionaries, and assert that no type occurs twice."""
     tree: dict[int, object] = {}
     for kind, nested, payload in read_attributes(data):
         assert kind not in tree, kind
@@ -62,7 +62,7 @@ def nest(kind, parts):
 
 
 def tuple_parts(flow):
-    """The attributes of a tuple's address nest and of its protocol nest, in the kernel's order."""
+    """Return the address attributes and the protocol attributes of a tuple, in kernel order."""
     first = 1 if flow.family == AF_INET else 3
     addresses = [attribute(first, flow.src), attribute(first + 1, flow.dst)]
     keys = [attribute(1, bytes([flow.proto]))]
@@ -83,7 +83,7 @@ def write_tuple(kind, flow):
 
 
 def write_attributes(entry):
-    """The attributes of the event that the kernel would write for `entry`, in its order."""
+    """Return the attributes of the kernel's event for `entry`, in kernel order."""
     parts = [write_tuple(1, entry.key.orig), write_tuple(2, entry.reply)]
     if entry.key.zone:
         parts.append(attribute(18, struct.pack(">H", entry.key.zone)))
@@ -136,7 +136,7 @@ def write_message(kind, flags, pid, parts):
     return struct.pack("=IHHII", 16 + len(body), kind, flags, 0, pid) + body
 
 
-# Strategies are made once: to make one, and to have it checked, takes longer than to draw from it.
+# Build strategies once, because building and validating one is slower than drawing from it.
 FAMILIES = st.sampled_from((AF_INET, AF_INET6))
 ADDRESSES = {
     AF_INET: st.binary(min_size=4, max_size=4),
@@ -169,7 +169,7 @@ MASTERS = {family: st.none() | tuples(family=family) for family in ADDRESSES}
 
 @st.composite
 def replies(draw, orig):
-    """The reply tuple of `orig`: plain, source-translated, destination-translated, or both."""
+    """Draw a reply tuple for `orig`: untranslated, or with SNAT, DNAT or both."""
     plain = inverse(orig)
     src, dst, sport, dport = plain.src, plain.dst, plain.sport, plain.dport
     snat, dnat = draw(BOOLEANS), draw(BOOLEANS)
@@ -177,7 +177,7 @@ def replies(draw, orig):
     if snat:
         dst = draw(ADDRESSES[orig.family])
         dport = draw(U16) if ports else dport
-        # The id of ICMP is translated with the source, and stands first in either direction.
+        # The ICMP id is translated with the source, and is in `sport` in both directions.
         sport = draw(U16) if orig.proto in (1, 58) else sport
     if dnat:
         src = draw(ADDRESSES[orig.family])
@@ -209,7 +209,7 @@ SOME_SYNPROXIES = st.none() | SYNPROXIES
 
 @st.composite
 def entries(draw):
-    """Any entry that an event or a dump may carry."""
+    """Draw any entry that an event or a dump can carry."""
     orig = draw(TUPLES)
     return FlowEntry(
         FlowKey(draw(ZONES), orig),
@@ -229,7 +229,7 @@ def entries(draw):
 
 
 SOME_PORT = {True: U16, False: st.just(0)}
-"""By whether the protocol has ports."""
+"""Port strategies, keyed by whether the protocol has ports."""
 EXPECTED = {family: tuples(family=family) for family in ADDRESSES}
 EXPECT_NATS = {
     (family, ports): st.none() | st.builds(ExpectNat, st.integers(0, 1), addresses, port)
@@ -243,7 +243,7 @@ EXPECT_FUNCTIONS = st.none() | st.sampled_from(("ftp", "nat-follow-master", "sip
 
 @st.composite
 def expectations(draw):
-    """Any expectation that an event or a dump may carry."""
+    """Draw any expectation that an event or a dump can carry."""
     master = draw(TUPLES)
     family = master.family
     expected = draw(EXPECTED[family])

@@ -108,7 +108,7 @@ ENTRIES = (
         0xFFFFFFFF,
     ),
 )
-"""Flow and incarnation."""
+"""Pairs of a flow and its incarnation."""
 
 _TEXTS = (
     (

@@ -1,10 +1,11 @@
-"""A syncd that says nothing of expectations or sequence adjustment: what the tests must notice.
+"""A syncd that omits chosen state from its deltas, to prove that the tests notice.
 
-``HAFW_TEST_FORGETS`` names what is left out: ``expectations``, ``seqadj``, or ``activity`` (that
-an expectation has become active).
-``HAFW_TEST_TAKE_PER_S`` is another pace of adoption. ``HAFW_TEST_STRICT``: replicas of TCP are
-made strict (with the reference codec). ``HAFW_TEST_HOLD_S`` and ``HAFW_TEST_REFRESH_S`` are in the
-place of the configuration's.
+``HAFW_TEST_FORGETS`` lists what is omitted: ``expectations``, ``seqadj``, or ``activity`` (the
+fact that an expectation has become active).
+
+``HAFW_TEST_TAKE_PER_S`` overrides the adoption rate. ``HAFW_TEST_STRICT`` makes TCP replicas
+strict (with the reference codec). ``HAFW_TEST_HOLD_S`` and ``HAFW_TEST_REFRESH_S`` override the
+configuration.
 """
 
 import os
@@ -39,13 +40,14 @@ def _forgetful_put(outbox, delta):
 
 
 def _loaded(config_file):
+    """Load the cluster configuration and apply the timer overrides from the environment."""
     config = _load(config_file)
     changes = {
         name: int(os.environ[f"HAFW_TEST_{name.upper()}"])
         for name in ("hold_s", "refresh_s")
         if f"HAFW_TEST_{name.upper()}" in os.environ
     }
-    # Not validated: a test has no time for the least that a configuration may say.
+    # Skip validation, because the smallest valid values are too slow for a test.
     return config.model_copy(update={"sync": config.sync.model_copy(update=changes)})
 
 

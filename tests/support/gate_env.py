@@ -1,8 +1,8 @@
-"""Two gateways, a client and a switch in namespaces of their own, for the tests of the gate.
+"""Two gateways, a client and a switch in their own namespaces, for the tests of the gate.
 
-The switch holds the bridge `lan` with ports `gw1`, `gw2` and `client`; the gateways have `wan0`
-and `sync0` too, ends of veths that lead nowhere. Everything is built by iproute2, so that hafw's
-own netlink code is not its own witness.
+The switch has the bridge `lan` with ports `gw1`, `gw2` and `client`. The gateways also have `wan0`
+and `sync0`, which are veths that lead nowhere. Everything is built with iproute2, so that the
+tests do not rely on the netlink code under test.
 """
 
 import os
@@ -69,7 +69,7 @@ def now_ns():
 
 
 def _echo(address, wait_s):
-    """One echo request; true if it was answered in time."""
+    """Send one echo request, and return True if it is answered in time."""
     ident = os.urandom(4)
     if ":" in address:
         family, protocol, kind, answer, skip = socket.AF_INET6, socket.IPPROTO_ICMPV6, 128, 129, 0
@@ -78,7 +78,7 @@ def _echo(address, wait_s):
     message = bytes([kind, 0, 0, 0]) + ident
     total = sum(struct.unpack("!4H", message))
     total = (total & 0xFFFF) + (total >> 16)
-    # For ICMPv6 the kernel puts its own checksum in.
+    # For ICMPv6, the kernel overwrites the checksum.
     message = message[:2] + struct.pack("!H", ~total & 0xFFFF) + ident
     target = socket.getaddrinfo(address, None, family, socket.SOCK_RAW)[0][4]
     with socket.socket(family, socket.SOCK_RAW, protocol) as raw:
@@ -119,7 +119,7 @@ class GateNet:
         return self.run(name, "ip", *words.split()).stdout
 
     def ping(self, address, *, count=1, wait_s=0.2):
-        """ICMP echo from the client; true if any answer came."""
+        """Ping from the client, and return True if any request is answered."""
         with self.inside("client"):
             return any(_echo(address, wait_s) for _ in range(count))
 
@@ -128,11 +128,11 @@ class GateNet:
             self.run("client", "ip", family, "neigh", "flush", "dev", "eth0", check=False)
 
     def neighbour(self, address):
-        """The client's entry, e.g. ``192.0.2.254 dev eth0 lladdr ... REACHABLE``; or empty."""
+        """Return the client's neighbour entry for an address as `ip neigh` prints it, or ""."""
         return self.ip("client", f"neigh show to {address} dev eth0").strip()
 
     def port_of(self, mac):
-        """Which switch port has learnt the MAC; empty if none."""
+        """Return the switch port that has learned the MAC address, or ""."""
         for line in self.run("sw", "bridge", "fdb", "show", "br", "lan").stdout.splitlines():
             words = line.split()
             if words[0] == mac and "permanent" not in words:
@@ -146,7 +146,7 @@ class GateNet:
         for name in ("sw", "client", "gw1", "gw2"):
             subprocess.run(["ip", "netns", "add", self.namespace(name)], check=True)
             self.ip(name, "link set lo up")
-            # Link-locals are usable at once: nobody waits for duplicate address detection.
+            # Disable duplicate address detection, so that link-local addresses work at once.
             with self.inside(name):
                 for scope in ("all", "default"):
                     sysctl.write(f"net/ipv6/conf/{scope}/accept_dad", "0")
@@ -194,7 +194,7 @@ class GateNet:
 
     @contextmanager
     def prepared(self, *nodes):
-        """These gateways are set up, their gates shut."""
+        """Set up the given gateways with their gates closed, and tear them down afterwards."""
         for node in nodes:
             with self.inside(node):
                 prepare_node(self.config, node)
@@ -212,7 +212,7 @@ class GateNet:
         return AnnouncementSender(method.announcements(self.config.nodes[node]))
 
     def announce(self, node):
-        """How many frames were sent."""
+        """Send a node's announcements, and return the number of frames sent."""
         with (
             self.inside(node),
             closing(self.announcer(node)) as by,
@@ -221,7 +221,7 @@ class GateNet:
 
 
 class Renewal:
-    """A lease loop in miniature: a thread that stores deadlines `ahead_ms` from now."""
+    """A minimal lease loop: a thread that keeps the gate's deadlines `ahead_ms` in the future."""
 
     def __init__(self, paths, *, announce=True, ahead_ms=200):
         self._writer = GateWriter.open(paths)
@@ -259,7 +259,7 @@ def dropped(paths):
 
 
 class Sniffer:
-    """Frames seen by a device of a namespace, both ways, since it was opened."""
+    """A capture of the frames that a device sends and receives."""
 
     def __init__(self, net, name, device):
         with net.inside(name):
@@ -284,7 +284,7 @@ def unique_prefix():
 
 
 def built_net(factory):
-    """For a fixture of a module: the namespaces, and roots of files of its own."""
+    """Yield a built GateNet with private run and BPF directories, for a module-scoped fixture."""
     prefix = unique_prefix()
     folder = factory.mktemp("gate")
     pins = Path("/sys/fs/bpf") / prefix

@@ -1,4 +1,4 @@
-"""hafwd as a process, with stand-ins for what it starts (`stub_node`)."""
+"""A real hafwd process whose children and workers are the stubs of `stub_node`."""
 
 import os
 import signal
@@ -20,7 +20,7 @@ LAB_CONFIG = ROOT / "hafw/lab/cluster.yaml"
 
 
 class World:
-    """One node's folders, its hafwd and what the stand-ins left behind."""
+    """One node's directories, its hafwd processes, and the files that the stubs write."""
 
     def __init__(self, folder, node="gw1"):
         self.folder = folder
@@ -52,7 +52,7 @@ class World:
         return running_pid(self.paths, daemon)
 
     def pids(self):
-        """Those of leased and syncd, once all children answer."""
+        """Wait until all children are up, and return the pids of leased and syncd."""
 
         names = ("leased", "syncd", "raftd")
 
@@ -85,6 +85,7 @@ class World:
         return [row["alarm"] for row in self.status()["alarms"]]
 
     def runs(self):
+        """Return the roles of the stub workers that have run, in order."""
         file = self.stubs / "runs"
         return [line.split()[0] for line in file.read_text().splitlines()] if file.exists() else []
 
@@ -109,8 +110,8 @@ class World:
 
 @contextmanager
 def hafwd_world(monkeypatch):
-    """Folders of its own, gone afterwards like all that was started."""
-    # Short, because a Unix socket's path has 107 bytes.
+    """Yield a node in a temporary directory, and kill its processes afterwards."""
+    # Keep the path short: a Unix socket's path is limited to 107 bytes.
     with tempfile.TemporaryDirectory(prefix="hafw-t-node-") as name:
         folder = Path(name)
         for root in ("RUN", "LIB", "ETC", "BPF"):

@@ -1,5 +1,8 @@
-"""A flow for each conntrack helper, under the policy of `nat_cases`. Of lan.21 the rules accept
-these alone: a second connection passes only if a helper has expected it."""
+"""A flow for each conntrack helper, under the policy of `nat_cases`.
+
+The rules accept only these flows from lan.21, so a second connection passes only if a helper has
+created an expectation for it.
+"""
 
 import re
 import socket
@@ -16,14 +19,14 @@ HELPED = {
 }  # fmt: skip
 IPV4_ONLY = ("irc", "netbios-ns", "pptp", "snmp", "snmp_trap")
 SPOKEN = ("amanda", "ftp", "irc", "sane")
-"""By `announce`. TFTP and SIP have tests of their own."""
+"""The helpers whose protocols `announce` speaks. TFTP and SIP have their own tests."""
 EVERY = {
     (family, protocol, port, helper)
     for (protocol, port), helper in HELPED.items()
     for family in ((4,) if helper in IPV4_ONLY else (4, 6))
 }
 TRAP = bytes.fromhex("3025020101040170a71d0201010201000201003012301006082b060102010101004004")
-"""Of SNMPv2c, up to its only value, an IPv4 address. The helpers drop what they cannot read."""
+"""An SNMPv2c trap without its only value, an IPv4 address. The helpers drop malformed packets."""
 
 
 def trap(host):
@@ -35,7 +38,7 @@ def outward(port):
 
 
 def begin(flows, family, protocol, port):
-    """Both ends."""
+    """Open a control flow to a helper's port, and return its client and server sockets."""
     if port == 21:
         return flows.connect(Case("other far.1 wan2.vip 21", "client far.1 lan.21 2121"), family)
     if protocol == "tcp":
@@ -49,18 +52,19 @@ def begin(flows, family, protocol, port):
 
 
 def helpers_in(listing):
-    """Of ``conntrack -L -o extended``, as in `EVERY`."""
+    """Parse ``conntrack -L -o extended`` into tuples like those in `EVERY`."""
     found = re.findall(r"(?m)^ipv(\d) +\d+ (\w+) .*?dport=(\d+) .*helper=(\S+)", listing)
     return {(int(family), protocol, int(port), name) for family, protocol, port, name in found}
 
 
 def said(speaker, hearer, text):
+    """Send `text` on one socket, and return what the other socket receives."""
     speaker.send(text)
     return hearer.recv(200)
 
 
 def announce(helper, family, ends, port):
-    """Say in a helper's protocol that a connection to a port will come; that connection."""
+    """Announce a data connection to `port` in a helper's protocol, and return its Case."""
     near, far = ends
     if helper == "ftp":
         said(far, near, b"200 Here begins a line.\r\n")

@@ -1,12 +1,14 @@
-"""Two gateways with real policies of nft, real syncds, and hosts on both sides. Any of the two
-gateways carries the packets; a move is two routes, and the words of leased.
+"""Two gateways with nft rules and real syncds, and a host on each side.
+
+Either gateway can carry the packets. A move changes the hosts' routing and sends the role changes
+that leased would send.
 
     inside 192.0.2.10 -- gw1, gw2 (VIP 198.51.100.254) -- outside 198.51.100.10
     inside 2001:db8:1::1234:10      2001:db8:2::fe        outside 2001:db8:2::10
 
-From the inside all is translated to the VIP; ports 21, 69, 5060 (helpers), 8080 (TCP) and 9000
-(UDP) of the VIP lead inside. The
-addresses of both families differ in length, so that every rewritten payload moves the sequence.
+All traffic from the inside is translated to the VIP. The VIP's ports 21, 69, 5060 (helpers), 8080
+(TCP) and 9000 (UDP) are forwarded to the inside. In both families the inside address and the VIP
+differ in length, so every rewritten payload shifts the TCP sequence numbers.
 """
 
 from __future__ import annotations
@@ -75,8 +77,10 @@ table inet helpers {
 
 @dataclass(frozen=True)
 class Timers:
-    """The kernel's timeout of UDP flows, replied or not, and `sync.hold_s` and `refresh_s`, which
-    may be less here than a configuration allows."""
+    """Overrides for the kernel's UDP timeouts and for `sync.hold_s` and `sync.refresh_s`.
+
+    The values may be smaller than a configuration allows.
+    """
 
     udp_s: int
     hold_s: int
@@ -93,28 +97,35 @@ class Timers:
 
 @dataclass(frozen=True)
 class HelperWorld:
-    """`carry` and the moves; `cluster` holds the gateways."""
+    """The two hosts and the gateways (`cluster`), with methods that move traffic between
+    gateways.
+    """
 
     cluster: World
     inside: str
     outside: str
 
     def carry(self, number):
-        """By a rule in front of another. A replaced route would for a moment leave its sockets on
-        `blackhole_netdev` with its MTU of 68, and commands cut in two are nothing to a helper."""
+        """Route the hosts' traffic through gateway `number`, by adding or deleting a policy rule.
+
+        Replacing a route would briefly leave its sockets on `blackhole_netdev`, whose MTU is 68.
+        Helpers do not recognize a command that is split across segments.
+        """
         for end in (self.inside, self.outside):
             for flag in ("-4", "-6"):
                 verb = "add" if number == 2 else "del"
                 inside(end, "ip", flag, "rule", verb, "pref", "100", "lookup", "102")
 
     def power_cut(self):
-        """gw1 is gone, with its syncd; gw2 takes over."""
+        """Kill the syncd of gw1 and let gw2 take over."""
         self.cluster[1].stop(signal.SIGKILL)
         self.carry(2)
         self.cluster.lead(2, 2)
 
     def back_after_power_cut(self):
-        """gw1 starts again beside what its kernel had at the cut, follows, and gets the group."""
+        """Restart syncd on gw1 with its old conntrack table, wait for sync, and move the group
+        back.
+        """
         self.cluster[1].start()
         self.cluster[1].follow(2, 2)
         self.cluster[1].wait_synced()
@@ -122,20 +133,20 @@ class HelperWorld:
         self.move(1, 3)
 
     def move(self, number, counter):
-        """Both live: the other holds the group and carries the packets."""
+        """Move the group and the traffic to gateway `number`, and wait until both are synced."""
         self.carry(number)
         self.cluster.lead(number, counter)
         for gateway in self.cluster.gateways:
             gateway.wait_synced()
 
     def refuse_new(self, number):
-        """From now on this gateway forwards what it has an entry for, and nothing else."""
+        """Make a gateway forward only the flows that it has a conntrack entry for."""
         rule = "insert rule inet helpers forward ct status & confirmed == 0 counter drop"
         inside(self.cluster[number].space, "nft", rule)
 
     def replicated(self, holder_number=1):
-        """All that was published has been applied."""
-        time.sleep(max(AGAIN_S) + 0.03)  # The holder looks masters up once more.
+        """Wait until the follower has applied everything that the holder has published."""
+        time.sleep(max(AGAIN_S) + 0.03)  # The holder looks up master flows once more.
         holder, other = self.cluster[holder_number], self.cluster[3 - holder_number]
         position = holder.ask_position().position
 
@@ -175,10 +186,13 @@ def dial(space, version, address, port):
 
 @contextmanager
 def helper_world(*, forgets="", strict_replicas=False, timers=None):
-    """Both syncds run, gw1 holds and carries. `forgets`: what its syncd does not say;
-    `strict_replicas`: the other's does not make its replicas liberal."""
+    """Yield a HelperWorld in which both syncds run and gw1 is active.
+
+    `forgets` lists what the syncd of gw1 omits. `strict_replicas` stops the syncd of gw2 from
+    making its replicas liberal.
+    """
     with (
-        # Names of sockets are short: pytest's own folders are not.
+        # pytest's own directories are too long for Unix socket paths.
         TemporaryDirectory(prefix="hafw-t-") as folder,
         syncd_world(Path(folder)) as cluster,
         spaces("inside", "outside") as (near, far),

@@ -1,4 +1,6 @@
-"""Daemons as hafwd starts them: with the cluster that was read already, which saves half of it."""
+"""Start daemons as hafwd does, with the configuration already parsed, which halves start-up
+time.
+"""
 
 import os
 import subprocess
@@ -10,7 +12,7 @@ from hafw.config.pydantic_shim import INHERIT_ON_STDIN
 
 
 def start_given(argv, config, environment=os.environ, **popen):
-    """`config`: the file, which the command names too."""
+    """Start a daemon and pass it the parsed `config`, which must be the file that `argv` names."""
     cluster = cluster_memfd(load_cluster(config))
     with closing(os.fdopen(cluster)):
         return subprocess.Popen(argv, env=environment | INHERIT_ON_STDIN, stdin=cluster, **popen)

@@ -1,5 +1,7 @@
-"""Files of a keepalived and conntrackd pair, as people write them. `PAIR` is accepted by the real
-programs (tests/integration/hafw/migrate/test_keepalived_examples.py)."""
+"""Typical configuration files of a keepalived and conntrackd pair.
+
+The real programs accept `PAIR` (tests/integration/hafw/migrate/test_keepalived_examples.py).
+"""
 
 GW1 = """\
 ! Configuration File for keepalived

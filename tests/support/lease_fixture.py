@@ -1,4 +1,4 @@
-"""One lease core among peers that a test plays by hand: envelopes in, effects out."""
+"""One lease core whose peers are scripted by the test: envelopes in, effects out."""
 
 from pathlib import Path
 from random import Random
@@ -74,7 +74,7 @@ def params(node_id=1, voters=VOTERS):
 
 
 class Peer:
-    """A peer's session as the test plays it."""
+    """A scripted peer's session, which numbers its envelopes."""
 
     def __init__(self, node_id, session, voters=VOTERS):
         self.node_id = node_id
@@ -110,6 +110,7 @@ class Bench:
         self.epochs = dict.fromkeys(self.peers, 0)
 
     def hear(self, node, *messages, mutual=True):
+        """Deliver messages from a peer to the core, and return the effects."""
         heard = [SessionAck(self.own, self.core.view.sessions.own, mutual)]
         envelope = self.peers[node].envelope(*messages, heard=heard)
         return self.core.handle(EnvelopeReceived(node, envelope), now_ns=self.now)
@@ -128,6 +129,7 @@ class Bench:
         carrier=True,
         routes=None,
     ):
+        """Deliver a heartbeat from a peer to the core, and return the effects."""
         gateway = node != 9
         votes = self.now >= START + 2020 * MS  # They all started together.
         group = GroupBeat(
@@ -154,7 +156,7 @@ class Bench:
         return self.core.handle(SyncdMessageReceived(beacon), now_ns=self.now)
 
     def pass_time(self, duration_ns, each=None):
-        """Tick at every deadline; `each` heartbeat do what the peers and syncd would do."""
+        """Advance the clock, ticking at every deadline and calling `each` once per heartbeat."""
         effects: list[Effect] = []
         until = self.now + duration_ns
         next_each = self.now
@@ -173,14 +175,14 @@ class Bench:
         return effects
 
     def calm(self):
-        """One heartbeat's worth of peers that are alive, and of syncd."""
+        """Deliver one beacon from syncd and one healthy heartbeat from each peer."""
         effects = self.beacon()
         for node in self.peers:
             effects += self.beat(node)
         return effects
 
     def calm_with(self, *, synced):
-        """Like `calm`, with what peer gateways say of their syncd."""
+        """Return a function like `calm` in which peer gateways report the given `synced`."""
 
         def each():
             effects = self.beacon()
@@ -191,7 +193,7 @@ class Bench:
         return each
 
     def answer(self, effects, voter=9):
-        """Let one voter grant everything asked of it, to the end."""
+        """Let one voter grant every request in `effects`, and every request that follows."""
         done: list[Effect] = []
         while True:
             asks = [m for m in messages(effects) if isinstance(m, LeasePrepare | Propose)]
@@ -209,7 +211,7 @@ class Bench:
             done += effects
 
     def hold(self):
-        """From the start to ACTIVE, with voter 9's grant."""
+        """Run a new core until it is ACTIVE, with voter 9's grant."""
         effects = self.pass_time(2100 * MS, self.calm)
         done = self.answer(effects)
         if not self.core.groups[1].active:
@@ -219,14 +221,14 @@ class Bench:
         return done
 
     def renew(self):
-        """A heartbeat in which voter 9 grants the renewal."""
+        """Run one heartbeat interval in which voter 9 grants the renewal."""
         effects = self.calm()
         effects += self.pass_time(HEARTBEAT)
         return effects + self.answer(effects)
 
 
 def messages(effects):
-    """Everything sent, in order."""
+    """Return all messages that the effects send, in order."""
     return [
         m
         for effect in effects
@@ -240,6 +242,7 @@ def sent(effects, kind):
 
 
 def done(effects, kind):
+    """Return the effects of the given type."""
     return [effect for effect in effects if isinstance(effect, kind)]
 
 
@@ -247,6 +250,7 @@ HERE = Position(sender_id=1, session=77, seq=500)
 
 
 def holder():
+    """Return a Bench whose core holds the group, and the epoch of its lease."""
     bench = Bench()
     bench.hold()
     bench.renew()
@@ -261,6 +265,7 @@ def position(bench, epoch):
 
 
 def lose(bench, *names):
+    """Report local faults with the given names to the core, and return the effects."""
     return bench.core.handle(OwnFaults(frozenset(names)), now_ns=bench.now)
 
 
@@ -292,7 +297,7 @@ VOTING = 2 * (T + HEARTBEAT) * 101 // 100
 
 
 class Alone:
-    """A core whose peer has never been heard, ACTIVE by its own vote."""
+    """A two-node core that has never heard from its peer and is ACTIVE by its own vote."""
 
     def __init__(self):
         self.now = START
@@ -306,7 +311,7 @@ class Alone:
         return self.core.groups[1].active
 
     def run(self, duration_ns):
-        """Let the loop run, never late."""
+        """Advance the clock, ticking at every deadline, and return the effects."""
         effects: list[Effect] = []
         end = self.now + duration_ns
         while self.now < end:
@@ -329,7 +334,7 @@ def told(voters):
 
 
 def disk(bench, effects):
-    """Every write succeeds, and those that follow from it."""
+    """Complete every disk write in `effects` and those that follow, and return all effects."""
     answers: list[Effect] = []
     for effect in effects:
         if isinstance(effect, PersistEra):
@@ -340,12 +345,14 @@ def disk(bench, effects):
 
 
 def ask(bench, voters):
+    """Request a voter change, and return the reason for refusal (or "") and the effects."""
     effects = bench.core.handle(VoterChangeRequested("t", voters), now_ns=bench.now)
     [reply] = done(effects, ReplyVoters)
     return reply.reason, effects
 
 
 def stored(bench, voters):
+    """Request a voter change, and assert that the core stores it as the next set."""
     reason, effects = ask(bench, voters)
     assert reason == ""
     disk(bench, effects)

@@ -1,6 +1,6 @@
 """Put N UDP flows of group 1, translated to the WAN VIP, into this namespace's conntrack table.
 
-They look as if this node's policy had made them: a load for snapshots, without the packets.
+The entries look as if this node's policy had created them. They load snapshots without traffic.
 """
 
 import os

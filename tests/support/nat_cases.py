@@ -1,10 +1,10 @@
-"""Every kind of translation in one policy, each with flows that it touches and that it leaves.
+"""One policy with every kind of NAT, and for each kind, flows that it must and must not match.
 
     client, lan --- gateways --- wan,  server: the default route
-                             \\-- wan2, other: the second uplink
+                             `-- wan2, other: the second uplink
 
-Both providers have the addresses of `far`, so who gets a flow tells its uplink. `routed` is routed
-to the VIP of wan. ``lan.10`` stands for an address of each family.
+Both providers have the addresses of `far`, so the host that receives a flow shows which uplink it
+took. `routed` is routed to the VIP of wan. ``lan.10`` stands for one address in each family.
 """
 
 import itertools
@@ -30,6 +30,8 @@ SHORT = re.compile(rf"\b({'|'.join(NETWORKS)})\.(\d+|vip)\b")
 
 
 def at(text, family):
+    """Expand short names such as ``lan.10`` in `text` to addresses of the given family."""
+
     def address(found):
         host = {4: "254", 6: "fe"}[family] if found[2] == "vip" else found[2]
         return NETWORKS[found[1]][family == 6] + host
@@ -38,7 +40,7 @@ def at(text, family):
 
 
 def spelled(text):
-    """``<lan.20:80>`` as two items of a YAML list."""
+    """Expand each ``<lan.20:80>`` in `text` to two YAML list items, one per family."""
 
     def both(found):
         host, colon, port = found[1].partition(":")
@@ -49,7 +51,7 @@ def spelled(text):
 
 
 def cluster_text():
-    """The lab's, with wan2."""
+    """Return the lab's cluster.yaml with the segment wan2 added."""
     text = re.sub(
         r"      wan: \{device: wan0.*100\.(\d)/.*\n",
         r'\g<0>      wan2: {device: wan2, addresses: [198.18.3.\1/24, "2001:db8:3::\1/64"]}\n',
@@ -129,12 +131,15 @@ table inet own {
 """
 ULA, PUBLIC = "fd01:203:405:1::1234", "2001:db8:a:d547::1234"
 MANY = range(50, 70)
-"""Hosts of lan and of far."""
+"""Host numbers that exist in both lan and far."""
 
 
 class Case(NamedTuple):
-    """`sent`: host, source, destination and port. `arrives`: the same as the other end sees it,
-    where an address may be a range; None if nothing does."""
+    """A flow as it is sent, and as it must arrive.
+
+    `sent` and `arrives` each hold a host, source, destination and port. In `arrives` an address
+    may be a range, and None means that the flow is dropped.
+    """
 
     sent: str
     arrives: str | None
@@ -195,7 +200,7 @@ LEFT = {
 
 
 def ip(space, *lines):
-    """For both families; /N is the length of a segment's network."""
+    """Run `ip` commands for both families. /N stands for a segment's prefix length."""
     for family, length in ((4, "/24"), (6, "/64")):
         text = at("\n".join(lines), family).replace("/N", length)
         if family == 6:
@@ -204,7 +209,10 @@ def ip(space, *lines):
 
 
 def furnish(hosts, gateways, client_device):
-    """`hosts` are namespaces by name; that of `other` has eth0 on wan2."""
+    """Add the addresses and routes that the cases need.
+
+    `hosts` maps names to namespaces. The host `other` must have eth0 on wan2.
+    """
     numbers = (11, 12, 21, 22, 41, 42, 44, *MANY)
     ip(hosts["client"], *(f"address add lan.{n}/N dev {client_device}" for n in numbers))
     for address in (ULA, "fd01:203:405:2::1234"):
@@ -220,7 +228,7 @@ def furnish(hosts, gateways, client_device):
 
 
 class Flows:
-    """Makes sockets on the hosts, which `stack` closes."""
+    """A factory for sockets and flows on the hosts. `stack` closes the sockets."""
 
     def __init__(self, hosts, stack):
         self.hosts, self._stack = hosts, stack
@@ -234,7 +242,9 @@ class Flows:
         return made
 
     def connect(self, case, family):
-        """Both ends of a TCP connection that is as the case says."""
+        """Open a TCP connection, assert that it is translated as `case` says, and return both
+        ends.
+        """
         host, source, destination, port = at(case.sent, family).split()
         far_host, sources, destinations, far_port = at(case.arrives, family).split()
         with self.socket(far_host, family, socket.SOCK_STREAM, port=int(far_port)) as listener:
@@ -249,7 +259,9 @@ class Flows:
         return near, far
 
     def spread(self, family, sent, sources, takers):
-        """A UDP flow from each source. For each: which of `takers` got it, and from whom."""
+        """Send a UDP flow from each source, and return each flow's receiver and translated
+        source.
+        """
         host, destination, port = at(sent, family).split()
         waiting = {
             self.socket(
@@ -271,7 +283,7 @@ class Flows:
         return found
 
     def choices(self, family):
-        """What depends on the source alone, for many sources."""
+        """Return the pool address, uplink and DNAT target chosen for each of many sources."""
         inner, outer = [f"lan.{n}" for n in MANY], [f"far.{n}" for n in MANY]
         return {
             "pool": [s for _, s in self.spread(family, "client far.1 7002", inner, PROVIDERS)],
@@ -291,7 +303,10 @@ def _within(address, ends):
 
 
 def alive(connections, wait_s=WAIT_S):
-    """Names of those that carry a byte each way. None may be reset: its replica could be late."""
+    """Return the names of the connections that carry a byte in each direction.
+
+    A reset fails the test, even if the connection's replica is late.
+    """
     waiting = {end: name for name, ends in connections.items() for end in ends}
     for end in waiting:
         end.send(b"x")

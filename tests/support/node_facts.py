@@ -1,4 +1,6 @@
-"""What the daemons of a healthy cluster say, and the status that hafwd makes of it."""
+"""Status replies of the daemons in a healthy cluster, and the status that hafwd builds from
+them.
+"""
 
 from pathlib import Path
 
@@ -139,7 +141,7 @@ FOUNDED = apply(State(), Configure(ASSIGNMENT.members, ASSIGNMENT.groups, ASSIGN
 
 
 def acting(*members, silent=(), number=4):
-    """leased of gw1 acts in this set; peers outside of it do not vote."""
+    """Return the status of leased on gw1 with these voters in force. Other peers do not vote."""
     status = leased("gw1", active=True)
     peers = [
         structs.replace(
@@ -152,7 +154,7 @@ def acting(*members, silent=(), number=4):
 
 
 def agreed(state, *commands):
-    """After these, none of which is refused."""
+    """Return the state after applying Raft commands, and assert that none is refused."""
     for command in commands:
         state, refusal = apply(state, command)
         assert refusal == ""

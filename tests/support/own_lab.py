@@ -1,4 +1,4 @@
-"""A lab of a test's own: the default one, with some more lines in its cluster.yaml."""
+"""A private lab for one test: the default lab with extra lines in its cluster.yaml."""
 
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,7 +12,10 @@ READY_S = 60.0
 
 @contextmanager
 def own_lab(folder, more, policy=None, cluster=None, without=frozenset()):
-    """Ready, and gone afterwards. `more` comes after the last lines, which are those of `main`."""
+    """Yield a ready lab, and remove it afterwards.
+
+    `more` is appended to cluster.yaml, whose last lines belong to the group `main`.
+    """
     file = folder / "cluster.yaml"
     cluster = cluster or (FOLDER / "cluster.yaml").read_text()
     file.write_text(f"{cluster.rstrip()}\n{more}\n")

@@ -1,7 +1,7 @@
-"""Flows without a helper, as a fault meets them: each is opened and used, then used again.
+"""Flows without a conntrack helper, which are opened before a fault and used again after it.
 
-Every one goes through SNAT (a client inside) or DNAT (a client outside), in IPv4 or IPv6. `after`
-raises if the flow is broken; the gateways take no new flow by then, so that only replicas help.
+Each flow uses SNAT (client inside) or DNAT (client outside), over IPv4 or IPv6. `after` raises if
+the flow is broken. By then the gateways refuse new flows, so only a replica lets a flow pass.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _turn = threading.Lock()
 
 
 class Flow(ABC):
-    """`translation`: snat or dnat."""
+    """A flow that must survive a failover. `translation` is "snat" or "dnat"."""
 
     def __init__(self, world, stack, translation, version):
         self.name = f"{type(self).__name__} v{version} {translation}"
@@ -50,19 +50,19 @@ class Flow(ABC):
     def open(self): ...
 
     def before_cut(self):  # noqa: B027
-        """While gw1 still carries."""
+        """Prepare for the fault while gw1 still carries the traffic."""
 
     def after_cut(self):  # noqa: B027
-        """What held packets up is over."""
+        """Remove anything that `before_cut` set up to block packets."""
 
     @abstractmethod
     def after(self):
-        """Raises AssertionError or OSError."""
+        """Use the flow again, and raise AssertionError or OSError if it is broken."""
 
 
 class _Udp(Flow):
     def open(self):
-        with _turn:  # One port, many flows: each server is bound while its own is opened.
+        with _turn:  # Flows share one server port, so open them one at a time.
             self._open()
 
     def _open(self):
@@ -76,7 +76,7 @@ class _Udp(Flow):
         text, peer = door.recvfrom(100)
         assert (text, peer[0]) == (b"first", self.seen_as)
         self.peer = (str(peer[0]), int(peer[1]))
-        # Connected, it has datagrams of this flow only, and leaves the door to others.
+        # A connected socket receives only this flow, which frees the port for other flows.
         door.connect(self.peer)
         self.server = door
 
@@ -90,14 +90,14 @@ class _Udp(Flow):
 
 
 class OneWayUdp(_Udp):
-    """Nobody ever answers; the port that the translation chose must stay."""
+    """A UDP flow without replies. Its translated port must not change."""
 
     def after(self):
         self.asked(b"again")
 
 
 class TwoWayUdp(_Udp):
-    """The server speaks first afterwards."""
+    """A UDP flow with replies, in which the server sends first after the fault."""
 
     def open(self):
         super().open()
@@ -109,7 +109,7 @@ class TwoWayUdp(_Udp):
 
 
 class Unreachable(TwoWayUdp):
-    """The server goes; its host says so to the VIP, and that must reach the client."""
+    """A UDP flow whose server closes. The ICMP error sent to the VIP must reach the client."""
 
     def after(self):
         self.server.close()
@@ -122,8 +122,7 @@ class Unreachable(TwoWayUdp):
 
 
 class TooBig(TwoWayUdp):
-    """A router behind the server's side says that a packet of the flow was too big for it: the
-    first packet of the flow that a new gateway sees."""
+    """A UDP flow whose first packet on the new gateway is an ICMP "packet too big" error."""
 
     mtu = 1400
 
@@ -166,7 +165,7 @@ def _checksum(data):
 
 
 class Ping(Flow):
-    """ping(8): the same identifier before and after."""
+    """A running ping(8), which keeps its ICMP identifier across the fault."""
 
     def open(self):
         argv = ["nsenter", f"--net=/run/netns/{self.near}", "ping", "-n", "-i", "0.1"]
@@ -214,7 +213,9 @@ class _Tcp(Flow):
 
 
 class IdleTcp(_Tcp):
-    """Silent for `idle_s` before it is used again, by either side first."""
+    """A TCP connection that is idle for `idle_s`. Then the client (IPv4) or server (IPv6)
+    sends.
+    """
 
     idle_s = 1.0
 
@@ -230,8 +231,10 @@ class IdleTcp(_Tcp):
 
 
 class AcksDie(_Tcp):
-    """The server's burst arrives, its ACKs die with gw1, and it retransmits what is old. A strict
-    replica would learn its windows from that one old segment, and refuse every ACK for ever."""
+    """A TCP connection whose ACKs are lost with gw1, so that the server retransmits old data.
+
+    A strict replica would learn its windows from that old segment and drop every later ACK.
+    """
 
     def before_cut(self):
         port = self.client.getsockname()[1]
@@ -281,7 +284,7 @@ EVERY_FLOW: tuple[type[Flow], ...] = (
 
 
 def opened(world, stack, kinds=EVERY_FLOW):
-    """Through SNAT and DNAT, IPv4 and IPv6; nobody forwards a new flow afterwards."""
+    """Open each kind of flow for SNAT, DNAT and both families, then block new flows."""
     flows = []
     for kind, translation, version in product(kinds, ("snat", "dnat"), (4, 6)):
         if kind is Ping and translation == "dnat":
@@ -293,6 +296,8 @@ def opened(world, stack, kinds=EVERY_FLOW):
 
 
 def broken(flows):
+    """Use all flows again, and return the error of each broken flow by name."""
+
     def tried(flow):
         try:
             flow.after()

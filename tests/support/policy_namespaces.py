@@ -1,4 +1,4 @@
-"""One gateway between a client and a server, by plain ip commands: what a policy meets.
+"""One gateway between a client and a server, built with plain ip commands, for policy tests.
 
     client 192.0.2.10, .20, 2001:db8:1::10, ::20     server 198.51.100.10, 2001:db8:2::10
        eth0 --- lan0 (gateway .1) hv1-lan (VIP .254, ::fe)
@@ -35,7 +35,7 @@ OWN_LAN = {4: "192.0.2.1", 6: "2001:db8:1::1"}
 FAMILY = {4: socket.AF_INET, 6: socket.AF_INET6}
 WAIT_S = 3.0
 SILENCE_S = 0.5
-"""How long nothing must come for it to count as nothing."""
+"""How long a socket must receive nothing before a packet counts as dropped."""
 
 _PREFIX = f"hafw-t-pol-{os.getpid()}"
 _SETTINGS = {
@@ -57,7 +57,7 @@ def run(*argv):
 
 
 class Site:
-    """The three namespaces, and what tests ask of them."""
+    """The client, gateway and server namespaces, with helpers for tests."""
 
     def __init__(self, run_root):
         self.client, self.gateway, self.server = (f"{_PREFIX}-{n}" for n in "cgs")
@@ -76,7 +76,7 @@ class Site:
         return int(re.search(r"packets (\d+)", text)[1])  # type: ignore[index]
 
     def flows(self, *filters):
-        """Lines of ``conntrack -L`` for both families."""
+        """Return the lines of ``conntrack -L`` for both families."""
         found: list[str] = []
         for family in ("ipv4", "ipv6"):
             argv = ("conntrack", "-L", "-f", family, "-o", "extended", *filters)
@@ -84,7 +84,7 @@ class Site:
         return found
 
     def apply(self, policy=None, **options):
-        """The real worker, in the gateway's namespace, as node gw1."""
+        """Apply a policy with the real worker, in the gateway's namespace, as node gw1."""
         if isinstance(policy, str):
             file = self.run_root / "policy.yaml"
             file.write_text(policy)
@@ -93,7 +93,7 @@ class Site:
             return apply_policy(self.cluster, "gw1", policy, **options)
 
     def listing(self):
-        """Our tables as libnftables reads them."""
+        """Return hafw's tables as libnftables lists them."""
         with entered(self.gateway), Nftables() as nft:
             return [
                 item
@@ -121,7 +121,7 @@ class Site:
         return made
 
     def ping(self, space, family, address, wait_s):
-        """Whether one echo request is answered (Linux ping socket: icmp(7))."""
+        """Return True if one echo request is answered. Uses a ping socket; see icmp(7)."""
         protocol = socket.IPPROTO_ICMP if family == 4 else socket.IPPROTO_ICMPV6
         with entered(space):
             made = socket.socket(FAMILY[family], socket.SOCK_DGRAM, protocol)
@@ -134,7 +134,7 @@ class Site:
         return False
 
     def accept(self, listener):
-        """The stream, and the address that the other side has for us."""
+        """Accept a connection, and return its socket and the peer's address."""
         made, source = listener.accept()
         self._open.append(made)
         made.settimeout(WAIT_S)
@@ -204,7 +204,7 @@ def policy_site(run_root):
 
 
 def silent(listener):
-    """Nothing comes to this socket for `SILENCE_S`."""
+    """Return True if the socket receives nothing for `SILENCE_S`."""
     listener.settimeout(SILENCE_S)
     with suppress(TimeoutError):
         if listener.type == socket.SOCK_STREAM:
@@ -216,13 +216,13 @@ def silent(listener):
 
 
 def tcp_segment(family, src, dst, sport, dport, flags, numbers=(7, 9)):
-    """A bare TCP header with a checksum (RFC 9293, section 3.1)."""
+    """Return a bare TCP header with a checksum (RFC 9293, section 3.1)."""
     header = struct.pack("!HHIIBBHHH", sport, dport, *numbers, 5 << 4, flags, 8192, 0, 0)
     return _with_checksum(family, src, dst, socket.IPPROTO_TCP, header, 16)
 
 
 def datagram(family, src, dst, sport, dport, text):
-    """A UDP header with a checksum, and an even number of bytes."""
+    """Return a UDP datagram with a checksum. `text` must have an even length."""
     header = struct.pack("!HHHH", sport, dport, 8 + len(text), 0) + text
     return _with_checksum(family, src, dst, socket.IPPROTO_UDP, header, 6)
 
@@ -243,7 +243,7 @@ def _sum(text):
 
 
 def echo_request(family, src, dst, number, text):
-    """A ping, and an even number of bytes."""
+    """Return an ICMP echo request. `text` must have an even length."""
     header = struct.pack("!BBHHH", 8 if family == 4 else 128, 0, 0, number, 1) + text
     if family == 6:
         return _with_checksum(family, src, dst, socket.IPPROTO_ICMPV6, header, 2)
@@ -251,7 +251,7 @@ def echo_request(family, src, dst, number, text):
 
 
 def ip_frame(family, src, dst, protocol, text, to=VIRTUAL_MAC):
-    """An IP packet to a MAC."""
+    """Return an Ethernet frame that carries an IP packet to the MAC address `to`."""
     ends = socket.inet_pton(FAMILY[family], src) + socket.inet_pton(FAMILY[family], dst)
     if family == 4:
         head = struct.pack("!BBHHHBBH", 0x45, 0, 20 + len(text), 0, 0, 64, protocol, 0)
@@ -263,7 +263,7 @@ def ip_frame(family, src, dst, protocol, text, to=VIRTUAL_MAC):
 
 
 def send_frame(space, family, src, dst, protocol, text, to=VIRTUAL_MAC):
-    """An `ip_frame` by eth0, whatever this host's routes and addresses are."""
+    """Send an `ip_frame` on eth0, regardless of the host's routes and addresses."""
     with entered(space), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw:
         raw.bind(("eth0", 0))
         raw.send(ip_frame(family, src, dst, protocol, text, to))

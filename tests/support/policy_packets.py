@@ -1,4 +1,4 @@
-"""Which datagrams a policy lets through, without a wait for those that do not come."""
+"""Find out which datagrams a policy accepts, without waiting for those that it drops."""
 
 import itertools
 import socket
@@ -15,7 +15,7 @@ _SOURCE_PORTS = itertools.count(10000)
 
 
 def load(site, text, **options):
-    """In this process. Raises ConfigError."""
+    """Compile and load a policy in this process. Raise ConfigError if it is invalid."""
     file = site.run_root / "policy.yaml"
     file.write_text(ZONES + text)
     with entered(site.gateway):
@@ -26,8 +26,11 @@ def load(site, text, **options):
 
 
 def passing(site, packets):
-    """Those of (source, destination, protocol, content) that the gateway's chain forward accepts.
-    A veth hands a frame on before send(2) returns."""
+    """Return the indexes of the packets that the gateway's forward chain accepts.
+
+    Each packet is (source, destination, protocol, content). No wait is needed, because a veth
+    delivers a frame before send(2) returns.
+    """
     site.nft(
         "add table inet seen; delete table inet seen; table inet seen { "
         "set s { type ether_addr; flags dynamic; }; "
@@ -44,14 +47,17 @@ def passing(site, packets):
 
 
 def udp(family, port, host=10, to=10, source_port=None):
-    """From a host of the LAN to one of the WAN."""
+    """Return a UDP packet from a LAN host to a WAN host, in the form that `passing` takes."""
     nets = ("192.0.2.", "198.51.100.") if family == 4 else ("2001:db8:1::", "2001:db8:2::")
     ends = f"{nets[0]}{host}", f"{nets[1]}{to}"
     return *ends, 17, datagram(family, *ends, source_port or next(_SOURCE_PORTS), port, b"")
 
 
 def arrived(site, datagrams):
-    """Each is a port, or arguments of `udp`. Both families must fare alike."""
+    """Return the datagrams that pass, and assert that both families agree.
+
+    Each datagram is a port, or a tuple of arguments for `udp`.
+    """
     given = [each if isinstance(each, tuple) else (each,) for each in datagrams]
     four, six = (passing(site, [udp(family, *each) for each in given]) for family in (4, 6))
     assert four == six

@@ -106,6 +106,7 @@ class Member:
         return None if isinstance(answer, Unavailable) else answer
 
     def must(self):
+        """Return the member's status, and fail with its log if it does not answer."""
         status = self.status()
         assert status is not None, self.log
         return status
@@ -148,7 +149,7 @@ class World:
         self.wait_agreed()
 
     def leader(self, among=None):
-        """The one that leads, if all of `among` say so and it says so itself."""
+        """Return the leader's name if all of `among` agree and it is one of them, else None."""
         found = [m.status() for m in (among or list(self.members.values()))]
         names = {s.leader_id for s in found if s is not None}
         leads = {s.node_id for s in found if s is not None and s.role == "leader"}
@@ -157,7 +158,9 @@ class World:
         return next(n for n, i in IDS.items() if i in names)
 
     def wait_agreed(self, among=None):
-        """A leader, and one state on all of them that is not empty."""
+        """Wait until the members share one leader and one non-empty state, and return the
+        leader.
+        """
         of = among or list(self.members.values())
 
         def agreed():

@@ -1,5 +1,4 @@
-"""Rulesets that a seed draws, for the router of rulesets/cluster.yaml. Each choice has its words
-for iptables and for nft."""
+"""Random rulesets for the router of rulesets/cluster.yaml, in iptables and in nft syntax."""
 
 DEVICES = ["eth0", "eth0", "eth1", "eth1", "eth2", "wg0"]
 NETWORKS = {
@@ -22,7 +21,7 @@ CHAINS = {
     "filter": {"INPUT": "i", "FORWARD": "io", "OUTPUT": "o", "A": "io", "B": "io", "C": "io"},
     "nat": {"PREROUTING": "i", "POSTROUTING": "o", "D": "i"},
 }
-"""And the devices that their rules may name."""
+"""Chains by table, with the interfaces (input, output) that their rules may match."""
 
 
 def _conditions(rng, family, ways, protocol):
@@ -86,10 +85,10 @@ def _target(rng, family, chain, protocol):
 
 def _rules(rng, families, table, chain):
     if table == "filter" and len(chain) > 1:
-        # What is related passes in any policy.
+        # Every hafw policy accepts related packets.
         states = rng.choice(["related", "related,established", "related,established"])
         yield f"-m state --state {states.upper()} -j ACCEPT", f"ct state {states} accept"
-    if chain == "POSTROUTING":  # Nor does any translate the node's own flows.
+    if chain == "POSTROUTING":  # No hafw policy translates the node's own flows.
         yield "-m addrtype --src-type LOCAL -j ACCEPT", "fib saddr type local accept"
     for _ in range(rng.randint(0, 6 if table == "filter" else 3)):
         family, protocol = rng.choice(families), rng.choice(["tcp", "tcp", "udp", "icmp", "", ""])

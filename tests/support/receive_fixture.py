@@ -1,7 +1,7 @@
-"""One follower's receiving path twice, over the same input: by the reference, and natively.
+"""Run a follower's receive path twice on the same input: with the reference and the native code.
 
-The kernel is a stand-in: it keeps what it is asked, and refuses by the bytes of a request, so that
-both see the same refusals as long as both ask for the same.
+A fake kernel records the requests. Whether it refuses one depends only on the request's bytes, so
+both paths see the same errors as long as they make the same requests.
 """
 
 from __future__ import annotations
@@ -70,12 +70,12 @@ def no_dump(group):
 
 
 class Kernel:
-    """`RequestSocket` without a socket. `refuse`: one request in so many."""
+    """A fake `RequestSocket` that fails one request in `refuse`, or none if that is 0."""
 
     def __init__(self, refuse):
         self.refuse = refuse
         self.code = 0
-        """Instead: every request is answered by this."""
+        """If nonzero, the errno that every request returns, regardless of `refuse`."""
         self.asked: list[bytes] = []
 
     def execute(self, messages):
@@ -99,7 +99,7 @@ class Kernel:
 
 
 class World:
-    """A follower without its process: `Follower._on_delta` and `flush` in short."""
+    """A simplified follower without a process: it applies deltas and flushes kernel requests."""
 
     def __init__(self, registry, refuse):
         self.registry = registry
@@ -136,7 +136,8 @@ class World:
                     self.seen.append(effect)
                 else:
                     self.processor.ask(effect)
-            # What a flow expects is looked up as it is replaced: both must look at one time.
+            # Replacing a flow looks up its expectations. Flush so that both paths do this at the
+            # same point.
             self.processor.flush()
             return None
 
@@ -163,7 +164,9 @@ class World:
         self.swept += self.processor.sweep(chunk, group)
 
     def delete_unknown(self, dump, group):
-        """As `ReplicaReconciler` after lost events, without its end."""
+        """Delete unknown entries as `ReplicaReconciler` does after lost events, without the last
+        step.
+        """
         self.flush()
         chunk = parse_dump(dump).entries if self.receiver is None else dump
         self.registry.set_all(group, Flag.UNPASSED)
@@ -181,7 +184,7 @@ class World:
 
 @dataclass
 class Both:
-    """Every step in both, and what must be equal after it."""
+    """A reference follower (`slow`) and a native one (`fast`) that must stay equal."""
 
     slow: World
     fast: World
@@ -198,7 +201,7 @@ class Both:
             world.flush()
         slow, fast = self.slow, self.fast
         if slow.kernel.refuse:
-            # Repairs come after their batch, and native batches are longer.
+            # Repairs follow their batch, and native batches are longer, so the order differs.
             assert sorted(fast.kernel.asked) == sorted(slow.kernel.asked)
         assert slow.kernel.refuse or fast.kernel.asked == slow.kernel.asked
         assert (fast.seen, fast.taken, fast.swept) == (slow.seen, slow.taken, slow.swept)
@@ -233,13 +236,13 @@ EPOCHS = [epoch(1, 1), epoch(2, 2), epoch(3, 1), epoch(4, 3)]
 
 
 class Script:
-    """A seed's input: mostly what a holder says, sometimes what it should not."""
+    """A seeded generator of input: mostly what a holder sends, sometimes what it should not."""
 
     def __init__(self, seed, *, special=True):
         self.rng = random.Random(seed)
         self.special = special
         self.foreign = False
-        """This payload has what the native codec does not read."""
+        """Whether the current payload may contain deltas that the native codec does not read."""
         self.lives: dict[FlowKey, tuple[FlowEntry, int]] = {}
 
     def one_in(self, count):
@@ -295,7 +298,7 @@ class Script:
         return Upsert(entry, incarnation, version, refresh=bool(rng.randrange(2)))
 
     def dump(self):
-        """Entries that the kernel may show, known or not; and the end."""
+        """Return a conntrack dump of known and unknown entries, with its end marker."""
         shown = [self.entry() for _ in range(self.rng.choice((0, 5, 100)))]
         messages = [write_message(0x100, 2, 0, write_attributes(entry)) for entry in shown]
         return b"".join(messages) + struct.pack("=IHHIIi", 20, 3, 2, 1, 7, 0)
@@ -308,7 +311,7 @@ class Script:
 
 
 def step(both, script):
-    """One thing happens to both."""
+    """Apply one random event to both followers."""
     rng = script.rng
     number = 2 if script.one_in(6) else 1
     header_epoch = rng.choice(EPOCHS) if script.one_in(6) else both.slow.groups[number].epoch

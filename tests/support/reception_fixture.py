@@ -1,6 +1,6 @@
-"""One sender and one follower's way in, twice: by the reference, and natively.
+"""Feed one sender's datagrams to two followers: one with the reference code, one with the native.
 
-What the kernel is asked for, what the stream knows, and everything that is counted must be alike.
+Their kernel requests, stream states and counters must be equal.
 """
 
 import random
@@ -49,7 +49,7 @@ EPOCHS = (epoch(1, 1), epoch(3, 1))
 
 @dataclass
 class Wire:
-    """Stands where the links are, and keeps what is sent."""
+    """A fake transport that records the datagrams sent."""
 
     peer_ids: list[int]
     link_count: int = 2
@@ -88,7 +88,7 @@ def sealer(session, key_id, *, sender_id=1, cluster_id=CLUSTER):
 
 
 class Receiving:
-    """Node 2: everything from the datagram to the request for the kernel."""
+    """The receive path of node 2, from the datagram to the kernel request."""
 
     def __init__(self, registry):
         self.registry = registry
@@ -143,7 +143,7 @@ class Receiving:
         self.follower.flush(now=now)
 
     def deliver(self, now):
-        """As `Syncd._deliver`."""
+        """Deliver the received deltas and adopt newer epochs, as the daemon does."""
         while newer := self.reception.deliver(now=now):
             self.newer_epochs += 1
             self.follower.flush(now=now)
@@ -157,8 +157,11 @@ class Receiving:
 
 
 class Spoken(Script):
-    """Without expectations: what a flow expects is looked up when its request is built, and that
-    is not at one time in both."""
+    """A Script without expectations.
+
+    A flow's expectations are looked up when its request is built, and the two paths do that at
+    different times.
+    """
 
     def delta(self, header_epoch):
         while isinstance(delta := super().delta(header_epoch), ExpectUpsert | ExpectDestroy):
@@ -167,7 +170,7 @@ class Spoken(Script):
 
 
 class Pair:
-    """What happens between the sender and both receivers; each method is one happening."""
+    """One sender, a faulty network and both receivers. Each method simulates one event."""
 
     def __init__(self, seed):
         self.slow, self.fast = Receiving(Registry(HASHES)), Receiving(NativeRegistry(HASHES))
@@ -189,14 +192,14 @@ class Pair:
     # -- the sender
 
     def restart(self):
-        """A new session, which both accept."""
+        """Start a new sender session, and have both receivers accept it."""
         self.sealer = sealer(next(self.sessions), self.key_id)
         self.seqs = Counter[MessageType]()
         self.ring.clear()
         self.greet()
 
     def greet(self):
-        """A beacon, the challenge that it raises, and the answer."""
+        """Send beacons and answer the challenges until the receivers accept the session."""
         for _ in range(8):
             self.now += 1.0
             self.hear([self.beacon()])
@@ -233,7 +236,9 @@ class Pair:
         )
 
     def say(self):
-        """A datagram of deltas: nearly always right, sometimes of another epoch, or nonsense."""
+        """Return a datagram of deltas: usually valid, sometimes from another epoch or
+        malformed.
+        """
         rng, script = self.rng, self.script
         stated = EPOCHS[1] if rng.randrange(12) == 0 else self.slow.groups[1].epoch
         stated = stated if epoch_node(stated) == 1 else EPOCHS[0]
@@ -256,7 +261,7 @@ class Pair:
         self.ring[self.position] = datagram
         return datagram
 
-    # -- the way
+    # -- the network
 
     def hear(self, datagrams):
         for start in range(0, len(datagrams), 64):
@@ -264,7 +269,7 @@ class Pair:
                 one.hear(datagrams[start : start + 64], self.now)
 
     def mangled(self, datagram):
-        """As a stranger would change it, or as another cluster would say it."""
+        """Return a corrupted, forged or replayed datagram, or one from another cluster."""
         rng = self.rng
         at = rng.randrange(len(datagram))
         match rng.randrange(6):
@@ -286,8 +291,9 @@ class Pair:
                 return datagram[:at] + bytes((flipped,)) + datagram[at + 1 :]
 
     def turn(self):
-        """Some datagrams over two links, with loss, copies, disorder and strangers; then what was
-        asked for again."""
+        """Deliver some datagrams with loss, duplicates, reordering and corruption, then
+        retransmit.
+        """
         rng = self.rng
         self.now += rng.choice((0.0002, 0.002, 0.02))
         arriving: list[bytes] = []

@@ -1,4 +1,4 @@
-"""A running lab for tests: who holds the group by the kernel's word, and bounded, named waits."""
+"""Helpers for tests on a running lab. The holder of a group is read from the kernel's gate."""
 
 import os
 import signal
@@ -20,7 +20,7 @@ def boottime_ns():
 
 
 class Running:
-    """The lab and what tests ask of it."""
+    """A running lab, with the queries that tests make about it."""
 
     def __init__(self, lab):
         self.lab = lab
@@ -30,7 +30,7 @@ class Running:
         return tuple(self.lab.gateways)
 
     def announces(self, node):
-        """The kernel's gate of the node lets its virtual MAC speak now."""
+        """Return True if the node's gate currently lets its virtual MAC send."""
         try:
             gate = GateReader.open(self.lab.paths(node))
         except StateError:
@@ -62,7 +62,7 @@ class Running:
         return answer
 
     def damped(self, node):
-        """Why a node damps others, or itself."""
+        """Return the reason for each damping that the node applies to a peer or to itself."""
         return [each.why for each in self.leased(node).damped]
 
     def group(self, node):
@@ -72,6 +72,7 @@ class Running:
         return self.group(node).epoch
 
     def thaw(self):
+        """Send SIGCONT to every process of every node."""
         for node in self.lab.config.nodes:
             for pid in self.lab.all_pids(node):
                 os.kill(pid, signal.SIGCONT)
@@ -84,7 +85,7 @@ class Running:
         self.lab.wait_ready(timeout_s)
 
     def run(self, where, *argv, timeout_s=60.0):
-        """Run a command on a host of the lab; its exit status and both outputs."""
+        """Run a command on a lab host, and return its exit status and combined output."""
         process = self.lab.spawn(
             where, [str(part) for part in argv], stdout=-1, stderr=-2, text=True
         )
@@ -93,7 +94,7 @@ class Running:
 
 
 def in_force(cluster, *voters):
-    """Every node acts in the set of these voters, and none is on its way."""
+    """Wait until every node uses exactly these voters and has no change pending."""
     wanted = sorted(cluster.lab.config.nodes[name].id for name in voters)
     for node in cluster.lab.config.nodes:
         wait_for(
@@ -107,7 +108,7 @@ def in_force(cluster, *voters):
 
 
 def big_policy(cluster, rules):
-    """The lab's policy behind `rules` more rules."""
+    """Return the lab's policy with `rules` additional rules in front."""
     policy = (cluster.lab.config_file.parent / "policy.yaml").read_text()
     assert "\nrules:\n  - " in policy
     first = ip_address("198.18.0.0")
@@ -119,5 +120,5 @@ def big_policy(cluster, rules):
 
 
 def run(lab, drill, variant):
-    """The run that counts."""
+    """Run a drill with retries, and return the last result."""
     return [*run_with_retry(lab, drill, variant, lambda _text: None)][-1]

@@ -1,4 +1,4 @@
-"""The same packets through an original ruleset and through its import."""
+"""Send the same packets through an original ruleset and through the policy imported from it."""
 
 import re
 from contextlib import suppress
@@ -12,14 +12,14 @@ USUAL_PORTS = [22, 53, 80, 443, 4444]
 
 
 class Fate(NamedTuple):
-    """`place`: where a first packet has gone, or dropped, or rejected."""
+    """The outcome of a flow's first packet. `place` is where it went, "dropped" or "rejected"."""
 
     place: str
     source: str = ""
     destination: str = ""
     port: int = 0
     answered: bool = False
-    """Whether the answer comes back, from whom was asked."""
+    """Whether the reply comes back from the address that the packet was sent to."""
     changeable: str = ""
 
 
@@ -38,8 +38,10 @@ def fate(router, packet):
 
 
 def compare(old, new, packets):
-    """(packet, its fate in the original, in the import). That a VIP rejects silently is allowed
-    for, and nothing else."""
+    """Yield (packet, fate in the original, fate in the import) for each packet.
+
+    One difference is tolerated: a VIP may drop a packet that the original rejects.
+    """
     for packet in packets:
         was = fate(old, packet)
         before = new.counter("inet test local") if was.place == "rejected" else None
@@ -54,7 +56,7 @@ def compare(old, new, packets):
 
 
 def _spoken_of(text):
-    """Addresses and ports that a text names, and their neighbours."""
+    """Return the addresses and ports that a text mentions, and values next to them."""
     hosts = []
     for word in re.findall(r"\d+\.\d+\.\d+\.\d+(?:/\d+)?|[\da-f]+:[\da-f:]+(?:/\d+)?", text):
         with suppress(ValueError):
@@ -67,7 +69,10 @@ def _spoken_of(text):
 
 
 def drawn_packets(rng, text, addresses, cluster, families, count):
-    """Most aim at some line of the ruleset. None has a forged source, or a node's own address."""
+    """Yield `count` random packets, most of them aimed at a line of the ruleset.
+
+    No packet has a spoofed source or uses a node's own address.
+    """
     own = {a.ip: place for place, some in addresses.items() for a in some}
     nets = {
         a.network: place
@@ -115,7 +120,7 @@ def drawn_packets(rng, text, addresses, cluster, families, count):
         port, source_port = (
             (port, source_port) if protocol in (6, 17) else (0, source_port * (protocol != 50))
         )
-        # Whatever is translated, none is taken for a later packet of another.
+        # Keep the flows distinct even after NAT, so that no packet matches an earlier flow.
         flow = (protocol, frozenset((port, source_port)), source if protocol == 50 else None)
         if flow not in flows:
             flows.add(flow)

@@ -1,8 +1,8 @@
-"""Calls by SIPp (Debian sip-tester) across the two gateways of `helper_world`.
+"""SIP calls made with SIPp (Debian package sip-tester) across the gateways of `helper_world`.
 
-Caller and callee each send RTP of their own, one begins before the other. A call is frozen by
-SIGSTOP between its answer and its first RTP, so that the fault falls there however slow the
-machine is. What arrives is counted by nft at the two ends, not by what SIPp says.
+Caller and callee each send RTP, starting at different times. A call is frozen with SIGSTOP between
+its answer and its first RTP packet, so the fault happens there however slow the machine is. nft
+counters at both ends count what arrives; SIPp's own statistics are not used.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from tests.support.helper_fixture import INSIDE, OUTSIDE, VIP, HelperWorld
 from tests.support.waiting import wait_for
 
 RTP_PACKETS_MIN = 10
-"""200 ms of it; each end sends some 500 ms."""
+"""200 ms of RTP. Each end sends about 500 ms."""
 CALLEE_PORT, CALLER_PORT = 6000, 7000
 CALLEE_WAITS_MS = 1200
 CALLER_WAITS_MS = {("snat", 4): 900, ("dnat", 4): 1600, ("snat", 6): 1600, ("dnat", 6): 900}
-"""From the ACK to the first RTP: some callers speak before the callee, some after it."""
+"""The delay from the ACK to the first RTP packet. Some callers start before the callee."""
 
 SDP = """v=0
 o=user 1 1 IN IP[media_ip_type] [media_ip]
@@ -91,7 +91,7 @@ def callee(folder):
 
 
 def telephone():
-    """Registers for ten minutes."""
+    """Return a SIPp scenario that registers for ten minutes."""
     contact = "\nContact: <sip:phone@[local_ip]:[local_port]>\nExpires: 600"
     return _scenario(
         _request("REGISTER", "sip:[remote_ip]", 1, contact, again=True),
@@ -113,7 +113,7 @@ def _bracketed(address):
 
 @dataclass
 class Sipp(AbstractContextManager["Sipp"]):
-    """SIPp processes of one world; `folder` holds their scenarios and logs."""
+    """The SIPp processes of one test. `folder` holds their scenarios and logs."""
 
     world: HelperWorld
     folder: Path
@@ -146,8 +146,11 @@ class Sipp(AbstractContextManager["Sipp"]):
         return process
 
     def call(self, translation, version, *, tcp=False):
-        """Over TCP the ACK comes late, and is rewritten when nobody looks for the sake of an
-        expectation any more."""
+        """Start a callee and a caller.
+
+        Over TCP the ACK is delayed, so that it is rewritten after syncd has stopped looking up the
+        flow because of its expectation.
+        """
         world, snat = self.world, translation == "snat"
         near, far = (world.inside, world.outside) if snat else (world.outside, world.inside)
         own, there = (INSIDE, OUTSIDE) if snat else (OUTSIDE, INSIDE)
@@ -165,7 +168,9 @@ class Sipp(AbstractContextManager["Sipp"]):
         wait_for(f"SIPp on {host} port {port}", bound)
 
     def signal(self, number, latest=0):
-        """To the latest so many, or to all."""
+        """Send a signal to the `latest` most recently started processes, or to all if that is
+        0.
+        """
         for process in self.running[-latest:]:
             if process.poll() is None:
                 process.send_signal(number)
@@ -178,7 +183,7 @@ class Sipp(AbstractContextManager["Sipp"]):
         return "\n".join(texts)[-2000:]
 
     def rtp(self):
-        """Packets that arrived, by end, family and port."""
+        """Return the number of RTP packets received, by end, family and port."""
         found: dict[str, int] = {}
         for name, space in (("inside", self.world.inside), ("outside", self.world.outside)):
             listed: dict[str, list[dict[str, Any]]] = json.loads(

@@ -1,11 +1,14 @@
-"""hafwd with other programs in place of its children and workers: `python stub_node.py ROLE ...`.
+"""hafwd with stubs in place of its children and workers: `python stub_node.py ROLE ...`.
 
-The stand-ins are as honest as hafwd can tell: the daemons hold the real lock, bind the real
-socket and answer with real messages. A folder named by HAFW_STUBS steers them: the file
-``setup.error`` or ``policy.error`` makes that worker fail with its text, ``policy.hold`` makes a
-load wait (10 s at most) while it exists, ``policy.foreign`` lists others' chains, ``down`` says
-that an interface is, ``tables`` is the kernel's nftables, ``forwarding`` its sysctl, and every
-run of a worker adds a line to ``runs``.
+hafwd cannot tell the stubs from the real programs: the daemons hold the real lock, bind the real
+socket and send real messages. Files in the directory HAFW_STUBS control them:
+
+- ``setup.error``, ``policy.error``: that worker fails with the file's text.
+- ``policy.hold``: a policy load waits while the file exists, for at most 10 s.
+- ``policy.foreign``: lists the chains of other programs.
+- ``down``: an interface is reported as down.
+- ``tables``, ``forwarding``: stand for the kernel's nftables and its forwarding sysctl.
+- ``runs``: gets a line for every run of a worker.
 """
 
 import json
@@ -134,7 +137,7 @@ def daemon(role, paths):
         bound.bind(str(address))
         while True:
             datagram, sender = bound.recvfrom(65536)
-            # Who asked while this process was stopped is gone by now.
+            # A client that asked while this process was stopped may be gone.
             with suppress(FileNotFoundError, ConnectionRefusedError):
                 if isinstance(decode_leased(datagram), StatusRequest):
                     answer = leased_status() if role == "leased" else syncd_status()
@@ -152,7 +155,7 @@ def raftd(paths):
         listening.bind(str(paths.raftd_socket))
         listening.listen()
         listening.settimeout(1.0)
-        while STUBS.exists():  # Started while its test ended: nobody knows its pid.
+        while STUBS.exists():  # Exit with the test, which may not know this pid.
             try:
                 connection, _ = listening.accept()
             except TimeoutError:

@@ -20,7 +20,7 @@ from sync.wire.flow_hash import FlowHash
 
 GROUP = 1
 HASHES = FlowHash(bytes(range(1, 33)))
-"""Of every registry in these tests."""
+"""The flow hash of every registry in these tests."""
 CONFIRMED, REPLIED, ASSURED = 0x08, 0x0A, 0x0E
 OPENING = TcpState(1, 0x03, 0, 7, 0)
 ESTABLISHED = TcpState(3, 0x23, 0x23, 7, 7)
@@ -46,7 +46,7 @@ def tcp(port=1, *, owner=1, state=ESTABLISHED, status=ASSURED):
 
 
 def reborn(entry):
-    """Another flow over the same original tuple."""
+    """Return a different flow with the same original tuple."""
     return replace(entry, reply=replace(entry.reply, dport=entry.reply.dport ^ 0x55))
 
 

@@ -1,10 +1,10 @@
-"""Real syncds in namespaces of their own, two sync links, and a leased that the test plays.
+"""Real syncds in their own namespaces, with two sync links and a fake leased.
 
     gw1, gw2 (, gw3) -- sync0, sync1 (, lan0) -- a switch namespace with a bridge for each
 
-A segment is built where a test wants it (`lan`; its number is `LAN`). Flows are put into the
-holder's table as a policy would have made them. The test says who holds the group and reads what
-syncd tells leased. The flows and the gateways (`syncd_flows`, `syncd_gateway`) come with it.
+The segment `lan` is built only on request; its link number is `LAN`. The test puts flows into the
+holder's table, decides who holds the group, and reads what syncd reports to leased. See
+`syncd_flows` for the flows and `syncd_gateway` for the gateways.
 """
 
 import os
@@ -19,7 +19,7 @@ from tests.support.syncd_gateway import Gateway
 from tests.support.waiting import wait_for
 
 LAN = 2
-"""Among the links of a world."""
+"""The link number of the segment `lan`."""
 LAN4, LAN6 = "192.0.2.{n}/24", "2001:db8:1::{n}/64"
 
 CONFIG = """
@@ -73,7 +73,7 @@ class World:
             gateway.wait_answers()
 
     def lead(self, number, counter, *, contiguous=False):
-        """`number` holds the group under a new epoch and all know it."""
+        """Tell all gateways that gateway `number` holds the group under a new epoch."""
         for gateway in self.gateways:
             if gateway.number == number:
                 gateway.hold(counter, contiguous=contiguous)
@@ -81,7 +81,7 @@ class World:
                 gateway.follow(counter, number)
 
     def wait_equal(self, one, other, timeout_s=10.0):
-        """The tables hold the same flows with the same translation, status and TCP state."""
+        """Wait until two gateways have the same flows, with equal NAT, status and TCP state."""
 
         def view(gateway):
             return {
@@ -111,7 +111,7 @@ class World:
         self._rule(link, "")
 
     def drop(self, link, which):
-        """Drop the link's frames that an nft expression chooses."""
+        """Drop the link's frames that match an nft expression."""
         self._rule(link, which)
 
     def _rule(self, link, which):
@@ -131,8 +131,11 @@ class World:
 
 @contextmanager
 def syncd_world(folder, count=2, *, sync="", lan="", wan=False):
-    """`count` gateways, their syncds not started yet. `lan`: build that segment, with these
-    addresses (`LAN4` or `LAN6`); `wan`: the other one too."""
+    """Yield a cluster of `count` gateways whose syncds are not started.
+
+    `lan` builds that segment with the given addresses (`LAN4` or `LAN6`). `wan` builds that
+    segment too.
+    """
     prefix = f"hafw-t-sync-{os.getpid()}"
     switch = f"{prefix}-sw"
     names = [f"{prefix}-gw{number}" for number in range(1, count + 1)]

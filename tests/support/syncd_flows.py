@@ -1,4 +1,6 @@
-"""Flows as a policy would have made them, of every kind that syncd replicates."""
+"""Conntrack entries as a policy would create them, for every kind of flow that syncd
+replicates.
+"""
 
 from dataclasses import replace
 from ipaddress import ip_address
@@ -23,7 +25,7 @@ ESTABLISHED = TcpState(3, 0x23, 0x23, 7, 7)
 
 
 def flow(number, *, v6=False, proto=IPPROTO_TCP, owner=1, dnat=False, group=1):
-    """Flow `number`: SNAT to the VIP, or DNAT from the VIP to a host inside."""
+    """Return flow `number`: SNAT to the VIP, or DNAT from the VIP to an inside host."""
     host = ip_address(f"2001:db8:1::{number >> 14:x}" if v6 else f"192.0.2.{10 + (number >> 14)}")
     port = 20_000 + (number & 0x3FFF)
     family, vip = (AF_INET6, VIP6) if v6 else (AF_INET, VIP4)
@@ -40,7 +42,7 @@ def flow(number, *, v6=False, proto=IPPROTO_TCP, owner=1, dnat=False, group=1):
 
 
 def mixed(count, *, owner=1, first=0):
-    """Flows of every kind: TCP and UDP, SNAT and DNAT, IPv4 and IPv6."""
+    """Return flows of every kind: TCP and UDP, SNAT and DNAT, IPv4 and IPv6."""
     return [
         flow(
             number,

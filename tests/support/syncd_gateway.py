@@ -1,4 +1,4 @@
-"""One gateway of a `syncd_world`: its namespace, its syncd, and the leased that the test plays."""
+"""One gateway of a `syncd_world`: its namespace, its syncd and a fake leased."""
 
 import itertools
 import os
@@ -47,7 +47,7 @@ def epoch(counter, node_id):
 
 
 class Gateway:
-    """One node: its namespace, its syncd, and the leased that the test plays for it."""
+    """One node: its namespace, its syncd and a fake leased that the test controls."""
 
     def __init__(self, number, space, config, environment):
         self.number = number
@@ -95,7 +95,7 @@ class Gateway:
         assert self.process is not None
         self.process.send_signal(number)
         if number == SIGSTOP:
-            # A process that waits for a CPU still hears what comes until it has one, and stops.
+            # Wait for the stop. Until the process is scheduled, it can still receive input.
             os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def stop(self, number=SIGTERM):
@@ -139,6 +139,7 @@ class Gateway:
                     raise AssertionError(message)
 
     def say(self, role):
+        """Send a role to syncd, and keep repeating it as leased does."""
         self.role = role
         self._say_role()
 
@@ -167,7 +168,7 @@ class Gateway:
 
     @property
     def reason(self):
-        """Why syncd says it is not synced; empty if it is, or says nothing yet."""
+        """The reason why syncd is not synced, or "" if it is synced."""
         return self.beacons[-1].reasons.get(1, "") if self.beacons else "no beacon yet"
 
     def wait_synced(self, timeout_s=15.0):
@@ -186,7 +187,7 @@ class Gateway:
         )
 
     def status(self, timeout_s=2.0):
-        address = self.paths.run / f"t{next(_numbers)}"  # A path of at most 107.
+        address = self.paths.run / f"t{next(_numbers)}"  # A socket path is limited to 107 bytes.
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
             sock.bind(str(address))
             sock.settimeout(timeout_s)
@@ -211,7 +212,7 @@ class Gateway:
     # -- the kernel
 
     def put(self, entries):
-        """As if packets had made them: by a socket that is not syncd's."""
+        """Create conntrack entries as traffic would, through a socket that is not syncd's."""
         codes = self.kernel.execute([build_create(entry, pristine=False) for entry in entries])
         assert not any(codes), codes
 
@@ -226,12 +227,12 @@ class Gateway:
         assert not any(codes), codes
 
     def table(self):
-        """Without the sentinels of who holds a group."""
+        """Return the conntrack entries by key, without the holder's sentinel entries."""
         found = {entry.key: entry for chunk in self.kernel.dump() for entry in chunk}
         return {key: entry for key, entry in found.items() if key not in SENTINELS.values()}
 
     def listed(self):
-        """conntrack(8)'s view, without what may differ between owner and replica."""
+        """Return the lines of conntrack(8), without the fields that may differ on a replica."""
         lines = set()
         for family in ("ipv4", "ipv6"):
             text = inside(self.space, "conntrack", "-L", "-f", family, "-o", "extended")

@@ -1,8 +1,7 @@
-"""Routers whose devices are TAP files: a plain one for an original ruleset, and a gateway.
+"""Routers with TAP devices: a plain router for an original ruleset, and a hafw gateway.
 
-The kernel carries a frame that is written to a TAP all its way before the write returns. So what
-is not there afterwards was dropped, and nobody has to wait for it. There are no neighbours to
-find: the devices do without ARP.
+The kernel processes a frame written to a TAP completely before the write returns. A packet that
+has not arrived by then was dropped, so no test has to wait. ARP is off on all devices.
 """
 
 import fcntl
@@ -44,7 +43,7 @@ ECHO = {4: (8, 0), 6: (128, 129)}
 
 
 class Packet(NamedTuple):
-    """`place`: a segment or device that it comes from or has gone to, or self."""
+    """A test packet. `place` is the segment or device where it enters or leaves, or "self"."""
 
     place: str
     source: str
@@ -71,11 +70,14 @@ class Packet(NamedTuple):
         return ip_frame(*ends, self.protocol, text)
 
     def back(self):
+        """Return the reply to this packet."""
         ports = (self.source_port, self.port) if self.protocol in (6, 17) else self[4:]
         return Packet(self.place, self.destination, self.source, self.protocol, *ports)
 
 
 class Seen(NamedTuple):
+    """A packet that a router emitted or received, with its IP header and payload."""
+
     packet: Packet
     head: bytes
     text: bytes
@@ -89,7 +91,7 @@ class Seen(NamedTuple):
 
     @property
     def changeable(self):
-        """Type of service, hops, segment size."""
+        """Return the type of service, hop limit and MSS, in hex."""
         hops = self.head[8:9] if self.packet.family == 4 else self.head[7:8]
         return (
             self.head[:2] + hops + (self.text[22:24] if self.packet.protocol == 6 else b"")
@@ -107,7 +109,7 @@ def seen(place, source, destination, protocol, head, text):
 
 class Router:
     def __init__(self, stack, devices):
-        """`devices`: their names by place."""
+        """Create the router. `devices` maps each place to a device name."""
         self.stack, self.space = stack, stack.enter_context(empty_namespace())
         self.taps, self._sockets, self._own = {}, [], {}
         with entered(self.space):
@@ -153,7 +155,7 @@ class Router:
         self.run("ip", "-b", "-", text="\n".join(lines) + "\n")
 
     def listen_to_log(self):
-        """To group 2, each packet at once (nfnetlink_log.h), and to traces."""
+        """Subscribe to nft traces, and to log group 2 without batching (nfnetlink_log.h)."""
         with entered(self.space):
             self._log = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER)
         self.stack.enter_context(self._log).bind((0, 1 << 8))  # NFNLGRP_NFTRACE
@@ -170,13 +172,13 @@ class Router:
         return int(re.search(r"packets (\d+)", self.nft.text_cmd(f"list counter {name}", name))[1])
 
     def send(self, packet, frame=None):
-        """All that comes of it."""
+        """Send a packet, and return all packets that result from it."""
         frame = frame or packet.frame()
         self.arrived()
         if packet.place != "self":
             os.write(self.taps[packet.place], frame)
         else:
-            with suppress(PermissionError):  # So a drop is told to the sender.
+            with suppress(PermissionError):  # A local sender sees a drop as EPERM.
                 self._own[packet.family].sendto(frame[14:], (packet.destination, 0))
         return self.arrived()
 
@@ -208,7 +210,7 @@ def _routes(device):
 
 
 def addresses_of(cluster, tunnels):
-    """What a single router has in the cluster's place, by segment and device."""
+    """Return the addresses, by segment or device, of a single router that replaces the cluster."""
     (group,), node = cluster.groups.values(), cluster.nodes["gw1"]
     found = {place: [*map(ip_interface, own)] for place, own in tunnels.items()}
     for name, port in node.segments.items():
@@ -229,7 +231,7 @@ def addresses_of(cluster, tunnels):
 
 @contextmanager
 def plain_router(devices, addresses):
-    """The rest of the world is behind wan."""
+    """Yield a router with these devices and addresses, and default routes through wan."""
     with ExitStack() as stack:
         router = Router(stack, devices)
         router.ip(
@@ -242,7 +244,10 @@ def plain_router(devices, addresses):
 
 @contextmanager
 def gateway(cluster, tunnels=None):
-    """gw1 while it is ACTIVE, without a policy. `tunnels`: the addresses of its `devices`."""
+    """Yield a router set up like an ACTIVE gw1 without a policy.
+
+    `tunnels` gives the addresses of the cluster's `devices`.
+    """
     (group,), node = cluster.groups.values(), cluster.nodes["gw1"]
     devices = {name: port.device for name, port in (node.segments | cluster.devices).items()}
     lines = []

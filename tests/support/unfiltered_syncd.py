@@ -1,4 +1,4 @@
-"""A syncd whose kernel takes no socket filter: what must be an alarm, and nothing worse."""
+"""A syncd whose kernel refuses socket filters. It must raise an alarm and keep working."""
 
 import errno
 

@@ -1,4 +1,4 @@
-"""Every wait is bounded and named."""
+"""Wait for a condition, with a timeout and a description for the failure message."""
 
 import time
 
@@ -6,7 +6,10 @@ from hafw.lab.timeouts import IdleTimeout
 
 
 def wait_for(what, claim, timeout_s=10.0):
-    """The first true answer of `claim`. `what`: in words, or what makes them when it fails."""
+    """Poll `claim` and return its first true result, or raise AssertionError on timeout.
+
+    `what` describes the condition. It is a string, or a function that is called on failure.
+    """
     patience = IdleTimeout(timeout_s)
     while not (answer := claim()):
         if patience.is_over:

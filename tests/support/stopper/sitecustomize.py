@@ -1,4 +1,4 @@
-"""Loaded by Python at start when this folder is on PYTHONPATH: hafw-leased stops at a step.
+"""Stop hafw-leased at a chosen step. Python loads this file if its directory is on PYTHONPATH.
 
 The file ``<run>/stop-at`` names a step of the renewal; when the lease loop comes to it, the file
 is emptied and the process sends itself SIGSTOP right there, as a scheduler, a hypervisor or a
