@@ -1,9 +1,9 @@
-"""`stream_world` with a segment beside the links, which stay dead when the calm comes.
+"""The stream simulation with a segment as a fallback for sync links that stay dead.
 
-Real, beside the cores of the stream, is `sync.peers.detour`. A segment that loses like a link
-carries what the detours say; probes go over it and over the links twice a second, and over it when
-a detour doubts a peer. The seed draws which links are dead in the end: all, all in one direction,
-or those of one node; and whether a node starts anew then. Liveness is demanded all the same.
+`sync.peers.detour` is real, like the stream's cores. The segment is as lossy as a link and carries
+what the detours route over it. Probes use the segment and the links twice a second, and the
+segment again when a detour doubts a peer. The seed chooses which links stay dead (all, all in one
+direction, or those of one node) and whether a node restarts then. Liveness is still required.
 """
 
 from sync.peers.detour import Detour, segment_name
@@ -13,19 +13,19 @@ from tests.simulation.stream_world import BEACON_S, TURBULENT_S, StreamWorld
 LAN = segment_name("lan")
 RESTART_IN_THE_CUT = 0.3
 _SEGMENT = 99
-"""As the number of a link."""
+"""The link number that stands for the segment."""
 
 
 class DetourWorld(StreamWorld):
-    """`detour`: the core under test; a planted mistake replaces it."""
+    """A StreamWorld with a segment. `detour` is the core under test, or a faulty replacement."""
 
     def __init__(self, seed, *, detour=Detour):
         super().__init__(seed)
         self._core = detour
         self._detours: dict[int, Detour] = {}
-        """By session: a restarted syncd has another."""
+        """Detours by session, so that a restarted syncd gets a new one."""
         self._deaf: dict[tuple[int, int], list[int]] = {}
-        """Session and seq of a beacon -> whom its sender does not hear over links."""
+        """For each beacon's (session, seq), the peers that its sender does not hear over links."""
         self.dead = self.rng.choice(("all", "one way", "one node"))
 
     def detour_of(self, node):
@@ -90,7 +90,7 @@ class DetourWorld(StreamWorld):
         )
 
     def _note(self, link, node, datagram):
-        """The rules of `sync.peers.inbox`."""
+        """Pass a received beacon or probe to the detour, by the rules of `sync.peers.inbox`."""
         detour, sender = self.detour_of(node), datagram.sender
         way = LAN if link == _SEGMENT else "link"
         if node.stream.accepted_session(sender) != datagram.session:

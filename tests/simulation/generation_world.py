@@ -1,7 +1,7 @@
-"""Gateways that change their policy under drawn faults: the real cores, on a clock, a network, a
-Raft, disks and kernels that are made up. Every wait of a core is a moment at which it may die.
+"""A simulation of gateways that change their policy under random faults.
 
-The judges see kernels and what operators were told, nothing of the cores.
+The cores are real. The clock, network, Raft, disks and kernels are simulated. A core can be killed
+wherever it waits. The checkers see only the kernels and the results reported to operators.
 """
 
 import heapq
@@ -25,7 +25,7 @@ def pause(seconds):
 
 
 class Node:
-    """A `Machine`. Its tasks end when `life` changes."""
+    """A simulated gateway that implements `Machine`. Its tasks end when `life` changes."""
 
     def __init__(self, world, name):
         self.world, self.name = world, name
@@ -232,7 +232,7 @@ class World:
             self.done.add(pack)
 
     def round(self):
-        """Operators and faults at once; then all heals."""
+        """Run operators and faults concurrently, let the faults heal, and check the result."""
         rng, nodes = self.rng, list(self.nodes.values())
         old, new, self.done = nodes[0].kernel, set(), set()
         for _ in range(rng.choice((1, 1, 2))):

@@ -1,8 +1,8 @@
-"""A director and its owners, the real cores, on a network that loses, doubles and reorders.
+"""Real director and owner cores on a network that loses, duplicates and reorders messages.
 
-The kernels are modelled: which flows the director's dispatches to whom and until when, which
-entries an owner has, and how many packets of a flow each entry has seen. The checker sends
-packets. It knows nothing of the cores.
+The kernels are modelled: which flows the director dispatches to which owner and until when, which
+entries an owner has, and how many packets each entry has seen. The checker sends packets and knows
+nothing about the cores.
 """
 
 import heapq
@@ -32,17 +32,17 @@ FAULTS = [
 
 
 class WrongError(AssertionError):
-    """What must never happen."""
+    """A violated invariant of the hand-off."""
 
 
 class Node:
-    """An owner."""
+    """A simulated owner: its core and its kernel state."""
 
     def __init__(self, core):
         self.core = core
         self.replicas = set()
         self.windows = {}
-        """Flows whose entries are ready: the last packet seen, None before the first."""
+        """For each flow whose entry is ready, the last packet seen, or None before the first."""
         self.names = {}
         self.admits_until = self.cut_until = self.frozen_until = self.unfit_until = 0.0
         self.unlinked_until = 0.0
@@ -149,18 +149,22 @@ class World:
             setattr(node, f"{state}_until", until)
 
     def way(self, flow):
+        """Return the node that currently gets a flow's packets. Node 1 is the director."""
         owner = self.owner_of.get(self.numbers[flow], 1)
         return owner if self.now < self.deadlines.get(owner, 0) else 1
 
     def between(self, fault_rate):
-        """Any two things that happen: perhaps a fault, and a packet of each flow."""
+        """Between two events, possibly inject a fault, then send and check a packet of each
+        flow.
+        """
         if self.rng.random() < fault_rate:
             self.fault()
         for flow, last in self.packets.items():
             node = self.nodes.get(self.way(flow))
             if node is not None:
                 if not node.admits_until:
-                    continue  # It has died since it confirmed the flow: nobody can know yet.
+                    # The owner died after it confirmed the flow, which nobody can know yet.
+                    continue
                 if flow not in node.windows or self.now >= node.admits_until:
                     raise WrongError(f"flow {flow} is dispatched to a node without its entry")
                 if node.windows[flow] not in (None, last):
@@ -179,7 +183,7 @@ class World:
                 heapq.heappush(self.wire, (wakes, turn, name, session, word))
             elif not is_order:
                 self.direct(self.director.on_answer(name, word, now=self.now))
-            elif session == self.session:  # The inbox takes nothing of an earlier one.
+            elif session == self.session:  # The inbox drops messages of an earlier session.
                 self.own(name, node.core.on_order(1, session, word, now=self.now), word)
             self.between(fault_rate)
         for name, node in self.nodes.items():

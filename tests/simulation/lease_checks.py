@@ -1,7 +1,7 @@
-"""The checkers of the lease simulation: what may never be, judged by what leaves the nodes.
+"""The checkers of the lease simulation, which judge the nodes by their outputs.
 
-They look at gate stores in true time, at epochs that are logged with a lease that was won, and at
-releases on the wire. They know nothing of how the core decides.
+They see gate writes in true time, the epoch logged for each lease won, and releases on the wire.
+They know nothing about how the core decides.
 """
 
 from cluster.lease.events import OwnFaults, VoterRecord
@@ -31,11 +31,14 @@ FIRST_SET = 3
 
 
 class Judged:
-    """Nodes, the network between them, and what was seen of both."""
+    """The simulated nodes and network, with the history that the checkers need."""
 
     def __init__(self, rng, *, gateways, witnesses, spares=(), groups=1):
-        """`spares`: of them, those that are no voters at first. `groups`: one, or two with the
-        gateways in opposite orders."""
+        """Create the nodes.
+
+        `spares` are the nodes that are not voters at first. `groups` is 1, or 2 for a second group
+        with the gateways in reverse order.
+        """
         self.rng = rng
         self.now = 0
         self.network = Network()
@@ -45,7 +48,7 @@ class Judged:
         founders = tuple(node for node in self.everybody if node not in spares)
         self.founders = VoterSet(id=FIRST_SET, members=founders)
         self.asked_sets: dict[int, VoterSet] = {}
-        """The voter sets that were wanted, by number."""
+        """The voter sets that were requested, by id."""
         orders = (gateways, gateways[::-1])[:groups]
         self.lanes = {
             index: Lane(index, order)
@@ -63,30 +66,32 @@ class Judged:
         }
         for node in self.nodes.values():
             node.record = VoterRecord(self.founders)
-            if node.id in spares:  # Its cluster.yaml names all nodes, itself too.
+            if node.id in spares:  # A spare's cluster.yaml lists all nodes, including the spare.
                 file = VoterSet(id=FIRST_SET, members=self.everybody)
                 node.record = VoterRecord.newcomer(file)
         self.eras_lost = False
-        """Whether an era file was lost: epochs may then go back, leases may not overlap."""
+        """Whether an era file was lost. Epochs may then decrease, but leases must not overlap."""
         self.two_node = False
         self.stood = False
-        """Whether what Raft agreed on was said to anybody."""
+        """Whether any node has been given a placement from Raft."""
         self.trace: list[str] | None = None
 
     @property
     def takeovers(self):
-        """Of all groups: (true time, node, epoch)."""
+        """The takeovers of all groups, as (true time, node, epoch)."""
         return [one for lane in self.lanes.values() for one in lane.takeovers]
 
     def say(self, text):
+        """Add a line to the trace, if tracing is on."""
         if self.trace is not None:
             self.trace.append(f"{self.now / MS:10.3f}  {text}")
 
     def disturb(self, *nodes):
+        """Record that the nodes suffered a fault now, which relaxes the liveness checks."""
         for node in nodes:
             self.nodes[node].disturbed_at = self.now
 
-    # ---- what is so ---------------------------------------------------------------------------
+    # ---- queries ------------------------------------------------------------------------------
 
     def announces(self, node, group=GROUP):
         return node.gates[group].announces_until > self.now
@@ -101,14 +106,17 @@ class Judged:
         return node.gates[group].accepts_until > self.now
 
     def served_by(self, nodes):
-        """Whether each group has an ACTIVE node among `nodes`."""
+        """Return True if each group has an ACTIVE node among `nodes`."""
         return all(
             any(self.announces(self.nodes[node], group) for node in nodes) for group in self.lanes
         )
 
     def sets_in_play(self):
-        """The sets that nodes act in or may come to act in, those apart that are superseded by
-        one two above: nobody may have to rest on them."""
+        """Return the voter sets that nodes use or may come to use.
+
+        Sets that are two or more behind the newest are left out, because no lease may depend on
+        them.
+        """
         found = {}
         for node in self.nodes.values():
             acting = node.core.view.voters if node.core is not None else None
@@ -124,7 +132,7 @@ class Judged:
         return frozenset(voters.id for voters in self.sets_in_play())
 
     def are_majority(self, nodes):
-        """Whether those of `nodes` that may vote are a majority of every set in play."""
+        """Return True if those of `nodes` that may vote are a majority of every set in play."""
         voting = {node for node in nodes if self._remembers(self.nodes[node])}
         return all(
             len(voting.intersection(voters.members)) >= voters.majority
@@ -132,7 +140,7 @@ class Judged:
         )
 
     def voters_settled(self):
-        """Everybody acts in one set, and has no other one stored."""
+        """Return True if all running nodes use the same voters and none has a next set stored."""
         cores = [node.core for node in self.nodes.values() if node.core is not None]
         sets = {core.view.voters.members for core in cores}
         return len(sets) == 1 and all(core.voters.next is None for core in cores)
@@ -147,7 +155,7 @@ class Judged:
     # ---- checkers -----------------------------------------------------------------------------
 
     def note_release(self, node, envelope):
-        """`node` sends it. Whether a release to somebody is in it."""
+        """Check an envelope that `node` sends, and return True if it releases to a target."""
         found = False
         for message in envelope.messages:
             if type(message) is LeaseRelease and message.to:
@@ -158,7 +166,8 @@ class Judged:
                 if gate.given_to != message.to:
                     self._check_gift(node, message)
                 gate.given_to = message.to
-                if message.position is not None and not self.two_node:  # There it may ask nobody.
+                # A two-node target may ask no voter.
+                if message.position is not None and not self.two_node:
                     self._note_given(node, message.position, message)
         return found
 
@@ -167,7 +176,7 @@ class Judged:
         heir.given[release.group] = Given(release.epoch, position, kept_until, heir.process)
 
     def note_owed(self, sender, peer, envelope):
-        """`peer` hears it."""
+        """Record the position that `peer` must apply because it has received a release."""
         settled = self.now - 4 * LEASE_NS
         if peer.core is None:
             return
@@ -176,14 +185,18 @@ class Judged:
                 type(message) is LeaseRelease
                 and message.to == peer.id
                 and message.position is not None
-                and not peer.inbox  # Else it might be read after what opens the gate.
+                # A queued release might be read after the event that opens the gate.
+                and not peer.inbox
                 and max(peer.started_at, self.nodes[sender].started_at) < settled
             ):
                 owed = Owed(message.epoch, message.position, self.now, peer.process)
                 peer.owed[message.group] = owed
 
     def store(self, node, group, announce_ns, accept_ns, won):
-        """`node` stores deadlines in the gate. `won`: epoch and contiguity of what it won now."""
+        """Write a node's gate deadlines and run the safety checks.
+
+        `won` maps each group that the node has just won to the epoch and whether it is contiguous.
+        """
         gate, lane = node.gates[group], self.lanes[group]
         epoch, contiguous = won.get(group, (0, False)) if won is not NOT_WON else (0, False)
         if announce_ns == 0 and accept_ns and gate.announce_ns:
@@ -216,7 +229,7 @@ class Judged:
         )
 
     def _check_filtered(self, node):
-        """Who has been told that no policy is in its kernel lets nothing pass."""
+        """Check that a node does not open its gate after it was told that no policy is loaded."""
         if node.unfiltered and node.disturbed_at < self.now and not node.late:
             told = not any(type(event) is OwnFaults for event in node.inbox)
             if told and node.paused_until <= self.now:
@@ -232,19 +245,21 @@ class Judged:
                 gate = other.gates[group]
                 if not gate.given_to:
                     raise ViolationError(f"nodes {node.id} and {other.id} both accept, unplanned")
-                # Never renewed: what is left is within one lease of when announce was shut.
+                # Accept is never renewed, so it must end within one lease after announce closed.
                 if gate.accepts_until > gate.shut_at + other.lease_ns * 51 // 50:
                     raise ViolationError(f"node {other.id} accepts for longer than one lease")
 
     def _check_contiguous(self, node, lane, epoch, contiguous):
-        """Who calls its lease contiguous has won the one before, too, if perhaps too late."""
+        """Check that a node whose lease is contiguous also won the previous one, even if too
+        late.
+        """
         last_epoch, last = lane.won_last
         if contiguous and epoch > last_epoch and last != node.id and not self.eras_lost:
             raise ViolationError(f"node {node.id} calls its lease contiguous, after node {last}")
         lane.won_last = max(lane.won_last, (epoch, node.id))
 
     def _check_epoch(self, node, lane, epoch):
-        """Each opening has an epoch of its own, above all before."""
+        """Check that a gate opens under an epoch higher than all earlier ones."""
         if epoch <= lane.top_epoch and not self.eras_lost:
             raise ViolationError(
                 f"node {node.id} opened under {format_epoch(epoch)} after "
@@ -252,8 +267,10 @@ class Judged:
             )
 
     def _check_position(self, node, lane):
-        """The target of a planned move opens once it applied the old holder's stream up to the
-        release, unless it has waited for three leases in vain."""
+        """Check that a move's target has applied the old holder's stream before it opens.
+
+        The target may open without it after waiting for three leases.
+        """
         given = node.given.pop(lane.index, None)
         if given and given.epoch == lane.top_epoch and given.process == node.process:
             position = given.position
@@ -269,12 +286,14 @@ class Judged:
             raise ViolationError(f"node {node.id} opened before it applied {position}")
 
     def _check_gift(self, node, release):
-        """Who gives a group away by itself does not give it to a node whose far side has been
-        silent for long, too, or two nodes with dead upstreams would hand it to and fro."""
+        """Check that a holder does not volunteer a group to a node whose upstream is long dead.
+
+        Otherwise two nodes with dead upstreams would pass the group back and forth.
+        """
         group, calm_from = release.group, self.now - CALM_NS
         target, lane = self.nodes[release.to], self.lanes[group]
         if (
-            lane.moved_at  # Who was asked for a move may begin it long after.
+            lane.moved_at  # A requested move may begin long after the request.
             or node.segments_down
             or not node.syncd_up
             or max(target.unanswered_at, target.disturbed_at, node.disturbed_at) > calm_from
@@ -285,18 +304,18 @@ class Judged:
             raise ViolationError(f"node {node.id} gave {group} to {target.id}, no better off")
 
     def look(self):
-        """Ask at every instant that matters."""
+        """Run the periodic checks."""
         self.check_kept()
         self.check_better()
 
     def check_kept(self):
-        """A lease may not end while its holder and a majority are well, nor for a move that waits.
+        """Check that no lease ends while its holder and a majority are healthy, even if a move
+        waits.
 
-        Judged only if they, and the network between all, have been undisturbed for long, and
-        nobody has shut its gate to hand the group over. A slow disk is no excuse, nor is what
-        happens to the other nodes' processes. A voter that was still silent when the lease was
-        won must be able to carry it on if disks are quick: a new claim needs its era, and eras
-        need disks. So does one that had not written its era then.
+        The check applies only if those nodes and the whole network have long been undisturbed, and
+        no node has closed its gate for a hand-over. A slow disk is no excuse, nor is a fault in
+        another node's process. A voter that was in its restart wait when the lease was won, or had
+        not yet written its era, counts only if disks are fast: a new claim needs an era on disk.
         """
         calm_from, network = self.now - CALM_NS, self.network
         for lane in self.lanes.values():
@@ -308,20 +327,20 @@ class Judged:
             return
         for lane in self.lanes.values():
             if lane.lost_in is None or not self._numbers_in_play() <= lane.lost_in:
-                continue  # It is held, or a set came later: that one could not have kept it.
+                continue  # The group is held, or a newer voter set could not have kept it.
             gates = [node.gates[lane.index] for node in self.nodes.values()]
             if not any(gate.shut_at > calm_from for gate in gates):
                 self._check_lost(lane, calm_from)
 
     def _check_lost(self, lane, calm_from):
-        """Nobody holds the group."""
+        """Raise if the group has no holder although its last holder and a majority are healthy."""
         won_at, era = lane.takeovers[-1][0] if lane.takeovers else 0, epoch_era(lane.top_epoch)
         quick = all(
             node.disk_ns <= 50 * MS and node.disk_slow_until < self.now
             for node in self.nodes.values()
         )
         if not quick and self.asked_sets:
-            return  # Who cannot store the next voter set in time is left behind in the old one.
+            return  # A node that cannot store the next voter set in time stays in the old one.
         calm = [
             node.id
             for node in self.nodes.values()
@@ -335,17 +354,16 @@ class Judged:
             raise ViolationError(f"node {lane.holder} lost its lease, and {calm} are well")
 
     def check_better(self):
-        """A holder that cannot forward, or whose far side is silent, gives the group to a node
-        that is better off.
+        """Check that a holder that cannot forward, or has no upstream, yields to a healthier node.
 
-        Judged only if all nodes and the network have been undisturbed for long, and longer than
-        the checks of two nodes may differ.
+        The check applies only if all nodes and the network have been undisturbed for long, and for
+        longer than two nodes' upstream checks may disagree.
         """
         calm_from, network = self.now - CALM_NS - UPSTREAM_NS, self.network
         if self.network_disturbed_at > calm_from or network.loss or network.slow or network.cut:
             return
         if self.stood or all(node.faults == OwnFaults() for node in self.nodes.values()):
-            return  # Somebody may be in maintenance; or nobody is worse off.
+            return  # A node may be in maintenance, or no node has a fault.
         for node in self.nodes.values():
             if (
                 node.core is None
@@ -380,18 +398,19 @@ class Judged:
         return lacks or any(at == group for at, _ in node.unanswered)
 
     def _check_synced(self, node, lane):
-        """An unsynced node may not take a group that a synced one could have taken.
+        """Check that an unsynced node does not take a group that a synced node could have taken.
 
-        Judged only where nobody can argue: this node, the synced one and enough voters for a
-        majority, the network between them and what their syncds say, have been undisturbed for
-        as long as the rule gives a synced candidate, and a restart's wait.
+        The check applies only in clear cases. Both nodes, a majority of voters, the network and
+        their syncds must have been undisturbed for a synced candidate's head start plus the
+        restart wait.
         """
         calm_from = self.now - CALM_NS
         if node.synced or node.id == lane.holder or self.network_disturbed_at > calm_from:
             return
         if lane.forced_at > calm_from - FORCE_MS * MS:
             return
-        cut = {end for pair in self.network.cut for end in pair}  # Cut for longer than that.
+        # These cuts are older than calm_from.
+        cut = {end for pair in self.network.cut for end in pair}
         calm = [
             other.id
             for other in self.nodes.values()

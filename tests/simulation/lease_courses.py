@@ -1,5 +1,7 @@
-"""Courses of events that lead to one planted mistake each, where faults that are drawn one by one
-would need hundreds of schedules. The right code stands them all."""
+"""Scripted fault scenarios, each of which exposes a planted mistake.
+
+Independent random faults would need hundreds of schedules to do so. Correct code passes them all.
+"""
 
 from cluster.lease.proposer import ClaimPhase
 from hafw.config.model import VoterSet
@@ -17,14 +19,14 @@ from tests.simulation.lease_voter_faults import VoterFaults
 
 
 class Courses(VoterFaults):
-    """Kinds of faults like any other; some have their place in a schedule only once."""
+    """Scenarios that are scheduled like any other fault. Some run only once per schedule."""
 
     played = False
 
-    # ---- who hears whom -------------------------------------------------------------------------
+    # ---- partitions -----------------------------------------------------------------------------
 
     def _only_heard(self, pairs):
-        """From now on no datagram arrives but on the way of these (from, to)."""
+        """Drop all datagrams from now on, except in the given (from, to) directions."""
         world = self.world
         if self.mended:
             return
@@ -34,15 +36,15 @@ class Courses(VoterFaults):
         world.say(f"heard are {sorted(pairs)} alone")
 
     def _part(self, *sides):
-        """From now on nodes hear those of their own side alone; who is on none hears nobody."""
+        """Partition the nodes into the given sides. A node on no side is isolated."""
         self._only_heard({(a, b) for side in sides for a in side for b in side if a != b})
 
     def _unheard(self, node, for_ns):
-        """Nobody hears the node; it hears everybody."""
+        """Drop everything that the node sends for `for_ns`. The node still receives."""
         self._cut_for({(node.id, other) for other in self.world.nodes if other != node.id}, for_ns)
 
     def _when(self, claim, action, within_ns):
-        """Do it as soon as `claim` says so, if it ever does."""
+        """Call `action` with the first true result of `claim`, polling for at most `within_ns`."""
         world, until = self.world, self.world.now + within_ns
 
         def look():
@@ -57,12 +59,12 @@ class Courses(VoterFaults):
         look()
 
     def _holder(self, group=GROUP):
-        """Who announces the group now; None: nobody."""
+        """Return the node that announces the group, or None."""
         nodes = self.world.nodes.values()
         return next((node for node in nodes if self.world.announces(node, group)), None)
 
     def _claiming(self, phase):
-        """Who has a claim in that phase; None: nobody."""
+        """Return a node that has a claim in the given phase, or None."""
         for node in self.world.nodes.values():
             claim = node.core and node.core.groups[GROUP].proposer.claim
             if claim and claim.phase is phase:
@@ -70,7 +72,7 @@ class Courses(VoterFaults):
         return None
 
     def _begin_anew(self):
-        """All nodes lose their power and start at once. Whether this is the first time."""
+        """Power-cycle all nodes and return True, unless a scenario has already run."""
         if self.played:
             return False
         self.played = True
@@ -82,7 +84,9 @@ class Courses(VoterFaults):
     # ---- leases ---------------------------------------------------------------------------------
 
     def _isolate_slow_holder(self):
-        """The holder's clock is as slow as any may be, the others' are as fast."""
+        """Make the holder's clock as slow and the others' as fast as allowed, then mute the
+        holder.
+        """
         world, holder = self.world, self._holder()
         if holder is None:
             return
@@ -97,7 +101,7 @@ class Courses(VoterFaults):
         world.at(world.now + LEASE_NS, cut)
 
     def _as_it_asks(self, action):
-        """Do it to the holder while it waits for the answers to a renewal."""
+        """Call `action` on the holder while it waits for the replies to a renewal."""
         holder = self._holder()
         if holder is None:
             return
@@ -110,7 +114,7 @@ class Courses(VoterFaults):
         self._when(asks, lambda _: action(holder), 2 * HEARTBEAT_NS)
 
     def _answers_late(self):
-        """The holder is paused between what it asks for and the answers; it is heard no more."""
+        """Pause and mute the holder between a renewal request and its replies."""
 
         def pause(holder):
             self._unheard(holder, 3 * LEASE_NS)
@@ -119,7 +123,7 @@ class Courses(VoterFaults):
         self._as_it_asks(pause)
 
     def _stored_late(self):
-        """The holder is held up between what it decides and what it does."""
+        """Delay the holder between deciding on effects and carrying them out."""
 
         def hold_up(holder):
             self.world.disturb(holder.id)
@@ -133,8 +137,7 @@ class Courses(VoterFaults):
         self._as_it_asks(hold_up)
 
     def _claim_stalls(self):
-        """Who claims first is promised the votes, and heard again only when another node has held
-        the group, and stopped."""
+        """Mute the first claimant after its promises, until another node has held and stopped."""
         world = self.world
         if not self._begin_anew():
             return
@@ -157,8 +160,10 @@ class Courses(VoterFaults):
         self._when(lambda: self._claiming(ClaimPhase.PREPARE), stall, 2 * RESTART_WAIT_NS)
 
     def _era_forgotten(self):
-        """One node has started more often than the others, which take long to store its era. As
-        soon as somebody holds the group, all lose their power, and that node stays away."""
+        """Restart one node repeatedly while the others are slow to store its era.
+
+        As soon as a node holds the group, all nodes lose power, and the restarted node stays down.
+        """
         world, one = self.world, self.world.nodes[self.rng.choice(self.world.gateways)]
         if not self._begin_anew():
             return
@@ -179,8 +184,7 @@ class Courses(VoterFaults):
         self._when(self._holder, end, 3 * RESTART_WAIT_NS)
 
     def _renewals_come_late(self):
-        """Renewals of one epoch come after later ones, to the only voter that the holder has; then
-        the holder dies."""
+        """Deliver old renewals after newer ones to the holder's only voter, then cut its power."""
         world, holder = self.world, self._holder()
         if holder is None:
             return
@@ -202,8 +206,10 @@ class Courses(VoterFaults):
         world.at(world.now + HEARTBEAT_NS + MS, quicken)
 
     def _release_comes_late(self):
-        """A holder takes the group back from a target that was not heard; then its release comes,
-        and the target hears all but the holder."""
+        """Delay a release until the holder has taken the group back from an unreachable target.
+
+        The target then reaches every node except the holder.
+        """
         world, rng, holder = self.world, self.rng, self._holder()
         if holder is None:
             return
@@ -224,7 +230,7 @@ class Courses(VoterFaults):
         world.at(world.now + LEASE_NS, quicken)
 
     def _holder_in_the_calm(self):
-        """The holder, once: whatever is done to it then, nothing else happens any more."""
+        """Return the holder and stop packet loss, or return None if a scenario has already run."""
         holder = self._holder()
         if holder is None or self.played:
             return None
@@ -239,7 +245,7 @@ class Courses(VoterFaults):
         self.world.at(self.world.now + CALM_NS + HEARTBEAT_NS, act)
 
     def _power_cut_in_the_calm(self):
-        """Long after one of three gateways lost its flows, the holder loses its power."""
+        """Mark one of three gateways as unsynced, and much later cut the holder's power."""
         world = self.world
         holder = self._holder_in_the_calm() if len(world.gateways) > 2 else None
         if holder is not None:
@@ -258,7 +264,7 @@ class Courses(VoterFaults):
             self._lose_upstream(holder)
 
     def _no_upstream_anywhere(self):
-        """The holder is the last whose upstream does not answer."""
+        """Fail the upstream check on all gateways, and on the holder last."""
         holder = self._holder_in_the_calm()
         if holder is not None:
             for node in self.world.gateways:
@@ -270,7 +276,9 @@ class Courses(VoterFaults):
         self.world.upstream(node, frozenset((group, "wan") for group in self.world.lanes))
 
     def _new_epochs_of_a_deaf_holder(self):
-        """Who holds one group does not hear who holds the other, and claims new epochs."""
+        """Let one group's holder claim new epochs while it cannot hear the other group's
+        holder.
+        """
         world = self.world
         one, other = self._holder(GROUP), self._holder(SECOND_GROUP)
         if one is None or other is None or one is other:
@@ -282,8 +290,10 @@ class Courses(VoterFaults):
     # ---- voter sets -----------------------------------------------------------------------------
 
     def _two_and_two(self):
-        """Four voters in two pairs with a gateway in each; None: there are not four, or it was
-        played before."""
+        """Split four voters into two pairs with a gateway in each.
+
+        Return None if there are not four running voters, or a scenario has already run.
+        """
         world, rng, members = self.world, self.rng, self._acting_members()
         if self.played or len(members) != 4 or any(n.core is None for n in world.nodes.values()):
             return None
@@ -295,13 +305,13 @@ class Courses(VoterFaults):
                 return one, other
 
     def _ask_to_drop(self, node, dropped):
-        """`node` is asked for the voters without `dropped`."""
+        """Ask `node` for the founding voter set without `dropped`."""
         world, voters = self.world, self.world.founders
         members = tuple(member for member in voters.members if member != dropped)
         world.ask_voters(world.nodes[node], VoterSet(id=voters.id + 1, members=members))
 
     def _rivals_in_halves(self):
-        """Two of four voters hear of one next set, the other two of its rival."""
+        """Partition four voters in halves, and ask each half for a different next set."""
         pairs = self._two_and_two()
         if pairs is not None:
             one, other = pairs
@@ -310,8 +320,10 @@ class Courses(VoterFaults):
             self._ask_to_drop(other[0], one[0])
 
     def _rival_comes_late(self):
-        """Three of four voters store a next set. One of them is alone when it comes into force,
-        while the other two hear of a higher rival; then each set has two nodes."""
+        """Let three of four voters store a next set, and two of them then hear of a higher rival.
+
+        The third is alone when the set comes into force. Finally each set has two nodes.
+        """
         pairs = self._two_and_two()
         if pairs is None:
             return
@@ -319,15 +331,16 @@ class Courses(VoterFaults):
         (first, torn), (late, last) = sorted(pairs, key=lambda pair: lowest not in pair)
         self._part((first, torn, last))
         self._ask_to_drop(first, last)
-        self._ask_to_drop(late, lowest)  # So its members are the higher ones.
+        self._ask_to_drop(late, lowest)  # This makes the rival's member list the higher one.
         told, now = {(late, torn), (late, last), (torn, last)}, self.world.now
         self.world.at(now + 2 * HEARTBEAT_NS, lambda: self._only_heard(told))
         self.world.at(now + 8 * HEARTBEAT_NS, lambda: self._part((first, torn), (late, last)))
 
     def _two_sets_on(self):
-        """Two of three voters are alone together, while the others act in a set of all five, two
-        changes on: one of the two has heard nothing of it and takes long to store what it hears
-        now."""
+        """Isolate two of three voters while the others, two changes later, use a set of all five.
+
+        One of the two has missed both changes, and is slow to store the set that it now hears of.
+        """
 
         def store_slowly(behind, _):
             behind.voters_least_ns = 600 * MS
@@ -335,13 +348,13 @@ class Courses(VoterFaults):
         self._go_two_sets_on(store_slowly)
 
     def _two_sets_on_unwritten(self):
-        """The same, but the other one dies before it has written what it followed to."""
+        """Like `_two_sets_on`, but the up-to-date node dies before it has written its new set."""
         for node in self.world.founders.members:
             self.world.nodes[node].voters_least_ns = 600 * MS
         self._go_two_sets_on(lambda _, other: self._restart(other))
 
     def _two_sets_on_and_lost(self):
-        """The same, but the other one dies and loses its voters file."""
+        """Like `_two_sets_on`, but the up-to-date node dies and loses its voters file."""
 
         def lose(_, other):
             other.record = None
@@ -354,13 +367,18 @@ class Courses(VoterFaults):
         self.world.start(node)
 
     def _two_sets_on_at_once(self):
-        """A holder rests on one other voter, and the set changes twice as fast as it may."""
+        """Change the voter set twice as quickly as allowed while the holder depends on one
+        voter.
+        """
         holder = self._holder()
         if holder is not None and holder.id in self.world.founders.members:
             self._go_two_sets_on(lambda *_: None, behind=holder.id, every_ns=MS)
 
     def _go_two_sets_on(self, then, *, behind=0, every_ns=HEARTBEAT_NS):
-        """`then` is given the node that was left behind, and the one that is now with it."""
+        """Leave one voter two changes behind, then isolate it together with an up-to-date voter.
+
+        Finally call `then` with both nodes, the outdated one first.
+        """
         world, founders = self.world, self.world.founders
         if self.played or len(founders.members) != 3:
             return
@@ -387,8 +405,10 @@ class Courses(VoterFaults):
         world.at(world.now + (5 * HEARTBEAT_NS if heard else 0), go_on)
 
     def _move_between_sets(self):
-        """The target of a move follows to a new set later than the holder, and is told of the
-        release alone: neither the voters nor its syncd hear of what went before."""
+        """Move a group to a target that adopts a new voter set later than the holder.
+
+        Only the target receives the release. The other voters and its syncd miss what came before.
+        """
         world, rng, holder = self.world, self.rng, self._holder()
         voters = holder.core.view.voters if holder and holder.core else None
         if voters is None or voters.id + 1 in world.asked_sets:

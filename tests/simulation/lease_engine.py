@@ -1,8 +1,8 @@
-"""The loop of the simulated nodes: events at true times, one thread a node, effects carried out.
+"""The event loop of the lease simulation, which runs the nodes and carries out their effects.
 
-A node is single-threaded, so a pause or a slow effect holds up everything behind it, the gate
-store included. Datagrams are the very objects that the cores made, or (`Node.codec`) what the
-codec of the daemons makes of them.
+A node is single-threaded, so a pause or a slow effect delays everything after it, including the
+gate write. Datagrams are the cores' own objects, unless `Node.codec` encodes them as the daemons
+do.
 """
 
 from collections.abc import Callable
@@ -34,15 +34,16 @@ from tests.simulation.lease_checks import Judged
 from tests.simulation.lease_node import MS, NOT_WON, PPM, ViolationError
 
 Sent = tuple[EnvelopeReceived, bool, bytes]
-"""What its receivers read, whether a release to somebody is in it, and the datagram, if any is
-made."""
+"""A sent envelope: the receivers' event, whether it releases to a target, and its bytes, if
+any.
+"""
 Won = dict[int, tuple[int, bool]]
 CLUSTER_ID = 7
 KEY = derive_key(b"simulated", cluster_id=CLUSTER_ID)
 
 
 def _won(effects):
-    """By group, epoch and contiguity of the lease that these effects open."""
+    """Return the epoch and contiguity of each lease that these effects win, by group."""
     won = NOT_WON
     for effect in effects:
         if type(effect) is LogEvent and effect.event == "lease_won":
@@ -59,17 +60,19 @@ def record_text(record):
 
 
 class Engine(Judged):
-    """Runs nodes until a moment; raises ViolationError."""
+    """The event loop that runs the nodes. It raises ViolationError when a check fails."""
 
-    # Mistakes of the shell. Of the class, as a world may have no more than 29 attributes: Python
-    # 3.11 calls the methods of larger objects slowly.
+    # Planted mistakes of the shell. They are class attributes because Python 3.11 calls methods
+    # slowly on objects with more than 29 attributes.
     relative_deadlines = False
     forget_era = False
     era_told_early = False
     voters_told_early = False
 
     def __init__(self, rng, *, gateways, witnesses, spares=(), groups=1, on_the_wire=False):
-        """`on_the_wire`: datagrams are sealed and opened, as they are between daemons."""
+        """Create the nodes. With `on_the_wire`, datagrams are sealed and opened as in the
+        daemons.
+        """
         super().__init__(rng, gateways=gateways, witnesses=witnesses, spares=spares, groups=groups)
         if on_the_wire:
             for node in self.nodes.values():
@@ -87,7 +90,9 @@ class Engine(Judged):
         heappush(self._events, (t, self._count, action))
 
     def every(self, step, until, action):
-        """One such action a world: it comes before all else that is due at its instant."""
+        """Run `action` periodically, before other events at the same instant. Call this only
+        once.
+        """
 
         def act():
             action()
@@ -173,7 +178,7 @@ class Engine(Judged):
         self.at(wake_at, wake)
 
     def kill(self, node):
-        """SIGKILL of the lease process: the kernel's gate stays."""
+        """Kill the lease process as SIGKILL would. The gate in the kernel stays as it is."""
         self.disturb(node.id)
         node.core = None
         node.process += 1

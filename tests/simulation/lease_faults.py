@@ -1,4 +1,4 @@
-"""Kinds of faults that a schedule of the lease simulation draws from, one method each."""
+"""The faults that a schedule of the lease simulation chooses from, one method each."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.simulation.lease_world import World
 
 
 class Faults:
-    """What may happen to the nodes of a world, and to the network between them."""
+    """Faults of the simulated nodes and of the network between them."""
 
     rng: Random
     world: World
@@ -47,7 +47,7 @@ class Faults:
         self.world.pause(node, self.rng.randrange(5 * MS, 4 * LEASE_NS))
 
     def _heavy(self):
-        """Work that may be told of, and then hold the node up, and may be over early."""
+        """Announce heavy work on a node. The work may pause the node, and may end early."""
         node = self._holder_or_any()
         self.world.heavy(node, self.rng.randrange(1, 8 * LEASE_NS))
         if self.rng.random() < 0.3:
@@ -56,8 +56,10 @@ class Faults:
             self._later(4 * LEASE_NS, lambda: self.world.heavy(node, 0))
 
     def _heavy_and_unheard(self):
-        """Heavy work begins as nobody hears any more what the holder asks for; it hears what was
-        granted before."""
+        """Start heavy work on the holder just as its requests start to be lost.
+
+        The holder still receives the grants for earlier requests.
+        """
         world, holder = self.world, self._holder_or_any()
         others = (node for node in world.nodes if node != holder.id)
         self._cut_for({(holder.id, node) for node in others}, 4 * LEASE_NS)
@@ -74,7 +76,7 @@ class Faults:
         self._later(20 * MS, lambda: self.world.start(node))
 
     def _kill_then_stop(self):
-        """The process dies, the next one is stopped while it claims: the old gate is open."""
+        """Kill a process, and stop its successor mid-claim while the old gate is still open."""
         world, node = self.world, self._holder_or_any()
         world.kill(node)
         world.at(world.now + self.rng.randrange(3 * MS), lambda: world.start(node))
@@ -95,12 +97,12 @@ class Faults:
         self._later(6 * LEASE_NS, lambda: world.start(node))
 
     def _deaf(self):
-        """A gateway is heard and hears nobody."""
+        """Drop everything sent to one gateway. The gateway can still send."""
         deaf = self.rng.choice(self.world.gateways)
         self._cut({(node, deaf) for node in self.world.nodes if node != deaf})
 
     def _lose_voters_in_turn(self):
-        """One voter restarts, and long after it is back another one is lost."""
+        """Restart one voter, and cut the power of another long after the first is back."""
         world, holder = self.world, self._holder_or_any()
         others = [node for node in world.nodes.values() if node is not holder]
         first, second = self.rng.sample(others, 2)
@@ -115,7 +117,9 @@ class Faults:
         world.at(world.now + RESTART_WAIT_NS + 10 * LEASE_NS, lose)
 
     def _slow_disk_and_restart(self):
-        """The holder's disk takes several leases for an era that a restart elsewhere raised."""
+        """Restart a node to raise the era, while the holder's disk takes several leases to
+        write.
+        """
         holder = self._holder_or_any()
         holder.disk_least_ns = 300 * MS
         holder.disk_slow_until = self.world.now + 6 * LEASE_NS + 800 * MS
@@ -156,7 +160,7 @@ class Faults:
 
         def heal():
             world.network_disturbed_at = world.now
-            cut.difference_update(pairs)  # What stays cut for good is another set.
+            cut.difference_update(pairs)  # Permanent cuts are kept in a different set object.
             world.say(f"healed {sorted(pairs)}")
 
         world.at(world.now + for_ns, heal)
@@ -205,7 +209,7 @@ class Faults:
         self._later(6 * LEASE_NS, heal)
 
     def _carrier(self):
-        """A gateway loses a segment, or several do, and get it back."""
+        """Take the carrier from segments of one or two gateways, and restore it later."""
         world = self.world
         for node in {self._holder_or_any().id, self.rng.choice(world.gateways)}:
             if world.nodes[node].gateway:
@@ -217,7 +221,9 @@ class Faults:
                 )
 
     def _cannot_forward(self):
-        """Gateways lose something that they need to forward, the same or not, and get it back."""
+        """Make one or two gateways unable to forward, for random reasons, and repair them
+        later.
+        """
         world, rng = self.world, self.rng
         for node in {self._holder_or_any().id, rng.choice(world.gateways)}:
             if world.nodes[node].gateway:
@@ -234,7 +240,7 @@ class Faults:
             self.world.lack(node)
 
     def _carrier_as_it_opens(self):
-        """Whoever opens next loses a segment soon after, perhaps before it has said so."""
+        """Take a carrier from the next node that opens, possibly before its next heartbeat."""
         world, until = self.world, self.world.now + 4 * LEASE_NS
         lane = world.lanes[self._group()]
         already = len(lane.takeovers)
@@ -259,7 +265,9 @@ class Faults:
         self.world.force(node, self._group())
 
     def _standing(self):
-        """Nodes are drained, in maintenance, ordered anew; not all hear of it, or the same."""
+        """Give some nodes a random placement (order, draining, maintenance), each a different
+        one.
+        """
         gateways = self.world.gateways
         for node in self.world.nodes.values():
             if self.rng.random() < 0.7:
@@ -274,7 +282,7 @@ class Faults:
         self.world.ask_epoch(self._holder_or_any(group), group)
 
     def _era_lost(self):
-        """A voter's era file is removed while it is down; the others know the era."""
+        """Delete a voter's era file while it is down. The other nodes still know the era."""
         world, node = self.world, self._any()
         world.kill(node)
         node.disk_era = 0
@@ -282,7 +290,7 @@ class Faults:
         self._later(4 * LEASE_NS, lambda: world.start(node))
 
     def _crash_while_writing(self):
-        """Every disk is slow; a node learns of a higher era from a restart, and dies soon."""
+        """Slow all disks, raise the era by a restart, and crash nodes while they write it."""
         world = self.world
         for node in world.nodes.values():
             node.disk_ns = 400 * MS
@@ -320,15 +328,14 @@ class Faults:
         self.world.move(self._holder_or_any(group), target, wait_s, group)
 
     def _moves_crossing(self):
-        """Each group is moved away from its holder, all at once."""
+        """Move every group away from its holder at the same time."""
         for group in self.world.lanes:
             holder = self._holder_or_any(group)
             targets = [node for node in self.world.gateways if node != holder.id]
             self.world.move(holder, self.rng.choice(targets), 0.3, group)
 
     def _upstream(self):
-        """The far side of a segment answers one gateway no longer, or nobody; it comes back after
-        a while, comes and goes, or stays away."""
+        """Fail a segment's upstream check on one gateway or all: once, repeatedly or for good."""
         world, rng, segment = self.world, self.rng, self.rng.choice(SEGMENTS)[0]
         groups = rng.choice((tuple(world.lanes), (self._group(),)))
         silent = frozenset((group, segment) for group in groups)
@@ -339,7 +346,7 @@ class Faults:
         at = world.now
         for turn in range(turns):
             for node in checked:
-                # Each asks by itself: what one has noticed, the other has not yet.
+                # Each node checks independently, so they notice at different times.
                 world.at(
                     at + rng.randrange(UPSTREAM_NS // 3),
                     partial(self._answers, node, frozenset() if turn % 2 else silent),

@@ -1,4 +1,4 @@
-"""Mistakes that the lease simulation must catch, and the kinds of faults that lead to them."""
+"""Planted mistakes that the lease simulation must catch, and the faults that expose them."""
 
 from __future__ import annotations
 
@@ -62,8 +62,9 @@ FOCUS: dict[str, tuple[str, ...]] = {
     "release_untold": ("carrier_as_it_opens", "slow_network", "cut_one_way", "move"),
     "release_while_open": ("slow_disk_and_restart", "new_epoch", "new_epoch", "new_epoch"),
 }
-"""Kinds of faults that together reach a mistake sooner than the whole mix does. The right code
-must stand the same schedules."""
+"""For each mistake, the faults that expose it sooner than the full mix. Correct code must pass the
+same schedules.
+"""
 COURSES = {
     "both_majorities_unasked": "rivals_in_halves",
     "drift_ignored": "isolate_slow_holder",
@@ -86,7 +87,7 @@ COURSES = {
     "voters_without_wait": "two_sets_on_at_once",
     "votes_of_any_group": "new_epochs_of_a_deaf_holder",
 }
-"""What leads to a mistake within a few schedules (`lease_courses`): a focus of its own, too."""
+"""For each mistake, the scenario in `lease_courses` that exposes it. Each is also a focus."""
 FOCUS.update({course: (course,) for course in COURSES.values()})
 UP_TO_TWO = (0, 1, 2)
 VOTER_FOCUS = {
@@ -108,13 +109,15 @@ VOTER_FOCUS = {
     "voters_told_early": UP_TO_TWO,
     "voters_without_wait": UP_TO_TWO,
 }
-"""Of these, those about changes of the voter set: five nodes, and how many may not vote yet."""
+"""The focuses that change the voter set. They use five nodes; the values are the numbers of spares
+to choose from.
+"""
 GROUPS_FOCUS = frozenset(
     ("new_epochs_of_a_deaf_holder", "release_of_all_groups", "votes_of_any_group")
 )
-"""Those with two groups."""
+"""The focuses that use two groups."""
 WIRE_FOCUS = frozenset(("position_lost_on_the_wire",))
-"""Those whose datagrams are sealed and opened."""
+"""The focuses whose datagrams are sealed and opened."""
 FOCUS_PACE = {
     "unsynced_at_once": (2_400 * MS, 1_100 * MS),
     "renewals_of_old_era_refused": (2_400 * MS, 1_100 * MS),
@@ -354,7 +357,7 @@ MISTAKES: dict[str, str] = {
 
 @contextmanager
 def planted(mistake, world=None):
-    """The code with one mistake in it. Mistakes of the shell are made by the simulated one."""
+    """Patch one mistake into the code. Mistakes of the shell are switched on in `world`."""
     if world is not None:
         world.no_restart_wait = mistake == "no_restart_wait"
         world.relative_deadlines = mistake == "relative_deadline"
@@ -416,6 +419,6 @@ def planted(mistake, world=None):
             exact = (LeaseParams, "longer", lambda _self, duration_ns: duration_ns)
             stack.enter_context(patched(*exact))
         if mistake == "release_after_restart":
-            # Voters that tell a node's processes apart make it harmless.
+            # The mistake is harmless if voters distinguish a node's processes.
             stack.enter_context(patched(GroupCore, "_is_another_process", lambda *_: False))
         yield

@@ -1,4 +1,4 @@
-"""What the simulated machines of the lease are made of: clock, disk, gates, syncd, network."""
+"""The parts of a simulated machine in the lease simulation: clock, disk, gates, syncd, network."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ BEACON_NS = 50 * MS
 UPSTREAM_NS = 3 * HEARTBEAT_NS
 DRIFT_PPM = 10_000
 CALM_NS = 8 * LEASE_NS + RESTART_WAIT_NS
-"""What has been undisturbed for as long has no excuse."""
+"""After this long without a fault, the liveness checks apply in full."""
 NOT_WON: dict[int, tuple[int, bool]] = {}
 
 
 class ViolationError(AssertionError):
-    """A checker found what may never be."""
+    """A violated invariant, found by a checker."""
 
 
 @dataclass(slots=True)
@@ -45,17 +45,16 @@ class Network:
 
 @dataclass(slots=True)
 class Gate:
-    """Deadlines in the node's own clock, as the kernel keeps them, and the true times at which
-    they pass (`Node.true`)."""
+    """A gate's deadlines in the node's own clock, and the true times at which they expire."""
 
     announce_ns: int = 0
     accept_ns: int = 0
     announces_until: int = 0
     accepts_until: int = 0
     shut_at: int = 0
-    """True time when announce was last shut with accept left open."""
+    """The true time when announce was last closed with accept left open."""
     given_to: int = 0
-    """Whom the lease was released to since."""
+    """The node that the lease has been released to since then."""
 
 
 @dataclass(slots=True)
@@ -65,23 +64,26 @@ class Lane:
     index: int
     order: tuple[int, ...]
     holder: int = 0
-    """Who opened last."""
+    """The node that last opened its gate."""
     top_epoch: int = 0
     won_last: tuple[int, int] = (0, 0)
     """The highest epoch that was won, and who won it."""
     takeovers: list[tuple[int, int, int]] = field(default_factory=list)
     """(true time, node, epoch) of every new epoch under which a gate opened."""
     moved_at: int = 0
-    """When a move was asked last, of whomever."""
+    """When a move was last requested from any node."""
     forced_at: int = -(10**18)
     lost_in: frozenset[int] | None = None
-    """While nobody holds it: the voter sets in play when the last holder had lost it."""
+    """While the group has no holder: the voter sets in play when it was lost."""
 
 
 @dataclass(frozen=True, slots=True)
 class Given:
-    """A release to a node, whether it reached it or not: no voter is free for that node before
-    `kept_until` but by the release, so that voters can tell of the position."""
+    """A release sent to a node, whether or not it arrived.
+
+    Before `kept_until`, only the release frees a voter for that node, so the voters can pass on
+    the position.
+    """
 
     epoch: int
     position: Position
@@ -91,7 +93,7 @@ class Given:
 
 @dataclass(frozen=True, slots=True)
 class Owed:
-    """A release to a node that reached its process: the position that it must apply first."""
+    """A release that reached its target, with the position that the target must apply first."""
 
     epoch: int
     position: Position
@@ -100,7 +102,7 @@ class Owed:
 
 
 class Node:
-    """A machine: clock, disk and gates live longer than its lease process."""
+    """A simulated machine. Its clock, disk and gates outlive its lease process."""
 
     __slots__ = (
         "applied",
@@ -157,21 +159,21 @@ class Node:
         self.disk_least_ns = 0
         self.disk_slow_until = 0
         self.voters_least_ns = 0
-        """Its voters file alone takes so much longer."""
+        """The additional time that a write of the voters file takes."""
         self.disk_hangs = False
         self.gates = {group: Gate() for group in groups}
         self.core: LeaseCore | None = None
         self.codec: Codec | None = None
-        """Seals and opens what goes over the network; None: the objects themselves go."""
+        """The codec for datagrams, or None to pass the objects unencoded."""
         self.process = 0
         self.inbox: deque[Event] = deque()
         self.todo: deque[tuple[Effect, int, dict[int, tuple[int, bool]]]] = deque()
-        """Effects not done yet, the local time they were decided at, what was then won."""
+        """Pending effects, each with the local time of its decision and the leases won then."""
         self.paused_until = 0
         self.busy_until = 0
         self.wake_at = -1
         self.due = False
-        """Whether the moment has come that its core named last."""
+        """Whether the core's last deadline has been reached."""
         self.late = 0.0
         self.late_ns = 0
         self.held_up = False
@@ -186,9 +188,9 @@ class Node:
         self.segments_down: frozenset[str] = frozenset()
         self.unanswered: frozenset[tuple[int, str]] = frozenset()
         self.unfit = False
-        """Something that it needs to forward is missing, for all groups."""
+        """Whether something needed for forwarding is missing, for all groups."""
         self.unfiltered = False
-        """No policy is in its kernel."""
+        """Whether the kernel has no policy loaded."""
         self.routeless: frozenset[int] = frozenset()
         """Families without a default route."""
         self.unanswered_at = 0
@@ -197,11 +199,11 @@ class Node:
         """By group: the last release to this node."""
         self.given: dict[int, Given] = {}
         self.record: VoterRecord | None = None
-        """The voters file; None: it is gone."""
+        """The contents of the voters file, or None if the file is lost."""
 
     @property
     def faults(self):
-        """As its kernel tells them."""
+        """The node's faults, as its kernel reports them."""
         unfit = tuple((group, "forwarding is off") for group in self.gates if self.unfit)
         return OwnFaults(
             self.segments_down, self.unanswered, unfit, self.unfiltered, self.routeless
@@ -209,11 +211,11 @@ class Node:
 
     @property
     def gate(self):
-        """Of the first group."""
+        """The gate of the first group."""
         return self.gates[GROUP]
 
     def shut(self):
-        """The machine lost its power."""
+        """Close all gates, as a power cut does."""
         self.gates = {group: Gate() for group in self.gates}
 
     def store(self, gate, announce_ns, accept_ns):
@@ -221,16 +223,17 @@ class Node:
         gate.announces_until, gate.accepts_until = self.true(announce_ns), self.true(accept_ns)
 
     def keep_time(self, ppm, now):
-        """From now on its clock is wrong by `ppm`."""
+        """Set the clock's drift to `ppm` from now on, without a jump."""
         self.offset_ns = self.local(now) - now - now * ppm // PPM
         self.ppm = ppm
         for gate in self.gates.values():
             self.store(gate, gate.announce_ns, gate.accept_ns)
 
     def local(self, t):
+        """Convert a true time to this node's clock."""
         return self.offset_ns + t + t * self.ppm // PPM
 
     def true(self, local_ns):
-        """The last true instant before a deadline of this clock passes."""
+        """Return the last true instant before a deadline on this node's clock expires."""
         since = local_ns - self.offset_ns
         return since * PPM // (PPM + self.ppm)

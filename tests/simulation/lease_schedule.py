@@ -1,10 +1,10 @@
-"""Schedules of faults for the lease simulation: the seed draws the mix.
+"""Seeded fault schedules for the lease simulation.
 
-Replay one with its trace, as a failure prints it:
+Replay one with its trace, using the command that a failure prints:
     python -m tests.simulation.lease_schedule --seed N [--focus FOCUS] [--mistake MISTAKE]
-Count the schedules that each planted mistake takes, at most N:
+Count the schedules needed to catch each planted mistake, at most N:
     python -m tests.simulation.lease_schedule --table N
-Run N schedules from a seed on, on one CPU, and say what they found:
+Run N schedules starting at a seed, on one CPU, and report the violations:
     python -m tests.simulation.lease_schedule --seed SEED --many N
 """
 
@@ -37,11 +37,12 @@ from tests.simulation.lease_world import World
 from tests.simulation.runs import Simulation
 
 HEAL_BOUND_NS = 2 * RESTART_WAIT_NS + 20 * LEASE_NS
-"""Somebody must be ACTIVE this long after everything was mended: M, the five leases an unsynced
-candidate is patient for, one for each before it, and as much again for duels and what
-was still on its way."""
+"""A node must be ACTIVE this long after all faults are repaired. The bound covers the restart
+wait, an unsynced candidate's five leases of patience, one lease for each candidate before it, and
+as much again for competing claims and messages in flight.
+"""
 HELD_LEASES = 2
-"""Looks, one lease apart, at which somebody must be ACTIVE without a break."""
+"""The number of consecutive checks, one lease apart, at which a node must be ACTIVE."""
 KINDS = (
     "all_restart",
     "cannot_forward",
@@ -84,10 +85,11 @@ KINDS = (
 GROUPS_SHARE = 0.1
 HEAVY_SHARE = 0.1
 WIRE_SHARE = 0.1
-"""Of all schedules: those with two groups, those in which nodes have heavy work (drawn apart, so
-that the others are what they were), and those whose datagrams are sealed and opened."""
+"""The shares of schedules with two groups, with heavy work, and with sealed datagrams. Heavy work
+uses a separate random generator, so that it does not change the other schedules.
+"""
 DAMPING = DampingParams(losses=2, quiet_ns=2 * LEASE_NS, quiet_ns_max=8 * LEASE_NS)
-"""Of every other schedule, so that nodes are damped in so short a time."""
+"""Damping for half of the schedules, short enough to take effect within one."""
 SHAPES: tuple[tuple[tuple[int, ...], tuple[int, ...]], ...] = (
     ((1, 2), (9,)),
     ((1, 2), (9,)),
@@ -100,10 +102,10 @@ SHAPES: tuple[tuple[tuple[int, ...], tuple[int, ...]], ...] = (
 
 
 class Schedule(Courses):
-    """Faults of one seed, drawn kind by kind, then a mended majority that must find a holder."""
+    """One seed's random faults, followed by a repaired majority that must find a holder."""
 
     def __init__(self, seed, focus=None):
-        """`focus`: draw only the kinds of `FOCUS`, close together."""
+        """Draw the cluster and its faults. With `focus`, use only the faults listed in `FOCUS`."""
         self.rng = rng = Random(seed)
         gateways, witnesses = rng.choice(SHAPES)
         spares: tuple[int, ...] = ()
@@ -141,7 +143,7 @@ class Schedule(Courses):
             )
 
     def run(self):
-        """Raises ViolationError."""
+        """Run the schedule and return its world. Raise ViolationError if a check fails."""
         world = self.world
         for node in world.nodes.values():
             world.at(self.rng.randrange(20 * MS), lambda node=node: world.start(node))  # type: ignore[misc]
@@ -155,7 +157,7 @@ class Schedule(Courses):
         if not world.are_majority(well) or not any(
             world.in_all_sets(node) for node in well if node in world.gateways
         ):
-            return world  # Too few may vote, or carry the group, in a set that may come.
+            return world  # A set in play lacks a healthy majority or a healthy gateway.
         held = 0
         while held < HELD_LEASES:
             if world.now >= until + HEAL_BOUND_NS:
@@ -167,7 +169,7 @@ class Schedule(Courses):
         return world
 
     def _change_ends(self):
-        """With all nodes well no change of the voters stays under way, whatever they stored."""
+        """Check that every voter change completes once all nodes are healthy."""
         world = self.world
         until = world.now + HEAL_BOUND_NS
         while not world.voters_settled():
@@ -176,7 +178,7 @@ class Schedule(Courses):
             world.run(world.now + LEASE_NS)
 
     def _barely_enough(self):
-        """A gateway, and no more nodes than a majority of every set in play needs."""
+        """Return a gateway and just enough other nodes for a majority of every set in play."""
         world, rng = self.world, self.rng
         gateways = [node for node in world.gateways if world.in_all_sets(node)]
         if not gateways:
@@ -189,7 +191,7 @@ class Schedule(Courses):
         return sorted(well)
 
     def _mend(self):
-        """Mend all, or a majority with a gateway in it while the others are gone or cut off."""
+        """Repair all nodes, or only a majority with a gateway, and return the repaired nodes."""
         world, rng = self.world, self.rng
         self.mended = True
         nodes = sorted(world.nodes)
@@ -211,7 +213,8 @@ class Schedule(Courses):
             node.disk_fails, node.late, node.syncd_up = False, 0.0, True
             if node.segments_down:
                 world.carrier(node, frozenset())
-            if node.unfiltered:  # What else is missing may stay so: somebody carries on.
+            # Other faults may remain, because a node must still take the group.
+            if node.unfiltered:
                 world.lack(node, unfit=node.unfit, routeless=node.routeless)
             node.paused_until = node.busy_until = world.now
             world.stand(node, Placement({}, [], []))

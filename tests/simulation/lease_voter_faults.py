@@ -1,4 +1,4 @@
-"""Kinds of faults about the voter set: changes of it, and files that are old or lost."""
+"""Faults that concern the voter set: changes, and outdated or lost voters files."""
 
 from cluster.lease.events import NEWCOMER, VoterRecord
 from hafw.config.model import VoterSet
@@ -8,25 +8,25 @@ from tests.simulation.lease_node import LEASE_NS, MS, RESTART_WAIT_NS
 
 
 class VoterFaults(Faults):
-    """Added to what else may happen."""
+    """The general faults, plus those that concern the voter set."""
 
     def _stale_voters(self):
-        """One node comes back with last year's cluster.yaml: three voters instead of five."""
+        """Restart a node with an outdated voter set: three voters instead of five."""
         world = self.world
         if len(world.founders.members) != 5 or world.asked_sets:
-            return  # It was switched off two changes ago, and there has been no other since.
+            return  # The node must be exactly two changes behind.
         world.asked_sets[FIRST_SET] = world.founders
         node = world.nodes[1]
         world.power_cut(node)
         others = sorted(set(world.nodes) - {1})
         old = (1, self.rng.choice(others[:2]), others[-1])
         node.record = VoterRecord(VoterSet(id=FIRST_SET - 2, members=old))
-        node.disk_least_ns = 300 * MS  # It hears of the sets since, and takes long to store them.
+        node.disk_least_ns = 300 * MS  # It learns the newer sets, but stores them slowly.
         node.disk_slow_until = world.now + 2_000 * MS
         world.start(node)
 
     def _another_set(self, voters):
-        """One that may follow: a voter more or less, with a gateway among them."""
+        """Return a valid next set: one voter more or fewer, with at least one gateway."""
         world, rng = self.world, self.rng
         while True:
             node = rng.choice(world.everybody)
@@ -35,7 +35,7 @@ class VoterFaults(Faults):
                 return VoterSet(id=voters.id + 1, members=tuple(sorted(members)))
 
     def _change_voters(self):
-        """A voter more or less is wanted; asked of one node, or of several."""
+        """Ask one or two nodes to add or remove a voter."""
         world, rng = self.world, self.rng
         for node in rng.sample(list(world.nodes.values()), rng.randrange(1, 3)):
             if node.core is None or self.mended:
@@ -55,8 +55,10 @@ class VoterFaults(Faults):
         self._leave_behind(lose=True)
 
     def _leave_behind(self, *, lose=False):
-        """A voter hears only one other one, or nobody, while the others change the set as fast
-        as they can; then that one is cut off with it, after a crash, perhaps without its file."""
+        """Cut a voter off from all or all but one node, while the rest change the set rapidly.
+
+        Then isolate it together with that one node, which may crash and lose its voters file.
+        """
         world, rng = self.world, self.rng
         members = [n for n in self._acting_members() if world.nodes[n].core is not None]
         if len(members) < 2:
@@ -102,7 +104,7 @@ class VoterFaults(Faults):
         world.at(until + RESTART_WAIT_NS + 6 * LEASE_NS, heal)
 
     def _slow_disk_in_a_change(self):
-        """Others store the next set long before the holder does, or a voter that it needs."""
+        """Change the voters while the holder, or another node, stores the next set very slowly."""
         world, node = self.world, self._holder_or_any()
         heard = [other for other in world.nodes.values() if other.core is not None]
         if node.core is None or node.core.view.voters.id == NEWCOMER:
@@ -125,14 +127,14 @@ class VoterFaults(Faults):
         return node.record is not None and not node.record.lost
 
     def _rival_voters(self):
-        """Two nodes are asked for different sets at once: nobody agreed on one."""
+        """Ask two nodes for different next sets at the same time."""
         world = self.world
         for node in self.rng.sample(list(world.nodes.values()), 2):
             if node.core is not None:
                 world.ask_voters(node, self._another_set(node.core.view.voters))
 
     def _change_and_isolate(self):
-        """Some hear of the change, and are cut off before, while or after it settles."""
+        """Start a voter change, and partition the nodes before, while or after it completes."""
         self._change_voters()
         self._later(2 * RESTART_WAIT_NS, self._isolate_unless_mended)
 
@@ -141,7 +143,9 @@ class VoterFaults(Faults):
             self._isolate()
 
     def _voters_lost(self):
-        """A node's voters file is removed while it is down: once in a schedule."""
+        """Delete a node's voters file while it is down, unless a node has already lost its
+        file.
+        """
         world, node = self.world, self._any()
         if not all(self._has_file(each) for each in world.nodes.values()):
             return

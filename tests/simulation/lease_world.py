@@ -1,9 +1,9 @@
-"""A simulated cluster of real lease cores, and what can be done to its nodes.
+"""A simulated cluster of real lease cores, and the operations on its nodes.
 
-Modelled so as to be cruel to timing: every node's clock runs at its own rate (up to ε wrong) from
-its own offset; datagrams are lost, doubled, delayed (sometimes by several leases) and partitioned
-one way; a killed process leaves its gate as it was; a power cut does not. How nodes run is in
-`lease_engine`, what is judged in `lease_checks`.
+The model stresses timing. Each clock has its own offset and a drift of up to ε. Datagrams are
+lost, duplicated, delayed (sometimes by several leases) and cut in one direction. A killed process
+leaves its gate as it was, and a power cut closes it. `lease_engine` runs the nodes, and
+`lease_checks` has the checkers.
 """
 
 from random import Random
@@ -39,13 +39,13 @@ from tests.simulation.lease_node import (
 
 
 class World(Engine):
-    """Start it, disturb it, run it; raises ViolationError."""
+    """A cluster that a test starts, disturbs and runs. A failed check raises ViolationError."""
 
     no_restart_wait = False
     loss_of_voters_unnoticed = False
 
     def __init__(self, rng, **shape):
-        """`shape`: as of `Engine`."""
+        """Create the cluster. `shape` holds the keyword arguments of `Engine`."""
         super().__init__(rng, **shape)
         self.heartbeat_ns = HEARTBEAT_NS
         self.damping: DampingParams | None = None
@@ -117,7 +117,7 @@ class World(Engine):
         self.at(node.paused_until, lambda: self.pump(node))
 
     def stop(self, node):
-        """SIGTERM."""
+        """Stop the lease process cleanly, as SIGTERM does."""
         if node.core is not None:
             self.disturb(node.id)
             self.say(f"node {node.id} stops")
@@ -132,7 +132,7 @@ class World(Engine):
             self._event(node, node.process, MoveRequested("token", request))
 
     def force(self, node, group=GROUP):
-        """An operator wants the group on this node, synced or not."""
+        """Force a move of the group to this node, whether or not it is synced."""
         if node.core is not None:
             lane = self.lanes[group]
             lane.moved_at = lane.forced_at = self.now
@@ -141,20 +141,20 @@ class World(Engine):
             self._event(node, node.process, MoveRequested("token", request))
 
     def stand(self, node, standing):
-        """What Raft agreed on, as far as this node has heard of it."""
+        """Give a node the placement that Raft agreed on."""
         self.disturb(node.id)
         self.stood = True
         self.say(f"node {node.id} hears {standing}")
         self._event(node, node.process, PlacementChanged(standing))
 
     def heavy(self, node, for_ns):
-        """Somebody on this node says that it will be busy for so long; 0: no more."""
+        """Tell a node that it will be busy for `for_ns`. 0 ends the heavy work."""
         self.say(f"node {node.id} is told of {for_ns / MS:.1f} ms of heavy work")
         until_ns = node.local(self.now) + for_ns if for_ns else 0
         self._event(node, node.process, HeavyWorkUntil(until_ns))
 
     def _beacon(self, node, process):
-        """The node's syncd, as far as leased hears it."""
+        """Deliver a beacon from the node's syncd, and schedule the next one."""
         if node.process != process or not node.gateway:
             return
         if node.syncd_up:
@@ -173,21 +173,23 @@ class World(Engine):
         self.at(self.now + BEACON_NS, lambda: self._beacon(node, process))
 
     def carrier(self, node, down):
-        """Exactly these segments of the node have no carrier from now on."""
+        """Set which of the node's segments have no carrier."""
         self.disturb(node.id)
         node.segments_down = down
         self.say(f"node {node.id} without carrier on {sorted(down)}")
         self._event(node, node.process, node.faults)
 
     def upstream(self, node, silent):
-        """Exactly these checks of the node, (group, segment), get no answer from now on. No
-        disturbance: it is no excuse for losing a lease."""
+        """Set which upstream checks of the node, as (group, segment), get no answer.
+
+        This does not count as a disturbance, because it is no excuse for losing a lease.
+        """
         node.unanswered, node.unanswered_at = silent, self.now
         self.say(f"node {node.id} without an answer from {sorted(silent)}")
         self._event(node, node.process, node.faults)
 
     def lack(self, node, *, unfit=False, unfiltered=False, routeless=frozenset()):
-        """Exactly this is missing on the node from now on."""
+        """Set what the node lacks for forwarding. The defaults repair it."""
         self.disturb(node.id)
         node.unfit, node.unfiltered, node.routeless = unfit, unfiltered, routeless
         self.say(
@@ -197,12 +199,12 @@ class World(Engine):
         self._event(node, node.process, node.faults)
 
     def ask_voters(self, node, voters):
-        """Somebody wants this set to follow the one in force."""
+        """Ask a node to make `voters` the next voter set."""
         self.say(f"node {node.id} is asked for voters {voters.id}: {voters.members}")
         self._event(node, node.process, VoterChangeRequested("token", voters))
 
     def ask_epoch(self, node, index=GROUP):
-        """A restarted syncd on the holder wants a higher epoch."""
+        """Request a higher epoch on the holder, as a restarted syncd does."""
         group = node.core.groups[index] if node.core is not None else None
         if group is not None and group.proposer.held is not None:
             request = NewEpochRequest(

@@ -1,10 +1,10 @@
-"""Schedules of faults for two gateways without a witness: the seed draws the mix.
+"""Seeded fault schedules for two gateways without a witness.
 
-Replay one with its trace, as a failure prints it:
+Replay one with its trace, using the command that a failure prints:
     python -m tests.simulation.pair_schedule --seed N [--focus FOCUS] [--mistake MISTAKE]
-Count the schedules that each planted mistake takes, at most N:
+Count the schedules needed to catch each planted mistake, at most N:
     python -m tests.simulation.pair_schedule --table N
-Run N schedules from a seed on, on one CPU, and say what they found:
+Run N schedules starting at a seed, on one CPU, and report the violations:
     python -m tests.simulation.pair_schedule --seed SEED --many N
 """
 
@@ -60,14 +60,15 @@ FOCUS: dict[str, tuple[str, ...]] = {
     "no_restart_wait": ("kill", "quick_restart", "cut_one_way", "flicker"),
     "bystander_waited_for": ("power_cut", "kill"),
 }
-"""Kinds of faults that together reach a mistake sooner than the whole mix does. The right code
-must stand the same schedules."""
+"""For each mistake, the faults that expose it sooner than the full mix. Correct code must pass the
+same schedules.
+"""
 LOSSES = (0.0, 0.0, 0.0001)
-"""Of all four copies of a datagram at once: a tenth of each."""
+"""Chances of losing all four copies of a datagram. 0.0001 means a loss of 10 % for each copy."""
 
 
 class PairSchedule(Schedule):
-    """Faults of one seed, then one gateway or both mended, which must find a holder."""
+    """One seed's random faults, followed by a repair after which a gateway must hold the group."""
 
     world: PairWorld
 
@@ -85,7 +86,7 @@ class PairSchedule(Schedule):
         )
 
     def run(self):
-        """Raises ViolationError."""
+        """Run the schedule and return its world. Raise ViolationError if a check fails."""
         world = self.world
         until = RESTART_WAIT_NS + 6 * LEASE_NS + self.faulty_ns
         world.every(HEARTBEAT_NS // 10, until + HEAL_BOUND_NS, world.look)
@@ -105,7 +106,9 @@ class PairSchedule(Schedule):
         return world
 
     def _mend(self):
-        """Mend both, or one of them while the other is gone or cut off."""
+        """Repair both gateways, or one while the other is off or cut off, and return the
+        repaired.
+        """
         world, rng = self.world, self.rng
         self.mended = True
         well = rng.choice(([1, 2], [1, 2], [1], [2]))
@@ -139,7 +142,9 @@ class PairSchedule(Schedule):
         self._cut(set(PAIR))
 
     def _flicker(self):
-        """Cut and whole again and again, each for about as long as the rules wait."""
+        """Cut and restore the network repeatedly, at intervals close to the protocol's
+        timeouts.
+        """
         world = self.world
         pairs = self.rng.choice((set(PAIR), {(1, 2)}, {(2, 1)}))
         at = world.now
@@ -150,7 +155,7 @@ class PairSchedule(Schedule):
             at += self.rng.randrange(1, LEASE_NS // 2)
 
     def _unplug(self):
-        """All cables of one node are out."""
+        """Unplug all cables of one node for a while."""
         world, node = self.world, self._holder_or_any()
         world.cut(set(PAIR))
         world.carrier(node, frozenset(("lan", "wan")))
@@ -163,7 +168,7 @@ class PairSchedule(Schedule):
         self._later(12 * LEASE_NS, plug)
 
     def _slow_and_deaf(self):
-        """A node hears nothing, and is held up over its effects by little."""
+        """Drop everything sent to a node, and delay its effects slightly."""
         deaf = self.world.nodes[3 - self._holder_or_any().id]
         self._cut({(3 - deaf.id, deaf.id)})
         self.world.disturb(deaf.id)
@@ -196,7 +201,7 @@ _INIT = PeerSilenceTimer.__init__
 
 
 def _if_it_hears_us(self, verdict, envelope, now_ns):
-    """Takes a peer that has not echoed the last three heartbeats for dead."""
+    """Planted mistake: treat a peer as dead if it has not echoed the last three heartbeats."""
     if self.pair is None or verdict is not SessionVerdict.ACT:
         return
     for message in envelope.messages:
@@ -236,7 +241,7 @@ MISTAKES: dict[str, str] = {
 
 @contextmanager
 def planted(mistake, world):
-    """The code with one mistake in it."""
+    """Patch one mistake into the code."""
     world.no_restart_wait = mistake == "no_restart_wait"
     patches: dict[str, tuple[object, str, object]] = {
         "lateness_ignored": (PeerSilenceTimer, "turn", _never_late),

@@ -1,9 +1,8 @@
-"""Two gateways without a witness: the world of the lease with checkers of what is promised then.
+"""The lease simulation for two gateways without a witness, with checkers for that mode.
 
-Both may be ACTIVE only while nothing that either says reaches the other. The checkers look at gate
-stores, at which of the two directions is cut, and at the nodes' carriers; never at how the core
-decides. What a node does, or what is done to it, is no excuse: paused, killed, or with a loop that
-runs late, it must not be ACTIVE beside another one that it could hear.
+Both gateways may be ACTIVE only while no message passes in either direction. The checkers see gate
+writes, cuts and carriers, but never how the core decides. A pause, a kill or a late loop is no
+excuse: a node must not be ACTIVE together with a peer that it could hear.
 """
 
 from tests.simulation.lease_node import CALM_NS, GROUP, LEASE_NS, MS, ViolationError
@@ -14,7 +13,7 @@ PAIR = ((1, 2), (2, 1))
 APART_NS = LEASE_NS + 3 * HEARTBEAT_NS
 """Both may be ACTIVE for this long after one of them can hear the other again."""
 YIELD_NS = 4 * HEARTBEAT_NS
-"""And for this long if both can, and neither was held up."""
+"""The shorter limit that applies if both can hear each other and neither was delayed."""
 
 
 class PairWorld(World):
@@ -26,13 +25,13 @@ class PairWorld(World):
         self.two_node = True
         self.healed_at = dict.fromkeys(PAIR, 0)
         self.apart_at = 0
-        """When the directions last changed other than both together."""
+        """When the two directions were last cut or healed separately."""
         self.carriers_at = {1: 0, 2: 0}
         self.both_ns = 0
-        """How long both have been ACTIVE, by looks."""
+        """How long both have been ACTIVE, as sampled by the checks."""
         self.both_at = -CALM_NS
         self.active_at = 0
-        """When anybody was ACTIVE last, by looks."""
+        """When a check last saw an ACTIVE node."""
         self.epochs: dict[int, int] = {}
         self._opened = (0, 0)
 
@@ -55,7 +54,7 @@ class PairWorld(World):
         self.network.cut -= pairs
 
     def slow(self, share, slow_ns):
-        """Datagrams may take long; until `unslow` nobody can tell what reaches whom."""
+        """Delay a share of the datagrams. Until `unslow`, the checkers cannot assume delivery."""
         self.network_disturbed_at = self.apart_at = self.now
         self.network.slow, self.network.slow_ns = share, slow_ns
 
@@ -72,7 +71,7 @@ class PairWorld(World):
     # ---- checkers -----------------------------------------------------------------------------
 
     def look(self):
-        """Ask at every instant that matters."""
+        """Run the periodic checks."""
         active = [node for node in self.nodes.values() if self.announces(node)]
         if not active:
             self.check_kept()
@@ -81,7 +80,8 @@ class PairWorld(World):
         if len(active) == 2:
             self._check_apart()
         else:
-            self.lanes[GROUP].holder = active[0].id  # Also who stayed when both were.
+            # This also records which node stayed after a split brain.
+            self.lanes[GROUP].holder = active[0].id
 
     def _check_exclusive(self, node, group):
         other = self.nodes[3 - node.id]
@@ -89,7 +89,7 @@ class PairWorld(World):
             self._check_apart()
 
     def _check_apart(self):
-        """Both announce. Only if all is cut, and all carriers of both were there."""
+        """Check that a split brain is allowed: both directions are cut and all carriers are up."""
         self.both_at = self.now
         self.both_ns += HEARTBEAT_NS // 10
         for node in self.nodes.values():
@@ -110,16 +110,17 @@ class PairWorld(World):
         return node.core is not None and node.disturbed_at < self.now - CALM_NS
 
     def _check_position(self, node, lane):
-        """Not judged where both forwarded: what either released says little of the other then."""
+        """Check the position, except after a split brain, when a release says little about the
+        peer.
+        """
         if self.now - self.both_at < CALM_NS:
             node.owed.clear()
         super()._check_position(node, lane)
 
     def _check_epoch(self, node, lane, epoch):
-        """Every opening has an epoch of its own, above the node's own before: after a heal there
-        is one order."""
+        """Check that each opening has a unique epoch, higher than the node's earlier ones."""
         if self.epochs.get(epoch) == node.id and self._opened == (epoch, node.process):
-            return  # Renewed in the very turn that opened it.
+            return  # The lease was renewed in the iteration that opened it.
         self._opened = epoch, node.process
         if epoch in self.epochs or epoch <= max(
             (e for e, n in self.epochs.items() if n == node.id), default=0
@@ -128,9 +129,11 @@ class PairWorld(World):
         self.epochs[epoch] = node.id
 
     def check_kept(self):
-        """A lease may not end while its holder is well, whatever becomes of the other node, and
-        whatever is cut or healed in both directions together, nor for a move that waits: only
-        once a gate was shut to hand the group over. Asked while nobody is ACTIVE."""
+        """Check, while no node is ACTIVE, that the last holder had a reason to lose its lease.
+
+        A fault of the peer, a symmetric cut or heal, and a waiting move are not reasons. Closing
+        the gate for a hand-over is.
+        """
         network, calm_from = self.network, self.now - CALM_NS
         if (
             self.apart_at > calm_from

@@ -1,4 +1,4 @@
-"""What simulations by seeded schedules share: replay, planted mistakes, long runs."""
+"""Shared code for seeded simulations: replay, planted mistakes and long runs."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ W_co = TypeVar("W_co", bound=Run, covariant=True)
 
 
 class Scheduled(Protocol[W_co]):
-    """Faults of one seed."""
+    """The fault schedule of one seed."""
 
     @property
     def world(self): ...
@@ -48,7 +48,7 @@ def patched(owner, name, value):
 
 @contextmanager
 def collected_by_hand():
-    """A third of the time would go into looking for garbage in worlds that live for 10 ms."""
+    """Disable automatic garbage collection, which would take a third of the run time."""
     gc.collect()
     gc.freeze()
     gc.disable()
@@ -68,9 +68,9 @@ class Simulation(Generic[W]):
     planted: Callable[[str | None, W], AbstractContextManager[None]]
     mistakes: Mapping[str, str]
     focus: Mapping[str, tuple[str, ...]]
-    """Kinds of faults that together reach a mistake sooner than the whole mix does."""
+    """For each focus, the faults that expose a mistake sooner than the full mix."""
     courses: Mapping[str, str] = field(default_factory=dict)
-    """By mistake: the focus that reaches it soonest, if it has another name."""
+    """For each mistake, the focus that exposes it soonest, if their names differ."""
 
     def focus_of(self, mistake):
         return self.courses.get(mistake, mistake if mistake in self.focus else None)
@@ -81,7 +81,7 @@ class Simulation(Generic[W]):
         return f"python -m tests.simulation.{self.module} --seed {seed}{extra}"
 
     def run_seed(self, seed, mistake=None, focus=None):
-        """Run one schedule. Raises ViolationError whose text ends with the replay line."""
+        """Run one schedule and return its world. A ViolationError ends with the replay command."""
         schedule = self.schedule(seed, focus)
         with self.planted(mistake, schedule.world):
             try:
@@ -94,7 +94,7 @@ class Simulation(Generic[W]):
         return schedule.world
 
     def run_many(self, seeds, focus=None):
-        """The world of each schedule, when it has run."""
+        """Run the schedule of each seed, and yield its world."""
         with collected_by_hand():
             for count, seed in enumerate(seeds, 1):
                 yield self.run_seed(seed, focus=focus)
@@ -117,7 +117,7 @@ class Simulation(Generic[W]):
         return 0, ""
 
     def table(self, most):
-        """Lines of Markdown: every planted mistake and the schedules it took."""
+        """Yield a Markdown table of how many schedules it takes to catch each planted mistake."""
         yield "| mistake | schedules | kinds of faults |"
         yield "| --- | --- | --- |"
         for mistake, sentence in sorted(self.mistakes.items()):
@@ -153,7 +153,7 @@ class Simulation(Generic[W]):
         sys.stderr.write("nothing wrong\n")
 
     def _say_many(self, first, many, focus):
-        """Run them all, whatever is found; then say how many found something."""
+        """Run `many` schedules without stopping at violations, and print a summary."""
         begun, found = time.process_time(), 0
         with collected_by_hand():
             for seed in range(first, first + many):

@@ -1,12 +1,12 @@
-"""The checkers of the stream simulation. They know nothing of the code:
+"""The checkers of the stream simulation. They know nothing about the code under test.
 
-* *order*: per receiver and session, seq goes up by one, or a `StreamBroken` names what is lost;
-* *truth*: what is delivered is what was sent under that seq;
-* *no silent hole*: a receiver without an open doubt holds the sender's registers as of its seq;
-* *proof*: an accepted session was alive after its receiver began to ask; none comes back;
-* *traffic*: NACKs, repairs and challenges keep to bounds in any window, and cease in the calm;
-* *acknowledgement*: a sender is never told more than is applied;
-* *liveness*: in the calm every receiver gets to hold what every sender holds.
+* *order*: per receiver and session, seq increases by one, or a `StreamBroken` names the loss;
+* *integrity*: what is delivered is what was sent under that seq;
+* *no silent gap*: a receiver with no known loss holds the sender's registers as of its seq;
+* *freshness*: an accepted session was alive after the first challenge, and no old one returns;
+* *traffic*: NACKs, repairs and challenges are rate-limited, and stop when the faults stop;
+* *acknowledgement*: a receiver never acknowledges more than it has applied;
+* *liveness*: when the faults stop, every receiver converges on every sender's state.
 """
 
 from collections import Counter, deque
@@ -17,11 +17,11 @@ from tests.simulation.stream_node import Held, Node, Run
 from tests.simulation.timeline import Timeline
 
 NACKS_WITHOUT_PROGRESS_MAX = 8
-"""In 50 ms: after 1, 2, 4, 8, 16 and 32 ms, and what two links make of it."""
+"""The limit per 50 ms: NACKs after 1, 2, 4, 8, 16 and 32 ms, plus a margin for two links."""
 
 
 class StreamChecks(Timeline):
-    """What was said, asked and confirmed, by whom and when."""
+    """The history of what each node sent, requested and acknowledged, and the checks on it."""
 
     def __init__(self, seed):
         super().__init__(seed)
@@ -32,9 +32,11 @@ class StreamChecks(Timeline):
         self.asks: dict[tuple[int, int, str], deque[float]] = {}
         self.repaired: dict[tuple[int, int], tuple[float, int]] = {}
         self.challenged: dict[tuple[int, int], deque[float]] = {}
-        """(Run of the receiver, sender) -> when it asked last; any of these may be answered."""
+        """The times of recent challenges, by (receiver's session, sender). Any may be answered."""
         self.covered: dict[tuple[int, int], int] = {}
-        """(Run of the receiver, session) -> up to where it was seen to hold everything."""
+        """The seq up to which a receiver held everything, by (receiver's session, sender's
+        session).
+        """
 
     def node(self, number):
         return self.nodes[number - 1]
@@ -105,7 +107,7 @@ class StreamChecks(Timeline):
         self.asks.pop((node.number, sender, "nack"), None)
 
     def on_ask(self, node, sender, kind):
-        """Nobody asks too often: any window, any cause."""
+        """Record a NACK or a challenge, and check its rate limit."""
         if kind == "challenge":
             who = node.run.session, sender
             self.challenged.setdefault(who, deque(maxlen=4)).append(self.now)
@@ -123,7 +125,7 @@ class StreamChecks(Timeline):
         )
 
     def on_repair(self, node, seq, whom):
-        """What went to all is not sent again within the moment."""
+        """Record a retransmission, and check that it is not repeated within the hold time."""
         self.count("repair")
         at, before = self.repaired.get((node.run.session, seq), (-1.0, 0))
         self.check(

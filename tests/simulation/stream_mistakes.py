@@ -1,4 +1,4 @@
-"""What both simulations of the stream plant, and how they see that it is caught."""
+"""A planted mistake and a helper that both stream simulations use."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from tests.simulation.timeline import CheckFailed
 
 
 class NoDedupe(StreamReceiver):
-    """A datagram that came before is delivered again."""
+    """A faulty receiver that delivers duplicates again."""
 
     def on_datagram(self, sender_id, session, seq, body, *, now):
         view = self.view(sender_id)
@@ -17,7 +17,7 @@ class NoDedupe(StreamReceiver):
 
 
 def caught(world, cores, seeds, checker=""):
-    """The first words of a checker, or of this one: in some schedules another may be first."""
+    """Run seeds until a check fails with `checker` in its message, and return that message."""
     for seed in range(seeds):
         try:
             world(seed, cores=cores).run()

@@ -1,7 +1,7 @@
-"""A node of the simulated stream: a machine that may pause, and its syncd's real cores.
+"""A node of the stream simulation: a machine that can pause, with syncd's real cores.
 
-What it holds of each sender are registers; each datagram sets one. Snapshots are a reliable
-transfer that needs a way there and back.
+A sender's state is a set of registers, and each datagram sets one. A snapshot is a reliable
+transfer that needs a path in both directions.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Held:
     registers: dict[int, int] = field(default_factory=dict)
     whole: bool = False
     snapshot: int = 0
-    """The snapshot's position: what was said up to it does not count any more."""
+    """The snapshot's position. Datagrams up to this seq are ignored."""
 
     @property
     def position(self):
@@ -64,7 +64,7 @@ class Run:
 
 @dataclass(frozen=True)
 class Datagram:
-    """Stands for a sealed one. `seq` counts for each kind."""
+    """A stand-in for a sealed datagram. Each kind has its own `seq` counter."""
 
     sender: int
     session: int
@@ -149,7 +149,7 @@ class Node:
         self.wake()
 
     def wake(self):
-        """After whatever happened: what is due now, and when to come back."""
+        """Run the stream's due timers, and schedule the next wake-up."""
         if self.world.now < self.paused_until:
             return
         self.on_effects(self.stream.tick(now=self.world.now))
@@ -161,7 +161,7 @@ class Node:
                 self.world.at(at, self.wake)
 
     def take(self, datagram):
-        """The rules of `sync.peers.inbox`."""
+        """Process one datagram by the rules of `sync.peers.inbox`."""
         now, sender, session = self.world.now, datagram.sender, datagram.session
         body = datagram.body
         accepted = self.stream.accepted_session(sender) == session
@@ -236,7 +236,9 @@ class Node:
     # -- snapshots
 
     def work(self):
-        """Ask for what is not whole; what was asked for arrives after a while."""
+        """Request a snapshot from each sender whose state is incomplete. It arrives after a
+        delay.
+        """
         now = self.world.now
         if now < self.paused_until:
             return

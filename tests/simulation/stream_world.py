@@ -1,14 +1,13 @@
-"""Two to eight nodes that all send and all receive, on a fake clock and a bad network.
+"""Two to eight nodes that all send and receive, on a fake clock and a faulty network.
 
-What is real: SendRing, Repairer, StreamReceiver, Ledger and ReplayWindow. What is modelled:
-sealing (none), the loop around the cores (wakes at arrivals and deadlines), the socket's buffer
-(bounded), snapshots (a reliable transfer that needs a way there and back). Each sender's state is
-a dictionary of registers; each datagram sets one. A receiver that has a whole snapshot must hold
-what the sender held at that position.
+SendRing, Retransmitter, StreamReceiver, AckTracker and ReplayWindow are real. The event loop, the
+bounded socket buffer and snapshots are modelled, and datagrams are not sealed. Each sender's state
+is a dictionary of registers, and each datagram sets one. A receiver with a complete snapshot must
+hold what the sender held at that position.
 
-The seed draws the mix: nodes, links, loss, duplication, delay (and so order), ring size, restarts,
-pauses, links that carry in one direction only, cuts longer than the ring, and somebody who
-replays what he recorded. First all of it at once (safety), then none of it (liveness).
+The seed chooses the nodes, links and ring size, and the faults: loss, duplication, delay and
+reordering, restarts, pauses, one-way links, cuts that outlast the ring, and replayed datagrams.
+The faults first run together to test safety, and then stop to test liveness.
 """
 
 from __future__ import annotations
@@ -37,11 +36,13 @@ class Cores:
 
 @dataclass
 class Faults:
-    """Drawn from the seed."""
+    """The fault rates and the ring size of one run, drawn from the seed."""
 
     loss: float
     common_loss: float
-    """Before the switch: a datagram that nobody gets over that link."""
+    """The chance that a datagram is lost before the switch, so that no receiver gets it on that
+    link.
+    """
     duplicate: float
     delay_s: float
     ring: int
@@ -52,7 +53,7 @@ class Faults:
 
 
 class StreamWorld(StreamChecks):
-    """Time, the network and faults."""
+    """The clock, network and faults of the stream simulation."""
 
     def __init__(
         self, seed, *, cores = None, nodes = None,
@@ -111,7 +112,7 @@ class StreamWorld(StreamChecks):
         return not self.calm and self.one_way.get((link, sender, to), 0.0) > self.now
 
     def way(self, one, other):
-        """Is there a link that carries both ways?"""
+        """Return True if some link carries traffic in both directions between two nodes."""
         return any(
             not self._cut(link, one, other) and not self._cut(link, other, one)
             for link in range(self.links)
@@ -167,7 +168,7 @@ class StreamWorld(StreamChecks):
         again()
 
     def _replay(self):
-        """Somebody on a link sends what he has recorded, to anybody."""
+        """Replay a recorded datagram to a random node."""
         if not self.calm and self.recorded:
             datagram = self.rng.choice(self.recorded)
             to = self.rng.choice(self.numbers)
@@ -180,7 +181,7 @@ class StreamWorld(StreamChecks):
         super().on_ask(node, sender, kind)
 
     def _answer_falsely(self, node, sender):
-        """The same somebody is quicker than the sender, with an answer of long ago."""
+        """Replay an old challenge reply before the real sender can answer."""
         answers = [d for d in self.answers if d.sender == sender]
         if answers and self.faults.replay and not self.calm:
             answer = self.rng.choice(answers)

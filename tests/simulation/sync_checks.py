@@ -1,15 +1,14 @@
-"""The checkers of the replication simulation. They know nothing of the code:
+"""The checkers of the replication simulation. They know nothing about the code under test.
 
 * *exactly once, in order*: per receiver and session, delivered sequence numbers only grow;
-* *no mistaken death*: a DESTROY ends only the life of the tuple that it was meant for;
-* *no stale word*: no kernel write comes from a delta of an older epoch than the node knows;
-* *identity*: what a node keeps of a flow is of the life that the delta was about; one incarnation
-  never has two translations; a life that ended does not come back within the epoch that ended it;
-* *windows*: who forwards again after another did has no entry with windows from before;
-* *convergence*: when the faults stop, every node's kernel holds exactly the holder's flows worth a
-  replica, each in its newest state, and no entry whose windows were learnt before another node
-  held the group;
-* *digests*: when all is calm they are equal, and nothing is repaired any more.
+* *no wrong deletion*: a DESTROY ends only the incarnation of the tuple that it was meant for;
+* *no stale delta*: no kernel write comes from a delta of an older epoch than the node knows;
+* *identity*: a node stores the incarnation that the delta named; one incarnation never has two
+  translations; an ended incarnation does not return within the epoch that ended it;
+* *windows*: a node that forwards again after another node did has no entry with old windows;
+* *convergence*: when the faults stop, every kernel holds exactly the holder's replicable flows in
+  their newest state, and no entry whose windows were learned before another node held the group;
+* *digests*: when the faults stop, the digests become equal and repairs end.
 """
 
 from hafw.flow import FlowKey, Tuple, mark_group
@@ -22,7 +21,7 @@ DIGEST_S = 0.1
 
 
 class SyncChecks(Timeline):
-    """What was said, who held the group, and what the nodes make of it."""
+    """The history of deltas and holders, and the checks of the nodes against it."""
 
     def __init__(self, seed, *, digests):
         super().__init__(seed)
@@ -31,13 +30,15 @@ class SyncChecks(Timeline):
         self.holder = 1
         self.translations: dict[tuple[FlowKey, int], Tuple] = {}
         self.holders: list[tuple[int, int]] = []
-        """(Epoch, node), in turn."""
+        """The holders in order, as (epoch, node)."""
 
     def node(self, number):
         return self.nodes[number - 1]
 
     def check_life(self, node, delta):
-        """What `node` has just been told and wrote."""
+        """Check that `node` has stored the delta's incarnation, and has not revived an ended
+        one.
+        """
         record = node.registry.get(delta.entry.key)
         life = HASHES.contribution(delta.entry, delta.incarnation)
         self.check(
@@ -59,7 +60,7 @@ class SyncChecks(Timeline):
             )
 
     def check_windows(self, node):
-        """`node` begins to forward: what it has learnt of a flow's windows is still true."""
+        """Check that a node that starts to forward has no entry with outdated TCP windows."""
         for held in node.kernel.values():
             if held.learnt and held.entry.tcp is not None and publishable(held.entry):
                 between = [who for epoch, who in self.holders if epoch > held.learnt]

@@ -1,4 +1,4 @@
-"""The kernel of a simulated gateway: a table, the events of its packets, and what syncd writes."""
+"""The kernel of a simulated gateway: a conntrack table, its events, and syncd's writes."""
 
 from __future__ import annotations
 
@@ -24,15 +24,17 @@ if TYPE_CHECKING:
 
 @dataclass
 class Held:
-    """An entry of the fake kernel. `learnt`: the epoch under which this node last forwarded it,
-    0 while pristine."""
+    """An entry of the fake kernel.
+
+    `learnt` is the epoch under which this node last forwarded the flow, or 0 if it never has.
+    """
 
     entry: FlowEntry
     learnt: int
 
 
 class FakeKernel:
-    """It survives its syncd."""
+    """A fake conntrack table, which survives a restart of syncd."""
 
     def __init__(self, world):
         self.world = world
@@ -40,7 +42,7 @@ class FakeKernel:
         self.events: list[CtEvent] = []
 
     def happen(self, kind, entry):
-        """A packet changes the table; syncd will read the event."""
+        """Change the table as a packet would, and queue the event for syncd."""
         if kind is EventKind.DESTROY:
             del self.kernel[entry.key]
         else:

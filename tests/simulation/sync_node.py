@@ -1,7 +1,6 @@
-"""One gateway of the simulated replication: a kernel that survives, and a syncd of real cores.
+"""One gateway of the replication simulation: a fake kernel, and syncd's real cores.
 
-What the wires carry, who holds the group and what happens when is the world's
-(`tests.simulation.sync_world`).
+`tests.simulation.sync_world` controls the network, the holder and the timing.
 """
 
 from __future__ import annotations
@@ -49,7 +48,7 @@ class Snapshot:
     todo: list[FlowKey] = field(default_factory=list)
     buckets: frozenset[int] | None = None
     transit: list[tuple[float, Upsert]] = field(default_factory=list)
-    """What the holder has read, and when it arrives."""
+    """The entries that the holder has read, each with its arrival time."""
 
 
 class Node(FakeKernel):
@@ -81,7 +80,9 @@ class Node(FakeKernel):
         self.liberal: set[FlowKey] = set()
         self.wants_epoch = False
         self.buried: dict[int, int] = {}
-        """Contribution of a life that the stream ended -> the epoch in which it did."""
+        """For each incarnation that the stream ended, the epoch in which it did, by
+        contribution.
+        """
         self.delivered: dict[tuple[int, int], int] = {}
         self.events.clear()
 
@@ -115,7 +116,10 @@ class Node(FakeKernel):
                     self.end_snapshot()
 
     def take(self, epoch):
-        """The dump is taken at once here; that it lags is tested on `TablePass` itself."""
+        """Adopt the kernel's flows as the new holder.
+
+        The dump is instantaneous here. The tests of `TablePass` cover a dump that lags.
+        """
         self.read_events()
         own = TablePass(
             GROUP, epoch, node_id=self.number, registry=self.registry, group=self.group,
@@ -124,7 +128,7 @@ class Node(FakeKernel):
         output = own.on_entries([held.entry for held in self.kernel.values()])
         self.write(output.ops)
         if epoch == self.world.epoch:
-            # Else it has not heard yet that it holds anew, or no more.
+            # Otherwise the node has not yet learned of the newer epoch.
             self.world.check_windows(self)
             for held in self.kernel.values():
                 held.learnt = epoch  # Packets flow here now.
@@ -144,14 +148,14 @@ class Node(FakeKernel):
             self.publish(self.publisher.on_event(event, held))
 
     def lose_events(self):
-        """ENOBUFS: what waits is lost, and a pass repairs it."""
+        """Drop the pending events as ENOBUFS does, and recover with a table scan."""
         state = self.roles.states[GROUP]
         if self.events and state.active and self.ready:
             self.events.clear()
             self.take(state.epoch)
 
     def lose_a_replica(self):
-        """It expires; its event is heard."""
+        """Let one replica expire on a follower, which receives the event."""
         if not self.roles.states[GROUP].active and not self.roles.states[GROUP].dirty:
             for key in sorted(self.kernel, key=str)[:1]:
                 del self.kernel[key]
@@ -295,7 +299,7 @@ class Node(FakeKernel):
             self.snapshot = None
 
     def work(self):
-        """One slice of a snapshot, or the next request."""
+        """Process one chunk of the running snapshot, or request a snapshot if one is needed."""
         state = self.roles.states[GROUP]
         holder = self.world.node(state.holder_id) if state.holder_id else None
         if holder is None or holder is self or state.active:

@@ -1,9 +1,9 @@
 """Clusters of syncd's real cores on a fake clock, network and kernel.
 
-What is real: SendRing, StreamReceiver, Registry, Publisher, OwnPass, ReplicaTable, Roles and the
-delta codec. What is modelled: sealing (none), the kernel (a dictionary), leased (an oracle that
-hands the group on and tells the nodes late), snapshots (a reliable channel, chunk by chunk, read
-from the kernel at the time of the chunk), the process around the cores.
+SendRing, StreamReceiver, Registry, Publisher, TablePass, ReplicaTable, GroupRoleTracker and the
+delta codec are real. The kernel is a dictionary. leased is an oracle that moves the group and
+tells the nodes late. A snapshot is a reliable transfer whose chunks are each read from the kernel
+when they are sent. Datagrams are not sealed.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from tests.simulation.sync_node import GROUP, Node
 
 BEACON_S = 0.02
 SETTLED_S = 2.0
-"""Into the calm: from then on nothing may be left to repair."""
+"""The time after the faults stop by which all repairs must have ended."""
 TICK_S = 0.004
 ASSURED, OPENING = 0x0E, 0x08
 TIME_WAIT = 7
@@ -54,7 +54,7 @@ class Cores:
 
 @dataclass
 class Faults:
-    """Drawn from the seed."""
+    """The fault rates and the ring size of one run, drawn from the seed."""
 
     loss: float
     duplicate: float
@@ -63,15 +63,15 @@ class Faults:
     restart: float
     hand_on: float
     vanish: float
-    """Replicas that a kernel drops by itself."""
+    """The rate at which a kernel drops replicas by itself."""
     overrun: float
-    """Events that the holder never hears, and knows that there were some."""
+    """The rate at which the holder loses conntrack events and is told so."""
     away: float
-    """A node hears nobody, its own leased included, while others hold the group in turn."""
+    """The rate at which a node hears nothing, not even its leased, while others hold the group."""
 
 
 class SimWorld(SyncChecks):
-    """Time, the network, the lease's oracle, traffic and faults."""
+    """The clock, network, lease oracle, traffic and faults of the replication simulation."""
 
     def __init__(self, seed, *, cores=None, nodes=3):
         self.cores = cores or Cores()
@@ -99,7 +99,7 @@ class SimWorld(SyncChecks):
     # -- the network
 
     def carry(self, arrive, sender, to):
-        """Over both links."""
+        """Send a message over both links, unless the sender or the receiver is cut off."""
         faults = self.faults
         if not self.calm and self.now < max(sender.away_until, to.away_until):
             return
@@ -146,7 +146,7 @@ class SimWorld(SyncChecks):
     def _tell_roles(self):
         for node in self.nodes:
             if not self.calm and (self.now < node.away_until or self.rng.random() < 0.3):
-                continue  # Late by one more beat.
+                continue  # This node learns its role one heartbeat later.
             active = node.number == self.holder
             self.told = self.told or active
             node.hear_role(
@@ -169,7 +169,7 @@ class SimWorld(SyncChecks):
         self.holders.append((self.epoch, number))
 
     def _send_away(self, node):
-        """Others hold the group meanwhile, the one after the other, and perhaps it again."""
+        """Cut a node off while the group changes holder twice, possibly back to that node."""
         node.away_until = self.now + self.rng.choice((0.1, 0.3))
         others = [other.number for other in self.nodes if other is not node]
         self._claim(self.rng.choice(others))
@@ -222,7 +222,9 @@ class SimWorld(SyncChecks):
             holder.happen(EventKind.UPDATE, replace(entry, status=ASSURED, tcp=tcp))
 
     def _born(self, key, holder):
-        """Each life of a tuple has another translation: mixing two lives up shows."""
+        """Return a new flow with a random translation, so that confused incarnations are
+        detected.
+        """
         port = self.rng.getrandbits(16)
         reply = replace(inverse(key.orig), dst=bytes([198, 51, 100, 254]), dport=port)
         tcp = TcpState(1, 0x23, 0, 7, 7) if key.orig.proto == IPPROTO_TCP else None

@@ -1,4 +1,6 @@
-"""The stream where links stay dead and a segment is left; and the mistakes that this catches."""
+"""The stream over a segment when the links stay dead, and the planted mistakes that this
+catches.
+"""
 
 import pytest
 
@@ -16,7 +18,7 @@ def test_every_receiver_gets_all_over_the_segment(seed):
 
 
 class LinksAlone(Detour):
-    """A dead link is waited for."""
+    """A faulty detour that never uses the segment."""
 
     @property
     def away(self):
@@ -24,7 +26,7 @@ class LinksAlone(Detour):
 
 
 class DeafnessUnsaid(Detour):
-    """Nobody is told that he is not heard: his end of the link works."""
+    """A faulty detour that does not tell a peer that its messages fail to arrive."""
 
     @property
     def deaf(self):
@@ -32,7 +34,7 @@ class DeafnessUnsaid(Detour):
 
 
 class QuestionsByLinks(Detour):
-    """Who is not heard over a segment yet is not asked over it either."""
+    """A faulty detour that uses the segment only for peers already heard on it."""
 
     @property
     def away(self):

@@ -1,4 +1,4 @@
-"""How clusters begin, grow and split: scripts that random schedules hardly ever reach."""
+"""Founding, growing and splitting clusters: scenarios that random schedules rarely reach."""
 
 from random import Random
 
@@ -27,7 +27,7 @@ def heal(world, some, others):
 
 
 def pass_time(world, duration_ns):
-    """At most one node is ACTIVE at any moment: the world's own checks say so."""
+    """Advance the simulation, whose checkers ensure that at most one node is ACTIVE."""
     world.run(world.now + duration_ns)
 
 
@@ -44,7 +44,7 @@ def active(world):
 
 
 def ask(world, *members):
-    """Node 1 is asked for the set that follows; it and its gate go on."""
+    """Ask node 1 for the next voter set, and let the change complete."""
     core = world.nodes[1].core
     assert core is not None
     world.ask_voters(world.nodes[1], VoterSet(id=core.view.voters.id + 1, members=members))
@@ -52,7 +52,7 @@ def ask(world, *members):
 
 
 def new(world, node, *file):
-    """The machine is installed (anew), with these nodes in cluster.yaml."""
+    """Install and start a node from scratch, with the nodes `file` in its cluster.yaml."""
     if node.core is not None:
         world.power_cut(node)
     node.record = VoterRecord.newcomer(VoterSet(id=1, members=tuple(sorted(file))))
@@ -63,9 +63,12 @@ def new(world, node, *file):
 
 
 def rival_meets_later_set(seed, disk_ms):
-    """Nodes 4 and 5 have stored another set 4 than 1, 2, 3 and 6, which put theirs into force and
-    go on to set 5. Then 4 hears 1, 2 and 6 for less than a write of its disk takes, and 3 joins
-    4 and 5. Who is ACTIVE then."""
+    """Run a scenario with rival voter sets, and return the nodes that are ACTIVE at the end.
+
+    Nodes 4 and 5 store a different set 4 than nodes 1, 2, 3 and 6, which put theirs into force and
+    go on to set 5. Then node 4 hears 1, 2 and 6 for less time than a disk write takes, and node 3
+    joins 4 and 5.
+    """
     world = World(Random(seed), gateways=(1, 2, 3, 4, 5, 6), witnesses=(), spares=(5, 6))
     for node in world.nodes.values():
         world.start(node)
@@ -121,7 +124,7 @@ ALL = (1, 2, 9)
 
 
 def fresh(seed, *nodes):
-    """A cluster of which no node has run before; these start."""
+    """Return a cluster in which no node has run before, with the given nodes started."""
     world = World(Random(seed), gateways=(1, 2), witnesses=(9,))
     for node in nodes:
         new(world, world.nodes[node], *ALL)
@@ -183,9 +186,13 @@ def test_restarts_while_founding(seed):
 
 
 def founded_without_the_witness(seed, *, it_was_there):
-    """As members.md says: the two gateways wait for the witness; it is taken out of their file and
-    they are restarted; it comes, with the whole file. `it_was_there`: it did found with them, and
-    they lost power before they had stored that; then it went away."""
+    """Found a cluster without its missing witness, as members.md describes, then start the
+    witness.
+
+    The gateways restart without the witness in their file, and the witness has the full file. With
+    `it_was_there`, the witness had founded the cluster with them, but they lost power before
+    storing that.
+    """
     world = fresh(seed, 1, 2)
     pass_time(world, SETTLE_NS)
     assert active(world) == []
@@ -219,11 +226,11 @@ def test_a_node_that_did_not_come_is_left_out_and_added_when_it_does(seed, it_wa
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_node_is_left_out_by_all_or_nobody_founds(seed):
-    """One gateway has the file without the witness, the other has it still."""
+    """One gateway's file omits the witness, and the other's still lists it."""
     world = fresh(seed, 1, 2)
     pass_time(world, SETTLE_NS)
     new(world, world.nodes[1], 1, 2)
-    pass_time(world, SETTLE_NS)  # (What it said before is not heard any more.)
+    pass_time(world, SETTLE_NS)  # Let its earlier heartbeats expire.
     new(world, world.nodes[9], *ALL)
     pass_time(world, SETTLE_NS)
     assert active(world) == []
@@ -233,11 +240,11 @@ def test_a_node_is_left_out_by_all_or_nobody_founds(seed):
     assert active(world) == []
 
 
-# ---- nodes added later, and installed anew ----------------------------------------------------
+# ---- nodes added later or reinstalled ---------------------------------------------------------
 
 
 def grown(seed):
-    """One gateway; gw2 and a witness are written into cluster.yaml and started."""
+    """Return a cluster founded by one gateway, in which gw2 and a witness have just started."""
     world = World(Random(seed), gateways=(1, 2), witnesses=(9,))
     new(world, world.nodes[1], 1)
     pass_time(world, SETTLE_NS)

@@ -1,4 +1,6 @@
-"""Whoever dies at whichever step of an apply: the old or the new generation, everywhere."""
+"""Whichever node dies during an apply, all gateways end with the old or all with the new
+policy.
+"""
 
 from collections import Counter
 

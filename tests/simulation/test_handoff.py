@@ -1,4 +1,4 @@
-"""Packets never go to a node that lacks the entry, and the shares come right."""
+"""Packets never go to a node that lacks the entry, and the shares converge on the weights."""
 
 import inspect
 

@@ -36,7 +36,7 @@ CAUGHT_AT = {
 
 
 def run_block(seeds):
-    """Takeovers and planned moves that succeeded in all schedules together."""
+    """Run the seeds, and return the total numbers of takeovers and of successful moves."""
     takeovers = moved = 0
     for world in LEASE.run_many(seeds):
         takeovers += len(world.takeovers)
@@ -50,7 +50,7 @@ def run_block(seeds):
 )
 def test_exclusive_and_live_under_mixed_faults(first):
     takeovers, moved = run_block(range(first, first + BLOCK))
-    # The schedules do what they are for: leases change hands, planned moves succeed.
+    # The schedules must exercise takeovers and successful moves.
     assert takeovers > BLOCK
     assert moved > 0
 
@@ -74,7 +74,7 @@ def test_synced_candidate_that_cannot_claim_is_not_waited_for_for_ever(hangs):
         if hangs:
             two.disk_hangs = True  # It cannot follow the era of the next start.
         else:
-            world.network.cut = {(1, 2), (9, 2)}  # It is heard, and deaf.
+            world.network.cut = {(1, 2), (9, 2)}  # Node 2 can send but not receive.
         world.power_cut(one)
         world.start(one)
         if world.announces(two):
@@ -103,7 +103,7 @@ def test_a_voter_that_restarted_carries_the_lease_when_the_other_one_is_lost(see
     assert [node for _, node, _ in world.takeovers] == [holder.id, holder.id]
     held = holder.core.groups[GROUP].proposer.held if holder.core is not None else None
     assert held is not None
-    assert held.contiguous  # It never shut: nobody's windows are stale.
+    assert held.contiguous  # The gate never closed, so no TCP windows are stale.
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -115,7 +115,7 @@ def test_a_deaf_holder_is_succeeded_after_one_lease(seed):
     holder = next(node for node in world.nodes.values() if world.announces(node))
     heir = world.nodes[3 - holder.id]
     world.network.cut = {(node, holder.id) for node in (heir.id, 9)}
-    # It is heard all the time: the voters grant what it asks for until its own lease has ended.
+    # The voters still hear the holder, and grant its requests until its own lease ends.
     world.run(world.now + LEASE_NS + 3 * HEARTBEAT_NS // 2)
     assert world.announces(heir)
     assert [node for _, node, _ in world.takeovers] == [holder.id, heir.id]
@@ -135,7 +135,7 @@ def test_a_move_that_waits_for_its_target_costs_no_lease(seed):
     world.run(world.now + 10 * RESTART_WAIT_NS)
     world.move(holder, target.id, 600)
     world.run(world.now + 50 * LEASE_NS)
-    world.kill(world.nodes[9])  # The lease rested on it: a new epoch is needed.
+    world.kill(world.nodes[9])  # The lease depended on the witness, so a new epoch is needed.
     world.start(world.nodes[9])
     for _ in range(1000):
         world.run(world.now + LEASE_NS // 100)
@@ -154,7 +154,7 @@ def test_planted_mistake_is_caught(mistake):
     took, said = LEASE.first_caught(mistake, CATCH_MAX, CAUGHT_AT.get(mistake, 0))
     assert took, f"not caught in {CATCH_MAX} schedules: {MISTAKES[mistake]}"
     assert LEASE.replay_line(took - 1, mistake, focus) in said
-    LEASE.run_seed(took - 1, focus=focus)  # The right code stands the very schedule.
+    LEASE.run_seed(took - 1, focus=focus)  # Correct code passes the same schedule.
 
 
 @pytest.mark.long

@@ -1,7 +1,7 @@
-"""Leases and wishes together: whatever nodes are like and whatever is wanted, groups come to rest.
+"""Automatic and planned moves together: for any node health and placement, groups settle.
 
-Real lease cores, and the real `MovePlanner` of each gateway. leased moves a group for its own
-reasons, hafwd for an operator's: both together come to an end, on the best node.
+The lease cores and each gateway's `MovePlanner` are real. leased moves a group because of faults,
+and hafwd because of the operator's settings. The moves must end, with the group on the best node.
 """
 
 from __future__ import annotations
@@ -26,8 +26,9 @@ WITNESS = 9
 WAN = frozenset({(GROUP, "wan")})
 LOOKS = 40
 QUIET_LOOKS = 15
-"""The last looks of hafwd, in which nothing may move. From look to look it is four leases; a
-silent syncd is waited for some ten looks."""
+"""The final polls of hafwd, during which nothing may move. Polls are four leases apart, and hafwd
+waits about ten polls for a silent syncd.
+"""
 PREEMPT_AFTER_S = 5.0
 DAMPING = DampingParams(losses=2, quiet_ns=10**15, quiet_ns_max=10**15)
 STATES: tuple[MemberState, ...] = ("online", "online", "online", "draining", "maintenance")
@@ -37,7 +38,7 @@ SEEDS_LONG = 3_000
 
 @dataclass(slots=True)
 class Health:
-    """Of one gateway; it does not change."""
+    """The fixed health of one gateway."""
 
     dead: bool = False
     carrier: bool = True
@@ -60,7 +61,9 @@ def status_of(node, now):
 
 
 class Moves:
-    """A world in which every gateway's hafwd looks, and moves what its mover wants moved."""
+    """A simulated cluster in which each gateway's hafwd polls and makes the moves that it
+    plans.
+    """
 
     def __init__(self, seed, gateways):
         self.world = World(Random(seed), gateways=gateways, witnesses=(WITNESS,))
@@ -75,7 +78,7 @@ class Moves:
         return [node.id for node in self.world.nodes.values() if self.world.announces(node)]
 
     def become(self, health, *, preempt):
-        """From now on nodes are like this, and this is wanted."""
+        """Give the gateways the specified health, and set the placement."""
         world = self.world
         for node, at in health.items():
             for _ in range(DAMPING.losses if at.damped else 0):
@@ -85,9 +88,10 @@ class Moves:
         world.run(world.now + 8 * LEASE_NS)
         for node, at in health.items():
             if not at.synced and world.announces(world.nodes[node]):
-                world.nodes[node].syncd_up = False  # An ACTIVE node has what there is.
+                world.nodes[node].syncd_up = False  # An ACTIVE node cannot be behind.
             world.nodes[node].synced = at.synced
-        world.run(world.now + 4 * LEASE_NS)  # Else it might be given a group meanwhile.
+        # Otherwise an unsynced node might still get the group.
+        world.run(world.now + 4 * LEASE_NS)
         for node, at in health.items():
             world.carrier(world.nodes[node], frozenset() if at.carrier else frozenset({"lan"}))
             world.upstream(world.nodes[node], frozenset() if at.upstream else WAN)
@@ -102,7 +106,7 @@ class Moves:
             world.stand(one, placement_of(self.state))
 
     def run(self, looks):
-        """Takeovers in this time."""
+        """Run `looks` polls of hafwd, and return the number of takeovers."""
         before = len(self.world.takeovers)
         for _ in range(looks):
             self.world.run(self.world.now + 4 * LEASE_NS)
@@ -143,7 +147,7 @@ def draw(rng):
 
 
 def check_best(holder, health, *, preempt):
-    """No node that comes before it should have the group instead."""
+    """Assert that no better candidate should hold the group instead of `holder`."""
     online = [node for node, at in health.items() if at.able and at.state == "online"]
     sound = [node for node in online if health[node].upstream]
     well = [node for node in sound if not health[node].damped]

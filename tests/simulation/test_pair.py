@@ -1,4 +1,4 @@
-"""Two gateways without a witness under faults: the promise, and the mistakes that break it."""
+"""Two gateways without a witness under faults: the guarantees, and mistakes that break them."""
 
 from random import Random
 
@@ -28,7 +28,7 @@ CAUGHT_AT = {
 
 
 def run_block(first, many):
-    """Takeovers, and nanoseconds for which both were ACTIVE, in all schedules together."""
+    """Run `many` seeds, and return the total takeovers and the total time with both ACTIVE."""
     takeovers = both_ns = 0
     for world in PAIR_ALONE.run_many(range(first, first + many)):
         takeovers += len(world.takeovers)
@@ -39,7 +39,7 @@ def run_block(first, many):
 @pytest.mark.parametrize("first", range(0, SEEDS, BLOCK))
 def test_promise_is_kept_under_mixed_faults(first):
     takeovers, both_ns = run_block(first, BLOCK)
-    # The schedules do what they are for: leases change hands, and both are ACTIVE when cut off.
+    # The schedules must exercise takeovers, and split brain during a full cut.
     assert takeovers > BLOCK
     assert both_ns > 0
 
@@ -55,11 +55,11 @@ def test_planted_mistake_is_caught(mistake):
     took, said = PAIR_ALONE.first_caught(mistake, CATCH_MAX, CAUGHT_AT.get(mistake, 0))
     assert took, f"not caught in {CATCH_MAX} schedules: {MISTAKES[mistake]}"
     assert PAIR_ALONE.replay_line(took - 1, mistake, mistake) in said
-    PAIR_ALONE.run_seed(took - 1, focus=mistake)  # The right code stands the very schedule.
+    PAIR_ALONE.run_seed(took - 1, focus=mistake)  # Correct code passes the same schedule.
 
 
 def settled(seed):
-    """The world with a holder, long at rest; the holder, the other node."""
+    """Return a cluster in a steady state, its holder, and the other node."""
     world = PairWorld(Random(seed))
     for node in world.nodes.values():
         world.start(node)
@@ -69,7 +69,9 @@ def settled(seed):
 
 
 def until(world, claim, node, most_ns):
-    """Nanoseconds until `node` announces or (`silent`) does not."""
+    """Run until `node` is "active" or "silent", as `claim` says, and return the nanoseconds
+    taken.
+    """
     begun = world.now
     while world.announces(node) is (claim == "silent"):
         assert world.now < begun + most_ns, f"node {node.id} not {claim} in time"
@@ -128,7 +130,7 @@ def test_cut_in_one_direction_never_makes_two(seed, deaf):
     for _ in range(600):
         world.run(world.now + MS)
         assert not (world.announces(holder) and world.announces(other))
-    # Who is not heard by the voter that it needs gives way; who hears nothing goes on alone.
+    # A node that its voter cannot hear yields. A node that hears nothing continues alone.
     assert world.announces(to)
 
 

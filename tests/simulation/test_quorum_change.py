@@ -1,5 +1,7 @@
-"""From two nodes without a witness to a majority and back, by the book (members.md), with the
-files of each step; and a voter that is not in cluster.yaml."""
+"""Changing from two-node mode to a majority and back, as members.md describes.
+
+Each step uses real voters files. One test covers a voter that is missing from cluster.yaml.
+"""
 
 import socket
 from random import Random
@@ -35,7 +37,9 @@ def wake(tmp_path, monkeypatch):
 
 
 def read(node, wake, quorum, *members):
-    """What leased starts with, by this cluster.yaml; its files are as it leaves them."""
+    """Return the voter record that leased starts with for this cluster.yaml, updating its
+    files.
+    """
     file = SimpleNamespace(quorum=quorum, voters=VoterSet(id=1, members=members))
     writer = DiskWriter(NodePaths(NAMES[node]), wake, cast(ClusterConfig, file))
     assert writer.begin() == ""
@@ -43,14 +47,14 @@ def read(node, wake, quorum, *members):
 
 
 def keep(world):
-    """The voters files as the cores have had them written."""
+    """Write each node's voter record to its voters file."""
     for node in world.nodes.values():
         assert node.record is not None
         write_voters(NodePaths(NAMES[node.id]).voters, node.record)
 
 
 def change(world, *members):
-    """What `hafwctl cluster voters` has done, from set to set."""
+    """Change the voter set as `hafwctl cluster voters` does, and assert that all nodes follow."""
     node = active(world)
     assert node.core is not None
     number = node.core.view.voters.id + 1
@@ -67,6 +71,7 @@ def active(world):
 
 
 def told(world):
+    """Return the status of leased on the ACTIVE node."""
     node = active(world)
     assert node.core is not None
     now_ns = node.local(world.now)
@@ -83,13 +88,13 @@ def told(world):
 
 
 def survives(world, lost):
-    """As status tells it."""
+    """Return True if status says that the cluster survives the loss of node `lost`."""
     rows = survival_rows(CONFIG, NAMES[active(world).id], told(world))
     return next(bool(row["survives"]) for row in rows if row["losing"] == NAMES[lost])
 
 
 def lose(world, node):
-    """Who is ACTIVE then."""
+    """Cut a node's power, and return the nodes that are ACTIVE afterwards."""
     world.power_cut(world.nodes[node])
     world.run(world.now + 30 * LEASE_NS)
     return [node.id for node in world.nodes.values() if world.announces(node)]

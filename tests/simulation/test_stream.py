@@ -1,4 +1,4 @@
-"""The stream core under everything at once; and the checkers, each with a mistake it catches."""
+"""The stream core under all faults at once, and a planted mistake for each checker."""
 
 from dataclasses import replace
 
@@ -55,9 +55,9 @@ def test_a_loss_that_all_share_costs_one_repair_and_few_questions(nodes):
     world.multicast = multicast  # type: ignore[method-assign]
     counts = world.run()
     assert lost > 10
-    # Some are lost before anybody listens; and a repair may be lost as well.
+    # Some are lost before any receiver listens, and a repair can be lost too.
     assert 0.8 * lost <= counts["repair"] <= 1.3 * lost
-    # Without the spread and the shared repair it would be all receivers, each time.
+    # Without NACK jitter and multicast repair, every receiver would ask every time.
     assert counts["nack"] <= lost * (1 + 0.6 * (nodes - 1))
 
 
@@ -65,7 +65,7 @@ def test_a_loss_that_all_share_costs_one_repair_and_few_questions(nodes):
 
 
 class GapsForgiven(StreamReceiver):
-    """A gap is given up, and nobody is told."""
+    """A faulty receiver that gives up on a gap without reporting it."""
 
     def tick(self, *, now):
         return [e for e in super().tick(now=now) if not isinstance(e, StreamBroken)]
@@ -76,7 +76,7 @@ class GapsForgiven(StreamReceiver):
 
 
 class TailIgnored(StreamReceiver):
-    """What the beacon says of the newest seq is not believed."""
+    """A faulty receiver that ignores the newest seq in a beacon."""
 
     def on_beacon(self, sender_id, session, high_water, low_water, *, now):
         view = self.view(sender_id)
@@ -86,7 +86,7 @@ class TailIgnored(StreamReceiver):
 
 
 class RingMarkIgnored(StreamReceiver):
-    """What can never be repaired is asked for until the attempts run out, then lost silently."""
+    """A faulty receiver that requests unrepairable datagrams, then drops them silently."""
 
     def on_beacon(self, sender_id, session, high_water, low_water, *, now):
         return super().on_beacon(sender_id, session, high_water, 1, now=now)
@@ -96,7 +96,7 @@ class RingMarkIgnored(StreamReceiver):
 
 
 class AskedOnce(StreamReceiver):
-    """A NACK that is lost, or whose answer is, is not said again."""
+    """A faulty receiver that never repeats a NACK."""
 
     def tick(self, *, now):
         effects = super().tick(now=now)
@@ -107,7 +107,7 @@ class AskedOnce(StreamReceiver):
 
 
 class Impatient(StreamReceiver):
-    """It asks again at once, and again."""
+    """A faulty receiver that repeats NACKs without backing off."""
 
     def tick(self, *, now):
         effects = super().tick(now=now)
@@ -119,7 +119,7 @@ class Impatient(StreamReceiver):
 
 
 class Credulous(StreamReceiver):
-    """The first datagram of a session is proof enough."""
+    """A faulty receiver that accepts a session without a challenge."""
 
     def _challenge(self, sender_id, session, now):
         super()._challenge(sender_id, session, now)
@@ -131,7 +131,7 @@ class Credulous(StreamReceiver):
 
 
 class AnyAnswer(StreamReceiver):
-    """An answer counts, whatever it is the answer to."""
+    """A faulty receiver that accepts a challenge reply with any nonce."""
 
     def on_challenge_reply(self, sender_id, session, nonce, position, *, now):
         proof = self._proofs.get(sender_id)
@@ -141,7 +141,7 @@ class AnyAnswer(StreamReceiver):
 
 
 class Curious(StreamReceiver):
-    """Every datagram of an unknown session is a reason to ask."""
+    """A faulty receiver that sends a challenge for every datagram of an unknown session."""
 
     def _challenge(self, sender_id, session, now):
         self._asked_at.pop(sender_id, None)
@@ -152,7 +152,7 @@ class Curious(StreamReceiver):
 
 
 class SlotOff(SendRing):
-    """After the ring has gone round, a repair brings another seq's bytes."""
+    """A faulty ring that returns the wrong datagram after it has wrapped around."""
 
     def get(self, seq):
         if super().get(seq) is None:
@@ -161,7 +161,7 @@ class SlotOff(SendRing):
 
 
 class NeverHeld(Retransmitter):
-    """Everybody who asks is answered, each for himself and all."""
+    """A faulty retransmitter that answers every NACK, without suppressing duplicates."""
 
     def answer(self, peer_id, ranges, *, now):
         self._sent.clear()
@@ -169,7 +169,7 @@ class NeverHeld(Retransmitter):
 
 
 class OthersForgotten(Retransmitter):
-    """What one node alone was sent counts as sent to all, for ever."""
+    """A faulty retransmitter that never resends a datagram that it has resent to any node."""
 
     def _is_suppressed(self, seq, peer_id, now):
         return seq in self._sent

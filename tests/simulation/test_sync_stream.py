@@ -35,7 +35,7 @@ def test_tables_converge_for_many_seeds():
 
 
 class GapsIgnored(StreamReceiver):
-    """What is missing is taken as never sent."""
+    """A faulty receiver that treats missing datagrams as never sent."""
 
     def on_datagram(self, sender_id, session, seq, body, *, now):
         effects = super().on_datagram(sender_id, session, seq, body, now=now)
@@ -55,7 +55,7 @@ class GapsIgnored(StreamReceiver):
 
 
 class DestroyByKeyOnly(ReplicaTable):
-    """A DESTROY acts whatever life of the tuple it was meant for."""
+    """A faulty table that applies a DESTROY to any incarnation of the tuple."""
 
     def _on_destroy(self, delta, sender_id):
         record = self._registry.get(delta.key)
@@ -65,7 +65,7 @@ class DestroyByKeyOnly(ReplicaTable):
 
 
 class OldEpochCounts(ReplicaTable):
-    """The word of a former holder counts."""
+    """A faulty table that accepts deltas from a former holder."""
 
     def _authorize(self, number, group, record, version, sender_id):
         if version.epoch < group.epoch:
@@ -74,21 +74,21 @@ class OldEpochCounts(ReplicaTable):
 
 
 class NeverStale(ReplicaTable):
-    """Entries with old windows are kept when another node has held the group."""
+    """A faulty table that keeps entries with old windows after another node has held the group."""
 
     def mark_stale(self, number):
         return 0
 
 
 class NoTombstones(ReplicaTable):
-    """A snapshot's word of a flow counts although the stream has ended it meanwhile."""
+    """A faulty table that accepts a snapshot entry for a flow that the stream has since ended."""
 
     def _note_death(self, group, key):
         pass
 
 
 class ReusedIsTheSame(ReplicaTable):
-    """A tuple that is used again, with another translation perhaps, is the flow it was."""
+    """A faulty table that treats a reused tuple as the old flow."""
 
     def _on_upsert(self, delta, sender_id):
         record = self._registry.get(delta.entry.key)
@@ -98,21 +98,21 @@ class ReusedIsTheSame(ReplicaTable):
 
 
 class AlwaysSeven:
-    """Where every life gets the same incarnation."""
+    """A fake random source that gives every flow the same incarnation."""
 
     def getrandbits(self, bits, /):
         return 7
 
 
 class OneLifeATuple(Publisher):
-    """A tuple that comes again with another translation is said to be the flow it was."""
+    """A faulty publisher that reports a reused tuple as the old flow."""
 
     def __init__(self, registry, rng):
         super().__init__(registry, AlwaysSeven())
 
 
 class FormerOwnerEnds(ReplicaTable):
-    """A DESTROY of a former owner, late, still ends the flow."""
+    """A faulty table that applies a late DESTROY from a former owner."""
 
     def _on_destroy(self, delta, sender_id):
         record = self._registry.get(delta.key)
@@ -123,14 +123,14 @@ class FormerOwnerEnds(ReplicaTable):
 
 
 class AwayForgotten(GroupRoleTracker):
-    """Who holds again does not ask whether others held meanwhile."""
+    """A faulty tracker that treats every lease as contiguous."""
 
     def on_role_change(self, message, *, now):
         return super().on_role_change(msgspec.structs.replace(message, contiguous=True), now=now)
 
 
 class NotTakenOut(Registry):
-    """What a flow added to its digest stays there when the flow goes."""
+    """A faulty registry that leaves a deleted flow's contribution in the digest."""
 
     def _delete(self, flow, record):
         super()._delete(flow, record)

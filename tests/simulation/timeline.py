@@ -1,4 +1,6 @@
-"""What the simulated worlds share: time that a queue moves on, a network's faults, the verdict."""
+"""Shared parts of the simulations: an event queue with a clock, a faulty link, and check
+failures.
+"""
 
 import heapq
 from collections.abc import Callable
@@ -8,11 +10,11 @@ CALM_DELAY_S = 0.0002
 
 
 class CheckFailed(AssertionError):  # noqa: N818 - it is a verdict, not an error
-    """A checker caught the cores; the message names the seed."""
+    """A failed check of the cores. The message names the seed."""
 
 
 class Timeline:
-    """Everything random comes from the seed. In the calm, nothing is lost."""
+    """A seeded clock and event queue. While `calm` is true, the network loses nothing."""
 
     def __init__(self, seed):
         self.seed = seed
@@ -31,7 +33,7 @@ class Timeline:
         heapq.heappush(self._queue, (when, self._count, act))
 
     def next_due(self, end):
-        """Whether something waits that is due by `end`."""
+        """Return True if an event is due by `end`."""
         return bool(self._queue) and self._queue[0][0] <= end
 
     def pop(self):
@@ -39,7 +41,9 @@ class Timeline:
         return when, act
 
     def over_a_link(self, arrive, *, loss, duplicate, delay_s):
-        """It may lose, delay (and so reorder) or double a datagram."""
+        """Schedule a datagram's arrival, with random loss, delay (and so reordering) and
+        duplication.
+        """
         rng = self.rng
         if self.calm:
             self.at(self.now + CALM_DELAY_S, arrive)
