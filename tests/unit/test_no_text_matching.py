@@ -48,7 +48,7 @@ ALLOWED = (
     "'serialized' not in message",
     "message.startswith(REPORT)",
 )
-"""Parts of the searches that are right."""
+"""Fragments of the searches that are legitimate."""
 
 
 def is_message(node):

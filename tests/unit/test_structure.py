@@ -90,7 +90,7 @@ def test_no_module_is_part_of_an_import_cycle():
 
 @pytest.mark.parametrize("top", ["cluster", "sync"])
 def test_the_cores_stand_apart(top):
-    """So that hafw-leased and hafw-syncd load nothing that hafwd alone needs."""
+    """This keeps hafw-leased and hafw-syncd from loading modules that only hafwd needs."""
     other = {"cluster": "sync", "sync": "cluster"}[top]
     kernel = {
         f"hafw.kernel.{name}"
@@ -131,7 +131,8 @@ def test_functions_stay_short():
     ids=["libnftables", "setns", "bpffs", "checksum"],
 )
 def test_what_is_hard_to_get_right_is_written_once(words, home):
-    # `sync` may not import `hafw.kernel`: ctsocket enters a namespace by itself.
+    # `sync` may not import `hafw.kernel`, so sync/conntrack/sockets.py enters a namespace by
+    # itself.
     texts = {
         path.relative_to(ROOT).as_posix(): path.read_text() for path in modules("hafw", "cluster")
     }

@@ -58,7 +58,7 @@ def test_the_boot_guard_starts_before_the_network_and_after_the_sysctls():
     assert "network-pre.target" in settings("hafw-boot.service")["Wants"]
     order = predecessors()
     assert "systemd-sysctl.service" in order["hafw-boot.service"]
-    # The guard's condition tells a boot by basic.target.
+    # The guard's condition uses basic.target to recognize a boot.
     for unit in ("networking.service", "systemd-networkd.service", "basic.target"):
         assert "hafw-boot.service" in order[unit]
 

@@ -31,7 +31,7 @@ def test_it_is_said_again_after_quiet_and_not_while_it_goes_on():
         counters["bad_tag"] += 1
         said += refusals.due_for_log(counters, now_ns)
     assert said == [("bad_tag", 1), ("bad_tag", 4)]
-    # Looking without a new one is no new one.
+    # A check that finds no new refusal logs nothing.
     assert refusals.due_for_log(counters, now_ns + 3 * QUIET_NS) == []
 
 

@@ -13,7 +13,7 @@ SOURCES = {"leased": "cluster", "raftd": "cluster", "syncd": "sync"}
 
 
 def rows():
-    """(daemon, counters, log lines) of each row."""
+    """Return the daemon, the counters and the log events of each row of the page."""
     found = []
     for line in PAGE.read_text().splitlines():
         cells = [cell.strip() for cell in line.strip("|").split("|")]
@@ -42,7 +42,7 @@ def test_every_counter_and_log_line_on_the_page_is_in_the_code():
     for daemon, counters, logs in table:
         text = code(SOURCES[daemon])
         for name in counters:
-            # syncd puts the word in front of what its wire refuses.
+            # hafw-syncd adds the prefix "refused_" to the reasons from its wire format.
             assert f'"{name.removeprefix("refused_")}"' in text, name
         for log in logs:
             event = log.rpartition(": ")[2]

@@ -43,7 +43,7 @@ ANYCAST = "203.0.113.77"
 
 
 class Routed:
-    """A method whose packets come to the node's own address, but on `wan` through a tunnel."""
+    """An attraction method that uses the node's own address, and a tunnel on `wan`."""
 
     def __init__(self, name, group):
         self._name, self._group = name, group

@@ -27,7 +27,7 @@ NAMED = sorted(
 
 
 def parse(arguments):
-    """As far as click would go before it calls the command."""
+    """Parse the arguments as click would, without running the command."""
     command: click.Command = cli
     context = click.Context(cli, info_name="hafwctl", **cli.context_settings)
     while isinstance(command, click.Group):
@@ -46,7 +46,8 @@ def parse(arguments):
     ("page", "line"), SHOWN, ids=[f"{page.name}: {line}" for page, line in SHOWN]
 )
 def test_what_a_page_shows_is_a_command(page, line, monkeypatch):
-    monkeypatch.setattr(click.Path, "convert", lambda _self, value, *_: value)  # Files of a node.
+    # The files exist only on a node.
+    monkeypatch.setattr(click.Path, "convert", lambda _self, value, *_: value)
     parse(shlex.split(line, comments=True))
 
 
@@ -55,7 +56,7 @@ def test_what_a_page_shows_is_a_command(page, line, monkeypatch):
 )
 def test_what_a_page_names_is_a_command_or_its_beginning(page, named, monkeypatch):
     monkeypatch.setattr(click.Path, "convert", lambda _self, value, *_: value)
-    with suppress(click.MissingParameter, click.BadOptionUsage):  # Its value is left out.
+    with suppress(click.MissingParameter, click.BadOptionUsage):  # Prose may omit a value.
         parse(shlex.split(named))
 
 

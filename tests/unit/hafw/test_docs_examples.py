@@ -51,10 +51,10 @@ def test_ssh_left_out_of_them_is_noted(tmp_path):
 @pytest.mark.parametrize("added", ADDED, ids=lambda added: "+".join(added))
 def test_what_the_network_page_adds_to_them_is_right(added, tmp_path):
     cluster, policy = CLUSTER, POLICY
-    if "zones" in added:  # For the device that the example before it declares.
+    if "zones" in added:  # This example uses the device that the previous one declares.
         before = ADDED[ADDED.index(added) - 1]
         cluster, policy = merged(cluster, before), merged(policy, added)
-    elif "nodes" in added:  # Its links take the place of the others.
+    elif "nodes" in added:  # This example replaces the nodes' links.
         nodes = {name: {**node, **added["nodes"][name]} for name, node in cluster["nodes"].items()}
         cluster = {**cluster, "nodes": nodes}
     else:

@@ -33,7 +33,7 @@ def paths(tmp_path, monkeypatch):
 
 @contextmanager
 def holder(paths):
-    """Another process that is hafw-leased of the node until it is ended."""
+    """Yield another process that holds the node's hafw-leased lock until it is stopped."""
     program = (
         "import sys\n"
         "from hafw.instance import claim_instance\n"
@@ -181,7 +181,7 @@ def test_a_fifo_is_no_key_and_does_not_keep_anybody_waiting(paths):
 
 
 def test_who_runs_is_found_without_his_files_and_no_second_one_starts(paths):
-    """Somebody removed the folder in /run: without more than files, a second generation began."""
+    """If only files guarded the instance, removing the run directory would allow a second one."""
     with holder(paths) as process:
         shutil.rmtree(paths.run)
         assert running_pid(paths, "leased") == process.pid
@@ -210,7 +210,9 @@ def test_a_holder_notices_that_his_files_are_gone_and_makes_them_anew(paths, rem
 
 
 def test_a_stranger_who_takes_the_name_keeps_nobody_from_starting(paths):
-    """An abstract address has no permissions; a lock in /run/hafw has."""
+    """Anyone can bind an abstract socket address, whereas the lock in /run/hafw has
+    permissions.
+    """
     program = (
         "import os, socket, sys\n"
         "taken = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)\n"

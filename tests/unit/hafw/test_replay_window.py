@@ -10,7 +10,7 @@ from hafw.replay_window import ReplayWindow
 
 
 class DumbWindow:
-    """The oracle: a set of everything that ever came."""
+    """A reference replay window that keeps every sequence number in a set."""
 
     def __init__(self, size, highest):
         self.size, self.highest, self.came = size, highest, set(range(highest + 1))

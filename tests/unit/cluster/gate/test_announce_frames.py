@@ -22,7 +22,7 @@ RAW = bytes.fromhex("00005e00012a")
 
 
 def ones_complement_sum(octets):
-    """The slow way of RFC 1071: word by word, carry at once."""
+    """Return the one's complement sum of RFC 1071, computed naively word by word."""
     total = 0
     for place in range(0, len(octets), 2):
         total += octets[place] << 8 | octets[place + 1]

@@ -9,7 +9,7 @@ MAC = "00:00:5e:00:01:2a"
 
 
 def crowded(ports):
-    """A hundred VIPs on each of some ports, half of each family."""
+    """Return announcement frames for `ports` interfaces, each with 50 IPv4 and 50 IPv6 VIPs."""
     four = [IPv4Address(f"192.0.2.{n}") for n in range(1, 51)]
     six = [IPv6Address(f"2001:db8::{n:x}") for n in range(1, 51)]
     port = announcement_frames(MAC, (*four, *six))

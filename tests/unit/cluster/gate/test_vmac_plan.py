@@ -73,7 +73,7 @@ def found(*devices, gated=None, **pins):
 
 @dataclass
 class Kernel:
-    """Carries steps out and refuses what the real one or the rule refuses."""
+    """A kernel model that applies plan steps, and fails on impossible or unsafe ones."""
 
     state: ObservedDevices
 
@@ -95,7 +95,8 @@ class Kernel:
                 pinned.discard(name)
             case CreateDevice(device):
                 assert device.name not in devices
-                # drivers/net/macvlan.c, macvlan_addr_busy: one up macvlan a MAC and parent.
+                # Only one macvlan per MAC and parent can be up (macvlan_addr_busy in
+                # drivers/net/macvlan.c).
                 assert not any(
                     (d.kind, d.up, d.mac, d.parent_ifindex)
                     == ("macvlan", True, device.mac, PARENTS[device.parent])
@@ -167,8 +168,8 @@ WANTED = st.lists(st.sampled_from([LAN, WAN, OTHER]), unique=True, max_size=3)
 
 @given(WANTED, DEVICES, st.sets(st.sampled_from(["hv1-lan", "hv1-wan", "hv9-lan", "hv3-old"])))
 def test_whatever_is_there_the_plan_converges_and_opens_nothing(wanted, devices, gated):
-    # The gate only ever sits on a macvlan; a pin may have outlived its device. A wanted name
-    # that another kind of device has is refused before any plan is made.
+    # The gate is only ever attached to a macvlan, but a pin may outlive its device. If a device of
+    # another kind has a wanted name, that is refused before planning.
     names = {device.name for device in wanted}
     devices = [d for d in devices if d.kind == "macvlan" or d.name not in names]
     sits = gated & {device.name for device in devices if device.kind == "macvlan"}
@@ -216,7 +217,7 @@ def test_a_renamed_device_is_removed_before_its_name_is_made_again():
 
 @pytest.mark.parametrize("text", ["192.0.2.254/24", "2001:db8:1::fe/64"])
 def test_a_vip_on_a_device_of_the_system_is_taken_off(text):
-    """Else a BACKUP answers for it with its own MAC."""
+    """Otherwise a BACKUP would answer for the VIP with its own MAC."""
     own = (AddressState("192.0.2.1/24", settled=True), AddressState("2001:db8:1::1/64", True))
     lan0 = DeviceState("lan0", 2, True, "02:00:00:00:00:01", "", "", 0, own)
     loopback = DeviceState("lo", 1, True, "", "", "", 0, (AddressState(text, settled=True),))

@@ -73,7 +73,7 @@ def attribute(kind, value):
 
 
 def link(index, name, flags, *, kind=16, family=0, mac=b""):
-    """One rtnetlink message, as the kernel would write it."""
+    """Return an rtnetlink link message as the kernel would encode it."""
     body = struct.pack("=BxHiII", family, 1, index, flags, 0) + attribute(1, mac) * bool(mac)
     return message(kind, body + attribute(13, bytes(4)) + attribute(3, name.encode() + b"\0"))
 
@@ -130,7 +130,7 @@ def test_what_is_cut_off_does_no_harm(buffer):
 
 
 def machine(text=CLUSTER, node="gw1"):
-    """That of `node`, with all that it needs."""
+    """Return an interface model of `node` that meets all its forwarding requirements."""
     made = InterfaceModel(
         ForwardingRequirements.from_config(
             validate(parse_document("cluster.yaml", text), ClusterConfig), node
@@ -215,7 +215,7 @@ def test_what_the_groups_do_not_need_does_not_matter():
     found = machine()
     assert not found.take(parse(link(9, "veth0", UP) + address(9, "10.0.0.1/8"))[0])
     assert not found.take([ForwardingMessage(4, 9, False)])
-    # The segment has no VIP: nothing is forwarded there for a group.
+    # The segment has no VIP, so no group forwards there.
     found.take([AddressMessage(4, bytes([203, 0, 113, 1]), 24, gone=True)])
     assert found.unfit() == ()
 
@@ -259,7 +259,7 @@ def test_a_repair_of_many_vips_is_told_in_few_words():
 
 
 def test_a_segment_with_a_routers_next_hop_and_no_vip_is_needed_as_well():
-    """A transit network: what comes there is forwarded by the physical device."""
+    """On a transit network, the physical interface receives the packets to be forwarded."""
     text = CLUSTER + "    own_next_hop: [dmz]\n"
     config = validate(parse_document("cluster.yaml", text), ClusterConfig)
     (group,) = LeaseParams.from_config(config, "gw1").groups

@@ -30,14 +30,14 @@ SILENT = frozenset({(1, "lan")})
 
 
 def judged(answers):
-    """Whether it fails, after each ask was judged."""
+    """Return whether the check is failing after each probe, given which probes are answered."""
     watch, said = UpstreamChecks([PLAN], 0), []
     for turn, answer in enumerate(answers):
         [(place, seq)] = watch.due(turn * EACH)
         assert watch.due(turn * EACH + EACH - 1) == [], "one ask an interval"
         if answer:
             watch.answered(place, seq)
-        watch.answered(place, seq - 1)  # Of the ask before: too late.
+        watch.answered(place, seq - 1)  # A late reply to the previous probe.
         said.append(bool(watch.failing()))
     watch.due(len(answers) * EACH)
     return [*said, bool(watch.failing())][1:]
@@ -80,7 +80,7 @@ def silent(bench, unanswered=SILENT):
 
 
 def live(bench, duration_ns, *, upstream):
-    """Everybody beats and answers; the peer's own check is good, or not."""
+    """Run a healthy cluster for a while, with the peer's upstream check set to `upstream`."""
     effects: list[Effect] = []
     for _ in range(duration_ns // HEARTBEAT):
         effects += bench.beacon() + bench.beat(2, upstream=upstream) + bench.beat(9)
@@ -100,7 +100,7 @@ def test_a_holder_that_is_not_answered_hands_over_to_one_that_is():
 
 
 def test_a_far_side_that_comes_and_goes_for_both_moves_nothing():
-    """The checks of two nodes see it up to an interval apart, whoever is first."""
+    """Two nodes notice a change up to one interval apart, and either may be first."""
     bench, epoch = holder()
     effects = silent(bench) + live(bench, WORSE - HEARTBEAT, upstream=True)
     effects += live(bench, 2 * WORSE, upstream=False)
@@ -119,7 +119,7 @@ def test_nothing_moves_while_nobody_is_answered():
     assert bench.core.groups[1].active
     told = status(bench).alarms
     assert told == ["group 1: the upstream check of segment lan fails"]
-    # Neither when our own is good again and theirs is not.
+    # Nothing moves either when our check recovers and the peer's does not.
     effects = silent(bench, frozenset()) + live(bench, 2 * WORSE, upstream=False)
     assert done(effects, RequestPosition) == []
 
@@ -152,7 +152,7 @@ def test_heartbeats_say_it_and_it_is_no_lack_of_sync():
         ((1, 2, 3), (1, 2, 3), (0, 1, 2)),
         ((1, 2, 3), (2, 3), (2, 0, 1)),
         ((1, 2, 3), (), (0, 1, 2)),
-        ((1, 3), (2, 3), (1, 2, 0)),  # Sync counts before upstream.
+        ((1, 3), (2, 3), (1, 2, 0)),  # Being synced outranks the upstream check.
     ],
 )
 def test_a_node_that_is_not_answered_ranks_lower(synced, sound, places):

@@ -95,7 +95,7 @@ def test_what_this_voter_granted_is_renewed_when_its_era_has_grown():
     renewal = Propose(1, epoch(1, 1), 2, T, True)
     asked = voter.acceptor.propose(1, renewal, era=ERA + 1, now_ns=voter.now)
     assert asked == LeaseAccepted(1, epoch(1, 1), 2)
-    voter.prepare(1, epoch(2, 1))  # Another epoch of the old era is refused as ever.
+    voter.prepare(1, epoch(2, 1))  # Another epoch of the old era is still refused.
     newer = Propose(1, epoch(2, 1), 3, T, False)
     assert isinstance(voter.acceptor.propose(1, newer, era=ERA + 1, now_ns=voter.now), LeaseNack)
 
@@ -122,7 +122,7 @@ def test_release_to_anybody_frees_at_once_and_stays_released():
     assert voter.acceptor.running_for(voter.now) == 1
     assert voter.acceptor.release(1, released(epoch(1, 1), 0))
     assert voter.acceptor.running_for(voter.now) == 0
-    assert isinstance(voter.propose(1, epoch(1, 1)), LeaseNack)  # A renewal that was on its way.
+    assert isinstance(voter.propose(1, epoch(1, 1)), LeaseNack)  # A renewal that was in flight.
     assert isinstance(voter.propose(2, epoch(2, 2)), LeaseAccepted)
     assert voter.acceptor.blocks(1, voter.now) == KEPT
 
@@ -158,10 +158,10 @@ def test_promise_tells_of_a_release_to_a_node_until_a_later_lease_has_opened():
     given = released(epoch(1, 1), 2, Position(sender_id=1, session=7, seq=40))
     voter.acceptor.release(1, given)
     first = voter.prepare(2, epoch(2, 2))
-    # It had opened, whoever heard of that: who is not ACTIVE releases to nobody.
+    # The gate must have opened, because only an ACTIVE node releases to a named node.
     assert isinstance(first, Promise)
     assert (first.last_epoch, first.last_opened, first.given) == (epoch(1, 1), True, given)
-    voter.propose(2, epoch(2, 2))  # In vain, and never opened.
+    voter.propose(2, epoch(2, 2))  # This lease never opens its gate.
     again = voter.prepare(2, epoch(3, 2))
     assert isinstance(again, Promise)
     assert (again.last_epoch, again.last_opened, again.given) == (epoch(2, 2), False, given)

@@ -33,10 +33,10 @@ WAIT = UNSYNCED_LEASES * T
         (1, {2, 3}, {1, 2, 3}, 0),
         (2, {1, 3}, {1, 2, 3}, 1),
         (2, {3}, {2, 3}, 0),  # The first is gone.
-        (1, {2, 3}, {2, 3}, 2),  # Synced ones first, in the group's order among themselves.
+        (1, {2, 3}, {2, 3}, 2),  # Synced nodes come first, in the group's order.
         (3, {1, 2}, {3}, 0),
         (2, {1, 3}, set(), 1),
-        (3, set(), set(), 0),  # It counts itself as alive.
+        (3, set(), set(), 0),  # A node counts itself as alive.
         (9, {1, 2}, {1, 2}, None),  # Not a candidate.
     ],
 )
@@ -59,9 +59,9 @@ def test_patience_counts_only_without_a_break():
 @pytest.mark.parametrize(
     ("node", "synced", "last", "place"),
     [
-        (1, {1, 2, 3}, {1}, 2),  # Drained: behind all others that are synced.
+        (1, {1, 2, 3}, {1}, 2),  # A drained node ranks behind all other synced nodes.
         (2, {1, 2, 3}, {1}, 0),
-        (1, {1}, {1}, 0),  # The flows count for more than the drain.
+        (1, {1}, {1}, 0),  # Being synced outranks being drained.
         (1, {1, 2, 3}, {1, 2, 3}, 0),
         (2, set(), {1}, 0),
     ],
@@ -74,7 +74,7 @@ def test_a_drained_node_ranks_behind_those_that_keep_the_flows(node, synced, las
 
 
 class Free:
-    """Node 2, second of the group's order. Nobody holds the group; peers say what a test says."""
+    """The candidacy of node 2, second in the order of a free group, with scripted peers."""
 
     def __init__(self, *, synced=True):
         core = LeaseCore(params(2), era=3, era_durable=True, rng=Random(1), now_ns=START)
@@ -92,7 +92,7 @@ class Free:
             self.said[node] = structs.replace(self.said[node], **changes)
 
     def listen(self):
-        """Everybody who says something is heard now."""
+        """Deliver a heartbeat from each scripted peer, and a beacon from hafw-syncd."""
         for node, said in self.said.items():
             peer = self.view.peers[node]
             beat = Beat(3, True, node != 9, [said], [], self.voters[node], None)
@@ -104,7 +104,7 @@ class Free:
         self.view.on_beacon(beacon, self.now)
 
     def claims_after(self, bound_ns=2 * WAIT):
-        """None: not within the bound."""
+        """Return the time until the node claims, or None if that exceeds `bound_ns`."""
         begun = self.now
         while self.now <= begun + bound_ns:
             self.listen()
@@ -145,7 +145,7 @@ def test_nobody_claims_without_a_majority_that_acts_in_the_same_set():
 
 
 def test_an_unsynced_node_gives_each_before_it_a_lease_and_not_for_ever():
-    """Theirs may begin later than its own, by more than a heartbeat."""
+    """The wait of a better-ranked node may start more than a heartbeat later."""
     assert Free(synced=False).claims_after() == WAIT + T
     first = Free(synced=False)
     first.say(1, upstream=False)
@@ -186,7 +186,7 @@ def test_the_wait_does_not_begin_while_somebody_is_active_or_the_own_voter_count
     free.say(active=0)
     assert free.claims_after() == WAIT + T
     free = Free(synced=False)
-    del free.said[1]  # It held the group, and died.
+    del free.said[1]  # Node 1 held the group and died.
     free.voter.holder, free.voter.until_ns = 1, free.now + 2 * WAIT
     assert free.claims_after(2 * WAIT) is None
     waited = free.claims_after()

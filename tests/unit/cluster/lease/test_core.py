@@ -44,7 +44,7 @@ from tests.support.lease_fixture import (
 def test_cold_start_to_active_in_the_order_owed():
     bench = Bench()
     quiet = bench.pass_time(2019 * MS, bench.calm)
-    assert sent(quiet, LeasePrepare) == []  # M(1+e) is 2020 ms: nobody votes, so nobody is asked.
+    assert sent(quiet, LeasePrepare) == []  # Nobody votes before M(1+e) = 2020 ms.
     effects = bench.pass_time(41 * MS, bench.calm)
     [prepare] = sent(effects, LeasePrepare)[:1]
     assert epoch_era(prepare.epoch) == 3
@@ -60,7 +60,7 @@ def test_cold_start_to_active_in_the_order_owed():
     [told] = done(effects, NotifySyncd)
     assert told.message.active
     assert told.message.epoch == prepare.epoch
-    assert not told.message.contiguous  # Nobody remembers a lease.
+    assert not told.message.contiguous  # No voter remembers a lease.
 
 
 def test_a_grant_that_comes_too_late_is_not_a_right():
@@ -87,7 +87,7 @@ def test_renewals_extend_from_each_request_and_expiry_shuts():
 
 
 def test_lease_that_ends_with_no_majority_heard_is_given_up_while_voters_may_count_it():
-    """They may have granted all that was asked for: this node alone is deaf, perhaps."""
+    """The voters may have granted every renewal, if only this node's reception has failed."""
     bench = Bench()
     bench.hold()
     bench.renew()
@@ -149,7 +149,7 @@ def test_claim_that_the_own_voter_refuses_is_begun_anew():
     higher = make_epoch(3, 77, 2)
     assert sent(
         bench.hear(2, LeasePrepare(1, higher)), Promise
-    )  # Ours goes to the rival meanwhile.
+    )  # Our own vote goes to the rival meanwhile.
     bench.hear(9, Promise(1, prepare.epoch, 3, 0, 0, False, True))
     assert bench.core.groups[1].proposer.claim is None
     again = sent(bench.pass_time(2 * HEARTBEAT, bench.calm), LeasePrepare)
@@ -162,7 +162,8 @@ def test_era_of_a_voter_above_ours_is_made_durable_before_the_next_claim():
     [prepare] = sent(effects, LeasePrepare)[:1]
     effects = bench.hear(9, LeaseNack(1, prepare.epoch, 8, 0, 0, 0))
     assert done(effects, PersistEra) == [PersistEra(8)]
-    # Claims of the old era are refused again and again: one a heartbeat, not one an answer.
+    # Claims of the old era keep being refused, so retry once per heartbeat and not once per
+    # answer.
     assert sent(effects, LeasePrepare) == []
     assert sent(bench.pass_time(HEARTBEAT - 1, bench.calm), LeasePrepare) == []
     [again] = sent(bench.pass_time(1, bench.calm), LeasePrepare)[:1]
@@ -182,7 +183,7 @@ def test_heartbeat_with_a_higher_era_raises_ours_ahead():
 
 
 def voter():
-    """A witness that may vote."""
+    """Return a bench for a witness whose restart wait is over."""
     bench = Bench(9)
     bench.pass_time(2021 * MS)
     for node in bench.peers:
@@ -200,7 +201,7 @@ def to(effects, node):
 
 
 def test_a_second_process_with_the_holders_id_waits_for_the_end_of_its_lease():
-    """It may be another machine, and then its gate is another one."""
+    """The second process may run on another machine, which has its own gate."""
     bench = voter()
     held = make_epoch(3, 1, 1)
     bench.hear(1, LeasePrepare(1, held))
@@ -229,7 +230,7 @@ def test_absurd_era_of_one_node_is_neither_learned_nor_in_the_way():
 
     effects = bench.pass_time(2100 * MS, poisoned)
     prepares = sent(effects, LeasePrepare)
-    assert prepares  # What it promised does not keep us from finding an epoch.
+    assert prepares  # The peer's promise does not prevent us from finding an epoch.
     epoch = prepares[-1].epoch
     assert epoch_era(epoch) == 3
     effects += bench.hear(2, LeaseNack(1, epoch, absurd, make_epoch(absurd, 5, 2), 0, 0))
@@ -238,7 +239,7 @@ def test_absurd_era_of_one_node_is_neither_learned_nor_in_the_way():
     assert bench.core.groups[1].active
     assert done(effects, PersistEra) == []
     assert bench.core.view.counters["eras_ignored"] > 0
-    # The holder's renewals are not disturbed by its refusals either.
+    # The peer's refusals do not disturb the holder's renewals either.
     held = bench.core.groups[1].proposer.held
     assert held is not None
     bench.hear(2, LeaseNack(1, held.epoch, absurd, make_epoch(absurd, 6, 2), 0, 0))
@@ -246,7 +247,7 @@ def test_absurd_era_of_one_node_is_neither_learned_nor_in_the_way():
 
 
 def test_far_era_of_a_majority_is_learned():
-    """The era file of this node was lost, or the node is new."""
+    """This happens when the node is new or has lost its era file."""
     bench = Bench()
     assert done(bench.beat(2, era=5000), PersistEra) == []
     assert done(bench.beat(9, era=4900), PersistEra) == [PersistEra(4900)]
@@ -397,7 +398,7 @@ def test_no_claim_while_a_holder_is_heard_to_be_active():
     epoch = make_epoch(3, 1, 1)
 
     def holder_too():
-        # Its renewals are lost on the way to us, its heartbeats are not.
+        # The holder's heartbeats reach us, but its renewals are lost.
         return [*bench.beacon(), *bench.beat(1, active=epoch, holder=1), *bench.beat(9, holder=1)]
 
     assert sent(bench.pass_time(4000 * MS, holder_too), LeasePrepare) == []
@@ -429,7 +430,7 @@ def test_synced_candidate_that_does_not_claim_is_not_waited_for_for_ever():
     bench = Bench()
     bench.synced = False
     early = bench.pass_time((2000 + 25 * 100) * MS, bench.calm)
-    assert sent(early, LeasePrepare) == []  # Node 2 says that it is synced, and able to claim.
+    assert sent(early, LeasePrepare) == []  # Node 2 is synced and able to claim.
     assert sent(bench.pass_time(3 * HEARTBEAT, bench.calm), LeasePrepare)
 
 
@@ -491,7 +492,7 @@ def test_clean_stop_shuts_before_it_releases_to_anybody():
     assert messages([order[1]]) == [LeaseRelease(1, held.epoch, 0, None)]
     assert (
         sent(bench.pass_time(1000 * MS, bench.calm), LeasePrepare) == []
-    )  # Stopping: no more claims.
+    )  # A stopping node does not claim.
 
 
 def test_round_trip_comes_from_echoed_heartbeats():

@@ -36,7 +36,9 @@ FLAP = "segment lan: no carrier on lan0"
 
 
 def flapped(times, each_ns=S):
-    """A node that was lost so often, each time for half of `each_ns`, and is fit again."""
+    """Return the damping state and the time after node 1 has failed and recovered `times`
+    times.
+    """
     damping, now = Damping(PARAMS), 0
     damping.observe(1, "", now)
     for _ in range(times):
@@ -73,13 +75,13 @@ def test_quiet_halves_the_next_wait():
 def test_only_a_fit_node_can_be_lost():
     damping = Damping(PARAMS)
     for _ in range(9):
-        damping.observe(1, "silent", 0)  # Never seen fit.
+        damping.observe(1, "silent", 0)  # The node has never been fit.
         damping.observe(1, FLAP, 0)
     damping.observe(1, "", 0)
     for _ in range(9):
         damping.observe(1, "", 0)
     assert damping.damped(0) == {}
-    for _ in range(9):  # Somebody works on it.
+    for _ in range(9):  # An operator is working on the node.
         damping.excuse(1)
         damping.observe(1, FLAP, 0)
         damping.excuse(1)
@@ -94,7 +96,7 @@ def test_only_a_fit_node_can_be_lost():
 
 @given(st.integers(1, int(LONGEST / S)), st.integers(100, 2000))
 def test_who_flaps_for_ever_is_chosen_a_bounded_number_of_times(period_s, turns):
-    """Lost while not damped: the moves that a flapping node can cause."""
+    """Each loss while the node is not damped counts as a move that the node can cause."""
     damping, now, chosen = Damping(PARAMS), 0, 0
     for _ in range(turns):
         damping.observe(1, "", now)
@@ -240,7 +242,7 @@ def test_silence_counts_when_somebody_else_is_heard(bench):
         silence()
     assert status(bench).damped == [], "this node itself may be the deaf one"
     for _ in range(LOSSES):
-        bench.now += 2 * T  # A loop that stood still has not heard what there was to hear.
+        bench.now += 2 * T  # A stalled loop has missed heartbeats that did arrive.
         bench.beat(9)
         bench.core.tick(now_ns=bench.now)
         bench.beat(2)
@@ -252,8 +254,8 @@ def test_silence_counts_when_somebody_else_is_heard(bench):
 
 
 def test_the_silence_of_a_node_counts_once_its_lease_is_over(bench):
-    """A policy load may hold up the lease loop; a long lease is there for just that."""
-    bench = Bench()  # Like the fixture's, but node 2 holds the group.
+    """A policy load may stall the lease loop, which is the purpose of a long lease."""
+    bench = Bench()  # As in the fixture, but node 2 holds the group.
     bench.pass_time(2100 * MS, bench.calm)
     lease_ns = 10 * T
 
@@ -335,7 +337,7 @@ def test_an_upstream_that_comes_and_goes_damps_like_a_cable(bench):
 def test_a_damped_candidate_lets_the_next_one_claim_first(bench, damped, place):
     group = bench.core.groups[1]
     bench.core.handle(StopRequested(), now_ns=bench.now)
-    bench.core.view.stopping = False  # Released: free for whoever comes first.
+    bench.core.view.stopping = False  # The group is released, so any node may claim it.
     bench.beat(9)
     say(bench, holder=0, damped=damped)
     candidacy = Candidacy(group.params, bench.core.view, group.acceptor)

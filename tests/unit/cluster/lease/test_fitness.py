@@ -65,7 +65,7 @@ def test_what_hafwd_has_found_counts_beside_what_leased_sees():
 
 
 def test_without_a_policy_nobody_is_told_to_switch_forwarding_on():
-    """hafwd has switched it off for that, and would do it again at once."""
+    """Without a policy hafwd disables forwarding, and would disable it again at once."""
     bench, _ = holder()
     gone = fitness.VMAC_MISSING(interface="hv1-lan")
     see(bench, OwnFaults(unfit=((1, OFF), (1, gone)), unfiltered=True))
@@ -143,7 +143,7 @@ def test_after_a_start_of_nodes_that_all_cannot_forward_one_claims():
     see(bench, UNFIT)
 
     def each():
-        bench.synced = False  # What the witness says it sees.
+        bench.synced = False  # This is what the witness reports as seen.
         effects = bench.beat(2, synced=False, carrier=False, reason=WHY)
         effects += bench.beat(9, synced=False)
         bench.synced = True

@@ -58,10 +58,10 @@ def test_old_holder_from_request_to_moved():
     stored = bench.core.groups[1].gate_ns
     effects = ask(bench)
     gate, question = [e for e in effects if isinstance(e, SetGate | RequestPosition)]
-    assert gate == SetGate(1, 0, stored)  # Announce shut, accept as it was.
+    assert gate == SetGate(1, 0, stored)  # Only the announce deadline is cleared.
     assert question == RequestPosition(1, epoch)
     effects = bench.renew()
-    assert done(effects, SetGate) == []  # The lease is renewed, the gate is not.
+    assert done(effects, SetGate) == []  # The lease is renewed, but not the gate.
     assert sent(effects, Propose)
     effects = position(bench, epoch)
     assert sent(effects, LeaseRelease)[0] == LeaseRelease(1, epoch, 2, HERE)
@@ -124,7 +124,8 @@ def test_lease_lost_during_the_move_ends_it_and_gives_it_to_nobody_by_name():
     assert done(effects, SetGate)[0] == SetGate(1, 0, 0)
     [reply] = replies(effects)
     assert (reply.moved, reply.released) == (False, False)
-    assert [release.to for release in sent(effects, LeaseRelease)] == [0]  # It hears nobody.
+    # The node hears no peer.
+    assert [release.to for release in sent(effects, LeaseRelease)] == [0]
 
 
 def test_stop_during_a_move_answers_it():
@@ -174,7 +175,7 @@ def test_refused_while_the_target_is_not_heard():
 
 
 def test_refused_for_a_target_that_leaves_the_voters():
-    """Before the set is in force: afterwards it would be ACTIVE without a vote."""
+    """The refusal must precede the new set, or the target would be ACTIVE without a vote."""
     bench, _ = holder()
     [write] = done(
         [
@@ -310,7 +311,7 @@ def test_answer_is_not_given_to_a_later_process_of_the_asker():
     bench.hear(2, ForwardedMove(5, 1, 2, 0))
     position(bench, epoch)
     assert sent(bench.beat(2, active=make_epoch(3, 9, 2), holder=2), MoveAnswer)
-    bench.peers[2] = Peer(2, 2222)  # Its request numbers begin anew.
+    bench.peers[2] = Peer(2, 2222)  # The restarted peer numbers its requests from the start.
     [answer] = sent(bench.hear(2, ForwardedMove(5, 1, 1, 0)), MoveAnswer)
     assert not answer.moved
     assert "does not hold" in answer.reason
@@ -348,7 +349,7 @@ def test_a_dry_run_is_judged_by_the_holder_whoever_is_asked():
     assert "another move" in busy.reason
     position(bench, epoch)
     [answer] = sent(bench.beat(2, active=make_epoch(3, 9, 2), holder=2), MoveAnswer)
-    bench.hear(2, dry)  # It comes late, and does not take the place of the move's answer.
+    bench.hear(2, dry)  # A late dry run must not replace the answer to the move.
     assert sent(bench.hear(2, ForwardedMove(5, 1, 2, 0)), MoveAnswer) == [answer]
 
 
@@ -368,7 +369,7 @@ def test_a_holder_that_knows_no_dry_run_is_not_waited_for_and_not_taken_for_a_re
 
 
 def target(applied):
-    """Node 2 at the moment when the release reached it, and the claim it made at once."""
+    """Deliver node 1's release to node 2, and return the bench, the epoch and the effects."""
     bench = Bench(2)
     epoch = make_epoch(3, 1, 1)
 
@@ -409,7 +410,7 @@ def test_target_waits_for_the_position_in_the_same_session():
 
 def test_target_waits_for_the_position_also_after_a_claim_that_it_dropped():
     bench, epoch, effects = target([])
-    dropped = epoch + (1 << 8) + 1  # The next counter, by node 2: granted, never opened.
+    dropped = epoch + (1 << 8) + 1  # Node 2's next epoch: granted, but never opened.
     assert done(win(bench, effects, dropped, opened=False), SetGate) == []
     bench.applied = [HERE]
     assert done(bench.beacon(), SetGate)[0].announce_ns > bench.now
@@ -423,7 +424,7 @@ def test_target_waits_for_no_position_before_a_lease_that_has_opened_since():
 
 @pytest.mark.parametrize("asked", [False, True])
 def test_target_waits_for_the_position_of_a_lease_that_nobody_heard_opened(asked):
-    """It was released in the very turn in which it had opened, and another claim lay between."""
+    """The lease was released in the iteration that opened it, and another claim came between."""
     bench = Bench(2)
     bench.pass_time(2030 * MS, bench.calm)
     epoch = make_epoch(3, 1, 1)

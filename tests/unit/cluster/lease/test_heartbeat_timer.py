@@ -16,12 +16,15 @@ from tests.support.lease_fixture import HEARTBEAT, MS, Bench, T
 US = 1_000
 FOLLOWED = HEARTBEAT + HEARTBEAT // 16
 STEP_BEATS = 4
-"""Intervals of the holder after which a follower is in step, wherever it was."""
+"""The number of holder heartbeats after which a follower is in step, from any phase."""
 
 
 @dataclass
 class Follower:
-    """A voter's pace as the lease core keeps it. `sent`: (when, grants, whether with a beat)."""
+    """A voter's heartbeat timer, driven as the lease core drives it.
+
+    Each item of `sent` has the time, the grants, and whether they went with a heartbeat.
+    """
 
     pace: HeartbeatTimer
     follows: bool = True
@@ -35,7 +38,9 @@ class Follower:
             self.sent.append((now_ns, [grant.request for grant in riding], True))
 
     def run(self, asks, late):
-        """Asks at these moments, numbered from 0; timers fire as `late` as it says, in turn."""
+        """Deliver renewals at the times `asks`, delaying each timer by the next value of
+        `late`.
+        """
         turn = 0
         for number, ask_ns in enumerate(asks):
             while (due_ns := self.pace.next_ns + late[turn % len(late)]) < ask_ns:
@@ -105,7 +110,7 @@ def test_grants_of_a_voter_set_that_ended_are_sent_to_nobody():
 
 
 def datagrams(effects):
-    """(to, kinds of messages) of each."""
+    """Return the recipient and the message types of each datagram sent."""
     return [
         (e.to, [type(m) for m in e.envelope.messages])
         for e in effects
@@ -114,7 +119,7 @@ def datagrams(effects):
 
 
 def voter_near_its_beat():
-    """Node 9, its own heartbeat due in 5 ms, and the epoch of the holder, node 1."""
+    """Return a bench for node 9, whose heartbeat is due in 5 ms, and the epoch of holder 1."""
     bench, epoch = Bench(9), make_epoch(3, 1, 1)
     bench.pass_time(2100 * MS, lambda: [*bench.beat(1, active=epoch), *bench.beat(2)])
     bench.hear(1, Propose(1, epoch, 1, T, True))
@@ -144,7 +149,7 @@ def test_holder_keeps_its_own_pace():
     view = bench.core.view
     due_ns = view.pace.next_ns
     bench.now = due_ns - 5 * MS
-    view.pace.grant(2, LeaseAccepted(2, 7, 1))  # Of another group.
+    view.pace.grant(2, LeaseAccepted(2, 7, 1))  # A grant for another group.
     effects = bench.core.tick(now_ns=bench.now)
     assert datagrams(effects) == [(2, [LeaseAccepted])]
     assert view.pace.next_ns == due_ns

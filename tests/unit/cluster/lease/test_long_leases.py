@@ -24,7 +24,7 @@ def busy(bench, for_ns=S):
 
 
 def renewed(bench):
-    """The leases asked for in a heartbeat, and how long the gate is open after it."""
+    """Renew once, and return the requested lease lengths and the gate's remaining time."""
     effects = bench.renew()
     asked = [ask.lease_ns for ask in sent(effects, Propose)]
     return asked, bench.core.groups[1].gate_ns - bench.now
@@ -115,7 +115,7 @@ def test_a_move_leaves_accept_open_for_a_usual_lease_only(bench):
 
 @pytest.mark.parametrize("over", [False, True])
 def test_a_deaf_holder_gives_up_for_as_long_as_voters_may_count_a_long_lease(bench, over):
-    """They may have granted a long ask, and count it though the work is over soon."""
+    """The voters may have granted a long lease, and honour it even if the work ends early."""
     busy(bench, 20 * S)
     asked = sent(bench.pass_time(HEARTBEAT), Propose)
     assert {ask.lease_ns for ask in asked} == {LONG}
@@ -135,7 +135,7 @@ def test_the_word_on_the_socket_is_bounded():
 
 
 class Leased:
-    """Grants the long lease after a few looks."""
+    """A fake hafw-leased that reports the long lease after `looks` status queries."""
 
     def __init__(self, bench, *, looks=3, there=True):
         self.told: list[float] = []

@@ -18,7 +18,9 @@ def replies(effects):
 
 
 def alone_and_unsynced():
-    """Node 1 is not synced, nobody holds the group, and node 2, which could, does not claim."""
+    """Return a bench with unsynced node 1 and a free group that node 2 could claim but does
+    not.
+    """
     bench = Bench()
     bench.synced = False
     bench.pass_time(2030 * MS, bench.calm)
@@ -37,7 +39,7 @@ def test_an_unsynced_node_claims_a_free_group_at_once():
 
 def test_without_a_majority_nothing_is_forced():
     bench = alone_and_unsynced()
-    bench.pass_time(5 * T)  # Nobody is heard any more.
+    bench.pass_time(5 * T)  # All peers fall silent.
     effects = force(bench)
     [reply] = replies(effects)
     assert not reply.moved
@@ -51,7 +53,7 @@ def test_a_dry_run_forces_nothing():
     [reply] = replies(force(bench, dry_run=True))
     assert (reply.moved, reply.reason) == (False, "")
     assert sent(bench.pass_time(HEARTBEAT, bench.calm), LeasePrepare) == []
-    bench.pass_time(5 * T)  # Nobody is heard any more.
+    bench.pass_time(5 * T)  # All peers fall silent.
     assert replies(force(bench, dry_run=True)) == replies(force(bench))
 
 

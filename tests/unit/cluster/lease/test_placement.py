@@ -18,7 +18,7 @@ def told(bench, standing):
 
 
 def first_claim(bench):
-    """Heartbeats after voting begins until the node claims; None: not within 10."""
+    """Return how many heartbeats after voting starts the node claims, or None if over 10."""
     bench.pass_time(2010 * MS, bench.calm)
     start = bench.now
     for _ in range(200):
@@ -36,7 +36,8 @@ def first_claim(bench):
         (2, Placement({1: [2, 1]}, [], []), True),
         (1, Placement({}, [1], []), False),
         (2, Placement({}, [1], []), True),
-        (2, Placement({1: [2, 7]}, [], []), False),  # Other nodes than the file's: ignored.
+        # An order with other nodes than the file's is ignored.
+        (2, Placement({1: [2, 7]}, [], []), False),
     ],
 )
 def test_the_agreed_order_says_who_claims_first(node, standing, first):
@@ -72,7 +73,7 @@ def test_a_carrier_lost_gives_the_group_to_a_drained_node_last():
     group = bench.core.groups[1]
     assert ranked_successors(bench.core.view, group.params, bench.now) == [
         2
-    ]  # The only one there is.
+    ]  # Node 2 is the only possible target.
     assert not sent(bench.renew(), LeaseRelease)
     assert not [e for e in bench.renew() if isinstance(e, Announce)]
 

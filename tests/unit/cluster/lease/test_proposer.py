@@ -12,7 +12,7 @@ from hafw.messages import NewEpochRequest
 from tests.support.lease_fixture import HEARTBEAT, MS, Bench, T, sent
 
 Report = tuple[int, int, bool]
-"""What a voter remembers: epoch, its node, whether its gate had opened."""
+"""A voter's memory of the last lease: its epoch, its holder, and whether its gate opened."""
 NOTHING: Report = (0, 0, False)
 
 
@@ -21,7 +21,10 @@ def epoch(counter, node):
 
 
 def claim(bench, reports):
-    """Let the voters promise with these memories; None if there is no claim yet."""
+    """Deliver promises with `reports`, and return whether the claim is contiguous.
+
+    Return None if there is no claim yet.
+    """
     prepares = sent(bench.pass_time(2 * HEARTBEAT, bench.calm), LeasePrepare)
     assert prepares
     for voter, (last, holder, opened) in reports:
@@ -33,16 +36,16 @@ def claim(bench, reports):
 @pytest.mark.parametrize(
     ("reports", "contiguous"),
     [
-        # After a restart of this process, by what two voters remember (its own forgot).
+        # After a restart the own voter has forgotten, so the two other voters decide.
         ([(2, (epoch(7, 1), 1, True)), (9, (epoch(7, 1), 1, True))], True),
         ([(2, (epoch(6, 1), 1, True)), (9, (epoch(7, 1), 1, True))], True),
         ([(2, (epoch(7, 1), 1, False)), (9, (epoch(7, 1), 1, True))], True),
-        # It may never have opened: then another may have held just before.
+        # If our gate never opened, another node may have held the group just before.
         ([(2, (epoch(7, 1), 1, False)), (9, (epoch(7, 1), 1, False))], False),
         # Another node was granted a lease since.
         ([(2, (epoch(8, 2), 2, True)), (9, (epoch(7, 1), 1, True))], False),
         ([(2, (epoch(8, 2), 2, False)), (9, (epoch(7, 1), 1, True))], False),
-        # One voter forgot: a lease of another could hide there.
+        # A voter that has forgotten may have granted a lease to another node.
         ([(9, (epoch(7, 1), 1, True)), (2, NOTHING)], False),
         ([(2, NOTHING), (9, NOTHING)], False),
     ],
@@ -50,7 +53,7 @@ def claim(bench, reports):
 def test_after_a_restart(reports, contiguous):
     bench = Bench()
     bench.pass_time(1900 * MS, bench.calm)
-    bench.core.view.votes_from_ns = 1 << 62  # The own voter is mute: both others must speak.
+    bench.core.view.votes_from_ns = 1 << 62  # The own voter abstains, so both others must vote.
     bench.core.view.majority = 2
     bench.pass_time(100 * MS, bench.calm)
     assert claim(bench, reports) is contiguous
@@ -85,7 +88,8 @@ def test_own_claim_that_never_opened_hands_on_what_it_was():
     first = prepares[-1].epoch
     asked = bench.hear(9, Promise(1, first, 3, other, 2, True, True))
     assert sent(asked, Propose)
-    # Granted, and the answer is lost; the claim times out, the next finds it at the voter.
+    # The grant's answer is lost. The claim times out, and the next claim finds the grant at the
+    # voter.
     bench.epochs[9] = first
     bench.pass_time(T + 2 * HEARTBEAT, bench.calm)
     proposer = bench.core.groups[1].proposer
@@ -99,7 +103,7 @@ def test_own_claim_that_never_opened_hands_on_what_it_was():
 
 @pytest.mark.parametrize("restarted", [True, False])
 def test_claim_of_a_restarted_node_is_not_released(restarted):
-    """The gate that its process before left open may still need those voters."""
+    """The gate that the previous process left open may still depend on those voters."""
     bench = Bench()
     bench.pass_time(2000 * MS, bench.calm)
     if restarted:
@@ -126,7 +130,7 @@ def test_requests_answered_out_of_order_never_shorten_the_lease():
 
 
 def test_lease_won_without_the_own_vote_gets_it_once_the_era_rose():
-    """By a claim under the new era: the own voter, which never granted the old epoch, may not."""
+    """The holder must claim in the new era, because its own voter may not grant the old epoch."""
     bench = Bench()
     bench.pass_time(2000 * MS, bench.calm)
     votes_from_ns, bench.core.view.votes_from_ns = bench.now + 200 * MS, 1 << 62
@@ -137,7 +141,7 @@ def test_lease_won_without_the_own_vote_gets_it_once_the_era_rose():
         bench.hear(node, LeaseAccepted(1, propose.epoch, propose.request))
     proposer = bench.core.groups[1].proposer
     assert proposer.held is not None
-    bench.beat(2, era=5)  # It has started, too, and is gone for good.
+    bench.beat(2, era=5)  # Node 2 has restarted too, and then disappears for good.
     bench.core.handle(EraPersisted(5), now_ns=bench.now)
     bench.core.view.votes_from_ns = votes_from_ns
     for _ in range(20):
@@ -169,7 +173,8 @@ def test_who_held_by_its_own_vote_alone_does_not_know_who_held_beside_it(alone):
     request = NewEpochRequest(group=1, held_epoch=held.epoch, reason="no registry")
     asked = bench.core.handle(SyncdMessageReceived(request), now_ns=bench.now)
     prepare = sent(asked, LeasePrepare)[-1]
-    bench.hear(9, Promise(1, prepare.epoch, 3, 0, 0, False, True))  # It has forgotten.
+    # Node 9 has forgotten the lease.
+    bench.hear(9, Promise(1, prepare.epoch, 3, 0, 0, False, True))
     assert proposer.claim is not None
     assert proposer.claim.contiguous is not alone
 

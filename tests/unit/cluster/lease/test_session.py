@@ -12,7 +12,7 @@ def drawing(first):
 
 
 class End:
-    """One process of a node."""
+    """One process of a node, with its session table."""
 
     def __init__(self, node_id, first_session):
         self.node_id = node_id
@@ -79,7 +79,7 @@ def test_session_of_a_dead_process_is_retired_once_its_successor_is_proven():
     old_a, b = End(1, 100), End(2, 200)
     introduce(old_a, b)
     delayed = [old_a.say() for _ in range(3)]
-    assert b.hear(old_a, delayed[0]) is SessionVerdict.ACT  # Nothing tells yet that it is dead.
+    assert b.hear(old_a, delayed[0]) is SessionVerdict.ACT  # Nothing shows yet that A is dead.
     introduce(End(1, 101), b)
     assert b.hear(old_a, delayed[1]) is SessionVerdict.RETIRED
     assert b.hear(old_a, delayed[2]) is SessionVerdict.RETIRED
@@ -87,7 +87,7 @@ def test_session_of_a_dead_process_is_retired_once_its_successor_is_proven():
 
 
 def test_session_that_never_reached_us_cannot_unseat_a_proven_one():
-    """It heard us and echoes us, but all it said was held back until its successor was proven."""
+    """The old session echoes ours, but its messages arrive only after its successor is proven."""
     b = End(2, 200)
     middle_a = End(1, 101)
     held_back = [middle_a.say()]
@@ -105,7 +105,7 @@ def test_predecessor_that_is_proven_late_does_not_unseat_its_successor():
     b, old, new = End(2, 200), End(1, 100), End(1, 101)
     b.hear(old, old.say())
     old.hear(b, b.say())
-    held_back = old.say()  # Mutual, and the process dies.
+    held_back = old.say()  # The old process echoes B, and then dies.
     assert b.hear(new, new.say()) is SessionVerdict.HELLO
     assert b.hear(old, held_back) is SessionVerdict.ACT
     new.hear(b, b.say())
@@ -135,6 +135,7 @@ def test_at_the_bound_a_new_own_session_makes_all_old_echoes_worthless():
     assert b.table.own == first_own + 1
     assert b.table.redrawn == 1
     assert b.table.proven(1) is None
-    assert b.hear(a, acting) is SessionVerdict.HELLO  # It echoes the id that is no more.
+    # The message echoes a session id that B has dropped.
+    assert b.hear(a, acting) is SessionVerdict.HELLO
     introduce(a, b)
     assert b.table.proven(1) == 500_000

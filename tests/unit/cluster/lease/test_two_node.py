@@ -45,7 +45,7 @@ def envelope(*messages):
 
 
 class Watched:
-    """A `PeerSilenceTimer` in a loop that is never late unless told to be."""
+    """A `PeerSilenceTimer` driven by a loop that is late only on request."""
 
     def __init__(self):
         self.now = START
@@ -61,7 +61,7 @@ class Watched:
             self.now = min(end, self.pair._due_ns + late_ns)
 
     def alone(self):
-        """As a holder, as a claimant."""
+        """Return whether the node may decide alone as a holder, and as a claimant."""
         return (
             self.pair.alone(self.now, holding=True),
             self.pair.alone(self.now, holding=False),

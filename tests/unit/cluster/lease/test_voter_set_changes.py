@@ -17,11 +17,11 @@ from tests.support.lease_fixture import (
 
 HELD = make_epoch(3, 1, 2)
 REACHED = 8
-"""An era above all that is promised, and not below the one of the node that is tested."""
+"""An era above every promised one, and at least that of the node under test."""
 
 
 def hear(bench, node, era, *, promised=HELD, active=True):
-    """A heartbeat of a node that has stored the next set; node 2 is ACTIVE."""
+    """Deliver a heartbeat from a node that has stored the next set, with node 2 as holder."""
     opened = HELD if node == 2 and active else 0
     group = GroupBeat(1, promised, opened, 2, node != 9, True, "")
     beat = Beat(era, True, node != 9, [group], [], VOTED, told(FOUR))
@@ -29,7 +29,7 @@ def hear(bench, node, era, *, promised=HELD, active=True):
 
 
 def live(bench, duration_ns, eras, *, active=True):
-    """Nodes go on telling their eras. The set in force at the end."""
+    """Deliver heartbeats with the given eras for a while, and return the set then in force."""
     until = bench.now + duration_ns
     while bench.now < until:
         for node, era in eras.items():

@@ -52,7 +52,7 @@ def tell(bench, node, *, current=VOTED, follows=None, era=3):
 
 
 def live(bench, duration_ns, follows, *nodes):
-    """`nodes` go on telling `follows`."""
+    """Deliver heartbeats for a while in which `nodes` announce `follows` as the next set."""
 
     def each():
         return [effect for node in nodes for effect in tell(bench, node, follows=follows)]
@@ -99,7 +99,8 @@ def test_a_stored_set_stays_while_a_majority_may_have_told_it():
     assert ask(bench, FOUR)[0] == ""
     assert "not done yet" in ask(bench, TWO)[0]
     assert FOUR.members < TWO.members
-    assert done(tell(bench, 2, follows=TWO), PersistVoters) == []  # Node 9 may have told ours.
+    # Node 9 may have announced our set.
+    assert done(tell(bench, 2, follows=TWO), PersistVoters) == []
     assert bench.core.voters.next == FOUR
     assert bench.core.voters.rival == TWO
 
@@ -178,7 +179,7 @@ def test_a_claim_while_waiting_is_not_ended_by_an_era_above_its_promise():
     live(bench, WAIT + HEARTBEAT, None, 2, 9)
     stored(bench, FOUR)
     live(bench, 2 * HEARTBEAT, FOUR, 2, 9)
-    era = bench.core.view.era  # Raised ahead.
+    era = bench.core.view.era  # The era was raised in advance.
     claim = make_epoch(era, 7, 2)
     [promise] = sent(disk(bench, bench.hear(2, LeasePrepare(1, claim))), Promise)
     assert promise.epoch == claim
@@ -188,7 +189,7 @@ def test_a_claim_while_waiting_is_not_ended_by_an_era_above_its_promise():
     assert grant.epoch == claim
     live(bench, 2 * WAIT, FOUR, 2, 9)
     assert bench.core.view.voters == FOUR
-    assert bench.core.view.era > era  # In the end it is left behind.
+    assert bench.core.view.era > era  # Eventually the era rises above the claim's.
 
 
 def test_the_switch_comes_before_what_waits_for_its_era():
@@ -205,7 +206,8 @@ def test_the_switch_comes_before_what_waits_for_its_era():
             break
     assert bench.core.view.voters == VOTERS
     [write] = done(effects, PersistEra)
-    bench.hear(2, LeasePrepare(1, make_epoch(write.era, 1, 2)))  # Its disk was quicker.
+    # Node 2 wrote its era to disk sooner.
+    bench.hear(2, LeasePrepare(1, make_epoch(write.era, 1, 2)))
     bench.core.handle(EraPersisted(write.era), now_ns=bench.now)
     assert bench.core.view.voters == FOUR
 
@@ -215,7 +217,7 @@ def test_an_era_granted_in_while_waiting_is_left_behind():
     live(bench, WAIT + HEARTBEAT, None, 2, 9)
     stored(bench, FOUR)
     live(bench, WAIT - 5 * HEARTBEAT, FOUR, 2, 9)
-    tell(bench, 2, follows=FOUR, era=90)  # It restarted often, and asks in that era.
+    tell(bench, 2, follows=FOUR, era=90)  # Node 2 has restarted often, so its era is high.
     assert bench.core.view.era == 90
     effects = disk(bench, bench.hear(2, LeasePrepare(1, (90 << 40) + (1 << 8) + 2)))
     [promise] = sent(effects, Promise)
@@ -285,7 +287,7 @@ def test_votes_of_nodes_outside_of_the_set_do_not_count():
     effects = bench.pass_time(2100 * MS, bench.calm)
     [prepare] = sent(effects, LeasePrepare)[:1]
     bench.core.view.use_voters(VoterSet(id=1, members=(1, 9)))
-    bench.core.view.voters_hash = VOTERS.hash  # As if it named the same set.
+    bench.core.view.voters_hash = VOTERS.hash  # Pretend that the promise names the same set.
     bench.hear(2, Promise(1, prepare.epoch, 3, 0, 0, False, True))
     claim = bench.core.groups[1].proposer.claim
     assert claim is None or not claim.promises
@@ -313,9 +315,9 @@ def test_a_node_that_lost_its_file_stores_and_votes_only_when_added_anew():
 def test_who_acts_in_a_later_set_told_nothing_of_the_next_one():
     bench = Bench()
     stored(bench, TWO)
-    later = told(VoterSet(id=3, members=(1, 2, 9, 10)))  # Descends from a rival of TWO.
+    later = told(VoterSet(id=3, members=(1, 2, 9, 10)))  # This set descends from a rival of TWO.
     for _ in range(10):
-        bench.hear(9, beat(None, current=later, able=False))  # And no write ends.
+        bench.hear(9, beat(None, current=later, able=False))  # No disk write completes.
         bench.hear(2, beat(None, current=later))
         bench.pass_time(WAIT // 5)
     assert bench.core.voters.settles_ns is None
@@ -332,7 +334,7 @@ def test_sets_that_cannot_be_are_not_taken_from_a_peer():
 
 
 def newcomer():
-    """Node 1 has cluster.yaml alone, which names 1, 2 and 9."""
+    """Return a bench for node 1, which knows the voters 1, 2 and 9 only from cluster.yaml."""
     bench = Bench()
     record = VoterRecord.newcomer(VOTERS)
     bench.core.view.use_voters(record.current)
@@ -353,7 +355,7 @@ def test_a_newcomer_founds_once_all_of_its_file_are_heard_to_found_the_same():
     effects += live(bench, 0, None)
     assert done(effects, PersistVoters) == []
     assert not bench.core.view.is_voter
-    effects = tell(bench, 9, current=told(VOTERS))  # It has founded already.
+    effects = tell(bench, 9, current=told(VOTERS))  # Node 9 has already founded the set.
     assert [write.record for write in done(effects, PersistVoters)] == [VoterRecord(VOTERS)]
     assert bench.core.view.voters == VOTERS
     assert bench.core.view.is_voter

@@ -61,7 +61,7 @@ def reason(datagram, codec=None):
 
 
 NESTED = b"\x91" * 5000 + b"\xc0"
-"""Lists in lists, deeper than any decoder follows."""
+"""Msgpack lists nested more deeply than any decoder accepts."""
 
 
 def test_what_is_nested_too_deep_is_malformed():

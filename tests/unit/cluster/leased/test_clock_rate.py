@@ -20,7 +20,7 @@ def watched(error):
     ("error", "said"),
     [
         (0.0, ""),
-        (0.0005, ""),  # What NTP does without a step of the tick.
+        (0.0005, ""),  # NTP's largest slew without adjusting the tick.
         (-0.0049, ""),
         (0.0051, "0.5% too fast"),
         (0.083, "8.3% too fast"),  # chrony's default.

@@ -153,8 +153,10 @@ PAIR = cast(
     ],
 )
 def test_one_of_two_does_not_act_alone_if_others_may_hold_the_group(paths, record, fault):
-    """The witness is a voter still, or may become one with the other gateway: those two would be
-    a majority beside the one that decides alone."""
+    """The witness is still a voter, or may become one together with the other gateway.
+
+    Those two would form a majority beside the node that decides alone.
+    """
     write_voters(paths.voters, record)
     heard, wake = socket.socketpair()
     said = f"quorum: two-node.* {fault}"
@@ -178,7 +180,7 @@ def test_two_nodes_keep_their_set_and_the_file_that_names_just_them(paths):
 
 @pytest.mark.parametrize(("content", "fault"), [(None, "is gone"), (b"{}", "is damaged")])
 def test_one_of_two_that_lost_its_voters_file_does_not_act_alone(paths, content, fault):
-    """It may have been one of three, and the other two hold the group."""
+    """The node may have been one of three voters, and the other two may hold the group."""
     heard, wake = socket.socketpair()
     with heard, wake:
         for _ in range(2):
@@ -189,7 +191,7 @@ def test_one_of_two_that_lost_its_voters_file_does_not_act_alone(paths, content,
         for _ in range(2):
             with pytest.raises(StateError, match=f"quorum: two-node.*{fault}.*word `voters`"):
                 DiskWriter(paths, wake, PAIR)
-        # What it says to do, if there is nobody beside the two.
+        # Apply the remedy that the message gives for a cluster of only two nodes.
         paths.voters.unlink(missing_ok=True)
         paths.era.write_bytes(paths.era.read_bytes().replace(b" voters", b""))
         two = DiskWriter(paths, wake, PAIR)

@@ -45,7 +45,7 @@ def test_era_that_no_restarts_make_is_refused_with_what_to_do(tmp_path, era):
 
 def test_unreadable_is_refused(tmp_path):
     with pytest.raises(StateError, match="cannot read era file"):
-        read_era(tmp_path)  # A folder.
+        read_era(tmp_path)  # The path is a directory.
 
 
 @pytest.mark.parametrize("era", [0, -1, ERA_MAX + 1])

@@ -68,7 +68,7 @@ def test_a_link_that_comes_and_goes_is_counted_and_a_late_loop_is_not():
             now += 20_000_000
             beat(*(["lan", "sync0"] if tick < 25 else ["lan"]))
     assert returns() == [11, 0]
-    now += 400_000_000  # Nobody is heard, be it that nobody speaks or that this loop was late.
+    now += 400_000_000  # No heartbeat arrives, because the peers are silent or this loop was late.
     beat("lan", "sync0")
     assert returns() == [12, 0]
     now += 300_000_000_000
@@ -80,7 +80,7 @@ def sent_to_all(effects):
 
 
 def test_a_peer_that_has_heard_nothing_for_three_beats_is_looked_for_everywhere():
-    """It is heard all the same: only what it echoes tells that it does not hear us."""
+    """The peer's heartbeats still arrive. Only their echoes show that it does not receive ours."""
     bench = Bench()
     bench.hold()
     heard = None

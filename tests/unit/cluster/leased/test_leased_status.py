@@ -173,7 +173,7 @@ def test_round_trips_are_told_for_each_peer_and_path():
     copy = FirstCopy(2, 100 * MS, 3 * MS)
     links.first(copy, "lan")
     links.again(copy, "sync0", 104 * MS)
-    links.again(FirstCopy(2, 0, None), "sync0", 105 * MS)  # It echoed nothing of ours.
+    links.again(FirstCopy(2, 0, None), "sync0", 105 * MS)  # This copy has no echo of ours.
     sync0, lan = links.read(2, now_ns=106 * MS, alive_ns=MS)
     assert sync0.received == 2
     assert sync0.round_trip is not None
@@ -199,7 +199,7 @@ def test_a_peer_tells_its_round_trip_once():
 
 
 def test_a_vote_in_another_set_is_none_in_ours():
-    """Founders that differ: its set has our number, and its vote does not count here."""
+    """The peer founded a different set with the same number, so its vote does not count here."""
     bench = Bench()
     bench.hear(9, Beat(3, True, False, [], [], VOTED, None))
     assert status(bench).peers[1].votes
@@ -223,12 +223,12 @@ def test_announcements_come_in_a_burst_then_slowly_for_ever():
     plan.start(0)
     sent_ms = [ms for ms in range(30_000) if plan.due(ms * MS)]
     assert sent_ms == [*ANNOUNCE_MS, 14_000, 24_000]
-    plan.start(30_000 * MS)  # Running: a new epoch of the same holder needs no burst.
+    plan.start(30_000 * MS)  # A new epoch of the same holder needs no new burst.
     assert not plan.due(30_000 * MS)
     plan.stop()
     assert not plan.due(99_000 * MS)
     plan.start(99_000 * MS)
-    assert plan.due(99_700 * MS)  # Slept through half of the burst: one for all of it.
+    assert plan.due(99_700 * MS)  # One announcement replaces all that were missed.
     assert plan.at_ns == 100_000 * MS
 
 
@@ -286,7 +286,7 @@ def test_a_loop_that_cannot_be_made_punctual_says_so(what, said):
 
 def test_what_was_due_while_the_loop_stood_still_was_late_once():
     meter = DelayMeter()
-    for tick in range(1, 100):  # One each 20 ms, then a stop of ten seconds.
+    for tick in range(1, 100):  # A wake-up every 20 ms, then a stall of ten seconds.
         meter.woke(tick * 20_000_000, tick * 20_000_000 + 1000)
     for tick in range(100, 600):
         meter.woke(tick * 20_000_000, 12_000_000_000 + tick * 1000)

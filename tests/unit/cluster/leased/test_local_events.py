@@ -15,7 +15,7 @@ def awaited(bench):
 
 
 def backup_of(epoch):
-    """Node 2, while node 1 is ACTIVE."""
+    """Return a bench for node 2 while node 1 is ACTIVE in `epoch`."""
     bench = Bench(2)
 
     def each():

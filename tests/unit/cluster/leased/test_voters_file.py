@@ -58,7 +58,7 @@ def write_sealed(path, text):
 
 
 def test_what_a_later_release_has_added_is_passed_over(tmp_path):
-    """Else all nodes that are taken back to this one would not vote."""
+    """Otherwise no node would vote after a downgrade to this release."""
     path = tmp_path / "voters"
     write_voters(path, VoterRecord(CURRENT))
     text = path.read_bytes().splitlines()[0]

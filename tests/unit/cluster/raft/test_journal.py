@@ -79,7 +79,7 @@ def test_any_change_of_any_byte_is_found(tmp_path_factory, data):
         del broken[data.draw(st.integers(0, len(broken) - 1)) :]
     _, ends = parse(bytes(content))
     if len(broken) in (20, *ends) and bytes(broken) == bytes(content[: len(broken)]):
-        return  # Cut between two records: nothing is cut short.
+        return  # A cut between two records leaves no partial record.
     with pytest.raises(DamageError):
         parse(bytes(broken))
 
@@ -166,7 +166,7 @@ def test_a_journal_without_its_dump_cannot_be_applied_and_is_refused(tmp_path):
 
 
 def test_a_crash_between_dump_and_cut_loses_nothing(tmp_path):
-    """pysyncobj itself would drop what follows the dump's last entry."""
+    """On its own, pysyncobj would drop the entries after the dump's last one."""
     filled(tmp_path)
     write_dump(tmp_path / "dump", b"state", (b"command 3", 3, 2), (b"command 2", 2, 1))
     journal = opened(tmp_path)
@@ -209,7 +209,7 @@ def test_the_commit_index_is_a_lower_bound_that_may_be_lost(tmp_path):
 
 @pytest.mark.parametrize("kept", [0, 1, 3])
 def test_a_journal_cut_between_two_records_is_found_by_what_was_committed(tmp_path, kept):
-    """Nothing in the journal itself is wrong then."""
+    """The journal itself looks intact after such a cut."""
     content = filled(tmp_path)
     journal = opened(tmp_path)
     journal.setRaftCommitIndex(4)
@@ -241,7 +241,7 @@ def test_entries_after_what_was_committed_may_go(tmp_path):
 
 
 def test_a_dump_in_place_of_the_journal_is_no_cut(tmp_path):
-    """A crash after the dump came and before its entries were written."""
+    """The process crashed after it received the dump, but before it wrote the dump's entries."""
     filled(tmp_path)
     journal = opened(tmp_path)
     journal.setRaftCommitIndex(4)

@@ -54,7 +54,7 @@ def test_hafwd_is_told_what_it_has_not_yet_and_how_old_all_are():
     have = {at.node_id: at.number for at in first}
     reports.heard(2, b"gw2 anew", now=12.0)
     assert [at.report for at in reports.known(have, now=13.0)] == [b"gw2 anew", b""]
-    # A raftd that was started anew gives numbers that nobody has.
+    # A restarted hafw-raftd uses numbers that no client has seen.
     again = Reports()
     again.heard(9, b"wit anew", now=14.0)
     assert [at.report for at in again.known(have, now=14.0)] == [b"wit anew"]
@@ -85,6 +85,6 @@ def test_an_answer_has_a_bound_and_the_rest_comes_with_the_next():
 
 
 def test_a_release_without_reports_refuses_one_and_counts_it():
-    """What it does with any message that it does not know."""
+    """Such a release treats a report like any other unknown message."""
     with pytest.raises(RaftWireError, match="malformed_message"):
         decode_message(REPORT + b"anything")

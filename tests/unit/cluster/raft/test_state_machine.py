@@ -95,7 +95,7 @@ def test_same_commands_same_state_and_refusals_change_nothing(run):
     for command in run:
         before = encode(one)
         one, refusal = apply(one, command)
-        # The other member has it from the wire, and its state from a dump.
+        # The other member decodes the command from the wire, and its state from a dump.
         again = decode_command(encode(command))
         other, said = apply(decode_state(encode(other)), again)
         assert refusal == said
@@ -106,7 +106,7 @@ def test_same_commands_same_state_and_refusals_change_nothing(run):
 
 
 def check(state):
-    """What holds in any state."""
+    """Assert the invariants that hold in every state."""
     assert len({m.id for m in state.members}) == len(state.members)
     assert len({m.name for m in state.members}) == len(state.members)
     known = {m.name for m in state.members}
@@ -215,7 +215,7 @@ def test_history_is_in_order_bounded_and_planned_wins():
 
 
 def test_a_full_history_fits_a_packet():
-    """The longest texts: what raftd answers to hafwd is one packet."""
+    """Even with the longest texts, hafw-raftd's reply to hafwd must be a single packet."""
     moves = (
         RecordMove(MoveRecord("g" * 64, (1 << 62) + n, 62, 62, 1e9, "w" * 120))
         for n in range(HISTORY_MAX)

@@ -126,7 +126,7 @@ def test_what_it_does_not_is_refused_whoever_has_the_key(message, reason):
 
 @pytest.mark.parametrize("kind", [0, 1, 2, 3, 4])
 def test_a_pickle_is_no_command_of_any_kind(kind, tmp_path, monkeypatch):
-    """2 and 3 are pysyncobj's own for members and versions: it would unpickle both."""
+    """Kinds 2 and 3 are pysyncobj's membership and version commands, which it would unpickle."""
     monkeypatch.chdir(tmp_path)
     forged = bytes([kind]) + pickle.dumps(Evil(), 2)
     with pytest.raises(RaftWireError, match="forged_command"):
@@ -141,7 +141,7 @@ def test_a_pickle_is_no_command_of_any_kind(kind, tmp_path, monkeypatch):
 
 
 def test_a_session_and_a_number_are_never_used_twice_with_one_key():
-    """The nonce is the number alone, so the key must differ by sender and session."""
+    """The nonce is only the sequence number, so the key must differ by sender and session."""
     sealed = {
         wire(node).seal(2, session, 3, PART)[HEAD.size :] for node in (1, 9) for session in (8, 9)
     }

@@ -37,7 +37,7 @@ def test_options_extensions_and_trailers_are_no_payload():
 
 @given(st.sampled_from([0, 6, 17, 43, 44, 51, 60, 132]), st.binary(max_size=60))
 def test_no_packet_makes_the_parser_raise(number, rest):
-    """With `fail: accept` it would pass."""
+    """With `fail: accept`, a packet that crashed the parser would be accepted."""
     Packet.parse(ipv6(number, rest)).dns_name()
     Packet.parse(ipv6(17, udp(HEAD + rest))).dns_name()
 

@@ -62,8 +62,10 @@ def test_help_imports_nothing_heavy():
 
 
 def test_help_is_fast():
-    """Less than two starts of an empty Python with click, which is what it needs at least. CPU
-    time, the best of several: other people's work does not count, nor does a slow machine."""
+    """Help must cost less than twice the minimum, which is starting Python and importing click.
+
+    The test compares the best CPU time of several runs, so load and machine speed do not matter.
+    """
 
     def cpu_s(*argv):
         best = 60.0
@@ -195,7 +197,7 @@ def test_watching_goes_on_until_ctrl_c_and_ends_with_the_last_verdict():
     [("import hafw.cli", -signal.SIGINT, ""), ("hafw.cli.main", 1, "\nhafwctl: aborted\n")],
 )
 def test_ctrl_c_ends_a_command_without_a_traceback(moment, code, said):
-    """While it is loaded, and later."""
+    """The interrupt may arrive during the imports or later."""
     end = "os.kill(os.getpid(), signal.SIGINT); time.sleep(5)"
     program = "import os, signal, sys, time\nsys.argv = ['/bin/hafwctl']\nimport hafw.cli\n"
     if moment == "hafw.cli.main":

@@ -37,7 +37,7 @@ ARGUMENTS = {
 
 
 def typed(name, command, folder):
-    """As somebody types it who means gw1."""
+    """Return the arguments that a user would type to run the command on gw1."""
     files = {
         "file": "policy.yaml",
         "folder": "drawn",
@@ -59,7 +59,7 @@ def typed(name, command, folder):
 
 
 def harmless(name):
-    """Whether root may run it here."""
+    """Return True if the command is safe to run as root on the test machine."""
     return not name.startswith(("hafwctl lab", "hafwctl drill")) or name.endswith(("list", "draw"))
 
 
@@ -86,7 +86,7 @@ def whole(folder):
 
 
 def damaged(folder):
-    """Files that begin well and end in noise."""
+    """Set up a node whose files start correctly and end in garbage."""
     whole(folder)
     run, noise = NodePaths("gw1").run, b'{"a": [1, 2\xff\0'
     run.mkdir(parents=True)
@@ -104,7 +104,7 @@ def damaged(folder):
 
 
 def folders(folder):
-    """Where files belong."""
+    """Set up a node that has directories in place of its files."""
     run, etc = NodePaths("gw1").run, NodePaths("gw1").etc
     for name in ("hafwd.json", "policy.json", "ruleset.json", "hafwd.lock", "leased.sock"):
         (run / name).mkdir(parents=True)
@@ -147,9 +147,9 @@ def test_no_command_ends_in_a_traceback(situation, tmp_path, monkeypatch):
 
 if __name__ == "__main__":
     signal.signal(signal.SIGALRM, signal.default_int_handler)
-    raft_client.LEADER_S = 0.0  # Nobody comes.
+    raft_client.LEADER_S = 0.0  # No leader will appear, so do not wait.
     if user_id := int(sys.argv[2]):
-        for folder in ("hafw", "cluster", "sync"):  # What somebody else may not read.
+        for folder in ("hafw", "cluster", "sync"):  # Import now: the other user may lack access.
             for module in walk_packages([folder], f"{folder}."):
                 import_module(module.name)
         codecs.lookup("utf-8-sig")

@@ -17,7 +17,7 @@ LAB = ROOT / "hafw/lab/cluster.yaml"
 
 
 class Cluster:
-    """What the daemons would answer, and what they were told."""
+    """Fake daemons that give canned answers and record the proposed commands."""
 
     def __init__(self, monkeypatch):
         self.leased = acting(1, 2, 3, 9)

@@ -17,7 +17,7 @@ def test_reference_is_up_to_date(name):
 
 
 def test_every_key_has_a_meaning():
-    """A key that nobody can look up is not declared."""
+    """Every declared key needs a description in the reference."""
     for name in ("cluster.md", "policy.md"):
         rows = [line for line in pages()[name].splitlines() if line.startswith("| `")]
         keys = [row for row in rows if row.count("|") == 5]

@@ -27,7 +27,7 @@ def nest(kind, *values):
 
 
 def udp(client, size):
-    """To port 53 of the next address."""
+    """Return a conntrack message for a UDP flow from `client` to port 53 of the next address."""
     ends = [(ip_address(client).packed, 999), ((ip_address(client) + 1).packed, 53)]
     six = 2 * (":" in client)
     body = bytes((10 if six else 2, 0, 0, 0))

@@ -96,7 +96,7 @@ def test_a_node_that_is_cut_off_does_not_say_that_nobody_is_active():
 
 
 def test_what_a_cut_off_node_said_last_is_not_said_of_now():
-    """It lost the group when it was cut off, and its last report is older."""
+    """The node lost the group when it was cut off, and its last report predates that."""
     views = [ProblemReport("main", GATES_UNKNOWN().text, code=GATES_UNKNOWN.code)]
     groups = [GroupReport("main", "ACTIVE", True)]
     last = NodeReport("gw2", "gateway", groups=groups, problems=views, problem_count=1)

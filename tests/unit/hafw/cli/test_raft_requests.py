@@ -25,7 +25,10 @@ JOIN = Join("gw1", "0" * 64, 1)
 
 
 class Raftd:
-    """Answers from a list, the last one again and again; a clock that only sleeping moves."""
+    """A fake hafw-raftd that answers from a list and repeats the last answer.
+
+    Its clock advances only when the client sleeps.
+    """
 
     def __init__(self, monkeypatch):
         self.replies: list[ProposeReply | Unavailable] = []

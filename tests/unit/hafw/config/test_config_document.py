@@ -157,7 +157,7 @@ trees = st.recursive(
 
 @given(st.dictionaries(keys, trees, max_size=5))
 def test_json_and_yaml_readers_agree(value):
-    """The fast path and the YAML path, on the same text (json.dumps escapes all but ASCII)."""
+    """The JSON and YAML readers get the same text, which json.dumps has escaped to ASCII."""
     text = json.dumps(value)
     as_json = parse_document("x", text).value
     if value:
@@ -167,7 +167,7 @@ def test_json_and_yaml_readers_agree(value):
 
 
 def test_long_json_with_a_mistake_is_refused_in_json_s_own_words():
-    """As YAML it would be read for minutes first."""
+    """A fallback to the YAML reader would take minutes."""
     items = ",\n".join(['{"a": 1}'] * 20_000)
     with pytest.raises(ConfigError) as caught:
         parse_document("FILE", f'{{"rules": [{items},]}}')

@@ -14,7 +14,7 @@ TEXT = (ROOT / LAB).read_text()
 
 
 def problems(tmp_path, text):
-    """The error's lines, without the folder."""
+    """Load `text` as cluster.yaml, and return the error's lines without the directory."""
     file = tmp_path / "cluster.yaml"
     file.write_text(text)
     with pytest.raises(ConfigError) as caught:
@@ -307,7 +307,7 @@ THIRD = """\
 
 
 def two_node_text():
-    """The lab's file without its witness."""
+    """Return the lab's cluster.yaml without its witness, in two-node mode."""
     before, rest = TEXT.split("  wit:\n", 1)
     lines = rest.splitlines()
     end = next(n for n, line in enumerate(lines) if line and not line.startswith("    "))

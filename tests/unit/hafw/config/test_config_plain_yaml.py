@@ -53,7 +53,7 @@ TREES = st.recursive(
 
 
 def written(tree, column):
-    """In block style, lists of a mapping at its own column."""
+    """Return `tree` as block-style YAML, with lists not indented below their key."""
     pad = " " * column
     if isinstance(tree, str):
         return f"{pad}{tree}\n"
@@ -68,7 +68,7 @@ def written(tree, column):
 
 
 def whole(text):
-    """What the whole reader makes of it; None if it finds anything wrong."""
+    """Return the full reader's value and marks for `text`, or None if it finds an error."""
     try:
         document = FullYamlParser("x").compose(text)
     except ConfigError:
@@ -79,14 +79,14 @@ def whole(text):
 
 
 def assert_same(text):
-    """Whether it was plain."""
+    """Assert that both readers agree, and return True if the fast reader accepted the text."""
     marks: dict[Any, Any] = {}
     value = read_plain(text, lambda path, line, words: marks.update({path: (line, words)}))
     if value is None:
         return False
     expected = whole(text)
     assert expected is not None, "a mistake was read over"
-    assert repr(value) == repr(expected[0])  # 1 is not True, nor 1.0.
+    assert repr(value) == repr(expected[0])  # Compare by repr, because 1 == True == 1.0.
     assert marks == expected[1]
     assert repr(read_plain(text)) == repr(value)
     return True
@@ -104,7 +104,7 @@ def test_documents_of_lines_are_read_alike(text):
 
 @given(st.dictionaries(st.sampled_from("abc"), TREES, min_size=1), st.data())
 def test_what_is_written_plainly_is_read(tree, data):
-    """And if a character of it is another, alike or not at all."""
+    """With one character changed, the fast reader must still agree or decline."""
     text = written(tree, 0)
     assert assert_same(text)
     at = data.draw(st.integers(0, len(text) - 1))

@@ -40,7 +40,7 @@ def test_what_a_command_writes_is_read(monkeypatch):
 def test_a_size_counts_before_the_content(tmp_path):
     file = tmp_path / "cluster.yaml"
     with file.open("wb") as sparse:
-        sparse.truncate(1 << 40)  # To read a part of it would take minutes and all memory.
+        sparse.truncate(1 << 40)  # Reading this would take minutes and all memory.
     with pytest.raises(ConfigError, match="is larger than 32 MiB, the most"):
         read_document(file)
     with file.open("wb") as sparse:

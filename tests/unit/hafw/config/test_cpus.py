@@ -61,7 +61,7 @@ def test_the_kernels_list_format():
 
 
 def test_a_narrow_affinity_does_not_hide_cpus_and_is_kept():
-    """As in syncd and hafwd, which are started beside the lease loop's CPU."""
+    """hafw-syncd and hafwd run with an affinity that excludes the lease loop's CPU."""
     usable = usable_cpus()
     narrow = {min(usable)}
     program = (

@@ -55,7 +55,7 @@ def test_something_that_is_no_network_namespace(tmp_path):
     + [("immediate", code, code in (0, 3, 0x50003)) for code in (-5, -1, 0, 1, 3, 0x50003)],
 )
 def test_which_expressions_can_drop(name, code, drops):
-    """Verdicts as linux/netfilter.h numbers them; NF_QUEUE has its queue in the upper half."""
+    """The verdicts are those of linux/netfilter.h. NF_QUEUE has the queue in its upper half."""
     fields = {}
     if code is not None:
         verdict = struct.pack("=HH", 8, 1) + struct.pack("!i", code)

@@ -15,7 +15,9 @@ NF_TABLES_GETGEN, CTNETLINK_GET_STATS, RTM_NEWLINK = 10 << 8 | 16, 1 << 8 | 5, 1
 
 
 def answers(**refused):
-    """A kernel with everything, but for the errnos given by request."""
+    """Return probes of a kernel with every feature, except that named requests fail with an
+    errno.
+    """
     kinds = {
         "nf_tables": NF_TABLES_GETGEN,
         "conntrack": CTNETLINK_GET_STATS,
@@ -24,7 +26,7 @@ def answers(**refused):
     codes = {kinds[name]: code for name, code in refused.items()}
 
     def netlink(_protocol, kind, _flags, _body):
-        # A macvlan without a device to sit on is EINVAL where macvlan is known.
+        # A kernel with macvlan support returns EINVAL for a macvlan without a parent.
         return codes.get(kind, errno.EINVAL if kind == RTM_NEWLINK else 0)
 
     return FeatureProbes(lambda: ALL, lambda: None, lambda: True, netlink)
@@ -100,7 +102,7 @@ def test_a_lab_on_such_a_machine_is_refused_in_one_line(monkeypatch):
 
 
 def test_ipv6_is_needed_only_by_who_has_addresses_of_it():
-    """A hardened machine is started with ipv6.disable=1."""
+    """Hardened machines may boot with ipv6.disable=1."""
     without = replace(answers(), ipv6=lambda: False)
     assert missing_features("gateway", without) == []
     (line,) = missing_features("gateway", without, ipv6=True)

@@ -14,7 +14,7 @@ LINES = [
     "   3: 0100007F:0016 0100007F:D431 01 00000000:00000000",
     "   0: 0000000000000000FFFF0000010200C0:0016 0000000000000000FFFF0000077100CB:D431 01 0",
 ]
-"""Each word is in the byte order of the machine, here that of x86 and ARM."""
+"""Lines of the kernel's socket tables, with words in the byte order of x86 and ARM."""
 
 
 @pytest.mark.parametrize(
@@ -31,6 +31,6 @@ def test_sessions_are_those_established_to_the_port_of_sshd(connection, clients,
 
 
 def test_setup_knows_a_client_whose_socket_is_gone(monkeypatch):
-    """As under mosh."""
+    """This happens under mosh."""
     monkeypatch.setenv("SSH_CONNECTION", "::ffff:192.0.2.51 54321 192.0.2.1 22")
     assert read_machine().ssh[:1] == (ip_address("192.0.2.51"),)

@@ -83,7 +83,7 @@ def test_a_transaction_replaces_tables_and_keeps_what_a_kept_one_has():
     batch = make_batch(CONTENTS, replaced=("hafw_policy",), kept=("hafw_state",))
     found = [(kind - NFTABLES, attributes(content[4:])) for kind, content in messages(batch)]
     tables = [(kind, fields[1].rstrip(b"\0").decode()) for kind, fields in found]
-    # linux/netfilter/nf_tables.h: 0 new table, 2 its removal, 8 removal of rules, 6 new rule.
+    # linux/netfilter/nf_tables.h: 0 is NEWTABLE, 2 DELTABLE, 6 NEWRULE and 8 DELRULE.
     assert tables[:4] == [
         (0, "hafw_policy"), (2, "hafw_policy"), (0, "hafw_policy"), (0, "hafw_state"),
     ]  # fmt: skip

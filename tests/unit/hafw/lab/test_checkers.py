@@ -26,12 +26,14 @@ from hafw.lab.checkers.overlap import (
 
 MS = 1_000_000
 END = 60
-"""The oracle's clock runs from 0 to this, in ticks of 1 ns."""
+"""The last tick of the oracle's clock, which starts at 0 and counts nanoseconds."""
 
 
 @dataclass(frozen=True)
 class History:
-    """One gate's life: its deadline at each tick, and when it was sampled."""
+    """The history of one gate: its deadline at each tick, and the ticks at which it was
+    sampled.
+    """
 
     deadlines: tuple[int, ...]
     samples: tuple[int, ...]
@@ -40,7 +42,7 @@ class History:
         return tick < self.deadlines[tick]
 
     def changes(self):
-        """As the sampler records them, word for word."""
+        """Return the deadline changes exactly as the sampler would record them."""
         found: list[DeadlineChange] = []
         before = 0
         for sample in self.samples:
@@ -56,7 +58,7 @@ def histories(draw):
     samples = sorted(draw(st.sets(st.integers(0, END - 1), min_size=2, max_size=20)))
     deadline = draw(st.integers(0, END))
     deadlines = []
-    # At most one store between two samples: what changes twice in between is beyond any sampler.
+    # Allow at most one store between two samples, because no sampler can see more.
     stores: dict[int, int] = {}
     for start, end in pairwise(samples):
         if draw(st.booleans()):
@@ -75,7 +77,7 @@ def ticks(spans):
 def test_proved_was_open_and_open_was_possible(history):
     end = history.samples[-1]
     proved, possible = open_spans(history.changes(), end, "announce")
-    # The judge knows nothing of the time before its first sample.
+    # The checker knows nothing about the time before its first sample.
     truth = {tick for tick in range(history.samples[0], end) if history.is_open(tick)}
     assert ticks(proved) <= truth
     assert truth <= ticks(possible)
@@ -107,7 +109,7 @@ def test_overlaps_count_gateways_not_spans(pairs):
 
 
 def renewed(start, end, every, lease):
-    """A holder's page: a new deadline every so often, sampled at once, in ms."""
+    """Return the deadline changes of a holder that renews regularly. Arguments are in ms."""
     return [
         DeadlineChange((t - 1) * MS, t * MS, (t + lease) * MS, (t + lease) * MS)
         for t in range(start, end, every)
@@ -117,7 +119,7 @@ def renewed(start, end, every, lease):
 def judged_gates(
     *gateways, unguarded=None, moves=None, gaps_ns=(MS,), look_gap_ns=100 * MS, dark=False
 ):
-    """By a judge of a lease of 100 ms."""
+    """Return the gate checker's result for a run of one second with a lease of 100 ms."""
     return evaluate_gates(
         gateways,
         unguarded or [[] for _ in gateways],
@@ -136,7 +138,7 @@ def verdict(*gateways, unguarded=None, moves=None):
 
 
 def test_a_clean_takeover_has_no_overlap():
-    # The last renewal of the first holder is at 480, so its gate shuts at 580.
+    # The last renewal of the first holder is at 480, so its gate closes at 580.
     old, new = renewed(0, 500, 20, 100), renewed(582, 1000, 20, 100)
     assert verdict(old, new) == (0, 0, 0)
 
@@ -145,7 +147,7 @@ def test_a_holder_that_takes_over_too_early_is_caught_to_the_millisecond():
     old, new = renewed(0, 500, 20, 100), [DeadlineChange(0, 1, 0, 0), *renewed(570, 1000, 20, 100)]
     dual_ms, possible_ms, _ = verdict(old, new)
     assert dual_ms == 10
-    assert possible_ms == 1  # The store that opened the second lay in the millisecond before 570.
+    assert possible_ms == 1  # The second gate opened during the millisecond before 570.
 
 
 def test_a_gate_reopened_late_with_a_fresh_deadline_is_caught():
@@ -160,7 +162,10 @@ def test_a_store_of_an_old_deadline_does_no_harm():
 
 
 def handover(overlap):
-    """At 500 announce is shut; accept runs on to its deadline at 580; the other opens."""
+    """Return the deadline changes of both gateways in a handover with `overlap` ms of overlap.
+
+    The old holder stops announcing at 500 ms and accepts until 580 ms.
+    """
     old = [*renewed(0, 500, 20, 100), DeadlineChange(499 * MS, 500 * MS, 0, 580 * MS)]
     return old, renewed(580 - overlap, 1000, 20, 100)
 
@@ -190,7 +195,7 @@ def test_a_device_without_the_gate_counts_as_open():
     holder, other = renewed(0, 1000, 20, 100), [DeadlineChange(0, MS, 0, 0)]
     spans = [[], [Span(300 * MS, 400 * MS)]]
     assert verdict(holder, other, unguarded=spans)[0] == 100
-    assert verdict(other, other, unguarded=spans)[0] == 0  # Alone it is no second one.
+    assert verdict(other, other, unguarded=spans)[0] == 0  # A single gateway cannot overlap.
 
 
 def test_a_judge_without_samples_does_not_acquit():
@@ -200,7 +205,8 @@ def test_a_judge_without_samples_does_not_acquit():
 
 
 def test_a_gap_in_which_an_overlap_could_hide_does_not_acquit():
-    # The judge saw nothing from 500 to 1000; the other gateway's store came anywhere in it.
+    # The checker has no samples from 500 to 1000, and the other gateway's store may lie anywhere
+    # in that gap.
     old = [*renewed(0, 500, 20, 100), DeadlineChange(499 * MS, 999 * MS, 1080 * MS, 1080 * MS)]
     new = [DeadlineChange(0, MS, 0, 0), DeadlineChange(499 * MS, 999 * MS, 900 * MS, 900 * MS)]
     found = judged_gates(old, new, gaps_ns=(MS, 500 * MS))
@@ -209,7 +215,7 @@ def test_a_gap_in_which_an_overlap_could_hide_does_not_acquit():
     assert "no sample of the gates was taken for 500.0 ms, which is more than 50 ms" in (
         found.problem
     )
-    # The same gap with nothing in it is no better: who did not look has not seen it.
+    # A gap without any change is not clean either, because nothing was observed.
     assert not judged_gates([], [], gaps_ns=(MS, 500 * MS)).clean
 
 
@@ -224,7 +230,7 @@ def test_a_cold_start_may_hide_more_because_nobody_may_vote_yet(gap_ms, clean):
 
 
 def unproved(doubt):
-    """A takeover in whose sample gap of 40 ms an overlap of `doubt` ms may have been."""
+    """Return a takeover whose sample gap of 40 ms could hide an overlap of `doubt` ms."""
     old = renewed(0, 500, 20, 100)  # Open until 580.
     new = [
         DeadlineChange(0, MS, 0, 0),
@@ -245,7 +251,7 @@ def test_in_a_commanded_move_doubt_is_no_reason():
     move = MoveWindow(500 * MS, 700 * MS, 100 * MS)
     found = judged_gates(*unproved(40), gaps_ns=(MS, 40 * MS), moves=[move])
     assert found.clean
-    assert found.possible_ms == 40  # Announcing twice: shown even so.
+    assert found.possible_ms == 40  # The possible overlap is still reported.
 
 
 def test_small_doubts_do_not_add_up_to_blindness():

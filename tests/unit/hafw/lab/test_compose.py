@@ -35,7 +35,8 @@ def test_each_container_gets_the_addresses_that_its_devices_are_found_by(host):
     assert set(service["networks"]) == {port.bridge for port in host.ports}
     for port in host.ports:
         given = {ip_address(text) for text in service["networks"][port.bridge].values()}
-        # Docker gives one a family; `topology.settle` adds the client's others.
+        # Docker assigns one address per family. `topology.configure_container_host` adds the
+        # client's others.
         first = {address.version: address for address in reversed(port.addresses)}
         assert given == {address.ip for address in first.values()}
         assert {address.network for address in first.values()} == set(subnets(port.bridge))
@@ -67,7 +68,7 @@ def test_the_files_it_mounts_are_there_and_one_cluster(service):
 
 @pytest.fixture
 def machine(tmp_path, monkeypatch):
-    """Where the lab looks for its parts, and a container's folder."""
+    """Redirect the lab's directories to `tmp_path`, and create the directory of a container."""
     for name in ("RUN", "BPF"):
         monkeypatch.setenv(f"HAFW_{name}_ROOT", str(tmp_path / name))
     monkeypatch.setattr(netns, "NETNS_DIR", tmp_path / "netns")

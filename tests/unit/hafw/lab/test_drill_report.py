@@ -163,7 +163,7 @@ def test_a_run_without_a_verdict_is_told_from_one_that_failed():
     run = evaluate_drill(changed(GOOD, gate=stood))
     assert is_inconclusive(run)
     assert not run.passed
-    # What stood still was late, too; the next run tells which it was.
+    # A stalled machine also makes the step late, so only another run can decide.
     assert is_inconclusive(
         evaluate_drill(changed(GOOD, gate=stood, steps=[changed(STEP, within_ms=9.0)]))
     )

@@ -36,7 +36,7 @@ AGAIN = ActiveNode("gw1", 9)
         ("never", GW1, None, ""),
         ("never", AGAIN, None, "gw1 lost its lease and took it again"),
         ("never", GW2, None, "the group left gw1"),
-        # There and back between two looks: the judge has seen the other gate open.
+        # The group moved and returned between two polls, but the checker saw the other gate open.
         ("never", GW1, 40, "the group left gw1"),
         ("stays", AGAIN, None, ""),
         ("stays", GW2, 40, "the group left gw1"),
@@ -87,7 +87,7 @@ def test_how_long_packets_may_be_held_up():
     assert allowed_ms("anew", None, 100, given=False) == 400
     assert allowed_ms("must", None, 100, given=True) == 300
     assert allowed_ms("must", 10, 100, given=True) == 1000
-    # The machine's own noise does not get shorter with the lease.
+    # The allowance for the machine's own jitter does not shrink with the lease.
     assert allowed_ms("never", None, 20, given=False) == 200
 
 

@@ -21,8 +21,10 @@ def verdict(
     takeover, after, taken_ms, outage_ms, *,
     given = None, leases = None
 ):  # fmt: skip
-    """Of a row with one fault. `given`: its step is one in which the lease must be given up, and
-    was it."""
+    """Return the verdict on a drill with one fault.
+
+    If `given` is not None, the step requires a release, and `given` says whether it happened.
+    """
     commanded = given is not None
     step = DrillStep("a fault", 0, KEPT, after, takeover, commanded=commanded)
     step.within_ms = allowed_ms(takeover, leases, LEASE_MS, given=commanded)
@@ -51,7 +53,7 @@ def test_rows_pass_with_the_worst_that_was_seen_of_them():
 @pytest.mark.parametrize(
     ("found", "words"),
     [
-        # "Nothing moves": no packet is held up.
+        # "Nothing moves": no packet may be delayed.
         (verdict("never", KEPT, None, 9000.0), "interrupted for 9000 ms"),
         (verdict("never", KEPT, None, 1000.0), "interrupted for 1000 ms"),
         (verdict("never", RENEWED, None, 5.0), "lost its lease and took it again"),
@@ -60,13 +62,13 @@ def test_rows_pass_with_the_worst_that_was_seen_of_them():
         (verdict("must", TAKEN, 9000.0, 9500.0), "interrupted for 9500 ms"),
         (verdict("must", TAKEN, 500.0, 13.0), "no node took over for 500 ms"),
         (verdict("must", TAKEN, 500.0, 500.0), "interrupted for 500 ms"),
-        # "Takeover at once": the lease is given up and not waited for.
+        # "Takeover at once": the lease must be released instead of expiring.
         (verdict("must", TAKEN, 5000.0, 5000.0, given=True), "interrupted for 5000 ms"),
         (verdict("must", TAKEN, 90.0, 90.0, given=False), "did not release its lease"),
-        # hafw-leased of the ACTIVE node was killed: a new epoch, in time.
+        # The ACTIVE node's hafw-leased was killed: a new epoch must begin in time.
         (verdict("anew", KEPT, None, 5.0), "no node is ACTIVE in a new epoch"),
         (verdict("anew", RENEWED, None, 2500.0), "interrupted for 2500 ms"),
-        # Its hafw-syncd, or a leased elsewhere: it stays, and nothing is held up.
+        # Its hafw-syncd or another node's hafw-leased was killed: nothing moves or is delayed.
         (verdict("stays", TAKEN, 3100.0, 100.0), "the group left gw1"),
         (verdict("stays", RENEWED, None, 1000.0), "interrupted for 1000 ms"),
     ],

@@ -18,7 +18,7 @@ for _ in sys.stdin:
     print(json.dumps(told), flush=True)
 """
 SLACK_S = 60.0
-"""Between two questions, on however busy a machine; a step is an hour."""
+"""The time allowed between two readings on a busy machine. The clock step is an hour."""
 
 
 @pytest.fixture

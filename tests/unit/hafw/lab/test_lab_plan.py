@@ -146,7 +146,7 @@ class TestFaultCommands:
             "priority -2000000000; policy drop; }",
             f"add chain netdev hafw_fault_gw1 to_it {{ type filter hook egress {devices} "
             "priority -2000000000; policy drop; }",
-            # What a judge sends out of the port itself.
+            # Frames that a checker injects into the port still pass.
             "add rule netdev hafw_fault_gw1 to_it meta mark 0x68616677 accept",
         ]
 

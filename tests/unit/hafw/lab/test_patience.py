@@ -15,7 +15,7 @@ from hafw.lab.timeouts import WAIT_S_MAX, IdleTimeout, run_with_idle_timeout
 
 @dataclass
 class Machine:
-    """Two CPUs and a clock."""
+    """A fake machine with two CPUs, a clock and a counter of idle time."""
 
     now: float = 100.0
     idle: float = 50.0

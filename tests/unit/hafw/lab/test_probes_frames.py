@@ -63,10 +63,10 @@ def test_who_forwarded_a_number_second_is_noted_once_and_what_has_no_room_is_cou
     notes = ForwardingLog(dual_max=2)
     for seq in range(4):
         notes.note(seq, 10 * seq, 0, 100 * seq)
-        notes.note(seq, 10 * seq, 0, 100 * seq + 1)  # Twice by the same gateway: no second.
+        notes.note(seq, 10 * seq, 0, 100 * seq + 1)  # A repeat by the same gateway does not count.
     assert (notes.dual, notes.unnoted, notes.distinct) == ([], 0, 4)
     for seq in range(4):
         notes.note(seq, 10 * seq, 1, 100 * seq + 50)
-    notes.note(0, 0, 1, 60)  # Noted already.
+    notes.note(0, 0, 1, 60)  # This frame is already recorded.
     assert notes.dual == [DualFrame(0, 0, 50), DualFrame(1, 10, 50)]
     assert notes.unnoted == 2

@@ -66,12 +66,12 @@ def test_only_the_first_reason_of_a_wrong_is_kept():
     ("gaps", "last", "window", "expected"),
     [
         ([], 1000, (900, 1000), 0),
-        ([(500, 600)], 1000, (550, 1000), 100),  # Begun before the fault: the whole gap.
-        ([(500, 600)], 1000, (600, 1000), 0),  # Over when the fault came.
-        ([(500, 600), (700, 900)], 1000, (450, 650), 100),  # The second is another fault's.
+        ([(500, 600)], 1000, (550, 1000), 100),  # A gap that began earlier counts in full.
+        ([(500, 600)], 1000, (600, 1000), 0),  # The gap ended before the fault.
+        ([(500, 600), (700, 900)], 1000, (450, 650), 100),  # The second gap is another fault's.
         ([(500, 600), (700, 900)], 1000, (450, 1000), 200),
         ([], 700, (650, 1000), 300),  # Still silent at the end.
-        ([(599, 700)], 1000, (450, 600), 1),  # Of the fault at 600, whose last answer was at 599.
+        ([(599, 700)], 1000, (450, 600), 1),  # The gap belongs to the fault at 600.
     ],
 )
 def test_outage_is_the_longest_gap_that_touches_the_window(gaps, last, window, expected):

@@ -22,14 +22,14 @@ NOWHERE = LocalHost("elsewhere")
 
 
 def machine(name, **addresses):
-    """Devices with what is on them, as text."""
+    """Return a local host whose interfaces have the given space-separated addresses."""
     held = {d: [ip_interface(a) for a in found.split()] for d, found in addresses.items()}
     return LocalHost(name, held)
 
 
 @pytest.fixture
 def imported(tmp_path, monkeypatch):
-    """Takes files by name; returns what was made of them."""
+    """Return a function that writes the given files, imports them and returns the result."""
     monkeypatch.chdir(tmp_path)
 
     def do(files, here=NOWHERE):
@@ -168,7 +168,7 @@ def test_a_vip_tells_the_prefix_length_of_its_segment(imported):
     for device in ("eth2", "eth3"):
         line = f"      {device}: {{device: {device}, addresses: [FILL-IN/24]}}\n"
         assert made.text.count(guess + line) == made.text.count(line) == 2
-    assert made.text.count(guess) == 6  # Those of the links, too.
+    assert made.text.count(guess) == 6  # The links' devices are guessed too.
     assert "      eth0: {address: 203.0.113.1}\n" in made.text
     assert not left(made) & {"vrrp_script", "vrrp_script up"}
 

@@ -24,7 +24,7 @@ TEXT = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0\r
 
 @dataclass(frozen=True)
 class Net:
-    """One segment or link of a drawn pair: its device, VIPs, and each node's own address."""
+    """A segment or link of a generated pair: its device, VIPs and each node's own address."""
 
     device: str
     vips: tuple[str, ...]
@@ -35,7 +35,7 @@ class Net:
 
 @dataclass(frozen=True)
 class Style:
-    """How somebody writes files."""
+    """The formatting style of a generated configuration file."""
 
     indent: str
     end: str
@@ -157,14 +157,17 @@ def test_a_drawn_pair_becomes_the_same_cluster(tmp_path_factory, drawn, style, i
 
 
 def import_made(files):
-    """The text, which is YAML whatever was in the files."""
+    """Import the files, assert that the result is valid YAML, and return its text."""
     text = import_files(files, NOWHERE).text
     assert list(YAML(typ="safe", pure=True).load(text))[:3] == ["name", "nodes", "groups"]
     return text
 
 
 def importing(folder):
-    """Takes any bytes, as each of the two files; what is refused is said."""
+    """Return a function that imports arbitrary bytes, both alone and as the second file of a pair.
+
+    The import must either produce a valid document or raise ConfigError or RefusedError.
+    """
     file, other = Path(folder) / "a.conf", Path(folder) / "b.conf"
     other.write_text(PAIR["gw2.conf"])
 

@@ -14,7 +14,7 @@ from hafw.paths import NodePaths
 
 @pytest.fixture
 def paths(tmp_path, monkeypatch):
-    """Of a node whose hafwd runs, as far as its lock tells."""
+    """Yield the paths of a node whose hafwd lock is held, so that hafwd appears to run."""
     monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path))
     with claim_instance(NodePaths("gw1"), "hafwd"):
         yield NodePaths("gw1")

@@ -37,7 +37,7 @@ def test_leased_is_told_again_and_again_and_once_that_it_is_over(monkeypatch):
     class Leased:
         def tell_blocked(self, reasons):
             told.append(reasons)
-            return len(told) != 4  # Once it is not there to hear it.
+            return len(told) != 4  # hafw-leased misses the fourth message.
 
     async def watch():
         log = structlog.get_logger()

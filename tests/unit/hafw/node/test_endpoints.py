@@ -70,7 +70,7 @@ def test_a_configuration_gets_the_last_endpoints_and_says_whom_to_call():
 
 
 def told_to(memory, other, reports, sent):
-    """Of the reports that are made, each `sent`th arrives."""
+    """Generate `reports` reports from `memory`, and deliver every `sent`th one to `other`."""
     for number in range(reports):
         report = memory.told()
         assert len(report) <= REPORTED_MAX

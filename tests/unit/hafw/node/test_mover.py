@@ -104,7 +104,7 @@ def test_a_group_with_preempt_goes_back_once_the_better_node_was_fit_long_enough
     assert mover.observe(holding("gw2"), state, now=10.9) == []
     [wish] = mover.observe(holding("gw2"), state, now=11.0)
     assert (wish.target, wish.why) == ("gw1", "preempt: gw1 is better and has been fit for 5 s")
-    assert mover.observe(holding("gw2"), ASSIGNMENT, now=12.0) == []  # No fail-back unless set.
+    assert mover.observe(holding("gw2"), ASSIGNMENT, now=12.0) == []  # No failback by default.
     turned = agreed(ASSIGNMENT, SetGroup("main", True, 5.0), SetOrder("main", ("gw2", "gw1")))
     assert mover.observe(holding("gw2"), turned, now=13.0) == []
 
@@ -116,7 +116,7 @@ def test_a_damped_node_gets_nothing_back_and_is_the_last_choice():
         flapped = structs.replace(holding("gw2"), damped=[structs.replace(damped, group=group)])
         mover.observe(flapped, state, now=0.0)
         assert bool(mover.observe(flapped, state, now=6.0)) == ahead
-    # Drained, its node gives the group even to who is damped.
+    # A drained node hands the group over even to a damped one.
     drained = agreed(ASSIGNMENT, SetMemberState("gw2", "draining"))
     flapped = structs.replace(holding("gw2"), damped=[damped])
     [wish] = mover.observe(flapped, drained, now=7.0)
@@ -163,7 +163,8 @@ def test_a_preference_is_not_followed_to_a_silent_upstream_but_a_drain_is():
     for now in range(20):
         assert mover.observe(silent, state, now=now) == []
     assert mover.observe(holding("gw2"), state, now=20.0) == []
-    assert mover.observe(holding("gw2"), state, now=24.9) == []  # Fit since it answers again.
+    # gw1 counts as fit only since it answers again.
+    assert mover.observe(holding("gw2"), state, now=24.9) == []
     assert [wish.target for wish in mover.observe(holding("gw2"), state, now=25.0)] == ["gw1"]
     drained = agreed(ASSIGNMENT, SetMemberState("gw2", "draining"))
     assert [wish.target for wish in mover.observe(silent, drained, now=26.0)] == ["gw1"]
@@ -184,7 +185,8 @@ def test_a_group_that_comes_back_at_once_is_moved_again_later_and_later():
     gaps = [after - before - 1.0 for before, after in pairwise(tried)]
     assert gaps[:3] == [first, 2 * first, 4 * first]
     assert max(gaps) == most
-    # Another wish begins anew; what comes back late has not come back in vain.
+    # A new reason to move starts without a pause. A group that returns much later does not count
+    # as a failed move.
     mover.observe(holding("gw1"), ASSIGNMENT, now=now)
     assert mover.observe(holding("gw1"), state, now=now + 1.0) != []
     mover.done("main", now=now)
@@ -198,7 +200,7 @@ def test_a_target_that_does_not_take_what_it_is_given_is_not_given_it_again_and_
         if mover.observe(holding("gw1"), state, now=now):
             tried.append(now)
             mover.refused("main", "it did not take it", now=now, released=True)
-            mover.observe(leased("gw1"), state, now=now)  # Nobody's, and then ours again.
+            mover.observe(leased("gw1"), state, now=now)  # The group is free, and then ours again.
         now += 0.5
     gaps = [after - before for before, after in pairwise(tried)]
     assert gaps[:2] == [RETURNED_S[0], 2 * RETURNED_S[0]]

@@ -11,7 +11,7 @@ from hafw.node.notify import Notifier
 
 @pytest.fixture(params=["path", "abstract"])
 def manager(request, tmp_path):
-    """(the value of NOTIFY_SOCKET, the socket that listens there)."""
+    """Yield a value for NOTIFY_SOCKET, and the socket that listens at that address."""
     name = str(tmp_path / "notify") if request.param == "path" else f"@hafw-test-{os.getpid()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listening:
         listening.bind(name.replace("@", "\0", 1))

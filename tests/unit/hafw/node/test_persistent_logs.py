@@ -21,7 +21,7 @@ def paths(tmp_path, monkeypatch):
 
 
 def say(paths, text):
-    """As a child does, whose descriptor appends."""
+    """Append `text` to hafw-leased's log, as the daemon itself would."""
     with (paths.run / "leased.log").open("a") as log:
         log.write(text)
 

@@ -27,7 +27,7 @@ print(sys.argv[2])
 
 
 class Leased:
-    """Has the socket, answers who asks, and keeps what it is told."""
+    """A fake hafw-leased that answers requests on its socket and records the messages."""
 
     def __init__(self, path):
         self.heard: list[object] = []

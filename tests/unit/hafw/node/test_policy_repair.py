@@ -103,7 +103,7 @@ def test_what_was_in_force_comes_back_and_the_file_is_said_to_be_refused(gateway
         gateway.flush(told=told)
         await gateway.state("kept")
         assert "typo" in gateway.policy.facts().error
-        # Mended, it is not loaded: nobody has said that it should be.
+        # The corrected file is not loaded, because nobody has applied it.
         gateway.file.write_text("better")
         await gateway.state("in force")
         assert gateway.kernel.read_text() == "good"

@@ -11,7 +11,7 @@ from hafw.status.report import NodeReport, encode_report
 
 
 class Raft:
-    """Answers what it is told to."""
+    """A fake Raft client that returns the reports in `answer`."""
 
     def __init__(self):
         self.answer = []

@@ -38,7 +38,7 @@ STEPS = ("begin", "accept", "switch", "finish", "abort")
 
 
 class World:
-    """Gateways that hear each other at once."""
+    """Simulated gateways that see each other's keyrings without delay."""
 
     def __init__(self, count, seed=0):
         self.rng = Random(seed)
@@ -88,7 +88,7 @@ class World:
 @pytest.mark.parametrize("count", [2, 3, 4])
 def test_a_rotation_replaces_the_key_everywhere(count):
     world = World(count)
-    for round_ in range(1, 260):  # The id is a byte and goes round.
+    for round_ in range(1, 260):  # The key id is one byte and wraps around.
         world.rotate()
         (key,) = {ring.sealing for ring in world.rings.values()}
         assert key.id == round_ % 256
@@ -104,10 +104,10 @@ def test_no_order_of_steps_makes_one_refuse_another(seed):
         name = rng.choice(list(world.rings))
         source = rng.choice([other for other in world.rings if other != name])
         done += world.do(name, rng.choice(STEPS), source)
-        # Each hears the others at once here, so no two rotations can be under way.
+        # The gateways see each other without delay, so two rotations cannot overlap.
         assert not any(conflicts(r.fingerprints, world.peers(n)) for n, r in world.rings.items())
     assert done > 20
-    # From wherever it stands it can be brought to its end.
+    # A rotation can be brought to an end from any state.
     names = list(world.rings)
     for step in ("accept", "switch", "finish", "accept", "abort", "abort"):
         for name in names:
@@ -122,7 +122,7 @@ def test_no_order_of_steps_makes_one_refuse_another(seed):
 def test_two_that_begin_at_once_are_told_and_can_go_back():
     world = World(2)
     for name, key in (("gw1", b"a" * 32), ("gw2", b"b" * 32)):
-        world.rings[name] = begin(FIRST, key, "")  # Neither has heard of the other's yet.
+        world.rings[name] = begin(FIRST, key, "")  # Neither knows of the other's rotation yet.
     one, two = (show_fingerprint(fingerprint(key * 32)) for key in (b"a", b"b"))
     first = show_fingerprint(fingerprint(FIRST.sealing.key))
     gw1, gw2 = world.rings.values()
@@ -181,7 +181,7 @@ def test_the_step_of_a_peer_is_read_from_its_beacon(opens, seals, step):
 
 
 def two():
-    """Before, and with a second key."""
+    """Return a keyring before a rotation, and the same keyring with a second key."""
     return FIRST, begin(FIRST, b"n" * 32, "")
 
 

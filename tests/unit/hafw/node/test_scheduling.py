@@ -17,7 +17,7 @@ from hafw.node.network.scheduling import restore_scheduling
 
 @dataclass
 class Said:
-    """What is looked at of a LeasedStatus."""
+    """The fields of a `LeasedStatus` that the code under test reads."""
 
     pid: int
     realtime: bool = True

@@ -26,7 +26,7 @@ from hafw.node.supervisor import (
 
 
 def running(now=0.0):
-    """Both children up since `now`, pids 10 and 20."""
+    """Return a core in which leased and syncd have run since `now`, with pids 10 and 20."""
     core = Supervisor(("leased", "syncd"))
     for name, pid in (("leased", 10), ("syncd", 20)):
         assert core.handle(SetWanted(name, wanted=True), now=now) == [StartChild(name)]
@@ -231,7 +231,7 @@ def test_a_child_that_is_wanted_once_is_not_started_again():
 
 
 class World:
-    """A dumb world for the core: at most one process of a name, made and ended at random."""
+    """A simple process model for the core, with at most one process per name."""
 
     def __init__(self):
         self.core = Supervisor(("leased", "syncd"))

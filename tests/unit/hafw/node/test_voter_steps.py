@@ -211,7 +211,7 @@ def test_it_is_lost_already_when_another_node_is_lost():
 
 
 def test_nothing_is_changed_without_a_majority_of_the_set_in_force():
-    """{gw1, gw2} of which gw2 is dead: a step that were stored now would block all others."""
+    """With gw2 of {gw1, gw2} dead, a step that was stored now would block all later ones."""
     status = acting(1, 2, silent=(2,))
     state = agreed(FOUNDED, SetVotes("gw2", "no", forced=True))
     problem = change_problem(status, member(state, "gw2"), add=False)

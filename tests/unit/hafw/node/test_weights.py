@@ -165,7 +165,7 @@ def test_a_report_with_too_many_owners_keeps_the_rest():
 
 
 class Commands:
-    """hafwctl on the witness, beside a Raft that agrees at once."""
+    """A harness that runs hafwctl on the witness, with a fake Raft that commits at once."""
 
     def __init__(self, config, file):
         self.file, self.state = file, ASSIGNMENT

@@ -29,7 +29,7 @@ def cluster(more=DEVICES):
 
 
 def ruleset(policy, node="gw1", more=DEVICES):
-    """Rules by chain, as JSON."""
+    """Compile the policy, and return each chain's rules as JSON strings."""
     made = cluster(more)
     document = compile_policy(validate_policy(parse_document("p", policy), made), made, node)
     chains: dict[str, list[str]] = {}

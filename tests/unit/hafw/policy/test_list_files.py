@@ -130,7 +130,7 @@ def test_without_is_the_difference(one, other):
 @QUICK
 @given(SMALL_LISTS, SMALL_LISTS, st.sampled_from([5000, FOREVER]))
 def test_a_replacement_leaves_just_the_new_entries(old, new, until):
-    stored = spans_of(old.ipv4, 4, (2000, 4000))  # By a clock that is ahead.
+    stored = spans_of(old.ipv4, 4, (2000, 4000))  # Stored by a clock that is ahead.
     change = replacement(stored, spans_of(new.ipv4, 4, (1000, until)), 1000)
     after = active_spans(merged(stored, stamped_update(stored, change), 1000), 1000)
     assert members(AddressList(tuple(map(range_of, after)))) == members(new)

@@ -137,7 +137,7 @@ def test_hashes_tell_policies_and_nodes_apart():
 
 
 def test_a_policy_without_newer_keys_keeps_its_hash():
-    """Nodes of two releases compare theirs during an upgrade."""
+    """Nodes of different releases compare their policy hashes during an upgrade."""
     text = "zones: {lan: [lan], wan: [wan]}\nrules: [{to: self, action: accept}]\n"
     policy = validate_policy(parse_document("p", text), LAB)
     assert policy_hash(policy) == "aeb8fd93581e6937"
@@ -162,7 +162,7 @@ def test_the_layout_of_the_file_does_not_change_the_hash():
 
 
 def test_what_a_forwarded_packet_meets_does_not_grow_with_the_segments():
-    """Rules before the one that accepts established flows, and before conntrack."""
+    """The test counts the rules before conntrack, and before established flows are accepted."""
     met = []
     for segments in (10, 50):
         made = gateway_rules(segments)
@@ -180,7 +180,7 @@ def translations(made):
 
 
 def test_nat_chains_are_there_without_any_nat():
-    """Else replicas would not be translated: the hooks come with the first nat chain."""
+    """Otherwise replicas would not be translated, because the first nat chain adds the hooks."""
     policy = Policy(zones={"lan": ["lan"]})
     chains = [
         c["add"]["chain"] for c in document(policy)["nftables"] if "chain" in c.get("add", {})
@@ -315,7 +315,7 @@ def test_a_rules_comment_fits_and_names_the_rule():
 
 @pytest.mark.parametrize("comment", ["é" * 100, "x" + "é" * 99, "€" * 100, "𝄞" * 100])
 def test_a_log_prefix_fits_libnftables_buffer(comment):
-    """NF_LOG_PREFIXLEN is 128 with the closing zero; more would run over libnftables' stack."""
+    """NF_LOG_PREFIXLEN is 128 including the NUL. A longer prefix overflows libnftables' stack."""
     text = f"zones: {{lan: [lan]}}\nrules: [{{action: drop, log: true, comment: {comment}}}]"
     made = document(validate_policy(parse_document("p", text), LAB))
     (prefix,) = {
@@ -361,7 +361,8 @@ def test_whatever_is_valid_compiles_to_rules_with_one_verdict_at_the_end(given_r
     try:
         policy = validate_policy(parse_document("p", text), LAB)
     except ConfigError:
-        return  # No family in common, from self to self, or a class of what is not replicated.
+        # The rule has no common family, goes from self to self, or classifies unreplicated flows.
+        return
     made = document(policy)
     assert document_rules(made) >= len(given_rules)
     for chain in ("forward", "input", "output"):
@@ -404,7 +405,7 @@ def test_a_limit_and_a_log_have_one_bucket_whatever_the_rule_becomes(given_rule,
 
 
 def test_sets_that_many_rules_repeat_are_shared_and_say_the_same():
-    """nf_tables is quadratic in the number of anonymous sets of a table."""
+    """The load time of nf_tables is quadratic in the number of a table's anonymous sets."""
     each = [
         {"from": "lan", "to": "wan", "services": ["http", "https"], "action": "accept",
          "source": [f"10.0.{n}.0/24", "2001:db8::/32", "192.0.2.7", "192.0.2.9"]}
@@ -436,8 +437,10 @@ def test_sets_that_many_rules_repeat_are_shared_and_say_the_same():
 
 
 def test_a_large_ruleset_has_no_anonymous_sets():
-    """What one rule has for itself is written out if it is short. Not so what a rule excludes, nor
-    where each copy would have a bucket of its own."""
+    """A short set that only one rule uses is expanded into copies of the rule.
+
+    The exceptions are negated sets, and rules whose copies would each get their own token bucket.
+    """
     odd = {"match": {"op": "!=", "left": {"payload": {"protocol": "tcp", "field": "dport"}},
                      "right": {"set": [7, 9]}}}  # fmt: skip
     each: list[dict[str, Any]] = [

@@ -19,7 +19,7 @@ ZONES = "zones: {lan: [lan], wan: [wan], dmz: [dmz]}\n"
 
 
 def three_segments():
-    """The lab's gateways with a third segment."""
+    """Return the lab's cluster configuration with a third segment, dmz."""
     text = LAB
     for node in (1, 2):
         (wan,) = [line for line in LAB.splitlines() if f"198.51.100.{node}/24" in line]
@@ -32,7 +32,7 @@ THREE = three_segments()
 
 
 def cluster(main, second):
-    """Two groups with these VIPs."""
+    """Return a cluster whose groups `main` and `second` have the given VIPs."""
     groups = {
         name: GroupConfig.model_validate(
             {"index": index, "vrid": index, "order": ["gw1", "gw2"], "vips": vips}
@@ -162,7 +162,7 @@ segments = st.lists(st.sampled_from(sorted(VIPS)), min_size=1, max_size=3, uniqu
 
 @st.composite
 def some_clusters(draw):
-    """Each VIP belongs to one group or to none."""
+    """Draw a cluster in which each VIP belongs to one of two groups, or to none."""
     groups: list[dict[str, list[str]]] = [{}, {}]
     for segment, vips in VIPS.items():
         for vip in vips:
@@ -197,7 +197,7 @@ some_snat = st.fixed_dictionaries(
 
 @given(some_clusters(), st.lists(some_dnat, max_size=1), st.lists(some_snat, max_size=1))
 def test_whatever_is_accepted_is_in_the_ruleset(site, dnat, snat):
-    """Looks at the nft rules alone: each segment, VIP, target and address stands in one."""
+    """Each segment, VIP, target and address must appear in one of the compiled nft rules."""
     said = {"zones": {name: [name] for name in VIPS}, "nat": {"dnat": dnat, "snat": snat}}
     try:
         policy = validate_policy(parse_document("p", json.dumps(said)), site)

@@ -53,7 +53,7 @@ def test_the_first_bad_rule_is_found_in_few_tries(count, data):
 
     assert find_culprit(policy, refused) == f"rules.{min(bad)}"
     assert tries <= 3 + (count + 2).bit_length()
-    assert asked <= count + 2  # About one dry run of all.
+    assert asked <= count + 2  # In total, about one dry run of all rules.
 
 
 @pytest.mark.parametrize(

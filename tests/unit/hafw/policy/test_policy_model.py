@@ -230,7 +230,7 @@ FULL: dict[str, Any] = {
 
 
 def paths(value, path=()):
-    """Of every value inside, but for the words of nft."""
+    """Yield the path of every nested value, without descending into `nft` keys."""
     items = value.items() if isinstance(value, dict) else enumerate(value)
     for key, inner in items:
         yield (*path, key)
@@ -261,13 +261,13 @@ MAY_BE: dict[str, list[Any] | None] = {"comment": None} | {
         *FULL["services"]["all"],
     )
 }
-"""What says *none* and not *all* when it is empty."""
+"""The keys that may be empty, because for them empty means *none* and not *all*."""
 
 
 @pytest.mark.parametrize("path", list(paths(FULL)), ids=lambda p: ".".join(map(str, p)))
 @pytest.mark.parametrize("empty", [None, []], ids=["null", "[]"])
 def test_an_emptied_key_is_refused_wherever_it_stands(path, empty):
-    """Else a list whose last entry was taken out would mean everybody."""
+    """Otherwise a list whose last entry was removed would match everything."""
     document = parse_document("p", json.dumps(with_value(path, empty)))
     if path[-1] in MAY_BE and MAY_BE[str(path[-1])] == empty:
         validate_policy(document, CLUSTER)

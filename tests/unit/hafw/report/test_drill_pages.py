@@ -42,7 +42,7 @@ def report_of(*results):
 
 
 def test_a_timeline_draws_each_thing_at_its_moment():
-    """From 40 ms before the fault to 160 after it: five units a millisecond."""
+    """The chart spans 40 ms before the fault to 160 ms after it, at five units per millisecond."""
     drawn = charts.fault_timeline_chart(LINE, 1600, 100, "cut", "")
     assert set(re.findall(r'<path d="([^"]*)" class="(?!grid)(\w+)"', drawn)) == {
         ("M0 100V0H200V100H700V0H1000V100z", "count"),

@@ -16,7 +16,10 @@ PLAN = ("--node", "gw1", "--gateway", "gw2", "--witness", "wit",
 
 @pytest.fixture
 def setup(tmp_path, monkeypatch, capsys):
-    """Runs it on a machine without a default route; returns its exit code and what it said."""
+    """Return a function that runs setup on a machine without a default route.
+
+    The function returns the exit code and the output.
+    """
     for root in ("RUN", "LIB", "ETC"):
         monkeypatch.setenv(f"HAFW_{root}_ROOT", str(tmp_path / root.lower()))
     found = tuple(FoundDevice(name, (ip_interface(at),)) for name, at in DEVICES.items())

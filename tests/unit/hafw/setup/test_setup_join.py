@@ -92,7 +92,7 @@ def _etc(tmp_path, monkeypatch):
 
 
 class First:
-    """The first node, which waits for others in a thread of its own."""
+    """The first node of a cluster, which serves files to joining nodes from its own thread."""
 
     def __init__(self, *nodes, good_for_s=20.0, files=None):
         self.said: list[str] = []
@@ -116,7 +116,7 @@ class First:
 
 @contextmanager
 def first(*nodes, **more):
-    """Ends when all have their files, or its time is over."""
+    """Yield a listening first node, which stops once all nodes have joined or its time is up."""
     one = First(*nodes, **more)
     one.thread.start()
     try:
@@ -280,7 +280,7 @@ def test_what_is_packed_for_a_node_has_its_keys():
 
 
 def test_a_closed_terminal_leaves_all_or_nothing():
-    """SIGHUP comes at drawn moments of the writing."""
+    """SIGHUP arrives at random moments while the files are being written."""
     files = own_files("gw1", CLUSTER, POLICY, "gateway")
     folder = NodePaths("gw1").etc.parent
     for turn in range(40):

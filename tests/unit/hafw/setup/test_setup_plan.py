@@ -94,7 +94,7 @@ def test_the_files_of_the_install_page_come_out(tmp_path):
     ids=["three devices", "six devices", "both families", "no witness", "three gateways", "named"],
 )  # fmt: skip
 def test_what_is_proposed_is_right(devices, wishes):
-    """Without a VIP that is said: as somebody who agrees with everything at the terminal."""
+    """Accepting every proposed VIP, as a user at the terminal might, gives valid files."""
     here = machine(devices, wan=next(iter(devices)), router="")
     answers = Prompter(by_terminal=False)
     with pytest.raises(click.UsageError) as missing:
@@ -156,7 +156,7 @@ def test_a_vip_that_is_a_nodes_own_address_is_found_by_the_check():
 
 
 def test_a_comment_stands_apart_from_a_long_line():
-    """YAML takes it for a comment only then."""
+    """YAML recognizes a comment only after whitespace."""
     text = cluster_text(planned(BOTH, vips=("192.0.2.254", "2001:db8:1::fe", "198.51.100.10")))
     assert """"2001:db8:1::fe"] # the hosts' router\n""" in text
 
@@ -193,7 +193,7 @@ def test_a_free_address_can_be_a_hosts(prefix, number, taken):
 
 
 def at_terminal(typed, here=None, **wishes):
-    """The plan after these answers, and what was said."""
+    """Answer the prompts with `typed`, and return the plan and the output."""
     plans = []
 
     @click.command()
@@ -216,7 +216,7 @@ def test_who_agrees_with_everything_gets_a_cluster():
 
 def test_a_wrong_answer_is_asked_again():
     typed = [
-        "Office!", "OFFICE",  # Its name.
+        "Office!", "OFFICE",  # The cluster's name.
         "n", "wan", "lan", "-", "sync0", "y",  # The devices.
         "gw1", "GW2", "192.0.2.5 198.51.100.12", "192.0.2.5 198.51.100.12 10.99.1.2",
         "-",  # No witness.
@@ -267,7 +267,7 @@ def test_where_no_name_tells_it_the_answer_counts():
 
 
 def test_what_may_be_the_internet_is_never_let_in():
-    """With --yes nobody can be asked: the links are the nodes' own."""
+    """With --yes nobody can be asked, and only the links are known to be private to the nodes."""
     devices = {"eth0": "198.51.100.1/24", "eth1": "192.0.2.1/24", "sync0": "10.99.0.1/24"}
     for ssh, found in ([], "10.99.0.0/24"), (["198.51.100.9"], "198.51.100.9/32"):
         plan = planned(of=machine(devices, wan=None, router="", ssh=ssh))

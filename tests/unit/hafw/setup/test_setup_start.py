@@ -13,7 +13,7 @@ from tests.support.node_facts import ROOT
 
 @pytest.fixture
 def systemctl(tmp_path, monkeypatch):
-    """Stands in for the program: notes what it is asked, and refuses what `refuses` names."""
+    """Install a fake systemctl that logs its arguments and fails the verbs in `refuses`."""
     for root in ("RUN", "LIB", "ETC"):
         monkeypatch.setenv(f"HAFW_{root}_ROOT", str(tmp_path / root.lower()))
     program, asked = tmp_path / "systemctl", tmp_path / "asked"

@@ -57,7 +57,7 @@ def test_a_route_that_the_standby_lacks_is_named(missing, command):
     [(node, text, do)] = found(row("gw1", active=True, routes=has), row("gw2", routes=lacks))
     assert (node, text) == ("gw2", f"gw2 lacks the route {missing}, which gw1 has")
     assert do == f"on gw2: {command}, or name it in cluster.yaml (may_differ)"
-    # What the ACTIVE node lacks is to be added there.
+    # If the ACTIVE node lacks the route, the remedy is to add it there.
     [(node, text, do)] = found(row("gw1", active=True, routes=lacks), row("gw2", routes=has))
     assert (node, text) == ("gw2", f"gw2 has the route {missing}, which gw1 lacks")
     assert do.startswith(f"on gw1: {command}")
@@ -107,7 +107,7 @@ def test_files_are_compared_by_what_they_say():
         "cluster.yaml",
         "policy",
     ]
-    # Another layout of the same file, and another release's reading of one file.
+    # Neither another layout of the same file nor another release's hash of it is a difference.
     assert found(row("gw1"), row("gw2", cluster_file="gg", policy_source="t")) == []
     upgraded = row("gw2", release="2", cluster_hash="dd", policy="bb")
     assert found(row("gw1"), upgraded) == []
@@ -137,7 +137,7 @@ def test_cloned_machines_have_the_same_mac_addresses():
         "packets for one reach the other",
     )
     assert "systemd-machine-id-setup" in do
-    # An earlier release does not tell.
+    # An earlier release does not report its MACs.
     assert found(row("gw1", macs={}), row("gw2", macs=same), row("gw3", macs={})) == []
 
 

@@ -106,7 +106,7 @@ REPORT = NodeReport(
 HOST = HostFacts("0.1.0", "a", "a", (), {4: True}, {SIZE: 1}, {"lan": "02:00:00:00:00:01"})
 
 MARK = "foreign"
-"""In each text below that must not become part of a command."""
+"""A marker in each text below that must not become part of a command."""
 TEXTS = [
     "", "gw1", "wit", "ACTIVE", "x" * 5000, "a\nb", "\x1b[2J\x9b\u202e\x00",
     "0001-01-01T00:00+23:00",

@@ -55,8 +55,10 @@ def test_the_row_says_who_leads_and_whether_anything_can_be_changed():
 
 
 def test_the_assigned_node_stands_beside_the_holder():
-    """No fail-back: who took it keeps it. With preemption the best of the order; a node that is
-    drained is nobody's choice."""
+    """Without preemption the assigned node is the last holder, and with it the first in order.
+
+    A drained node is never assigned.
+    """
     assert assigned_node(None, "main") is None
     moved, refusal = apply(ASSIGNMENT, RecordMove(MoveRecord("main", NEXT, 1, 2, 1.0, "why")))
     assert refusal == ""

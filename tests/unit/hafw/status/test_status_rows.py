@@ -378,7 +378,7 @@ def test_different_policies_are_a_problem():
     assert problems(nodes) == [
         "policy: the nodes have different policies loaded: gw1 c0ffeec0ffee, gw2 badbadbadbad"
     ]
-    # Either may be the wrong one.
+    # Either gateway may have the wrong policy.
     assert (
         "gw2, where policy.yaml is right: hafwctl policy apply"
         in document(nodes)["problems"][0]["do"]

@@ -13,7 +13,9 @@ NAMES = {1: "gw1", 2: "gw2", 9: "wit"}
 
 
 def view(node, changes=None, *, holder="gw1"):
-    """All is well, but for the peers in `changes`."""
+    """Return the hafw-leased status of `node`, with all peers healthy except those in
+    `changes`.
+    """
     told = leased(node, active=node == holder, holder=holder)
     peers = [(changes or {}).get(NAMES[peer.node_id], healthy(peer)) for peer in told.peers]
     groups = [structs.replace(group, synced=node != "wit") for group in told.groups]
@@ -91,7 +93,7 @@ def test_a_successor_that_cannot_forward_is_none():
     lost = {str(row["losing"]): row["why"] for row in rows if not row["survives"]}
     assert lost.keys() == {"gw1", "lan", "wan"}
     assert lost["gw1"] == "no fit successor: gw2 cannot forward (net.ipv4.ip_forward is 0)"
-    told = structs.replace(view("gw2"), unfit=[why])  # The BACKUP knows it of itself.
+    told = structs.replace(view("gw2"), unfit=[why])  # The BACKUP knows its own fault.
     assert ask("gw2", told)["node gw1"] == (False, lost["gw1"])
 
 

@@ -42,7 +42,7 @@ def test_every_key_and_counter_of_the_page_is_there():
         for file in (ROOT / folder).rglob("*.py")
     )
     for name in named:
-        # Of a family the end is the reason: f"refused_{reason}".
+        # Some counter names are built from a reason, as in f"refused_{reason}".
         reason = name.removeprefix("refused_").removeprefix("snapshot_aborted_")
         assert f'"{reason}"' in source, name
 

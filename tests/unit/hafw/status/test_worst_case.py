@@ -51,7 +51,8 @@ def test_a_power_cut_lasts_as_long_as_the_voters_hold_the_lease_and_the_claim_ta
     power_cut, leased_dies, *_ = worst_cases(CONFIG, MeasuredDelays(2.0, 0.5), ALL)
     assert power_cut.worst_ms == pytest.approx(100 * 1.01 + 3 * 2.0 + 0.5)
     assert power_cut.least_ms == pytest.approx(100 * 1.01 - 20 + 2 * 2.0)
-    # The gate shuts at 99 % of the lease by its clock, the voters wait for 101 % by theirs.
+    # The gate closes at 99 % of the lease by the holder's clock, and the voters wait for 101 % by
+    # theirs.
     assert leased_dies.worst_ms == pytest.approx(2.0 + 3 * 2.0 + 0.5)
 
 
@@ -88,7 +89,8 @@ def test_profiles_are_known_by_their_two_numbers():
 
 def test_the_round_trip_needed_is_to_the_voter_that_is_left():
     measured = {"gw1": {"gw2": 0.3, "wit": 12.0}, "gw2": {"gw1": 0.4, "wit": 9.0}}
-    assert round_trip_needed(CONFIG, ALL, measured) == 12.0  # gw1 and the witness, were gw2 lost.
+    # From gw1 to the witness, if gw2 is lost.
+    assert round_trip_needed(CONFIG, ALL, measured) == 12.0
     assert round_trip_needed(CONFIG, ALL, {"wit": {"gw1": 30.0, "gw2": 30.0}}) is None
     assert round_trip_needed(CONFIG, ALL, {"gw1": {"gw2": 0.3}}) is None
 
@@ -170,7 +172,7 @@ def test_who_votes_is_what_leased_tells_and_without_it_the_file():
 
 
 def test_the_round_trip_is_that_of_the_voters_in_force():
-    """With gw3 as the fourth, two others are needed, the slow witness always one of them."""
+    """With gw3 as a fourth voter, gw1 needs the votes of two other nodes."""
     four = votes_of(CONFIG, [lease_row("gw1", "gw2", "node3", "wit")])
     measured = {"gw1": {"gw2": 0.3, "wit": 12.0}}
     assert round_trip_needed(CONFIG, four, measured) is None

@@ -14,7 +14,10 @@ from tests.support.sync_flows import tcp, udp
 
 
 class Kernel:
-    """Answers batches in order: errnos, or the errno with which the socket itself fails."""
+    """A fake conntrack socket that answers each batch with the next scripted result.
+
+    A result is a list of errnos, or a single errno with which the socket itself fails.
+    """
 
     def __init__(self, *answers):
         self.answers = list(answers)
@@ -30,7 +33,7 @@ class Kernel:
         return answer
 
     def get(self, key):
-        """As ctnetlink: by a tuple of either direction."""
+        """Return the entry that has the tuple in either direction, as ctnetlink does."""
         return next((e for e in self.entries if key.orig in (e.key.orig, e.reply)), None)
 
 
@@ -61,7 +64,7 @@ def test_a_full_table_and_a_bad_entry_are_told_apart():
 
 
 def test_labels_that_this_node_has_no_room_for_are_no_missing_replica():
-    """ENOSPC for an update without them would be another matter."""
+    """ENOSPC still counts as a refusal for an update without labels."""
     labelled = replace(udp(1), labels=bytes([1]) + bytes(15))
     one = applier(Kernel([errno.ENOSPC, errno.ENOSPC]))
     one.apply([Update(labelled), Update(udp(2))])
@@ -70,7 +73,7 @@ def test_labels_that_this_node_has_no_room_for_are_no_missing_replica():
 
 
 def test_a_replica_whose_timeout_is_fixed_is_replaced():
-    """GRE: an update says the timeout, and the kernel refuses the whole of it."""
+    """For GRE the kernel refuses the whole update, because the update sets the timeout."""
     kernel = Kernel([errno.EPERM], [0, 0])
     one = applier(kernel)
     one.apply([Update(udp(1))])
@@ -79,7 +82,7 @@ def test_a_replica_whose_timeout_is_fixed_is_replaced():
 
 
 def test_both_tuples_taken_by_two_flows_are_set_free():
-    """Ports used again: one flow has its original tuple still, another its reply tuple."""
+    """After port reuse, one old flow holds the original tuple and another the reply tuple."""
     wanted = udp(1)
     before = replace(wanted, reply=replace(wanted.reply, dport=7))
     squatter = replace(udp(2), reply=wanted.reply)

@@ -47,7 +47,9 @@ Tree = dict[int, Any]
 
 
 def open_message(message):
-    """(type, flags, seq, family, version) and the attribute tree; the header must be right."""
+    """Check a message's header, and return (type, flags, seq, family, version) and its
+    attributes.
+    """
     length, kind, flags, seq, pid, family, version, resource = struct.unpack_from(
         "=IHHIIBBH", message
     )
@@ -74,7 +76,7 @@ def as_tuple(tree, family):
 
 
 def as_nat(tree, family):
-    """Address and key of one translation; minimum and maximum must be the same."""
+    """Return the address and key of a NAT attribute, whose range must be a single value."""
     low, high = (tree.pop(1), tree.pop(2)) if family == AF_INET else (tree.pop(4), tree.pop(5))
     assert low == high
     if 3 not in tree:
@@ -112,7 +114,7 @@ def test_a_creation_says_the_whole_flow(entry, pristine, hold_s, mark):
     else:
         assert (plain.sport, plain.dport) == (orig.dport, orig.sport)
 
-    # Both translations, always, explicit: applied to ORIG they give the entry's reply.
+    # Both translations are always explicit. Applied to ORIG, they give the entry's reply tuple.
     source, source_key = as_nat(tree.pop(NAT_SRC), family)
     target, target_key = as_nat(tree.pop(NAT_DST), family)
     assert (source, target) == (reply.dst, reply.src)
@@ -166,7 +168,7 @@ def check_tcp(entry, tree, pristine):
 
 
 def closed_by_a_side(tcp):
-    """CLOSE_INIT in TIME_WAIT and CLOSE: a SYN must find an entry that it may replace."""
+    """Return CLOSE_INIT for TIME_WAIT and CLOSE, which lets a new SYN replace the entry."""
     return 0x04 if tcp.state in (7, 8) else 0
 
 
@@ -271,7 +273,7 @@ def test_a_masked_mark_lands_as_the_caller_means_it(key, old, value, mask):
     value &= mask
     _, tree = open_message(build_update(key, mark=(value, mask)))
     check_address(tree, key)
-    # ctnetlink_change_mark, by its source: the value is XORed in.
+    # The kernel's ctnetlink_change_mark XORs the value in.
     written = (old & ~number(tree.pop(MARK_MASK)) & 0xFFFFFFFF) ^ number(tree.pop(MARK))
     assert written == old & ~mask | value
     assert not tree
@@ -295,7 +297,7 @@ def test_get_delete_and_clear_liberal_name_exactly_one_flow(key):
     header, tree = open_message(clear_liberal(key, seq=3))
     assert header == (0x100, 0x001, 3, key.orig.family, 0)
     check_address(tree, key)
-    # No state: the flow may have moved on since it was looked at.
+    # The request sets no state, because the flow's state may have changed since it was read.
     assert tree == {PROTOINFO: {1: {4: b"\x00\x08", 5: b"\x00\x08"}}}
 
 

@@ -79,7 +79,7 @@ def test_what_is_cut_short_is_refused_or_lacks_what_it_must_have(length):
 
 
 def written(one):
-    """The attributes of the kernel's event, by a writer that knows nothing of the codec."""
+    """Encode an expectation's attributes as the kernel would, independently of the codec."""
     full = b"\xff" * len(one.expected.src)
     mask = replace(one.expected, src=one.mask_src, dst=full, sport=one.mask_sport, dport=0xFFFF)
     parts = [write_tuple(2, one.expected), write_tuple(3, mask), write_tuple(1, one.master.orig)]
@@ -116,7 +116,7 @@ def test_a_creation_says_all_of_it(one):
     request = build_expect_create(one, seq=9)
     length, kind, flags, seq, _ = struct.unpack_from("=IHHII", request)
     assert (length, kind, flags, seq) == (len(request), 0x200, 0x401, 9)
-    # The kernel would write it in the same shape, so that the parser reads it back.
+    # The request has the same shape as the kernel's messages, so the parser can read it back.
     said = one if one.policy_class else replace(one, helper=None)
     assert parse_expect_dump(request).expectations == [said]
     tree = read_tree(request[20:])
@@ -127,7 +127,7 @@ def test_a_creation_says_all_of_it(one):
 
 @given(expectations())
 def test_a_deletion_always_names_one(one):
-    """Without a tuple it would delete every expectation there is."""
+    """A deletion without a tuple would delete every expectation."""
     request = build_expect_delete(one.key)
     assert is_expect_delete_of_one(request)
     assert not is_delete_of_one(request)

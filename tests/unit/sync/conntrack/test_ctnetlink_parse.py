@@ -138,7 +138,7 @@ def test_reads_what_the_kernel_would_write_in_any_order(entry, kind, data):
 @given(entries())
 def test_the_general_walk_reads_tuples_like_the_fast_path(entry):
     def odd(kind, which):
-        # Protocol before addresses, keys backwards, and an attribute that nobody knows.
+        # Put the protocol before the addresses, reverse the keys, and add an unknown attribute.
         addresses, keys = tuple_parts(which)
         return nest(kind, [nest(2, keys[::-1]), attribute(99, b"\1"), nest(1, addresses[::-1])])
 

@@ -95,7 +95,7 @@ def test_what_the_holder_says_fits_datagrams_and_covers_all_buckets():
 
 
 class Bench:
-    """Node 1 holds, and says all to a follower that has the same."""
+    """A holder, node 1, and a follower whose registries start with the same flows."""
 
     def __init__(self):
         self.holder = Registry(HASHES)

@@ -31,7 +31,7 @@ ADJUSTED = (SeqAdj(1000, 0, 4), SeqAdj(0, 0, 0))
 
 @dataclass
 class Known:
-    """What the dumb dictionary keeps: everything."""
+    """Everything that the reference dictionary stores about a flow."""
 
     entry: FlowEntry
     incarnation: int
@@ -75,7 +75,10 @@ bits = st.integers(1, sum(Flag))
 
 
 class RegistryMachine(RuleBasedStateMachine):
-    """`make` is replaced where another implementation is put to the same test."""
+    """A state machine that compares a registry with a dictionary.
+
+    Override `make` to test another implementation.
+    """
 
     make: Callable[[], FlowRegistry] = staticmethod(lambda: Registry(HASHES))
 

@@ -21,7 +21,7 @@ CLOSED = replace(ESTABLISHED, state=8)
 
 
 class Kernel:
-    """As much of `sync.conntrack.applier.Applier` as is asked here."""
+    """A fake with the methods of `sync.conntrack.applier.Applier` that these tests need."""
 
     def __init__(self):
         self.table: dict[FlowKey, FlowEntry] = {}

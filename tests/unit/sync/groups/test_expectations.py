@@ -136,7 +136,7 @@ def test_sequence_adjustment_is_news_and_is_kept(publisher):
     (said,) = upserts(publisher.publish(adjusted, E1, looked_up=True))
     assert said.entry.seqadj == ADJUSTED
     assert publisher.publish(adjusted, E1, looked_up=True) == []
-    # No event carries it: the next delta says it all the same.
+    # No event carries the adjustment, but the next delta must still include it.
     (said,) = upserts(publisher.publish(replace(adjusted, seqadj=None, mark=MASTER.mark | 9), E1))
     assert said.entry.seqadj == ADJUSTED
     farther = (SeqAdj(2000, 4, 8), ADJUSTED[1])
@@ -159,7 +159,7 @@ def test_the_master_of_a_child_is_looked_up_once_and_kept(publisher):
     assert said.entry.master == MASTER.key.orig
     (said,) = upserts(publisher.publish(replace(child, mark=child.mark | 9), E1))
     assert said.entry.master == MASTER.key.orig
-    # A kernel that does not say the master either does not make us ask for ever.
+    # If the lookup does not return the master either, it is not repeated for ever.
     assert upserts(publisher.publish(replace(child, key=tcp(51).key), E1, looked_up=True))
 
 
@@ -167,7 +167,7 @@ def test_the_master_of_a_child_is_looked_up_once_and_kept(publisher):
 
 
 class Bench:
-    """A follower of node 1 at epoch 1."""
+    """A follower of node 1 in epoch 1."""
 
     def __init__(self):
         self.registry = Registry(HASHES)
@@ -275,7 +275,7 @@ def test_a_snapshot_against_live_deltas(bench):
         )
         == []
     )
-    # 3 was named by nobody; 4 came while the snapshot was under way.
+    # Nothing mentioned expectation 3, whereas 4 arrived during the snapshot.
     swept = bench.table.end_snapshot(GROUP)
     assert swept == [RemoveExpectation(MASTER.key, expectation(3).key)]
     assert Remove(MASTER.key) not in swept

@@ -21,8 +21,10 @@ FLOWS = [tcp(1), tcp(2), udp(3)]
 
 
 class Kernel:
-    """As much of `Applier` as is asked here. It has no message of the codec to read: whatever is
-    asked of the sentinels makes them."""
+    """A fake with the methods of `Applier` that these tests need.
+
+    It does not decode requests: any request creates the sentinel of its address family.
+    """
 
     def __init__(self):
         self.table: dict[FlowKey, FlowEntry | None] = {}
@@ -103,7 +105,7 @@ def test_a_flush_is_undone_and_nobody_hears_of_it(bench):
     assert bench.deleted.take_restored_count() == bench.deleted.recently_restored(now=2.0) == 3
     assert bench.deleted.take_restored_count() == 0
     assert len(bench.held[GROUP].liberal) == 2
-    # Orders are orders again.
+    # Deliberate deletions are obeyed again.
     bench.delete(FLOWS[0], now=5.0)
     bench.work(5.0 + QUIET_S)
     assert len(bench.there()) == 2

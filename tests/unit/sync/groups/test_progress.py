@@ -13,7 +13,7 @@ def test_a_pass_is_followed_to_its_end():
     assert progress.facts(now=100.5) == SyncPassStatus("take", True, 100, 300, 90, 200.0)
     progress.note(100, 80)
     progress.end(now=101.0)
-    # A hundred had ended since it began; the rate stays what it was.
+    # A hundred flows ended during the pass, which does not change the rate.
     assert progress.facts(now=200.0) == SyncPassStatus("take", False, 200, 200, 170, 200.0)
 
 

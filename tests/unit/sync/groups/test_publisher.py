@@ -105,7 +105,7 @@ def test_nothing_is_said_while_nothing_is_held(publisher):
 
 
 def test_the_owner_bits_do_not_matter(publisher):
-    """After a takeover they still name the node before."""
+    """After a takeover, the owner bits still name the previous holder."""
     assert len(say(publisher, NEW, udp(owner=9))) == 1
 
 
@@ -165,7 +165,7 @@ def test_sctp_is_said_from_assured_on_with_its_tags(publisher):
 
 
 def test_sctp_with_other_tags_is_another_life(publisher):
-    """The event that tells of a restarted association does not say them."""
+    """The event for a restarted association does not include the tags."""
     (first,) = say(publisher, UPDATE, sctp(UP))
     assert publisher.on_event(CtEvent(UPDATE, sctp(None), 0), HELD) == [LookUp(sctp(None).key, E1)]
     assert publisher.publish(sctp(UP), E1, looked_up=True) == []
@@ -218,7 +218,7 @@ def test_synproxy_state_is_said_and_remembered(publisher):
 
 @pytest.mark.parametrize("over", [7, 8])
 def test_tcp_that_was_over_and_is_open_is_another_life(publisher, over):
-    """Its NEW is not heard, and the DESTROY of the old one may have been lost."""
+    """The new connection's NEW event is not received, and the old DESTROY may have been lost."""
     (first,) = say(publisher, UPDATE, tcp())
     say(publisher, UPDATE, tcp(state=TcpState(over, 3, 3, 7, 7)))
     gone, again = say(publisher, UPDATE, tcp())

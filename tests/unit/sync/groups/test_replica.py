@@ -14,7 +14,7 @@ E1, E2 = epoch(1, 1), epoch(2, 2)
 
 
 class Bench:
-    """A follower of node 1 at epoch 1, in step."""
+    """An up-to-date follower of node 1 in epoch 1."""
 
     def __init__(self, *, suspect=False):
         self.registry = Registry(HASHES)
@@ -31,7 +31,7 @@ class Bench:
 
 
 def flags(bench):
-    """How many flows have which flag."""
+    """Return the number of flows that have each flag, omitting zeros."""
     counts = {flag.name: bench.registry.count_flag(GROUP, flag) for flag in Flag}
     return {name: count for name, count in counts.items() if count}
 
@@ -100,8 +100,10 @@ def test_another_life_replaces(bench):
 
 
 def test_a_life_that_ended_unknown_is_not_revived_by_a_snapshot(bench):
-    """The snapshot's word of it was on its way when the stream ended it; what was known of the
-    tuple was a life before."""
+    """The snapshot's record of the flow was in flight when the stream destroyed the flow.
+
+    The registry knew only an earlier incarnation of the tuple.
+    """
     bench.upsert(udp(), incarnation=5)
     bench.table.await_snapshot(GROUP)
     bench.table.begin_snapshot(GROUP)
@@ -131,7 +133,7 @@ def test_tcp_never_goes_back_within_a_version(bench):
     assert record is not None
     assert record.tcp_state == CLOSING.state
     assert bench.table.counters["tcp_regressions_refused"] == 1
-    # A new holder may have seen less; its word is newer.
+    # A new holder may have seen less of the flow, but its delta is newer.
     bench.group.epoch = E2
     (adopted,) = bench.upsert(tcp(owner=2, state=ESTABLISHED), at=E2, sender=2)
     assert isinstance(adopted, Update)
@@ -145,7 +147,8 @@ def test_stale_entries_are_replaced_and_fresh_ones_updated(bench):
     assert bench.upsert(tcp(1, owner=2), at=E2, sender=2) == [Replace(tcp(1, owner=2))]
     assert bench.registry.count_flag(GROUP, Flag.STALE) == 0
     assert bench.upsert(tcp(1, owner=2), at=E2, sender=2) == [Update(tcp(1, owner=2))]
-    # The kernel may hold what the registry never knew: nothing is merely created.
+    # The kernel may have entries that the registry never knew, so each flow is replaced instead of
+    # created.
     assert bench.upsert(tcp(2, owner=2), at=E2, sender=2) == [Replace(tcp(2, owner=2))]
 
 

@@ -84,7 +84,7 @@ def test_a_peers_newer_word_ends_the_hold_before_leased_does(roles):
 
 
 def test_a_peer_that_knows_a_newer_epoch_is_believed_before_leased_knows(roles):
-    """Links are back after a cut: this node held the group last, as far as it knows."""
+    """The links return after a cut, and this node believes that it held the group last."""
     hold(roles, 1)
     follow(roles, 1, holder=0, node=ME)
     assert roles.on_told({GROUP: epoch(1, ME), 9: epoch(9, PEER)}) == []

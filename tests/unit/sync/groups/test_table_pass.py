@@ -37,7 +37,7 @@ TIMEOUTS = {
 
 
 class Bench:
-    """Node 1 has just taken over from node 2."""
+    """The state of node 1 just after it has taken over from node 2."""
 
     def __init__(self):
         self.registry = Registry(HASHES)
@@ -141,7 +141,7 @@ def test_stale_tcp_is_replaced_and_nothing_else_is(bench):
 
 
 def test_stale_tcp_that_an_event_named_is_replaced_by_its_state_of_now(bench):
-    """Its FIN may have passed after the dump read it: the dump must not take that back."""
+    """A FIN may have passed after the dump read the flow, and the dump must not undo it."""
     dumped = bench.stale(tcp(owner=2))
     one = bench.begin()
     one.on_event(heard(dumped))
@@ -168,7 +168,7 @@ def test_what_neither_the_dump_nor_an_event_shows_has_vanished(bench):
 
 
 def test_what_died_since_the_pass_began_is_not_said_again(bench):
-    """The dump read it before its DESTROY came."""
+    """The dump read the flow before its DESTROY event arrived."""
     for entry in (udp(1, owner=2), udp(2, owner=2)):
         bench.replica(entry)
     one = bench.begin()

@@ -37,7 +37,7 @@ class Kernel(list):
 
 
 def passed(flows, *, refresh, natively):
-    """Requests, deltas and records; and how many entries the reference has read."""
+    """Run a table pass, and return its results and the number of entries read in Python."""
     registry, kernel = NativeRegistry(HASHES), Kernel()
     for _, known, version, _ in flows:
         if known is not None:

@@ -27,12 +27,12 @@ HEADER_EPOCHS = st.none() | EPOCHS
 
 
 def simple(delta):
-    """Without what only the reference says."""
+    """Return the delta without its synproxy data, which only the reference codec handles."""
     return msgspec.structs.replace(delta, entry=replace(delta.entry, synproxy=None))
 
 
 def is_foreign(delta):
-    """Only the reference reads it."""
+    """Return True if only the reference codec can decode the delta."""
     match delta:
         case ExpectUpsert() | ExpectDestroy():
             return True
@@ -52,7 +52,7 @@ def rich_of(entry):
 
 
 def as_native(delta):
-    """What the native reader gives for a delta that it knows."""
+    """Return the tuple that the native decoder should produce for the delta."""
     version = delta.version
     if isinstance(delta, Destroy):
         told = (delta.contribution, False, 0)
@@ -72,7 +72,7 @@ def of_reference(payload, header_epoch):
 
 
 def assert_equal(payload, header_epoch):
-    """Whether the native reader judged this payload by itself."""
+    """Assert that both decoders agree. Return False if the native one defers to the reference."""
     found = native.decode_deltas(payload, header_epoch)
     assert native.check_deltas(payload, header_epoch) == (
         found if isinstance(found, str) else None
@@ -157,7 +157,7 @@ def compare_mutations(seed, rounds):
     judged = 0
     for _ in range(rounds):
         judged += assert_equal(mutated(rng, rng.choice(CORPUS)), rng.choice((None, 7)))
-    # Most mutations are judged natively, or this test would compare nothing.
+    # Most mutations must be handled natively, or this test would compare nothing.
     assert judged > rounds // 3
 
 

@@ -68,7 +68,7 @@ def test_a_newer_epoch_within_a_datagram_is_learnt_once_and_each_delta_handled_o
     ("code", "stays"), [(errno.EEXIST, True), (errno.EINVAL, False)], ids=["clash", "other"]
 )
 def test_a_clash_is_left_to_the_digest(code, *, stays):
-    """A tuple that another flow has for now is no reason to fetch the whole group again."""
+    """A tuple that another flow occupies for now is no reason to fetch the whole group again."""
     pair = Pair(1)
     for one in (pair.slow, pair.fast):
         one.kernel.code = code

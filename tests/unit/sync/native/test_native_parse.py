@@ -31,11 +31,11 @@ from tests.support.recorded_conntrack import GOLDEN
 NEW, DELETE, CREATE = 0x100, 0x102, 0x400
 MASTER, SEQADJ, _, SYNPROXY, HELPER, ODD, SCTP = (1 << bit for bit in range(7))
 TO_READ_AGAIN = MASTER | SEQADJ | SYNPROXY | ODD | SCTP
-"""With any of these the reference reads the message, and refuses it if it is damaged."""
+"""The flags that make the reference parse a message again, and refuse it if it is damaged."""
 
 
 def assert_equal(buffer, *, doubled=False):
-    """How many events both read; -1 if both refuse."""
+    """Assert that both parsers agree, and return the number of events, or -1 if both refuse."""
     try:
         expected = parse_events(buffer)
     except MalformedMessageError:
@@ -64,7 +64,7 @@ def assert_equal(buffer, *, doubled=False):
 
 
 def is_odd(entry):
-    """What the native structure has no room for."""
+    """Return True if the native structure cannot represent the entry."""
     orig, reply, helper = entry.key.orig, entry.reply, entry.helper
     return (
         (orig.family, orig.proto) != (reply.family, reply.proto)

@@ -48,7 +48,7 @@ SCTP_STATES = [
 
 @dataclass(frozen=True)
 class Hold:
-    """From now on these groups are held, and of these a pass is under way."""
+    """A test step that sets which groups are held, and which of them have a pass running."""
 
     epochs: dict[int, int]
     passing: frozenset[int]
@@ -62,7 +62,7 @@ class FlagAll:
 
 @dataclass(frozen=True)
 class Labelled:
-    """Whether the node sets labels."""
+    """A test step that sets whether the node uses conntrack labels."""
 
     labelled: bool
 
@@ -71,7 +71,7 @@ class Labelled:
 def events(draw, flows=FLOWS):
     entry = draw(st.sampled_from(flows))
     is_tcp = entry.key.orig.proto == 6
-    # Mostly plain: what is not is the reference's anyway.
+    # Draw mostly plain events, because the reference handles all others anyway.
     plain = draw(st.integers(0, 3))
     usual = (0x0E, 0x0E, 0x1E, 0x08, 0x0A)
     entry = replace(
@@ -118,7 +118,7 @@ STEPS = st.lists(events() | events() | events() | events() | HOLDS | FLAGGINGS |
 
 
 class Slow:
-    """The reference, as the holder runs it."""
+    """The reference publisher, driven as the holder drives it."""
 
     def __init__(self, registry):
         self.registry = registry
@@ -141,7 +141,7 @@ class Slow:
                 self.say(self.publisher.publish(flow, effect.epoch, looked_up=True))
 
     def found(self, key):
-        """By a GET: the flow, whole."""
+        """Return the complete flow, as a conntrack GET would."""
         flow = next(f for f in FLOWS if f.key == key)
         return replace(flow, mark=1 << 28, reply=replace(flow.reply, dport=100))
 
@@ -163,7 +163,7 @@ class Slow:
 
 
 class Fast(Slow):
-    """The pump, and the reference for what it leaves."""
+    """The native event pump, with the reference publisher for the events that it declines."""
 
     def __init__(self, kernel=-1):
         registry = NativeRegistry(FlowHash(SECRET))
@@ -227,7 +227,7 @@ def test_the_same_is_said_and_known(steps):
 
 
 class Asking:
-    """Both, with a kernel that has `found` of whichever flow it is asked for."""
+    """Both publishers, with a fake kernel that answers every lookup with a given entry."""
 
     def __init__(self, labelled):
         self.ours, self.kernel = socket.socketpair(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)

@@ -22,7 +22,7 @@ FLAGS = st.sampled_from([*Flag, Flag.STALE | Flag.UNSEEN, Flag.TOUCHED | Flag.AD
 ONE_FLAG = st.sampled_from(list(Flag))
 INCARNATIONS = st.integers(1, 2)
 LOW_BITS = st.integers(0, 3)
-# Some do not fit 16 bits.
+# Some counts do not fit in 16 bits.
 VERSIONS = st.builds(Version, st.integers(0, 3), st.sampled_from([0, 1, 0xFFFF, 0x10000]))
 
 

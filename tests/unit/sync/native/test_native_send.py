@@ -36,7 +36,9 @@ EPOCH = 7 << 32
 
 @contextmanager
 def links(number=2):
-    """Where datagrams arrive, and how a sender is told of it."""
+    """Yield receiving loopback sockets, and the (fd, address, port) that a sender needs for
+    each.
+    """
     theirs, ours = [], []
     try:
         for _ in range(number):
@@ -66,7 +68,7 @@ def arrived(sock):
 
 
 def received(sock):
-    """The next one, which comes."""
+    """Wait up to 30 s for the next datagram, and return it."""
     assert select.select([sock], [], [], 30.0)[0], "nothing within 30 s"
     return sock.recv(2048)
 
@@ -80,7 +82,7 @@ def beside(work):
 
 
 class Reading:
-    """Opens what one sender said, and leaves out what the clock put into it."""
+    """A decoder of one sender's datagrams that drops their timestamps."""
 
     def __init__(self):
         self.opener = Opener({0: MASTER, 1: MASTER[::-1]}, cluster_id=7)
@@ -93,7 +95,7 @@ class Reading:
 
 
 class Pair:
-    """Both sending ends."""
+    """The reference sender and the native sender, side by side."""
 
     def __init__(self, aims):
         self.flows = 0
@@ -215,7 +217,7 @@ def native_sender(aims):
 
 def test_a_link_that_fails_is_counted_and_the_others_go_on():
     with links(3) as (theirs, aims):
-        # EACCES: no socket of these may broadcast.
+        # Sending fails with EACCES, because these sockets may not broadcast.
         aims[1] = (aims[1][0], b"\x7f\xff\xff\xff", aims[1][2])
         sender = native_sender(aims)
         for size in (600, 600, 600):
@@ -240,7 +242,7 @@ def test_what_fits_no_datagram_is_ours_to_blame():
 
 
 class Turning:
-    """A pump that sends by itself, fed by hand."""
+    """A native event pump that sends its own datagrams, fed with events by the test."""
 
     def __init__(self, aims):
         self.registry = NativeRegistry(FlowHash(bytes(range(1, 33))))
@@ -261,7 +263,7 @@ class Turning:
         self.theirs.send(Event(EventKind.NEW, entry).message())
 
     def turns(self, seconds):
-        """Why it stopped, events, flows first said."""
+        """Run the pump, and return why it stopped and the numbers of events and new flows."""
         done = self.pump.turns(
             self.ours.fileno(), [self.other.fileno()], time.monotonic() + seconds, 1e-4, 64
         )

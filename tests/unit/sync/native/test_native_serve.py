@@ -27,7 +27,7 @@ def written(entry):
 
 
 def by_reference(registry, dump, buckets):
-    """`SnapshotServer._join`, entry by entry."""
+    """Return the upserts that `SnapshotServer._joined` would produce, computed entry by entry."""
     found: Counter[Upsert] = Counter()
     for entry in parse_dump(dump).entries:
         record = registry.get(entry.key)

@@ -37,7 +37,9 @@ def flows(draw):
 
 
 def judged(maker, dump, wanted):
-    """All of a dump: requests, flows that are still liberal, how many were made strict."""
+    """Scan a whole dump. Return the requests, the flows still liberal and the number made
+    strict.
+    """
     requests: list[bytes] = []
     still: list[bytes] = []
     total = at = 0

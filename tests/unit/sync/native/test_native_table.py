@@ -16,7 +16,7 @@ GROUPS = st.integers(1, 3)
 U16 = st.integers(0, 0xFFFF)
 U32 = st.integers(0, 0xFFFFFFFF)
 U64 = st.integers(0, 2**64 - 1)
-# Few segments and few homes: long runs, moves over the end of the array, and resizes.
+# Use few segments and home slots, to provoke long probe runs, wrap-around and resizes.
 HASHES = st.builds(
     lambda segment, high, low: segment << 54 | high << 42 | low,
     st.sampled_from([0, 1, 1023]),
@@ -33,7 +33,9 @@ ROWS = st.tuples(
 
 
 class TableMachine(RuleBasedStateMachine):
-    """Every operation on both, and everything that can be asked after each."""
+    """A state machine that applies each operation to the table and a dictionary, and compares
+    them.
+    """
 
     def __init__(self):
         super().__init__()
@@ -46,7 +48,7 @@ class TableMachine(RuleBasedStateMachine):
         assert self.table.put(h, *row, add, clear)
         old = self.rows.get(h)
         if old is not None and row[5] < 0 and row[1] == old[1]:
-            row = (*row[:5], old[5], *row[6:])  # The same life; its TCP state was not said.
+            row = (*row[:5], old[5], *row[6:])  # Same incarnation, with no new TCP state.
         if old is None or old[0] != row[0]:
             self.flags[h] = 0
         self.flags[h] = self.flags[h] & ~clear | add
@@ -147,7 +149,7 @@ TestTable.settings = settings(max_examples=40, stateful_step_count=30, deadline=
 
 
 def scattered(number):
-    """The same 64 bits for the same number, as a good hash would give them."""
+    """Return a well-distributed 64-bit hash of the number."""
     x = (number * 0x9E3779B97F4A7C15 + 0x1234567) % 2**64
     x = (x ^ x >> 30) * 0xBF58476D1CE4E5B9 % 2**64
     x = (x ^ x >> 27) * 0x94D049BB133111EB % 2**64
@@ -173,7 +175,7 @@ def test_a_flow_takes_at_most_30_bytes_at_any_size_above_100_000():
 def test_an_insertion_moves_one_segment_at_most():
     table = FlowTable(SECRET)
     fill(table, 0, 100_000)
-    # Allocated memory changes with each resize: by one segment's step, never by more.
+    # Each resize changes the allocated memory by at most one segment's step.
     step = 26 * 16  # A tenth of some hundred slots, in buckets of eight.
     before = table.allocated_bytes
     for number in range(100_000, 110_000):
@@ -194,7 +196,7 @@ def test_memory_comes_back_when_flows_go():
 
 def test_epochs_out_of_use_make_room_for_new_ones():
     table = FlowTable(SECRET)
-    for number in range(200_000):  # Three times as many as there are numbers for.
+    for number in range(200_000):  # Three times as many epochs as the table can number.
         assert table.put(number % 3, 1, 1, 1000 + number, 0, 0, 0, 0, False)
     record = table.get(199_999 % 3)
     assert record is not None
@@ -209,7 +211,7 @@ def test_epochs_in_use_are_bounded_and_what_does_not_fit_is_refused():
     assert not table.put(scattered(0), 1, 2, 1 << 40, 0, 0, 0, 0, False)
     assert not table.put(scattered(1 << 20), 1, 2, 1 << 40, 0, 0, 0, 0, False)
     assert (table.get(scattered(0)), len(table)) == (before, 0xFFFF - 1)
-    # Epoch 0 always has its number.
+    # Epoch 0 always has a number reserved.
     assert table.put(scattered(1 << 20), 1, 2, 0, 0, 0, 0, 0, False)
 
 

@@ -8,7 +8,7 @@ GW2, GW3 = 2, 3
 
 
 def ledger(size=8, before=100):
-    """Four datagrams: 1 new flow, 2 more, none, 3 more."""
+    """Return a tracker that has sent four datagrams, with 1, 2, 0 and 3 new flows."""
     book = AckTracker(size, before)
     for seq, published in enumerate((101, 103, 103, 106), 1):
         book.sent(seq, published, now=seq / 10)

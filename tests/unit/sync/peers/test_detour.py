@@ -21,7 +21,10 @@ BEACON_S = 0.02
 LAN, WAN = segment_name("lan"), segment_name("wan")
 MULTICAST = "multicast over the link"
 Passes = Callable[[int, str], bool]
-"""Sender and way -> does it arrive? The link's unicast is a way of its own."""
+"""A predicate that says whether a sender's datagram arrives over a path.
+
+Unicast on the link counts as a separate path.
+"""
 
 
 def all_pass(_sender, _way):
@@ -41,8 +44,11 @@ def nothing(_sender, _way):
 
 
 class Two:
-    """Nodes 1 and 2 with one link, `lan` and `wan`, as `sync.peers.inbox` and `sync.prober` join
-    them: beacons over the link and over the segment in use, probes over everything."""
+    """Nodes 1 and 2, connected by one link and the segments `lan` and `wan`.
+
+    As in `sync.peers.inbox` and `sync.prober`, beacons use the link and the segment in use, and
+    probes use every path.
+    """
 
     def __init__(self, beacon_s=BEACON_S):
         self.now = 0.0
@@ -284,7 +290,7 @@ def test_a_segment_that_works_in_one_direction_only_is_left():
     two.run(3, no_links)
     two.run(OBSERVE_S + TOLD_S + 1, lambda sender, way: way == WAN or (way == LAN and sender == 2))
     assert two.over() == WAN
-    # The same, but from before the cut.
+    # Repeat with a fault that begins before the cut.
     two = Two()
     one_way: Passes = lambda sender, way: way != LAN or sender == 2  # noqa: E731
     two.run(10, one_way)

@@ -130,7 +130,7 @@ def test_the_memory_of_challenges_is_bounded():
 
 
 def test_a_peer_that_has_heard_more_than_was_said_makes_a_new_session():
-    """This process was set back to a snapshot of its machine: it would be taken for a replay."""
+    """The process was restored from a VM snapshot, so its datagrams would look like replays."""
     gw1, gw2 = Node(1, 11, 2), Node(2, 22, 1)
     gw2.meet(gw1)
     for _ in range(5):
@@ -182,7 +182,7 @@ def test_what_comes_over_a_segment_does_not_count_as_a_link_and_no_replay_as_hea
     gw1, gw2 = Node(1, 11, 2), Node(2, 22, 1)
     gw1.meet(gw2)
     gw2.meet(gw1)
-    for step in range(20):  # 0.4 s in which links bring nothing.
+    for step in range(20):  # For 0.4 s nothing arrives over the links.
         gw1.inbox.on_datagram(gw2.beacon(), now=step * 0.02, way=(LAN, False))
         gw1.detour.work(now=step * 0.02)
     assert gw1.detour.deaf == [2]
@@ -210,7 +210,7 @@ def test_a_peer_that_hears_nothing_over_links_is_believed_once():
     gw1.detour.work(now=0.0)
     assert gw1.detour.away == {2: ""}
     gw1.inbox.on_datagram(gw2.beacon(), now=0.02, way=("sync0", True))
-    gw1.inbox.on_datagram(recorded, now=0.04, way=(LAN, False))  # Somebody's copy of it.
+    gw1.inbox.on_datagram(recorded, now=0.04, way=(LAN, False))  # A replayed copy.
     for step in range(2, 80):
         if step % 25 == 0:
             probe = gw2.outbox.seal(PathProbe(1, {}))

@@ -32,7 +32,7 @@ def receiver():
 
 
 def accepted(position=0):
-    """A receiver that has accepted LIVE at `position`."""
+    """Return a receiver that has accepted the session LIVE at `position`."""
     stream = receiver()
     (asked,) = stream.on_beacon(PEER, LIVE, position, 1, now=0.0)
     assert isinstance(asked, SendChallenge)
@@ -72,7 +72,7 @@ class TestAcceptance:
         assert isinstance(first, SendChallenge)
         assert isinstance(second, SendChallenge)
         assert first.nonce != second.nonce
-        # An answer to the earlier one, on its way when the second went out, still counts.
+        # An answer to the first challenge still counts after the second has been sent.
         assert stream.on_challenge_reply(PEER, LIVE, first.nonce, 9, now=0.1)
 
     def test_an_answer_that_was_held_back_does_not_count(self):
@@ -97,7 +97,7 @@ class TestAcceptance:
         stream = accepted()
         (asked,) = stream.on_datagram(PEER, OLD, 5, b"old", now=1.0)
         assert isinstance(asked, SendChallenge)
-        # The sender answers with the session it lives in.
+        # The sender answers with its current session.
         assert stream.on_challenge_reply(PEER, LIVE, asked.nonce, 0, now=1.0) == []
         assert seqs(hear(stream, 1, now=1.0)) == [1]
 
@@ -196,7 +196,7 @@ class TestRepair:
 def test_everything_arrives_once_in_order_or_is_declared_broken(
     total, loss, doubled, ring_size, seed
 ):
-    """A lossy, shuffling network with an honest sender behind a ring."""
+    """The network loses and reorders datagrams, and a correct sender retransmits from its ring."""
     rng = Random(seed)
     stream, ring = accepted(), SendRing(ring_size)
     repairer = Retransmitter(ring, peers=1)

@@ -11,7 +11,10 @@ from sync.peers.link_state import ALARM_S, FORGET_S, OBSERVE_S, PROBE_S, SIZES, 
 from sync.wire.control import PathProbe, encode_control, padded
 
 Passes = Callable[[str, int], bool]
-"""Link and size of a datagram -> does it arrive? A size of 0 is a beacon by multicast."""
+"""A predicate that says whether a datagram of a given size arrives over a link.
+
+Size 0 stands for a multicast beacon.
+"""
 WHOLE, SMALLEST = SIZES[0], SIZES[-1]
 LAN = segment_name("lan")
 
@@ -21,7 +24,7 @@ def all_pass(_link, _size):
 
 
 class Two:
-    """Node 1 and node 2 on two links, heard by each other once in `PROBE_S`."""
+    """Nodes 1 and 2 on two links, which exchange datagrams once every `PROBE_S`."""
 
     def __init__(self, *, unicast=False, segments=()):
         self.now = 0.0
@@ -32,7 +35,7 @@ class Two:
         self.probes_said = 0
 
     def run(self, seconds, there, back=all_pass):
-        """`there` is from node 1 to node 2. Node 1."""
+        """Run both nodes for a while and return node 1. `there` filters from node 1 to node 2."""
         until = self.now + seconds
         while self.now < until:
             for sender, passes in ((1, there), (2, back)):
@@ -136,7 +139,7 @@ def test_a_way_that_died_limits_the_others_no_longer(dead):
 def test_a_limit_outlives_a_peer_that_hears_nothing():
     two = Two()
     two.run(3 * OBSERVE_S, lambda _, size: size <= 1100)
-    node = two.run(2 * FORGET_S, lambda *_: False)  # And says so, all the time.
+    node = two.run(2 * FORGET_S, lambda *_: False)  # Nothing arrives for a long time.
     assert node.datagram_bytes == 1024
 
 

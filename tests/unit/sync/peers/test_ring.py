@@ -55,7 +55,7 @@ def test_one_nack_gets_a_bounded_answer_and_the_next_one_the_rest():
     answer = repairer(1024, 1000)
     size = REPAIR_DATAGRAMS_MAX
     assert answer.answer(GW2, [(1, 999)], now=1.0).seqs == list(range(1, size + 1))
-    # The first ones are still on their way.
+    # The first retransmissions are still in flight.
     assert answer.answer(GW2, [(4, 999)], now=1.0).seqs == list(range(size + 1, 2 * size + 1))
 
 
@@ -93,7 +93,7 @@ def test_all_repairs_together_keep_to_a_rate():
     now = 10.0
     while now < 10.5:
         for peer in range(2, 9):
-            # What comes after the last answer: all of it has arrived.
+            # Everything in the last answer has arrived, so request the datagrams after it.
             first = sent + 1
             sent += len(answer.answer(peer, [(first, first + 4000)], now=now).seqs)
         now += 0.002
@@ -110,8 +110,10 @@ def test_the_memory_of_repairs_is_bounded_by_the_rate():
 
 
 def over_a_full_link(answer, count):
-    """All of `count` datagrams are repaired over a link that carries 200 a second and drops the
-    rest, a receiver asking every 2 ms: how many repairs were sent, and how long it took."""
+    """Repair `count` datagrams over a congested link, and return the number sent and the time.
+
+    The link carries 200 datagrams a second and drops the rest. The receiver asks every 2 ms.
+    """
     missing, room, sent, now = set(range(1, count + 1)), 4.0, 0, 1.0
     while missing:
         assert now < 60, len(missing)

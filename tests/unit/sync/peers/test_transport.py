@@ -16,7 +16,7 @@ LAN, WAN = segment_name("lan"), segment_name("wan")
 
 
 class Wire:
-    """Stands for the socket of one way, and notes by which way something went."""
+    """A fake socket for one path, which records the path's name for each datagram sent."""
 
     def __init__(self, name, went):
         self.name, self.went = name, went
@@ -28,7 +28,7 @@ class Wire:
 
 
 class Ways:
-    """gw1's transport, all of its ways open."""
+    """The transport of gw1, with a fake socket on every path."""
 
     def __init__(self):
         self.transport = Transport(CONFIG, "gw1")

@@ -25,7 +25,7 @@ RING = Keyring((RingKey(0, bytes(32)),), 0, bytes(32))
 
 
 class Idle:
-    """A dump that shows nothing yet."""
+    """A fake dump that has produced no entries yet."""
 
     ready = done = False
     error = None
@@ -39,7 +39,7 @@ class Idle:
 
 
 class Server(SnapshotServer):
-    """Its answers are kept, by node."""
+    """A snapshot server that records its replies by node instead of sending them."""
 
     said: dict[bytes, SnapshotReply]
 

@@ -33,7 +33,9 @@ PAYLOAD = b"forty-two deltas"
 
 
 def sealer(session=SESSION, sender=SENDER, master=MASTER, key_id=3, draw=bytes, kind=Sealer):
-    """`draw` is the worst random source there is, unless it matters."""
+    """Return a sealer. By default its random source returns only zeros, which is the worst
+    case.
+    """
     return kind(
         master,
         key_id=key_id,
@@ -197,7 +199,7 @@ def test_each_type_has_its_own_counter_and_no_nonce_comes_twice(kind):
     st.randoms(use_true_random=False),
 )
 def test_the_native_sealer_seals_the_same_bytes(master, session, texts, rng):
-    """From the same random source, over key changes."""
+    """Both sealers get the same random bytes, and the keys change along the way."""
     drawn: list[bytes] = []
 
     def draw(size):
@@ -242,7 +244,7 @@ def nonces(datagrams):
 
 
 def sealed_after_a_fork(sender, word):
-    """What a copy of this very process seals from here on."""
+    """Fork, and return the datagrams that the child process seals."""
     read_end, write_end = os.pipe()
     child = os.fork()
     if child == 0:
@@ -262,8 +264,10 @@ def sealed_after_a_fork(sender, word):
 @both_kinds
 @pytest.mark.parametrize("draw", [os.urandom, bytes], ids=["random", "repeating"])
 def test_doubles_of_a_process_never_use_a_nonce_for_two_texts(draw, kind):
-    """As after a fork, or when a snapshot of the machine is resumed twice; `repeating` is a
-    kernel whose generator goes on alike in both copies."""
+    """A process is duplicated by a fork, or when a VM snapshot is resumed twice.
+
+    `repeating` models a kernel that gives both copies the same random bytes.
+    """
     sender = sealer(draw=draw, kind=kind)
     copies = [sealed_after_a_fork(sender, word) for word in (b"left", b"back")]
     copies.append(seal_some(sender, b"here"))
@@ -271,7 +275,8 @@ def test_doubles_of_a_process_never_use_a_nonce_for_two_texts(draw, kind):
     number = 100 * len(MessageType)
     assert [len(each) for each in seen] == [number] * 3
     assert len(set.union(*seen)) == 3 * number
-    # They are doubles: what counts on seq alone would have used each nonce three times.
+    # The copies share their counters, so nonces made from seq alone would each be used three
+    # times.
     assert len({datagram[4:6] + datagram[16:40] for copy in copies for datagram in copy}) == number
     receiver = opener()
     for copy in copies:
@@ -340,7 +345,9 @@ def test_the_opener_leaves_replay_to_the_window():
 
 
 def test_a_replay_from_an_earlier_start_opens_but_names_its_session():
-    """The session tells it apart; syncd refuses any that has not answered its challenge."""
+    """The session identifies the replay: hafw-syncd refuses any that has not passed a
+    challenge.
+    """
     old = sealer(session=1).seal(MessageType.DELTAS, 9, EPOCH, PAYLOAD)
     header, _ = opener().open(old)
     assert header.session == 1 != SESSION

@@ -59,7 +59,7 @@ def test_the_epoch_is_left_out_where_the_header_has_it(delta):
 
 
 def test_the_bytes_on_the_wire_are_pinned():
-    """A change here breaks clusters in the middle of an upgrade: raise `wire.VERSION` with it."""
+    """A change here breaks rolling upgrades, so it must raise `sync.wire.datagram.VERSION`."""
     assert encode_delta(UPSERT, header_epoch=HEADER_EPOCH).hex() == (
         "27"  # length
         "006a"  # flags: refresh, snat, tcp, timeout
@@ -147,13 +147,13 @@ def test_garbage_raises_only_the_documented_error(garbage, framed):
         deltas = decode_deltas(payload, header_epoch=1)
     except DeltaError:
         return
-    # What was taken is a delta that a sender could have written.
+    # Whatever was accepted must be a delta that a sender could have written.
     assert decode_deltas(encode_deltas(deltas, header_epoch=1), header_epoch=1) == deltas
 
 
 @given(DELTAS, st.data())
 def test_what_a_damaged_delta_still_says_can_be_asked_of_the_kernel(delta, data):
-    """No byte of a peer may make the builder fail: it would take syncd down with it."""
+    """No input from a peer may make the request builder raise, which would crash hafw-syncd."""
     payload = bytearray(encode_delta(delta))
     payload[data.draw(st.integers(0, len(payload) - 1))] = data.draw(st.integers(0, 255))
     try:
@@ -201,7 +201,8 @@ def test_a_length_that_is_not_the_bodys_is_refused():
     body = bytes(body_of(UPSERT))
     assert refusal(body + b"\0") == "bad_length"
     assert refusal(body, len(body) + 1) == "truncated"
-    # One byte short, while the byte is there: the next delta must not be eaten.
+    # The length is one byte short although the byte is present. The decoder must not read into the
+    # next delta.
     assert refusal(body, len(body) - 1) == "bad_length"
     assert refusal(b"") == "truncated"
 

@@ -17,7 +17,7 @@ P = (1 << 61) - 1
 
 
 def by_definition(secret, text):
-    """A sum of powers, then MurmurHash3's fmix64 as its source has it."""
+    """Return the hash by its definition: a polynomial sum, followed by MurmurHash3's fmix64."""
     k = int.from_bytes(secret[:8], "big") % P or 1
     words = [int.from_bytes(text[at : at + 7], "big") for at in range(0, len(text), 7)]
     words.append(len(text))
@@ -40,7 +40,7 @@ def test_vectors(vector):
 
 
 def _texts(entry, incarnation):
-    """Both canonical texts, field by field."""
+    """Return the canonical inputs of both hashes, built field by field."""
     orig, reply = entry.key.orig, entry.reply
     flow = b"".join(
         (

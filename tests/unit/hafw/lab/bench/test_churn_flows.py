@@ -7,7 +7,7 @@ GRE = 47
 
 
 def as_kernel_translates(flow):
-    """The reply tuple of GRE: addresses by the mapping, keys as they were (nf_nat_core.c)."""
+    """Return a GRE flow's reply tuple. NAT maps the addresses but not the keys (nf_nat_core.c)."""
     orig = flow.key.orig
     return flow.key.zone, flow.reply.src, flow.reply.dst, orig.dport, orig.sport
 
