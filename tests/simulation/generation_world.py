@@ -25,7 +25,7 @@ def pause(seconds):
 
 
 class Node:
-    """A simulated gateway that implements `Machine`. Its tasks end when `life` changes."""
+    """A simulated gateway that implements `GatewayHost`. Its tasks end when `life` changes."""
 
     def __init__(self, world, name):
         self.world, self.name = world, name
