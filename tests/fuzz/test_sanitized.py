@@ -41,7 +41,7 @@ def test_many_mutations(codec, corpora, seed):
 
 def test_a_planted_read_beyond_the_end_is_found(tmp_path):
     module = build(ROOT / "tests/fuzz/planted.pyx", tmp_path)
-    # A delta that ends one byte early, read as if that byte were there; then as it is.
+    # Read a truncated delta twice: within its bounds, and one byte beyond its end.
     text = "import sys; sys.path.insert(0, sys.argv[1]); import planted; {}"
     cut = f"bytes.fromhex('{DELTAS[1][:-8].hex()}')"
     honest = run("-c", text.format(f"assert planted.read_beyond({cut}, 0)"), module.parent)

@@ -167,7 +167,7 @@ def test_what_it_does_to_a_machine(deb, machine):
     machine.run("getent", "passwd", "hafw")
     machine.sh("test ! -e /run/hafw")
 
-    # A gateway.
+    # Configure the machine as a gateway.
     for name, text in (("cluster.yaml", CLUSTER), ("policy.yaml", POLICY)):
         machine.sh(f"cat > /etc/hafw/{name} <<'END'\n{text}END")
     machine.sh("""

@@ -45,13 +45,13 @@ KINDS = frozenset(
 )
 OCTETS_S = 20_000
 FLOWS_S = 60 + SECOND_S * SEND_BUFFER_BYTES / OCTETS_S
-"""A stream has gone on once all that it had written has arrived: a full buffer, at its pace."""
+"""The time for a stream to prove that it continues, by delivering a full buffer at its rate."""
 plan.ASK_S = 60.0
 """Agents answer after a login and a start of Python, which take long in emulation."""
 ACCOUNTING = "\naccounting: {folder: /var/log/hafw}\n"
 HEALTHY_S = 600
 POLL_S = 5
-"""A question costs an emulated machine ten seconds."""
+"""The polling interval. Each query costs an emulated machine ten seconds."""
 VIRTUAL_MAC = "00:00:5e:00:01:01"
 PACKAGE, NEWER = BUILD / "vm/hafw.deb", BUILD / "vm/newer.deb"
 """Made by `package`."""
@@ -172,7 +172,7 @@ def living_flows(machines, capsys, what, longest_gaps_ms):
     flows = plan.ProbeSet(spawn, addresses, probes)
 
     def all_went_on(before):
-        time.sleep(1)  # Questions take the CPU that the flows need.
+        time.sleep(1)  # Polling takes CPU time that the flows need.
         flows.exchange()
         now = flows.snapshot()
         return all(
@@ -350,7 +350,7 @@ def test_a_purge_leaves_nothing(machines):
 
 PAGE = ROOT / "docs/operating/install.md"
 BUILT_BEFORE = {"make deb", "scp dist/hafw_*.deb gw1:"}
-"""By `package`, and copied to all machines."""
+"""Commands to skip, because `package` has built the file and copied it to all machines."""
 
 
 def commands(page):
@@ -365,7 +365,9 @@ def commands(page):
 
 
 ROLES = "--segment lan=lan0 --segment wan=wan0 --link sync0 --link sync1"
-"""Else eth0 would be proposed, which has the default route, and the same address on all."""
+"""Without these, setup would propose eth0, which has the default route and the same address on all
+machines.
+"""
 
 
 def set_up(machines):
@@ -398,14 +400,15 @@ def set_up(machines):
 
 
 def test_every_command_of_the_install_page_works(machines):
-    # As on many a machine that is reused. The package is still there from the first installation.
+    # Enable nftables.service, as on many reused machines. The package file is left from the first
+    # installation.
     on_all(
         machines, Machine.run, "systemctl enable --now nftables && mv hafw.deb hafw_1_amd64.deb"
     )
     ran = []
     for name, command in commands(PAGE):
         ran.append(command)
-        if command in BUILT_BEFORE or command == "hafwctl setup join":  # `set_up` types that one.
+        if command in BUILT_BEFORE or command == "hafwctl setup join":  # `set_up` runs the latter.
             continue
         if command == "hafwctl setup":
             set_up(machines)

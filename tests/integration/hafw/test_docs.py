@@ -54,7 +54,7 @@ def test_the_commands_of_the_page_work_and_print_its_tables(page):
             else:
                 done = run(command)
             assert done.returncode == 0, f"{command}\n{done.stdout}\n{done.stderr}"
-            if command.endswith("lab up"):  # The first of the order, unless this machine is busy.
+            if command.endswith("lab up"):  # On a busy machine, gw1 may not have won the group.
                 run(".venv/bin/hafwctl group move main gw1 --yes --wait 20")
             printed |= heads(done.stdout)
         assert heads(shown(page)) <= printed

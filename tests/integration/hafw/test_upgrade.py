@@ -85,7 +85,7 @@ def leave_out_own_packets(judge):
 
 def judged(folder, *arguments):
     result = changed_over(folder / "once", *arguments)
-    # This machine stood still, and the leases with it. What was proved stays proved.
+    # Retry if the machine stalled and the leases with it, but never after a proven split brain.
     if result.gate.problem and not result.gate.dual_ms:
         result = changed_over(folder / "again", *arguments)
     return result.reasons

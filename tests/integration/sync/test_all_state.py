@@ -240,7 +240,7 @@ def icmp(kind, number, payload):
 def test_icmp_queries_go_on(gateways, version, nat, query, reply):
     proto = socket.IPPROTO_ICMP if version == 4 else socket.IPPROTO_ICMPV6
     with Raw(gateways.net, version, nat, proto) as raw:
-        # Neighbours and errors come by raw sockets too: ask for what is ours.
+        # Raw sockets also receive neighbour discovery and errors, so filter for our query.
         asked = icmp(query, 0x0A0B, b"%12d" % query)
         got = _icmp_of(raw.ask, asked, query)
         raw.answer(icmp(reply, struct.unpack_from(">H", got, 4)[0], b"%12d" % query))
@@ -362,7 +362,7 @@ def test_a_stream_through_synproxy_goes_on_with_its_state(gateways, right):
             assert entry.synproxy.tsoff
             assert entry.seqadj is not None
             if not right:
-                # Timestamps of the server jump back: the client drops what it says (PAWS).
+                # The server's timestamps jump back, so the client drops its segments (PAWS).
                 tsoff = (entry.synproxy.tsoff + (1 << 30)) & 0xFFFFFFFF
                 state = replace(entry.synproxy, tsoff=tsoff)
                 entry = replace(entry, synproxy=state)

@@ -168,7 +168,7 @@ def test_without_sequence_adjustment_they_do_not(tmp_path):
         world.replicated()
         world.power_cut()
         failed = failures(sessions, "after").keys()
-        # Where the rewritten payload has another length.
+        # These are the cases in which rewriting changes the payload's length.
         assert {"v4-snat-active", "v6-snat-active", "v4-dnat-passive"} <= failed
 
 
@@ -220,7 +220,7 @@ def port_command(version, address, port):
 def read_port(version, said):
     if version == 6:
         _, _, address, port, _ = said.decode().split("|")
-        return str(ip_address(address)), int(port)  # The kernel writes all zeros.
+        return str(ip_address(address)), int(port)  # The kernel does not compress zeros.
     numbers = re.findall(r"\d+", said.decode().removeprefix("227"))
     return ".".join(numbers[:4]), int(numbers[4]) << 8 | int(numbers[5])
 

@@ -156,7 +156,7 @@ def test_a_rotation_under_churn_loses_nothing(trio):
         assert (ring.seals, [key.id for key in ring.keys]) == (1, [1])
         assert ring.flow_secret == flow_secret
         assert gateway.paths.sync_key.stat().st_mode & 0o777 == 0o600
-    # A restart reads the keyring; snapshots speak with the new key.
+    # A restarted daemon reads the keyring, and its snapshots use the new key.
     gw2.stop()
     gw2.start()
     gw2.wait_synced()
@@ -207,7 +207,7 @@ def test_a_node_that_was_away_is_refused_and_gets_back_in(trio, tmp_path):
     assert "hafwctl key rotate accept" in alarms(gw3)
     assert gw1.counter("refused_unknown_key") > 0
     assert not gw3.beacons[-1].synced[1], "it does not count as a candidate"
-    # What the alarm says to do.
+    # Follow the alarm's advice.
     copy = tmp_path / "copy"
     shutil.copytree(gw1.paths.etc, copy)
     (copy / "sync.key").chmod(0o640)
@@ -255,7 +255,7 @@ def test_the_command_shows_where_all_are(trio, tmp_path):
     assert refused.startswith("hafwctl: error: gw3 is reachable, and would be cut off")
     wait_for("gw2 may abort", lambda: key_command(gw2, "rotate", "abort").returncode == 0)
     assert json.loads(hafwctl(gw2, "show", "--json"))[0]["state"] == "rest"
-    # What two have begun when neither heard of the other's.
+    # Simulate two rotations that were started independently.
     ring = rotation.begin(read_keyring(gw2.paths.sync_key), bytes(32), "")
     gw2.paths.sync_key.write_bytes(encode_keyring(ring))
     gw2.signal(1)

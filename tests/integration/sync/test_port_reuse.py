@@ -14,7 +14,7 @@ from tests.support.waiting import wait_for
 pytestmark = pytest.mark.integration
 PORTS = range(41_000, 41_016)
 LONG_S = 3_600
-"""More than any state but ESTABLISHED gives."""
+"""A timeout that only the state ESTABLISHED exceeds."""
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ def test_a_port_that_was_reset_before_the_cut_is_used_again(world, who):
         world.replicated()
         assert {state for state, _ in states(world, 2)} == {"CLOSE"}
         world.power_cut()
-        for version, port in ends:  # While they are adopted.
+        for version, port in ends:  # Reconnect while the flows are being adopted.
             stack.enter_context(connect(world, version, port))
             stack.enter_context(waiting[version].accept()[0])
         world.cluster[2].wait_synced()

@@ -22,10 +22,10 @@ def test_a_third_gateway_needs_no_snapshot_and_one_that_returns_has_its_leftover
         one, two, third = spaces.nodes
         loops = Ctbench(compile_ctbench(spaces.folder))
         loops.insert(one.space, write_flows(spaces.folder / "flows", FLOWS), rate=20_000)
-        # More than the flows: a digest has come.
+        # More deltas than flows means that a digest has arrived.
         wait_for("replicas", lambda: third.counter("deltas_received") >= FLOWS + 6, 30)
         one.stop(signal.SIGKILL)
-        # One that the next holder does not have.
+        # Delete one flow on the next holder.
         source, _, port = (word.split("=")[1] for word in listed(two)[0].split()[4:7])
         run_in(two.space, "conntrack", "-D", "-p", "tcp", "-s", source, "--sport", port)
         fetched = third.counter("snapshots_done")
@@ -35,7 +35,7 @@ def test_a_third_gateway_needs_no_snapshot_and_one_that_returns_has_its_leftover
         third.wait_synced()
         assert third.counter("snapshots_done") == fetched
 
-        # Few enough that creations are tried first.
+        # Use so few flows that creations are tried first.
         run_in(one.space, "conntrack", "-F")
         loops.insert(one.space, write_flows(spaces.folder / "flows", 100))
         one.start()
@@ -57,7 +57,7 @@ def test_the_successor_is_synced_before_adoption_and_an_empty_table_is_not_swept
         wait_for("replicas", lambda: two.entries() == third.entries() == FLOWS, 30)
         wait_for("a digest", lambda: third.counter("deltas_received") >= FLOWS + 16, 30)
         one.stop(signal.SIGKILL)
-        # Only the new holder's first datagrams of deltas pass: the digest is two.
+        # Pass only the new holder's first datagrams of deltas. The digest takes two.
         run_in(
             third.space, "nft",
             "add table cut; add chain cut c { type filter hook input priority 0; }; "
@@ -66,6 +66,6 @@ def test_the_successor_is_synced_before_adoption_and_an_empty_table_is_not_swept
         spaces.lead(2)
         wait_for("gone over", lambda: third.counter("snapshots_spared") == 1, 10)
 
-        one.start()  # Beside its old entries.
+        one.start()  # It still has its old entries.
         one.wait_synced()
         assert one.counter("sweeps_spared") == 0

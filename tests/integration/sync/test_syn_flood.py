@@ -22,7 +22,7 @@ from tests.support.plain_flows import Flow, IdleTcp, Ping, TwoWayUdp, broken
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
 SYNS = 50_000
-"""Of each family."""
+"""The number of SYNs in each family."""
 NEIGHBOURS = {4: "192.0.2.128/25", 6: "2001:db8:1::5:0/112"}
 
 
@@ -113,7 +113,7 @@ def test_a_syn_flood_replicates_nothing_and_harms_nothing():
         assert rounds
         assert tracked(world) > 2 * SYNS, "the flood came through"
         assert other.table().keys() == replicas
-        # A UDP flow says once more that it has become a stream.
+        # A UDP flow causes one more delta when it becomes a stream.
         assert deltas(one) - said <= len(flows)
         for gateway in (one, other):
             assert all(beacon.synced[1] for beacon in gateway.beacons)

@@ -138,7 +138,7 @@ def test_adoption_is_paced_and_its_progress_is_shown(world):
     gw1, gw2 = world.gateways
     count, pace = 3_000, 2_000
     gw2.program = "tests.support.forgetful_syncd"
-    gw2.environment["HAFW_TEST_TAKE_PER_S"] = str(pace)  # What any machine can do.
+    gw2.environment["HAFW_TEST_TAKE_PER_S"] = str(pace)  # A rate that any machine reaches.
     world.start()
     world.lead(1, 1)
     gw2.wait_synced()
@@ -201,7 +201,7 @@ def test_a_returning_node_replaces_every_stale_entry(pair):
     assert not liberal(list(gw1.table().values()))
     pair.wait_equal(1, 2)
     pair.lead(2, 2)
-    # A beacon from before it hears of its new role says "synced" too.
+    # A beacon sent before gw1 learns its new role also says "synced".
     wait_for("stale entries", lambda: gw1.counter("entries_gone_stale") == 80)
     gw1.wait_synced()
     tcp = [entry for entry in gw1.table().values() if entry.tcp is not None]
@@ -210,7 +210,7 @@ def test_a_returning_node_replaces_every_stale_entry(pair):
     assert status is not None
     assert status.groups[0].stale == 0
     pair.wait_equal(2, 1)
-    # And back: gw2's entries are the stale ones now.
+    # After the failback, gw2's entries are the stale ones.
     gw2.delete(flows[:20])
     pair.wait_equal(2, 1)
     pair.lead(1, 3)
@@ -250,7 +250,7 @@ def test_a_stale_holder_replaces_its_own_tcp_entries(pair):
         if entry.tcp is not None:
             assert entry.timeout_s is not None
             assert entry.timeout_s > 400_000, "its own timeout, no hold"
-    # Winning the very next epoch, a node touches nothing.
+    # A node that wins the very next epoch changes no entry.
     before = gw1.counter("kernel_writes")
     gw1.hold(4, contiguous=True)
     pair[2].follow(4, 1)
@@ -285,7 +285,7 @@ def test_entries_of_the_group_that_nobody_knows_are_swept(pair):
 def test_clashing_translation_is_repaired(pair):
     gw1, gw2 = pair[1], pair[2]
     wanted = flow(1, proto=IPPROTO_UDP)
-    # gw2 holds another flow with the same reply tuple, of its own making.
+    # gw2 has created a different flow with the same reply tuple.
     squatter = replace(
         wanted,
         key=FlowKey(0, replace(wanted.key.orig, sport=9)),

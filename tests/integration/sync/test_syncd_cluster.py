@@ -25,7 +25,7 @@ from tests.support.waiting import wait_for
 pytestmark = pytest.mark.integration
 FLOWS = 10_000
 WORK_MAX = 2048
-"""Entries between two looks at the beacon: twice what is taken of the event socket in a turn."""
+"""The most entries between two beacon checks: twice the events read in one iteration."""
 
 
 @pytest.fixture
@@ -93,8 +93,7 @@ def test_a_restarted_holder_keeps_its_live_entries(trio):
         wait_for("a new epoch is asked for", lambda: gw1.new_epochs)
         trio.lead(1, 2, contiguous=True)
         gw1.wait_synced()
-        # syncd's own entries: the sentinels, and in zone 65535 its question whether the node
-        # sets labels.
+        # Ignore syncd's own entries: the sentinels, and its probe for labels in zone 65535.
         keys = {event.entry.key for event in listener.drain(1000)} - set(SENTINELS.values())
         assert {key for key in keys if key.zone != 0xFFFF} == set()
     for gateway in trio.gateways[1:]:

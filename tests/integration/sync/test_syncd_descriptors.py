@@ -58,7 +58,7 @@ def test_the_links_stay_open_and_a_snapshot_is_asked_for_again(pair):
     gw1.put(mixed(20))
     pair.wait_equal(1, 2)
     with no_descriptor_free(gw2):
-        time.sleep(2.5)  # Links are looked at once a second.
+        time.sleep(2.5)  # Links are checked once a second.
         gw1.put(mixed(20, first=40))
         pair.wait_equal(1, 2)
         gw2.flush()

@@ -75,13 +75,13 @@ def test_with_both_links_cut_all_goes_on_over_a_segment_and_back(pair):
     gw1.put(mixed(200))
     pair.wait_equal(1, 2)
     wait_for("the segment is probed", lambda: lan_packets(gw1) > 4)
-    for gateway, peer in ((gw1, 2), (gw2, 1)):  # While the other starts it is not heard.
+    for gateway, peer in ((gw1, 2), (gw2, 1)):  # A peer is unreachable while it starts.
         wait_over(gateway, peer, "links")
     before = gw2.status()
     assert before is not None
     gw2.beacons = []
     cut_links(pair)
-    gw1.put(mixed(400, first=200))  # Said while nobody knows yet.
+    gw1.put(mixed(400, first=200))  # Sent before the cut is detected.
     wait_over(gw1, 2, "segment lan")
     wait_over(gw2, 1, "segment lan")
     wait_for("gw1 says that gw2 lives", lambda: "all sync links to gw2 are cut" in alarms(gw1))
@@ -118,7 +118,7 @@ def test_a_node_that_starts_with_both_links_cut_becomes_synced(pair):
     gw2.stop()
     cut_links(pair)
     gw2.flush()
-    wait_over(gw1, 2, "")  # Nobody is there: nothing is sent to it.
+    wait_over(gw1, 2, "")  # Nothing is sent to a peer that is down.
     assert "sync links" not in alarms(gw1)
     gw2.start()
     gw2.wait_synced()
@@ -130,7 +130,7 @@ def test_a_node_that_starts_with_both_links_cut_becomes_synced(pair):
 def test_links_that_are_dead_in_one_direction_count_as_cut(pair):
     gw1, gw2 = pair[1], pair[2]
     for link in LINKS:
-        pair.drop(link, f'oifname "l{link}p2"')  # Nothing reaches gw2; gw1 hears all.
+        pair.drop(link, f'oifname "l{link}p2"')  # gw2 receives nothing; gw1 still does.
     wait_over(gw1, 2, "segment lan")
     gw1.put(mixed(200))
     pair.wait_equal(1, 2)
@@ -189,11 +189,11 @@ def test_ends_that_chose_different_segments_serve_each_other_on_both(tmp_path):
         cut_links(world)
         wait_over(gw1, 2, "segment lan")
         wait_over(gw2, 1, "segment lan")
-        world.drop(LAN, f'oifname "l{LAN}p2"')  # Nothing of gw1 reaches gw2 over it, for a while.
+        world.drop(LAN, f'oifname "l{LAN}p2"')  # Briefly cut the LAN from gw1 to gw2.
         wait_over(gw2, 1, "segment wan")
         world.heal(LAN)
         assert over(gw1, 2) == "segment lan", "each end keeps what works"
-        gw2.delete(mixed(5, first=100))  # The digests find it, a repair is asked for.
+        gw2.delete(mixed(5, first=100))  # The digests detect this and trigger a repair.
         world.wait_equal(1, 2)
         gw2.wait_synced()
 

@@ -37,7 +37,7 @@ def test_syncd_restart_on_the_holder(pair):
     gw1.put(flows)
     pair.wait_equal(1, 2)
     gw1.stop(signal.SIGKILL)
-    gw1.delete(flows[:7])  # Unheard by anybody.
+    gw1.delete(flows[:7])  # No daemon sees these events.
     gw1.put(mixed(5, first=80))
     smallest = [50]
 
@@ -92,7 +92,7 @@ def test_events_while_not_holding_are_not_published(pair):
     gw1.put(late)
     time.sleep(0.3)
     assert len(gw2.table()) == 10
-    # It wins the next epoch: what it missed itself is found by its pass.
+    # The node wins the next epoch, and its pass finds the changes that it missed.
     pair.lead(1, 2, contiguous=True)
     pair.wait_equal(1, 2)
     assert len(gw2.table()) == 15

@@ -57,7 +57,7 @@ def test_a_switch_without_multicast_is_named_and_all_goes_by_unicast(unstarted):
         gw1.put(mixed(4, first=start))
     gw1.delete(mixed(100))
     pair.wait_equal(1, 2)
-    # A busy machine reads a beacon before what it speaks of; else nothing has to be asked for.
+    # A busy machine may read a beacon before the deltas it covers, and request them needlessly.
     assert gw1.counter("repairs_sent") - repaired < 50, "of at least 100 datagrams"
     pair.heal(0)
     wait_for("the alarm of sync0 goes", lambda: "sync0 " not in alarms(gw1), 12)
@@ -80,7 +80,7 @@ def test_three_without_multicast_and_none_configured(tmp_path):
 
 def test_a_path_of_a_small_mtu_is_named_and_gets_small_datagrams(unstarted):
     for link in (0, 1):
-        for gateway in unstarted.gateways:  # Else a frame is what the device would cut up.
+        for gateway in unstarted.gateways:  # Otherwise frames stay unsegmented (GSO).
             inside(gateway.space, "ip", "link", "set", f"sync{link}", "gso_max_segs", "1")
         unstarted.drop(link, "meta length > 1000")
     unstarted.start()

@@ -13,7 +13,7 @@ from tests.support.waiting import wait_for
 pytestmark = pytest.mark.integration
 
 FLOWS = 18_000
-"""Some fifty chunks."""
+"""Enough flows for about fifty chunks."""
 
 
 @contextmanager
@@ -64,7 +64,7 @@ def test_a_cut_link_costs_no_more_than_what_was_in_flight(world):
     assert (gw2.counter("snapshots_asked"), gw2.counter("snapshots_done")) == (asked, 1)
     assert (gw2.counter("snapshots_resumed"), gw1.counter("snapshots_resumed")) == (1, 1)
     again, sent = gw1.counter("snapshot_chunks_again"), gw1.counter("snapshot_chunks_sent")
-    # None at all if what was in flight had reached the other end when the link was cut: below.
+    # This is zero if the chunks in flight arrived before the cut. The next test loses them.
     assert again <= CHUNKS_IN_FLIGHT < sent // 2
     assert gw2.counter("snapshot_entries") == FLOWS, "none was applied twice"
 

@@ -181,7 +181,8 @@ def test_labels_are_looked_up_first_and_said_when_they_change():
             chain = f"chain c {{\ntype filter hook forward priority -5\n{rule}\n}}"
             inside(space, "nft", "-f", "-", stdin=f"table inet labels {{\n{chain}\n}}\n")
         holder = world.cluster[1]
-        holder.stop()  # Another asks its kernel at once, this one within seconds.
+        # A restarted daemon checks its kernel at once, a running one within seconds.
+        holder.stop()
         holder.start()
         world.cluster.lead(1, 2)
         for gateway in world.cluster.gateways:

@@ -265,7 +265,7 @@ def recorded(pair, seconds):
 
 
 def test_a_recording_is_refused_counted_and_harmless(pair):
-    pair.lead(2, 2)  # gw2 holds now, and so has deltas to say.
+    pair.lead(2, 2)  # gw2 becomes the holder, so it sends deltas.
     pair[1].wait_synced()
     thread = ThreadPoolExecutor(1)
     recording = thread.submit(recorded, pair, 1.0)
@@ -286,7 +286,7 @@ def test_a_recording_is_refused_counted_and_harmless(pair):
     for name, value in expected.items():
         wait_for(name, partial(reached, pair[1], name, value))
     assert pair[1].table().keys() == table
-    # The same after the sender's restart: the session is dead, and no challenge is answered in it.
+    # Replay again after the sender's restart. The old session is dead and answers no challenge.
     pair[2].stop()
     pair[2].start()
     pair.lead(2, 3)
@@ -359,6 +359,6 @@ def test_every_false_question_for_a_snapshot_is_refused_counted_and_harmless(pai
             answers = asked(pair, caller, frames)
             assert len(answers) == (counter == "snapshots_refused"), what
             if counter:
-                # libzmq lets a stranger try again; a member's frames come once.
+                # libzmq lets a non-member retry, whereas a member's frames arrive once.
                 value = before + (1 if "clients" in counter else len(frames))
                 assert pair[1].counter(counter) >= value, what

@@ -77,7 +77,7 @@ def test_a_mark_that_was_cleared_unheard_is_set_again_by_the_takeover(pair):
     gw1, gw2 = pair[1], pair[2]
     gw1.put(mixed(8))
     pair.wait_equal(1, 2)
-    # Its event waits behind the new role.
+    # The event is queued behind the new role.
     gw2.signal(signal.SIGSTOP)
     clear_marks(gw2, 8)
     pair.lead(2, 2)

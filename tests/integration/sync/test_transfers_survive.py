@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
 WINDOW_BYTES_MIN = 4_000_000
 STEP_BYTES = {"http": 10_000_000, "tftp": 1_000_000}
-"""More than what the receiving socket, curl and the pipe hold of a transfer that stands still."""
+"""More than the receiving socket, curl and the pipe can buffer of a stalled transfer."""
 BUFFERS = "4096 12000000 12000000"
 
 
@@ -160,7 +160,7 @@ def test_downloads_with_large_windows_survive_a_power_cut(tmp_path):
         assert len(scales) == 4
         assert min(scales) >= 7
         world.replicated()
-        # Running, not standing still: the cut falls between two packets of a full window.
+        # Keep the transfers running, so that the cut falls between two packets of a full window.
         assert stuck(downloads, 1_000_000) == {}
         world.power_cut()
         assert stuck(downloads, None) == {}

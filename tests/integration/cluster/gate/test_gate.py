@@ -69,7 +69,7 @@ def send_to_virtual_mac(net, count):
         net.ip("client", f"neigh del {VIP4} dev eth0")
 
 
-# ---- shut ---------------------------------------------------------------------------------------
+# ---- closed -------------------------------------------------------------------------------------
 
 
 def test_a_shut_gate_answers_nothing(gate):
@@ -102,7 +102,7 @@ def test_a_shut_gate_lets_no_local_sender_out(gate):
         for family, group in ((socket.AF_INET, "224.0.0.1"), (socket.AF_INET6, "ff02::1")):
             with socket.socket(family, socket.SOCK_DGRAM) as udp:
                 udp.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, DEVICE.encode())
-                # A drop may or may not be reported to a UDP sender: the frames decide.
+                # The kernel does not always report a drop to a UDP sender, so check the frames.
                 with suppress(OSError):
                     udp.sendto(b"x", (group, 9))
     time.sleep(0.05)
@@ -115,11 +115,11 @@ def test_every_frame_dropped_at_ingress_is_counted(gate):
     before, _ = dropped(gate.paths("gw1"))
     send_to_virtual_mac(gate, 200)
     wait_for("200 drops", lambda: dropped(gate.paths("gw1"))[0] >= before + 200)
-    # What is not ours on the segment (an MLD report, an ND probe) is a handful at most.
+    # The segment carries at most a few unrelated frames, such as MLD reports and ND probes.
     assert dropped(gate.paths("gw1"))[0] < before + 220
 
 
-# ---- opened by a store, shut by time -----------------------------------------------------------
+# ---- opened by a write, closed by time ----------------------------------------------------------
 
 
 def test_a_store_opens_and_a_store_shuts(gate):
@@ -260,7 +260,7 @@ def test_a_shut_gate_stays_shut(gate, command):
     assert not gate.ping(VIP4)
     assert not gate.ping(VIP6)
     gate.ip("gw1", "link set lan0 up")
-    # Taking lan0 down takes its IPv6 address along, which is not hafw's to give back.
+    # Taking lan0 down removes its IPv6 address, and hafw is not responsible for restoring it.
     gate.run(
         "gw1", *["ip", "addr", "add", "2001:db8:1::1/64", "dev", "lan0", "nodad"], check=False
     )

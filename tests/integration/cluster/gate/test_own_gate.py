@@ -36,7 +36,7 @@ def says(net, source, far):
         mouth.bind((source, 0))
         try:
             mouth.sendto(b"dial", ear.getsockname())
-        except PermissionError:  # What netfilter drops at its output hook, the sender is told.
+        except PermissionError:  # The sender gets this error if the output hook drops it.
             return False
         return ear.recv(9) == b"dial"
 

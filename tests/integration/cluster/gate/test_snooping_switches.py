@@ -84,7 +84,7 @@ def test_a_switch_that_drops_unregistered_multicast_leaves_the_unicast(net, pair
     one, other, group = pair
     snoop(net, querier=True, flood=False)
     if group == SYNC:
-        # As if the membership had aged out for want of a querier.
+        # Simulate a membership that has expired because there is no querier.
         net.run("sw", "bridge", "mdb", "del", "dev", "lan", "port", "gw2", "grp", group)
     one.sockets.send(b"beat", 0)
     assert other.copies(b"beat") == 1, "by unicast alone"

@@ -38,14 +38,14 @@ def test_group_leaves_a_node_without_carrier_and_its_flows_go_on(cluster):
             "the flows are open",
             lambda: all(flow.exchanges > 3 for flow in probes.snapshot().flows.values()),
         )
-        time.sleep(1)  # Their replicas.
+        time.sleep(1)  # Let the flows be replicated.
         before, begun_ns = probes.snapshot(), boottime_ns()
         ip("hafw-sw", f"link set {node}-lan0 down")
         wait_for("the other is ACTIVE", lambda: cluster.holders() == [other], 1.0)
         dead = NO_CARRIER(segment="lan", interface=lab.config.nodes[node].segments["lan"].device)
         assert dead in cluster.leased(node).conditions
         why = dead.text
-        wait_for(  # Its next heartbeat.
+        wait_for(  # The reason arrives with the next heartbeat.
             "the other knows why",
             lambda: any(why in peer.reasons.values() for peer in cluster.leased(other).peers),
             1.0,

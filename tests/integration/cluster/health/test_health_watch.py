@@ -154,7 +154,8 @@ def test_rules_that_lead_to_no_route_are_told(watch):
 
 
 def test_lost_messages_are_made_up_for(watch):
-    words = "link set lan0 mtu 1400\nlink set lan0 mtu 1500\n" * 400  # More than its buffer holds.
+    # Overflows the socket buffer.
+    words = "link set lan0 mtu 1400\nlink set lan0 mtu 1500\n" * 400
     batch = ["ip", "netns", "exec", SPACE, "ip", "-batch", "-"]
     subprocess.run(batch, input=words, text=True, check=True)
     ip("link set far down")
@@ -163,7 +164,7 @@ def test_lost_messages_are_made_up_for(watch):
 
 def test_others_routes_and_rules_wake_nobody(watch):
     while ready := select.select(watch.descriptors(), [], [], 0.05)[0]:
-        watch.poll(ready, now_boottime_ns())  # What its own start has told.
+        watch.poll(ready, now_boottime_ns())  # Consume the notifications from its own start.
     ip("route add 198.51.100.0/24 via 192.0.2.9")
     ip("-6 route add 2001:db8:9::/48 via 2001:db8:1::9")
     assert select.select(watch.descriptors(), [], [], 0.05)[0] == []

@@ -39,7 +39,7 @@ ALL_ROWS = [
 def lab(shared_lab):
     yield shared_lab
     if any(os.path.ismount(shared_lab.paths(node).lib) for node in shared_lab.config.nodes):
-        shared_lab.down()  # A small disk stays until then.
+        shared_lab.down()  # A small test disk stays mounted until the lab is down.
 
 
 @pytest.mark.parametrize(("drill", "variant"), ALL_ROWS)
@@ -62,7 +62,7 @@ def nothing(*_, **__):
 @pytest.mark.parametrize(
     ("drill", "variant", "place", "words"),
     [
-        # A fault that is none, or one that is more than it says, fails its row.
+        # A row must fail if its fault does nothing, or more than it claims.
         pytest.param(
             "sync-links", "active", ("Faults", "cut", "silence"), "the group left",
             id="more-than-links",
@@ -170,7 +170,7 @@ def test_a_row_fails_if_packets_are_held_up(lab, monkeypatch, drill, variant, wh
 
     act = getattr(FaultInjector, what)
 
-    def nft(words):  # On a gateway it would be a reason to hand over.
+    def nft(words):  # Run on the server, because on a gateway this would cause a handover.
         assert lab.spawn("server", ["nft", words]).wait(60) == 0
 
     def act_and_hold_up(self, node, *words):

@@ -36,7 +36,7 @@ def test_a_witness_that_did_not_come_is_left_out_and_added_later(lab_alone):
     for node in lab.config.nodes:
         lab.power_off(node)
     for node in lab.config.nodes:
-        shutil.rmtree(lab.paths(node).lib)  # None has ever run.
+        shutil.rmtree(lab.paths(node).lib)  # As if no node had ever run.
     for node in GATEWAYS:
         lab.start(node)
     for node in GATEWAYS:

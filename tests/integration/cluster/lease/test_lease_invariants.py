@@ -122,7 +122,7 @@ def test_stop_at_each_step_of_a_renewal_never_reopens_the_gate(cluster, step):
 
     wait_for(f"leased of {old} stops at {step}", stopped, 5)
     watch_never_dual(cluster, lambda: cluster.announces(new), 5)
-    time.sleep(0.5)  # The takeover is over; now the old holder goes on where it stopped.
+    time.sleep(0.5)  # The takeover is over, and the old holder resumes where it stopped.
     assert not cluster.announces(old)
     os.kill(leased, signal.SIGCONT)
     end = time.monotonic() + 1.5
@@ -141,7 +141,7 @@ def test_a_flushed_ruleset_on_a_backup_leaves_it_silent(cluster):
         "client", "ping", "-c", "5", "-i", "0.1", "-W", "1", "198.51.100.10"
     )
     assert code == 0, output
-    assert forwarded(cluster.active()) > 150  # The same frames do pass where the lease is.
+    assert forwarded(cluster.active()) > 150  # The same frames pass on the holder.
     # hafwd sees that its tables are gone and loads them again.
     wait_for(
         "the policy is back",

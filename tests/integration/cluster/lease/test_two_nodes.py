@@ -121,7 +121,7 @@ def test_power_cut_freeze_and_a_cut_of_everything(pair):
     [first] = pair.active()
     other = NODES[1 - NODES.index(first)]
 
-    pair.kill(first)  # And silent at once: a power cut.
+    pair.kill(first)  # Killing and disconnecting it simulates a power cut.
     pair.cut(first)
     pair.wait_active(other)
     pair.cut(first, heal=True)
@@ -135,7 +135,7 @@ def test_power_cut_freeze_and_a_cut_of_everything(pair):
     pair.stays(first, 500)
 
     pair.cut(first)
-    pair.wait_active(*NODES)  # What is not promised without a witness.
+    pair.wait_active(*NODES)  # Without a witness, split brain is possible.
     pair.cut(first, heal=True)
     wait_for("one gives way", lambda: len(pair.active()) == 1, 2)
     [higher] = pair.active()

@@ -110,7 +110,7 @@ class Bed:
 
 @pytest.fixture
 def bed(tmp_path):
-    # Socket paths have 107 bytes: pytest's folders are too deep for some.
+    # Socket paths are limited to 107 bytes, and some of pytest's directories are too deep.
     made = Bed(tmp_path, f"hafw-t-lease-n{os.getpid()}", f"hafw-t-lease-p{os.getpid()}")
     for folder in ("run", "lib", "etc/wit", "etc/gw1", "bpf"):
         (tmp_path / folder).mkdir(parents=True)
@@ -335,14 +335,14 @@ def test_what_strangers_send_is_counted_logged_once_and_changes_nothing(daemon):
         daemon.send(Codec(foreign, cluster_id=cluster_id + 1, node_id=1).seal(envelope))
         key = derive_key(bytes(32), cluster_id=cluster_id)
         daemon.send(Codec(key, cluster_id=cluster_id, node_id=1).seal(envelope))
-        daemon.counter("bad_tag", 2 * number + 2)  # A socket's buffer does not hold them all.
+        daemon.counter("bad_tag", 2 * number + 2)  # The socket buffer cannot hold them all.
     for reason in ("truncated", "bad_magic", "wrong_version", "oversize", "wrong_cluster"):
         assert daemon.counter(reason, 20) == 20, reason
     assert daemon.counter("bad_tag", 40) == 40
     newer = HEARTBEAT_VERSION_DIFFERS(peer="gw1", newer=True, version=7, own_version=2)
     assert newer in daemon.status().conditions
 
-    # Now with the key: a node of no cluster, this node's own id, and an old session of gw1.
+    # Now use the right key, as an unknown node, as this node, and as an old session of gw1.
     for sender, session in ((33, 5), (9, 6)):
         as_other = Codec(derive_key(KEY, cluster_id=cluster_id), cluster_id=cluster_id,
                          node_id=sender)  # fmt: skip
@@ -352,7 +352,7 @@ def test_what_strangers_send_is_counted_logged_once_and_changes_nothing(daemon):
     assert "duplicate_node" in codes(daemon.status())
     daemon.prove()
     daemon.send(replay := daemon.envelope(heard=[]))
-    for _ in range(300):  # More than are told apart by their bytes alone.
+    for _ in range(300):  # More than the duplicate filter remembers by content.
         daemon.send(daemon.envelope(heard=[]))
     daemon.counter("unproven")
     daemon.send(replay)
@@ -393,7 +393,7 @@ def test_two_machines_with_one_id_have_an_alarm_each(bed):
     both = [Daemon(bed), Daemon(twin_bed)]
     try:
         for daemon in both:
-            daemon.peer.close()  # The port is the twin's.
+            daemon.peer.close()  # The twin needs the port.
         for daemon in both:
             daemon.wait_socket()
             assert daemon.counter("own_id_heard", 5) >= 5
@@ -457,7 +457,7 @@ def test_state_that_is_removed_under_it_is_there_for_the_next_start(daemon):
     was = {name: (folder / name).read_bytes() for name in ("era", "voters")}
     shutil.rmtree(folder)
     patience = IdleTimeout(10)
-    while not (folder / "era").exists():  # Written last.
+    while not (folder / "era").exists():  # This file is written last.
         assert not patience.is_over, daemon.log_file.read_text()
         time.sleep(0.01)
     assert {name: (folder / name).read_bytes() for name in was} == was
@@ -470,7 +470,7 @@ def test_local_nonsense_is_counted(daemon):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as other:
         other.sendto(b"\xc1 nonsense", str(daemon.bed.root / "run/wit/leased.sock"))
         other.sendto(encode(StatusRequest()), str(daemon.bed.root / "run/wit/leased.sock"))
-        too_deep = b"\x82\xa1x" + b"\x91" * 5000 + b"\xc0"  # It cannot even be skipped.
+        too_deep = b"\x82\xa1x" + b"\x91" * 5000 + b"\xc0"  # Too deeply nested to skip.
         other.sendto(too_deep, str(daemon.bed.root / "run/wit/leased.sock"))
         for wait_s in (float("inf"), float("nan"), 1e300):
             request = MoveRequest(group=1, target_id=1, wait_s=wait_s)

@@ -70,7 +70,7 @@ def leased(net):
 
 
 LINKWATCH_S = 1.1
-"""The kernel tells of new devices up to a second late (net/core/link_watch.c)."""
+"""The kernel reports new interfaces up to a second late (net/core/link_watch.c)."""
 
 
 def take_down(net):
@@ -149,7 +149,7 @@ def test_beacon_wakes_a_gateway_only_while_a_gate_waits_for_it(net, monkeypatch,
             try:
                 settled = time.monotonic() + LINKWATCH_S
                 while time.monotonic() < settled:
-                    leased._iterate(collector)  # What is there at a start is taken.
+                    leased._iterate(collector)  # Consume the events from startup.
                 with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as syncd:
                     for _ in range(3):
                         deadline_ns = leased._core.deadline(now_ns=now_boottime_ns())

@@ -15,9 +15,9 @@ from tests.support.running import Running
 
 pytestmark = [pytest.mark.integration, pytest.mark.alone]
 CPU = str(min(os.sched_getaffinity(0)))
-"""Not that of the lease loop."""
+"""A CPU that the lease loop does not use."""
 HELD_S = 1.3
-"""The gate's programs are looked at once a second."""
+"""Longer than the one-second interval at which the gate's programs are checked."""
 
 
 def hold_the_lock(bridges):

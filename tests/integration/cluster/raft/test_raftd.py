@@ -164,7 +164,7 @@ def test_without_a_quorum_it_is_read_only_and_says_so(world):
     reply = gw1.propose(move(epoch(world)))
     refused = "there is no Raft leader: everything is read-only"
     assert reply == ProposeReply(False, refused, again=True)
-    # Not even after a restart: what it had agreed to is on its disk.
+    # This also holds after a restart, because the agreed entries are on its disk.
     gw1.stop(signal.SIGKILL)
     gw1.start()
     wait_for("it reads its journal", lambda: gw1.status() is not None and has(gw1, command))
@@ -223,7 +223,7 @@ def test_a_removed_folder_is_an_alarm_and_what_it_says_mends_it(world):
     shutil.rmtree(gw2.folder)
     command = record(world, world["gw1"])
     wait_for("gw2 goes on in memory", lambda: has(gw2, command))
-    time.sleep(1.5)  # It would have written by now that this is committed.
+    time.sleep(1.5)  # Long enough for it to have tried to record the commit.
     [alarm] = gw2.must().conditions
     assert (alarm.code, alarm.fields["directory"]) == ("raft_journal_removed", str(gw2.folder))
     gw2.stop()
@@ -341,7 +341,7 @@ def test_a_recording_is_worth_nothing_after_a_start_and_forgeries_are_logged_onc
             peer.socket.sendto(datagram, ("203.0.113.1", 7413))
     wait_for("all are counted", lambda: [gw1.counter(name) for name in (
         "wrong_cluster", "wrong_size")] == [20, 20])  # fmt: skip
-    # A copy of what was heard is not even opened, so only those before the first count.
+    # Duplicates are dropped unopened, so only forgeries that precede the original count.
     wait_for("and the forged", lambda: gw1.counter("bad_tag") > 0)
     assert gw1.counter("unproven_session") > strangers
     assert gw1.counter("forged_command") == 0

@@ -222,7 +222,7 @@ def nfacctd(site, directory):
         wait_20s("nfacctd", lambda: inside(site.gateway, "ss", "-Hlnu", "sport", "4740"))
         yield lambda: list(map(json.loads, (directory / "sums.json").read_text().split("\n")[:-1]))
     finally:
-        os.killpg(process.pid, signal.SIGKILL)  # Its plugin is a process of its own.
+        os.killpg(process.pid, signal.SIGKILL)  # Its plugin is a separate process.
         process.wait(60)
 
 
@@ -309,7 +309,7 @@ def test_logs_filters_interim_records_and_a_dead_collector(site, tmp_path):
             record = first_record(collector)
             assert [record[n] for n in (3, 136, 335)] == [b"\1", b"\3", b"rest"]
             assert [str(ip_address(record[n])) for n in (281, 282)] == [VIP_WAN[6], SERVER[6]]
-            exchange(site, 6, 11)  # Goes on beyond the stop.
+            exchange(site, 6, 11)  # This flow outlives the stop.
     sums = Counter()
     for one in lines(tmp_path):
         sums += {(one["dport"], key): one[key] for key in ("packets", "flows")}

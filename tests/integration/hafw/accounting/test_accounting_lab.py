@@ -98,7 +98,7 @@ def test_through_a_move_and_a_power_cut(lab_alone, tmp_path):
         well("group", "move", "main", "gw2", "--yes")
         until(moved + stale, "gw2", owned_by(2))
         talk(moved + stale)
-        for flow in stale:  # Whatever ends an entry of a BACKUP, the flow goes on.
+        for flow in stale:  # The end of an entry on a BACKUP does not end the flow.
             with call_in("hafw-gw1", RequestSocket) as kernel:
                 kernel.execute([build_update(flow.key, timeout_s=0)])
             flow.entry("gw1")

@@ -160,7 +160,7 @@ def loaded(site):
     made.orders = result.classifiers
     made.order(made.orders)
     for family in FAMILIES:
-        assert site.ping(site.client, family, SERVER[family], 10)  # Neighbours are known.
+        assert site.ping(site.client, family, SERVER[family], 10)  # Resolve neighbours.
     yield made
     made.kill()
 

@@ -119,7 +119,7 @@ def test_flows_are_listed_and_ended_from_the_other_gateway(connect):
             assert (heard, process.wait()) == (["NEW", "DESTROY"], 0)
 
     assert table("conntrack", "flush", "--yes", *ON_GW2)[0]["ended"] >= 2
-    time.sleep(FLUSH_RECHECK_S)  # So long it could be undone.
+    time.sleep(FLUSH_RECHECK_S)  # The flush guard could undo it within this time.
     assert (passes(six, 0.3), passes(unreplicated, 0.3), passes(own)) == (False, False, True)
     assert well("conntrack", "count", "-p", "tcp", "--any-nat") == "0\n"
 
@@ -145,7 +145,7 @@ def test_a_new_policy_ends_what_it_refuses(lab, connect, tmp_path):
 
 @pytest.mark.long
 def test_150_000_flows_end_and_no_event_is_lost(lab):
-    for part in range(2, 7):  # The first ones have addresses of gateways.
+    for part in range(2, 7):  # The lower parts include gateways' addresses.
         with entered("hafw-gw1"), RequestSocket() as kernel:
             flows = mixed(30_000, first=part * 30_000)
             assert not any(kernel.execute([build_create(entry) for entry in flows]))

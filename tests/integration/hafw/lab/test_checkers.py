@@ -36,7 +36,7 @@ while time.monotonic() - begun < 0.2:
 print((time.monotonic() - begun) * 1e3)
 """
 LOOK_S = 0.35
-"""Long enough for three looks at the devices."""
+"""Long enough for three checks of the interfaces."""
 
 
 @pytest.fixture(scope="module")
@@ -205,7 +205,7 @@ def test_a_wiped_node_is_shut_and_followed_when_it_returns(nodes, judge):
     assert back_ns is not None, "the new page of gw1 was not found"
 
 
-# ---- judge (b) --------------------------------------------------------------------------------
+# ---- the frame checker --------------------------------------------------------------------------
 
 FRAMES_PREFIX = f"hafw-t-drill-{os.getpid()}"
 VIRTUAL_MAC = "00:00:5e:00:01:07"

@@ -17,9 +17,9 @@ from hafw.lab.namespaces import call_in, namespace_of
 pytestmark = [pytest.mark.integration, pytest.mark.timed]
 HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 ALL_WAIT_S = 180
-"""What the drills may take after set-up."""
+"""The timeout for all drills, not counting setup."""
 CLASSIC = ("power-cut", "freeze", "kill", "there-and-back")
-"""The others are rows of `test_failures.py`."""
+"""The drills tested here. The others are rows of `test_failures.py`."""
 
 
 @pytest.fixture(scope="module")

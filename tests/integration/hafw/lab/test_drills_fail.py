@@ -18,7 +18,7 @@ from hafw.lab.timeouts import IdleTimeout
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.usefixtures("lab_alone")]
 HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 WAIT_S = 600
-"""A busy machine may take most of the patience of each step."""
+"""On a busy machine, each step may use most of its timeout."""
 NAMESPACES = ("hafw-sw", "hafw-gw1", "hafw-gw2", "hafw-wit", "hafw-client", "hafw-server")
 
 

@@ -101,7 +101,7 @@ def test_silence_drops_both_ways_and_heal_restores(lab, name, cast):
     lab.silence("gw1")
     for source, target, device in ways:
         assert not crosses(source, target, device, ethertype, mac(target, device), ABSENCE_S)
-    # Everybody else goes on.
+    # The other nodes are not affected.
     assert crosses("client", "gw2", "lan0", ethertype, mac("gw2", "lan0"), ARRIVAL_S)
     lab.heal("gw1")
     for source, target, device in ways:

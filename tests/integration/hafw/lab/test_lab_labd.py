@@ -145,7 +145,7 @@ def test_sigterm_ends_all_even_the_deaf_and_the_stopped(stand_in):
 def test_sigterm_is_passed_on(stand_in):
     trap = "trap 'touch $0.bye; exit 0' TERM\ntouch $0.ready"
     told = stand_in(f"{trap}\nwhile :; do sleep 0.05; done")
-    # Far beyond what `stop` waits: who is killed at the bound, or waited for, fails the test.
+    # This is far longer than `stop` waits, so the test fails if labd waits for the timeout.
     told.run("gw1", stop_wait_s=600)
     wait_for("started", told.starts)
     wait_for("the trap is set", told.script.with_name("hafwd.ready").exists)
@@ -170,7 +170,7 @@ def test_missing_script_is_named(monkeypatch, tmp_path):
         Lab().up()
 
 
-# ---- the real one -------------------------------------------------------------------------------
+# ---- the real hafwd -----------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")

@@ -99,7 +99,7 @@ def test_down_leaves_nothing_and_ends_what_runs_inside(before):
     assert lab.down() is True
     assert footprint() == before
     for runner in runners:
-        # One that had not yet arrived fails to enter; none goes on.
+        # A process that has not entered the namespace yet fails to enter, so none survives.
         assert runner.wait(10) != 0
     assert lab.down() is False
 
@@ -197,7 +197,7 @@ def test_a_third_gateway(before, tmp_path):
     config.write_text(text.replace("  wit:\n", third))
     told = hafwctl("lab", "up", "--bare", "--config", str(config))
     assert told.returncode == 0, told.stderr
-    # What is not named is the running lab: no --config for the rest of its life.
+    # Later commands need no --config, because they default to the running lab.
     status = json.loads(hafwctl("lab", "status", "--json").stdout)
     assert set(status["hosts"]) == {"gw1", "gw2", "gw3", "wit", "client", "server"}
     assert "gw3-sync1" in status["bridges"]["sync1"]

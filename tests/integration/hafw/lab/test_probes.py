@@ -143,7 +143,7 @@ def test_a_cut_is_an_outage_of_its_length_and_no_flow_is_lost(probes, tmp_path):
     healed_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
     time.sleep(0.05)
     middle = probes.snapshot()
-    probes.exchange()  # After it: an answer that came before would not be a new one.
+    probes.exchange()  # After the snapshot, so that the answers count as new.
     after = wait_for(
         probes, "flows alive", lambda now: not any(reasons(probes, middle, now).values())
     )
@@ -199,7 +199,7 @@ def test_a_peer_that_is_not_the_vip_is_wrong(cable):
     finally:
         probe_set.close()
     wrong = {probe.name for probe in probe_set.probes if snapshot.flows[probe.spec.flow].wrong}
-    # ICMP is answered by a kernel, which asks nobody.
+    # ICMP is missing because the kernel answers it without checking the peer.
     assert wrong == {"snat udp", "snat tcp-echo", "snat tcp-idle", "snat tcp-up", "snat tcp-down"}
     whys = " ".join(flow.wrong_why for flow in snapshot.flows.values())
     assert "the peer is seen as 192.0.2.10, not" in whys

@@ -111,7 +111,7 @@ def test_a_flow_shows_in_top_and_in_the_counter_of_its_rule(lab):
         row = r"[\d.]+k +\d+ +\S+  gw. ESTABLISHED tcp 192.0.2.10:\d+ to 198.51.100.10:7777"
         read_until(ours, row, lambda: near.send(bytes(100)))
         os.write(ours, b"q")
-        read_until(ours, r"\[\?1049l")  # It gives the screen back.
+        read_until(ours, r"\[\?1049l")  # It leaves the alternate screen.
         assert top.wait(20) == 0
     counted = r'hafw_rule_packets_total.*rule="mapped"} [1-9]'
     wait_for("it is counted", lambda: re.search(counted, get(f"2001:db8:1::{active[-1]}")))
@@ -180,7 +180,7 @@ def test_watch_tells_of_a_move_and_its_reason(lab):
 def test_hafwd_mends_what_no_event_tells_of(lab):
     key = "net/netfilter/nf_conntrack_tcp_loose"
     with entered("hafw-gw1"):
-        for _ in range(2):  # Once might be the look of each minute.
+        for _ in range(2):  # One repair could come from the check that runs each minute.
             sysctl.write(key, "1")
             wait_for("TCP is strict again", lambda: sysctl.read(key) == "0")
 

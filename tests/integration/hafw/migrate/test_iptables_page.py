@@ -158,7 +158,7 @@ MATCHES = {
     "state": only(answer=True),
     "tcp": [(n == 81, {"protocol": 6, "port": n}) for n in (81, 80)],
 }
-"""Packets in their order, each with whether it matches."""
+"""For each match: the packets to send in order, each with whether it should match."""
 TARGETS = {
     "DROP": lambda seen: not seen,
     "CLASSIFY": "meta priority 1:10",
@@ -188,7 +188,7 @@ TARGETS = {
     "TCPOPTSTRIP": lambda seen: seen[0].text[20:24] == b"\1\1\1\1",
     "TEE": lambda seen: {s.packet.place for s in seen} == {"lan", "wan"},
 }
-"""What tells that a SYN was touched: what comes of it, or a condition in a later chain."""
+"""For each target: how to detect its effect on a SYN, by the result or in a later chain."""
 FAMILIES = {
     **dict.fromkeys(("-f", "icmp", "ipv4options", "osf", "realm", "ttl", "TTL"), (4,)),
     **dict.fromkeys(
@@ -278,7 +278,7 @@ def by_import(name, rule, folder):
         (folder / file).write_text(text)
     made = import_policy([folder / file for file in texts], CLUSTER, devices={}, addresses={})
     for file, text in made.files.items():
-        # Behind conntrack's reassembly iptables has not seen a fragment, either.
+        # iptables does not see fragments after conntrack's reassembly either.
         (folder / file).write_text(text.replace("priority -300", "priority -450"))
     return not any(note.outcome in ("left out", "more open") for note in made.notes)
 
@@ -480,7 +480,7 @@ def assert_dns_alone_is_queued(router, number):
     with entered(router.space):
         queue = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER)
     with queue:
-        # nfnetlink_queue.h: bind, and tell of packets without their content.
+        # nfnetlink_queue.h: bind, and report packets without their content.
         bind = attribute(1, b"\1\0\0\0") + attribute(2, bytes(4) + b"\1")
         queue.send(message(0x302, 1, struct.pack("!xxH", number) + bind))
         for family, port in product((4, 6), (80, 53)):

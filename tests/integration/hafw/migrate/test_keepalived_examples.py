@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
 ADDRESSES = {"eth0": "192.0.2.1/24", "eth1": "198.51.100.1/24", "eth2": "10.99.0.1/29"}
 READ_S_MAX = 20.0
-"""conntrackd reads its file at once, or ends; the machine may be busy."""
+"""conntrackd reads its file or exits at once, but the machine may be busy."""
 
 
 @pytest.fixture

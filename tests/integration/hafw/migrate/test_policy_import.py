@@ -117,7 +117,7 @@ KINDS = {
         ("docker", "172.17.0.2", FAR, 6, 80): ("wan", PUBLIC),
     },
 }
-"""Rulesets, and what each is about: packets and the beginning of their fate."""
+"""For each ruleset: its characteristic packets, and a prefix of each expected outcome."""
 YAML_ALONE = {"home-server", "lan-behind-nat", "vlans", "dmz", "open-gateway", "hairpin"}
 
 

@@ -153,7 +153,7 @@ def lab(lab_alone, tmp_path_factory):
 
 def tunnel(lab):
     """Create the remote site as a host on the WAN, behind the other end of the tunnel."""
-    remove_namespaces((FAR,))  # Of a run that was interrupted.
+    remove_namespaces((FAR,))  # Left over from an interrupted run.
     create_namespace(FAR)
     ip(
         "hafw-sw",
@@ -168,7 +168,7 @@ def tunnel(lab):
             make.format(*ends),
             "addr add 10.66.0.1/24 dev vpn0",
             "addr add fd66::1/64 dev vpn0 nodad",
-            # The same MAC at both ends of the pair: the far site need not ask anew.
+            # Both gateways use the same MAC, so the remote site need not resolve it again.
             "link set vpn0 address 02:66:00:00:00:01 mtu 1400 up",
         )
     ip(
@@ -196,7 +196,7 @@ PASSIVE = {
     4: b"227 Entering Passive Mode (192,0,2,10,78,32)\r\n",
     6: b"229 Entering Extended Passive Mode (|||20000|)\r\n",
 }
-"""An FTP server names the port 20000, which no rule lets in."""
+"""An FTP server's reply that announces port 20000, which no rule admits."""
 
 
 def ask_for_data(stack, family):
@@ -206,7 +206,7 @@ def ask_for_data(stack, family):
     begin, end = (FAR, FAR_HOST[family]), (CLIENT, LAN_HOST[family])
     made = stack.enter_context(stream("FTP", family, begin, end, (end[1], 21), 21))
     for one, other, line in (
-        # nf_conntrack_ftp.c, find_nl_seq: it reads a line that follows another one.
+        # The helper reads only a line that follows another (find_nl_seq in nf_conntrack_ftp.c).
         (made.far, made.near, b"220 ready\r\n"),
         (made.near, made.far, b"PASV\r\n" if family == 4 else b"EPSV\r\n"),
         (made.far, made.near, PASSIVE[family]),
@@ -286,8 +286,10 @@ table inet stubborn {
   }
 }
 """
-"""A peer behind a router that lets in answers alone. It begins no handshake (message type 1),
-however dead its session is."""
+"""Rules for a peer behind a router that admits only replies.
+
+The peer never starts a handshake (message type 1), even if its session is dead.
+"""
 
 
 def answers(space, device):

@@ -296,7 +296,7 @@ class TestWithAWitness:
             cluster.lab.power_off(node)
         deaf = "chain c { type filter hook input priority 0; udp dport 7413 drop; };"
         assert cluster.run("wit", "nft", f"add table ip no_raft {{ {deaf} }}") == (0, "")
-        shutil.rmtree(cluster.lab.paths("gw1").lib / "policy")  # As a new member has it.
+        shutil.rmtree(cluster.lab.paths("gw1").lib / "policy")  # Like a new member.
         for node in ("gw2", "wit"):
             cluster.lab.start(node)
         assert cluster.has(cluster.active()) == "cold"
@@ -479,7 +479,7 @@ class TestKills:
             allowed = {new}
         elif "nothing was changed" in said or "previous policy is in force" in said:
             allowed = {old}
-        time.sleep(1)  # hafwd looks at Raft once a second.
+        time.sleep(1)  # hafwd polls Raft once a second.
         wait_for(f"{allowed}: {said}", lambda: any(map(cluster.all_have, allowed)))
         wait_for("its end", lambda: not self.workers(cluster))
         assert (cluster.holders(), cluster.epoch(active)) == ([active], epoch)
@@ -541,5 +541,5 @@ def test_beside_the_first_release(lab_alone, tmp_path):
             assert cluster.has(node) == node
         assert "apply it on each" in said[0]
         assert cluster.all_have("gw2")
-        lab.power_off("gw1")  # Now Raft takes the witness.
+        lab.power_off("gw1")  # Now Raft needs the witness for a majority.
         assert "Generation 2 is" in cluster.type("gw2", f"policy apply {cluster.file('last')}")

@@ -31,7 +31,7 @@ def world(monkeypatch):
         yield one
 
 
-# ---- life ---------------------------------------------------------------------------------------
+# ---- start and stop -----------------------------------------------------------------------------
 
 
 def test_start_prepares_loads_forwards_and_starts_both(world):
@@ -185,7 +185,7 @@ def alive(pid):
 def test_a_removed_run_folder_leaves_one_generation_of_daemons(world, hafwd_dies):
     first = world.start()
     old = world.pids()
-    if hafwd_dies:  # Before it can do anything about it.
+    if hafwd_dies:  # Kill it before it can react.
         first.send_signal(signal.SIGSTOP)
     shutil.rmtree(world.paths.run)
     if hafwd_dies:
@@ -205,7 +205,7 @@ def test_a_removed_run_folder_leaves_one_generation_of_daemons(world, hafwd_dies
 def test_a_child_whose_file_is_removed_is_started_again_and_no_other(world, name):
     world.start()
     leased, syncd = world.pids()
-    time.sleep(2.5)  # Two looks: its files are known.
+    time.sleep(2.5)  # After two polls, hafwd knows the child's files.
     (world.paths.run / name).unlink()
     wait_for("another syncd runs", lambda: world.pid("syncd") not in (None, syncd))
     assert world.pids()[0] == leased
@@ -291,7 +291,7 @@ def test_a_gateway_is_shut_before_a_file_is_read(world):
     give_keys(world, ["lease.key", "sync.key"])
     (world.stubs / "forwarding").write_text("1")
     world.config.unlink()
-    os.mkfifo(world.config)  # Whoever opens it waits.
+    os.mkfifo(world.config)  # Opening the FIFO blocks.
     world.start()
     wait_for("it is shut", lambda: (world.stubs / "forwarding").read_text() == "0")
 
@@ -422,7 +422,7 @@ def test_status_tells_the_truth_when_hafwd_is_down_or_hangs(world):
     states = {row["daemon"]: row["state"] for row in document["daemons"]}
     assert states == {"hafwd": "down", "leased": "up", "syncd": "down", "raftd": "up"}
     assert document["nodes"][0]["assembled_by"] == "hafwctl"
-    # The stand-ins loaded nothing into the kernel, whatever the record says.
+    # The stubs loaded nothing into the kernel, whatever the record says.
     assert document["policy"][0]["state"] == "gone"
     assert any("tables are gone" in row["problem"] for row in document["problems"])
     assert document["sync"] == []

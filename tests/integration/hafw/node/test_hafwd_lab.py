@@ -97,7 +97,7 @@ def test_timers_reckon_with_what_the_nodes_measure(cluster):
         assert 0 < row["rtt_min_ms"] <= row["rtt_p50_ms"] <= row["rtt_p99_ms"], row
     fastest = {(r["node"], r["peer"]): r["rtt_min_ms"] for r in told["round_trips"]
                if r["path"] == "fastest"}  # fmt: skip
-    # Gateways and a witness: of gw1 and gw2, whoever is slower to the witness or to the other.
+    # The round trip is at least that of the slower gateway to its nearest other voter.
     assert told["round_trip_ms"] >= max(
         min(fastest[node, other] for other in ("wit", peer))
         for node, peer in (("gw1", "gw2"), ("gw2", "gw1"))
@@ -123,7 +123,7 @@ def test_a_stopped_witness_is_the_last_loss_that_is_survived(cluster):
         backup: f"no quorum: {active} of 3 voters would vote",
     }
     wait_for("the witness is heard again", lambda: _hears(active, "wit"))
-    # It was held for some 0.1 s or more: the histogram has it, and nobody else's loop has.
+    # The loop was delayed by about 0.1 s or more, which only this node's histogram shows.
     [lease] = rows(status(), "lease", node="wit")
     late = [row for row in rows(status(), "loop", node="wit") if row["late_up_to_ms"] > 50]
     assert sum(row["count"] for row in late) >= 1
@@ -315,7 +315,7 @@ def test_raft_may_die_on_every_node_and_no_lease_notices(cluster):
         assert cluster.announces(active), "the gate was shut for a moment"
         time.sleep(0.001)
     assert (cluster.active(), cluster.epoch(active)) == (active, epoch)
-    cluster.lab.wait_ready(20)  # A Raft leader on every node among it.
+    cluster.lab.wait_ready(20)  # This includes a Raft leader on every node.
     assert all(cluster.lab.pids(node)["raftd"] != pids[node] for node in nodes)
     assert {row["moves"] for row in rows(status(), "raft")} == moves, "the history is kept"
     (group,) = rows(status(), "groups", node=active)

@@ -29,7 +29,7 @@ def test_without_a_policy_leased_is_not_started_until_one_loads(world):
     leased = world.daemons()["leased"]
     assert leased["state"] == "down"
     assert "no policy is in force" in leased["reason"]
-    # The file is mended: no command is needed.
+    # Fixing the file is enough; no command is needed.
     (world.stubs / "policy.error").unlink()
     world.policy_file.write_text("two\n")
     world.pids()
@@ -147,7 +147,7 @@ def test_other_peoples_chains_are_noted_and_those_that_drop_alarm(world):
     first.kill()
     _, said = first.communicate(timeout=90)
     assert said.count("foreign_chains_found") == 1
-    # The next hafwd loads nothing, and looks all the same.
+    # The next hafwd loads nothing, but still checks for foreign chains.
     (world.stubs / "policy.foreign").write_text("ip mine NOTE\n")
     world.start()
     wait_for("a note", lambda: [row["note"] for row in world.status()["notes"]])
@@ -178,7 +178,7 @@ def test_what_set_up_cannot_mend_is_told_and_left_alone(world):
     pids = world.pids()
     (world.stubs / "down").touch()
     wait_for("the alarm", lambda: "segment lan: lan0 is down" in world.alarms())
-    time.sleep(2.5)  # Two looks.
+    time.sleep(2.5)  # Wait for two polls.
     assert world.runs().count("setup") == 1
     assert world.pids() == pids
     (world.stubs / "down").unlink()

@@ -122,7 +122,7 @@ def test_in_maintenance_a_node_takes_nothing_even_if_it_is_alone(cluster):
     takeovers = cluster.leased(backup).counters.get("takeovers", 0)
     cluster.lab.silence(active)
     wait_for("nobody is ACTIVE", lambda: cluster.holders() == [])
-    for _ in range(20):  # Twenty leases and more: even despair does not make it claim.
+    for _ in range(20):  # It does not claim the group even after twenty leases.
         assert cluster.leased(backup).counters.get("takeovers", 0) == takeovers
         assert cluster.holders() == []
         wait_for("a lease", _later(0.15))

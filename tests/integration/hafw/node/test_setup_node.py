@@ -73,7 +73,7 @@ def cli(net, *words, command=()):
     return done.returncode, done.stdout, done.stderr
 
 
-# ---- once and again ----------------------------------------------------------------------------
+# ---- repeated setup ----------------------------------------------------------------------------
 
 
 def test_what_no_event_tells_of_leaves_a_sign(node):
@@ -168,7 +168,7 @@ def test_forwarding_is_put_right_for_a_single_device_too(net, family):
         sysctl.disable_forwarding()
         sysctl.write(key, "1")
         off = sysctl.disable_forwarding()
-        # net/ipv6/ip6_output.c asks the machine's switch alone.
+        # net/ipv6/ip6_output.c checks only the global setting.
         assert off == ([typed] if family == "ipv4" else [])
 
 
@@ -366,7 +366,7 @@ def test_another_group_index_changes_the_programs_of_the_device(node, tmp_path):
     renumbered = changed({"main": main}, tmp_path)
     prepare_node(renumbered, "gw1")
     assert check_node(renumbered, "gw1") == []
-    with Renewal(node.paths("gw1")):  # Opens index 3, which nothing listens to any more.
+    with Renewal(node.paths("gw1")):  # Opens index 3, which no program reads any more.
         assert not node.ping(VIP4)
 
 

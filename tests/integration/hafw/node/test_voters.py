@@ -101,7 +101,7 @@ def test_a_broken_witness_is_replaced(cluster):
         assert "wit is unreachable" in refusal(
             "cluster", "voters", "--node", active, "--add", "wit"
         )
-        shutil.rmtree(paths.lib)  # Another machine, installed anew.
+        shutil.rmtree(paths.lib)  # Simulate a freshly installed replacement.
         cluster.lab.start("wit")
         wait_for(
             "the new witness is heard",

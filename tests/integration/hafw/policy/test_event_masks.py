@@ -201,7 +201,7 @@ def test_what_is_refused_or_not_answered_says_nothing(site, ear, family):
     waiting.setblocking(False)
     with suppress(BlockingIOError):  # Nobody has this address.
         waiting.connect((SERVER[family][:-2] + ("77" if family == 4 else "::77")[-2:], 80))
-    _flush(site)  # The end of both, too.
+    _flush(site)  # Deleting both entries sends no event either.
     assert ear.take() == []
     with _no_masks(site), pytest.raises(ConnectionRefusedError):
         site.connect(site.client, family, SERVER[family], 5999)
@@ -339,7 +339,7 @@ def test_a_helper_still_expects_and_its_data_connection_is_masked(site, ear):
     control, server = _stream_to_21(site)
     assert ear.until("ESTABLISHED") == ["ESTABLISHED"]
     data = site.listen(site.client, 4, 5005, CLIENT[4])
-    control.sendall(b"NOOP\r\n")  # The helper reads from the end of a line on.
+    control.sendall(b"NOOP\r\n")  # The helper starts parsing after the end of a line.
     server.recv(100)
     high, low = divmod(5005, 256)
     control.sendall(f"PORT {CLIENT[4].replace('.', ',')},{high},{low}\r\n".encode())

@@ -70,7 +70,7 @@ def test_overlaps_timeouts_and_holes(family, low, monkeypatch):
             first = low + max(0, rng.randrange(-3, SIZE))
             last = min(first + rng.choice((0, 1, 5, 20)), low + SIZE - 1)
             until = rng.choice((DELETED, DELETED, NOW + HOUR, NOW + 2 * HOUR, FOREVER))
-            clock = NOW + rng.randint(-50, 50)  # Of any gateway.
+            clock = NOW + rng.randint(-50, 50)  # The gateways' clocks differ.
             changes.append(
                 stamped_update(spans, spans_of([(first, last)], family, (clock, until)))
             )

@@ -147,7 +147,7 @@ def raw(flows, family, protocol, case):
     near = flows.socket(host, family, socket.SOCK_RAW, source, protocol=protocol)
     near.sendto(echo_request(family, source, destination, 7, b"hafw"), (destination, 0))
     while not (got := far.recvfrom(200))[0].endswith(b"hafw"):
-        pass  # Neighbour discovery.
+        pass  # Skip neighbour discovery.
     assert got[1][0] == seen
     return got[0][-12:]
 
@@ -228,7 +228,7 @@ def test_an_uplink_that_is_down_keeps_its_flows_and_gets_no_new_ones(site, flows
 
 def test_a_tunnel_is_an_uplink_and_flows_of_others_go_on_when_it_is_added(site, hosts, flows):
     held = {family: flows.connect(TOUCHED["uplink"], family) for family in (4, 6)}
-    # Its own packets follow the default route, unless they have the mark of those inside.
+    # The tunnel's outer packets follow the default route, unless they inherit the inner mark.
     for host, ends in (("gw", "local wan.1 remote far.2"), ("server", "local far.2 remote wan.1")):
         mac = "address 02:00:00:00:00:07" if host == "server" else ""
         site.ip(hosts[host], f"link add vx0 up {mac} type vxlan id 7 dstport 7100 {at(ends, 4)}")

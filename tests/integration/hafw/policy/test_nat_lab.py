@@ -43,7 +43,7 @@ def nat_lab(folder, more="", without=frozenset()):
         batch(namespace_of(SWITCH), plug)
         hosts = {name: namespace_of(name) for name in ("client", "server")} | {"other": other}
         cluster = Running(lab)
-        # The ACTIVE one first: it would give way to a peer that has a default route.
+        # Set up the ACTIVE node first, or it would hand over to a peer that has a default route.
         furnish(hosts, map(namespace_of, (cluster.active(), cluster.backup())), "lan0")
         yield cluster, Flows(hosts, stack)
 

@@ -25,6 +25,6 @@ def test_a_host_that_may_reach_the_node_reaches_neither(site):
             site.listen(site.gateway, 4, port)
         assert [port for port in (22, 5009, 7412, 7413) if connects(LINK, port)] == [22]
         assert [port for port in (5009, 7412, 7413) if connects(OWN_LAN[4], port)] == [5009]
-        with _taken(site, 4, "lan") as gateway:  # The segment still stands in for cut links.
+        with _taken(site, 4, "lan") as gateway:  # The segment remains a fallback for cut links.
             assert connects(OWN_LAN[4], 7412, gateway)
             assert not connects(OWN_LAN[4], 7413, gateway)

@@ -74,7 +74,7 @@ def test_a_load_keeps_flows_and_state(site):
     text = site.nft("list table inet hafw_state")
     assert "203.0.113.66 timeout 1h expires" in text
     assert "2001:db8:66::6 timeout 1h expires" in text
-    assert text.count("@blocked4") == 1  # Its rules are written anew, not once more.
+    assert text.count("@blocked4") == 1  # Its rules are replaced, not duplicated.
 
 
 def test_addresses_in_the_state_table_are_blocked(site):
@@ -267,7 +267,7 @@ def test_sets_that_a_newer_nft_made_do_no_harm(site):
         assert verified.ok, verified.error
         assert not site.apply(f"{SMALL}rules: [{{{_match('{frobnicate: {x: 1}}', '1')}}}]\n").ok
     finally:
-        # Not by nft: where the test means something, that dies of it.
+        # Use netlink, because an affected version of nft would crash on this table.
         table = struct.pack("=BBH", 2, 0, 0) + attribute(1, b"f2b\0")
         with entered(site.gateway):
             send_batch(message(NFTABLES | 2, 1, table))
@@ -483,7 +483,7 @@ def test_the_worker_keeps_to_the_policy_cpu(site):
 
 def test_a_load_that_takes_too_long_is_given_up(site):
     before = site.digest()
-    # Twenty times what is read in that time on a fast machine, so it cannot come to the kernel.
+    # A fast machine needs twenty times the timeout to read this, so it never reaches the kernel.
     result = site.apply(many_rules(site.run_root, 10_000), timeout_s=0.2)
     assert (result.ok, result.error) == (False, "the policy worker took more than 0.2 s")
     assert site.digest() == before
@@ -518,7 +518,7 @@ def test_a_load_leaves_the_lease_cpu_alone(site):
     file = many_rules(site.run_root, 10_000)
     worst_ms = [_worst_tick_ms(site, file, online[-1])]
     while worst_ms[-1] >= 40 and len(worst_ms) < 3:
-        # Somebody else's work in the kernel may hold that CPU too; ours would do so every time.
+        # Retry, because other kernel work can delay that CPU too. Our load would do so every time.
         worst_ms.append(_worst_tick_ms(site, file, online[-1]))
     assert worst_ms[-1] < 40, worst_ms
 

@@ -92,7 +92,7 @@ def test_a_vip_does_not_say_that_a_port_is_closed(site, family):
         caller.settimeout(WAIT_S if answers else 0.5)
         with pytest.raises(ConnectionRefusedError if answers else TimeoutError):
             caller.connect((address, 6100))
-    # What listens answers, and may close with a reset.
+    # A listening service answers, and may close with a reset.
     listener = site.listen(site.gateway, family, 6101)
     stream = site.connect(site.server, family, VIP_WAN[family], 6101)
     accepted, _ = site.accept(listener)
@@ -151,7 +151,7 @@ def test_requests_to_anywhere_go_to_one_server(site, family):
     proxy = site.listen(site.gateway, family, 3128, VIP_LAN[family])
     site.connect(site.client, family, SERVER[family], 80)
     assert site.accept(proxy)[1] == CLIENT[family]
-    # The server's own questions leave, else they would come back to it.
+    # The server's own queries are not redirected, or they would come back to it.
     outer = site.socket(site.server, family, socket.SOCK_DGRAM, port=53)
     inner.sendto(b"up", (SERVER[family], 53))
     assert outer.recv(10) == b"up"

@@ -46,7 +46,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("afresh")]
 CLUSTER = load_cluster(LAB / "cluster.yaml")
 POLICIES = 24
 PACKETS = 80
-"""For each policy."""
+"""The number of packets for each policy."""
 WAIT_S = 10.0
 
 ROUTED = {"lan": {4: "10.7.0.5", 6: "2001:db8:77::5"}, "wan": {4: "198.18.0.9", 6: "2600::9"}}
@@ -214,7 +214,7 @@ LAST = [
     for came, to, family in product(SOURCES, [CLIENT, SERVER, VIP_LAN], (4, 6))
     if to is not SOURCES[came][0]
 ]
-"""Accepted by each policy, and sent last: when they are there, the others have been judged."""
+"""Packets that every policy accepts. They are sent last, so their arrival ends the wait."""
 
 
 def is_error(frame):
@@ -230,7 +230,7 @@ class Wires:
     """A sender of numbered packets that records where they arrive."""
 
     def __init__(self, site):
-        self._numbers = count(0, 2)  # A reset says the next one.
+        self._numbers = count(0, 2)  # Even numbers, because a reset carries the next one.
         self._hosts = {"lan": self._sniffer(site.client), "wan": self._sniffer(site.server)}
         with entered(site.gateway):
             self._node = [

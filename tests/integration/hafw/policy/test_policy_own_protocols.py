@@ -35,7 +35,7 @@ def test_hafws_own_packets_are_not_tracked_and_only_peers_are_heard(site, family
         friend.send(b"hb")
         with pytest.raises(ConnectionRefusedError):
             friend.recv(10)
-        # The other way round: an error about a packet that was not tracked comes in.
+        # In the other direction, an ICMP error about an untracked packet is accepted.
         listener = site.socket(site.gateway, family, socket.SOCK_DGRAM, own, 7410)
         friend.close()
         listener.connect((peer.split("/")[0], 7410))
@@ -74,7 +74,7 @@ def _taken(site, family, side):
 def test_a_peers_address_and_port_reach_no_service_of_the_node(site, family, side, sport):
     own = OWN_LAN if side == "lan" else {4: "198.51.100.1", 6: "2001:db8:2::1"}
     space = site.client if side == "lan" else site.server
-    # Where all gateways have an IPv4 address, replication stands in by IPv4 alone.
+    # If all gateways have an IPv4 address, replication falls back to the segment by IPv4 only.
     services = (22, 5009) if family == 4 else (22, 5009, 7412)
     for dport in services:
         site.listen(site.gateway, family, dport)

@@ -36,7 +36,7 @@ MARK = hafw_mark(1, 1, 1)
 FIN, SYN, RST, ACK = 0x01, 0x02, 0x04, 0x10
 ZONES = "zones: {lan: [lan], wan: [wan]}\n"
 AT_ONCE = {4: "", 6: " nodad"}
-"""An IPv6 address can be used once the kernel has got round to it, on `lo` too."""
+"""Flags that skip DAD. Without them, an IPv6 address is not usable at once, even on `lo`."""
 
 
 @both
@@ -130,7 +130,7 @@ def test_ftp_in_active_mode_goes_through_with_its_helper(site, family):
         "from pyftpdlib.handlers import FTPHandler\n"
         "from pyftpdlib.servers import FTPServer\n"
         "FTPHandler.authorizer = DummyAuthorizer()\n"
-        # It compares texts, and the kernel's helper writes IPv6 addresses in full.
+        # pyftpdlib compares addresses as text, and the helper writes IPv6 addresses in full.
         "FTPHandler.permit_foreign_addresses = True\n"
         f"FTPHandler.authorizer.add_anonymous({str(site.run_root)!r})\n"
         f"server = FTPServer(({SERVER[family]!r}, 21), FTPHandler)\n"
@@ -447,7 +447,7 @@ def test_in_a_handover_only_first_packets_wait(site, family):
     oneway = site.socket(site.client, family, socket.SOCK_DGRAM)
     oneway.sendto(b"a", (SERVER[family], 5006))
     assert server.recv(1) == b"a"
-    # What the gate's program does while accept is open and announce is not.
+    # Imitate the gate's program while the accept deadline is open and announce is closed.
     site.nft("add table inet t_gate")
     site.nft("add chain inet t_gate c { type filter hook prerouting priority -400 ; }")
     site.nft("add rule inet t_gate c iifname hv1-lan meta mark set 0x4841")

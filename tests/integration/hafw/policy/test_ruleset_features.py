@@ -168,7 +168,10 @@ FEATURES = {
         "lan.13 far.9 udp 7 > wan; lan.14 far.9 udp 7 > dropped",
     ),
 }
-"""A policy, and packets with the beginning of their fate. What is forwarded is answered, too."""
+"""For each feature: a policy, and packets with a prefix of each expected outcome.
+
+Every forwarded packet is also answered.
+"""
 
 
 def at(text, family):
@@ -260,7 +263,7 @@ def test_dhcp_and_multicast(own_router):
         *(("fe80::9", "ff02::1", port, "333300000001") for port in (547, 5353)),
     ):
         for place in ("wan", "lan"):
-            # A macvlan gets its copy later, so each packet is known by its port.
+            # A macvlan gets its copy later, so each packet is identified by its port.
             sent = Packet(place, source, to, 17, port, next(SOURCE_PORTS))
             seen = router.send(sent, bytes.fromhex(mac) + sent.frame()[6:])
             assert any(each.packet[4:] == sent[4:] for each in seen) == (place == "lan"), sent
@@ -306,7 +309,7 @@ NOT_SAYABLE = {
     "flow offload": (2, "nft: fast.nft", "replicas would not follow"),
     "host name": (1, accept("source: host.example"), "source"),
 }
-"""How many rulesets use it, a try, and words of the refusal."""
+"""For each unsupported feature: how many rulesets use it, an attempt, and the error text."""
 
 
 def test_what_cannot_be_said_is_refused(router):

@@ -24,7 +24,7 @@ SHOWN = ("Units", "dnsmasq", "radvd", "WireGuard", "strongSwan", "FRR", "NAT64",
 UNITS = f"{TARGET} dnsmasq radvd strongswan"
 FOLLOWERS = "pgrep -x 'dnsmasq|radvd|charon-systemd'"
 OUTAGE_S = 10
-"""Less than any of the tunnels needs to find out by itself that its peer is another."""
+"""Less time than any of the tunnels needs to detect by itself that its peer has changed."""
 SWANCTL = "/etc/swanctl/conf.d/partner.conf"
 LIBIPSEC = "/etc/strongswan.d/hafw.conf"
 ROUTER = """\
@@ -174,7 +174,8 @@ def the_guest_is_served(site):
         assert "192.0.2.254" in answer
     router = "ip -n guest -6 route show default | grep 'via fe80::200:5eff:fe00:101 .* ra'"
     client.wait(router, OUTAGE_S)
-    client.run("ip -n guest link set guest0 down; ip -n guest link set guest0 up")  # It forgets.
+    # Make the guest forget its router.
+    client.run("ip -n guest link set guest0 down; ip -n guest link set guest0 up")
     client.wait(f"{router}; ip netns exec guest ping -c1 -W1 2001:db8:2::10", 20)
 
 

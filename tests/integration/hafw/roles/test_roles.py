@@ -39,7 +39,7 @@ lease: {heartbeat_ms: 50, lease_ms: 400}
 damping: {losses: 0}
 """
 AT_ONCE_S = 2
-"""A lease, and a busy machine."""
+"""One lease, plus a margin for a busy machine."""
 
 
 class Site(Running):

@@ -53,7 +53,7 @@ def test_an_expectation_is_made_as_it_was_said(applier):
     made = applier.get_expectation(KEY)
     assert made is not None
     assert replace(made, timeout_s=300) == expectation()
-    applier.apply([CreateExpectation(expectation())])  # Once more is no error.
+    applier.apply([CreateExpectation(expectation())])  # A repeat is not an error.
     assert made.timeout_s >= 298
     longer = replace(expectation(), timeout_s=3000)
     applier.apply([RemoveExpectation(MASTER.key, KEY), CreateExpectation(longer)])
@@ -89,7 +89,7 @@ def test_a_child_has_its_master_or_is_a_flow_of_its_own(applier):
     applier.apply([Create(CHILD)])
     assert entry(applier, CHILD).master is None
     assert applier.counters["create_ENOENT"] == 1
-    # The sender's is an expected flow, ours is not: the update finds that out.
+    # The sender's entry is an expected flow and ours is not, which the update detects.
     applier.apply([Update(replace(CHILD, mark=CHILD.mark | 9))])
     assert applier.counters["updated_as_it_is"] == 1
     assert entry(applier, CHILD).mark == CHILD.mark | 9

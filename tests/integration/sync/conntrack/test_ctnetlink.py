@@ -104,7 +104,7 @@ def test_a_pristine_tcp_replica_is_liberal_and_has_learnt_nothing(space, request
     assert tree[4] == {1: {1: b"\x03", 2: b"\x07", 3: b"\x09", 4: b"\x0b\0", 5: b"\x0b\0"}}
     assert int.from_bytes(tree[7], "big") in (899, 900)
 
-    # Strict again, whatever state it has reached meanwhile.
+    # The entry becomes strict again, whatever state it has reached meanwhile.
     moved = build_update(entry.key, tcp=TcpState(4, 0, 0, 7, 9), tcp_flags_mask=0)
     assert requests.execute([moved, clear_liberal(entry.key)]) == [0, 0]
     assert kernel_tree(space, entry.key)[4] == {
@@ -138,7 +138,8 @@ def test_an_update_changes_what_it_says_and_nothing_else(space, requests):
     assert int(listed.facts["mark"]) == 0x22820007
     assert "ASSURED" in listed.words
     assert listed_tuple(listed.reply, TCP) == entry.reply
-    # Liberal stays; learnt, and octets under way, do not come by an update.
+    # An update keeps the liberal flag, and cannot set the flags for learned windows or
+    # unacknowledged data.
     info = kernel_tree(space, entry.key)[4][1]
     assert (info[4], info[5]) == (b"\xcf\0", b"\xcf\0")
 
@@ -147,7 +148,7 @@ def test_an_update_changes_what_it_says_and_nothing_else(space, requests):
 def test_a_masked_mark_is_set_not_flipped(space, requests, old):
     entry = entry_of(4, UDP, "plain", mark=old)
     requests.execute([build_create(entry)])
-    for _ in range(2):  # XOR outside the mask would show at the second time
+    for _ in range(2):  # A XOR outside the mask would show the second time.
         assert requests.execute([build_update(entry.key, mark=(0x22820000, 0xFFFF0000))]) == [0]
         got = requests.get(entry.key)
         assert got is not None
@@ -211,7 +212,7 @@ def test_a_child_may_be_created_with_its_master_or_alone(requests):
     assert got is not None
     assert got.master == master.key.orig
     assert got.status & 1
-    # Its EXPECTED bit must be said in an update.
+    # An update must repeat the entry's EXPECTED bit.
     silent = build_update(child.key, status=0x0E)
     honest = build_update(child.key, status=0x0E, expected=True)
     assert requests.execute([silent, honest]) == [errno.EBUSY, 0]

@@ -55,7 +55,7 @@ def test_a_tcp_stream_goes_on_through_the_replica(gateways, version, nat):
         assert strict is not None
         assert strict.tcp is not None
         assert not (strict.tcp.flags_orig | strict.tcp.flags_reply) & TCP_FLAG_BE_LIBERAL
-        # It still follows the flow: the end of it is seen.
+        # The replica still tracks the flow, and sees it close.
         opener.close()
         assert answerer.recv(1) == b""
         answerer.close()

@@ -64,7 +64,7 @@ def test_a_small_buffer_overruns_loudly_after_what_it_held(space, requests):
                 overruns.append(overrun)
         assert [overrun.errno for overrun in overruns] == [errno.ENOBUFS]
         assert (overruns[0].count, small.overruns) == (1, 1)
-        # What was in the buffer is not lost with the rest.
+        # The events that were already in the buffer survive the overrun.
         assert 0 < len(heard) < 1000
         assert heard == [entry.key for entry in entries[: len(heard)]]
         assert small.drain(10) == []
@@ -78,7 +78,7 @@ def test_execute_maps_each_errno_to_its_message(requests):
     requests.execute([build_create(entry) for entry in present])
     results = requests.execute([build_create(entry) for entry in entries])
     assert results == [errno.EEXIST if index % 3 == 0 else 0 for index in range(len(entries))]
-    # All fail: the answers of a whole batch fit the buffer.
+    # Even if all requests fail, the answers to a whole batch fit the buffer.
     assert set(requests.execute([build_create(entry) for entry in entries])) == {errno.EEXIST}
     assert requests.execute([]) == []
     mixed = [build_delete(entries[0].key), build_delete(entries[0].key),
@@ -109,7 +109,7 @@ def test_a_delete_without_a_tuple_never_reaches_the_kernel(space, requests):
     with pytest.raises(AssertionError):
         requests.execute([flush])
     assert len(conntrack_list(space, "ipv4")) == 1
-    # It would have: the assertion guards something real.
+    # Show that the kernel would have acted on it, so the assertion is needed.
     with entered(space):
         raw = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 12)
     with raw:

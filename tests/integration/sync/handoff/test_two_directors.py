@@ -15,7 +15,7 @@ from tests.support.waiting import wait_20s
 pytestmark = [pytest.mark.integration, pytest.mark.timed]
 SERVER = ("198.51.100.10", 7000)
 LOW_PORTS = range(1, 512)
-"""The kernel translates a source port of these to one of these (`nf_nat_l4proto_unique_tuple`)."""
+"""NAT maps a source port in this range to the same range (`nf_nat_l4proto_unique_tuple`)."""
 HOSTS = """
 for host in 31 32 33 34; do ip address add 192.0.2.$host/24 dev lan0; done
 ip route add default via 192.0.2.253 table 2

@@ -32,7 +32,7 @@ def test_both_systems_are_measured_by_the_same_judge(lab_alone, tmp_path):
         assert all(50 < fault["outage_ms"] < most_ms for fault in part["faults"]), part
     assert {fault["node"] for fault in ours["faults"]} == {"gw1", "gw2"}
     assert ours["own_dual_ms"] == sum(fault["dual_ms"] for fault in ours["faults"]) == 0
-    # A node that is heard again still believes that it is MASTER: nothing fences it.
+    # A reconnected node still believes that it is MASTER, because nothing fences it.
     assert sum(fault["dual_ms"] for fault in rival["faults"]) > 0
     assert not Lab().exists()
 

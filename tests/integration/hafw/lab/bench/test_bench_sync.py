@@ -8,7 +8,7 @@ from hafw.lab.bench.sync import QUICK, QUICK_MEASUREMENTS, render_sync_bench, ru
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed]
 
-# Figure -> the systems it is of, the least and the most that it can be.
+# For each figure: the systems that report it, and its minimum and maximum.
 BOTH, OURS = {"hafw", "conntrackd FTFW"}, {"hafw"}
 EXPECTED: dict[str, tuple[set[str], float, float]] = {
     "CPU per event, 2,000/s": (BOTH, 0.1, 5_000),
@@ -16,7 +16,7 @@ EXPECTED: dict[str, tuple[set[str], float, float]] = {
     "memory per flow, owner": (BOTH, -100_000, 1_000_000),
     "memory per flow, replica": (BOTH, -100_000, 1_000_000),
     "CPU left": (BOTH, 0, 100),
-    "CPU when idle": (BOTH, 0, 0),  # Not looked at for want of time.
+    "CPU when idle": (BOTH, 0, 0),  # Not measured, to save time.
     "flows/s, nothing lost": (BOTH, 0, 1_000),
     "bytes per NEW, delta alone": (OURS, 20, 100),
     "bytes per NEW, UDP payload": (BOTH, 30, 1_000),
@@ -49,6 +49,6 @@ def test_every_figure_is_produced_and_could_be_true():
             assert figure.floor, (name, system, text)
             assert figure.ratio == pytest.approx(figure.value / figure.floor)
         if not name.startswith("flows/s"):
-            # Nothing was lost on the way; the highest rate alone says what failed.
+            # Nothing may be lost. Only the figure for the highest rate may report failures.
             assert "missing" not in figure.note, (name, system, text)
             assert "not matched" not in figure.note, (name, system, text)

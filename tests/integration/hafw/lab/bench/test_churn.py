@@ -56,7 +56,7 @@ def sctp_entry(number):
     )  # fmt: skip
 
 
-# What is planted in the replica -> what must be found, and nothing else.
+# Each change that is planted in the replica, and the exact differences to be found.
 PLANTED: dict[str, tuple[dict[str, Any], set[str]]] = {
     "nothing": ({}, set()),
     "NAT": ({"reply_port": 2}, {"reply"}),
@@ -161,7 +161,7 @@ def test_tables_are_equal_after_churn_under_loss_and_a_restart():
     )
     report = run_churn(plan, lambda _text: None)
     assert not report.problems, render_churn(report)
-    # It was what it says: loss, a restart, every kind of trouble, and many flows at the end.
+    # Check that the run really had loss, a restart, every kind of fault, and many flows.
     assert report.frames_lost > 0
     assert report.down_s > 0
     assert report.compared > 1_000
