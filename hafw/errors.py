@@ -18,6 +18,33 @@ class KeyMessage(str):
     """A message about a key of a configuration file, which is shown without the key's value."""
 
 
+class Violation(str):
+    """A violated constraint of a configuration file. As text it is ``path: message``."""
+
+    path: str
+    """The dotted path below the value that was checked. Empty for that value itself."""
+    message: str
+
+    def __new__(cls, path: str, message: str) -> Violation:
+        self = super().__new__(cls, f"{path}: {message}" if path else message)
+        self.path, self.message = path, message
+        return self
+
+    def __reduce__(self) -> tuple[type[Violation], tuple[str, str]]:
+        return Violation, (self.path, self.message)
+
+
+class ConstraintError(ValueError):
+    """The violated constraints that a validator has found. The loader finds the line of each."""
+
+    def __init__(self, *violations: Violation) -> None:
+        super().__init__(*violations)
+        self.violations = violations
+
+    def __str__(self) -> str:
+        return "\n".join(self.violations)
+
+
 @dataclass(frozen=True, slots=True)
 class ConfigProblem:
     """One error in a configuration file, with its location and a hint for fixing it."""

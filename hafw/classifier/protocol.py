@@ -10,6 +10,7 @@ from typing import Literal
 import msgspec
 
 from hafw.conditions import Condition
+from hafw.errors import ConstraintError, Violation
 from hafw.flow import (
     HANDOFF_STEPS,
     HINT_DIRECTOR,
@@ -70,28 +71,40 @@ def encode_hint(
 ) -> int:
     """Encode `owner` and `handoff` as the hand-off hint for the ct mark.
 
-    `candidates` maps node names to ids. Raises ValueError, whose text starts with the wrong key.
+    `candidates` maps node names to ids. Raises ConstraintError, whose path is the wrong key.
     """
     packets = 1 if handoff == "at-once" else handoff
     if owner == DIRECTOR:
         if DIRECTOR in candidates:
-            raise ValueError("owner: a node is named director, too; write handoff: never")
+            raise ConstraintError(
+                Violation("owner", "a node is named director, too; write handoff: never")
+            )
         if packets not in (None, "never"):
-            raise ValueError("handoff: a flow that the director owns is never handed off")
+            raise ConstraintError(
+                Violation("handoff", "a flow that the director owns is never handed off")
+            )
         return HINT_DIRECTOR
     if owner is not None:
         if owner not in candidates:
             known = ", ".join([DIRECTOR, *candidates])
-            raise ValueError(f"owner: {owner} is not a candidate of any group; there are {known}")
+            raise ConstraintError(
+                Violation("owner", f"{owner} is not a candidate of any group; there are {known}")
+            )
         if candidates[owner] > PINNED_ID_MAX:
-            raise ValueError(f"owner: only a node with an id up to {PINNED_ID_MAX} can be named")
+            raise ConstraintError(
+                Violation("owner", f"only a node with an id up to {PINNED_ID_MAX} can be named")
+            )
         if packets not in (None, 1):
-            raise ValueError(
-                f"handoff: a flow for {owner} goes there at once; remove one of the keys"
+            raise ConstraintError(
+                Violation(
+                    "handoff", f"a flow for {owner} goes there at once; remove one of the keys"
+                )
             )
         return hint_for_owner(candidates[owner])
     if packets is None or packets == "never":
         return HINT_DIRECTOR if packets else HINT_NONE
     if type(packets) is not int or not 1 <= packets <= HANDOFF_STEPS[-1]:
-        raise ValueError(f"handoff: must be at-once, never, or 1 to {HANDOFF_STEPS[-1]:,} packets")
+        raise ConstraintError(
+            Violation("handoff", f"must be at-once, never, or 1 to {HANDOFF_STEPS[-1]:,} packets")
+        )
     return hint_after_packets(packets)

@@ -22,6 +22,7 @@ import msgspec
 
 from hafw.classifier.api import Accept, Drop, Packet
 from hafw.classifier.protocol import ACCEPTED, DROPPED, RAISED, READY, ClassifierSpec, encode_hint
+from hafw.errors import ConstraintError
 from hafw.flow import CHOSEN_SHIFT, USER_MARK_MASK
 from hafw.privileges import User, drop_privileges
 
@@ -67,7 +68,8 @@ def _raised(order: ClassifierSpec, error: BaseException) -> bytes:
     frames = traceback.walk_tb(error.__traceback__)
     lines = [line for frame, line in frames if frame.f_code.co_filename == order.file]
     place = f"{order.file}:{lines[-1]}: " if lines else ""
-    return RAISED + f"{place}{type(error).__name__}: {error}"[:_MESSAGE_LENGTH_MAX].encode(
+    kind = ValueError if isinstance(error, ConstraintError) else type(error)
+    return RAISED + f"{place}{kind.__name__}: {error}"[:_MESSAGE_LENGTH_MAX].encode(
         errors="replace"
     )
 

@@ -6,6 +6,7 @@ from typing import Annotated, Any, Self
 
 from hafw.config.fields import Address, Model, Network, raise_problems
 from hafw.config.pydantic_shim import BeforeValidator, Field, model_validator
+from hafw.errors import Violation
 
 PROTOCOLS = {
     "icmp": 1, "tcp": 6, "udp": 17, "gre": 47, "esp": 50, "ah": 51, "icmpv6": 58, "sctp": 132,
@@ -100,20 +101,28 @@ class AccountingConfig(Model):
         if self.folder is None:
             if self.log_groups:
                 problems.append(
-                    "log_groups: packets need a directory; add `folder: /var/log/hafw`"
+                    Violation(
+                        "log_groups", "packets need a directory; add `folder: /var/log/hafw`"
+                    )
                 )
             elif not self.ipfix:
                 problems.append(
-                    "folder: records have no destination; give `folder`, `ipfix` or both"
+                    Violation(
+                        "folder", "records have no destination; give `folder`, `ipfix` or both"
+                    )
                 )
         elif not self.folder.startswith("/") or not self.folder.isprintable():
-            problems.append("folder: must be an absolute path, such as /var/log/hafw")
+            problems.append(Violation("folder", "must be an absolute path, such as /var/log/hafw"))
         if not self.flows and (self.ipfix or not self.log_groups):
-            problems.append("flows: `false` needs `log_groups`, and excludes `ipfix`")
+            problems.append(Violation("flows", "`false` needs `log_groups`, and excludes `ipfix`"))
         for place, one in enumerate(self.ipfix):
             if one in self.ipfix[:place]:
-                problems.append(f"ipfix.{place}: is listed twice, so flows would count double")
+                problems.append(
+                    Violation(f"ipfix.{place}", "is listed twice, so flows would count double")
+                )
             elif one.address.is_unspecified:
-                problems.append(f"ipfix.{place}.address: give the address of the collector")
+                problems.append(
+                    Violation(f"ipfix.{place}.address", "give the address of the collector")
+                )
         raise_problems(problems)
         return self

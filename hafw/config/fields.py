@@ -24,6 +24,7 @@ from hafw.config.pydantic_shim import (
     PlainValidator,
     WithJsonSchema,
 )
+from hafw.errors import ConstraintError, Violation
 
 NAME_PATTERN = r"^[a-z][a-z0-9-]{0,31}$"
 SEGMENT_PATTERN = r"^[a-z][a-z0-9]{0,7}$"
@@ -125,11 +126,7 @@ class Model(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, populate_by_name=True)
 
 
-def raise_problems(problems: list[str]) -> None:
-    """Raise one ValueError that lists the violated constraints, if there are any.
-
-    Each starts with a dotted path relative to the model and a colon. The loader uses that path to
-    find the line.
-    """
+def raise_problems(problems: list[Violation]) -> None:
+    """Raise one ConstraintError for the violations, if any. Paths are relative to the model."""
     if problems:
-        raise ValueError("\n".join(problems))
+        raise ConstraintError(*problems)

@@ -3,8 +3,8 @@
 The models declare types, defaults, units and ranges. `hafw.config.load` turns a file into a
 `ClusterConfig`, or into a `ConfigError` with file, line, path, value and remedy.
 
-`cluster_problems` checks the constraints between sections. Each problem has the form
-``dotted.path: message``. All problems are reported together, so that a file is fixed in one pass.
+`cluster_problems` checks the constraints between sections. Each problem is a `Violation`, with a
+path and a message. All problems are reported together, so that a file is fixed in one pass.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ from hafw.config.roles import (
     ActiveRoute,
     RoleCommand,
 )
+from hafw.errors import ConstraintError, Violation
 
 CONSTRAINTS = (
     "`lease.heartbeat_ms` * 3 <= `lease.lease_ms`: two heartbeats may be lost.",
@@ -70,8 +71,8 @@ CONSTRAINTS = (
 """The constraints that `cluster_problems` and the models check, for the reference page."""
 
 
-def cluster_problems(cluster: ClusterConfig) -> list[str]:
-    """Return every violated constraint between the sections, as ``dotted.path: message``."""
+def cluster_problems(cluster: ClusterConfig) -> list[Violation]:
+    """Return every violated constraint between the sections."""
     return [
         *_port_problems(cluster),
         *metrics_problems(cluster),
@@ -115,7 +116,7 @@ def listen_addresses(cluster: ClusterConfig, name: str) -> list[str]:
     return [] if _metrics_port_is_taken(cluster) else sorted(set(map(str, found)))
 
 
-def metrics_problems(cluster: ClusterConfig) -> Iterator[str]:
+def metrics_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield the errors in the section `metrics`."""
     metrics = cluster.metrics
     places = sorted(
@@ -124,15 +125,20 @@ def metrics_problems(cluster: ClusterConfig) -> Iterator[str]:
     for number, place in enumerate(metrics.listen):
         if place not in places and not _is_address(place):
             yield (
-                f"metrics.listen.{number}: must be an address without a port (that is "
-                f"metrics.port), or one of {', '.join(places)}"
+                Violation(
+                    f"metrics.listen.{number}",
+                    f"must be an address without a port (that is "
+                    f"metrics.port), or one of {', '.join(places)}",
+                )
             )
     if metrics.listen and metrics != MetricsConfig() and _metrics_port_is_taken(cluster):
-        yield f"metrics.port: {metrics.port} is already sync.snapshot_port or raft.port"
+        yield Violation(
+            "metrics.port", f"{metrics.port} is already sync.snapshot_port or raft.port"
+        )
     if (graphite := metrics.graphite) and not (
         _is_address(graphite.host) or re.fullmatch(r"(?a)([\w-]{1,63}(\.|$))+", graphite.host)
     ):
-        yield "metrics.graphite.host: must be a name or an address, without a port"
+        yield Violation("metrics.graphite.host", "must be a name or an address, without a port")
 
 
 def device_of(cluster: ClusterConfig, node: str, place: str) -> str:
@@ -142,7 +148,7 @@ def device_of(cluster: ClusterConfig, node: str, place: str) -> str:
     return cluster.devices[place].on(node) if place in cluster.devices else place
 
 
-def role_problems(cluster: ClusterConfig) -> Iterator[str]:
+def role_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield the groups' addresses and routes that conflict with the cluster or each other."""
     nodes, groups = cluster.nodes.values(), cluster.groups.values()
     links = {link.address.network: name for node in nodes for name, link in node.links.items()}
@@ -161,24 +167,30 @@ def role_problems(cluster: ClusterConfig) -> Iterator[str]:
             ip, network = one.address.ip, one.address.network
             key: object = ip
             if ip.is_multicast or ip.is_unspecified or ip.is_loopback:
-                yield f"{path}.address: {ip} cannot be the address of a node"
+                yield Violation(f"{path}.address", f"{ip} cannot be the address of a node")
             for near, name in segments.items():
                 if near.overlaps(network):
-                    yield f"{path}.address: it is on segment {name}: write {ip} in `vips`"
+                    yield Violation(
+                        f"{path}.address", f"it is on segment {name}: write {ip} in `vips`"
+                    )
         else:
             key, network = (one.to, one.metric, one.table), one.to
             if network in segments and one.table == 254:
-                yield f"{path}.to: it would hide the hosts of segment {segments[network]}"
+                yield Violation(
+                    f"{path}.to", f"it would hide the hosts of segment {segments[network]}"
+                )
         for near, name in links.items():
             wider = isinstance(one, ActiveRoute) and network.prefixlen < near.prefixlen
             if near.overlaps(network) and not wider:
-                yield f"{path}: {network} would hide the nodes on link {name}"
+                yield Violation(path, f"{network} would hide the nodes on link {name}")
         if seen.setdefault(key, path) != path:
-            yield f"{path}: this is {seen[key]} already"
+            yield Violation(path, f"this is {seen[key]} already")
         if one.device in virtual:
-            yield f"{path}.device: {one.device} is managed by hafw; write {virtual[one.device]}"
+            yield Violation(
+                f"{path}.device", f"{one.device} is managed by hafw; write {virtual[one.device]}"
+            )
         elif one.device and any("*" in device_of(cluster, n, one.device) for n in cluster.nodes):
-            yield f"{path}.device: {one.device} is a pattern; name one, such as ppp0"
+            yield Violation(f"{path}.device", f"{one.device} is a pattern; name one, such as ppp0")
 
 
 def _addresses_and_routes(
@@ -192,61 +204,74 @@ def _addresses_and_routes(
             yield f"groups.{name}.routes.{place}", route
 
 
-def _port_problems(cluster: ClusterConfig) -> Iterator[str]:
+def _port_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors for lease, sync and Raft ports that are equal."""
     if cluster.lease.port == cluster.sync.port:
-        yield f"sync.port: {cluster.sync.port} is already lease.port"
+        yield Violation("sync.port", f"{cluster.sync.port} is already lease.port")
     for key, port in (("lease.port", cluster.lease.port), ("sync.port", cluster.sync.port)):
         if cluster.raft.port == port:
-            yield f"raft.port: {port} is already {key}"
+            yield Violation("raft.port", f"{port} is already {key}")
 
 
-def _quorum_problems(cluster: ClusterConfig) -> Iterator[str]:
+def _quorum_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors if two-node mode has the wrong nodes or too slow a heartbeat."""
     if cluster.quorum != "two-node":
         return
     witnesses = [name for name, node in cluster.nodes.items() if node.role == "witness"]
     if witnesses:
         yield (
-            f"quorum: two-node is for two gateways without a witness, and {witnesses[0]} is one: "
-            "leave it out, a majority is safer"
+            Violation(
+                "quorum",
+                f"two-node is for two gateways without a witness, and {witnesses[0]} is one: "
+                "leave it out, a majority is safer",
+            )
         )
     elif len(cluster.nodes) != 2:
         yield (
-            f"quorum: two-node takes exactly two gateways, and there are {len(cluster.nodes)}: "
-            "leave it out"
+            Violation(
+                "quorum",
+                f"two-node takes exactly two gateways, and there are {len(cluster.nodes)}: "
+                "leave it out",
+            )
         )
     beat_ms, lease_ms = cluster.lease.heartbeat_ms, cluster.lease.lease_ms
     if beat_ms * 4 > lease_ms:
         yield (
-            "lease.heartbeat_ms: with quorum: two-node heartbeat_ms * 4 must be <= lease_ms "
-            f"({beat_ms} * 4 > {lease_ms}), or a late heartbeat looks like a dead peer"
+            Violation(
+                "lease.heartbeat_ms",
+                "with quorum: two-node heartbeat_ms * 4 must be <= lease_ms "
+                f"({beat_ms} * 4 > {lease_ms}), or a late heartbeat looks like a dead peer",
+            )
         )
 
 
-def _node_problems(cluster: ClusterConfig) -> Iterator[str]:
+def _node_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors in `nodes`: reused ids or devices, and wrong or overlapping segments."""
     ids: dict[int, str] = {}
     for name, node in cluster.nodes.items():
         if node.id in ids:
-            yield f"nodes.{name}.id: {node.id} is already the id of {ids[node.id]}"
+            yield Violation(f"nodes.{name}.id", f"{node.id} is already the id of {ids[node.id]}")
         ids.setdefault(node.id, name)
         if node.role == "witness" and node.segments:
-            yield f"nodes.{name}.segments: a witness has no segments"
+            yield Violation(f"nodes.{name}.segments", "a witness has no segments")
         if node.role == "gateway" and not node.segments:
-            yield f"nodes.{name}.segments: a gateway needs at least one segment"
+            yield Violation(f"nodes.{name}.segments", "a gateway needs at least one segment")
         devices: dict[str, str] = {}
         for path, device in _devices(name, node):
             if device in devices:
-                yield f"{path}.device: {device} is already the device of {devices[device]}"
+                yield Violation(
+                    f"{path}.device", f"{device} is already the device of {devices[device]}"
+                )
             devices.setdefault(device, path)
         for (one, a), (other, b) in combinations(node.segments.items(), 2):
             for x in a.addresses:
                 for y in b.addresses:
                     if x.version == y.version and x.network.overlaps(y.network):
                         yield (
-                            f"nodes.{name}.segments.{other}.addresses: {y.network} overlaps "
-                            f"{x.network} of segment {one}"
+                            Violation(
+                                f"nodes.{name}.segments.{other}.addresses",
+                                f"{y.network} overlaps {x.network} of segment {one}",
+                            )
                         )
 
 
@@ -271,7 +296,7 @@ def _interfaces(
             yield f"nodes.{name}.links.{link}.address", f"link {link}", name, config.address
 
 
-def _address_problems(cluster: ClusterConfig) -> Iterator[str]:
+def _address_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors for nodes' own addresses that are used twice or have a host prefix."""
     owners: dict[str, str] = {}
     for path, place, name, interface in _interfaces(cluster):
@@ -279,16 +304,19 @@ def _address_problems(cluster: ClusterConfig) -> Iterator[str]:
             continue
         if interface.network.prefixlen == interface.max_prefixlen:
             yield (
-                f"{path}: {interface} has no network: its peers could not be reached; give the "
-                "prefix length of the segment or link"
+                Violation(
+                    path,
+                    f"{interface} has no network: its peers could not be reached; give the "
+                    "prefix length of the segment or link",
+                )
             )
         address = str(interface.ip)
         if address in owners:
-            yield f"{path}: {address} is already an address of {owners[address]}"
+            yield Violation(path, f"{address} is already an address of {owners[address]}")
         owners.setdefault(address, f"{name} ({place})")
 
 
-def _network_problems(cluster: ClusterConfig) -> Iterator[str]:
+def _network_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors for a segment or link whose networks differ between nodes."""
     first: dict[tuple[str, int], tuple[str, set[str]]] = {}
     found: dict[tuple[str, str, int], tuple[str, set[str]]] = {}
@@ -300,56 +328,69 @@ def _network_problems(cluster: ClusterConfig) -> Iterator[str]:
         known = first.setdefault((place, version), (name, networks))
         if networks != known[1]:
             yield (
-                f"{path}: {place} is {', '.join(sorted(networks))} here, but "
-                f"{', '.join(sorted(known[1]))} on {known[0]}"
+                Violation(
+                    path,
+                    f"{place} is {', '.join(sorted(networks))} here, but "
+                    f"{', '.join(sorted(known[1]))} on {known[0]}",
+                )
             )
 
 
-def _link_problems(cluster: ClusterConfig) -> Iterator[str]:
+def _link_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield an error for each pair of nodes that share no link."""
     for (one, a), (other, b) in combinations(cluster.nodes.items(), 2):
         if not a.links.keys() & b.links.keys():
             yield (
-                f"nodes.{other}.links: no link has the same name as one of {one} "
-                f"({', '.join(a.links)}), so the two cannot communicate"
+                Violation(
+                    f"nodes.{other}.links",
+                    f"no link has the same name as one of {one} "
+                    f"({', '.join(a.links)}), so the two cannot communicate",
+                )
             )
 
 
-def _sync_segment_problems(cluster: ClusterConfig) -> Iterator[str]:
+def _sync_segment_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors for unknown or repeated names in `sync.segments`."""
     known = sorted({name for node in cluster.nodes.values() for name in node.segments})
     there = ", ".join(known)
     named = cluster.sync.segments or []
     for place, name in enumerate(named):
         if name not in known:
-            yield f"sync.segments.{place}: no segment is named {name}; there are {there}"
+            yield Violation(
+                f"sync.segments.{place}", f"no segment is named {name}; there are {there}"
+            )
         elif name in named[:place]:
-            yield f"sync.segments.{place}: {name} is listed twice"
+            yield Violation(f"sync.segments.{place}", f"{name} is listed twice")
 
 
-def _group_problems(cluster: ClusterConfig) -> Iterator[str]:
+def _group_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors in `groups`: reused indexes or VRIDs, and invalid candidates or weights."""
     seen: dict[tuple[str, int], str] = {}
     for name, group in cluster.groups.items():
         for key, number in (("index", group.index), ("vrid", group.vrid)):
             if (key, number) in seen:
-                yield f"groups.{name}.{key}: {number} is already used by {seen[key, number]}"
+                yield Violation(
+                    f"groups.{name}.{key}", f"{number} is already used by {seen[key, number]}"
+                )
             seen.setdefault((key, number), name)
         for place, candidate in enumerate(group.order):
             if candidate in group.order[:place]:
-                yield f"groups.{name}.order: {candidate} is listed twice"
+                yield Violation(f"groups.{name}.order", f"{candidate} is listed twice")
             elif candidate not in cluster.nodes:
-                yield f"groups.{name}.order.{place}: no node is named {candidate}"
+                yield Violation(f"groups.{name}.order.{place}", f"no node is named {candidate}")
             elif cluster.nodes[candidate].role != "gateway":
-                yield f"groups.{name}.order.{place}: {candidate} is not a gateway"
+                yield Violation(f"groups.{name}.order.{place}", f"{candidate} is not a gateway")
         for weighed in sorted(group.weights.keys() - set(group.order)):
             there = ", ".join(group.order)
-            yield f"groups.{name}.weights.{weighed}: no candidate has this name; there are {there}"
+            yield Violation(
+                f"groups.{name}.weights.{weighed}",
+                f"no candidate has this name; there are {there}",
+            )
         if not any(map(group.weight, group.order)):
-            yield f"groups.{name}.weights: all are 0, but some gateway must forward"
+            yield Violation(f"groups.{name}.weights", "all are 0, but some gateway must forward")
 
 
-def _vip_problems(cluster: ClusterConfig) -> Iterator[str]:
+def _vip_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors for VIPs that are invalid, already in use, or on a missing segment."""
     own = {str(entry[3].ip): f"{entry[2]} ({entry[1]})" for entry in _interfaces(cluster)}
     seen: dict[str, str] = {}
@@ -360,44 +401,58 @@ def _vip_problems(cluster: ClusterConfig) -> Iterator[str]:
             for member, node in members:
                 port = node.segments.get(segment)
                 if port is None and node.role == "gateway":
-                    yield f"{path}: {member} has no segment {segment}"
+                    yield Violation(path, f"{member} has no segment {segment}")
                 elif port is not None and port.ipv4 is None and _has_ipv4(vips):
-                    yield f"{path}: {member} needs an IPv4 address of its own on {segment}"
+                    yield Violation(
+                        path, f"{member} needs an IPv4 address of its own on {segment}"
+                    )
             for place, vip in enumerate(vips):
                 address = str(vip)
                 if vip.is_multicast or vip.is_unspecified or vip.is_loopback:
-                    yield f"{path}.{place}: {address} cannot be a VIP"
+                    yield Violation(f"{path}.{place}", f"{address} cannot be a VIP")
                 elif vip.is_link_local and vip.version == 6:
-                    yield f"{path}.{place}: the virtual link-local address is created by hafw"
+                    yield Violation(
+                        f"{path}.{place}", "the virtual link-local address is created by hafw"
+                    )
                 elif address in own:
-                    yield f"{path}.{place}: {address} is an own address of {own[address]}"
+                    yield Violation(
+                        f"{path}.{place}", f"{address} is an own address of {own[address]}"
+                    )
                 elif address in seen:
-                    yield f"{path}.{place}: {address} is already a VIP of {seen[address]}"
+                    yield Violation(
+                        f"{path}.{place}", f"{address} is already a VIP of {seen[address]}"
+                    )
                 seen.setdefault(address, f"{name} on {segment}")
 
 
-def _device_problems(cluster: ClusterConfig) -> Iterator[str]:
+def _device_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors in `devices`. A conflict on several gateways is reported once."""
     gateways = {name: node for name, node in cluster.nodes.items() if node.role == "gateway"}
     segments = {segment for node in gateways.values() for segment in node.segments}
     for name, config in cluster.devices.items():
         path = f"devices.{name}"
         if name in segments:
-            yield f"{path}: {name} is a segment already, and zones could not tell them apart"
+            yield Violation(
+                path, f"{name} is a segment already, and zones could not tell them apart"
+            )
         if config.group is not None and config.group not in cluster.groups:
             known = ", ".join(cluster.groups)
-            yield f"{path}.group: no group is named {config.group}; there are {known}"
+            yield Violation(
+                f"{path}.group", f"no group is named {config.group}; there are {known}"
+            )
         if config.group is None and config.vip_port is not None:
-            yield f"{path}.vip_port: a device without a group has no VIP"
+            yield Violation(f"{path}.vip_port", "a device without a group has no VIP")
         for node_name in config.device_on:
             if node_name not in gateways:
                 known = ", ".join(gateways)
-                yield f"{path}.device_on.{node_name}: no gateway has this name; there are {known}"
+                yield Violation(
+                    f"{path}.device_on.{node_name}", f"no gateway has this name; there are {known}"
+                )
     reported: set[str] = set()
     for node_name, node in gateways.items():
         for path, problem in _device_conflicts(cluster, node_name, node):
             if path not in reported:
-                yield f"{path}: {problem}"
+                yield Violation(path, problem)
             reported.add(path)
 
 
@@ -432,7 +487,7 @@ def _overlap(one: str, other: str) -> bool:
     return other.startswith(one[:-1]) if one.endswith("*") else one == other
 
 
-def _next_hop_problems(cluster: ClusterConfig) -> Iterator[str]:
+def _next_hop_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors for `own_next_hop` segments that a candidate lacks or two groups use."""
     groups: dict[str, str] = {}
     for name, group in cluster.groups.items():
@@ -444,16 +499,19 @@ def _next_hop_problems(cluster: ClusterConfig) -> Iterator[str]:
                 if member in cluster.nodes and segment not in cluster.nodes[member].segments
             ]
             if lacking:
-                yield f"{path}: {lacking[0]} has no segment {segment}"
+                yield Violation(path, f"{lacking[0]} has no segment {segment}")
             elif segment in groups:
                 yield (
-                    f"{path}: {segment} is already used by group {groups[segment]}, and traffic "
-                    "to a node's own address can belong to one group only"
+                    Violation(
+                        path,
+                        f"{segment} is already used by group {groups[segment]}, and traffic "
+                        "to a node's own address can belong to one group only",
+                    )
                 )
             groups.setdefault(segment, name)
 
 
-def _upstream_problems(cluster: ClusterConfig) -> Iterator[str]:
+def _upstream_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors for upstream checks with a wrong segment, target or address family."""
     own = {str(entry[3].ip): f"an own address of {entry[2]}" for entry in _interfaces(cluster)}
     for name, group in cluster.groups.items():
@@ -461,12 +519,14 @@ def _upstream_problems(cluster: ClusterConfig) -> Iterator[str]:
         for segment, check in group.upstream.items():
             path = f"groups.{name}.upstream.{segment}"
             if segment not in group.segments:
-                yield f"{path}: the group has no VIP on segment {segment}"
+                yield Violation(path, f"the group has no VIP on segment {segment}")
                 continue
             address = str(check.address)
             if address in own or address in vips:
                 what = own.get(address, "a VIP of the group")
-                yield f"{path}.address: {address} is {what}; ping a host outside the cluster"
+                yield Violation(
+                    f"{path}.address", f"{address} is {what}; ping a host outside the cluster"
+                )
             for member in group.order:
                 port = (
                     cluster.nodes[member].segments.get(segment)
@@ -477,8 +537,11 @@ def _upstream_problems(cluster: ClusterConfig) -> Iterator[str]:
                     at.version != check.address.version for at in port.addresses
                 ):
                     yield (
-                        f"{path}.address: {member} has no IPv{check.address.version} address of "
-                        f"its own on {segment} to ping from"
+                        Violation(
+                            f"{path}.address",
+                            f"{member} has no IPv{check.address.version} address of "
+                            f"its own on {segment} to ping from",
+                        )
                     )
 
 
@@ -722,13 +785,18 @@ class LeaseConfig(Model):
     def _check_constraints(self) -> Self:
         """Check that a lease spans three heartbeats, and that the multicast address is valid."""
         if self.heartbeat_ms * 3 > self.lease_ms:
-            raise ValueError(
-                "heartbeat_ms: heartbeat_ms * 3 must be <= lease_ms "
-                f"({self.heartbeat_ms} * 3 > {self.lease_ms})"
+            raise ConstraintError(
+                Violation(
+                    "heartbeat_ms",
+                    "heartbeat_ms * 3 must be <= lease_ms "
+                    f"({self.heartbeat_ms} * 3 > {self.lease_ms})",
+                )
             )
         if self.multicast not in LEASE_MULTICAST:
-            raise ValueError(
-                f"multicast: must be in {LEASE_MULTICAST}, which switches always flood"
+            raise ConstraintError(
+                Violation(
+                    "multicast", f"must be in {LEASE_MULTICAST}, which switches always flood"
+                )
             )
         return self
 
@@ -791,12 +859,17 @@ class SyncConfig(Model):
         valid.
         """
         if self.refresh_s * 2 > self.hold_s:
-            raise ValueError(
-                "refresh_s: refresh_s * 2 must be <= hold_s "
-                f"({self.refresh_s} * 2 > {self.hold_s}), or replicas expire in between"
+            raise ConstraintError(
+                Violation(
+                    "refresh_s",
+                    "refresh_s * 2 must be <= hold_s "
+                    f"({self.refresh_s} * 2 > {self.hold_s}), or replicas expire in between",
+                )
             )
         if self.multicast not in SYNC_MULTICAST:
-            raise ValueError(f"multicast: must be in {SYNC_MULTICAST}, the site-local range")
+            raise ConstraintError(
+                Violation("multicast", f"must be in {SYNC_MULTICAST}, the site-local range")
+            )
         return self
 
 
@@ -832,7 +905,7 @@ class CpuConfig(Model):
     def _check_constraints(self) -> Self:
         """Check that the lease loop and the policy worker have different CPUs."""
         if self.lease is not None and self.lease == self.policy:
-            raise ValueError("policy: lease and policy must be different CPUs")
+            raise ConstraintError(Violation("policy", "lease and policy must be different CPUs"))
         return self
 
 
@@ -862,8 +935,11 @@ class DampingConfig(Model):
     def _check_constraints(self) -> Self:
         """Check that the first wait does not exceed the longest wait."""
         if self.quiet_s > self.quiet_s_max:
-            raise ValueError(
-                f"quiet_s: quiet_s must be <= quiet_s_max ({self.quiet_s} > {self.quiet_s_max})"
+            raise ConstraintError(
+                Violation(
+                    "quiet_s",
+                    f"quiet_s must be <= quiet_s_max ({self.quiet_s} > {self.quiet_s_max})",
+                )
             )
         return self
 

@@ -3,13 +3,13 @@
 `problems_of` turns a ValidationError into (path, message, hint) triples. The names of union
 branches are removed from the path, and the errors of a union's branches are merged. Ranges and
 formats are described from the model's JSON Schema, and an unknown key gets a suggestion. Violated
-constraints (`hafw.config.fields.raise_problems`) are split into one problem per line.
+constraints (`hafw.errors.ConstraintError`) become one problem each.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from difflib import get_close_matches
 from functools import cache
 from typing import Any
@@ -17,13 +17,12 @@ from typing import Any
 from pydantic import BaseModel, ValidationError
 
 from hafw.config.fields import PATTERN_DESCRIPTIONS
-from hafw.errors import KeyMessage
+from hafw.errors import ConstraintError, KeyMessage, Violation
 
 Path_ = tuple[str | int, ...]
 Problem = tuple[Path_, str, str | None]
 """A path, a message and a hint."""
 
-_RELATION = re.compile(r"^([A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*): (.+)$")
 _FORMATS = {
     "ipv4": "IPv4 address",
     "ipv6": "IPv6 address",
@@ -131,7 +130,11 @@ def _describe(item: Any, path: Path_, model: type[BaseModel], value: Any) -> Ite
     if kind == "value_error" and (words := describe_format(schema)) and _is_address_error(item):
         yield path, f"must be an {words}", _address_hint(words, _value_at(value, path))
     elif kind in ("value_error", "assertion_error"):
-        yield from constraint_problems(item["msg"].split(", ", 1)[1], path, model)
+        error = item["ctx"]["error"]
+        if isinstance(error, ConstraintError):
+            yield from constraint_problems(error.violations, path, model)
+        else:
+            yield path, str(error), None
     elif kind == "missing":
         yield path, "is required", None
     elif kind == "extra_forbidden":
@@ -195,18 +198,16 @@ def _is_address_error(item: Any) -> bool:
     )
 
 
-def constraint_problems(message: str, path: Path_, model: type[BaseModel]) -> Iterator[Problem]:
-    """Split violated constraints into problems. Each line starts with a path below `path`."""
-    for line in message.split("\n"):
-        match = _RELATION.match(line)
-        if match is None:
-            yield path, line, None
-            continue
-        parts: Path_ = tuple(int(p) if p.isdigit() else p for p in match[1].split("."))
-        if _step(schema_at(model, path), parts[0]):
-            yield (*path, *parts), match[2], None
+def constraint_problems(
+    violations: Iterable[Violation], path: Path_, model: type[BaseModel]
+) -> Iterator[Problem]:
+    """Yield the problem for each violation that was found in the value at `path`."""
+    for found in violations:
+        parts: Path_ = tuple(int(p) if p.isdigit() else p for p in found.path.split("."))
+        if found.path and _step(schema_at(model, path), parts[0]):
+            yield (*path, *parts), found.message, None
         else:
-            yield path, line, None
+            yield path, str(found), None
 
 
 def _key_hint(key: str, schema: dict[str, Any]) -> str | None:

@@ -6,6 +6,7 @@ from typing import Literal, Self
 
 from hafw.config.fields import Address, Device, Interface, Model, Network, raise_problems
 from hafw.config.pydantic_shim import Field, model_validator
+from hafw.errors import Violation
 
 ROUTES_MAX, COMMANDS_MAX = 256, 32
 """The limits per group."""
@@ -57,12 +58,12 @@ class ActiveRoute(Model):
     def _check_constraints(self) -> Self:
         """Check that `via` and `source` match the family, and a link-local `via` has a device."""
         problems = [
-            f"{key}: {address} is not of the family of {self.to}"
+            Violation(key, f"{address} is not of the family of {self.to}")
             for key, address in (("via", self.via), ("source", self.source))
             if address is not None and address.version != self.to.version
         ]
         if self.via and self.via.version == 6 and self.via.is_link_local and not self.device:
-            problems.append("via: a link-local router needs its `device`")
+            problems.append(Violation("via", "a link-local router needs its `device`"))
         raise_problems(problems)
         return self
 

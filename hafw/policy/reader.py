@@ -130,7 +130,7 @@ def validate_policy(
 
         problems = [
             locate(document, path, message, hint)
-            for path, message, hint in constraint_problems("\n".join(found), (), Policy)
+            for path, message, hint in constraint_problems(found, (), Policy)
         ]
         raise ConfigError(document.file, in_file_order(problems))
     return policy

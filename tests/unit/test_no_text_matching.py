@@ -28,11 +28,10 @@ ALLOWED = (
     "alarm.endswith(f'the upstream check of segment {segment} fails')",
     # A drill checks that a refusal quotes the text of a condition, whatever that is.
     "reason.text in refusal",
-    # Formats that do not depend on the wording: templates, lines, PATH: TEXT, a file's name.
+    # Formats that do not depend on the wording: templates, lines, a file's name.
     "kind.remedy.removeprefix('on {node}: ')",
     "answer.error.split('\\n')",
     "message.split('\\n')",
-    "problem.split(': ', 1)",
     "re.sub(inner, lambda _: request.file, str(error))",
     # Errors of libnftables and of the module ipaddress.
     "problem.message.endswith(_LOCAL_ERRORS)",

@@ -41,8 +41,7 @@ def compile_policy(
     gateway.
     """
     if problems := cluster_conflicts(policy, cluster):
-        split = [problem.split(": ", 1) for problem in problems]
-        raise ConfigError("policy", [ConfigProblem(path, text) for path, text in split])
+        raise ConfigError("policy", [ConfigProblem(p.path, p.message) for p in problems])
     site = GatewayView(policy, cluster, node_name)
     table = TableWriter(POLICY_TABLE)
     add_raw_chains(table, site)

@@ -6,11 +6,12 @@ from collections.abc import Iterator
 
 from hafw.classifier.protocol import DIRECTOR
 from hafw.config.model import ClusterConfig
+from hafw.errors import ConstraintError, Violation
 from hafw.policy.compiler.handoff_hints import queue_number, rule_hint
 from hafw.policy.schema.model import Dnat, Policy
 
 
-def hint_errors(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
+def hint_errors(policy: Policy, cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors, each with its path, for invalid hand-off hints and colliding classifier
     queues.
     """
@@ -18,14 +19,18 @@ def hint_errors(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
     for path, rule in policy.wishing:
         try:
             rule_hint(rule, cluster)
-        except ValueError as error:
-            yield f"{path}.{error}"
+        except ConstraintError as error:
+            yield from (Violation(f"{path}.{v.path}", v.message) for v in error.violations)
         if isinstance(rule, Dnat) and all(target.address in vips for target in rule.to):
-            yield f"{path}.to: a VIP is the node itself, whose flows have no owner or handoff"
+            yield Violation(
+                f"{path}.to", "a VIP is the node itself, whose flows have no owner or handoff"
+            )
     named: dict[int, str] = {}
     for name in policy.classifiers:
         if (other := named.setdefault(queue_number(name), name)) != name:
-            yield f"classifiers.{name}: this name gives the same queue as {other}; choose another"
+            yield Violation(
+                f"classifiers.{name}", f"this name gives the same queue as {other}; choose another"
+            )
 
 
 def hint_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:

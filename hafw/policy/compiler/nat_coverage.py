@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from hafw.config.model import ClusterConfig
+from hafw.errors import Violation
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.hint_checks import hint_errors
 from hafw.policy.compiler.nat import SourcePart, destination_parts, source_parts
@@ -36,10 +37,8 @@ from hafw.policy.schema.nat import Pool
 _UNSERVED_ZONE = "no group has a VIP or a device in zone {}, so nothing is forwarded from there"
 
 
-def cluster_conflicts(policy: Policy, cluster: ClusterConfig) -> list[str]:
-    """Return the errors that prevent a cluster from loading a policy, each starting with its
-    path.
-    """
+def cluster_conflicts(policy: Policy, cluster: ClusterConfig) -> list[Violation]:
+    """Return the errors that prevent a cluster from loading a policy."""
     sites = _sites(policy, cluster)
     found = site_problems(policy, cluster) or [
         *(p for path, rule in policy.nat.destinations for p in _dnat_errors(path, rule, sites)),
@@ -50,7 +49,7 @@ def cluster_conflicts(policy: Policy, cluster: ClusterConfig) -> list[str]:
     if found:
         return found
     gaps = _untranslated(policy, sites)
-    return list(dict.fromkeys(f"{gap.path}.to: {gap.message}" for gap in gaps if gap.refused))
+    return list(dict.fromkeys(Violation(f"{g.path}.to", g.message) for g in gaps if g.refused))
 
 
 def coverage_gaps(policy: Policy, cluster: ClusterConfig) -> list[str]:
@@ -208,23 +207,31 @@ def _sites(policy: Policy, cluster: ClusterConfig) -> list[GatewayView]:
     return [GatewayView(policy, cluster, name) for name in gateways]
 
 
-def _unserved_segments(path: str, places: list[str], sites: list[GatewayView]) -> Iterator[str]:
+def _unserved_segments(
+    path: str, places: list[str], sites: list[GatewayView]
+) -> Iterator[Violation]:
     """Yield an error for each segment in a NAT rule's `on` where no group receives traffic."""
     for number, place in enumerate(places):
         if not any(site.ingress_devices([place]) for site in sites):
             yield (
-                f"{path}.on.{number}: no group has a VIP on segment {place}, so no traffic "
-                "arrives there"
+                Violation(
+                    f"{path}.on.{number}",
+                    f"no group has a VIP on segment {place}, so no traffic arrives there",
+                )
             )
 
 
-def _dnat_errors(path: str, rule: Dnat | Redirect, sites: list[GatewayView]) -> Iterator[str]:
+def _dnat_errors(
+    path: str, rule: Dnat | Redirect, sites: list[GatewayView]
+) -> Iterator[Violation]:
     """Yield errors for the segments and VIPs of a DNAT or redirect rule that have no effect."""
     parts = [part for site in sites for part in destination_parts(site, rule)]
     yield from _unserved_segments(path, rule.on, sites)
     for place, vip in enumerate((rule.vip or []) if isinstance(rule, Dnat) else []):
         if not any(vip in part.vips for part in parts):
-            yield f"{path}.vip.{place}: it leads nowhere: `to` has no IPv{vip.version} address"
+            yield Violation(
+                f"{path}.vip.{place}", f"it leads nowhere: `to` has no IPv{vip.version} address"
+            )
 
 
 def _one_family(policy: Policy) -> Iterator[str]:
@@ -240,22 +247,26 @@ def _one_family(policy: Policy) -> Iterator[str]:
             )
 
 
-def _snat_errors(path: str, rule: Masquerade, sites: list[GatewayView]) -> Iterator[str]:
+def _snat_errors(path: str, rule: Masquerade, sites: list[GatewayView]) -> Iterator[Violation]:
     """Yield errors for the addresses and zones of a source NAT rule that have no effect."""
     parts = [part for site in sites for part in source_parts(site, rule)]
     if isinstance(rule, Snat):
         for place, address in enumerate(rule.address):
             if not any(part.address == address for part in parts):
-                yield f"{path}.address.{place}: {_why_unused(rule, place, sites)}"
+                yield Violation(f"{path}.address.{place}", _why_unused(rule, place, sites))
     for place, zone in enumerate(rule.from_):
         if not any(site.ingress_devices(site.zone_places(zone)) for site in sites):
-            yield f"{path}.from.{place}: {_UNSERVED_ZONE.format(zone)}"
+            yield Violation(f"{path}.from.{place}", _UNSERVED_ZONE.format(zone))
         elif parts and not any(part.zone == zone for part in parts):
-            yield (f"{path}.from.{place}: traffic from {zone} is not translated: the VIPs differ")
+            yield Violation(
+                f"{path}.from.{place}", f"traffic from {zone} is not translated: the VIPs differ"
+            )
     for place, zone in enumerate(rule.to if parts else []):
         ways = {segment for site in sites for segment in site.zone_places(zone)}
         if not any(part.segment in ways for part in parts):
-            yield (f"{path}.to.{place}: traffic to {zone} is not translated: the VIPs differ")
+            yield Violation(
+                f"{path}.to.{place}", f"traffic to {zone} is not translated: the VIPs differ"
+            )
 
 
 def _why_unused(rule: Snat, place: int, sites: list[GatewayView]) -> str:

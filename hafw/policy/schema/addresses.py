@@ -19,6 +19,7 @@ from typing import Annotated, Any
 from pydantic import PlainSerializer, PlainValidator, WithJsonSchema
 
 from hafw.config.fields import NAME_PATTERN, parse_network
+from hafw.errors import ConstraintError, Violation
 
 RESERVED_LIST_NAMES = ("any", "all")
 """Reserved list names, because people write them to mean every address."""
@@ -241,11 +242,11 @@ def _parse_list(value: Any) -> AddressList:
             family, ends = parse_range(entry if isinstance(entry, str) else "")
             ranges[family].append(ends)
         except ValueError as error:
-            problems.append(f"{place}: {error}" if isinstance(value, list) else str(error))
+            problems.append(Violation(str(place) if isinstance(value, list) else "", str(error)))
             if len(problems) == PROBLEMS_MAX:
                 break
     if problems:
-        raise ValueError("\n".join(problems))
+        raise ConstraintError(*problems)
     return from_ranges(ranges)
 
 

@@ -16,9 +16,9 @@ from hafw.config.fields import (
     Model,
     Name,
     SegmentName,
-    raise_problems,
     without_scope,
 )
+from hafw.errors import Violation
 from hafw.policy.schema.addresses import AddressEntry, flattened
 from hafw.policy.schema.fields import (
     IcmpType,
@@ -64,15 +64,15 @@ def families_of(networks: Sequence[_Versioned | str] | None) -> set[int]:
     return {4, 6} if 0 in found else found
 
 
-def unknown_name(path: str, kind: str, name: str, known: Sequence[str]) -> str:
-    """Return the error text for an unknown name, suggesting a close match or listing the known
+def unknown_name(path: str, kind: str, name: str, known: Sequence[str]) -> Violation:
+    """Return the violation for an unknown name, suggesting a close match or listing the known
     names.
     """
     if kind == "service" and name in ("any", "all"):
-        return f"{path}: no service is named {name}; remove the key for all of them"
+        return Violation(path, f"no service is named {name}; remove the key for all of them")
     close = get_close_matches(name, known, n=1, cutoff=0.6)
     words = f"did you mean {close[0]}?" if close else f"there are {', '.join(sorted(known))}"
-    return f"{path}: no {kind} is named {name}; {words}"
+    return Violation(path, f"no {kind} is named {name}; {words}")
 
 
 class Service(Model):
@@ -100,8 +100,8 @@ class Service(Model):
     def _relations(self) -> Self:
         """Refuse a service in which no key is given."""
         if not self.given:
-            raise_problems(
-                ["a service needs at least one of tcp, udp, sctp, icmp, icmpv6, protocols"]
+            raise ValueError(
+                "a service needs at least one of tcp, udp, sctp, icmp, icmpv6, protocols"
             )
         return self
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Protocol
 from pydantic import BeforeValidator, Field
 
 from hafw.config.fields import Model, Name, SegmentName
+from hafw.errors import Violation
 from hafw.flow import HANDOVER_MARK, USER_MARK_MASK
 from hafw.policy.schema.conditions import Comment, Conditions, Names, OnlyAddresses, unknown_name
 from hafw.policy.schema.fields import ValueIfGiven
@@ -100,7 +101,7 @@ def uplink_id(policy: _WithMarks, name: str) -> int:
     return policy.uplinks[name].id or zlib.crc32(name.encode()) % UPLINK_ID_MAX + 1
 
 
-def marks_problems(policy: _WithMarks) -> Iterator[str]:
+def marks_problems(policy: _WithMarks) -> Iterator[Violation]:
     """Yield the errors within `uplinks` and `marks`, except those in zones, services and
     addresses.
     """
@@ -108,35 +109,45 @@ def marks_problems(policy: _WithMarks) -> Iterator[str]:
     for name, uplink in policy.uplinks.items():
         number = uplink_id(policy, name)
         if (other := taken.setdefault(number, name)) != name:
-            yield f"uplinks.{name}: has id {number}, as {other} has; give the newer one an `id`"
+            yield Violation(
+                f"uplinks.{name}", f"has id {number}, as {other} has; give the newer one an `id`"
+            )
         if uplink.via and len({router.version for router in uplink.via}) < len(uplink.via):
             yield (
-                f"uplinks.{name}.via: only one router per address family is allowed; declare a "
-                "second uplink"
+                Violation(
+                    f"uplinks.{name}.via",
+                    "only one router per address family is allowed; declare a second uplink",
+                )
             )
     for number, item in enumerate(policy.marks):
         path = f"marks.{number}"
         if item.mark is None and item.uplink is None:
-            yield (f"{path}: has no effect; give `mark`, `uplink` or both")
+            yield Violation(path, "has no effect; give `mark`, `uplink` or both")
         yield from mark_problems(path, item.mark, policy)
         if item.uplink is not None and not any(item.uplink.values()):
-            yield (f"{path}.uplink: all weights are 0; at least one must be higher")
+            yield Violation(f"{path}.uplink", "all weights are 0; at least one must be higher")
         for name in item.uplink or ():
             if not policy.uplinks:
-                yield f"{path}.uplink: no uplink is named {name}; declare it under uplinks"
+                yield Violation(
+                    f"{path}.uplink", f"no uplink is named {name}; declare it under uplinks"
+                )
             elif name not in policy.uplinks:
                 yield unknown_name(f"{path}.uplink", "uplink", name, list(policy.uplinks))
 
 
-def mark_problems(path: str, mark: int | None, policy: _WithMarks) -> Iterator[str]:
+def mark_problems(path: str, mark: int | None, policy: _WithMarks) -> Iterator[Violation]:
     """Yield an error if a mark value is too large or reserved by hafw."""
     if mark and mark > mark_mask(policy):
-        yield f"{path}.mark: must be up to {mark_mask(policy)}; uplinks have the other bits"
+        yield Violation(
+            f"{path}.mark", f"must be up to {mark_mask(policy)}; uplinks have the other bits"
+        )
     elif mark in OWN_PACKET_MARKS:
-        yield f"{path}.mark: hafw marks packets with this number itself; choose another"
+        yield Violation(
+            f"{path}.mark", "hafw marks packets with this number itself; choose another"
+        )
 
 
-def marks_site_problems(policy: _WithMarks, cluster: ClusterConfig) -> Iterator[str]:
+def marks_site_problems(policy: _WithMarks, cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors for uplinks whose segment, device or router contradicts cluster.yaml."""
     for name, uplink in policy.uplinks.items():
         path, place = f"uplinks.{name}", uplink.segment
@@ -145,16 +156,18 @@ def marks_site_problems(policy: _WithMarks, cluster: ClusterConfig) -> Iterator[
         elif place not in cluster.devices:
             yield from _router_problems(path, uplink, cluster)
         elif any(cluster.devices[place].on(node).endswith("*") for node in cluster.nodes):
-            yield f"{path}.segment: a route needs one device; give {place} a name without *"
+            yield Violation(
+                f"{path}.segment", f"a route needs one device; give {place} a name without *"
+            )
 
 
-def _router_problems(path: str, uplink: Uplink, cluster: ClusterConfig) -> Iterator[str]:
+def _router_problems(path: str, uplink: Uplink, cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors if an uplink's router is missing, is not on its segment, or is the cluster
     itself.
     """
     segment = uplink.segment
     if not uplink.via:
-        yield f"{path}: which router on {segment}? give its address as `via`"
+        yield Violation(path, f"which router on {segment}? give its address as `via`")
     ports = [node.segments[segment] for node in cluster.nodes.values() if segment in node.segments]
     networks = {address.network for port in ports for address in port.addresses}
     vips = vips_on(cluster, [segment])
@@ -163,7 +176,11 @@ def _router_problems(path: str, uplink: Uplink, cluster: ClusterConfig) -> Itera
     for place, router in enumerate(uplink.via or ()):
         near = router.is_link_local or any(router in network for network in networks)
         if router in vips or router in own_addresses(cluster):
-            yield f"{path}.via.{place}: this is the cluster's own address; give the router's"
+            yield Violation(
+                f"{path}.via.{place}", "this is the cluster's own address; give the router's"
+            )
         elif not near and router.version not in unknown:
             known = ", ".join(sorted(map(str, networks)))
-            yield f"{path}.via.{place}: is not on segment {segment}; that has {known}"
+            yield Violation(
+                f"{path}.via.{place}", f"is not on segment {segment}; that has {known}"
+            )

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Literal, Self
 from pydantic import AfterValidator, Field, model_validator
 
 from hafw.config.fields import CHAIN_PATTERN, Model, Name, raise_problems
+from hafw.errors import Violation
 from hafw.policy.schema.addresses import (
     RESERVED_LIST_NAMES,
     AddressEntry,
@@ -104,7 +105,7 @@ path.
 """
 
 
-def policy_problems(policy: Policy) -> list[str]:
+def policy_problems(policy: Policy) -> list[Violation]:
     """Return all contradictions and unknown names within a policy."""
     return [
         *_zone_problems(policy),
@@ -117,7 +118,7 @@ def policy_problems(policy: Policy) -> list[str]:
     ]
 
 
-def site_problems(policy: Policy, cluster: ClusterConfig) -> list[str]:
+def site_problems(policy: Policy, cluster: ClusterConfig) -> list[Violation]:
     """Return the errors where a policy names segments, devices or VIPs that contradict
     cluster.yaml.
     """
@@ -128,34 +129,36 @@ def site_problems(policy: Policy, cluster: ClusterConfig) -> list[str]:
     ]
 
 
-def _zone_problems(policy: Policy) -> Iterator[str]:
+def _zone_problems(policy: Policy) -> Iterator[Violation]:
     """Yield errors for zones that have a reserved name or share a segment."""
     seen: dict[str, str] = {}
     for name, segments in policy.zones.items():
         if name in RESERVED_ZONES:
-            yield f"zones.{name}: {name} is built in and cannot be declared"
+            yield Violation(f"zones.{name}", f"{name} is built in and cannot be declared")
         for segment in segments:
             if segment in seen:
-                yield f"zones.{name}: segment {segment} is already in zone {seen[segment]}"
+                yield Violation(
+                    f"zones.{name}", f"segment {segment} is already in zone {seen[segment]}"
+                )
             seen.setdefault(segment, name)
 
 
-def _list_problems(policy: Policy) -> Iterator[str]:
+def _list_problems(policy: Policy) -> Iterator[Violation]:
     """Yield errors for address lists that have a reserved name, or are used but not declared."""
     for name in policy.addresses:
         if name in RESERVED_LIST_NAMES:
-            yield (f"addresses.{name}: this name is reserved; choose another")
+            yield Violation(f"addresses.{name}", "this name is reserved; choose another")
     for path, entries in conditions(policy):
         for entry in entries:
             if isinstance(entry, str) and entry not in policy.addresses:
                 yield _unknown_list(path, entry, policy)
 
 
-def _unknown_list(path: str, name: str, policy: Policy) -> str:
+def _unknown_list(path: str, name: str, policy: Policy) -> Violation:
     """Return the error text for a reference to an undeclared address list."""
     if policy.addresses:
         return unknown_name(path, "list under addresses", name, list(policy.addresses))
-    return f"{path}: {name} is neither an address or network nor a list under addresses"
+    return Violation(path, f"{name} is neither an address or network nor a list under addresses")
 
 
 def conditions(policy: Policy) -> Iterator[tuple[str, list[Entry]]]:
@@ -174,7 +177,7 @@ def conditions(policy: Policy) -> Iterator[tuple[str, list[Entry]]]:
                     yield f"{path}.{number}.{key}", entries
 
 
-def _rule_problems(policy: Policy) -> Iterator[str]:
+def _rule_problems(policy: Policy) -> Iterator[Violation]:
     """Yield the errors in the `rules` and `notrack` sections."""
     zones = [*policy.zones, *RESERVED_ZONES]
     services = BUILT_IN.keys() | policy.services.keys()
@@ -182,7 +185,7 @@ def _rule_problems(policy: Policy) -> Iterator[str]:
         path = f"rules.{number}"
         yield from _name_problems(path, rule, policy, zones, services)
         if "self" in rule.from_ and "self" in rule.to:
-            yield f"{path}.to: from self to self never leaves the node"
+            yield Violation(f"{path}.to", "from self to self never leaves the node")
         if not rule.model_fields_set <= PLAIN_KEYS:
             yield from _accept_key_problems(path, rule)
             yield from _sync_problems(path, rule)
@@ -193,18 +196,21 @@ def _rule_problems(policy: Policy) -> Iterator[str]:
         yield from _name_problems(path, item, policy, [*policy.zones, "any"], services)
         if {"icmp", "icmpv6"} & _protocols(policy, services.intersection(item.services or ())):
             yield (
-                f"{path}.services: replies to an ICMP type cannot be matched without tracking; "
-                "use a rule instead"
+                Violation(
+                    f"{path}.services",
+                    "replies to an ICMP type cannot be matched without tracking; "
+                    "use a rule instead",
+                )
             )
 
 
-def _snat_and_mark_problems(policy: Policy) -> Iterator[str]:
+def _snat_and_mark_problems(policy: Policy) -> Iterator[Violation]:
     """Yield errors in the zones and services of source NAT rules and `marks` entries."""
     services = BUILT_IN.keys() | policy.services.keys()
     for path, rule in policy.nat.sources:
         for key, names in (("from", rule.from_), ("to", rule.to)):
             if "self" in names:
-                yield f"{path}.{key}: the node's own packets are not translated"
+                yield Violation(f"{path}.{key}", "the node's own packets are not translated")
         yield from _name_problems(path, rule, policy, [*policy.zones, *RESERVED_ZONES], services)
     for number, item in enumerate(policy.marks):
         yield from _name_problems(
@@ -218,7 +224,7 @@ def _name_problems(
     policy: Policy,
     zones: list[str],
     services: set[str],
-) -> Iterator[str]:
+) -> Iterator[Violation]:
     """Yield errors for a rule's unknown zones and services, and for conditions that exclude each
     other.
     """
@@ -232,68 +238,85 @@ def _name_problems(
                 yield unknown_name(f"{path}.{key}", "service", name, sorted(services))
     if services.issuperset(rule.services or ()):
         if not _possible_families(policy, rule):
-            yield f"{path}: source, destination and services have no address family in common"
+            yield Violation(
+                path, "source, destination and services have no address family in common"
+            )
         if rule.source_ports and _protocols(policy, rule.services or ()) - {"tcp", "udp", "sctp"}:
-            yield f"{path}.source_ports: some of the services have no ports; give them a rule"
+            yield Violation(
+                f"{path}.source_ports", "some of the services have no ports; give them a rule"
+            )
 
 
-def _accept_key_problems(path: str, rule: Rule) -> Iterator[str]:
+def _accept_key_problems(path: str, rule: Rule) -> Iterator[Violation]:
     """Yield errors for keys that need `action: accept`, and for keys that conflict with
     `synproxy`.
     """
     if rule.action != "accept":
         for key in ("limit_per_source", "connections_per_source"):
             if getattr(rule, key):
-                yield f"{path}.{key}: only a rule that accepts has one; the rest is dropped"
+                yield Violation(
+                    f"{path}.{key}", "only a rule that accepts has one; the rest is dropped"
+                )
         for key in ("helper", "synproxy"):
             if getattr(rule, key):
-                yield f"{path}.{key}: only a rule that accepts has one"
+                yield Violation(f"{path}.{key}", "only a rule that accepts has one")
     if rule.synproxy:
         if "self" in (*rule.from_, *rule.to):
-            yield f"{path}.synproxy: is for forwarded flows; the node itself has SYN cookies"
+            yield Violation(
+                f"{path}.synproxy", "is for forwarded flows; the node itself has SYN cookies"
+            )
         for key in ("owner", "handoff", "ask", "helper", "connections_per_source", "sync"):
             if getattr(rule, key) not in (None, "always"):
-                yield (f"{path}.{key}: cannot be combined with synproxy; remove one of the keys")
+                yield Violation(
+                    f"{path}.{key}", "cannot be combined with synproxy; remove one of the keys"
+                )
 
 
-def _sync_problems(path: str, rule: Rule) -> Iterator[str]:
+def _sync_problems(path: str, rule: Rule) -> Iterator[Violation]:
     """Yield an error if a rule has `sync` but accepts no forwarded flows."""
     if rule.sync == "always":
         return
     if rule.action != "accept":
-        yield f"{path}.sync: a rule that does not accept leaves nothing to replicate"
+        yield Violation(f"{path}.sync", "a rule that does not accept leaves nothing to replicate")
     elif set(rule.from_) == {"self"} or set(rule.to) == {"self"}:
-        yield f"{path}.sync: flows of the node itself are never replicated"
+        yield Violation(f"{path}.sync", "flows of the node itself are never replicated")
 
 
-def _ask_problems(path: str, rule: Rule, policy: Policy) -> Iterator[str]:
+def _ask_problems(path: str, rule: Rule, policy: Policy) -> Iterator[Violation]:
     """Yield errors if a rule's `ask` names an unknown classifier or is not allowed on that
     rule.
     """
     if rule.ask is None:
         return
     if not policy.classifiers:
-        yield f"{path}: no classifier is named {rule.ask}; declare it under classifiers"
+        yield Violation(path, f"no classifier is named {rule.ask}; declare it under classifiers")
     elif rule.ask not in policy.classifiers:
         yield unknown_name(path, "classifier", rule.ask, list(policy.classifiers))
     if rule.action != "accept":
         yield (
-            f"{path}: only a rule that accepts can use a classifier; the classifier may still drop"
+            Violation(
+                path,
+                "only a rule that accepts can use a classifier; the classifier may still drop",
+            )
         )
     if "self" in (*rule.from_, *rule.to):
-        yield (f"{path}: only forwarded packets can be classified; give self a rule of its own")
+        yield Violation(
+            path, "only forwarded packets can be classified; give self a rule of its own"
+        )
 
 
-def _hint_problems(policy: Policy) -> Iterator[str]:
+def _hint_problems(policy: Policy) -> Iterator[Violation]:
     """Yield errors for `owner` and `handoff` on rules whose flows cannot be handed off."""
     for path, rule in policy.wishing:
         key = f"{path}.{'owner' if rule.owner else 'handoff'}"
         if isinstance(rule, Rule) and rule.action != "accept":
-            yield f"{key}: a rule that does not accept leaves nothing to hand off"
+            yield Violation(key, "a rule that does not accept leaves nothing to hand off")
         elif isinstance(rule, Rule) and {"self"} in (set(rule.from_), set(rule.to)):
-            yield f"{key}: flows of the node itself are never handed off"
+            yield Violation(key, "flows of the node itself are never handed off")
         elif rule.sync != "always":
-            yield f"{key}: a flow with sync: {rule.sync} cannot have one; remove one of the keys"
+            yield Violation(
+                key, f"a flow with sync: {rule.sync} cannot have one; remove one of the keys"
+            )
 
 
 def _possible_families(policy: Policy, rule: Conditions) -> set[int]:
@@ -325,7 +348,7 @@ def _protocols(policy: Policy, services: Iterable[str]) -> set[str]:
     return found
 
 
-def _segment_problems(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
+def _segment_problems(policy: Policy, cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors for segments and devices in zones and DNAT rules that cluster.yaml lacks."""
     for zone, segments in policy.zones.items():
         yield from unknown_places(f"zones.{zone}", segments, cluster)
@@ -388,7 +411,9 @@ class Log(Model):
     def _relations(self) -> Self:
         """Refuse `level` together with `group`."""
         if self.level and self.group is not None:
-            raise_problems(["level: an NFLOG group has no levels; remove one of the keys"])
+            raise_problems(
+                [Violation("level", "an NFLOG group has no levels; remove one of the keys")]
+            )
         return self
 
 

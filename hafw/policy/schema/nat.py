@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from pydantic import Field, PlainSerializer, PlainValidator, WithJsonSchema
 
 from hafw.config.fields import Address, Model, Name, Network, parse_network
+from hafw.errors import Violation
 from hafw.policy.schema.conditions import (
     Comment,
     Conditions,
@@ -242,17 +243,21 @@ class _WithNat(typing.Protocol):
         """The policy's `zones` section."""
 
 
-def nat_problems(policy: _WithNat) -> Iterator[str]:
+def nat_problems(policy: _WithNat) -> Iterator[Violation]:
     """Yield the errors within the `nat` section, except unknown zones, services and lists."""
     for number, snat in enumerate(policy.nat.snat):
         path = f"nat.snat.{number}.address"
         for family in (4, 6):
             if sum(pool.version == family for pool in snat.address) > 1:
-                yield f"{path}: more than one IPv{family} address; a pool is a range: FIRST-LAST"
+                yield Violation(
+                    path, f"more than one IPv{family} address; a pool is a range: FIRST-LAST"
+                )
         possible = families_of(snat.source) & families_of(snat.destination)
         for place, pool in enumerate(snat.address):
             if pool.version not in possible:
-                yield f"{path}.{place}: source or destination has no address of this family"
+                yield Violation(
+                    f"{path}.{place}", "source or destination has no address of this family"
+                )
     for path, dnat in policy.nat.destinations:
         yield from _port_problems(path, dnat)
         yield from _target_problems(path, dnat)
@@ -262,55 +267,72 @@ def nat_problems(policy: _WithNat) -> Iterator[str]:
         for on in () if netmap.destination or netmap.except_destination else netmap.on:
             if (first := taken.setdefault((on, netmap.outside), path)) != path:
                 yield (
-                    f"{path}.outside: {first} already uses it on {on}; to share an address "
-                    "between hosts, use snat"
+                    Violation(
+                        f"{path}.outside",
+                        f"{first} already uses it on {on}; to share an address "
+                        "between hosts, use snat",
+                    )
                 )
 
 
-def _port_problems(path: str, dnat: Dnat | Redirect) -> Iterator[str]:
+def _port_problems(path: str, dnat: Dnat | Redirect) -> Iterator[Violation]:
     """Yield errors in the ports and protocols of a DNAT or redirect rule."""
     if dnat.ports is None and "protocol" not in dnat.model_fields_set:
         # A forgotten `ports` line must not expose a whole host.
-        yield f"{path}: which ports? give `ports`, or `protocol: any` for the whole address"
+        yield Violation(
+            path, "which ports? give `ports`, or `protocol: any` for the whole address"
+        )
         return
     for protocol in dnat.protocol:
         if dnat.ports and protocol not in ("tcp", "udp", "sctp"):
-            yield f"{path}.protocol: {protocol} has no ports; give it an entry without them"
+            yield Violation(
+                f"{path}.protocol", f"{protocol} has no ports; give it an entry without them"
+            )
     for number, target in enumerate(dnat.to):
         if target.port and sum(high - low + 1 for low, high in dnat.ports or ()) != 1:
-            yield f"{path}.to.{number}: a port is given, so ports must be a single port"
+            yield Violation(
+                f"{path}.to.{number}", "a port is given, so ports must be a single port"
+            )
 
 
-def _target_problems(path: str, dnat: Dnat | Redirect) -> Iterator[str]:
+def _target_problems(path: str, dnat: Dnat | Redirect) -> Iterator[Violation]:
     """Yield errors in the targets, weights and destinations of a DNAT or redirect rule."""
     if isinstance(dnat, Dnat) and dnat.vip and dnat.destination:
-        yield (f"{path}.destination: cannot be combined with vip; list the VIPs under destination")
+        yield Violation(
+            f"{path}.destination", "cannot be combined with vip; list the VIPs under destination"
+        )
     for number, target in enumerate(dnat.to):
         for key in ("source", "destination"):
             if target.address.version not in families_of(getattr(dnat, key, None)):
-                yield f"{path}.to.{number}: {key} has no address of this family"
+                yield Violation(f"{path}.to.{number}", f"{key} has no address of this family")
     if dnat.weights is not None and len(dnat.weights) != len(dnat.to):
-        yield f"{path}.weights: needs one number for each of `to`, which has {len(dnat.to)}"
+        yield Violation(
+            f"{path}.weights", f"needs one number for each of `to`, which has {len(dnat.to)}"
+        )
         return
     for family in sorted({target.address.version for target in dnat.to}):
         if not dnat.shares(family):
-            yield f"{path}.weights: every IPv{family} target has 0; one must take the flows"
+            yield Violation(
+                f"{path}.weights", f"every IPv{family} target has 0; one must take the flows"
+            )
 
 
-def _netmap_problems(path: str, netmap: Netmap) -> Iterator[str]:
+def _netmap_problems(path: str, netmap: Netmap) -> Iterator[Violation]:
     """Yield errors if the inside and outside networks of a netmap rule do not fit together."""
     inside, outside = netmap.inside, netmap.outside
     if path.startswith("nat.nptv6") and inside.version != 6:
-        yield f"{path}.inside: must be an IPv6 prefix; netmap is for both families"
+        yield Violation(f"{path}.inside", "must be an IPv6 prefix; netmap is for both families")
     elif (inside.version, inside.prefixlen) != (outside.version, outside.prefixlen):
         yield (
-            f"{path}.outside: must match inside, which is an IPv{inside.version} "
-            f"/{inside.prefixlen}"
+            Violation(
+                f"{path}.outside",
+                f"must match inside, which is an IPv{inside.version} /{inside.prefixlen}",
+            )
         )
     elif inside == outside:
-        yield f"{path}.outside: is the same as inside, so nothing is translated"
+        yield Violation(f"{path}.outside", "is the same as inside, so nothing is translated")
     if inside.version not in families_of(netmap.destination):
-        yield f"{path}.destination: has no IPv{inside.version} address"
+        yield Violation(f"{path}.destination", f"has no IPv{inside.version} address")
 
 
 def segment_names(cluster: ClusterConfig) -> list[str]:
@@ -318,7 +340,9 @@ def segment_names(cluster: ClusterConfig) -> list[str]:
     return sorted({name for node in cluster.nodes.values() for name in node.segments})
 
 
-def unknown_places(path: str, places: Sequence[str], cluster: ClusterConfig) -> Iterator[str]:
+def unknown_places(
+    path: str, places: Sequence[str], cluster: ClusterConfig
+) -> Iterator[Violation]:
     """Yield an error for each name that is neither a segment nor a device in cluster.yaml."""
     there = [*segment_names(cluster), *cluster.devices]
     kind = "segment or device" if cluster.devices else "segment"
@@ -345,7 +369,7 @@ def own_addresses(cluster: ClusterConfig) -> dict[Address, str]:
     }
 
 
-def nat_site_problems(policy: _WithNat, cluster: ClusterConfig) -> Iterator[str]:
+def nat_site_problems(policy: _WithNat, cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors for NAT rules whose segments, VIPs or addresses contradict cluster.yaml."""
     every = segment_names(cluster)
     zones = policy.zones | {"any": every}
@@ -358,11 +382,14 @@ def nat_site_problems(policy: _WithNat, cluster: ClusterConfig) -> Iterator[str]
         for place in egress:
             if place in cluster.devices:
                 yield (
-                    f"{path}.to: device {place} has no VIP; use snat, with an address that every "
-                    "gateway has there"
+                    Violation(
+                        f"{path}.to",
+                        f"device {place} has no VIP; use snat, with an address that every "
+                        "gateway has there",
+                    )
                 )
             elif place in every and not vips_on(cluster, [place]):
-                yield f"{path}.to: no group has a VIP on segment {place}"
+                yield Violation(f"{path}.to", f"no group has a VIP on segment {place}")
     for path, netmap in policy.nat.maps:
         yield from unknown_places(f"{path}.on", netmap.on, cluster)
         yield from _pool_problems(f"{path}.outside", Pool.of(netmap.outside), netmap.on, cluster)
@@ -370,7 +397,9 @@ def nat_site_problems(policy: _WithNat, cluster: ClusterConfig) -> Iterator[str]
     for path, dnat in policy.nat.destinations:
         for number, target in enumerate(dnat.to):
             if target.address in own:
-                yield f"{path}.to.{number}: this is {own[target.address]}{_NODE_ADDRESS}"
+                yield Violation(
+                    f"{path}.to.{number}", f"this is {own[target.address]}{_NODE_ADDRESS}"
+                )
         if isinstance(dnat, Dnat) and not dnat.destination:
             yield from _vip_problems(path, dnat, cluster)
 
@@ -380,7 +409,7 @@ _NODE_ADDRESS = "'s own address and would be lost in a failover; use a VIP"
 
 def _pool_problems(
     path: str, pool: Pool, egress: list[str], cluster: ClusterConfig
-) -> Iterator[str]:
+) -> Iterator[Violation]:
     """Yield an error if a NAT pool contains a node's address, a VIP of another segment, or a mix
     of VIPs and other addresses.
     """
@@ -390,31 +419,36 @@ def _pool_problems(
     own = [(address, node) for address, node in own_addresses(cluster).items() if address in pool]
     vips = {vip: group for vip, group in vips_on(cluster, every).items() if vip in pool}
     if own and pool.size == 1:
-        yield f"{path}: this is {own[0][1]}{_NODE_ADDRESS}"
+        yield Violation(path, f"this is {own[0][1]}{_NODE_ADDRESS}")
     elif own:
-        yield f"{path}: {own[0][0]} in it is {own[0][1]}'s own address; take a part without it"
+        yield Violation(
+            path, f"{own[0][0]} in it is {own[0][1]}'s own address; take a part without it"
+        )
     elif elsewhere := vips.keys() - vips_on(cluster, egress).keys():
-        yield f"{path}: {min(elsewhere, key=int)} is a VIP of another segment"
+        yield Violation(path, f"{min(elsewhere, key=int)} is a VIP of another segment")
     elif vips and (len(vips) < pool.size or len(set(vips.values())) > 1):
         vip, group = next(iter(vips.items()))
         yield (
-            f"{path}: {vip} in it is a VIP of group {group}; either all addresses must be VIPs "
-            "of one group, or none"
+            Violation(
+                path,
+                f"{vip} in it is a VIP of group {group}; either all addresses must be VIPs "
+                "of one group, or none",
+            )
         )
 
 
-def _vip_problems(path: str, dnat: Dnat, cluster: ClusterConfig) -> Iterator[str]:
+def _vip_problems(path: str, dnat: Dnat, cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors if a DNAT rule names an unknown VIP, or has no VIP for a target's IP
     version.
     """
     vips = list(vips_on(cluster, dnat.on))
     if dnat.vip is None and not vips and any(on in cluster.devices for on in dnat.on):
-        yield f"{path}: which vip? device {dnat.on[0]} has none of its own"
+        yield Violation(path, f"which vip? device {dnat.on[0]} has none of its own")
         return
     for place, vip in enumerate(dnat.vip or []):
         if vip not in vips_on(cluster, segment_names(cluster)):
             known = ", ".join(map(str, vips)) or "none"
-            yield f"{path}.vip.{place}: not a VIP there; the VIPs are {known}"
+            yield Violation(f"{path}.vip.{place}", f"not a VIP there; the VIPs are {known}")
     for place, target in enumerate(dnat.to):
         if (version := target.address.version) not in families_of(dnat.vip or vips):
-            yield f"{path}.to.{place}: there is no IPv{version} VIP to translate"
+            yield Violation(f"{path}.to.{place}", f"there is no IPv{version} VIP to translate")
