@@ -439,16 +439,41 @@ class Weights(Message, frozen=True, omit_defaults=True):
     why_not: dict[int, str] = {}
 
 
-class Blocked(Message, frozen=True, omit_defaults=True):
-    """A report to hafw-leased of the groups whose new flows a third party's ruleset drops here.
+SEGMENT_WEIGHT = 100
+"""The weight of a fault of one segment, unless cluster.yaml gives the segment another."""
+WEIGHT_MAX = 10_000
+SETTLE_MS_MAX = 3_600_000
 
-    `reasons` is keyed by group index, and is valid until the next message. `conditions` has the
-    same reasons, typed. An older hafw-leased drops a message that has them, so hafwd sends each
-    report twice, first with and then without.
+
+class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One reason, found by hafwd, why this node serves a group badly or not at all.
+
+    Without `weight` and `segment`, the fault affects the whole group and outweighs all others.
+    """
+
+    group: int
+    name: str
+    """The fault's identity, such as ``check:dns``. It is equal on all nodes with this fault."""
+    condition: Condition
+    weight: Annotated[int, msgspec.Meta(ge=1, le=WEIGHT_MAX)] | None = None
+    segment: str = ""
+    """The only segment affected. The fault then counts as that segment's, with its weight."""
+    settle_ms: Annotated[int, msgspec.Meta(ge=0, le=SETTLE_MS_MAX)] = 0
+    """How much later than this node another one may notice that the same fault began or ended."""
+
+
+class Blocked(Message, frozen=True, omit_defaults=True):
+    """hafwd's report to hafw-leased of all the faults that it has found, valid until the next.
+
+    `reasons` has the first fault of each group as a sentence, by group index. An older hafw-leased
+    drops a message that has other fields, so hafwd sends each report twice, first with `faults`
+    and then without. An older hafwd sends `conditions`, which are the typed `reasons`, instead.
     """
 
     reasons: dict[int, str]
     conditions: dict[int, Condition] = {}
+    faults: list[tuple[Fault, str]] = []
+    """Each fault with its sentence, which stands in for a condition of an unknown kind."""
 
 
 class HeavyWork(Message, frozen=True):

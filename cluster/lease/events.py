@@ -17,6 +17,7 @@ from hafw.config.model import (
     VoterSet,
 )
 from hafw.messages import (
+    Fault,
     MoveReply,
     MoveRequest,
     NewEpochRequest,
@@ -263,9 +264,14 @@ class OwnFaults(msgspec.Struct, frozen=True):
 
 
 class BlockedReported(msgspec.Struct, frozen=True):
-    """hafwd's report of the groups whose new flows a third party's ruleset drops, with reasons."""
+    """hafwd's report of the faults that it has found.
+
+    `reasons` has the first fault of each group. Without `faults`, the report comes from an older
+    hafwd or repeats the previous report for an older hafw-leased (`hafw.messages.Blocked`).
+    """
 
     reasons: Mapping[int, Condition | str]
+    faults: tuple[Fault, ...] = ()
 
 
 class HeavyWorkUntil(msgspec.Struct, frozen=True):

@@ -14,6 +14,7 @@ from cluster.lease.events import BlockedReported, LeaseParams, LogEvent, OwnFaul
 from cluster.lease.wire import REASON_CHARS_MAX
 from hafw.conditions import Condition, fitness
 from hafw.conditions.model import as_condition, sentences
+from hafw.messages import Fault
 
 FAMILIES = (4, 6)
 MISSING_ROUTE_BEATS = 3
@@ -31,7 +32,9 @@ class FitnessTracker:
         self._groups = {group.index: group for group in params.groups}
         self._own = params.node_id
         self.faults = OwnFaults()
-        self._blocked: dict[int, Condition] = {}
+        self._reported: tuple[Fault, ...] = ()
+        self._sentences: dict[int, str] = {}
+        """The `reasons` of hafwd's last report, to recognize its repetition."""
         self._outdone: dict[tuple[int, int], int] = {}
         """For how many heartbeats only a peer has had a default route, by group and family."""
         self._reasons: dict[int, list[Condition]] = {}
@@ -42,14 +45,15 @@ class FitnessTracker:
     def take(self, faults: OwnFaults | BlockedReported) -> None:
         """Replace the known local faults or blocked groups, and recompute the reasons."""
         if isinstance(faults, BlockedReported):
-            # hafwd repeats each report as plain sentences, which must not replace the conditions.
-            known: dict[Condition | str, Condition] = {
-                str(reason): reason for reason in self._blocked.values()
-            }
-            self._blocked = {
-                group: known.get(reason) or as_condition(reason)
-                for group, reason in faults.reasons.items()
-            }
+            texts = {group: str(reason) for group, reason in faults.reasons.items()}
+            plain = all(isinstance(reason, str) for reason in faults.reasons.values())
+            # hafwd repeats each report as plain sentences, which must not replace the faults.
+            if faults.faults or not plain or texts != self._sentences:
+                self._reported = faults.faults or tuple(
+                    Fault(group, as_condition(reason).code, as_condition(reason))
+                    for group, reason in faults.reasons.items()
+                )
+            self._sentences = texts
         else:
             self.faults = faults
         self._recompute()
@@ -91,8 +95,7 @@ class FitnessTracker:
                 # Without a policy hafwd keeps forwarding off, which is no separate fault.
                 found = [why for why in found if why.kind is not fitness.FORWARDING_OFF]
             reasons += found
-            if index in self._blocked:
-                reasons.append(self._blocked[index])
+            reasons += [fault.condition for fault in self._reported if fault.group == index]
             reasons += [
                 fitness.DEFAULT_ROUTE_MISSING(ipv6=family == 6, router="")
                 for (group, family), beats in sorted(self._outdone.items())

@@ -162,12 +162,13 @@ def local_event(message: LeasedMessage, sender: str, now_ns: int) -> Event | Non
             return MoveRequested(sender, message)
         case Placement():
             return PlacementChanged(message)
-        case Blocked(reasons, conditions):
+        case Blocked(reasons, conditions, faults):
             return BlockedReported(
                 {
                     group: accept(conditions[group], text) if group in conditions else text
                     for group, text in reasons.items()
-                }
+                },
+                tuple(replace(at, condition=accept(at.condition, text)) for at, text in faults),
             )
         case HeavyWork(for_s):
             return HeavyWorkUntil(now_ns + int(for_s * 1000) * NS_PER_MS)

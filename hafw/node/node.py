@@ -39,6 +39,7 @@ from hafw.node.children import Children
 from hafw.node.dependencies import HafwdDependencies
 from hafw.node.drill_scheduler import DrillScheduler
 from hafw.node.kernel_events import KernelEvents
+from hafw.node.local.faults import FaultReporter
 from hafw.node.local.server import ApiServer
 from hafw.node.log_copier import LogCopier
 from hafw.node.membership.raft_relay import RaftRelay
@@ -118,7 +119,10 @@ class Node:
         daemons = add(DaemonClients(config, paths))
         add(KernelSubscription(publish))
         add(DeviceReconciler(setup, watch_devices, repairs, publish, unsafe_gate=unsafe_gate))
-        chains = add(ForeignChainMonitor(config, name, daemons.client, find_dead_ends, log))
+        faults = add(FaultReporter(config, name, daemons.client))
+        chains = add(
+            ForeignChainMonitor(config, name, faults.source("blocked"), find_dead_ends, log)
+        )
         add(UplinkRouting(config.nodes[name], lambda: daemons.leased, repairs, log))
         add(GroupDevices(config, name, paths, log))
         add(ArpResolver(config, name))

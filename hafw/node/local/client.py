@@ -15,7 +15,7 @@ import os
 import select
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Generic, Literal, Self, TypeVar
 
@@ -27,6 +27,7 @@ from hafw.instance import process_state, running_pid
 from hafw.messages import (
     DATAGRAM_BYTES_MAX,
     Blocked,
+    Fault,
     FlowReply,
     FlowRequest,
     HeavyWork,
@@ -173,6 +174,15 @@ class LocalClient:
         if typed := {group: at for group, at in reasons.items() if isinstance(at, Condition)}:
             self._tell(Blocked(texts, typed), self._paths.leased_socket)
         return self._tell(Blocked(texts), self._paths.leased_socket)
+
+    def tell_faults(self, faults: Sequence[Fault]) -> bool:
+        """Tell hafw-leased all faults that hafwd has found; return False if that fails."""
+        worded = [(fault, str(fault.condition)) for fault in faults]
+        texts = {fault.group: text for fault, text in reversed(worded)}
+        to = self._paths.leased_socket
+        if faults and not self._tell(Blocked(texts, faults=worded), to):
+            return False
+        return self._tell(Blocked(texts), to)
 
     def tell_weights(self, weights: Weights) -> bool:
         """Send hafw-syncd the gateways' shares of a balanced group; return False if that fails."""

@@ -28,6 +28,7 @@ from hafw.kernel.nft.blocking_chains import (
 from hafw.kernel.nft.nat_anchor import ANCHOR_TABLE
 from hafw.kernel.nft.tables import OWN_TABLES
 from hafw.node.local.client import LocalClient
+from hafw.node.local.faults import FaultSource
 from hafw.node.network.devices import devices_used
 from hafw.node.runtime.component import (
     ForeignRulesChanged,
@@ -87,7 +88,7 @@ class ForeignChainMonitor(Reconciler):
         self,
         config: ClusterConfig,
         node_name: str,
-        client: LocalClient,
+        client: FaultSource | LocalClient,
         find: Callable[[], Sequence[BlockingChain]],
         log: structlog.stdlib.BoundLogger,
     ) -> None:
