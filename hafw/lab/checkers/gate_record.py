@@ -58,6 +58,8 @@ class DeadlineRecord(msgspec.Struct, frozen=True):
     changes: dict[str, dict[str, list[DeadlineChange]]]
     end_ns: int
     gaps_ns: list[int]
+    lease_cpu_gap_ns: int = 0
+    """The longest time between two samples on the CPU that all lease loops of the lab share."""
 
 
 class DeviceRecord(msgspec.Struct, frozen=True):
@@ -326,12 +328,16 @@ def _run_deadlines(config: ClusterConfig) -> None:
         beside = (sampler, min(others))
         threading.Thread(target=_sample_beside, args=beside, name="beside", daemon=True).start()
     become_realtime(own)
+    last_ns, gap_ns = now_ns(), 0
     for number in range(sys.maxsize):
         sampler.sample()
+        sampled_ns = now_ns()
+        last_ns, gap_ns = sampled_ns, max(gap_ns, sampled_ns - last_ns)
         if number % _COMMAND_EVERY == 0 and select.select([0], [], [], 0)[0]:
             if not os.read(0, 4096):
                 return
-            write_line(sampler.take())
+            write_line(msgspec.structs.replace(sampler.take(), lease_cpu_gap_ns=gap_ns))
+            last_ns, gap_ns = now_ns(), 0
         time.sleep(SAMPLE_S)
 
 

@@ -100,6 +100,8 @@ class GateVerdict(msgspec.Struct, frozen=True):
     problem: str = ""
     stalled: bool = False
     """True if the first thing wrong is that no sample was taken for too long."""
+    lease_cpu_stalled: bool = False
+    """True if the lease loops' CPU stalled for half a lease, even if another CPU kept sampling."""
 
     @property
     def clean(self) -> bool:
@@ -202,6 +204,7 @@ def evaluate_gates(
     lease_ns: int,
     dark: bool = False,
     problem: str = "",
+    lease_cpu_gap_ns: int = 0,
 ) -> GateVerdict:
     """Evaluate the gateways' deadline changes and unguarded spans for split brain.
 
@@ -246,6 +249,7 @@ def evaluate_gates(
         problem=problem
         or _coverage_problem(gaps, look_gap_ns, possible_ns_max, lease_ns, gap_ns_max),
         stalled=not problem and (not gaps or gaps[-1] > gap_ns_max),
+        lease_cpu_stalled=lease_cpu_gap_ns > gap_ns_max,
     )
 
 

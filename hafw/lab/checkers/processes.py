@@ -63,6 +63,7 @@ class GateRecord(msgspec.Struct, frozen=True):
             lease_ns=self.lease_ns,
             dark=dark,
             problem="" if self.devices.looks else "the interfaces were not checked",
+            lease_cpu_gap_ns=self.deadlines.lease_cpu_gap_ns,
         )
 
 

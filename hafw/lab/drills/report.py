@@ -102,7 +102,7 @@ class DrillResult(msgspec.Struct, frozen=True):
 class DrillReport(msgspec.Struct, frozen=True):
     """The results of a whole `hafwctl drill run`.
 
-    `is_inconclusive` counts inconclusive runs, which were repeated and are not in `drills`.
+    `unjudged` counts inconclusive runs, which were repeated and are not in `drills`.
     """
 
     started: str
@@ -186,17 +186,20 @@ def _too_long(step: StepResult, late_ms: float) -> list[str]:
 
 
 def is_inconclusive(result: DrillResult) -> bool:
-    """Return True if a drill is inconclusive because the whole machine stalled.
+    """Return True if a drill failed only in ways that a measured stall of the machine explains.
 
-    That is the case if the gate checker took no sample for half a lease, and nothing else failed
-    except time limits. The checker samples on two CPUs at real-time priority, so the leases
-    stalled with it.
+    The gate checker samples on two CPUs at real-time priority. If it took no sample for half a
+    lease, it has no verdict, and time limits are missed as well. The lease loops of a lab share
+    one CPU, so if that CPU alone stalls, their leases expire and any node may win the next epoch.
+    No stall explains a split brain or a lost flow.
     """
-    return (
-        result.gate is not None
-        and result.gate.stalled
-        and len(result.reasons) == 1 + len(_delays(result))
-    )
+    gate = result.gate
+    if gate is None or not result.reasons or not (gate.stalled or gate.lease_cpu_stalled):
+        return False
+    explained = int(gate.stalled) + len(_delays(result))
+    if gate.lease_cpu_stalled:
+        explained += sum(bool(s.problem) and s.epoch_after > s.epoch_before for s in result.steps)
+    return len(result.reasons) == explained
 
 
 def failed_to_start(drill: str, variant: str, seconds: float, reason: str) -> DrillResult:

@@ -5,11 +5,15 @@ The rows run one after another in one lab. The rows in `QUICK` run in CI with th
 """
 
 import os
+import subprocess
+import sys
 import time
 
 import pytest
 
+from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.lab.drills.catalogue import rows
+from hafw.lab.drills.run import run_with_retry
 from tests.support.running import run
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
@@ -188,3 +192,33 @@ def test_a_row_fails_if_packets_are_held_up(lab, monkeypatch, drill, variant, wh
     assert max(step.outage_ms for step in result.steps) >= HELD_UP_S * 1000
     monkeypatch.undo()
     lab.wait_ready(30)
+
+
+OCCUPY_CPU = """
+import os, sys, time
+os.sched_setaffinity(0, {int(sys.argv[1])})
+os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(99))
+end = time.monotonic() + 0.12
+while time.monotonic() < end:
+    pass
+"""
+
+
+@pytest.mark.long  # It would make the leases of any other lab on the machine expire.
+def test_a_row_is_repeated_if_the_lease_cpu_stalls(lab, monkeypatch):
+    from hafw.lab.drills.faults import FaultInjector
+
+    cut = FaultInjector.cut
+
+    def cut_and_stall_once(self, *words):
+        monkeypatch.undo()
+        at_ns = cut(self, *words)
+        cpu = lease_cpu(lab.config.cpus, usable_cpus())
+        subprocess.run([sys.executable, "-c", OCCUPY_CPU, str(cpu)], check=True)
+        return at_ns
+
+    monkeypatch.setattr(FaultInjector, "cut", cut_and_stall_once)
+    first, *others = run_with_retry(lab, "sync-links", "active", lambda _text: None)
+    assert first.steps[0].epoch_after > first.steps[0].epoch_before
+    assert not first.passed
+    assert [result.reasons for result in others] == [[]], first.reasons

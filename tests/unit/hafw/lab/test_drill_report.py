@@ -178,6 +178,23 @@ def test_a_run_without_a_verdict_is_told_from_one_that_failed():
     assert "2 more had no verdict" in shown
 
 
+def test_a_stall_of_the_lease_cpu_explains_only_a_new_epoch_and_delays():
+    stalled = changed(GATE, lease_cpu_stalled=True)
+    moved = changed(STEP, problem="the group left gw1", taken_within_ms=9.0)
+    assert moved.epoch_after > moved.epoch_before
+    assert is_inconclusive(evaluate_drill(changed(GOOD, gate=stalled, steps=[moved])))
+    assert not is_inconclusive(evaluate_drill(changed(GOOD, steps=[moved])))
+    assert not is_inconclusive(evaluate_drill(changed(GOOD, gate=stalled))), "it passed"
+    worse: list[dict[str, Any]] = [
+        {"steps": [changed(moved, epoch_after=moved.epoch_before)]},
+        {"probes": [changed(PROBE, lost="gone")]},
+        {"gate": changed(stalled, dual_ms=1.0)},
+    ]
+    for changes in worse:
+        run = changed(GOOD, **{"gate": stalled, "steps": [moved], **changes})
+        assert not is_inconclusive(evaluate_drill(run))
+
+
 def test_a_run_without_a_verdict_is_made_again_once(monkeypatch):
     stood = changed(GATE, problem=f"{NO_SAMPLE} for 80.0 ms", stalled=True)
     blind, good = evaluate_drill(changed(GOOD, gate=stood)), evaluate_drill(GOOD)
@@ -216,6 +233,7 @@ def test_the_json_keys_are_a_contract():
     assert set(drill["gate"]) == {
         "dual_ms", "possible_ms", "allowed_ms", "unguarded_ms", "samples", "sample_gap_p99_ms",
         "sample_gap_max_ms", "possible_max_ms", "look_gap_max_ms", "spans", "problem", "stalled",
+        "lease_cpu_stalled",
     }  # fmt: skip
     assert set(drill["frames"]) == {
         "dual_ms", "allowed_ms", "apart", "injected", "forwarded", "problem"
