@@ -185,18 +185,18 @@ def test_20000_rules_by_a_bare_nft_on_the_policy_cpu_do_not_cost_the_lease(clust
     file = tmp_path / "rules.nft"
     lines = "".join(f"tcp dport {1 + n % 65000} counter\n" for n in range(20_000))
     file.write_text(f"table inet foreign {{\nchain c {{\n{lines}}}\n}}\n")
+    # The deletion blocks its CPU too, and other labs on this machine share the lease loop's.
+    nft = ("taskset", "-c", policy_cpu(cluster.lab.config.cpus, usable_cpus()), "nft")
 
     def load():
-        cpu = policy_cpu(cluster.lab.config.cpus, usable_cpus())
-        words = ("taskset", "-c", str(cpu), "nft", "-f", file)
-        code, output = cluster.run(node, *words, timeout_s=120)
+        code, output = cluster.run(node, *nft, "-f", file, timeout_s=120)
         assert code == 0, output
 
     try:
         before, after = renewals_during(cluster, load)
         assert before == after
     finally:
-        cluster.run(node, "nft", "delete", "table", "inet", "foreign", timeout_s=120)
+        cluster.run(node, *nft, "delete", "table", "inet", "foreign", timeout_s=120)
 
 
 @pytest.mark.parametrize("victim", ["active", "backup"])
