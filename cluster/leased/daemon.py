@@ -72,6 +72,7 @@ from cluster.leased.placement_file import read_placement
 from cluster.leased.realtime import (
     GcSchedule,
     RealtimeSetup,
+    leave_realtime,
     make_realtime,
     read_clocks,
     set_helper_priority,
@@ -291,6 +292,7 @@ class Leased:
         signal.signal(signal.SIGTERM, self._on_signal)
         signal.signal(signal.SIGINT, self._on_signal)
         signal.set_wakeup_fd(self._wake_out.fileno(), warn_on_full_buffer=False)
+        collector = GcSchedule(now_boottime_ns())  # Its first collection takes long.
         self._realtime = make_realtime(self._cpu)
         before_threads()
         self._log_event(
@@ -300,7 +302,6 @@ class Leased:
             refused=list(self._realtime.refused),
         )
         self._disk.start_monitor(self._log_event)
-        collector = GcSchedule(now_boottime_ns())
         try:
             self._poll_health([], now_boottime_ns())
             self._links.check(now_boottime_ns())
@@ -311,6 +312,7 @@ class Leased:
             self._execute(self._core.handle(StopRequested(), now_ns=now_boottime_ns()))
             self._log_event("stopped", reason=wrong)
         finally:
+            leave_realtime()
             self.close()
         if wrong:
             raise StateError(wrong)

@@ -62,6 +62,16 @@ def make_realtime(cpu: int) -> RealtimeSetup:
     return RealtimeSetup(realtime, tuple(refused), tuple(alarms))
 
 
+def leave_realtime() -> None:
+    """Return this thread to normal scheduling, before the process exits.
+
+    Python needs up to 150 ms to shut down. At real-time priority that would delay the lease loops
+    of other nodes on the same machine, as in a lab or in containers, for longer than a lease.
+    """
+    with suppress(OSError):
+        os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
+
+
 def set_helper_priority() -> None:
     """Give the calling helper thread a real-time priority just below the lease loop's.
 

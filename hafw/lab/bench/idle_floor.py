@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from cluster.leased.heartbeat_paths import plan_paths
-from cluster.leased.realtime import make_realtime
+from cluster.leased.realtime import leave_realtime, make_realtime
 from cluster.leased.sockets import LinkSockets
 from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.config.load import load_cluster
@@ -108,6 +108,7 @@ def main() -> None:
         wakes=wakeup_count(os.getpid()) - wakes,
         received=received,
     )
+    leave_realtime()
     sys.stdout.buffer.write(msgspec.json.encode(result))
 
 

@@ -262,6 +262,15 @@ def test_clean_stop_leaves_no_socket_and_no_pid_file(daemon):
     assert sorted(path.name for path in (daemon.bed.root / "run/wit").iterdir()) == ["leased.lock"]
 
 
+def test_the_daemon_leaves_real_time_priority_before_python_shuts_down(daemon):
+    pid = daemon.process.pid
+    daemon.heartbeat()
+    assert os.sched_getscheduler(pid) == os.SCHED_FIFO
+    os.kill(pid, signal.SIGTERM)
+    os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)  # A zombie keeps its last policy.
+    assert os.sched_getscheduler(pid) == os.SCHED_OTHER
+
+
 def test_second_instance_is_refused(daemon):
     assert "already running" in daemon.bed.refusal()
 
