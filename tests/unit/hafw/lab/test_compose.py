@@ -28,6 +28,13 @@ def test_it_has_the_hosts_and_networks_of_the_lab():
     assert set(COMPOSE["networks"]) == set(PLAN.bridges)
 
 
+def test_one_service_builds_the_image_and_none_pulls_it():
+    services = COMPOSE["services"].values()
+    assert len({service["image"] for service in services}) == 1
+    assert sum("build" in service for service in services) == 1, "parallel builds of a tag fail"
+    assert {service["pull_policy"] for service in services} == {"build", "never"}
+
+
 @pytest.mark.parametrize("host", PLAN.hosts, ids=lambda host: host.name)
 def test_each_container_gets_the_addresses_that_its_devices_are_found_by(host):
     service = COMPOSE["services"][host.name]
