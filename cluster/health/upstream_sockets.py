@@ -63,10 +63,10 @@ class UpstreamSockets:
     def _ping(self, index: int, seq: int) -> None:
         """Send a ping for the check with this index, opening its socket if necessary."""
         try:
-            sock = self._sockets[index]
+            sock, plan = self._sockets[index], self._plans[index]
             if sock is None:
-                sock = self._sockets[index] = _open(self._plans[index])
-            sock.send(_request(sock.family, self._id, index, seq))
+                sock = self._sockets[index] = open_ping_socket(plan.address, plan.device)
+            sock.send(echo_request(sock.family, self._id, index, seq))
         except OSError:
             self._close(index)
 
@@ -81,8 +81,8 @@ class UpstreamSockets:
                 return
             except OSError:  # For example EHOSTUNREACH, caused by an earlier ping.
                 return
-            seq = _match_reply(packet, sock.family, self._id, index, self._seqs[index])
-            if seq is not None:
+            seq = self._seqs[index]
+            if is_echo_reply(packet, sock.family, self._id, index, seq):
                 self._replied[index] = seq
                 self._watch.answered(index, seq)
 
@@ -93,34 +93,37 @@ class UpstreamSockets:
             sock.close()
 
 
-def _open(plan: UpstreamPlan) -> socket.socket:
-    """Open a raw socket that receives only the echo replies of one check. Raises OSError."""
-    is_ipv6 = ":" in plan.address
+def open_ping_socket(address: str, device: str, mark: int = 0) -> socket.socket:
+    """Open a raw socket that receives only the echo replies of one host. Raises OSError.
+
+    Without a `device`, the routing table chooses one. `mark` is the packet mark of the requests.
+    """
+    is_ipv6 = ":" in address
     kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
     if is_ipv6:
         sock = socket.socket(socket.AF_INET6, kind, socket.IPPROTO_ICMPV6)
     else:
         sock = socket.socket(socket.AF_INET, kind, socket.IPPROTO_ICMP)
     try:
-        sock.setsockopt(socket.SOL_SOCKET, _SO_BINDTODEVICE, plan.device.encode() + b"\0")
+        sock.setsockopt(socket.SOL_SOCKET, _SO_BINDTODEVICE, device.encode() + b"\0")
+        if mark:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, mark)
         if is_ipv6:
             # A set bit blocks the type.
             words = [0xFFFFFFFF] * 8
             words[_REPLY6 >> 5] &= ~(1 << (_REPLY6 & 31))
             sock.setsockopt(socket.IPPROTO_ICMPV6, _ICMP6_FILTER, struct.pack("=8I", *words))
-            scope = socket.if_nametoindex(plan.device)
-            sock.connect((plan.address, 0, 0, scope))
         else:
             blocked = 0xFFFFFFFF & ~(1 << _REPLY4)
             sock.setsockopt(_SOL_RAW, _ICMP_FILTER, struct.pack("=I", blocked))
-            sock.connect((plan.address, 0))
+        sock.connect((address, 0))  # A link-local address takes its scope from the device.
     except OSError:
         sock.close()
         raise
     return sock
 
 
-def _request(family: int, ident: int, index: int, seq: int) -> bytes:
+def echo_request(family: int, ident: int, index: int, seq: int) -> bytes:
     """Build an ICMP or ICMPv6 echo request whose payload names the check and the sequence
     number.
     """
@@ -131,17 +134,13 @@ def _request(family: int, ident: int, index: int, seq: int) -> bytes:
     return _ECHO.pack(kind, 0, summed, ident, seq & 0xFFFF) + body
 
 
-def _match_reply(packet: bytes, family: int, ident: int, index: int, seq: int) -> int | None:
-    """Return `seq` if the packet is the reply to that ping, or else None.
-
-    An IPv4 packet includes its IP header.
-    """
+def is_echo_reply(packet: bytes, family: int, ident: int, index: int, seq: int) -> bool:
+    """Return True if the packet is the reply to that ping. An IPv4 packet has its IP header."""
     if family == socket.AF_INET:
         packet = packet[(packet[0] & 0xF) * 4 :] if packet else b""
-    wanted = _request(family, ident, index, seq)
+    wanted = echo_request(family, ident, index, seq)
     kind = _REPLY6 if family == socket.AF_INET6 else _REPLY4
     # Everything after the type and the checksum must be echoed unchanged.
-    good = (
+    return (
         len(packet) >= len(wanted) and packet[0] == kind and packet[4 : len(wanted)] == wanted[4:]
     )
-    return seq if good else None

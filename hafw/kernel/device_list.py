@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import socket
 import struct
@@ -13,8 +14,14 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 
 from hafw.kernel import uapi
-from hafw.kernel.netlink import dump, host_number
-from hafw.kernel.rtnetlink import DUMP_REQUESTS, parse_address, parse_link
+from hafw.kernel.netlink import dump, host_number, open_socket, request, string
+from hafw.kernel.rtnetlink import (
+    DUMP_REQUESTS,
+    LinkMessage,
+    link_header,
+    parse_address,
+    parse_link,
+)
 
 _SIOCGIFFLAGS, _SIOCGIFMTU, _SIOCGIFHWADDR = 0x8913, 0x8921, 0x8927
 _MACVLAN_MODES = {
@@ -81,6 +88,18 @@ def index_of(device: str) -> int:
         except OSError:
             return 0
         return sock.getsockopt(socket.SOL_SOCKET, uapi.SO_BINDTOIFINDEX)
+
+
+def read_link(device: str) -> LinkMessage | None:
+    """Return an interface as rtnetlink describes it; None if it does not exist. Raises OSError."""
+    query = link_header() + string(uapi.IFLA_IFNAME, device)
+    try:
+        with open_socket(uapi.NETLINK_ROUTE) as sock:
+            return parse_link(request(sock, uapi.RTM_GETLINK, query))
+    except OSError as error:
+        if error.errno == errno.ENODEV:
+            return None
+        raise
 
 
 def _ioctl(device: str, command: int) -> bytes | None:

@@ -92,6 +92,10 @@ class LinkMessage(msgspec.Struct, frozen=True):
     """The driver of a virtual interface, such as ``macvlan``. Empty for hardware."""
     macvlan_mode: int = 0
     parent_index: int = 0
+    master_index: int = 0
+    """The bridge, bond or VRF of which the interface is a port, or 0."""
+    bridge_port_state: int | None = None
+    """One of BR_STATE_*, if the interface is a port of a bridge."""
 
 
 class AddressMessage(msgspec.Struct, frozen=True):
@@ -124,6 +128,8 @@ def parse_link(body: bytes, *, gone: bool = False) -> LinkMessage | None:
     info = attributes(found.get(uapi.IFLA_LINKINFO, b""))
     kind = text(info.get(uapi.IFLA_INFO_KIND, b""))
     macvlan = attributes(info.get(uapi.IFLA_INFO_DATA, b"")) if kind == "macvlan" else {}
+    is_bridged = text(info.get(uapi.IFLA_INFO_SLAVE_KIND, b"")) == "bridge"
+    port = attributes(info.get(uapi.IFLA_INFO_SLAVE_DATA, b"")) if is_bridged else {}
     return LinkMessage(
         index=index,
         name=text(found.get(uapi.IFLA_IFNAME, b"")),
@@ -134,6 +140,8 @@ def parse_link(body: bytes, *, gone: bool = False) -> LinkMessage | None:
         kind=kind,
         macvlan_mode=host_number(macvlan.get(uapi.IFLA_MACVLAN_MODE)),
         parent_index=host_number(found.get(uapi.IFLA_LINK)),
+        master_index=host_number(found.get(uapi.IFLA_MASTER)),
+        bridge_port_state=host_number(port.get(uapi.IFLA_BRPORT_STATE)) if port else None,
     )
 
 

@@ -9,7 +9,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from hafw.kernel import uapi
-from hafw.kernel.netlink import attribute, change_routing, dump, u32
+from hafw.kernel.netlink import attribute, change_routing, dump, string, u32
 from hafw.kernel.rtnetlink import FIB_RULE_HDR, IP_VERSIONS, RuleMessage, parse_rule
 
 FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
@@ -51,6 +51,8 @@ class UplinkRule(NamedTuple):
     table: int = 0
     but_default: bool = False
     """Whether the table's default route is ignored."""
+    oif: str = ""
+    """If set, the rule is for the sockets that are bound to this interface."""
 
 
 def uplink_mark(uplink_id: int) -> int:
@@ -80,7 +82,7 @@ def uplink_rules() -> set[UplinkRule]:
     """Return the rules of uplinks that the kernel has. Raises KernelError."""
     return {
         UplinkRule(
-            r.priority, IP_VERSIONS[r.family], r.mark, r.mask, r.table, r.suppresses_default
+            r.priority, IP_VERSIONS[r.family], r.mark, r.mask, r.table, r.suppresses_default, r.oif
         )
         for r in _dump()
         if r.protocol == UPLINK_PROTOCOL
@@ -94,6 +96,7 @@ def set_uplink_rule(rule: UplinkRule, *, present: bool) -> None:
     body += u32(uapi.FRA_PRIORITY, rule.priority) + u32(uapi.FRA_TABLE, rule.table)
     body += u32(uapi.FRA_FWMARK, rule.mark) + u32(uapi.FRA_FWMASK, rule.mask)
     body += u32(uapi.FRA_SUPPRESS_PREFIXLEN, 0) if rule.but_default else b""
+    body += string(uapi.FRA_OIFNAME, rule.oif) if rule.oif else b""
     body += attribute(uapi.FRA_PROTOCOL, bytes([UPLINK_PROTOCOL]))
     kind, flags = (uapi.RTM_NEWRULE, uapi.NLM_F_CREATE) if present else (uapi.RTM_DELRULE, 0)
     change_routing(kind, flags, body, f"IPv{rule.family} rule {rule.priority}")

@@ -8,6 +8,11 @@ those of the policy in force, however it was loaded. A packet marked with an upl
     32002   the same table, for the lookup whether the uplink takes a new flow; absent while down
     32003   no route: with this uplink's address as the source, another uplink is of no use
 
+A socket that is bound to an uplink's device, such as that of an upstream check, meets::
+
+    32004   the main table without its default route
+    32005   the table of the uplink on that device, or of the one with the lowest id
+
 The lookup for a new flow must not meet rule 32000, because on Linux 7.3 nft's `fib` suppresses no
 IPv6 route. Until the rules exist, flows get no uplink and follow the main table. Rules and routes
 stay when hafwd exits.
@@ -83,6 +88,11 @@ class LoadedUplink(NamedTuple):
             yield UplinkRule(PRIORITY + 2, self.family, mark | UPLINK_ASKED, UPLINK_BITS, table)
         yield UplinkRule(PRIORITY + 3, self.family, mark, UPLINK_BITS ^ UPLINK_ASKED)
 
+    def device_rules(self) -> Iterator[UplinkRule]:
+        """Yield the ip rules that send sockets which are bound to the device to this router."""
+        yield UplinkRule(PRIORITY + 4, self.family, 0, 0, MAIN_TABLE, True, self.device)
+        yield UplinkRule(PRIORITY + 5, self.family, 0, 0, TABLES_FROM + self.id, oif=self.device)
+
 
 class RouteUpdate(NamedTuple):
     """The result of updating the uplinks' routes: whether any changed, and the kernel's
@@ -128,6 +138,8 @@ def update_uplink_routes(
             if way.router or way.family == 4:  # A tunnel may be without IPv6.
                 refusals.append(f"the uplink by {way.device} has no route: {error}")
     wanted = {rule for way in ways for rule in way.rules(down=way.device in down)}
+    first = {(way.family, way.device): way for way in sorted(ways, reverse=True) if way.router}
+    wanted |= {rule for way in first.values() for rule in way.device_rules()}
     found = uplink_rules()
     for rule in sorted(wanted - found):
         set_uplink_rule(rule, present=True)

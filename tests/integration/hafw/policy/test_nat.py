@@ -7,6 +7,8 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
+from cluster.health.upstream_sockets import echo_request as echo_request_of_check
+from cluster.health.upstream_sockets import is_echo_reply, open_ping_socket
 from hafw.flow import HANDOVER_MARK, HOST_PROBE_MARK
 from hafw.kernel.netns import entered
 from hafw.node.network.uplinks import loaded_uplinks, update_uplink_routes
@@ -28,7 +30,7 @@ from tests.support.nat_cases import (
     ip,
     spelled,
 )
-from tests.support.policy_namespaces import SILENCE_S, echo_request, silent
+from tests.support.policy_namespaces import SILENCE_S, WAIT_S, echo_request, silent
 
 pytestmark = pytest.mark.integration
 both = pytest.mark.parametrize("family", [4, 6])
@@ -267,6 +269,23 @@ def test_rules_and_routes_are_mended_and_go_with_their_uplinks(site, hosts):
     assert routing(site) == before
     with loaded(site, "zones: {lan: [lan]}"):
         assert routing(site) == {line for line in before if "proto 141" not in line} != before
+
+
+@both
+def test_an_upstream_check_reaches_a_far_host_through_the_router_of_its_uplink(
+    site, hosts, family
+):
+    """wan2 has no default route in the main table, and its router answers no ARP for others."""
+    inside(hosts["other"], "sysctl", "-qw", "net.ipv4.conf.eth0.arp_ignore=1")
+    ip(site.gateway, "neigh flush dev wan2")
+    address = at("far.1", family)
+    keep(site, {"wan2"})  # A failed uplink can only recover if the check still uses it.
+    with entered(site.gateway), open_ping_socket(address, "wan2") as sock:
+        sock.settimeout(WAIT_S)
+        sock.send(echo_request_of_check(sock.family, 1, 0, 1))
+        assert is_echo_reply(sock.recv(2048), sock.family, 1, 0, 1)
+        assert sock.getsockname()[0] == at("wan2.1", family)
+    keep(site)
 
 
 def test_each_helper_gets_its_flows_and_no_others(site, flows):
