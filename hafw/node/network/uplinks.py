@@ -123,12 +123,12 @@ def loaded_uplinks() -> list[LoadedUplink] | None:
 
 
 def update_uplink_routes(
-    ways: Collection[LoadedUplink], down: Collection[str] = ()
+    ways: Collection[LoadedUplink], down: Collection[str | int] = ()
 ) -> RouteUpdate:
     """Install the ip rules and routes of exactly these uplinks, and remove those of all others.
 
-    Uplinks whose device is in `down` take no new flows. Raises KernelError, but a refused route is
-    only reported in the result.
+    Uplinks whose device or id is in `down` take no new flows. Raises KernelError, but a refused
+    route is only reported in the result.
     """
     changed, refusals = False, []
     for way in ways:
@@ -137,7 +137,9 @@ def update_uplink_routes(
         except KernelError as error:
             if way.router or way.family == 4:  # A tunnel may be without IPv6.
                 refusals.append(f"the uplink by {way.device} has no route: {error}")
-    wanted = {rule for way in ways for rule in way.rules(down=way.device in down)}
+    wanted = {
+        rule for way in ways for rule in way.rules(down=way.device in down or way.id in down)
+    }
     first = {(way.family, way.device): way for way in sorted(ways, reverse=True) if way.router}
     wanted |= {rule for way in first.values() for rule in way.device_rules()}
     found = uplink_rules()

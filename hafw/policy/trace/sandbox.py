@@ -234,9 +234,12 @@ class Sandbox:
                 if error.errno != errno.ENOENT:
                     raise
         ways, copied = loaded_uplinks() or [], uplink_rules()
-        update_uplink_routes(
-            ways, {way.device for way in ways if set(way.rules(down=True)) <= copied}
-        )
+        down = {
+            way.id
+            for way in ways
+            if copied.intersection(way.rules(down=False)) == set(way.rules(down=True))
+        }
+        update_uplink_routes(ways, down)
 
     # -- packets
 

@@ -13,6 +13,7 @@ from hafw.config.load import load_cluster
 from hafw.errors import HafwError
 from hafw.flow import FlowEntry, FlowKey, Tuple, hafw_mark, inverse
 from hafw.kernel.netns import empty_namespace, entered
+from hafw.node.network.uplinks import LoadedUplink, update_uplink_routes
 from hafw.policy.trace.changed import changed_flows
 from sync.conntrack.table import LocalConntrackTable
 from tests.support.policy_namespaces import CLIENT, INNER, OWN_LAN, SERVER, VIP_WAN, run, silent
@@ -358,6 +359,22 @@ nat:
     by_a, others = flows(VIP_WAN[4]), [*flows(CLIENT[4]), made(CLIENT[6], SERVER[6], 80, by=by)]
     compare(gateway, both, policy("{a: 1, b: 99}", "2001:db8:8"), stay=by_a + others)
     compare(gateway, both, policy("a", "2001:db8:9"), stay=by_a, go=others)
+
+
+def test_a_trace_takes_the_uplinks_that_are_up_on_the_gateway(gateway):
+    uplinks = "uplinks: {a: {segment: wan, via: 198.51.100.9, id: 1}, b: {segment: dsl, id: 2}}"
+    text = f"{ZONES}{OPEN}{uplinks}\nmarks: [{{from: lan, uplink: {{a: 0, b: 1}}}}]\n"
+    (file := gateway.run_root / "next.yaml").write_text(text.replace("[wan, self]", "any"))
+    ways = [LoadedUplink(1, 4, "wan0", "198.51.100.9"), LoadedUplink(2, 4, "dsl0", "")]
+    try:
+        for down, out in (((), "dsl0"), ([2], "wan0")):
+            with entered(gateway.gateway):
+                update_uplink_routes(ways, down)
+            packet = f"tcp {CLIENT[4]} 198.18.0.1 80 --policy {file}"
+            assert traced(gateway, packet, "out") == (out,)
+    finally:
+        with entered(gateway.gateway):
+            update_uplink_routes([])
 
 
 def test_a_classifier_is_taken_to_accept(gateway):
