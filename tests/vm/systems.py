@@ -76,6 +76,8 @@ WantedBy=multi-user.target
 """
 FORWARD_AT_BOOT = "echo net.ipv4.ip_forward=1 >/etc/sysctl.d/90-router.conf"
 ALL_MACHINES = {
+    # Polling a slow machine abandons logins, for which sshd would refuse this address for a while.
+    "/etc/ssh/sshd_config.d/polled.conf": "PerSourcePenalties no\n",
     "/etc/dpkg/dpkg.cfg.d/lab": "force-unsafe-io\n",
     # Polling a booting machine leaves connections without a login, which sshd would punish.
     "/etc/ssh/sshd_config.d/lab.conf": "PerSourcePenalties no\n",
@@ -149,7 +151,8 @@ def prepare(machine, key):
         for name, text in files.items()
     ]
     machine.wait_up()
-    machine.run("\n".join(["set -e", *writes, *commands]))
+    machine.run("\n".join(["set -e", *writes, *commands, "systemctl reload ssh"]))
+    machine.wait_up()  # sshd restarts, and so may the interface that leads to it.
 
 
 # ---- checks -------------------------------------------------------------------------------------

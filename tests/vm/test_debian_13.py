@@ -99,12 +99,14 @@ def running_machines(folder):
     }
     for machine in made.values():
         machine.start()
-    on_all(made, prepare, key)
-    made["wit"].run(f"bash -euc {shlex.quote(HOSTS)}")
-    made["gw1"].write("/tmp/between-nodes", key.read_bytes())
-    yield made
-    for machine in made.values():
-        machine.cut()
+    try:
+        on_all(made, prepare, key)
+        made["wit"].run(f"bash -euc {shlex.quote(HOSTS)}")
+        made["gw1"].write("/tmp/between-nodes", key.read_bytes())
+        yield made
+    finally:
+        for machine in made.values():
+            machine.cut()
 
 
 @pytest.fixture(scope="module")
