@@ -76,8 +76,6 @@ WantedBy=multi-user.target
 """
 FORWARD_AT_BOOT = "echo net.ipv4.ip_forward=1 >/etc/sysctl.d/90-router.conf"
 ALL_MACHINES = {
-    # Polling a slow machine abandons logins, for which sshd would refuse this address for a while.
-    "/etc/ssh/sshd_config.d/polled.conf": "PerSourcePenalties no\n",
     "/etc/dpkg/dpkg.cfg.d/lab": "force-unsafe-io\n",
     # Polling a booting machine leaves connections without a login, which sshd would punish.
     "/etc/ssh/sshd_config.d/lab.conf": "PerSourcePenalties no\n",
