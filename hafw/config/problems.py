@@ -128,7 +128,7 @@ def _describe(item: Any, path: Path_, model: type[BaseModel], value: Any) -> Ite
     kind = item["type"]
     schema = _item_schema(schema_at(model, path), _value_at(value, path))
     if kind == "value_error" and (words := describe_format(schema)) and _is_address_error(item):
-        yield path, f"must be an {words}", _address_hint(words, _value_at(value, path))
+        yield path, f"must be an {words}", _address_hint(schema, _value_at(value, path))
     elif kind in ("value_error", "assertion_error"):
         error = item["ctx"]["error"]
         if isinstance(error, ConstraintError):
@@ -181,9 +181,10 @@ def _item_schema(schema: dict[str, Any], value: Any) -> dict[str, Any]:
     return items if isinstance(items, dict) and isinstance(value, str | int | float) else schema
 
 
-def _address_hint(words: str, value: Any) -> str | None:
+def _address_hint(schema: dict[str, Any], value: Any) -> str | None:
     """Return a hint if a network or range was written where one address belongs."""
-    if "prefix" in words or not isinstance(value, str):
+    formats = {option.get("format") for option in (schema, *schema.get("anyOf", []))}
+    if formats & {"ipv4interface", "ipv6interface"} or not isinstance(value, str):
         return None
     if "/" in value:
         return "one address, without a prefix length"

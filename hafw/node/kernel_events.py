@@ -18,6 +18,7 @@ from hafw.kernel.netlink import NFGENMSG_BYTES, NFTABLES
 from hafw.kernel.nft.messages import TABLE_ATTRIBUTE
 from hafw.kernel.nft.tables import FILE_TABLE_PREFIX
 from hafw.kernel.rtnetlink import INTERFACE_GROUPS
+from hafw.node.runtime.component import Author
 
 _NETCONF = {uapi.RTM_NEWNETCONF, uapi.RTM_DELNETCONF}
 _CHAINS_AND_RULES = {
@@ -45,7 +46,7 @@ class KernelEvents:
         *,
         on_settings: Callable[[], None],
         on_devices: Callable[[], None],
-        on_tables: Callable[[str], None],
+        on_tables: Callable[[Author], None],
         on_others: Callable[[], None],
     ) -> None:
         self._tables = tuple(netlink.string(TABLE_ATTRIBUTE, name) for name in tables)
@@ -85,7 +86,7 @@ class KernelEvents:
         for datagram in netlink.notifications(self._nftables):
             if datagram == b"":
                 self._ours_changed = False
-                self._on_tables("")
+                self._on_tables(Author())
                 self._on_others()
             for kind, body in netlink.messages(datagram):
                 if kind == NFTABLES | uapi.NFT_MSG_NEWGEN:
@@ -102,8 +103,8 @@ class KernelEvents:
                     self._others_changed = True
 
 
-def _author(body: bytes) -> str:
-    """Return the process that an NFT_MSG_NEWGEN names, as "nft (pid 7)", or an empty string."""
+def _author(body: bytes) -> Author:
+    """Return the process that an NFT_MSG_NEWGEN names."""
     fields = netlink.attributes(body[NFGENMSG_BYTES:])
     name, pid = fields.get(uapi.NFTA_GEN_PROC_NAME), fields.get(uapi.NFTA_GEN_PROC_PID)
-    return f"{netlink.text(name)} (pid {int.from_bytes(pid)})" if name and pid else ""
+    return Author(netlink.text(name), int.from_bytes(pid)) if name and pid else Author()

@@ -13,6 +13,7 @@ from rich.cells import cell_len, set_cell_size
 from hafw.cli.live.events import describe_move, holders, member_states, printable
 from hafw.cli.live.flow_stats import FlowStats, Talker
 from hafw.cli.show.overview import first_line, root_causes
+from hafw.cli.traffic.rows import endpoints
 from hafw.status.model import StatusDocument, TrafficColumns
 from hafw.status.verdict import newest_reports
 
@@ -243,7 +244,7 @@ def _flows(counted: FlowStats, sort: str, width: int) -> list[Line]:
         begun = f"{figures}  {row['owner']:{by}} {state}{row['protocol']} "
         texts = [begun + row["name"]]
         if len(texts[0]) > width and row is not titles:  # Never cut an IPv6 address.
-            source, _, destination = row["name"].partition(" to ")
+            source, destination = endpoints(row)
             texts = [begun + source, "to ".rjust(len(begun)) + destination]
         lines += [(text, "bold" * (row is titles)) for text in texts]
     return lines

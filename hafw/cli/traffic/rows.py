@@ -35,14 +35,19 @@ def flow_row(group: str | None, owner: str, entry: FlowEntry) -> FlowRow:
 
 def format_endpoints(row: FlowRow, prefix: str = "") -> str:
     """Format a flow row as "SRC:PORT to DST:PORT". The prefix ``nat_`` selects the NAT columns."""
+    return " to ".join(endpoints(row, prefix))
+
+
+def endpoints(row: FlowRow, prefix: str = "") -> list[str]:
+    """Format the source and the destination of a flow row, each as ADDRESS:PORT."""
     ends = (
         (row[f"{prefix}src"], row[f"{prefix}sport"]),
         (row[f"{prefix}dst"], row[f"{prefix}dport"]),
     )
-    return " to ".join(
+    return [
         host if port is None else f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         for host, port in ends
-    )
+    ]
 
 
 def labelled_lines(said: Iterable[tuple[str, object]]) -> list[str]:

@@ -98,8 +98,8 @@ class PolicyReconciler(Reconciler):
         """Wake the loop and schedule a comparison if one of hafw's tables was changed."""
         if not isinstance(event, OwnTablesChanged):
             return
-        if not event.author.endswith(f"(pid {os.getpid()})"):
-            self._author = event.author
+        if event.author.pid != os.getpid():
+            self._author = str(event.author)
         if not (self._policy.loading or self._policy.changing):
             self._verify_at = min(self._verify_at, time.monotonic() + SETTLE_S)
         self.wake()

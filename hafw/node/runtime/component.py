@@ -37,11 +37,21 @@ class InterfacesChanged(msgspec.Struct, frozen=True):
     """The event that the kernel has reported a change of an interface or an address."""
 
 
+class Author(str):
+    """The process that has changed nftables. As text it is "nft (pid 7)", or empty if unknown."""
+
+    pid: int
+
+    def __new__(cls, program: str = "", pid: int = 0) -> Author:
+        self = super().__new__(cls, f"{program} (pid {pid})" if program else "")
+        self.pid = pid
+        return self
+
+
 class OwnTablesChanged(msgspec.Struct, frozen=True):
     """The event that an nftables transaction has changed one of hafw's tables."""
 
-    author: str
-    """The process that made the change, such as "nft (pid 7)"; empty if it is not known."""
+    author: Author
 
 
 class ForeignRulesChanged(msgspec.Struct, frozen=True):

@@ -15,7 +15,7 @@ from hafw.node.network.forwarding import ForwardingSwitch
 from hafw.node.policy import manager as keeping
 from hafw.node.policy.manager import PolicyManager
 from hafw.node.policy.reconciler import PolicyReconciler
-from hafw.node.runtime.component import OwnTablesChanged
+from hafw.node.runtime.component import Author, OwnTablesChanged
 from hafw.node.runtime.repair_log import RepairLog
 from hafw.paths import NodePaths
 
@@ -64,7 +64,7 @@ class Gateway:
     def flush(self, *, told=True):
         self.kernel.unlink()
         if told:
-            self.care.on_event(OwnTablesChanged("nft (pid 1)"))
+            self.care.on_event(OwnTablesChanged(Author("nft", 1)))
 
     async def state(self, wanted):
         async with asyncio.timeout(20):
