@@ -17,6 +17,7 @@ import socket
 import struct
 import sys
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 
 from hafw.errors import KernelError
 from hafw.kernel import uapi
@@ -258,14 +259,25 @@ def dump_datagrams(
         return
 
 
+@contextmanager
+def _unless_family_is_unsupported() -> Iterator[None]:
+    """Suppress EAFNOSUPPORT, which ends a dump of IPv6 rules on a kernel without IPv6."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno != errno.EAFNOSUPPORT:
+            raise
+
+
 def dump(protocol: int, kind: int, asked: bytes, what: str) -> Iterator[tuple[int, bytes]]:
     """Request a dump on a new socket, and yield the type and body of each message.
 
-    `asked` is the body of the request. Raises a KernelError that names `what`."""
+    `asked` is the body of the request. A family that the kernel lacks has an empty dump. Any other
+    failure, even after some messages, raises a KernelError that names `what`."""
     total = 0
     try:
-        with open_socket(protocol) as sock:
-            for received in dump_datagrams(sock, kind, asked, check_done=False):
+        with open_socket(protocol) as sock, _unless_family_is_unsupported():
+            for received in dump_datagrams(sock, kind, asked):
                 yield from received
                 total += sum(len(body) for _, body in received)
                 if total >= _DUMP_BYTES_MAX:

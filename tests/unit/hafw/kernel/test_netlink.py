@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
+from hafw.errors import KernelError
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.netlink import attribute, message
 from hafw.kernel.nft import messages
@@ -114,4 +115,19 @@ def test_a_dump_yields_its_messages_before_it_reports_an_errno(last, check_done,
             (uapi.RTM_NEWLINK, b"eth1"),
         ]
         with pytest.raises(FileNotFoundError if fails else StopIteration):
+            next(dump)
+
+
+@pytest.mark.parametrize(
+    ("code", "fails"), [(0, False), (errno.EAFNOSUPPORT, False), (errno.EMSGSIZE, True)]
+)
+def test_a_dump_that_the_kernel_cuts_short_is_an_error(monkeypatch, code, fails):
+    ours, kernel = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
+    monkeypatch.setattr(netlink, "open_socket", lambda _protocol: ours)
+    with ours, kernel:
+        end = message(uapi.NLMSG_DONE, 0, struct.pack("=i", -code))
+        kernel.send(message(uapi.RTM_NEWRULE, 0, b"rule") + end)
+        dump = netlink.dump(uapi.NETLINK_ROUTE, uapi.RTM_GETRULE, b"", "rules")
+        assert next(dump) == (uapi.RTM_NEWRULE, b"rule")
+        with pytest.raises(KernelError if fails else StopIteration):
             next(dump)
