@@ -17,7 +17,9 @@ from hafw.doctor.findings import (
     persistent_sysctl_commands,
     read,
 )
+from hafw.errors import StateError
 from hafw.kernel import sysctl
+from hafw.kernel.bpf_loader import INSTALL_LIBBPF, require_libbpf
 from hafw.kernel.device_list import index_of
 from hafw.kernel.features import MissingModule, missing_features
 from hafw.node.network.interfaces import uses_ipv6
@@ -48,6 +50,11 @@ def kernel(examined: CheckedNode) -> CheckOutput:
         if isinstance(lack, MissingModule):
             command = f"modprobe {lack.module}"
         yield Finding("features", str(lack), [command], severity=FAILURE)
+    if examined.is_gateway:
+        try:
+            require_libbpf()
+        except StateError as error:
+            yield Finding("features", str(error), [INSTALL_LIBBPF], severity=FAILURE)
     if examined.is_gateway and _number(key := "net.core.bpf_jit_enable") == 0:
         problem = "the BPF JIT compiler is off: the gate is interpreted for each packet"
         advice = "It applies only to programs that are loaded afterwards."

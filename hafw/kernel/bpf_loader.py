@@ -20,6 +20,7 @@ from hafw.kernel import bpf
 
 _OBJECTS = Path(__file__).with_name("bpf_objects")
 _LIBRARY = "libbpf.so.1"
+INSTALL_LIBBPF = "apt-get install libbpf1"
 _PROG_TYPE_SCHED_CLS, _PROG_TYPE_NETFILTER = 3, 32
 _LOG_BYTES = 65536
 _PROTOTYPES: dict[str, tuple[type | None, list[type]]] = {
@@ -92,6 +93,11 @@ def preload(source: str) -> None:
     _read_object(source)
 
 
+def require_libbpf() -> None:
+    """Raise StateError if libbpf cannot be opened."""
+    _libbpf()
+
+
 @cache
 def _libbpf() -> ctypes.CDLL:
     """Open libbpf and declare the prototypes of its functions. Raises StateError."""
@@ -99,7 +105,7 @@ def _libbpf() -> ctypes.CDLL:
         library = ctypes.CDLL(_LIBRARY)
     except OSError as error:
         raise StateError(
-            f"cannot load BPF programs without libbpf ({error}): apt-get install libbpf1"
+            f"cannot load BPF programs without libbpf ({error}): {INSTALL_LIBBPF}"
         ) from None
     for name, (result, arguments) in _PROTOTYPES.items():
         function = getattr(library, name)
