@@ -179,9 +179,38 @@ def decode_report(packed: bytes) -> NodeReport | None:
     A peer's report must go through `hafw.status.peer_report.accept_report`.
     """
     try:
-        return _decoder.decode(packed)
+        try:
+            return _decoder.decode(packed)
+        except msgspec.ValidationError:
+            return _decoder.decode(_without_unreadable_fields(packed))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return None
+
+
+def _without_unreadable_fields(packed: bytes) -> bytes:
+    """Remove from a report's conditions each field whose type this release does not have.
+
+    `accept` then shows the sentence of a condition that needs the field. Raises MsgspecError.
+    """
+    report = msgspec.msgpack.decode(packed, type=dict[str, msgspec.Raw])
+    for key in report.keys() & {"problems", "unfit_conditions"}:
+        conditions = msgspec.msgpack.decode(report[key], type=list[dict[str, msgspec.Raw]])
+        for condition in conditions:
+            if "fields" in condition:
+                fields = msgspec.msgpack.decode(condition["fields"], type=dict[str, msgspec.Raw])
+                readable = {name: raw for name, raw in fields.items() if _is_value(raw)}
+                condition["fields"] = msgspec.Raw(_encoder.encode(readable))
+        report[key] = msgspec.Raw(_encoder.encode(conditions))
+    return _encoder.encode(report)
+
+
+def _is_value(packed: msgspec.Raw) -> bool:
+    """Return True if the encoded value has a type that a condition's field can have."""
+    try:
+        msgspec.msgpack.decode(packed, type=Value)
+    except msgspec.ValidationError:
+        return False
+    return True
 
 
 def change_checksum(report: NodeReport) -> int:
