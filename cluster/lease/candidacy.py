@@ -1,7 +1,8 @@
 """Decide when this node may claim a free group. Rank delays a claim, but never forbids it.
 
-Synced candidates claim in the group's order, one heartbeat apart. Competing claims are therefore
-rare, and nobody waits for a node that does not answer.
+Synced candidates claim in the order of their rank, one heartbeat apart. Competing claims are
+therefore rare, and nobody waits for a node that does not answer. A candidate counts as synced here
+only if no other synced one outdoes it by having lighter faults (`cluster.lease.burden`).
 
 An unsynced candidate claims only after a majority of voters has reported neither a holder nor a
 synced candidate for `UNSYNCED_LEASES` leases. Such candidates also go in order, one lease apart.
@@ -14,7 +15,7 @@ node waits for it until the group has been claimable for `LAST_RESORT_LEASES` le
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 from cluster.lease.acceptor import Acceptor
 from cluster.lease.events import GroupParams
@@ -33,32 +34,35 @@ def rank(
     last: Collection[int] = (),
     sound: Collection[int] = (),
     damped: Collection[int] = (),
+    costs: Mapping[int, int] | None = None,
 ) -> int | None:
     """Return the 0-based rank of `node` among the live candidates, or None if it is none.
 
-    The criteria, most important first: synced, not drained (`last`), upstream checks pass
-    (`sound`), not `damped`, and the group's `order`. `node` itself always counts as alive.
+    The criteria, most important first: synced, not drained (`last`), the lowest cost of faults,
+    not `damped`, and the group's `order`. Without `costs`, the nodes in `sound` are the lighter
+    ones. `node` itself always counts as alive.
     """
     if node not in order:
         return None
     present = [candidate for candidate in order if candidate == node or candidate in alive]
-    ranked = sorted(
-        present, key=lambda at: (at not in synced, at in last, at not in sound, at in damped)
-    )
+    cost = costs or {at: at not in sound for at in present}
+    ranked = sorted(present, key=lambda at: (at not in synced, at in last, cost[at], at in damped))
     return ranked.index(node)
 
 
 def ranked_successors(view: NodeView, group: GroupParams, now_ns: int) -> list[int]:
-    """Return the other nodes that could take the group without losing flows, best first."""
-    index = group.index
+    """Return the other nodes to which this one could hand the group over, best first."""
+    index, own = group.index, view.params.node_id
     fit = [
         node
         for node in view.order(group)
-        if node != view.params.node_id and view.synced(node, index, now_ns)
+        if node != own
+        and view.synced(node, index, now_ns)
+        and view.may_replace(node, own, index, now_ns)
     ]
     damped, last = view.flaps.damped(index, now_ns), view.standing.last
-    sound = [node for node in fit if view.sound(node, index, now_ns)]
-    return sorted(fit, key=lambda node: (node in last, node not in sound, node in damped))
+    costs = view.costs(group, now_ns)
+    return sorted(fit, key=lambda node: (node in last, costs[node], node in damped))
 
 
 class ConditionTimer:
@@ -143,10 +147,9 @@ class Candidacy:
         order = view.order(self._group)
         alive = [node for node in order if view.can_carry(node, now_ns)]
         synced = [node for node in alive if view.synced(node, index, now_ns)]
-        sound = [node for node in alive if view.sound(node, index, now_ns)]
         place = rank(
-            self._own, order, alive=alive, synced=synced, last=view.standing.last, sound=sound,
-            damped=view.flaps.damped(index, now_ns),
+            self._own, order, alive=alive, synced=synced, last=view.standing.last,
+            damped=view.flaps.damped(index, now_ns), costs=view.costs(self._group, now_ns),
         )  # fmt: skip
         assert place is not None
         given = self._acceptor.released and self._acceptor.released_to == self._own
@@ -173,12 +176,14 @@ class Candidacy:
     def _all_lack_carrier(self, alive: list[int], now_ns: int) -> bool:
         """Return True if we are synced but lack a carrier, and no other node can forward either.
 
-        That indicates a dead switch, and the other segments still need a gateway.
+        That indicates a dead switch, and the other segments still need a gateway. This
+        matters only beside an older release, where a node with a fault is never ready.
         """
         view, index = self._view, self._group.index
         beats = (view.peers[node].groups.get(index) for node in alive if node != self._own)
         return (
             bool(view.fitness.carrier(index))
+            and view.comparison(index, now_ns) is None
             and view.own_sync(index, now_ns)[0]
             and all(beat is not None and not beat.carrier for beat in beats)
         )

@@ -60,6 +60,10 @@ class GroupParams(msgspec.Struct, frozen=True):
     families: tuple[int, ...] = ()
     """The address families of the group's VIPs: 4, 6 or both."""
     name: str = ""
+    weights: tuple[tuple[str, int], ...] = ()
+    """The (segment, weight) pairs that differ from the default. An optional segment weighs 0."""
+    virtual: tuple[tuple[str, str], ...] = ()
+    """The (segment, interface) pairs of the group's virtual MAC interfaces."""
 
     @property
     def label(self) -> str:
@@ -147,6 +151,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
                     + UPSTREAM_BEATS * config.lease.heartbeat_ms * NS_PER_MS,
                     tuple(sorted(group.families)),
                     group_name,
+                    virtual=tuple((segment, group.device(segment)) for segment in group.segments),
                 )
                 for group_name, group in config.groups.items()
             ),

@@ -1,4 +1,4 @@
-"""Decide whether this node can forward for each group, and if not, why. Pure.
+"""Track which faults this node has in each group, and what they weigh. Pure.
 
 Most faults are local: a segment without carrier, forwarding switched off, a missing address. A
 missing default route is a fault only while another candidate of the group has one, because many
@@ -9,15 +9,33 @@ different times, so the difference must last for `MISSING_ROUTE_BEATS` heartbeat
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import NamedTuple
 
-from cluster.lease.events import BlockedReported, LeaseParams, LogEvent, OwnFaults
+from cluster.lease.burden import WHOLE_GROUP, Burden, WeighedFault, burden_of
+from cluster.lease.events import (
+    NS_PER_MS,
+    BlockedReported,
+    GroupParams,
+    LeaseParams,
+    LogEvent,
+    OwnFaults,
+)
 from cluster.lease.wire import REASON_CHARS_MAX
-from hafw.conditions import Condition, fitness
-from hafw.conditions.model import as_condition, sentences
-from hafw.messages import Fault
+from hafw.conditions import Condition, fitness, leased
+from hafw.conditions.model import UNCLASSIFIED, as_condition, sentences
+from hafw.messages import SEGMENT_WEIGHT, Fault
 
 FAMILIES = (4, 6)
 MISSING_ROUTE_BEATS = 3
+_POLICY_WEIGHTS = {
+    fitness.NO_POLICY.code: 8 * WHOLE_GROUP,
+    fitness.POLICY_OUTDATED.code: SEGMENT_WEIGHT,
+}
+"""The faults with which a node never counts as synced, even if all nodes have them.
+
+Nothing passes without a policy, whatever else is broken. An outdated policy still forwards, so it
+is no reason to move a group to a node with a dead segment.
+"""
 
 
 def upstream_fails(segment: str) -> str:
@@ -25,11 +43,76 @@ def upstream_fails(segment: str) -> str:
     return f"the upstream check of segment {segment} fails"
 
 
+class _Summary(NamedTuple):
+    """What heartbeats need to know about one group's faults, kept to save recomputing it."""
+
+    why_not: str = ""
+    carrier: str = ""
+    upstream: str = ""
+    lacks_policy: bool = False
+
+
+_NO_FAULTS = _Summary()
+
+
+class FaultScale:
+    """The weights of one group's faults on this node."""
+
+    def __init__(self, group: GroupParams) -> None:
+        self._group = group
+        self._weights = {name: SEGMENT_WEIGHT for name, _ in group.segments} | dict(group.weights)
+        self._segments = {device: name for name, device in (*group.segments, *group.virtual)}
+
+    def dead(self, segment: str, device: str, *, absent: bool) -> WeighedFault:
+        """Return the fault of a segment that has no carrier, or no interface if `absent`."""
+        kind = fitness.NO_INTERFACE if absent else fitness.NO_CARRIER
+        why = kind(segment=segment, interface=device)
+        return WeighedFault("dead", why, self._weights[segment], segment, dead=True)
+
+    def unanswered(self, segment: str) -> WeighedFault:
+        """Return the fault of a failing upstream check."""
+        why = leased.UPSTREAM_CHECK_FAILS(group=self._group.label, segment=segment)
+        weight, settle_ns = self._weights.get(segment, SEGMENT_WEIGHT), self._group.upstream_ns
+        return WeighedFault("upstream", why, weight, segment, soft=True, settle_ns=settle_ns)
+
+    def reported(self, fault: Fault) -> WeighedFault:
+        """Return a fault that hafwd has found, with its weight."""
+        if fault.segment:
+            weight = self._weights.get(fault.segment, SEGMENT_WEIGHT)
+        else:
+            weight = fault.weight or self._group_weight(fault.condition)
+        wait_ns = fault.settle_ms * NS_PER_MS
+        return WeighedFault(fault.name, fault.condition, weight, fault.segment, settle_ns=wait_ns)
+
+    def found(self, why: Condition) -> WeighedFault:
+        """Return any other reason for being unfit as a fault, of a segment if it names one."""
+        fields = why.fields
+        # Interface names and own addresses differ between the nodes.
+        shared = [str(fields[name]) for name in ("family", "ipv6", "network") if name in fields]
+        name = why.text if why.kind is UNCLASSIFIED else " ".join([why.code, *shared])
+        segment = self._segments.get(str(fields.get("interface")), "")
+        if not segment:
+            return WeighedFault(name, why, self._group_weight(why))
+        weight = self._weights.get(segment, SEGMENT_WEIGHT)
+        if why.kind is fitness.GATE_MISSING and not weight:
+            return WeighedFault(f"{name} {segment}", why, SEGMENT_WEIGHT)  # Never harmless.
+        return WeighedFault(name, why, weight, segment)
+
+    def _group_weight(self, why: Condition) -> int:
+        """Return the weight of a fault that affects all segments.
+
+        If it stops only one of two address families, it weighs half of all segments.
+        """
+        if "ipv6" in why.fields and len(self._group.families) > 1:
+            return max(1, sum(self._weights.values()) // 2)
+        return _POLICY_WEIGHTS.get(why.code, WHOLE_GROUP)
+
+
 class FitnessTracker:
-    """The reasons why this node cannot forward, tracked for each group."""
+    """The faults of this node, tracked for each group."""
 
     def __init__(self, params: LeaseParams) -> None:
-        self._groups = {group.index: group for group in params.groups}
+        self.groups = {group.index: group for group in params.groups}
         self._own = params.node_id
         self.faults = OwnFaults()
         self._reported: tuple[Fault, ...] = ()
@@ -37,7 +120,18 @@ class FitnessTracker:
         """The `reasons` of hafwd's last report, to recognize its repetition."""
         self._outdone: dict[tuple[int, int], int] = {}
         """For how many heartbeats only a peer has had a default route, by group and family."""
+        self._scales = {group.index: FaultScale(group) for group in params.groups}
+        self.weighed: dict[int, list[WeighedFault]] = {}
+        """The faults that count, the most serious first, for each group that has any."""
+        self.burdens: dict[int, Burden] = {}
+        """The cost of `weighed`."""
+        self.optional: list[WeighedFault] = []
+        """The faults of optional segments, which do not count."""
+        self._shared: dict[int, set[str]] = {}
+        """The identities of the faults that a peer was seen to have too, by group."""
+        self._unmarked: set[int] = set()
         self._reasons: dict[int, list[Condition]] = {}
+        self._summaries: dict[int, _Summary] = {}
         self._noted = "", ""
         self._recomputed = False
         """True if the reasons were recomputed since the last call of `changes_to_log`."""
@@ -45,6 +139,7 @@ class FitnessTracker:
     def take(self, faults: OwnFaults | BlockedReported) -> None:
         """Replace the known local faults or blocked groups, and recompute the reasons."""
         if isinstance(faults, BlockedReported):
+            before = self._reported
             texts = {group: str(reason) for group, reason in faults.reasons.items()}
             plain = all(isinstance(reason, str) for reason in faults.reasons.values())
             # hafwd repeats each report as plain sentences, which must not replace the faults.
@@ -54,6 +149,8 @@ class FitnessTracker:
                     for group, reason in faults.reasons.items()
                 )
             self._sentences = texts
+            if self._reported == before:
+                return
         else:
             self.faults = faults
         self._recompute()
@@ -73,36 +170,63 @@ class FitnessTracker:
 
         `routes` maps each reachable peer to the families in which it has a default route.
         """
+        before = self._outdone
         self._outdone = {
-            (index, family): self._outdone.get((index, family), 0) + 1
-            for index, group in self._groups.items()
+            (index, family): min(before.get((index, family), 0) + 1, MISSING_ROUTE_BEATS)
+            for index, group in self.groups.items()
             if self._own in group.order
             for family in group.families
             if family in self.faults.routeless
             and any(family in routes.get(node, ()) for node in group.order)
         }
-        self._recompute()
+        if self._outdone != before:
+            self._recompute()
+
+    def mark_shared(self, group: int) -> None:
+        """Record that a peer has the same faults, so that later ones are named before them."""
+        if group in self._unmarked:
+            self._unmarked.remove(group)
+            self._shared[group] = {fault.identity for fault in self.weighed[group]}
 
     def _recompute(self) -> None:
-        """Recompute each group's reasons for being unfit, the most serious first."""
-        self._reasons = {}
+        """Recompute each group's faults, their cost and their descriptions."""
+        shared, self._shared = self._shared, {}
+        self.weighed, self.burdens, self.optional = {}, {}, []
+        self._reasons, self._summaries = {}, {}
         self._recomputed = True
-        for index in self._groups:
-            reasons = self._dead_segments(index)
-            found = [as_condition(why) for group, why in self.faults.unfit if group == index]
-            if self.faults.unfiltered:
-                reasons.append(fitness.NO_POLICY())
-                # Without a policy hafwd keeps forwarding off, which is no separate fault.
-                found = [why for why in found if why.kind is not fitness.FORWARDING_OFF]
-            reasons += found
-            reasons += [fault.condition for fault in self._reported if fault.group == index]
-            reasons += [
-                fitness.DEFAULT_ROUTE_MISSING(ipv6=family == 6, router="")
+        for index in self.groups:
+            found = self._faults_of(index)
+            self.optional += [fault for fault in found if not fault.weight]
+            if faults := [fault for fault in found if fault.weight]:
+                self.weighed[index], self.burdens[index] = faults, burden_of(faults)
+                self._shared[index] = shared.get(index, set()) & {at.identity for at in faults}
+                self._reasons[index] = [fault.condition for fault in faults if not fault.soft]
+                self._summaries[index] = _summarize(faults, self._shared[index])
+        self._unmarked = set(self.weighed)
+
+    def _faults_of(self, index: int) -> list[WeighedFault]:
+        """Return the faults of one group, the most serious first."""
+        faults, scale = self.faults, self._scales[index]
+        reasons = [as_condition(why) for group, why in faults.unfit if group == index]
+        if faults.unfiltered:
+            # Without a policy hafwd keeps forwarding off, which is no separate fault.
+            reasons = [why for why in reasons if why.kind is not fitness.FORWARDING_OFF]
+            reasons.insert(0, fitness.NO_POLICY())
+        return [
+            *(
+                scale.dead(name, device, absent=name in faults.absent)
+                for name, device in self.groups[index].segments
+                if name in faults.dead
+            ),
+            *map(scale.found, reasons),
+            *(scale.reported(fault) for fault in self._reported if fault.group == index),
+            *(
+                scale.found(fitness.DEFAULT_ROUTE_MISSING(ipv6=family == 6, router=""))
                 for (group, family), beats in sorted(self._outdone.items())
                 if group == index and beats >= MISSING_ROUTE_BEATS
-            ]
-            if reasons:
-                self._reasons[index] = reasons
+            ),
+            *(scale.unanswered(name) for at, name in sorted(faults.unanswered) if at == index),
+        ]
 
     # ---- reasons ------------------------------------------------------------------------------
 
@@ -129,32 +253,31 @@ class FitnessTracker:
         ]
 
     def why_not(self, group: int) -> str:
-        """Return the main reason why this node cannot forward the group, or "" if it can.
+        """Describe this node's main hard fault in the group. Return "" if it has none.
 
         The text has no remedy, and is shortened to fit in a heartbeat.
         """
-        reasons = self._reasons.get(group)
-        return (self.carrier(group) or reasons[0].text[:REASON_CHARS_MAX]) if reasons else ""
+        return self._summaries.get(group, _NO_FAULTS).why_not
 
     def carrier(self, group: int) -> str:
-        """Describe the group's segments that have no carrier here. Return "" if all have one."""
-        if not self.faults.dead or group not in self._groups:
-            return ""
-        return "; ".join(why.text for why in self._dead_segments(group))[:REASON_CHARS_MAX]
-
-    def _dead_segments(self, group: int) -> list[Condition]:
-        """Return a reason for each segment of the group that has no carrier or no interface."""
-        return [
-            fitness.NO_INTERFACE(segment=name, interface=device)
-            if name in self.faults.absent
-            else fitness.NO_CARRIER(segment=name, interface=device)
-            for name, device in self._groups[group].segments
-            if name in self.faults.dead
-        ]
+        """Describe the group's required segments that have no carrier. Return "" for none."""
+        return self._summaries.get(group, _NO_FAULTS).carrier
 
     def upstream(self, group: int) -> str:
         """Describe the group's first failing upstream check. Return "" if none fails."""
-        if not self.faults.unanswered:
-            return ""
-        silent = sorted(segment for index, segment in self.faults.unanswered if index == group)
-        return upstream_fails(silent[0]) if silent else ""
+        return self._summaries.get(group, _NO_FAULTS).upstream
+
+    def lacks_policy(self, group: int) -> bool:
+        """Return True if this node has no policy, or an outdated one."""
+        return self._summaries.get(group, _NO_FAULTS).lacks_policy
+
+
+def _summarize(faults: list[WeighedFault], shared: set[str]) -> _Summary:
+    """Describe a group's faults. Those in `shared` come last, because they explain no move."""
+    faults = sorted(faults, key=lambda fault: fault.identity in shared)
+    hard = [fault for fault in faults if not fault.soft]
+    carrier = "; ".join(fault.condition.text for fault in hard if fault.dead)[:REASON_CHARS_MAX]
+    why_not = carrier if not hard or hard[0].dead else hard[0].condition.text[:REASON_CHARS_MAX]
+    upstream = next((upstream_fails(fault.segment) for fault in faults if fault.soft), "")
+    lacks_policy = any(fault.condition.code in _POLICY_WEIGHTS for fault in hard)
+    return _Summary(why_not, carrier, upstream, lacks_policy)

@@ -20,13 +20,14 @@ the new holder, so the promises of a majority carry it too (`Promise.given`).
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import Protocol
 
 import msgspec
 
 from cluster.lease.acceptor import Acceptor
+from cluster.lease.burden import WeighedFault, cost_of
 from cluster.lease.candidacy import ranked_successors as heirs_of
 from cluster.lease.events import (
     NS_PER_MS,
@@ -173,7 +174,9 @@ class HandOver:
         self._move: _Move | None = None
         self._silent_since_ns: int | None = None
         self._worse_since_ns: int | None = None
-        """Since when a peer's upstream checks have been better than ours."""
+        """Since when a peer that could take the group has had lighter faults than ours."""
+        self._tolerated: Sequence[WeighedFault] = ()
+        """This node's faults when there last was no such peer."""
 
     @property
     def gate_frozen(self) -> bool:
@@ -241,7 +244,8 @@ class HandOver:
                 f"{name} cannot carry groups now (in maintenance, stopping, or its era file fails)"
             )
         beat = view.peers[target].groups.get(group.index)
-        if beat is not None and not beat.carrier and not force:
+        replaces = force or view.may_replace(target, view.params.node_id, group.index, now_ns)
+        if beat is not None and not replaces:
             return f"{name} cannot forward: {beat.reason}"
         synced, reason = view.own_sync(group.index, now_ns)
         if not synced and not force:
@@ -253,9 +257,7 @@ class HandOver:
         view, index = self._view, self._group.params.index
         if view.synced(target, index, now_ns):
             return ""
-        beat = view.peers[target].groups.get(index)
-        why = beat.reason if beat is not None else "it reports nothing for this group"
-        return f"{self._view.params.label(target)} is not synced: {why}"
+        return f"{view.params.label(target)} is not synced: {view.why_unsynced(target, index)}"
 
     # ---- running ------------------------------------------------------------------------------
 
@@ -265,6 +267,7 @@ class HandOver:
         if move is None:
             if self._group.proposer.held is None:
                 self._worse_since_ns = self._silent_since_ns = None
+                self._tolerated = ()
                 return []
             return self._watch_fitness(now_ns) or self._watch_syncd(now_ns)
         match move.step:
@@ -421,37 +424,61 @@ class HandOver:
     # ---- a node that cannot forward, a silent syncd ---------------------------------------------
 
     def _watch_fitness(self, now_ns: int) -> list[Effect]:
-        """Start a move if this node cannot forward, or a peer's upstream has been better.
+        """Start a move if a peer has lighter faults, once the difference has lasted long enough.
 
-        An unfit node hands over at once. An upstream difference must outlast the skew between the
-        nodes' checks. The target must rank above this node (`candidacy.rank`), or two nodes would
-        pass the group back and forth. So a drained node is never chosen for its upstream alone.
+        The target must rank above this node (`candidacy.rank`), or two nodes would pass the group
+        back and forth. So a drained node is chosen only if it outdoes this one.
         """
         view, group, index = self._view, self._group, self._group.params.index
-        unfit, held = view.fitness.why_not(index), group.proposer.held
-        fault = unfit or view.fitness.upstream(index)
-        if not fault or held is None or not held.opened or group.proposer.claim is not None:
+        faults, held = view.fitness.weighed.get(index, ()), group.proposer.held
+        if not faults or held is None or not held.opened or group.proposer.claim is not None:
             self._worse_since_ns = None
+            if not faults:
+                self._tolerated = ()
             return []
-        heirs = heirs_of(view, group.params, now_ns)
-        if unfit and heirs:
-            cause = "no_carrier" if view.fitness.carrier(index) else "cannot_forward"
-            view.counters[f"moves_{cause}"] += 1
-            return self._start_fault_move(heirs[0], held.epoch, fault, now_ns)
-        standing = view.standing
-        stays = {*standing.last, *standing.out}
-        if view.params.node_id in stays:
-            stays = set()
-        sound = [n for n in heirs if n not in stays and view.sound(n, index, now_ns)]
-        if not sound:
-            self._worse_since_ns = None
+        comparison, own = view.comparison(index, now_ns), view.params.node_id
+        unfit = view.fitness.why_not(index)
+        outdone = bool(unfit) if comparison is None else comparison.is_outdone(own)
+        heirs = heirs_of(view, group.params, now_ns) if outdone else self._lighter_heirs(now_ns)
+        if not heirs:
+            self._worse_since_ns, self._tolerated = None, faults
             return []
         if self._worse_since_ns is None:
             self._worse_since_ns = now_ns
-        if now_ns - self._worse_since_ns < group.params.upstream_ns:
+        settled = [fault for fault in faults if fault.settle_ns <= now_ns - self._worse_since_ns]
+        if len(settled) < len(faults):
+            lightest = 0 if comparison is None else comparison.burdens[heirs[0]].total.amount
+            if not self._is_certain(settled, lightest):
+                return []
+        if not outdone:
+            view.counters["moves_no_upstream"] += 1
+            fault = view.fitness.upstream(index) or unfit
+            return self._start_fault_move(heirs[0], held.epoch, fault, now_ns)
+        cause = "no_carrier" if unfit == view.fitness.carrier(index) else "cannot_forward"
+        view.counters[f"moves_{cause}"] += 1
+        return self._start_fault_move(heirs[0], held.epoch, unfit, now_ns)
+
+    def _lighter_heirs(self, now_ns: int) -> list[int]:
+        """Return the peers that rank above this node by the cost of their faults, best first."""
+        view, group, own = self._view, self._group.params, self._view.params.node_id
+        costs = view.costs(group, now_ns)
+        if min(costs.values()) == costs[own]:
             return []
-        view.counters["moves_no_upstream"] += 1
-        return self._start_fault_move(sound[0], held.epoch, fault, now_ns)
+        stays = {*view.standing.last, *view.standing.out}
+        if own in stays:
+            stays = set()
+        heirs = heirs_of(view, group, now_ns)
+        return [node for node in heirs if node not in stays and costs[node] < costs[own]]
+
+    def _is_certain(self, settled: Sequence[WeighedFault], peer_cost: int) -> bool:
+        """Return True if the settled faults alone justify a move, whatever the others turn out as.
+
+        They do if one of them is new, or if they cost more than all faults of the peer. A shared
+        check therefore neither moves the group nor delays a move away from a pulled cable.
+        """
+        tolerated = {fault.identity for fault in self._tolerated}
+        is_new = any(fault.identity not in tolerated for fault in settled)
+        return is_new or cost_of(settled).amount > peer_cost
 
     def _start_fault_move(self, node: int, epoch: int, fault: str, now_ns: int) -> list[Effect]:
         """Start an immediate hand-over to `node` because of a local fault."""

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from cluster.lease.burden import NO_BURDEN, Burden, Comparison
 from cluster.lease.damping import LEASED_RESTARTED, NO_UPSTREAM, SILENT, DampedState, Damping
 from cluster.lease.events import (
     NEWCOMER,
@@ -22,13 +23,16 @@ from cluster.lease.heartbeat_timer import HeartbeatTimer
 from cluster.lease.session import SessionTable, SessionVerdict
 from cluster.lease.two_node import PeerSilenceTimer
 from cluster.lease.wire import (
+    ECHOES_MAX,
     REASON_CHARS_MAX,
     AdvertisedVoters,
     Beat,
     Envelope,
     GroupBeat,
     Message,
+    advertised_burdens,
     advertised_routes,
+    burden_echo,
     routes_echo,
 )
 from hafw.config.model import VoterSet
@@ -55,6 +59,8 @@ class PeerView(msgspec.Struct):
     routes: frozenset[int] = frozenset()
     """The address families in which the peer reports a default route."""
     groups: dict[int, GroupBeat] = msgspec.field(default_factory=dict)
+    burdens: dict[int, tuple[Burden, bool]] = msgspec.field(default_factory=dict)
+    """The peer's burden, and whether it is synced, for each group in which it has faults."""
 
     def saw_round_trip(self, took_ns: int, now_ns: int) -> None:
         """Record the latest round-trip time to this peer."""
@@ -68,6 +74,7 @@ class PeerView(msgspec.Struct):
         self.beat_seq = -1
         self.echoed_ns = None
         self.groups = {}
+        self.burdens = {}
 
     def take(self, beat: Beat, seq: int, now_ns: int) -> bool:
         """Store the peer's heartbeat. Return False, storing nothing, if a later one has
@@ -80,6 +87,7 @@ class PeerView(msgspec.Struct):
         self.beat_ns = now_ns
         self.groups = {group.group: group for group in beat.groups}
         self.routes = advertised_routes(beat)
+        self.burdens = advertised_burdens(beat)
         return True
 
 
@@ -340,13 +348,86 @@ class NodeView:
         return self._is_reachable(peer, now_ns)
 
     def synced(self, node: int, group: int, now_ns: int) -> bool:
-        """Return True if `node` is reachable and could take the group without losing flows."""
+        """Return True if `node` is ready to take the group (`cluster.lease.burden`).
+
+        It must be reachable and have all flows, and no other such candidate may outdo it.
+        """
         if not self.can_carry(node, now_ns):
             return False
         if node == self.params.node_id:
-            return self.own_readiness(group, now_ns)[0]
+            if self.own_readiness(group, now_ns)[0]:
+                return True
+        elif (beat := self.peers[node].groups.get(group)) is None or beat.synced:
+            return beat is not None
+        comparison = self.comparison(group, now_ns)
+        return comparison is not None and comparison.is_ready(node)
+
+    def comparison(self, group: int, now_ns: int) -> Comparison | None:
+        """Compare the group's candidates by their faults. Return None if none has any.
+
+        Also return None while a reachable candidate has a fault but reports no burden, as an older
+        release does. All nodes then rank as that release does: a node with a hard fault is never
+        ready, and all failing upstream checks count alike.
+        """
+        own, fitness = self.params.node_id, self.fitness
+        if group not in fitness.burdens:
+            for peer in self.peers.values():
+                if group in peer.burdens:
+                    break
+            else:
+                return None
+        if not self._has_room_for_burdens():
+            return None
+        burdens, synced = {}, []
+        for node in fitness.groups[group].order:
+            if node == own:
+                burdens[node] = fitness.burdens.get(group, NO_BURDEN)
+                has_flows = self._own_synced(group, now_ns)
+            else:
+                peer = self.peers[node]
+                beat, told = peer.groups.get(group), peer.burdens.get(group)
+                faultless = beat is not None and beat.carrier and beat.upstream
+                if told is None and not faultless and self._is_reachable(peer, now_ns):
+                    return None
+                burdens[node], has_flows = told or (NO_BURDEN, beat is not None and beat.synced)
+            if has_flows and self.can_carry(node, now_ns):
+                synced.append(node)
+        return Comparison(burdens, synced)
+
+    def _has_room_for_burdens(self) -> bool:
+        """Return True unless the cluster has too many nodes for the echoes to hold all burdens."""
+        return len(self.peers) + 1 + len(self.params.groups) <= ECHOES_MAX
+
+    def _own_synced(self, group: int, now_ns: int) -> bool:
+        """Return True if this node has the group's flows and the cluster's policy."""
+        return self.own_sync(group, now_ns)[0] and not self.fitness.lacks_policy(group)
+
+    def costs(self, group: GroupParams, now_ns: int) -> dict[int, int]:
+        """Return the cost of each candidate's faults, by which ready candidates are ranked."""
+        comparison = self.comparison(group.index, now_ns)
+        if comparison is None:
+            return {node: int(not self.sound(node, group.index, now_ns)) for node in group.order}
+        return {node: burden.total.amount for node, burden in comparison.burdens.items()}
+
+    def may_replace(self, node: int, holder: int, group: int, now_ns: int) -> bool:
+        """Return True unless the faults of `node` forbid a planned move from `holder` to it."""
+        comparison = self.comparison(group, now_ns)
+        if comparison is not None and node in comparison.burdens:
+            burden, held = comparison.burdens[node], comparison.burdens.get(holder)
+            return not comparison.is_outdone(node) and (held is None or burden.may_replace(held))
+        if node == self.params.node_id:
+            return not self.fitness.why_not(group)
         beat = self.peers[node].groups.get(group)
-        return beat is not None and beat.synced
+        return beat is None or beat.carrier
+
+    def why_unsynced(self, node: int, group: int) -> str:
+        """Return why a peer is not synced. Its heartbeat names a fault instead, if it has one."""
+        peer = self.peers[node]
+        if (beat := peer.groups.get(group)) is None:
+            return "it reports nothing for this group"
+        if beat.carrier or group not in peer.burdens:
+            return beat.reason
+        return "it lacks flows or the cluster's policy"
 
     def active_peer(self, group: int, now_ns: int) -> tuple[int, int]:
         """Return (node, epoch) of the reachable ACTIVE peer with the highest epoch, or (0, 0)."""
@@ -384,9 +465,14 @@ class NodeView:
             self.pair.doubt(now_ns)
 
     def compare_routes(self, now_ns: int) -> None:
-        """Pass the reachable peers' default routes to the fitness check, if they matter."""
-        if self.fitness.compares_routes:
-            self.fitness.compare({peer.node_id: peer.routes for peer in self.alive_peers(now_ns)})
+        """Compare this node's default routes and faults with the peers', once per heartbeat."""
+        fitness = self.fitness
+        if fitness.compares_routes:
+            fitness.compare({peer.node_id: peer.routes for peer in self.alive_peers(now_ns)})
+        for group, burden in fitness.burdens.items():
+            for peer in self.peers.values():
+                if group in peer.burdens and peer.burdens[group][0] == burden:
+                    fitness.mark_shared(group)
 
     def sound(self, node: int, group: int, now_ns: int) -> bool:
         """Return True if `node` is reachable and all its upstream checks for the group pass."""
@@ -396,7 +482,7 @@ class NodeView:
         return beat is not None and beat.upstream
 
     def own_readiness(self, group: int, now_ns: int) -> tuple[bool, str]:
-        """Return whether this node can forward the group and is synced, and the reason if not."""
+        """Return whether this node has no hard fault and is synced, and the reason if not."""
         fault = self.fitness.why_not(group)
         return (False, fault) if fault else self.own_sync(group, now_ns)
 
@@ -434,7 +520,7 @@ class NodeView:
         self.everywhere = now_ns < self._search_until_ns
 
     def echoes(self, now_ns: int) -> list[tuple[int, int, int]]:
-        """Return the round-trip echoes and default routes for the next heartbeat."""
+        """Return the round-trip echoes, default routes and burdens for the next heartbeat."""
         echoes = [
             (peer.node_id, peer.beat_seq, now_ns - peer.beat_ns)
             for peer in self.peers.values()
@@ -442,6 +528,11 @@ class NodeView:
         ]
         if self.params.gateway:
             echoes.append(routes_echo(self.fitness.routes))
+            if self.fitness.burdens and self._has_room_for_burdens():
+                echoes += [
+                    burden_echo(group, burden, synced=self._own_synced(group, now_ns))
+                    for group, burden in self.fitness.burdens.items()
+                ]
         return echoes
 
     def send(self, to: int, *messages: Message) -> SendEnvelope:
@@ -491,6 +582,8 @@ class FlapWatch:
                 continue
             fault = "" if beat.upstream else NO_UPSTREAM
             fault = fault if beat.carrier else beat.reason
+            if fault and self._is_lightest(peer.node_id, index, now_ns):
+                fault = ""
             self._observe(damping, peer.node_id, fault, now_ns)
 
     def on_restart(self, node: int, now_ns: int) -> None:
@@ -519,6 +612,8 @@ class FlapWatch:
         deaf = len(silent) == len(view.peers) > 1
         for index, (order, damping) in self._groups.items():
             own = view.fitness.why_not(index) or view.fitness.upstream(index)
+            if own and self._is_lightest(self._own, index, now_ns):
+                own = ""
             self._observe(damping, self._own, own, now_ns)
             for node in silent:
                 if node in order and not deaf and running.get(index) != node:
@@ -531,6 +626,11 @@ class FlapWatch:
                 for _, damping in self._groups.values():
                     damping.clear(node)
         self._cleared = dict(cleared)
+
+    def _is_lightest(self, node: int, group: int, now_ns: int) -> bool:
+        """Return True if no candidate is better off than the node, so its faults are no loss."""
+        comparison = self._view.comparison(group, now_ns)
+        return comparison is not None and comparison.is_lightest(node)
 
     def _observe(self, damping: Damping, node: int, fault: str, now_ns: int) -> None:
         """Record a node's fault for one group, unless it is drained or in maintenance."""

@@ -24,6 +24,7 @@ from typing import Annotated
 
 import msgspec
 
+from cluster.lease.burden import DIGEST_BITS, EXTENT_BITS, WEIGHT_BITS, Burden, Cost
 from hafw.errors import PeerError
 from hafw.messages import Position
 
@@ -35,6 +36,8 @@ _BLOCK_BYTES = 64
 DATAGRAM_BYTES_MAX = 8192
 """Larger datagrams are dropped unread. 15 groups with reasons need less than 2,500 bytes."""
 REASON_CHARS_MAX = 80
+ECHOES_MAX = 64
+_COST_BITS = WEIGHT_BITS + EXTENT_BITS + DIGEST_BITS
 _ROUTE_BITS = {4: 1, 6: 2}
 _ROUTES = tuple(
     frozenset(family for family, bit in _ROUTE_BITS.items() if bits & bit) for bits in range(4)
@@ -66,7 +69,7 @@ class GroupBeat(
     - `synced`, `reason`: whether it could take the group without losing flows, and why not.
     - `synced_seen`: whether it is, or can reach, a synced candidate.
     - `upstream`: whether all its upstream checks pass.
-    - `carrier`: whether all the group's segments have carrier; if not, `reason` names one.
+    - `carrier`: whether it has no hard fault. Otherwise `reason` names one, and `synced` is False.
     - `damped`: the nodes that it damps (`cluster.lease.damping`).
     """
 
@@ -97,15 +100,16 @@ class Beat(LeaseMessageBase, frozen=True, tag="b"):
 
     `voters` is the sender's current set and `next` its stored pending set. `votes` is True if its
     acceptor may vote, and `able` if it may hold groups. `echoes` measures round trips: each entry
-    is (node, seq of that node's last heartbeat, nanoseconds since it arrived). The entry for node
-    0 carries the sender's default routes instead (`routes_echo`).
+    is (node, seq of that node's last heartbeat, nanoseconds since it arrived). The entries for
+    node 0 come last. The first of them carries the sender's default routes (`routes_echo`), and
+    each further one its faults in one group (`burden_echo`).
     """
 
     era: U24
     votes: bool
     able: bool
     groups: Annotated[list[GroupBeat], msgspec.Meta(max_length=15)]
-    echoes: Annotated[list[tuple[NodeId, U63, U63]], msgspec.Meta(max_length=64)]
+    echoes: Annotated[list[tuple[NodeId, U63, U63]], msgspec.Meta(max_length=ECHOES_MAX)]
     voters: AdvertisedVoters
     next: AdvertisedVoters | None
 
@@ -124,6 +128,37 @@ def advertised_routes(beat: Beat) -> frozenset[int]:
         if node == 0:
             return _ROUTES[bits & 3]
     return _ROUTES[0]
+
+
+def burden_echo(group: int, burden: Burden, *, synced: bool) -> tuple[int, int, int]:
+    """Encode a node's burden in one group as a `Beat.echoes` entry, to follow `routes_echo`.
+
+    `synced` is what `GroupBeat.synced` would be without the faults. Older releases read only the
+    first entry for node 0. The first number is the group, then the total cost with its digest. The
+    second is `synced`, then the hard cost with its digest.
+    """
+    total, hard = (at.amount << DIGEST_BITS | at.digest for at in (burden.total, burden.hard))
+    return 0, group << _COST_BITS | total, synced << _COST_BITS | hard
+
+
+def advertised_burdens(beat: Beat) -> dict[int, tuple[Burden, bool]]:
+    """Return the burden of a heartbeat's sender, and whether it is synced, by group index.
+
+    Groups without faults are missing, and an older release reports none.
+    """
+    if len(beat.echoes) < 2 or beat.echoes[-2][0]:
+        return {}
+    found = {}
+    for _, first, second in [echo for echo in beat.echoes if echo[0] == 0][1:]:
+        total, hard = _decode_cost(first), _decode_cost(second)
+        if total.amount and hard.amount <= total.amount:
+            found[first >> _COST_BITS & 15] = Burden(total, hard), bool(second >> _COST_BITS & 1)
+    return found
+
+
+def _decode_cost(number: int) -> Cost:
+    """Return the cost in the low bits of a number of `burden_echo`."""
+    return Cost(*divmod(number % (1 << _COST_BITS), 1 << DIGEST_BITS))
 
 
 class LeasePrepare(LeaseMessageBase, frozen=True, tag="p"):

@@ -7,10 +7,11 @@ from contextlib import ExitStack, contextmanager
 import msgspec
 
 from cluster.lease.acceptor import Acceptor
-from cluster.lease.candidacy import Candidacy
+from cluster.lease.burden import WeighedFault
+from cluster.lease.candidacy import Candidacy, ranked_successors
 from cluster.lease.core import LeaseCore
 from cluster.lease.events import LeaseParams, SetGate
-from cluster.lease.fitness import FitnessTracker
+from cluster.lease.fitness import FaultScale
 from cluster.lease.group import GroupCore
 from cluster.lease.handover import HandOver, HandOverTarget
 from cluster.lease.proposer import ClaimPhase, Proposer
@@ -305,6 +306,14 @@ def _heard_active(self, given, claim):
     return given.epoch in (claim.succeeds, self._role.epoch)
 
 
+def _any_heirs(self, now_ns):
+    return ranked_successors(self._view, self._group.params, now_ns)
+
+
+def _weighs_nothing(self, why):
+    return WeighedFault(why.code, why, weight=0)
+
+
 def _store_always(self, deadline_ns):
     self.gate_ns = deadline_ns
     return [SetGate(self.params.index, deadline_ns, deadline_ns)]
@@ -399,10 +408,10 @@ def planted(mistake, world=None):
         "release_of_all_groups": (LeaseCore, "_on_message", _release_all),
         "votes_of_any_group": (LeaseCore, "_on_message", _count_for_all),
         "position_lost_on_the_wire": (Codec, "open", _without_position),
-        "given_to_anybody": (NodeView, "sound", lambda *_: True),
-        "upstream_ignored": (FitnessTracker, "upstream", lambda *_: ""),
+        "given_to_anybody": (HandOver, "_lighter_heirs", _any_heirs),
+        "upstream_ignored": (HandOver, "_lighter_heirs", lambda *_: []),
         "open_without_a_policy": (GroupCore, "store_gate", _store_always),
-        "unfit_ignored": (FitnessTracker, "why_not", lambda *_: ""),
+        "unfit_ignored": (FaultScale, "found", _weighs_nothing),
         "opening_unproven": (HandOverTarget, "_is_latest", _heard_active),
         "release_untold": (GroupCore, "_learn", lambda _self, _promise: None),
     }
