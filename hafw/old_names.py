@@ -5,7 +5,8 @@ An import hook resolves modules that have moved, and gives every module of the p
 which is read only when a program asks for something that does not exist.
 
 Renamed methods and attributes are listed in `hafw/_compat/members.txt`. The hook adds them to
-their classes as properties when it has loaded a module.
+their classes as properties when it has loaded a module. That table also lists the classes that
+were released as dataclasses, which the functions of `dataclasses` must still accept.
 """
 
 from __future__ import annotations
@@ -17,13 +18,15 @@ from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from operator import attrgetter
 from pathlib import Path
-from types import CodeType, MethodType, ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
 TABLE = Path(__file__).with_name("_compat") / "aliases.txt"
 MEMBERS = TABLE.with_name("members.txt")
 WHOLE_MODULE = "*"
 """The name under which the table lists the successor of a module."""
+DATACLASSES = "@dataclass"
+"""The word that starts a row of former dataclasses in the table of members."""
 _PACKAGES = ("hafw.", "cluster.", "sync.")
 
 
@@ -51,13 +54,30 @@ def read_members() -> dict[str, list[list[str]]]:
     return table
 
 
+def _adapter(path: str) -> Any:
+    """Import ``module:name`` from `hafw._compat`. The default module is `members`."""
+    module, name = path.split(":")
+    return getattr(import_module(f"hafw._compat.{module or 'members'}"), name)
+
+
+class _DataclassAttribute:
+    """A class attribute that `dataclasses` looks for, which is built on first use."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, _instance: object, owner: type) -> Any:
+        return getattr(_adapter("arguments:as_dataclass")(owner), self._name)
+
+
 def _member_alias(path: str) -> property:
     """Build a property that reads and writes the member at a dotted path.
 
-    A path of the form ``:function`` gives a method from `hafw._compat.members` instead."""
-    if path.startswith(":"):
+    The path ``module:name`` stands for a method or property in that module of `hafw._compat`."""
+    if ":" in path:
         return property(
-            lambda self: MethodType(getattr(import_module("hafw._compat.members"), path[1:]), self)
+            lambda self: _adapter(path).__get__(self),
+            lambda self, value: _adapter(path).__set__(self, value),
         )
     owner, _, name = path.rpartition(".")
 
@@ -104,10 +124,14 @@ class _CurrentModuleLoader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         """Run the module, and give its classes the released names of their members."""
         super().exec_module(module)
-        for class_name, *pairs in read_members().get(self.name, ()):
-            for pair in pairs:
-                old, new = pair.split("=")
-                setattr(vars(module)[class_name], old, _member_alias(new))
+        for first, *words in read_members().get(self.name, ()):
+            for word in words:
+                if first == DATACLASSES:
+                    for name in ("__dataclass_fields__", "__dataclass_params__"):
+                        setattr(vars(module)[word], name, _DataclassAttribute(name))
+                else:
+                    old, new = word.split("=")
+                    setattr(vars(module)[first], old, _member_alias(new))
 
 
 class _CallableModule(ModuleType):
@@ -183,3 +207,6 @@ def install() -> None:
     if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
         # Other hooks, such as those of coverage tools, keep their precedence.
         sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder())
+
+
+__getattr__ = names_of(__name__)  # This module is loaded before the hook exists.

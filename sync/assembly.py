@@ -112,7 +112,7 @@ class SyncdParts:
         hold_s = config.sync.hold_s
         self.applier = Applier(hold_s=hold_s, expectations_of=self.registry.expectations.of)
         self.host_prober = TcpHostProber()
-        self.problems = self._filter_events()
+        self.conditions = self._filter_events()
         """Startup errors that do not prevent running. The status shows them as alarms."""
         self.transport = Transport(config, node_name)
         links, segments = self.transport.shared, self.transport.segments
@@ -191,7 +191,7 @@ class SyncdParts:
             try:
                 self.balanced[site.group] = BalancedGroup(site, ports)
             except (KernelError, OSError) as error:
-                self.problems.append(syncd.HANDOFF_FAILED(group=name, error=str(error)))
+                self.conditions.append(syncd.HANDOFF_FAILED(group=name, error=str(error)))
         return list(self.balanced.values())
 
     def _open_reader(self, random: RandomBits, balanced: list[BalancedGroup]) -> None:

@@ -493,7 +493,7 @@ class Syncd:
             return
         self._second_at = now + 1.0
         self._transport.refresh(now=now)
-        self._server_problems = self._server.bind()
+        self._server_problems = self._server.listen()
         if flows := self._holder.deleted.take_restored_count():
             self._log.warning("table_flushed", flows_put_back=flows)
         if abs(len(self._parts.registry) - self._trimmed) >= TRIM_FLOWS:
@@ -514,9 +514,9 @@ class Syncd:
         for part in self._parts.counters():
             counters.update(part)
         alarms = [syncd.KEY_FILE_REFUSED(error=self._key_problem)] if self._key_problem else []
-        alarms += [*self._parts.problems, *self._transport.problems(), *self._server_problems]
+        alarms += [*self._parts.conditions, *self._transport.conditions(), *self._server_problems]
         alarms += self._parts.prober.alarms(now=time.monotonic())
-        alarms += [alarm for balance in self._balanced.values() for alarm in balance.alarms()]
+        alarms += [alarm for balance in self._balanced.values() for alarm in balance.conditions()]
         return self._reporter.status(
             session=self._outbox.session,
             seq=self._outbox.position,

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 
 from hafw.conditions import Condition, syncd
-from hafw.conditions.model import sentences
+from hafw.conditions.model import as_condition, sentences
 from hafw.config.key_mismatch import key_conditions
 from hafw.config.model import ClusterConfig
 from hafw.keyring import Keyring
@@ -74,7 +75,7 @@ class SyncStatusBuilder:
         session: int,
         seq: int,
         counters: dict[str, int],
-        alarms: list[Condition],
+        alarms: Sequence[Condition | str],
         ring: Keyring,
         now: float,
     ) -> SyncdStatus:
@@ -82,33 +83,34 @@ class SyncStatusBuilder:
         groups = [self._group_status(number, now) for number in sorted(self._roles)]
         peers = [self._peer_status(sender_id, now) for sender_id in self._peer_ids]
         names = {group.index: name for name, group in self._config.groups.items()}
-        alarms = alarms + [
+        found = [as_condition(alarm) for alarm in alarms]
+        found += [
             syncd.HOLDER_NOT_SYNCED(group=names[group.group], reason=group.reason)
             for group in groups
             if group.active and not group.synced
         ]
-        alarms += [
+        found += [
             syncd.DIGESTS_DIFFER(group=names[number], count=FAILURES_MAX)
             for number, watch in self._follower.reconciler.watches.items()
             if watch.alarm and not self._roles[number].active
         ]
-        alarms += [
+        found += [
             syncd.FLOWS_LOST_MARK(group=names[number], count=held.unheard)
             for number, held in self._holder.held.items()
             if held.unheard
         ]
-        alarms += [
+        found += [
             syncd.FLOW_MARKS_RESTORED(group=names[number], count=held.strays)
             for number, held in self._holder.held.items()
             if held.strays
         ]
-        alarms += [
+        found += [
             syncd.REPLICA_MARKS_RESTORED(group=names[number], count=count)
             for number, count in self._follower.reconciler.marks.recently_restored(now=now).items()
         ]
         if flushed := self._holder.deleted.recently_restored(now=now):
-            alarms.append(syncd.CONNTRACK_FLUSHED(count=flushed))
-        alarms += self._key_alarms(now)
+            found.append(syncd.CONNTRACK_FLUSHED(count=flushed))
+        found += self._key_alarms(now)
         return SyncdStatus(
             node_id=self._node_id,
             pid=os.getpid(),
@@ -118,8 +120,8 @@ class SyncStatusBuilder:
             groups=groups,
             peers=peers,
             counters=counters,
-            alarms=sentences(alarms),
-            conditions=alarms,
+            alarms=sentences(found),
+            conditions=found,
             seals_key=self._outbox.sealer.key_id,
             opens_keys=ring.fingerprints,
             balance=[balance.status(now=now) for balance in self._balanced.values()],

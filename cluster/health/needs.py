@@ -222,7 +222,7 @@ class InterfaceModel:
         segments = self._needs.segments.items()
         return frozenset(name for name, device in segments if device not in present)
 
-    def unfit(self) -> tuple[tuple[int, Condition], ...]:
+    def unfit_reasons(self) -> tuple[tuple[int, Condition], ...]:
         """Return the group and the reason of each unmet need, except for dead segments."""
         links = {link.name: link for link in self._links.values() if link.name in self._names}
         found = [

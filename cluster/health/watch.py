@@ -149,7 +149,11 @@ class HealthMonitor:
 
     def _update_faults(self) -> None:
         """Recompute the dead segments and the reasons for unfitness in `faults`."""
-        dead, absent, unfit = self._machine.dead(), self._machine.absent(), self._machine.unfit()
+        dead, absent, unfit = (
+            self._machine.dead(),
+            self._machine.absent(),
+            self._machine.unfit_reasons(),
+        )
         self.faults = replace(self.faults, dead=dead, absent=absent, unfit=unfit + self._unrouted)
 
     def _check_tables(self) -> None:

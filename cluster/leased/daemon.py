@@ -72,8 +72,8 @@ from cluster.leased.placement_file import read_placement
 from cluster.leased.realtime import (
     GcSchedule,
     RealtimeSetup,
+    enter_realtime,
     leave_realtime,
-    make_realtime,
     read_clocks,
     set_helper_priority,
 )
@@ -293,7 +293,7 @@ class Leased:
         signal.signal(signal.SIGINT, self._on_signal)
         signal.set_wakeup_fd(self._wake_out.fileno(), warn_on_full_buffer=False)
         collector = GcSchedule(now_boottime_ns())  # Its first collection takes long.
-        self._realtime = make_realtime(self._cpu)
+        self._realtime = enter_realtime(self._cpu)
         before_threads()
         self._log_event(
             "started",
@@ -551,7 +551,7 @@ class Leased:
             machine_alarms=[
                 *self._realtime.alarms,
                 *self._clock_rate.alarms(),
-                *self._disk.alarms(),
+                *self._disk.conditions(),
                 *self._refused_alarms(now_ns),
             ],
             delay=self._delay.read(now_ns),

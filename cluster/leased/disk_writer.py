@@ -88,7 +88,7 @@ class DiskWriter:
         """Start a thread that restores removed state files and logs each time through `log`."""
         threading.Thread(target=self._monitor, args=(log,), name="keep", daemon=True).start()
 
-    def alarms(self) -> list[Condition]:
+    def conditions(self) -> list[Condition]:
         """Return an alarm if a state file was found missing within the last minute."""
         return [self._alarm] if self._alarm and time.monotonic() < self._alarm_until else []
 

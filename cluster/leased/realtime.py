@@ -37,7 +37,7 @@ class RealtimeSetup(msgspec.Struct, frozen=True):
     alarms: tuple[Condition, ...] = ()
 
 
-def make_realtime(cpu: int) -> RealtimeSetup:
+def enter_realtime(cpu: int) -> RealtimeSetup:
     """Pin this thread to `cpu`, lock memory and select SCHED_FIFO, skipping what is denied."""
     refused: list[str] = []
     alarms: list[Condition] = []

@@ -6,8 +6,9 @@ from collections.abc import Collection, Iterable, Sequence
 
 from cluster.lease.wire import VERSION
 from cluster.leased.meters import ClockRate
+from hafw._compat.causes import causes
 from hafw.cli.show.overview import root_causes
-from hafw.conditions import Condition, fitness
+from hafw.conditions import Condition, Severity, fitness
 from hafw.conditions.leased import HEARTBEAT_VERSION_DIFFERS, TWO_NODE_QUORUM
 from hafw.conditions.model import sentences
 from hafw.config.key_mismatch import key_conditions
@@ -21,12 +22,12 @@ from hafw.status.facts import GateFacts
 from hafw.status.gather import read_gates
 from hafw.status.model import ProblemRow, ReportRow
 from hafw.status.rows import rotation_conflicts, rotation_progress, voter_conditions
+from hafw.status.verdict import SAID_ABOVE
 
 FORWARDING_OFF = "forwarding is off"
 NO_CARRIER = "no carrier on"
 UNFILTERED = str(fitness.NO_POLICY())
 BEHIND = str(fitness.POLICY_OUTDATED())
-HEARS_NOBODY = "hears no other node"
 NOBODY, NOT_KNOWN = "no node is ACTIVE", "not known who is ACTIVE"
 DIFFERS = "which differs from the ACTIVE node in"
 SLOW_CODEC = "replication costs several times the CPU"
@@ -81,7 +82,16 @@ def release_note(reports: Iterable[ReportRow]) -> str:
 
 def said_once(problems: list[ProblemRow], *, failures: bool) -> Said:
     """Return the scopes of each root cause, by its text and remedy."""
-    return {(root.text, root.do): root.scopes for root in root_causes(problems, failures=failures)}
+    if any("code" in row for row in problems):
+        return {(at.text, at.do): at.scopes for at in root_causes(problems, failures=failures)}
+    said: Said = {}
+    for row in causes(problems):
+        text = row["problem"]
+        text = text.partition(": ")[2] if text.startswith("alarm of ") else text
+        if (row["severity"] == Severity.FAILURE) is failures and text != SAID_ABOVE:
+            scopes = said.setdefault((text, row["do"]), [])
+            scopes += [] if row["scope"] in scopes else [row["scope"]]
+    return said
 
 
 def blocked_groups_as_text(

@@ -1,5 +1,7 @@
 """Released constants without a successor, each prefixed with the name of its module."""
 
+from typing import Literal
+
 ACCOUNTING_ALARM_S = 60.0
 ACCOUNTING_SILENT_S = 30.0
 ACCOUNTING_START_EACH_S = 2.0
@@ -25,6 +27,7 @@ FAULTS_POLL_S = 0.002
 GATE_WATCH_LOOKS_MAX = 2
 IDLE_FLOOR_ENDS_S = 20.0
 IDLE_SETTLE_S = 5.0
+JUDGES_FIELD = Literal["announce", "accept"]
 LOCALBUS_RECEIVE_MAX = 32
 NODE_DEVICES_REST_S = 0.2
 NODE_EVENT_ALARM_S = 60.0

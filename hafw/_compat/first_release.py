@@ -2,27 +2,40 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
+from cluster.lease.events import Effect, ReplyMove
+from cluster.lease.group import GroupCore
+from cluster.lease.move_requests import MoveRouter
 from cluster.lease.view import NodeView, PeerView
 from cluster.raft.network import PeerFacts, RaftTransport
-from hafw._compat.arguments import with_arguments
-from hafw.conditions.model import as_condition
+from hafw._compat.arguments import ReleasedFields, with_arguments
 from hafw.lab.bench.sync import SyncBench, SyncBenchSizes, measure_cpu
 from hafw.node.dependencies import HafwdDependencies
 from hafw.replay_window import ReplayWindow
 
 if TYPE_CHECKING:
     from hafw._compat.node import Role
-    from hafw.conditions import Condition
     from hafw.config.model import ClusterConfig
 
-peer_facts = with_arguments(PeerFacts, "id connected age_s twin", other_key=False)
-peer_view = with_arguments(
-    PeerView, "node_id session heard_ns beat beat_seq beat_ns rtt_ns rtt_at_ns groups"
-)
+
+class FirstPeerFacts(PeerFacts, frozen=True, metaclass=ReleasedFields):
+    """The connection status of a Raft peer whose key is right."""
+
+    released = with_arguments(PeerFacts, "id connected age_s twin", other_key=False)
+
+
+class FirstPeerView(PeerView, metaclass=ReleasedFields):
+    """What a node knows about a peer, with `groups` directly after the round trip."""
+
+    released = with_arguments(
+        PeerView, "node_id session heard_ns beat beat_seq beat_ns rtt_ns rtt_at_ns groups"
+    )
 
 
 class SessionWindow(ReplayWindow):
@@ -39,6 +52,42 @@ class FoundersView(NodeView):
 
     def __init__(self, params: Any, **arguments: Any) -> None:
         super().__init__(params, **{"voters": params.voters, **arguments})
+        self.twin_ns: int | None = None
+
+    def take_faults(self, seen: Any, now_ns: int) -> None:
+        """Update this node's fitness."""
+        self.on_faults(seen, now_ns)
+
+    def hear_stranger(self, sender: int, session: int, now_ns: int) -> None:
+        """Count an authenticated envelope whose sender is not a peer."""
+        if sender != self.params.node_id:
+            self.counters["unknown_sender"] += 1
+        elif session == self.sessions.own:
+            self.counters["own_echo_heard"] += 1
+        else:
+            self.counters["own_id_heard"] += 1
+            self.twin_ns = now_ns
+            self.doubt(now_ns)
+
+
+class FirstGroupCore(GroupCore):
+    """A group whose `deadline` needs no upper limit."""
+
+    def deadline(self, now_ns: int, first_ns: int = sys.maxsize) -> Any:
+        """Return when this group next needs a `tick`, or None if it needs none."""
+        at_ns = super().deadline(now_ns, first_ns)
+        return None if at_ns == sys.maxsize else at_ns
+
+
+class Asks(MoveRouter):
+    """A router of moves that does not wait for a new holder unless it is told the time."""
+
+    def on_answer(self, sender: int, answer: Any, now_ns: int | None = None) -> list[Effect]:
+        """Pass the holder's answer to a forwarded request on to the local client."""
+        if now_ns is not None:
+            return super().on_answer(sender, answer, now_ns)
+        effects: list[Any] = super().on_answer(sender, replace(answer, reason=""), 0)
+        return [ReplyMove(at.token, replace(at.reply, reason=answer.reason)) for at in effects]
 
 
 class RaftNetwork(RaftTransport):
@@ -49,35 +98,38 @@ class RaftNetwork(RaftTransport):
         super().__init__(wire, links, **ignored | arguments)
 
 
-def node_parts(
-    children: Mapping[str, tuple[str, ...]],
-    setup: tuple[str, ...],
-    policy: tuple[str, ...],
-    missing_features: Callable[[Role], list[str]],
-    check_node: Callable[[ClusterConfig, str, bool], tuple[list[str], list[str]]],
-    policy_in_kernel: Callable[[], bool],
-    set_forwarding: Callable[[bool], None],
-) -> HafwdDependencies:
-    """Build hafwd's dependencies from callbacks with the released arguments and results."""
+class NodeParts(HafwdDependencies, frozen=True, metaclass=ReleasedFields):
+    """hafwd's dependencies, from callbacks with the released arguments and results."""
 
-    def check(config: ClusterConfig, node: str, unsafe: bool) -> tuple[list[str], list[Condition]]:
-        own, others = check_node(config, node, unsafe)
-        return own, list(map(as_condition, others))
+    @staticmethod
+    def released(
+        children: Mapping[str, tuple[str, ...]],
+        setup: tuple[str, ...],
+        policy: tuple[str, ...],
+        missing_features: Callable[[Role], list[str]],
+        check_node: Callable[[ClusterConfig, str, bool], tuple[list[str], list[str]]],
+        policy_in_kernel: Callable[[], bool],
+        set_forwarding: Callable[[bool], None],
+    ) -> dict[str, Any]:
+        """Return fields whose callbacks take both today's arguments and the released ones."""
 
-    def forward(on: bool, _devices: Sequence[str]) -> list[str]:
-        set_forwarding(on)
-        return []
+        def missing(config: Any, node: str | None = None) -> list[str]:
+            return missing_features(config if node is None else config.nodes[node].role)
 
-    return HafwdDependencies(
-        children,
-        setup,
-        policy,
-        lambda config, node: missing_features(config.nodes[node].role),
-        check,
-        policy_in_kernel,
-        forward,
-        dead_ends=lambda *_: (),
-    )
+        def forward(on: bool, _devices: Sequence[str] = ()) -> list[str]:
+            set_forwarding(on)
+            return []
+
+        return {
+            "children": children,
+            "setup": setup,
+            "policy": policy,
+            "missing_features": missing,
+            "check_node": check_node,
+            "policy_in_kernel": policy_in_kernel,
+            "set_forwarding": forward,
+            "dead_ends": lambda *_: (),
+        }
 
 
 _SIZES = SyncBenchSizes()

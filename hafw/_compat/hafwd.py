@@ -41,7 +41,7 @@ async def beat_or(event: asyncio.Event) -> bool:
     return False
 
 
-def _find(node: Node, kind: type[AnyComponent]) -> AnyComponent:
+def find_component(node: Node, kind: type[AnyComponent]) -> AnyComponent:
     """Return the node's component of this class."""
     return next(component for component in node.components if isinstance(component, kind))
 
@@ -58,12 +58,15 @@ class Rounds:
     """A node's poller of the main daemons under its released method names."""
 
     def __init__(self, node: Node) -> None:
-        self.run, self.recent = _find(node, DaemonPoller).run, _find(node, DaemonClients).recent
+        self.run, self.recent = (
+            find_component(node, DaemonPoller).run,
+            find_component(node, DaemonClients).recent,
+        )
 
 
 async def keep_run_folder(node: Node, own: Instance, config_file: Path) -> None:  # noqa: ARG001
     """Restore the node's files in /run until cancelled. The node knows the other arguments."""
-    await _find(node, RunDirectory).run()
+    await find_component(node, RunDirectory).run()
 
 
 async def keep_logs(logs: LogCopier) -> None:

@@ -8,11 +8,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
+
 from cluster.blocking_calls import BlockingCallExecutor
 from cluster.gate import watch
 from cluster.gate.deadlines import GateWriter
 from cluster.lease.events import OwnFaults
+from cluster.leased.realtime import RealtimeSetup, enter_realtime
 from hafw import local_socket
+from hafw._compat.arguments import ReleasedFields, with_arguments
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.paths import NodePaths
 
@@ -91,11 +95,21 @@ class LocalSocket(local_socket.LocalSocket[bytes]):
         super().__init__(path, bytes, counters)
 
 
-def SegmentsDown(  # noqa: N802  (released as a class)
-    names: frozenset[str], unanswered: frozenset[tuple[int, str]] = frozenset()
-) -> OwnFaults:
-    """Build the event that these segments have no carrier and these upstream checks fail."""
-    return OwnFaults(dead=names, unanswered=unanswered)
+class SegmentsDown(OwnFaults, frozen=True, metaclass=ReleasedFields):
+    """The event that these segments have no carrier and these upstream checks fail."""
+
+    released = with_arguments(OwnFaults, "names=dead unanswered")
+
+    @property
+    def names(self) -> frozenset[str]:
+        """The segments without carrier."""
+        return self.dead
+
+
+def make_realtime(cpu: int) -> RealtimeSetup:
+    """Apply the real-time settings to this thread, and return the alarms as sentences."""
+    setup = enter_realtime(cpu)
+    return msgspec.structs.replace(setup, alarms=tuple(map(str, setup.alarms)))
 
 
 def be_ordinary() -> None:

@@ -5,8 +5,9 @@ from __future__ import annotations
 
 import hashlib
 import json
-from typing import Any
+from typing import Annotated, Any
 
+from hafw.config.fields import Network
 from hafw.kernel.nft.libnftables import Nftables
 from hafw.policy.compiler.antispoof import add_raw_chains
 from hafw.policy.compiler.cluster_rules import (
@@ -20,8 +21,11 @@ from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.names import TABLES
 from hafw.policy.compiler.state_table import TABLE as STATE_TABLE
 from hafw.policy.loader.kernel_state import expected_counts
+from hafw.policy.schema.fields import OneOrMore
 
 TABLE = "hafw_cluster"
+NOTRACK = {"notrack": None}
+Networks = Annotated[list[Network], *OneOrMore]
 Listing = list[dict[str, Any]]
 _VOLATILE_KEYS = ("handle", "packets", "bytes")
 

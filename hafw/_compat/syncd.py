@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, overload
 
-from hafw._compat.arguments import with_arguments
+from hafw._compat.arguments import ReleasedFields, with_arguments
 from hafw.conditions.model import sentences
 from hafw.config.model import ClusterConfig
 from hafw.paths import NodePaths
@@ -16,7 +16,7 @@ from sync.assembly import SyncdParts
 from sync.conntrack.dumper import Dumper
 from sync.conntrack.sockets import RequestSocket
 from sync.groups import follower
-from sync.groups.delta_processor import StoppedAtNewerEpoch
+from sync.groups.delta_processor import DeltaProcessor, StoppedAtNewerEpoch
 from sync.groups.holder_state import HeldGroupState, HolderServices
 from sync.groups.repair import ReplicaReconciler
 from sync.groups.replica import Superseded
@@ -28,6 +28,7 @@ from sync.prober import PathProber
 from sync.snapshots.server import SnapshotServices
 from sync.wire.delta import Delta
 
+Walk = Callable[[bytes, int], int]
 INSTRUCTION_BYTES = 8
 """The size of a classic BPF instruction, `struct sock_filter`."""
 
@@ -172,37 +173,131 @@ def make_pump_for_port(registry: Any, random: Any, *, own_port: int) -> Any:
     return codecs.make_pump(registry, random, applier)
 
 
-def arrived(
-    sender_id: int,
-    seq: int,
-    payload: bytes,
-    deltas: list[Delta] | None,
-    epoch: int,
-    delay_from_ns: int,
-) -> ReceivedDeltas:
-    """Build a datagram's deltas, which stay encoded in `payload` if `deltas` is None."""
-    content = payload if deltas is None else deltas
-    return ReceivedDeltas(sender_id, seq, content, epoch, delay_from_ns)
+class Arrived(ReceivedDeltas, frozen=True, metaclass=ReleasedFields):
+    """A datagram's deltas, which stay encoded in `payload` if `deltas` is None."""
+
+    @staticmethod
+    def released(
+        sender_id: int,
+        seq: int,
+        payload: bytes,
+        deltas: list[Delta] | None,
+        epoch: int,
+        delay_from_ns: int,
+    ) -> dict[str, Any]:
+        """Return the fields, in which `deltas` is either encoded or decoded."""
+        return {
+            "sender_id": sender_id,
+            "seq": seq,
+            "deltas": payload if deltas is None else deltas,
+            "epoch": epoch,
+            "delay_from_ns": delay_from_ns,
+        }
 
 
-def _holder_services(**given: Any) -> HolderServices:
-    """Build a holder's services that gather every raw dump and probe no hosts."""
-    return HolderServices(start_raw=given["start_gathered"], ask=lambda _entry: None, **given)
+class HolderPorts(HolderServices, frozen=True, metaclass=ReleasedFields):
+    """A holder's services that gather every raw dump and probe no hosts."""
+
+    @staticmethod
+    def released(
+        start_dump: Any,
+        start_everywhere: Any,
+        start_gathered: Any,
+        send_to_leased: Any,
+        note_clean: Any,
+        strict: Any = None,
+    ) -> dict[str, Any]:
+        """Return the fields, with substitutes for the two that were added."""
+        return {
+            "start_dump": start_dump,
+            "start_everywhere": start_everywhere,
+            "start_gathered": start_gathered,
+            "start_raw": start_gathered,
+            "send_to_leased": send_to_leased,
+            "note_clean": note_clean,
+            "ask": lambda _entry: None,
+            "strict": strict,
+        }
 
 
-holder_ports = with_arguments(
-    _holder_services,
-    "start_dump start_everywhere start_gathered send_to_leased note_clean strict",
-)
-held_group = with_arguments(
-    HeldGroupState,
-    "epoch liberal want_take want_repair want_refresh says_all recovering overrun ready scan "
-    "epoch_asked_at epoch_wait_until own_pass dump progress unheard everywhere strays "
-    "drains_wanted next_chunk_at retry_at digest_at refresh_at adopted_until",
-)
-snapshot_fetch = with_arguments(
-    follower.SnapshotFetch,
-    "group holder_id session phase progress_at head chunks resumed sweep buckets end_seq "
-    "spoilt=incomplete",
-)
-serving = with_arguments(SnapshotServices, "start dump position doubt=check_again plain")
+class Held(HeldGroupState, metaclass=ReleasedFields):
+    """The state of a held group, without `adopter` among its arguments."""
+
+    released = with_arguments(
+        HeldGroupState,
+        "epoch liberal want_take want_repair want_refresh says_all recovering overrun ready scan "
+        "epoch_asked_at epoch_wait_until own_pass dump progress unheard everywhere strays "
+        "drains_wanted next_chunk_at retry_at digest_at refresh_at adopted_until",
+    )
+
+
+class Fetch(follower.SnapshotFetch, metaclass=ReleasedFields):
+    """A snapshot transfer, without the arguments that estimate its duration."""
+
+    released = with_arguments(
+        follower.SnapshotFetch,
+        "group holder_id session phase progress_at head chunks resumed sweep buckets end_seq "
+        "spoilt=incomplete",
+    )
+
+
+class Serving(SnapshotServices, frozen=True, metaclass=ReleasedFields):
+    """The callbacks of a snapshot server, of which `check_again` is called `doubt`."""
+
+    released = with_arguments(SnapshotServices, "start dump position doubt=check_again plain")
+
+
+class FirstDetour(Detour):
+    """A detour whose `on_beacon` also takes the nodes that the peer does not receive."""
+
+    @overload
+    def on_beacon(self, peer_id: int, way: str | None, *, deaf: bool | None) -> None: ...
+
+    @overload
+    def on_beacon(self, peer_id: int, deaf: Collection[int], own_id: int) -> None: ...
+
+    def on_beacon(self, peer_id: int, *arguments: Any, **keywords: Any) -> None:
+        """Record a peer's beacon."""
+        if len(arguments) == 2 or "own_id" in keywords:
+            given = dict(zip(("deaf", "own_id"), arguments, strict=False), **keywords)
+            super().on_beacon(peer_id, None, deaf=given["own_id"] in given["deaf"])
+        else:
+            super().on_beacon(peer_id, *arguments, **keywords)
+
+
+class FirstPaths(PeerPaths):
+    """A link state that also takes a probe without the peer's report."""
+
+    def on_probe(
+        self, peer_id: int, link: str, size: int, heard: Any = None, *, now: float
+    ) -> None:
+        """Record an authentic probe of this size."""
+        super().on_probe(peer_id, link, size, heard or {}, now=now)
+
+
+class Intake(DeltaProcessor):
+    """A delta processor that takes a payload beside its deltas, which are None if still encoded.
+
+    `live` and `snapshot` return how many deltas Python handled. `note_taken` counts the others."""
+
+    def live(  # type: ignore[override]
+        self, payload: bytes, deltas: list[Delta] | None, epoch: int, sender_id: int, slow: Any
+    ) -> int:
+        """Process the deltas of a datagram."""
+        before = self._handled_in_python
+        content = payload if deltas is None else deltas
+        super().live(ReceivedDeltas(sender_id, 0, content, epoch, 0), slow)
+        return self._count_since(before)
+
+    def snapshot(  # type: ignore[override]
+        self, payload: bytes, deltas: list[Delta] | None, epoch: int, group: int
+    ) -> int:
+        """Process the deltas of one chunk of a snapshot of `group`."""
+        before = self._handled_in_python
+        super().snapshot(payload if deltas is None else deltas, epoch, group)
+        return self._count_since(before)
+
+    def _count_since(self, before: int) -> int:
+        """Return how many deltas Python has just handled, and keep them out of `take_count`."""
+        count, self._handled_in_python = self._handled_in_python - before, before
+        return count

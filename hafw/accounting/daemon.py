@@ -233,8 +233,8 @@ class Acctd:
         self._count_losses()
         for file in self._files.values():
             file.close()
-        alarms += [one.problem for one in self._files.values() if one.problem]
-        alarms += [one.problem for one in self._exporters if one.problem]
+        alarms += [one.condition for one in self._files.values() if one.condition]
+        alarms += [one.condition for one in self._exporters if one.condition]
         alarms += [alarm for alarm, until in self._recent_alarms.items() if now < until]
         report = self._report
         if alarms != report.conditions:

@@ -32,7 +32,7 @@ _lines = msgspec.json.Encoder().encode_lines
 class JsonLinesFile:
     """A rotating JSON Lines file of accounting records.
 
-    Writing never raises: `problem` says why the last write failed. The files belong to root and to
+    Writing never raises: `condition` says why the last one failed. The files belong to root and to
     the group of their directory, which may read them.
     """
 
@@ -42,7 +42,7 @@ class JsonLinesFile:
         self._unreported_losses: Counter[str] = Counter()
         self._notices: list[dict[str, object]] = []
         self._open_file, self._shift_files = AsRoot(self._open_current), AsRoot(self._shift)
-        self.problem: Condition | None = None
+        self.condition: Condition | None = None
 
     def notice(self, kind: str, **facts: object) -> None:
         """Queue a status line, such as "start" or "stop", for the next successful write."""
@@ -67,12 +67,12 @@ class JsonLinesFile:
             if content := _lines([*self._notices, *lost, *records]):
                 self._append(content)
         except OSError as error:
-            self.problem = services.ACCOUNTING_FILE_UNWRITABLE(
+            self.condition = services.ACCOUNTING_FILE_UNWRITABLE(
                 file=str(self._path), error=str(error.strerror)
             )
             self.left_out(len(records), "file")
             return len(records)
-        self._notices, self._unreported_losses, self.problem = [], Counter(), None
+        self._notices, self._unreported_losses, self.condition = [], Counter(), None
         return 0
 
     def close(self) -> None:

@@ -171,7 +171,7 @@ class IpfixExporter:
         self._socket: socket.socket | None = None
         self._sequence = self._last = self._lost = self._error_free_ticks = 0
         self._templates_due, self._paused = True, False
-        self.problem: Condition | None = None
+        self.condition: Condition | None = None
 
     def send(self, data_set: bytes, records: int) -> None:
         """Send one data set, preceded by the templates if they are due, or count it as lost."""
@@ -199,9 +199,9 @@ class IpfixExporter:
             self._handle_error(code)
         self._error_free_ticks = 0 if self._paused else self._error_free_ticks + 1
         if self._error_free_ticks >= RECOVERY_TICKS:
-            self.problem = None
+            self.condition = None
         self._templates_due, self._paused = True, False
-        if self.problem:  # A node without flows must also find out that the collector is back.
+        if self.condition:  # A node without flows must also find out that the collector is back.
             self.send(_TEMPLATES[self.biflow], 0)
         lost, self._lost = self._lost, 0
         return lost
@@ -235,6 +235,6 @@ class IpfixExporter:
             self._lost, self._last = self._lost + self._last, 0
             self.close()
         self._paused = True
-        self.problem = services.COLLECTOR_UNREACHABLE(
+        self.condition = services.COLLECTOR_UNREACHABLE(
             address=str(self._collector.address), port=self._collector.port, error=str(why)
         )

@@ -16,7 +16,7 @@ import click
 
 from hafw.cli.group import move
 from hafw.cli.scope import find_scope
-from hafw.cli.show.causes import causes
+from hafw.cli.show.causes import find_causes
 from hafw.cli.status import collect
 from hafw.conditions import status
 from hafw.conditions.model import FAILURE
@@ -107,14 +107,14 @@ def _problem(node: str) -> tuple[str, bool]:
     for row in document["problems"]:
         if row["code"] in _POLICY_CODES and (cause := row["fields"]["error"]):
             return f"{row['scope']}: the policy does not load: {cause}", True
-    broken = [row for row in causes(document["problems"]) if row["severity"] == FAILURE]
+    broken = [row for row in find_causes(document["problems"]) if row["severity"] == FAILURE]
     return f"{broken[0]['scope']}: {broken[0]['problem']}" if broken else "", False
 
 
 def print_warnings(node: str, say: Callable[[str], None]) -> None:
     """Print the cluster's remaining warnings, such as a route that one gateway lacks."""
     document = collect(find_scope(node, config_directory() / CLUSTER))
-    for row in causes(document["problems"]):
+    for row in find_causes(document["problems"]):
         todo = f" ({row['do']})" if row["do"] else ""
         say(f"warning: {row['scope']}: {row['problem']}{todo}")
 

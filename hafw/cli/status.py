@@ -14,7 +14,7 @@ from click.core import ParameterSource
 
 from hafw.cli.main import EXIT_REFUSED, EXIT_UNKNOWN
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options
-from hafw.cli.show.causes import causes
+from hafw.cli.show.causes import find_causes
 from hafw.cli.show.overview import first_line, render_overview
 from hafw.cli.show.render import Row, format_option, render, render_tables, terminal_width
 from hafw.errors import HafwError
@@ -139,7 +139,9 @@ def _watch(
 def _log_line(document: StatusDocument) -> str:
     """Return one log line with the time, the verdict and the first problem."""
     now = datetime.now().astimezone().isoformat(timespec="seconds")
-    problems = [f"{row['scope']}: {row['problem']}" for row in causes(document["problems"])[:1]]
+    problems = [
+        f"{row['scope']}: {row['problem']}" for row in find_causes(document["problems"])[:1]
+    ]
     return " - ".join([f"{now} {first_line(document)}", *problems]) + "\n"
 
 

@@ -48,7 +48,7 @@ class Endpoint:
         self._clients: list[asyncio.Task[None]] = []
         self._accept_lock = asyncio.Lock()
 
-    async def serve(self, listener: socket.socket) -> None:
+    async def run(self, listener: socket.socket) -> None:
         """Accept and answer clients on a listening socket, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             while True:

@@ -121,7 +121,7 @@ class MetricsExporter(Component):
             await asyncio.sleep(LISTEN_AGAIN_S)
         self._errors.pop(address, None)
         with listener:
-            await self._endpoint.serve(listener)
+            await self._endpoint.run(listener)
 
     async def _push(self, to: GraphiteConfig) -> None:
         """Send the metrics to Graphite at the configured interval, until cancelled."""

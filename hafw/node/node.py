@@ -96,6 +96,8 @@ class Node:
         self._parts, self._cpus, self._log = parts, cpus, log
         self._arguments = ("--node", name, "--config", str(config_file))
         self._is_gateway = config.nodes[name].role == "gateway"
+        self.serving = asyncio.Event()
+        """Set once `run` has started the components."""
         self.stop_requested = asyncio.Event()
         self.stop_children = True
         self.components = Components()
@@ -176,6 +178,7 @@ class Node:
                     for component in self.components
                     if self._is_gateway or not component.gateway_only
                 }
+                self.serving.set()
                 await self.stop_requested.wait()
                 self.components.publish(StopRequested())
                 for component, task in tasks.items():
@@ -191,7 +194,7 @@ class Node:
         self.stop_children = stop_children
         self.stop_requested.set()
 
-    def reload_policy(self, then: Callable[[], None]) -> None:
+    def reload_policy(self, then: Callable[[], None] = lambda: None) -> None:
         """Reload the policy for SIGHUP, and call `then` once it is loaded or refused."""
         if self._is_gateway:
             self._loader.reload(then)

@@ -119,7 +119,7 @@ class StatusCollector:
         facts = await self._fresh_facts()
         return replace(
             facts,
-            conditions=facts.conditions + await self._generations.notes(),
+            conditions=facts.conditions + await self._generations.full_notes(),
             devices=read_devices(self._config, self._node, self._paths),
         )
 

@@ -482,7 +482,7 @@ class Holder:
         """
         for effect in effects:
             if not isinstance(effect, LookUp):
-                self.expectations.watch(effect)
+                self.expectations.on_outgoing(effect)
                 self._outbox.put(effect)
                 continue
             try:

@@ -134,7 +134,7 @@ class HolderExpectations:
         else:
             self._await_master(_EarlyExpectation(now + WAIT_S[0], expectation, 0))
 
-    def watch(self, delta: Delta) -> None:
+    def on_outgoing(self, delta: Delta) -> None:
         """Start polling the flow of an outgoing delta, if the flow is SIP over TCP."""
         if not isinstance(delta, Upsert) or delta.entry.helper != "sip":
             return

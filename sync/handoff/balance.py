@@ -252,7 +252,7 @@ class BalancedGroup:
         """Return the group's hand-off counters, for the status."""
         return self._directing.core.counters + self.windows.counters
 
-    def alarms(self) -> list[Condition]:
+    def conditions(self) -> list[Condition]:
         """Return alarms about a failed hand-off and about links that cannot carry dispatched
         packets.
         """

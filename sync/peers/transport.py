@@ -223,7 +223,7 @@ class Transport:
         """Return all open sockets."""
         return [s for link in self._links for s in (link.own, link.group) if s is not None]
 
-    def problems(self) -> list[Condition]:
+    def conditions(self) -> list[Condition]:
         """Return a condition for each link that cannot be used."""
         return [
             syncd.SYNC_LINK_UNUSABLE(

@@ -182,7 +182,7 @@ class SnapshotServer:
         """Whether a chunk could be sent now."""
         return any(self._sendable(job) for job in self._jobs.values())
 
-    def bind(self) -> list[Condition]:
+    def listen(self) -> list[Condition]:
         """Bind the endpoints that are still unbound, and return the errors. Call it regularly."""
         problems: list[Condition] = []
         for endpoint, bound in self._endpoints.items():
@@ -213,7 +213,7 @@ class SnapshotServer:
         for address in sorted(addresses - self._stand_ins):
             self._endpoints[self._endpoint(address)] = False
         self._stand_ins = set(addresses)
-        self.bind()
+        self.listen()
 
     def _bind(self, endpoint: str) -> None:
         """Listen on one endpoint, with the TCP segment size limit if there is one."""
@@ -244,7 +244,7 @@ class SnapshotServer:
             if bound:
                 self._router.unbind(endpoint)
                 self._endpoints[endpoint] = False
-        self.bind()
+        self.listen()
 
     def use_keys(self, ring: Keyring) -> None:
         """Accept clients with any key of this keyring, and serve with its active key.

@@ -68,23 +68,15 @@ ASSIGNMENTS = (ast.Assign, ast.AnnAssign)
 
 
 def released_names():
-    """Return released module -> public name -> whether it is promised.
-
-    The constants of 52ede1a are not promised, but they are kept for as long as they exist."""
-    names = defaultdict(dict)
+    """Return the public names of each released module."""
+    names = defaultdict(set)
     for commit in RELEASES:
         for module, tree in released_modules(commit).items():
-            public = names[module]
-            for name in bound_names(tree.body, ASSIGNMENTS):
-                public.setdefault(name, False)
-            public.update(dict.fromkeys(bound_names(tree.body, DEFINITIONS), True))
+            names[module].update(bound_names(tree.body, DEFINITIONS + ASSIGNMENTS))
     first = json.loads((ROOT / "tests/unit/released.json").read_text())["modules"]
     for module, offered in first.items():
-        names[module].update(dict.fromkeys(offered.split(), True))
-    return {
-        module: {name: promised for name, promised in public.items() if name[0] != "_"}
-        for module, public in names.items()
-    }
+        names[module].update(offered.split())
+    return {module: {n for n in public if n[0] != "_"} for module, public in names.items()}
 
 
 class Tree:
@@ -115,13 +107,13 @@ class Tree:
 
 
 def generate(renames):
-    """Return the text of the table, and the promised names that were not found."""
+    """Return the text of the table, and the released names that were not found."""
     tree, lines, lost = Tree(renames), [], []
     for module, names in sorted(released_names().items()):
         known = read_aliases().get(module, {})
         previous = known.get(WHOLE_MODULE, (module,))[0]
         found = {name: tree.find(*known.get(name, (previous, name))) for name in sorted(names)}
-        lost += [f"{module}:{name}" for name in names if names[name] and not found[name]]
+        lost += [f"{module}:{name}" for name, place in found.items() if not place]
         successor, columns = module, defaultdict(list)
         if module not in tree.offered:
             successor = renames.get(previous, previous)

@@ -1,5 +1,7 @@
 """Test that the adapters for released names behave as a program written for 17b8730 expects."""
 
+import copy
+import dataclasses
 import inspect
 import re
 import struct
@@ -7,13 +9,14 @@ import subprocess
 import sys
 from collections import Counter
 from importlib import import_module
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from cluster.lease.events import OwnFaults
 from hafw.conditions.fitness import NO_POLICY
-from hafw.old_names import read_aliases, read_members
+from hafw.old_names import DATACLASSES, _adapter, read_aliases, read_members
 from tests.support.aliases import PACKAGES
 
 
@@ -59,7 +62,8 @@ def test_an_older_hafwd_can_start_its_workers(module):
 def test_the_daemons_do_not_read_the_alias_table():
     daemons = "hafw.node.daemon, cluster.leased.daemon, cluster.raft.daemon, sync.daemon"
     program = f"import hafw.old_names as o, {daemons}; print(o.read_aliases.cache_info().currsize)"
-    assert run_python("-c", program).stdout == "0\n"
+    program += "; import sys; print('hafw._compat' in sys.modules)"
+    assert run_python("-c", program).stdout == "0\nFalse\n"
 
 
 def test_links_are_parsed_into_the_released_fields():
@@ -92,17 +96,25 @@ except TypeError as error: print(error)"""
     assert run_python("-c", program).stdout.startswith("attach() missing")
 
 
+def source_of(kind):
+    """Return the source of a top-level class, without parsing its module as `inspect` would."""
+    text = Path(inspect.getfile(kind)).read_text()
+    return re.search(rf"(?ms)^class {kind.__name__}\b.*?(?=^[^\s)]|\Z)", text)[0]
+
+
 def test_every_renamed_member_has_a_successor_and_hides_nothing():
     for module, rows in read_members().items():
         for class_name, *pairs in rows:
+            if class_name == DATACLASSES:
+                continue
             owner = getattr(import_module(module), class_name)
             classes = [base for base in owner.__mro__ if base.__module__.startswith(PACKAGES)]
-            source = "".join(map(inspect.getsource, classes))
+            source = "".join(map(source_of, classes))
             for old, new in (pair.split("=") for pair in pairs):
                 defined = r"(?m)(^    (async def |def )?|self\.){}\b"
                 assert isinstance(vars(owner)[old], property)
-                if new.startswith(":"):
-                    assert callable(vars(owner)[old].fget(object()))
+                if ":" in new:
+                    assert hasattr(_adapter(new), "__get__")
                 else:
                     assert re.search(defined.format(new.split(".")[0]), source), (class_name, new)
                 assert not re.search(rf"def {old}\(|self\.{old}\b", source), (class_name, old)
@@ -146,3 +158,65 @@ def test_an_unreadable_gate_is_reported_as_a_sentence(tmp_path):
 def test_the_session_window_accepts_each_number_once_from_zero():
     window = import_module("cluster.session").ReplayWindow()
     assert [window.fresh(seq) for seq in (0, 0, 2, 1, 1)] == [True, False, True, True, False]
+
+
+def test_former_dataclasses_work_with_the_dataclasses_module():
+    version = import_module("sync.delta_model").Version(1, 2)
+    first, second = (field.name for field in dataclasses.fields(version))
+    assert dataclasses.asdict(dataclasses.replace(version, **{second: 3})) == {first: 1, second: 3}
+    deadlines = import_module("cluster.gate_page").Deadlines
+    assert tuple(field.name for field in dataclasses.fields(deadlines)) == deadlines._fields
+
+
+def test_a_class_with_released_arguments_is_a_class():
+    down = import_module("cluster.lease_types").SegmentsDown
+
+    class Mine(down, frozen=True):
+        pass
+
+    lan, wan = frozenset({"lan"}), frozenset({"wan"})
+    assert type(Mine(names=lan)) is Mine
+    assert isinstance(Mine(lan), down)
+    assert isinstance(OwnFaults(), down)
+    assert not isinstance(down(lan), Mine)
+    assert {dataclasses.replace(down(lan), names=wan)} == {OwnFaults(dead=wan)}
+    assert dataclasses.asdict(down(lan)) == {"names": lan, "unanswered": frozenset()}
+    assert copy.deepcopy(down(lan)) == down(lan) != down(wan)
+    view = import_module("cluster.view").PeerView
+    assert dataclasses.replace(view(2), session=5).groups == {}
+
+
+def test_the_callbacks_of_parts_take_the_arguments_of_both_releases():
+    switched = []
+    parts = import_module("hafw.node.parts").Parts(
+        {}, (), (), lambda role: [role], Mock(), Mock(), switched.append
+    )
+    parts = dataclasses.replace(parts, setup=("true",))
+    config = Mock(nodes={"wit": Mock(role="witness")})
+    assert parts.missing_features("witness") == parts.missing_features(config, "wit")
+    assert (parts.set_forwarding(True, ["lan0"]), switched) == ([], [True])
+
+
+def test_problems_without_a_code_are_folded():
+    rows = [
+        {"scope": scope, "problem": text, "severity": "failure", "do": ""}
+        for scope, text in [
+            ("gw1", "no heartbeat from gw2 on link sync0"),
+            ("gw2", "no heartbeat from gw1 on link sync0"),
+        ]
+    ]
+    [cause] = import_module("hafw.cli.show.causes").causes(rows)
+    said = import_module("hafw.cli.show.glance").said_once(rows, failures=True)
+    assert said == {(cause["problem"], cause["do"]): ["gw1"]}
+
+
+def test_a_detour_is_driven_by_its_released_methods():
+    module = import_module("sync.detour")
+    segment = "segment lan"
+    detour = module.Detour({2: [segment]}, beacon_s=0.1)
+    detour.on_link_probe(2)
+    detour.on_beacon(2, [1], 1)
+    detour.on_segment(2, segment, now=0.0)
+    detour.on_told(2, [segment], now=0.0)
+    detour.work(now=0.0)
+    assert detour.away == {2: segment}

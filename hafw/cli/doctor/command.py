@@ -12,7 +12,7 @@ import click
 from hafw.cli.doctor.text import as_text
 from hafw.cli.main import EXIT_REFUSED, EXIT_UNKNOWN
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options
-from hafw.cli.show.causes import causes
+from hafw.cli.show.causes import find_causes
 from hafw.cli.show.render import format_option, render_tables, terminal_width
 from hafw.cli.status import collect
 from hafw.conditions.model import FAILURE
@@ -114,7 +114,7 @@ def diagnose(scope: Scope, checks: set[str], *, fix: bool = False) -> Diagnosis:
             _add(diagnosis, name, result)
     if diagnosis["fixes"]:
         status = collect(scope)
-    problems = causes(status["problems"] + interfaces)
+    problems = find_causes(status["problems"] + interfaces)
     reported = findings_from_status({**status, "problems": [*problems]}, scope.nodes)
     diagnosis["findings"] += [
         _row(name, found) for name, found in reported if found.check in checks

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from hafw.cli.show.causes import causes
+from hafw.cli.show.causes import find_causes
 from hafw.cli.show.overview import summary
 from hafw.status.condition_rows import condition_columns, condition_of
 from hafw.status.model import GroupRow, MoveRow, ProblemRow, StatusDocument
@@ -121,7 +121,7 @@ class Watcher:
 
     def _changed_problems(self, document: StatusDocument) -> Iterator[WatchEvent]:
         """Yield an event for each problem that has ended, and for each new root cause."""
-        roots = {_key(row): row for row in causes(document["problems"])}
+        roots = {_key(row): row for row in find_causes(document["problems"])}
         lasting = {*roots, *map(_key, document["problems"])}  # Consequences too.
         knows = any(row["holder"] is not None for row in document["groups"])
         for key in [key for key in self._problems if knows and key not in lasting]:

@@ -20,7 +20,7 @@ class CauseRow(ProblemRow):
     consequences: list[ProblemRow]
 
 
-def causes(problems: Sequence[ProblemRow]) -> list[CauseRow]:
+def find_causes(problems: Sequence[ProblemRow]) -> list[CauseRow]:
     """Return the problems that follow from no other, each with a list ``consequences``.
 
     The order is kept, except that an outage or a split brain comes first.

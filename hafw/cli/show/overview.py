@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from datetime import datetime
 
-from hafw.cli.show.causes import causes
+from hafw.cli.show.causes import find_causes
 from hafw.cli.show.layout import columns, paragraph
 from hafw.cli.show.shares import newest_shares, share_lines
 from hafw.conditions import hafwd, status, syncd
@@ -159,7 +159,7 @@ class RootCause:
 def root_causes(problems: list[ProblemRow], *, failures: bool) -> list[RootCause]:
     """Return the root causes that are failures, or those that are warnings."""
     found: dict[tuple[str, str], RootCause] = {}
-    for problem in causes(problems):
+    for problem in find_causes(problems):
         condition, scope, do = condition_of(problem), problem["scope"], problem["do"]
         text = headline(condition)
         if (problem["severity"] == FAILURE) is not failures or text == SAID_ABOVE:

@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from cluster.leased.heartbeat_paths import plan_paths
-from cluster.leased.realtime import leave_realtime, make_realtime
+from cluster.leased.realtime import enter_realtime, leave_realtime
 from cluster.leased.sockets import LinkSockets
 from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.config.load import load_cluster
@@ -82,7 +82,7 @@ def _open_loop(config: ClusterConfig, node: str, daemon: str) -> Callable[[int],
         port=config.lease.port,
         counters=Counter(),
     )
-    make_realtime(lease_cpu(config.cpus, usable_cpus()))
+    enter_realtime(lease_cpu(config.cpus, usable_cpus()))
     return partial(_run_leased, links, config.lease.heartbeat_ms * 1_000_000)
 
 

@@ -11,6 +11,7 @@ import structlog
 
 from hafw.attraction import group_interfaces
 from hafw.conditions import Condition, hafwd
+from hafw.conditions.model import as_condition
 from hafw.config.gated_devices import name_matches
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError
@@ -62,7 +63,7 @@ class DeviceSetup:
 
     def __init__(
         self,
-        check: Callable[[], tuple[list[str], list[Condition]]],
+        check: Callable[[], tuple[list[str], Sequence[Condition | str]]],
         command: Sequence[str],
         cpus: frozenset[int],
         log: structlog.stdlib.BoundLogger,
@@ -78,7 +79,7 @@ class DeviceSetup:
         """True if the devices have been set up, and no repair has failed persistently since."""
         self.error = ""
         """Why the last repair failed; empty if it did not."""
-        self.others: list[Condition] = []
+        self.interface_faults: list[Condition] = []
         """The current faults that hafw cannot repair, such as an interface that is down."""
         self.setups = 0
         self.repairs = 0
@@ -90,9 +91,9 @@ class DeviceSetup:
         repair failed.
         """
         problems, others = await self._find_problems()
-        if others != self.others:
+        if others != self.interface_faults:
             self._log.warning("interfaces_changed", problems=[str(one) for one in others])
-        self.others = others
+        self.interface_faults = others
         if not problems:
             self._mark_prepared()
             return ""
@@ -128,9 +129,10 @@ class DeviceSetup:
         """Run `check` in a thread. An error of the check counts as a fault to repair."""
         try:
             # The kernel may be slow to answer.
-            return await asyncio.to_thread(self._check)
+            problems, others = await asyncio.to_thread(self._check)
         except (HafwError, OSError) as error:
             return [str(error)], []
+        return problems, list(map(as_condition, others))
 
 
 class DeviceReconciler(Reconciler):
@@ -181,7 +183,7 @@ class DeviceReconciler(Reconciler):
         found = [hafwd.UNSAFE_GATE_REQUESTED()] if self._unsafe_gate else []
         if self._setup.error:
             found.append(hafwd.DEVICE_SETUP_FAILED(error=self._setup.error))
-        return found + self._setup.others
+        return found + self._setup.interface_faults
 
     def counters(self) -> dict[str, int]:
         """Return how often the devices were repaired, and how often the set-up worker ran."""

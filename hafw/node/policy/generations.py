@@ -570,7 +570,7 @@ class GenerationManager(Component):
         """Return how many connections to the policy channel failed or were refused."""
         return {"policy_connections_refused": self.channel.refused}
 
-    async def notes(self) -> list[Condition]:
+    async def full_notes(self) -> list[Condition]:
         """Return the notes for a full status. Unlike `conditions`, this reads the policy files."""
         head, file, notes = self.gateway.head, str(self.policy.configured), []
         if head.last.undone:

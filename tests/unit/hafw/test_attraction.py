@@ -126,7 +126,7 @@ def test_an_interface_of_any_kind_is_gated_before_it_is_up_and_leftovers_are_del
 def test_fitness_requires_what_the_method_asks_for(routed):
     machine = InterfaceModel(ForwardingRequirements.from_config(LAB, "gw1"))
     machine.take([LinkMessage(2, "lan0", True, True), LinkMessage(3, "wan0", True, True)])
-    assert [(why.code, why.fields["interface"]) for _, why in machine.unfit()] == [
+    assert [(why.code, why.fields["interface"]) for _, why in machine.unfit_reasons()] == [
         ("address_missing", "lan0"),
         ("vmac_missing", "relay1"),
     ]

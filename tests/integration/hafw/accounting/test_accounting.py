@@ -389,11 +389,11 @@ def test_a_full_disk_keeps_a_reserve_and_the_file_says_what_it_lacks(tmp_path):
         with closing(JsonLinesFile(tmp_path / "f", "gw1", 1 << 30, 2)) as file:
             (tmp_path / "other").write_bytes(bytes(500_000))
             lost = sum(file.write(["x" * 1000] * 10) for _ in range(100))
-            assert "nearly full" in str(file.problem)
+            assert "nearly full" in str(file.condition)
             (tmp_path / "era").write_bytes(bytes(90_000))
             (tmp_path / "other").unlink()
         found = [json.loads(line) for line in (tmp_path / "f").read_text().splitlines()]
         assert 0 < lost == 1000 - found.count("x" * 1000) == found[-1]["records"]
-        assert not file.problem
+        assert not file.condition
     finally:
         subprocess.run(["umount", tmp_path], check=True)

@@ -150,7 +150,7 @@ def machine(text=CLUSTER, node="gw1"):
 
 
 def test_a_machine_with_all_that_it_needs_is_fit():
-    assert machine().unfit() == ()
+    assert machine().unfit_reasons() == ()
     assert machine().dead() == frozenset()
 
 
@@ -189,7 +189,7 @@ def test_a_machine_with_all_that_it_needs_is_fit():
 def test_whatever_is_missing_is_a_reason_with_what_to_do(news, why):
     found = machine()
     assert found.take(parse(news)[0]), "it matters"
-    [(group, said)] = found.unfit()
+    [(group, said)] = found.unfit_reasons()
     assert group == GROUP
     assert str(said).startswith(why)
     assert len(said.text) <= REASON_CHARS_MAX
@@ -198,9 +198,9 @@ def test_whatever_is_missing_is_a_reason_with_what_to_do(news, why):
 def test_a_segment_without_carrier_is_no_second_reason():
     found = machine()
     found.take(parse(link(LAN, "lan0", NO_CARRIER))[0])
-    assert (found.dead(), found.unfit()) == (frozenset({"lan"}), ())
+    assert (found.dead(), found.unfit_reasons()) == (frozenset({"lan"}), ())
     found.take(parse(link(LAN, "lan0", DOWN, kind=17))[0])
-    assert (found.dead(), found.unfit()) == (frozenset({"lan"}), ())
+    assert (found.dead(), found.unfit_reasons()) == (frozenset({"lan"}), ())
 
 
 def test_a_missing_interface_is_the_only_reason():
@@ -208,7 +208,7 @@ def test_a_missing_interface_is_the_only_reason():
     assert "lan" not in found.absent()
     gone = link(VIRTUAL, "hv7-lan", DOWN, kind=17) + link(LAN, "lan0", DOWN, kind=17)
     found.take(parse(gone)[0])
-    assert ("lan" in found.dead() & found.absent(), found.unfit()) == (True, ())
+    assert ("lan" in found.dead() & found.absent(), found.unfit_reasons()) == (True, ())
 
 
 def test_what_the_groups_do_not_need_does_not_matter():
@@ -217,14 +217,14 @@ def test_what_the_groups_do_not_need_does_not_matter():
     assert not found.take([ForwardingMessage(4, 9, False)])
     # The segment has no VIP, so no group forwards there.
     found.take([AddressMessage(4, bytes([203, 0, 113, 1]), 24, gone=True)])
-    assert found.unfit() == ()
+    assert found.unfit_reasons() == ()
 
 
 def test_in_a_family_without_a_vip_nothing_is_needed():
     found = machine(CLUSTER.replace(', "2001:db8:1::fe"', ""))
     found.take([ForwardingMessage(6, ALL_DEVICES, False)])
     found.take(parse(address(LAN, "2001:db8:1::1/64", kind=21))[0])
-    assert found.unfit() == ()
+    assert found.unfit_reasons() == ()
 
 
 def test_each_segment_with_a_vip_has_a_network_with_a_host_that_is_not_this_node():
@@ -252,9 +252,9 @@ def test_a_repair_of_many_vips_is_told_in_few_words():
     found = machine(CLUSTER.replace("192.0.2.254", many))
     said = set()
     for octet in range(240, 255):
-        said.add(found.unfit())
+        said.add(found.unfit_reasons())
         found.take([AddressMessage(VIRTUAL, bytes([192, 0, 2, octet]), 32)])
-    assert found.unfit() == ()
+    assert found.unfit_reasons() == ()
     assert len(said) <= 3
 
 
@@ -265,10 +265,12 @@ def test_a_segment_with_a_routers_next_hop_and_no_vip_is_needed_as_well():
     (group,) = LeaseParams.from_config(config, "gw1").groups
     assert group.segments == (("dmz", "dmz0"), ("lan", "lan0")), "their carrier"
     found = machine(text)
-    assert [why.text for _, why in found.unfit()] == ["dmz0 lacks 203.0.113.1/24 of segment dmz"]
+    assert [why.text for _, why in found.unfit_reasons()] == [
+        "dmz0 lacks 203.0.113.1/24 of segment dmz"
+    ]
     found.take([AddressMessage(4, bytes([203, 0, 113, 1]), 24)])
-    assert found.unfit() == ()
+    assert found.unfit_reasons() == ()
     found.take([ForwardingMessage(4, 4, False)])
-    assert [str(why) for _, why in found.unfit()] == [
+    assert [str(why) for _, why in found.unfit_reasons()] == [
         "IPv4 forwarding is disabled on dmz0: sysctl -w net.ipv4.conf.dmz0.forwarding=1"
     ]

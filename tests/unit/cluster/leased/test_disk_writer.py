@@ -81,7 +81,7 @@ def test_what_is_removed_under_the_process_is_written_again(paths, removed):
         ended(heard)
         writer.write_era(7)
         ended(heard)
-        assert (writer.restore_missing(), writer.alarms()) == ("", [])
+        assert (writer.restore_missing(), writer.conditions()) == ("", [])
         if removed:
             (paths.lib / removed).unlink()
         else:
@@ -89,7 +89,7 @@ def test_what_is_removed_under_the_process_is_written_again(paths, removed):
         said = writer.restore_missing()
         assert said.startswith(f"{paths.lib / (removed or 'voters')}")
         assert said.endswith(" and has been written again")
-        assert [alarm.code for alarm in writer.alarms()] == ["state_files_restored"]
+        assert [alarm.code for alarm in writer.conditions()] == ["state_files_restored"]
         assert writer.restore_missing() == ""
         again = DiskWriter(paths, wake, CONFIG)
         assert (again.era, again.record, again.wrong) == (7, TOLD, "")
@@ -103,7 +103,7 @@ def test_what_cannot_be_written_again_is_an_alarm_until_it_can(paths):
         shutil.rmtree(paths.lib)
         paths.lib.write_text("no folder")
         assert "cannot write it again (" in writer.restore_missing()
-        assert writer.alarms()[0].fields["directory"] == str(paths.lib)
+        assert writer.conditions()[0].fields["directory"] == str(paths.lib)
         paths.lib.unlink()
         assert writer.restore_missing().endswith(" and has been written again")
         assert read_era(paths.era) == 1

@@ -251,16 +251,16 @@ def test_what_the_machine_refused_is_an_alarm():
 
 _REFUSED = """
 import json, os, resource, sys
-from cluster.leased.realtime import make_realtime
+from cluster.leased.realtime import enter_realtime
 if sys.argv[1] == "bound":
-    found = make_realtime(4095)  # No machine of ours has it.
+    found = enter_realtime(4095)  # No machine of ours has it.
 elif sys.argv[1] == "memory":
     os.setuid(65534)
     resource.setrlimit(resource.RLIMIT_MEMLOCK, (0, 0))
-    found = make_realtime(min(os.sched_getaffinity(0)))
+    found = enter_realtime(min(os.sched_getaffinity(0)))
 else:
     os.sched_setscheduler = lambda *_: (_ for _ in ()).throw(PermissionError(1, "not permitted"))
-    found = make_realtime(min(os.sched_getaffinity(0)))
+    found = enter_realtime(min(os.sched_getaffinity(0)))
 print(json.dumps([found.realtime, [alarm.code for alarm in found.alarms]]))
 """
 

@@ -1,13 +1,13 @@
 """Test that `hafwctl status` shows root causes and groups their consequences under them."""
 
-from hafw.cli.show.causes import causes
+from hafw.cli.show.causes import find_causes
 from hafw.conditions import comparison, fitness, hafwd, keys, leased, raftd, status
 from hafw.status.condition_rows import problem_row as row
 
 
 def folded(*rows):
     """Return scope and code of each root cause, and how many consequences it has."""
-    return [(at["scope"], at["code"], len(at["consequences"])) for at in causes([*rows])]
+    return [(at["scope"], at["code"], len(at["consequences"])) for at in find_causes([*rows])]
 
 
 def cut(node, peer, link):
@@ -51,12 +51,12 @@ def test_a_node_without_a_policy_is_one_problem():
 def test_a_cut_link_is_shown_once_with_the_node_whose_cable_it_is():
     pairs = [("gw1", "gw2"), ("gw2", "gw1"), ("gw3", "gw2"), ("wit", "gw2")]
     rows = [cut(node, peer, "sync0") for node, peer in pairs]
-    [one] = causes(rows)
+    [one] = find_causes(rows)
     assert (one["scope"], one["code"]) == ("gw2", "node_link_cut")
     assert one["fields"] == {"link": "sync0", "peers": ["gw1", "gw3", "wit"]}
     assert one["do"].startswith("on gw2: ")
     assert folded(*rows[:2]) == [("gw1", "link_cut", 0)]
-    assert len(causes([*rows, cut("gw1", "gw2", "a"), rows[3]])) == 2
+    assert len(find_causes([*rows, cut("gw1", "gw2", "a"), rows[3]])) == 2
 
 
 def test_a_missing_interface_is_named_instead_of_the_paths_over_it():

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from hafw.cli.live.events import Watcher
-from hafw.cli.show.causes import causes
+from hafw.cli.show.causes import find_causes
 from hafw.cli.show.overview import render_overview
 from hafw.doctor.status_findings import findings_from_status
 from hafw.metrics.catalogue import exposition, metric_tables, samples_of
@@ -51,7 +51,7 @@ def outputs(nodes):
     status, watcher = document(nodes), Watcher()
     watcher.update(document(healthy()), None)
     events = watcher.update(status, None) + watcher.update(document(healthy()), None)
-    findings = findings_from_status({**status, "problems": causes(status["problems"])}, ())
+    findings = findings_from_status({**status, "problems": find_causes(status["problems"])}, ())
     sections = {
         "status of all nodes": render_overview(status, width=120, now=NOW).splitlines(),
         "status on gw1": render_overview(asked_on("gw1", nodes), width=120, now=NOW).splitlines(),

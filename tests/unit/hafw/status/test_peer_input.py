@@ -20,7 +20,7 @@ from cluster.leased.placement_file import placement_of
 from cluster.raft.state import DampedNode, MoveRecord, decode_state, encode
 from hafw.cli.live.events import Watcher
 from hafw.cli.live.screen import TopData, TopSettings, screen
-from hafw.cli.show.causes import causes
+from hafw.cli.show.causes import find_causes
 from hafw.cli.show.overview import render_overview
 from hafw.cli.status import _render_status
 from hafw.conditions import comparison, fitness, keys
@@ -261,7 +261,7 @@ def show_everywhere(config, node, seen):
         *(text for text, _ in screen(seen, TopSettings("c"), 100, 30)),
     ]
     assert all(line.isprintable() for text in texts for line in text.split("\n"))
-    commands = [row["do"] for row in causes(document["problems"])]
+    commands = [row["do"] for row in find_causes(document["problems"])]
     commands += [command for finding in findings for command in finding.commands]
     assert MARK not in " ".join(commands)
 

@@ -36,7 +36,7 @@ def test_snapshots_and_table_requests_use_no_larger_packets_than_the_probes(addr
             serving=Mock(),
         )  # fmt: skip
         with closing(server):
-            assert server.bind() == []
+            assert server.listen() == []
             assert largest_packet(address, port) <= probe_bytes
 
 
