@@ -23,7 +23,7 @@ class ReleasedFields(msgspec.StructMeta):
         return super().__call__(**cls.released(*arguments, **keywords))
 
     @property
-    def __signature__(cls: Any) -> Signature:  # type: ignore[override]
+    def __signature__(cls: Any) -> Signature:
         return Signature.from_callable(cls.released)
 
     def __instancecheck__(cls, instance: object) -> bool:

@@ -278,26 +278,19 @@ class FirstPaths(PeerPaths):
 class Intake(DeltaProcessor):
     """A delta processor that takes a payload beside its deltas, which are None if still encoded.
 
-    `live` and `snapshot` return how many deltas Python handled. `note_taken` counts the others."""
+    `live` and `snapshot` return the number of deltas."""
 
     def live(  # type: ignore[override]
         self, payload: bytes, deltas: list[Delta] | None, epoch: int, sender_id: int, slow: Any
     ) -> int:
         """Process the deltas of a datagram."""
-        before = self._handled_in_python
         content = payload if deltas is None else deltas
         super().live(ReceivedDeltas(sender_id, 0, content, epoch, 0), slow)
-        return self._count_since(before)
+        return self.take_count()
 
     def snapshot(  # type: ignore[override]
         self, payload: bytes, deltas: list[Delta] | None, epoch: int, group: int
     ) -> int:
         """Process the deltas of one chunk of a snapshot of `group`."""
-        before = self._handled_in_python
         super().snapshot(payload if deltas is None else deltas, epoch, group)
-        return self._count_since(before)
-
-    def _count_since(self, before: int) -> int:
-        """Return how many deltas Python has just handled, and keep them out of `take_count`."""
-        count, self._handled_in_python = self._handled_in_python - before, before
-        return count
+        return self.take_count()
