@@ -28,6 +28,7 @@ from pathlib import Path
 
 import structlog
 
+from cluster.health.upstream import plan_checks
 from hafw.config.cpus import CpuPlan
 from hafw.config.model import ClusterConfig
 from hafw.instance import Instance
@@ -50,6 +51,7 @@ from hafw.node.network.scheduling import LeaseLoopScheduling
 from hafw.node.network.strict_routers import ArpResolver
 from hafw.node.network.tunnels import TunnelTakeover
 from hafw.node.network.uplinks import UplinkRouting
+from hafw.node.network.upstream_checks import FallbackUpstreamChecks
 from hafw.node.notify import Notifier, ServiceStatus
 from hafw.node.own_status import DaemonClients, StatusCollector
 from hafw.node.policy.generations import GenerationManager
@@ -121,7 +123,8 @@ class Node:
         add(KernelSubscription(publish))
         add(DeviceReconciler(setup, watch_devices, repairs, publish, unsafe_gate=unsafe_gate))
         chains = add(ForeignChainMonitor(config, name, daemons.client, find_dead_ends, log))
-        add(UplinkRouting(config.nodes[name], lambda: daemons.leased, repairs, log))
+        upstream = add(FallbackUpstreamChecks(plan_checks(config, name), lambda: daemons.leased))
+        add(UplinkRouting(config.nodes[name], upstream.leased, repairs, log))
         add(GroupDevices(config, name, paths, log))
         add(ArpResolver(config, name))
         relay = add(RaftRelay(config, name, daemons.client, daemons.raft, log))

@@ -64,8 +64,8 @@ def _write_script(path, text):
 class MixedLab(Lab):
     """A lab whose nodes start with an earlier release, and can each be switched to another."""
 
-    def __init__(self, folder, commit):
-        super().__init__()
+    def __init__(self, folder, commit, source=None):
+        super().__init__(source)
         self.first = install(folder, commit)
         self.programs = {}
         self._folder = folder
@@ -95,9 +95,9 @@ class MixedLab(Lab):
 
 
 @contextmanager
-def first_release_lab(folder, commit=RELEASES[0]):
+def first_release_lab(folder, commit=RELEASES[0], source=None):
     """Yield a ready lab whose nodes all run the given release, and remove it afterwards."""
-    lab = MixedLab(folder, commit)
+    lab = MixedLab(folder, commit, source)
     try:
         with mock.patch.object(sys, "executable", str(lab.first / "python")):  # It runs labd.
             lab.up()

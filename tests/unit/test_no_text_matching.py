@@ -14,7 +14,7 @@ from hafw.conditions.catalogue import KINDS
 
 ROOT = Path(__file__).resolve().parents[2]
 MESSAGE = re.compile(
-    r"(?:^|_)(?:advice|alarm|do|error|failure|lack|message|note|problem|reason|refusal|remedy|"
+    r"(?:^|_)(?:advice|alarm|author|do|error|failure|lack|message|note|problem|reason|refusal|remedy|"
     r"sentence|why|why_not)$"
 )
 STRING_SEARCHES = {
@@ -24,14 +24,11 @@ STRING_SEARCHES = {
 REGEX_SEARCHES = {"match", "fullmatch", "search", "findall", "finditer", "sub"}
 CATALOGUE = "\n".join(kind.text for kind in KINDS.values())
 ALLOWED = (
-    # The frozen sentence of a released hafw-leased, which has no other way to report it.
-    "alarm.endswith(f'the upstream check of segment {segment} fails')",
     # A drill checks that a refusal quotes the text of a condition, whatever that is.
     "reason.text in refusal",
     # Formats that do not depend on the wording: templates, lines, a file's name.
     "kind.remedy.removeprefix('on {node}: ')",
     "answer.error.split('\\n')",
-    "message.split('\\n')",
     "re.sub(inner, lambda _: request.file, str(error))",
     # Errors of libnftables and of the module ipaddress.
     "problem.message.endswith(_LOCAL_ERRORS)",

@@ -228,16 +228,8 @@ class UplinkRouting(Reconciler):
 
 def upstream_check_fails(leased: LeasedStatus, segment: str) -> bool:
     """Return True if hafw-leased reports a failing upstream check on the segment."""
-    if leased.conditions:
-        code = UPSTREAM_CHECK_FAILS.code
-        return any(
-            at.code == code and at.fields.get("segment") == segment for at in leased.conditions
-        )
-    # An adopted hafw-leased from before conditions reports this in no other way than by these
-    # words, which can never change in that release.
-    return any(
-        alarm.endswith(f"the upstream check of segment {segment} fails") for alarm in leased.alarms
-    )
+    code = UPSTREAM_CHECK_FAILS.code
+    return any(at.code == code and at.fields.get("segment") == segment for at in leased.conditions)
 
 
 def _note(way: LoadedUplink, why_down: str) -> Condition:

@@ -190,13 +190,24 @@ def test_the_log_has_a_problem_when_it_begins_and_when_it_ends():
     assert codes(NO_CARRIER) == [["raft_no_leader"], []]
 
 
-def test_an_uplink_follows_the_upstream_check_of_a_new_and_of_a_released_daemon():
+def test_an_uplink_follows_the_code_of_the_upstream_check_and_not_its_sentence():
     failing = Cluster().alarm("gw1", "leased", UPSTREAM_CHECK_FAILS(group="main", segment="wan"))
     reworded = replace(failing.nodes["gw1"].leased, alarms=["in other words"])
-    released = replace(leased("gw1"), alarms=["group 1: the upstream check of segment wan fails"])
-    for answer in (reworded, released):
-        assert [upstream_check_fails(answer, name) for name in ("wan", "lan")] == [True, False]
-    assert not upstream_check_fails(leased("gw1"), "wan")
+    assert [upstream_check_fails(reworded, name) for name in ("wan", "lan")] == [True, False]
+    assert not upstream_check_fails(replace(failing.nodes["gw1"].leased, conditions=[]), "wan")
+
+
+@pytest.mark.parametrize("value", [None, {"a": 1}, {1: []}, [None], [1.5], b"wan"])
+def test_a_field_of_an_unknown_type_costs_at_most_the_code_of_its_condition(value):
+    code, known = UPSTREAM_CHECK_FAILS.code, {"group": "main", "segment": "wan"}
+    sent = [{"code": code, "fields": known | {name: value}} for name in ("later", "segment")]
+    problems = [{"scope": "gw1", "problem": "words", **condition} for condition in sent]
+    whole = {"node": "gw1", "problems": problems, "unfit_conditions": sent}
+    report = decode_report(msgspec.msgpack.encode(whole))
+    for found in (report.problems, report.unfit_conditions):
+        accepted = [accept(Condition(at.code, at.fields), "words") for at in found]
+        assert accepted == [UPSTREAM_CHECK_FAILS(**known), UNCLASSIFIED(text="words")]
+    assert decode_report(msgspec.msgpack.encode(whole | {"node": value})) is None
 
 
 @pytest.mark.parametrize("is_released", [False, True])
