@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from typing import Any
 
@@ -24,6 +25,7 @@ from hafw.node.policy.generations import GenerationManager
 from hafw.node.readiness import Readiness
 from hafw.node.reporter import ReportExchange
 from hafw.node.runtime.component import (
+    Author,
     DevicesChecked,
     LeasedPolled,
     OwnTablesChanged,
@@ -84,7 +86,8 @@ def said_removed(node: Node, what: str) -> None:
 
 def tables_changed(reconciler: Any, author: str) -> None:
     """Tell the policy's reconciler that a process has changed hafw's tables."""
-    reconciler.on_event(OwnTablesChanged(author))
+    named = re.fullmatch(r"(.+) \(pid (\d+)\)", author)
+    reconciler.on_event(OwnTablesChanged(Author(named[1], int(named[2])) if named else Author()))
 
 
 class DevicesReady:
