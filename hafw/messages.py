@@ -141,6 +141,21 @@ class DampedStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     told_by: list[int]
 
 
+class CandidateStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """How the faults of one candidate of a group compare (`cluster.lease.burden`).
+
+    Candidates with a lower `cost` rank higher. `worse` is True if the candidate has other faults
+    than the holder, and they are not lighter. `synced` is True if it has the flows, whatever its
+    faults.
+    """
+
+    group: int
+    node_id: int
+    cost: int
+    worse: bool
+    synced: bool
+
+
 class SyncPassStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The progress of the holder's pass over its own conntrack entries.
 
@@ -573,6 +588,8 @@ class LeasedStatus(Message, frozen=True, omit_defaults=True):
     """The reasons why this node cannot forward, each with a remedy. Empty if it can."""
     conditions: list[Condition] = []
     """`alarms` as conditions, in the same order, if asked for. Older releases send none."""
+    candidates: list[CandidateStatus] = []
+    """The candidates of the groups in which any of them has a fault. Sent with `conditions`."""
 
 
 class SyncGroupStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -709,7 +726,9 @@ Status = TypeVar("Status", LeasedStatus, SyncdStatus, RaftStatus)
 
 def without_conditions(status: Status) -> Status:
     """Return a status that every release can read, with a counter instead of its conditions."""
-    if not status.conditions:
+    if isinstance(status, LeasedStatus) and status.candidates:
+        status = msgspec.structs.replace(status, candidates=[])
+    elif not status.conditions:
         return status
     counters = status.counters | {"conditions": len(status.conditions)}
     return msgspec.structs.replace(status, conditions=[], counters=counters)

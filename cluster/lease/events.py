@@ -151,6 +151,10 @@ class LeaseParams(msgspec.Struct, frozen=True):
                     + UPSTREAM_BEATS * config.lease.heartbeat_ms * NS_PER_MS,
                     tuple(sorted(group.families)),
                     group_name,
+                    weights=(
+                        *group.segment_weights.items(),
+                        *((segment, 0) for segment in group.optional_segments),
+                    ),
                     virtual=tuple((segment, group.device(segment)) for segment in group.segments),
                 )
                 for group_name, group in config.groups.items()

@@ -420,12 +420,36 @@ class NodeView:
         beat = self.peers[node].groups.get(group)
         return beat is None or beat.carrier
 
+    def readiness(self, node: int, holder: int, group: int, now_ns: int) -> tuple[bool, str]:
+        """Return whether the group could be moved from `holder` to `node`, and why not."""
+        is_own = node == self.params.node_id
+        if is_own:
+            ready, reason = self.own_readiness(group, now_ns)
+        else:
+            ready, reason = (beat := self.peers[node].groups[group]).synced, beat.reason
+        comparison = self.comparison(group, now_ns)
+        if ready or comparison is None or not self.may_replace(node, holder, group, now_ns):
+            return ready, reason
+        if node in comparison.synced:
+            return True, ""
+        if is_own:
+            return False, self.own_sync(group, now_ns)[1] or reason
+        return False, self.why_unsynced(node, group)
+
+    def own_handicap(self, holder: int, group: int, now_ns: int) -> str:
+        """Describe this node's fault in the group, unless `holder` has the same faults."""
+        fault = self.fitness.why_not(group) or self.fitness.upstream(group)
+        comparison = self.comparison(group, now_ns) if fault else None
+        if comparison is None or self.fitness.lacks_policy(group):
+            return fault
+        return "" if comparison.burdens.get(holder) == self.fitness.burdens[group] else fault
+
     def why_unsynced(self, node: int, group: int) -> str:
         """Return why a peer is not synced. Its heartbeat names a fault instead, if it has one."""
         peer = self.peers[node]
         if (beat := peer.groups.get(group)) is None:
             return "it reports nothing for this group"
-        if beat.carrier or group not in peer.burdens:
+        if beat.carrier or group not in peer.burdens or peer.burdens[group][1]:
             return beat.reason
         return "it lacks flows or the cluster's policy"
 

@@ -447,13 +447,15 @@ class Leased:
     def _send_fitness(self, group: int) -> None:
         """Tell hafw-syncd whether this node can forward a balanced group, and for which peers."""
         if group in self._balanced:
-            fitness = self._core.view.fitness
-            why_not = fitness.why_not(group) or fitness.upstream(group)
+            view, director = self._core.view, self._core.groups[group].role.holder
+            why_not = view.own_handicap(director, group, now_boottime_ns())
             balanced = self._balanced[group]
+            # Silence on a segment without carrier here says nothing about the peer.
+            live = [name for name in balanced.vips if name not in view.fitness.faults.dead]
             unheard = {
                 peer: segment
                 for peer in (self._config.nodes[name].id for name in balanced.order)
-                if (segment := self._link_meter.unheard(peer, balanced.vips))
+                if (segment := self._link_meter.unheard(peer, live))
             }
             self._local.send(encode(Fitness(group, why_not, unheard)), self._syncd)
 

@@ -13,6 +13,7 @@ from hafw.conditions.model import as_condition, sentences
 from hafw.config.model import ClusterConfig, VoterSet
 from hafw.human import format_epoch
 from hafw.messages import (
+    CandidateStatus,
     DampedStatus,
     GroupLeaseStatus,
     LeasedStatus,
@@ -70,7 +71,26 @@ def leased_status(
         two_node=params.two_node,
         unfit=view.fitness.all_reasons(),
         damped=[status for index in core.groups for status in _damped_status(core, index, now_ns)],
+        candidates=[at for index in core.groups for at in _candidates(core, index, now_ns)],
     )
+
+
+def _candidates(core: LeaseCore, index: int, now_ns: int) -> list[CandidateStatus]:
+    """Return how the group's candidates compare, or nothing if their faults are not compared."""
+    comparison = core.view.comparison(index, now_ns)
+    if comparison is None:
+        return []
+    held = comparison.burdens.get(core.groups[index].role.holder)
+    return [
+        CandidateStatus(
+            index,
+            node,
+            at.total.amount,
+            not at.is_as_good_as(held or at),
+            node in comparison.synced,
+        )
+        for node, at in comparison.burdens.items()
+    ]
 
 
 def _damped_status(core: LeaseCore, index: int, now_ns: int) -> list[DampedStatus]:
@@ -107,7 +127,7 @@ def _group_status(
     held = group.proposer.held
     until_ns = held.deadline_ns if held is not None else group.acceptor.until_ns
     announce_ns, accept_ns, dropped_in, dropped_out = gate(index) if gate else (0, 0, 0, 0)
-    synced, reason = core.view.own_readiness(index, now_ns)
+    synced, reason = core.view.readiness(core.params.node_id, group.role.holder, index, now_ns)
     return GroupLeaseStatus(
         group=index,
         active=group.active,
@@ -130,14 +150,20 @@ def _peer_status(core: LeaseCore, node: int, now_ns: int, links: LinkMeter) -> P
     view, peer = core.view, core.view.peers[node]
     lease_ns = core.params.lease_ns
     age_ns = now_ns - peer.heard_ns if peer.heard_ns else None
+    ready = {
+        index: view.readiness(node, core.groups[index].role.holder, index, now_ns)
+        if index in core.groups
+        else (beat.synced, beat.reason)
+        for index, beat in sorted(peer.groups.items())
+    }
     return PeerStatus(
         node_id=node,
         alive=peer.beat is not None and age_ns is not None and age_ns <= lease_ns,
         proven=view.sessions.proven(node) is not None,
         age_ms=None if age_ns is None else age_ns / NS_PER_MS,
         era=peer.beat.era if peer.beat is not None else 0,
-        synced={index: beat.synced for index, beat in sorted(peer.groups.items())},
-        reasons={i: beat.reason for i, beat in sorted(peer.groups.items()) if not beat.synced},
+        synced={index: synced for index, (synced, _) in ready.items()},
+        reasons={index: reason for index, (synced, reason) in ready.items() if not synced},
         rtt_ms=None if peer.rtt_ns is None else peer.rtt_ns / NS_PER_MS,
         links=links.read(node, now_ns=now_ns, alive_ns=lease_ns),
         round_trip=links.read_peer(node, now_ns),
@@ -155,6 +181,11 @@ def _conditions(core: LeaseCore, now_ns: int, delay: LoopDelay) -> Iterator[Cond
         yield leased.ERA_FILE_UNWRITABLE(error=core.era_error)
     yield from _voter_conditions(core, now_ns)
     yield from view.fitness.conditions()
+    yield from dict.fromkeys(
+        leased.OPTIONAL_SEGMENT_FAULT(segment=fault.segment, reason=fault.condition.text)
+        for fault in view.fitness.optional
+        if not fault.soft  # `_group_conditions` reports every failing upstream check.
+    )
     if core.duplicate_id_ns is not None and now_ns - core.duplicate_id_ns < _DUPLICATE_ID_NS:
         yield leased.DUPLICATE_NODE(peer=params.label(params.node_id))
     for peer in view.alive_peers(now_ns):

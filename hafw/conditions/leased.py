@@ -9,6 +9,12 @@ from hafw.conditions.model import FAILURE, NOTE, WARNING, Follows, Kind
 UPSTREAM_CHECK_FAILS = Kind(
     "upstream_check_fails", FAILURE, "group {group}: the upstream check of segment {segment} fails"
 )
+OPTIONAL_SEGMENT_FAULT = Kind(
+    "optional_segment_fault",
+    WARNING,
+    "{reason}; no group moves, because {segment} is optional",
+    "on {node}: `ip -br address`; check the interface, cable and switch port of {segment}",
+)
 DAMPED = Kind(
     "damped",
     WARNING,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hafw.conditions.model import FAILURE, WARNING, Follows, Kind, Subject
+from hafw.conditions.model import FAILURE, NOTE, WARNING, Follows, Kind, Subject
 
 _HAFWD_DOWN = Follows("hafwd_down", node="node")
 _BY_LEASED = {"daemon": "leased"}
@@ -107,6 +107,10 @@ DEVICE_UP_UNGATED = Kind(
     "virtual MAC interface {interface} is up WITHOUT the gate: it counts as open",
 )
 DEVICE_UNGATED = Kind("device_ungated", FAILURE, "virtual MAC interface {interface} has no gate")
+
+SEGMENT_OPTIONAL = Kind(
+    "segment_optional", NOTE, "segment {segment} is optional: its faults move no group"
+)
 
 # ---- peers and voters --------------------------------------------------------------------------
 

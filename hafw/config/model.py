@@ -41,6 +41,8 @@ from hafw.config.roles import (
     RoleCommand,
 )
 from hafw.errors import ConstraintError, Violation
+from hafw.messages import SEGMENT_WEIGHT
+from hafw.messages import WEIGHT_MAX as FAULT_WEIGHT_MAX
 
 CONSTRAINTS = (
     "`lease.heartbeat_ms` * 3 <= `lease.lease_ms`: two heartbeats may be lost.",
@@ -65,6 +67,8 @@ CONSTRAINTS = (
     "`own_next_hop` names segments of all of the group's candidates, each for one group.",
     "An upstream check is on a segment of the group, pings an address outside the cluster, and "
     "every candidate has its own address of that family on the segment.",
+    "`optional_segments` and `segment_weights` name different segments of the group, and at least "
+    "one segment is not optional.",
     "A group's `addresses` are on no segment or link, its `routes` shadow none, and each "
     "appears once in the file.",
 )
@@ -87,6 +91,7 @@ def cluster_problems(cluster: ClusterConfig) -> list[Violation]:
         *_device_problems(cluster),
         *_next_hop_problems(cluster),
         *_upstream_problems(cluster),
+        *_segment_weight_problems(cluster),
         *role_problems(cluster),
     ]
 
@@ -511,6 +516,30 @@ def _next_hop_problems(cluster: ClusterConfig) -> Iterator[Violation]:
             groups.setdefault(segment, name)
 
 
+def _segment_weight_problems(cluster: ClusterConfig) -> Iterator[Violation]:
+    """Yield errors in a group's `optional_segments` and `segment_weights`."""
+    for name, group in cluster.groups.items():
+        optional, weighted = group.optional_segments, group.segment_weights
+        unknown = f"the group has no such segment; it has {', '.join(group.segments)}"
+        for place, segment in enumerate(optional):
+            path = f"groups.{name}.optional_segments.{place}"
+            if segment not in group.segments:
+                yield Violation(path, unknown)
+            elif segment in optional[:place]:
+                yield Violation(path, f"{segment} is listed twice")
+        for segment in weighted:
+            path = f"groups.{name}.segment_weights.{segment}"
+            if segment not in group.segments:
+                yield Violation(path, unknown)
+            elif segment in optional:
+                yield Violation(path, f"{segment} is optional, so its faults weigh nothing")
+        if set(optional) >= set(group.segments):
+            yield Violation(
+                f"groups.{name}.optional_segments",
+                "all segments are optional, so a gateway without cables would keep the group",
+            )
+
+
 def _upstream_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors for upstream checks with a wrong segment, target or address family."""
     own = {str(entry[3].ip): f"an own address of {entry[2]}" for entry in _interfaces(cluster)}
@@ -686,6 +715,17 @@ class GroupConfig(Model):
     )
     upstream: dict[SegmentName, UpstreamConfig] = Field(
         default_factory=dict, description="Ping checks of a host behind a segment, by segment."
+    )
+    optional_segments: list[SegmentName] = Field(
+        default=[],
+        description="Segments whose faults are only warnings, and never move the group.",
+        exclude_if=operator.not_,
+    )
+    segment_weights: dict[SegmentName, Annotated[int, Field(ge=1, le=FAULT_WEIGHT_MAX)]] = Field(
+        default={},
+        description=f"What a fault of each segment weighs. The default is {SEGMENT_WEIGHT}. If "
+        "all gateways have faults, the group goes to the one whose faults weigh least.",
+        exclude_if=operator.not_,
     )
     balance: Literal["off", "syn-owner"] = Field(
         "off",
@@ -1057,6 +1097,13 @@ class ClusterConfig(Model):
     def voters(self) -> VoterSet:
         """The founding voter set: all nodes of this file."""
         return VoterSet(id=1, members=tuple(sorted(node.id for node in self.nodes.values())))
+
+    @property
+    def optional_segments(self) -> list[str]:
+        """The segments that are optional in every group that uses them."""
+        groups = self.groups.values()
+        required = {at for one in groups for at in one.segments if at not in one.optional_segments}
+        return sorted({at for one in groups for at in one.optional_segments} - required)
 
     def followed_groups(self, node: str) -> dict[str, GroupConfig]:
         """Return the node's groups with addresses, routes, a target or commands for its role."""

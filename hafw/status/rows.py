@@ -20,6 +20,7 @@ from hafw.conditions.leased import (
     VOTER_SET_CHANGING,
 )
 from hafw.conditions.model import as_condition, received
+from hafw.conditions.status import SEGMENT_OPTIONAL
 from hafw.conditions.syncd import KEY_ROTATION_UNDER_WAY, KEY_ROTATIONS_CONFLICT, SLOW_CODEC
 from hafw.config.model import ClusterConfig
 from hafw.human import format_epoch
@@ -146,6 +147,11 @@ def _node_tables(config: ClusterConfig, facts: NodeFacts) -> StatusTables:
     add_counters_and_alarms(tables, facts.node, "hafwd", facts.counters, [*facts.alarms, *alarms])
     tables["notes"] = [
         note_row(facts.node, "hafwd", note) for note in (*map(as_condition, facts.notes), *notes)
+    ]
+    tables["notes"] += [
+        note_row(facts.node, "segments", SEGMENT_OPTIONAL(segment=name))
+        for name in config.optional_segments
+        if name in node.segments
     ]
     acts_alone = config.quorum == "two-node" if facts.leased is None else facts.leased.two_node
     if acts_alone:

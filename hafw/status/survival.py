@@ -2,8 +2,9 @@
 
 The prediction uses one node's view: which peers its hafw-leased reaches, which of them vote, and
 which could carry each group without losing flows. The peers' reports add why they are unfit and
-how they differ from the holder. A loss is survived if some node forwards the group afterwards and
-no published flow is lost. Simultaneous losses are not considered.
+how they differ from the holder. A loss is survived if no published flow is lost, and some node
+that is no worse than the holder forwards the group afterwards. Simultaneous losses are not
+considered.
 """
 
 from __future__ import annotations
@@ -11,10 +12,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from hafw.conditions import Condition
+from cluster.lease.burden import EXTENT_BITS
+from hafw.conditions import Condition, fitness
 from hafw.conditions.model import as_condition
 from hafw.config.model import ClusterConfig, GroupConfig
-from hafw.messages import GroupLeaseStatus, LeasedStatus, PeerStatus
+from hafw.messages import SEGMENT_WEIGHT, GroupLeaseStatus, LeasedStatus, PeerStatus
 from hafw.status.condition_rows import unfit_of_leased
 from hafw.status.differences import Difference
 from hafw.status.model import SurvivalRow
@@ -68,6 +70,11 @@ def survival_rows(
     return rows
 
 
+def _kind_of(reason: Condition) -> tuple[str, ...]:
+    """Return what identifies a reason on any node, whatever its interface is called there."""
+    return (reason.replace(interface="") if "segment" in reason.fields else reason).identity
+
+
 class _ClusterView:
     """One node's view of the cluster, from which the effect of each loss is predicted."""
 
@@ -80,9 +87,8 @@ class _ClusterView:
         differ: Callable[[str, str], Sequence[Difference]],
     ) -> None:
         self._differ = differ
-        self._unfit = {
-            name: as_condition(reasons[0]).text for name, reasons in unfit.items() if reasons
-        }
+        self._unfit = {name: [*map(as_condition, found)] for name, found in unfit.items() if found}
+        self._compared = {(at.group, config.node_name(at.node_id)): at for at in leased.candidates}
         self._config = config
         self._node = node
         self._peers = {config.node_name(peer.node_id): peer for peer in leased.peers}
@@ -118,6 +124,12 @@ class _ClusterView:
             return SurvivalVerdict(
                 False, f"no quorum: {there} of {len(self._members)} voters would vote"
             )
+        if len(left) == 1 and self._two_node and (dead := self._dead_segments(left[0], group)):
+            return SurvivalVerdict(
+                False,
+                f"{left[0]} may not decide alone while segment {dead[0]} is dead there and not "
+                "optional",
+            )
         if holder and holder not in lost:
             return SurvivalVerdict(True, f"{holder} stays ACTIVE")
         return self._successor(group, index, holder, lambda name: name not in lost)
@@ -127,8 +139,11 @@ class _ClusterView:
     ) -> SurvivalVerdict:
         """Return whether a candidate for which `stays` is true could take the group over."""
         candidates = [name for name in group.order if stays(name)]
-        for name in candidates:
-            if self._synced(name, index) and name not in self._unfit:
+        costs = {
+            name: at.cost for (at_group, name), at in self._compared.items() if at_group == index
+        }
+        for name in sorted(candidates, key=lambda name: costs.get(name, 0)):
+            if self._synced(name, index) and not self._why_worse(name, index, holder):
                 found = self._differ(name, holder)
                 if lost := [one.text for one in found if one.loses]:
                     return SurvivalVerdict(False, lost[0])
@@ -136,10 +151,8 @@ class _ClusterView:
                 but = f", which differs from the ACTIVE node in {what}" if what else ""
                 return SurvivalVerdict(True, f"{name} takes over{but}", differs=bool(what))
         for name in candidates:
-            if self._is_available(name) and name in self._unfit:
-                return SurvivalVerdict(
-                    False, f"no fit successor: {name} cannot forward ({self._unfit[name]})"
-                )
+            if self._is_available(name) and (why := self._why_worse(name, index, holder)):
+                return SurvivalVerdict(False, f"no fit successor: {name} cannot forward ({why})")
         for name in candidates:
             if self._is_available(name):
                 return SurvivalVerdict(
@@ -192,10 +205,45 @@ class _ClusterView:
         heard = self._without_path(segment, group, index, holder)
         if not heard.survives or segment not in group.segments or holder != self._node:
             return heard
+        if segment in group.optional_segments:
+            return SurvivalVerdict(True, f"{holder} stays ACTIVE: the segment is optional")
+        if segment in self._dead_segments(holder, group):
+            return SurvivalVerdict(True, "nothing changes: the segment is dead already")
         moved = self._successor(group, index, holder, lambda name: name != self._node)
-        return moved._replace(dead=not moved.survives)
+        # A successor with other faults still gets the group, if they are lighter.
+        others = {name: at for (of, name), at in self._compared.items() if of == index}
+        own = others.pop(holder, None)
+        cost = group.segment_weights.get(segment, SEGMENT_WEIGHT) << EXTENT_BITS
+        leaves = own and any(
+            at.worse and at.synced and at.cost <= own.cost + cost for at in others.values()
+        )
+        return moved._replace(dead=not moved.survives and not leaves)
 
     # ---- facts --------------------------------------------------------------------------------
+
+    def _why_worse(self, name: str, index: int, holder: str) -> str:
+        """Return the fault that makes a node a worse gateway than the holder, or "" for none."""
+        compared, reasons = self._compared.get((index, name)), self._unfit.get(name, [])
+        if compared is None:
+            return reasons[0].text if reasons else ""
+        if not compared.worse:
+            return ""
+        shared = {_kind_of(reason) for reason in self._unfit.get(holder, [])}
+        if own := [reason for reason in reasons if _kind_of(reason) not in shared]:
+            return own[0].text
+        # The node's report may be late, or its only other fault is an upstream check.
+        peer = self._peer(name)
+        reason = self._own[index].reason if peer is None else peer.reasons.get(index, "")
+        return reason or "an upstream check fails"
+
+    def _dead_segments(self, name: str, group: GroupConfig) -> list[str]:
+        """Return the group's required segments on which a node has no carrier or no interface."""
+        return [
+            str(reason.fields["segment"])
+            for reason in self._unfit.get(name, [])
+            if reason.kind in (fitness.NO_CARRIER, fitness.NO_INTERFACE)
+            if reason.fields["segment"] in {*group.segments} - {*group.optional_segments}
+        ]
 
     def _peer(self, name: str) -> PeerStatus | None:
         """Return a peer's status if it is reachable and has proven its session, else None."""

@@ -46,6 +46,18 @@ HOLDER_MISSING = frozenset(
 """The codes for a group that has no ACTIVE node, or none that is known."""
 
 
+_OF_A_SEGMENT = (
+    status.LINK_UNREACHABLE,
+    status.DEVICE_MISSING,
+    status.DEVICE_DOWN,
+    leased.UPSTREAM_CHECK_FAILS,
+    hafwd.INTERFACE_MISSING,
+    hafwd.INTERFACE_DOWN,
+    hafwd.INTERFACE_ADDRESS_MISSING,
+)
+"""The failures that are only warnings on an optional segment."""
+
+
 class _Found(NamedTuple):
     """A condition, the node or group that has it, and the daemon that raised it as an alarm."""
 
@@ -86,9 +98,35 @@ def find_problems(tables: StatusTables, *, alone: bool = False) -> list[ProblemR
         for row in tables["alarms"]
         if (row["node"], row["alarm"]) not in unfit  # Those are among the fitness problems.
     ]
+    found = [*_with_optional_segments(found, tables)]
     found = [*_without_repeated_errors(found), *_difference_problems(tables)]
     problems = [problem_row(*each) for each in found]
     return problems if alone else problems + _reported_problems(tables, problems)
+
+
+def _with_optional_segments(found: list[_Found], tables: StatusTables) -> Iterator[_Found]:
+    """Turn the failures of optional segments into warnings.
+
+    They are left out where the node's hafw-leased already warns of that segment.
+    """
+    code, warning = status.SEGMENT_OPTIONAL.code, leased.OPTIONAL_SEGMENT_FAULT
+    optional = {row["fields"]["segment"] for row in tables["notes"] if row.get("code") == code}
+    segments = {(row["node"], row["device"]): row["segment"] for row in tables["devices"]}
+    warned = {
+        (at.scope, at.condition.fields["segment"]) for at in found if at.condition.kind is warning
+    }
+    for each in found:
+        scope, condition, source = each
+        if not optional or condition.kind not in _OF_A_SEGMENT:
+            yield each
+            continue
+        fields = condition.fields
+        segment = fields.get("segment") or fields.get("link")
+        segment = segment or segments.get((scope, str(fields.get("interface"))), "")
+        if segment not in optional:
+            yield each
+        elif not warned & {(scope, segment), (fields.get("peer"), segment)}:
+            yield _Found(scope, warning(segment=segment, reason=condition.text), source)
 
 
 def _without_repeated_errors(found: list[_Found]) -> Iterator[_Found]:

@@ -10,6 +10,7 @@ from random import Random
 
 from cluster.lease.core import LeaseCore
 from cluster.lease.events import (
+    BlockedReported,
     DampingParams,
     GroupParams,
     HeavyWorkUntil,
@@ -49,6 +50,8 @@ class World(Engine):
         super().__init__(rng, **shape)
         self.heartbeat_ns = HEARTBEAT_NS
         self.damping: DampingParams | None = None
+        self.segments: tuple[tuple[str, str], ...] = SEGMENTS
+        self.weights: tuple[tuple[str, int], ...] = ()
 
     # ---- life of a node -----------------------------------------------------------------------
 
@@ -69,14 +72,16 @@ class World(Engine):
             node.disk_era = era
         if self.forget_era:
             era, durable, node.disk_era = 1, True, 0
-        segments = SEGMENTS if node.gateway else ()
+        segments = self.segments if node.gateway else ()
         params = LeaseParams(
             node_id=node.id,
             gateway=node.gateway,
             voters=self.founders,
             nodes=self.everybody,
             groups=tuple(
-                GroupParams(lane.index, lane.order, segments, UPSTREAM_NS, FAMILIES)
+                GroupParams(
+                    lane.index, lane.order, segments, UPSTREAM_NS, FAMILIES, weights=self.weights
+                )
                 for lane in self.lanes.values()
             ),
             heartbeat_ns=self.heartbeat_ns,
@@ -187,6 +192,13 @@ class World(Engine):
         node.unanswered, node.unanswered_at = silent, self.now
         self.say(f"node {node.id} without an answer from {sorted(silent)}")
         self._event(node, node.process, node.faults)
+
+    def report(self, node, faults):
+        """Set the faults that the node's hafwd reports."""
+        self.disturb(node.id)
+        self.say(f"node {node.id} is told of {[fault.name for fault in faults]}")
+        reasons = {fault.group: fault.condition for fault in faults}
+        self._event(node, node.process, BlockedReported(reasons, tuple(faults)))
 
     def lack(self, node, *, unfit=False, unfiltered=False, routeless=frozenset()):
         """Set what the node lacks for forwarding. The defaults repair it."""

@@ -18,7 +18,7 @@ from cluster.leased.status import leased_status
 from cluster.raft.state import ClusterMember, GroupSettings, MemberState, State
 from hafw.messages import LoopDelay
 from hafw.node.membership.mover import MovePlanner
-from tests.simulation.lease_node import GROUP, LEASE_NS, RESTART_WAIT_NS
+from tests.simulation.lease_node import GROUP, LEASE_NS, RESTART_WAIT_NS, SEGMENTS
 from tests.simulation.lease_world import World
 from tests.support.node_facts import CONFIG
 
@@ -65,9 +65,10 @@ class Moves:
     plans.
     """
 
-    def __init__(self, seed, gateways):
+    def __init__(self, seed, gateways, segments=SEGMENTS, weights=()):
         self.world = World(Random(seed), gateways=gateways, witnesses=(WITNESS,))
         self.world.damping = DAMPING
+        self.world.segments, self.world.weights = segments, weights
         for node in self.world.nodes.values():
             self.world.start(node)
         self.world.run(4 * RESTART_WAIT_NS)
@@ -97,9 +98,14 @@ class Moves:
             world.upstream(world.nodes[node], frozenset() if at.upstream else WAN)
             if at.dead:
                 world.power_cut(world.nodes[node])
-        members = [ClusterMember(f"gw{n}", n, "gateway", {}, at.state) for n, at in health.items()]
+        self.place({node: at.state for node, at in health.items()}, preempt=preempt)
+
+    def place(self, states, *, preempt):
+        """Set each gateway's state in Raft, in the order of preference."""
+        world = self.world
+        members = [ClusterMember(f"gw{n}", n, "gateway", {}, at) for n, at in states.items()]
         members.append(ClusterMember("wit", WITNESS, "witness", {}))
-        order = tuple(f"gw{node}" for node in health)
+        order = tuple(f"gw{node}" for node in states)
         group = GroupSettings("main", GROUP, order, preempt, PREEMPT_AFTER_S)
         self.state = State(members=tuple(members), groups=(group,))
         for one in world.nodes.values():

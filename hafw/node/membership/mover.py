@@ -7,7 +7,7 @@ a target that is never synced does not cost an attempt every second.
 
 hafw-leased moves groups too (`cluster.lease.handover`), and two deciders that ranked nodes
 differently would move a group back and forth for ever. So both use one ranking
-(`cluster.lease.candidacy.rank`): synced, not drained, upstream check passes, not damped, place in
+(`cluster.lease.candidacy.rank`): synced, not drained, lightest faults, not damped, place in
 the group's order. Every move goes to a node that ranks above the holder. While nothing else
 changes, a group therefore moves at most once per node:
 
@@ -61,18 +61,24 @@ def move_target_problem(leased: LeasedStatus, group: int, member: ClusterMember)
     return ""
 
 
-def _upstream_problem(leased: LeasedStatus, group: int, member: ClusterMember) -> str:
-    """Return a sentence if an upstream check of the member fails, else ""."""
+def _faults(leased: LeasedStatus, group: int, member: ClusterMember) -> tuple[int, bool]:
+    """Return the cost of a member's faults, and whether they make it worse than the holder.
+
+    Beside an older release faults are not compared, and only the upstream checks rank a node.
+    """
+    for at in leased.candidates:
+        if (at.group, at.node_id) == (group, member.id):
+            return at.cost, at.worse
     peer = next((peer for peer in leased.peers if peer.node_id == member.id), None)
     silent = peer is not None and not peer.upstream.get(group, True)
-    return f"an upstream check of {member.name} fails" if silent else ""
+    return int(silent), silent
 
 
 class _Candidates(msgspec.Struct, frozen=True):
     """The candidates of one group, best first, and which of the other nodes could take it.
 
     `problems` says why a node cannot take the group. `fit` are those that can, and `well` those of
-    them that are neither damped nor failing an upstream check.
+    them that are neither damped nor worse than the holder by their faults.
     """
 
     members: list[ClusterMember]
@@ -152,11 +158,14 @@ class MovePlanner:
         others = [member for member in members if member.name != self._node]
         damped = {at.node_id for at in leased.damped if at.group == group.index}
         problems = {m.name: move_target_problem(leased, group.index, m) for m in others}
-        silent = {m.name: _upstream_problem(leased, group.index, m) for m in others}
+        faults = {m.name: _faults(leased, group.index, m) for m in others}
+        worse = {name for name, (_, is_worse) in faults.items() if is_worse}
         fit = [member for member in others if not problems[member.name]]
-        fit.sort(key=lambda m: (silent[m.name] != "", m.id in damped))
-        self._note_fit(group.name, {n: why or silent[n] for n, why in problems.items()}, now)
-        well = [m.name for m in fit if not silent[m.name] and m.id not in damped]
+        fit.sort(key=lambda m: (faults[m.name][0], m.id in damped))
+        self._note_fit(
+            group.name, {n: not why and n not in worse for n, why in problems.items()}, now
+        )
+        well = [m.name for m in fit if m.name not in worse and m.id not in damped]
         return _Candidates(members, problems, [member.name for member in fit], well)
 
     def _due_move(
@@ -187,10 +196,10 @@ class MovePlanner:
                 return PlannedMove(group.name, name, why)
         return None
 
-    def _note_fit(self, group: str, problems: dict[str, str], now: float) -> None:
+    def _note_fit(self, group: str, fit: dict[str, bool], now: float) -> None:
         """Update since when each candidate of a group has been without a problem."""
-        for name, why in problems.items():
-            if why:
+        for name, is_fit in fit.items():
+            if not is_fit:
                 self._fit_since.pop((group, name), None)
             else:
                 self._fit_since.setdefault((group, name), now)

@@ -276,9 +276,9 @@ def test_a_missing_key_is_told_at_its_parent(tmp_path):
         ("ordre", "did you mean order?"),
         (
             "quux",
-            "known keys: addresses, balance, handoff_packets, index, on_role, order, "
-            "own_next_hop, routes, systemd_target, upstream, vips, "
-            "vrid, weights",
+            "known keys: addresses, balance, handoff_packets, index, on_role, "
+            "optional_segments, order, own_next_hop, routes, segment_weights, systemd_target, "
+            "upstream, vips, vrid, weights",
         ),
     ],
 )
