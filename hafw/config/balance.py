@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterator
 
 from hafw.config.model import ClusterConfig, GroupConfig
 from hafw.human import first_few
+
+
+def dispatch_tag(cluster: ClusterConfig, group: GroupConfig) -> bytes:
+    """Return bytes 1 to 3 of the source MAC address of the frames that a director dispatches."""
+    identity = " ".join((cluster.name, str(group.index), *sorted(group.vips)))
+    return hashlib.sha256(identity.encode()).digest()[:3]
 
 
 def segments_without_ipv4_handoff(

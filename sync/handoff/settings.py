@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import hashlib
 from ipaddress import IPv4Address, IPv6Address
 
 import msgspec
 
 from hafw.attraction import attraction_method, gated_device_groups
-from hafw.config.balance import segments_without_ipv4_handoff, why_ipv4_stays
+from hafw.config.balance import dispatch_tag, segments_without_ipv4_handoff, why_ipv4_stays
 from hafw.config.model import ClusterConfig
 from sync.handoff.programs import SEGMENTS_MAX
 
@@ -79,6 +78,5 @@ class HandoffSettings:
             if node.segments[name].ipv4 is None or peer.segments[name].ipv4 is None
             for address in [at for at in peer.segments[name].addresses if at.version == 6][:1]
         ]
-        identity = " ".join((config.name, str(group.index), *names))
-        self.tag = hashlib.sha256(identity.encode()).digest()[:3]
+        self.tag = dispatch_tag(config, group)
         """A hash of the segment numbering. Nodes whose tags differ reject each other's packets."""

@@ -19,6 +19,7 @@ Every drop has a named counter. The rules before conntrack are in `hafw.policy.c
 
 from __future__ import annotations
 
+from hafw.config.balance import dispatch_tag
 from hafw.flow import (
     GROUP_MASK,
     GROUP_SHIFT,
@@ -50,6 +51,7 @@ from hafw.policy.compiler.expressions import (
     oifname,
     one_of,
     payload,
+    payload_bits,
     source_is_remote,
 )
 from hafw.policy.compiler.gate_marks import GATE_HANDOVER_MARK, drop_if_gate_closed
@@ -57,6 +59,8 @@ from hafw.policy.compiler.gateway_view import GatewayView
 
 FIRST_PACKETS, UNKNOWN_TO_VIP = "first_packets", "unknown_to_vip"
 TO_OWN_MAC = "to_own_mac"
+DISPATCH_TAG_BITS = 56, 24
+"""The offset and length of the tag in the Ethernet header of a dispatched frame."""
 FIRST_PACKETS_PRIORITY = -190
 COUNTERS = {
     "handover": "first packets during a planned hand-over",
@@ -123,19 +127,18 @@ def _drop_other_gateways_flows(table: TableWriter, site: GatewayView) -> None:
     """Drop packets of another gateway's flows that were sent to this node's own MAC.
 
     A replica would let them pass as established. The ACTIVE node would then miss a part of the
-    stream, and find the rest outside its TCP windows. Balanced groups are exempt: an owner gets
-    handed-off packets this way, before the flow's mark names it.
+    stream, and find the rest outside its TCP windows. In a balanced group, dispatched frames are
+    exempt: an owner gets them this way, before the flow's mark names it.
     """
-    groups = [group.index for group in site.cluster.groups.values() if not group.is_balanced]
-    if not groups:
-        return
     table.chain(TO_OWN_MAC)
     not_ours = ct_mark_is(OWNER_MASK, site.node.id << OWNER_SHIFT, "!=")
     table.rule("forward", not_ours, iifname("@unforwarded"), jump(TO_OWN_MAC))
-    for index in sorted(groups):
-        table.rule(
-            TO_OWN_MAC, ct_mark_is(GROUP_MASK, index << GROUP_SHIFT), count("other_way"), DROP
-        )
+    for group in sorted(site.cluster.groups.values(), key=lambda group: group.index):
+        matches = [ct_mark_is(GROUP_MASK, group.index << GROUP_SHIFT)]
+        if group.is_balanced:
+            tag = int.from_bytes(dispatch_tag(site.cluster, group))
+            matches.append(payload_bits("ll", *DISPATCH_TAG_BITS, tag, "!="))
+        table.rule(TO_OWN_MAC, *matches, count("other_way"), DROP)
 
 
 def add_unknown_flow_rules(table: TableWriter, site: GatewayView) -> None:

@@ -136,9 +136,9 @@ def payload_set(protocol: str, field: str, value: str) -> Expression:
     return {"mangle": {"key": key, "value": value}}
 
 
-def payload_bits(base: str, offset: int, length: int, right: int) -> Expression:
+def payload_bits(base: str, offset: int, length: int, right: int, op: str = "==") -> Expression:
     """Return a match on raw bits counted from the start of a header: ``@th,64,3 2``."""
-    return _match({"payload": {"base": base, "offset": offset, "len": length}}, right)
+    return _match({"payload": {"base": base, "offset": offset, "len": length}}, right, op)
 
 
 def ct(key: str, right: Any, op: str = "==") -> Expression:

@@ -4,16 +4,20 @@ import socket
 
 import pytest
 
+from hafw.config.balance import dispatch_tag
+from hafw.config.load import load_cluster
 from hafw.flow import hafw_mark
+from hafw.kernel.netns import entered
 from hafw.policy.compiler.gate_marks import GATE_OPEN_MARK
+from sync.handoff.programs import dispatch_address
 from tests.support.policy_namespaces import (
     CLIENT,
     OWN_LAN,
     SERVER,
     VIP_LAN,
     datagram,
+    ip_frame,
     run,
-    send_frame,
     silent,
 )
 from tests.support.waiting import wait_5s
@@ -44,13 +48,14 @@ def _clean(site):
     site.nft("flush ruleset")
 
 
-def send(site, family, to, port):
+def send(site, family, to, port, source_mac=b"\2\0\0\0\0\1"):
     """Send a datagram from the client to the gateway's own MAC."""
     mac = run("ip", "netns", "exec", site.gateway, "cat", "/sys/class/net/lan0/address")
     text = datagram(family, CLIENT[family], to, 9, port, b"hi")
-    send_frame(
-        site.client, family, CLIENT[family], to, 17, text, bytes.fromhex(mac.replace(":", ""))
-    )
+    frame = ip_frame(family, CLIENT[family], to, 17, text)
+    with entered(site.client), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw:
+        raw.bind(("eth0", 0))
+        raw.send(bytes.fromhex(mac.replace(":", "")) + source_mac + frame[12:])
 
 
 @pytest.mark.parametrize("way", WAYS)
@@ -85,4 +90,27 @@ def test_only_a_flows_owner_forwards_what_comes_to_its_own_mac(site, family):
         run("ip", "netns", "exec", site.gateway, "conntrack", "-I", *entry.split())
         send(site, family, SERVER[family], port)
         assert listener.recv(9) == b"hi" if owner == 1 else silent(listener)
+    assert site.counter("other_way") == 1
+
+
+@pytest.mark.parametrize("family", [4, 6])
+def test_a_balanced_group_forwards_another_gateways_flow_only_if_it_was_dispatched(
+    site, family, tmp_path, monkeypatch
+):
+    cluster = tmp_path / "cluster.yaml"
+    cluster.write_text(site.cluster.read_text().rstrip() + "\n    balance: syn-owner\n")
+    monkeypatch.setattr(site, "cluster", cluster)
+    assert site.apply(POLICY).error == ""
+    config = load_cluster(cluster)
+    dispatched = dispatch_address(dispatch_tag(config, config.groups["main"]), 2, link=1)
+    listener = site.socket(site.server, family, socket.SOCK_DGRAM, SERVER[family], 13)
+    entry = f"-p udp -s {CLIENT[family]} -d {SERVER[family]} --sport 9 --dport 13"
+    entry += f" -t 60 -u SEEN_REPLY -m {hafw_mark(1, 2, 2)}"
+    run("ip", "netns", "exec", site.gateway, "conntrack", "-I", *entry.split())
+
+    send(site, family, SERVER[family], 13)
+    assert silent(listener)
+    send(site, family, SERVER[family], 13, dispatched)
+    listener.settimeout(5)
+    assert listener.recv(9) == b"hi"
     assert site.counter("other_way") == 1
