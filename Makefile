@@ -12,7 +12,7 @@ UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help install debian bpf drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test rows-test test test-system test-all schedules check format requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
+.PHONY: help install debian bpf drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test rows-test site-test test test-system test-all schedules check format requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -144,6 +144,10 @@ test-system: install ## the other tests that CI runs: clusters, labs, packages, 
 	$(PYTEST) -m "not long and system and not timed and not alone" --tx "2*$(WORLD)" $(WORLDS) tests/simulation tests/unit
 	$(PYTEST) -m "not long and system and timed" --tx "$(WORLD)" $(WORLDS)
 	$(PYTEST) -m "not long and alone" tests/integration
+
+site-test: install ## random features, operations and faults on examples/site (SEED=, SEEDS=, STEPS=, PLAN=, SHRINK=)
+	tests/world -m tests.site.main $(if $(SEED),--seed $(SEED)) $(if $(SEEDS),--seeds $(SEEDS)) \
+	  $(if $(STEPS),--steps $(STEPS)) $(if $(PLAN),--plan '$(PLAN)') $(if $(SHRINK),--shrink $(SHRINK))
 
 test-all: install $(VENV)/.programs ## everything, long simulations and fuzzing included
 	$(BIN)/pytest -n auto -k "not many_more_schedules" tests/unit tests/simulation

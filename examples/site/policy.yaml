@@ -1,0 +1,59 @@
+# The reference site's firewall. Traffic that no rule accepts is dropped, and replies pass
+# automatically. Every rule applies to IPv4 and IPv6.
+zones:
+  lan: [lan]
+  guest: [guest]
+  dmz: [dmz]
+  # Each uplink has its own zone, because their NAT differs.
+  fibre: [wan]
+  cable: [wan2]
+  branch: [branch]
+
+addresses:
+  # Filled at run time: hafwctl set add banned 192.0.2.66 --timeout 1h
+  banned: {live: true}
+
+# The LAN can reach the gateways by ssh, whatever the rules say.
+ssh_from: [10.0.1.0/24, "2001:db8:0:1::/64"]
+
+# The first rule that matches decides. Port forwards come after the rules.
+rules:
+  - {from: [fibre, cable], source: banned, to: [any, self], action: drop, comment: banned sources}
+
+  # Traffic through the gateways.
+  - {from: lan, to: [fibre, cable, dmz, branch], action: accept, comment: staff}
+  - {from: guest, to: [fibre, cable], action: accept, comment: guests reach only the Internet}
+  - {from: dmz, to: [fibre, cable], services: [dns, ntp, http, https], action: accept, comment: updates}
+  - {from: branch, to: lan, action: accept, comment: the branch office}
+
+  # Traffic to the gateways.
+  - {from: [lan, guest], to: self, services: [dhcp, dns], action: accept, comment: dnsmasq}
+  - {from: [fibre, cable], to: self, services: [wireguard], action: accept, comment: the tunnel}
+  - {from: any, to: self, services: [ping], action: accept}
+
+# The providers' routers. A reply leaves through the uplink on which its request arrived.
+uplinks:
+  fibre: {segment: wan, via: [198.51.100.100, "2001:db8:a::100"]}
+  cable: {segment: wan2, via: [203.0.113.100, "2001:db8:b::100"]}
+
+marks:
+  # With weight 0, cable takes new flows only while fibre is down.
+  - {from: [lan, guest, dmz], uplink: {fibre: 1, cable: 0}}
+
+nat:
+  masquerade:
+    # IPv4 leaves with the VIP of its uplink.
+    - {from: [lan, guest, dmz], to: [fibre, cable], source: 0.0.0.0/0}
+    # The fibre provider routes 2001:db8::/48 to the VIP, so IPv6 needs no NAT there. The cable
+    # provider does not know that prefix.
+    - {from: [lan, guest, dmz], to: cable, source: "::/0"}
+  dnat:
+    # The web server, at the public addresses of both uplinks. UDP is for HTTP/3.
+    - on: [wan, wan2]
+      protocol: [tcp, udp]
+      ports: [443]
+      to: [10.0.3.10, "2001:db8:0:3::10"]
+      comment: web server
+
+# The tunnel's MTU is smaller than that of the LAN.
+clamp_mss: true

@@ -1,0 +1,180 @@
+"""Compare what was observed at the site with what the model promises. Pure."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from hafw.cli.show.causes import causes
+from tests.site.model import PROVIDER
+from tests.site.paths import Probe
+
+BOUNDS_S = {
+    "split-brain": 0,
+    "leak": 0,
+    "connection-reset": 0,
+    "holder": 10,
+    "still-open": 10,
+    "served": 10,
+    "tunnel": 25,  # A WireGuard peer replaces a lost session after 15 s, and retries after 5 s.
+    "connection-stalled": 25,
+    "redundancy": 20,
+    "true-cause": 20,
+    "healthy": 30,
+}
+"""The rules, and how long after a step each may be broken."""
+_NO_CARRIER = {"segment_no_carrier", "interface_down"}
+_NO_HEARTBEATS = {"link_cut", "node_link_cut"}
+SIGNS = {
+    "cut": _NO_CARRIER | _NO_HEARTBEATS,
+    "dead": _NO_CARRIER | _NO_HEARTBEATS,
+    "mute": _NO_HEARTBEATS | {"upstream_check_fails"},
+    "remove": {"segment_no_interface", "interface_missing"},
+    "off": {"peer_unreachable"},
+    "isolate": {"peer_unreachable"},
+}
+"""The codes with which `status` names each kind of fault."""
+HEADLINES = {"no_active_node", "no_majority"}
+"""These state the outage itself, and stand above its cause."""
+LINGERING = {"link_flapping", "repaired", "lease_too_short", "taken_unsynced"}
+"""Warnings about the past or about the test machine, which stay for minutes."""
+
+
+class Finding(NamedTuple):
+    """A broken rule."""
+
+    rule: str
+    text: str
+
+
+class Connection(NamedTuple):
+    """An established TCP connection, and the source address that its server sees."""
+
+    source: str
+    is_moving: bool = True
+    is_reset: bool = False
+
+
+@dataclass(frozen=True)
+class Seen:
+    """What the packets and the gateways' kernels show."""
+
+    active: Mapping[str, str]
+    """The gateway whose gate is open, for each group that has one."""
+    answered: Mapping[Probe, str]
+    """The probes of the last round that were answered, with the source that the server saw."""
+    arrived: frozenset[Probe] = frozenset()
+    """The probes of the last round that reached their server."""
+    connections: Mapping[Probe, Connection] = field(default_factory=dict)
+    ever_arrived: frozenset[Probe] = frozenset()
+    """The probes that reached their server at any time since the step began."""
+    overlaps: frozenset[str] = frozenset()
+    """The groups that had two open gates at once."""
+
+
+def check_packets(state, seen, permitted):
+    """Return the findings about traffic. `permitted` was allowed at some time during the step."""
+    found = [Finding("split-brain", f"two gates of {group} were open") for group in seen.overlaps]
+    found += [Finding("leak", f"{probe} passed") for probe in seen.ever_arrived - permitted]
+    found += [Finding("still-open", f"{probe} passes") for probe in seen.arrived - state.allowed]
+    for group in state.groups:
+        holder, expected = seen.active.get(group), state.holders(group)
+        if holder not in (expected or [None]):
+            text = f"{holder or 'no node'} holds {group}, instead of one of {expected}"
+            found.append(Finding("holder", text))
+    for probe in state.usable:
+        if holder := seen.active.get(state.group_of(probe)):
+            found += _check_new_flows(state, seen, probe, holder)
+    for probe, connection in seen.connections.items():
+        holder = seen.active.get(state.group_of(probe))
+        route = state.route_of_connection(probe, connection.source)
+        if connection.is_reset:
+            found.append(Finding("connection-reset", f"{probe} was reset"))
+        elif holder and state.serves(holder, route) and not connection.is_moving:
+            found.append(Finding("connection-stalled", f"{probe} carries no data"))
+    return sorted(set(found))
+
+
+def _check_new_flows(state, seen, probe, holder):
+    routes = state.routes(probe, holder)
+    if not all(state.serves(holder, route) for route in routes.values()):
+        return
+    rule = "tunnel" if "branch" in (probe.path.client.host, probe.path.server.host) else "served"
+    if probe not in seen.answered:
+        yield Finding(rule, f"{probe} is not answered")
+    elif seen.answered[probe] not in routes:
+        yield Finding(rule, f"{probe} arrives from {seen.answered[probe]}")
+    elif probe.path.stream and probe not in seen.connections:
+        yield Finding(rule, f"{probe} does not connect")
+
+
+def check_status(state, seen, statuses: Mapping[str, Any]):
+    """Return the findings about `hafwctl status --json` of each present gateway."""
+    found = check_redundancy(state, seen, statuses)
+    if not state.failures:
+        return found + [
+            Finding("healthy", f"{node} reports {row['code']}: {row['scope']}: {row['problem']}")
+            for node, status in statuses.items()
+            for row in status["problems"]
+            if row["code"] not in LINGERING
+        ]
+    if statuses and (failed := state.usable - seen.answered.keys()):
+        node = seen.active.get("main") or next(iter(statuses))
+        found += _check_cause(state, seen, failed, node, statuses[node]["problems"])
+    return found
+
+
+def check_redundancy(state, seen, statuses):
+    """Return what keeps the present nodes from being ready for the next fault or command."""
+    lacking = []
+    for node, status in statuses.items():
+        lacking += [
+            f"{row['daemon']} on {node} is {row['state']}"
+            for row in status["daemons"]
+            if row["state"] != "up"
+        ]
+        lacking += [
+            f"{node} is not synced for {row['group']}: {row['reason']}"
+            for row in status["sync"]
+            if row["group"] in seen.active and not row["synced"]
+        ]
+        lacking += [
+            f"{node} has no vote from {row['peer']}"
+            for row in status["peers"]
+            if row["peer"] in state.present
+            and state.hears(node, row["peer"])
+            and not (row["alive"] and row["votes"])
+        ]
+        if not all(row["may_vote"] for row in status["lease"]):
+            lacking.append(f"{node} does not vote")
+        if state.is_manageable and any(row["read_only"] for row in status["raft"]):
+            lacking.append(f"{node} knows no Raft leader")
+    if len({row["hash"] for status in statuses.values() for row in status["policy"]}) > 1:
+        lacking.append("the gateways have different policies")
+    return [Finding("redundancy", text) for text in lacking]
+
+
+def _check_cause(state, seen, failed, node, problems):
+    """Require that the first problem is a real fault, and that each failed probe is explained."""
+    roots = [row for row in causes(problems) if row["severity"] == "failure"]
+    roots = [row for row in roots if row["code"] not in HEADLINES]
+    if not roots:
+        yield Finding("true-cause", f"{min(map(str, failed))} fails, and {node} names no cause")
+        return
+    if not any(_names(roots[0], fault) for fault in state.failures):
+        first = f"{roots[0]['code']}: {roots[0]['scope']}: {roots[0]['problem']}"
+        yield Finding("true-cause", f"{node} first reports {first}")
+    named = {fault.network for fault in state.failures if any(_names(r, fault) for r in roots)}
+    for probe in failed:
+        holder = seen.active.get(state.group_of(probe))
+        if holder and named.isdisjoint(set.union(*state.routes(probe, holder).values())):
+            yield Finding("true-cause", f"{probe} fails, and {node} names none of its segments")
+
+
+def _names(problem, fault):
+    """Return True if a problem has a code for this fault, and mentions its node and network."""
+    words = {problem["scope"], "", PROVIDER}
+    for value in problem["fields"].values():
+        words.update(value if isinstance(value, list | tuple) else [value])
+    if fault.kind in ("cut", "mute", "dead") and problem["code"] in _NO_HEARTBEATS:
+        words.add(fault.node)  # Missing heartbeats do not show at which end the fault is.
+    return problem["code"] in SIGNS[fault.kind] and {fault.node, fault.network} <= words

@@ -1,0 +1,363 @@
+"""The features that a seed draws, as changes to the reference site. Pure, once that is read.
+
+To add a feature, add one entry to this file. It says how the feature changes the files, and
+which paths it opens or closes. Those paths are probed whether the feature is on or off.
+"""
+
+import copy
+import json
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from ruamel.yaml import YAML
+
+from tests.site.paths import (
+    BEHIND,
+    DMZ,
+    GUEST,
+    INTERNET,
+    LAN,
+    ROUTER,
+    UPLINKS,
+    VIP,
+    VLAN,
+    Path,
+    Place,
+    port_forward,
+    prefixes,
+)
+from tests.support.paths import ROOT
+
+EXAMPLE = ROOT / "examples" / "site"
+_CLUSTER, _POLICY = (
+    YAML(typ="safe").load(EXAMPLE / name) for name in ("cluster.yaml", "policy.yaml")
+)
+TEST_SETTINGS = {
+    "lease": {"heartbeat_ms": 100, "lease_ms": 1000},
+    "sync": {"beacon_ms": 50},
+    "damping": {"quiet_s": 1, "quiet_s_max": 2},
+}
+"""Timers that hold on a busy machine, and flap damping that ends within a step."""
+HEADER = "# features:"
+
+
+@dataclass
+class Files:
+    """The content of cluster.yaml, of policy.yaml, and of the files that the policy names."""
+
+    cluster: dict[str, Any]
+    policy: dict[str, Any]
+    named: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def main(self):
+        return self.cluster["groups"]["main"]
+
+    @property
+    def gateways(self):
+        return {name: node for name, node in self.cluster["nodes"].items() if "segments" in node}
+
+    def add_rule(self, origin, to, action, **keys):
+        """Put a rule before all others."""
+        self.policy["rules"].insert(0, {"from": origin, "to": to, "action": action, **keys})
+
+    def service(self, port):
+        """Declare a service for a UDP port, and return its name."""
+        self.policy.setdefault("services", {})[f"udp-{port}"] = {"udp": port}
+        return f"udp-{port}"
+
+
+@dataclass(frozen=True)
+class Feature:
+    """Something that is on or off at the site."""
+
+    name: str
+    changed_by: Literal["edit", "apply", "set"] | None
+    """The step that switches the feature on and off, or None if it stays as it was drawn."""
+    configure: Callable[[Files], None] = lambda _files: None
+    chance: float = 0.25
+    """The probability that the feature is on at the start."""
+    weight: float = 1.0
+    """How often steps choose this feature, compared with others."""
+    opens: tuple[Path, ...] = ()
+    closes: tuple[Path, ...] = ()
+    keeps: tuple[Path, ...] = ()
+    """Paths that use the feature, and are allowed without it too."""
+    needs: tuple[str, ...] = ()
+    excludes: tuple[str, ...] = ()
+    unreleased: bool = False
+    """True if the release from which the step `upgrade` starts lacks the feature."""
+
+
+FEATURES: dict[str, Feature] = {}
+
+
+def feature(changed_by, **keys):
+    """Declare the decorated function as a feature, named like the function."""
+
+    def declare(configure):
+        name = configure.__name__.replace("_", "-")
+        FEATURES[name] = Feature(name, changed_by, configure, **keys)
+
+    return declare
+
+
+def key(changed_by, name, value, **keys):
+    """Declare a feature that sets one key, of policy.yaml for `apply` and else of cluster.yaml."""
+
+    def configure(files):
+        section = files.policy if changed_by == "apply" else files.cluster
+        *parents, last = name.split(".")
+        for parent in parents:
+            section = section.setdefault(parent, {})
+        section[last] = copy.deepcopy(value)
+
+    FEATURES[name] = Feature(name, changed_by, configure, **{"chance": 0.05, "weight": 0.3} | keys)
+
+
+def files_of(features):
+    """Return the reference site's files with these features."""
+    files = Files(copy.deepcopy(_CLUSTER | TEST_SETTINGS), copy.deepcopy(_POLICY))
+    for each in FEATURES.values():
+        if each.name in features:
+            each.configure(files)
+    return files
+
+
+def cluster_text(features):
+    """Return the text of cluster.yaml."""
+    return json.dumps(files_of(features).cluster, indent=1) + "\n"
+
+
+def policy_texts(features):
+    """Return the policy's files by name. The first line of policy.yaml lists its features."""
+    files = files_of(features)
+    header = " ".join([HEADER, *sorted(features & changed_by("apply"))])
+    return {"policy.yaml": f"{header}\n{json.dumps(files.policy, indent=1)}\n", **files.named}
+
+
+def features_in(policy_text):
+    """Return the features that `policy_texts` has put into a policy.yaml."""
+    return frozenset(policy_text.partition("\n")[0].removeprefix(HEADER).split())
+
+
+def changed_by(step):
+    """Return the names of the features that a kind of step switches."""
+    return frozenset(name for name, each in FEATURES.items() if each.changed_by == step)
+
+
+def compatible(features):
+    """Return True if the features exist and can be on together."""
+    return features <= FEATURES.keys() and all(
+        features.issuperset(FEATURES[name].needs) and features.isdisjoint(FEATURES[name].excludes)
+        for name in features
+    )
+
+
+# ---- the shape of the cluster -------------------------------------------------------------------
+
+
+@feature(None, chance=0.2)
+def three_gateways(files):
+    nodes = files.cluster["nodes"]
+    del nodes["wit"]
+    nodes["gw3"] = json.loads(json.dumps(nodes["gw2"]).replace("2/", "3/")) | {"id": 3}
+    files.main["order"].append("gw3")
+
+
+@feature(None, excludes=("three-gateways",))
+def two_node(files):
+    del files.cluster["nodes"]["wit"]
+    files.cluster["quorum"] = "two-node"
+
+
+@feature(None)
+def two_groups(files):
+    vips = {uplink: Place(uplink, VIP["guests"]).addresses for uplink in UPLINKS}
+    vips["guest"] = files.main["vips"].pop("guest")
+    files.cluster["groups"]["guests"] = {
+        "index": 2,
+        "vrid": 2,
+        "order": files.main["order"][::-1],
+        "vips": vips,
+        "upstream": copy.deepcopy(files.main["upstream"]),
+    }
+
+
+@feature(None, chance=0.1)
+def one_uplink(files):
+    del files.policy["uplinks"], files.policy["marks"]
+
+
+# A node cannot talk to a peer that uses other ports or addresses, so these are never edited.
+key(None, "name", "branch-office")
+key(None, "lease.port", 7420)
+key(None, "lease.multicast", "224.0.0.142")
+key(None, "sync.port", 7421)
+key(None, "sync.snapshot_port", 7422)
+key(None, "sync.multicast", "239.192.74.12")
+key(None, "raft.port", 7423)
+
+# ---- cluster.yaml -------------------------------------------------------------------------------
+
+
+@feature("edit", chance=0.35)
+def balance(files):
+    files.main.update(balance="syn-owner", handoff_packets=20)
+
+
+@feature("edit", needs=("balance",))
+def weights(files):
+    files.main["weights"] = {"gw1": 20, "gw2": 300}
+
+
+@feature("edit", chance=0.4, opens=(Path(LAN, BEHIND, 22, stream=True),))
+def routes(files):
+    pairs = zip(prefixes("behind"), DMZ.addresses, strict=True)
+    files.main["routes"] = [{"to": prefix, "via": router} for prefix, router in pairs]
+
+
+@feature("edit", weight=4, opens=(port_forward("wan", 200),))
+def second_vip(files):
+    files.main["vips"]["wan"] += Place("wan", 200).addresses
+
+
+@feature("edit", chance=0.4, weight=3)
+def vlan(files):
+    for node in files.gateways.values():
+        addresses = Place("vlan", node["id"]).prefixed
+        node["segments"]["vlan"] = {"device": "vlan0", "addresses": addresses}
+    files.main["vips"]["vlan"] = Place("vlan", VIP["main"]).addresses
+
+
+@feature("edit", chance=0.35)
+def own_next_hop(files):
+    files.main["own_next_hop"] = ["lan", "dmz"]
+
+
+@feature("edit")
+def no_upstream(files):
+    for group in files.cluster["groups"].values():
+        del group["upstream"]
+
+
+@feature("edit", chance=0.1, excludes=("no-upstream",))
+def upstream_by_ipv6(files):
+    check = {"address": Place("wan", ROUTER).address(6), "interval_ms": 100, "count": 5}
+    files.main["upstream"]["wan"] = check
+
+
+@feature("edit", chance=0.1)
+def reverse_order(files):
+    files.main["order"].reverse()
+
+
+key("edit", "groups.main.addresses", [{"address": "10.0.7.1/32"}])
+key("edit", "groups.main.on_role", [{"run": "true"}])
+key("edit", "devices.mgmt", {"device": "mgmt*"})
+key("edit", "lease.heartbeat_ms", 150)
+key("edit", "lease.lease_ms", 800)
+key("edit", "lease.announce_interval_s", 1)
+key("edit", "sync.transport", "unicast")
+key("edit", "sync.segments", ["lan", "dmz", "wan", "wan2"])
+key("edit", "sync.beacon_ms", 20)
+key("edit", "sync.ring_datagrams", 256)
+key("edit", "sync.hold_s", 1200)
+key("edit", "sync.refresh_s", 10)
+key("edit", "sync.delay_s", 1)
+key("edit", "cpus.lease", 0)
+key("edit", "damping.losses", 0)
+key("edit", "may_differ.routes", ["10.20.0.0/16"])
+key("edit", "may_differ.sysctls", ["net.netfilter.nf_conntrack_buckets"])
+key("edit", "metrics.listen", ["lan"])
+key("edit", "metrics.port", 7424)
+key("edit", "metrics.rules_max", 2)
+key("edit", "accounting.folder", "/var/lib/hafw/flows")
+key("edit", "repair_policy", False)
+
+# ---- policy.yaml --------------------------------------------------------------------------------
+
+
+@feature("apply", closes=(Path(LAN, INTERNET, 25),))
+def no_smtp(files):
+    files.add_rule("lan", "any", "reject", services=files.service(25), log=True)
+
+
+# A flow must pass the same group in both directions.
+@feature("apply", excludes=("two-groups",), opens=(Path(GUEST, DMZ, 631),))
+def guest_printing(files):
+    files.add_rule(
+        "guest", "dmz", "accept", services=files.service(631), destination=DMZ.addresses,
+        limit_per_source="100/second", sync="delayed",
+    )  # fmt: skip
+
+
+@feature("apply", weight=3, needs=("vlan",), opens=(Path(VLAN, DMZ, 22),))
+def vlan_zone(files):
+    files.policy["zones"]["vlan"] = ["vlan"]
+    files.add_rule("vlan", "dmz", "accept")
+
+
+@feature("apply", excludes=("one-uplink",))
+def both_uplinks(files):
+    files.policy["marks"][0].update(uplink={"fibre": 1, "cable": 1}, mark=5)
+
+
+@feature("apply", closes=(Path(LAN, INTERNET, 7001),))
+def nft_file(files):
+    files.policy["nft"] = ["own.nft"]
+    files.named["own.nft"] = (
+        "table inet own {\n  chain games {\n    type filter hook forward priority mangle\n"
+        "    iifname $lan_in udp dport 7001 drop\n  }\n}\n"
+    )
+
+
+@feature("apply", closes=(Path(LAN, INTERNET, 7002),), keeps=(Path(LAN, INTERNET, 7003),))
+def classifier(files):
+    files.policy["classifiers"] = {"ports": {"file": "ports.py", "timeout_ms": 1000}}
+    files.named["ports.py"] = (
+        "from hafw.classifier.api import Accept, Drop\n\n\ndef classify(packet):\n"
+        "    return Drop() if packet.destination_port == 7002 else Accept()\n"
+    )
+    services = [files.service(7002), files.service(7003)]
+    files.add_rule("lan", "any", "accept", services=services, ask="ports")
+
+
+@feature("apply", closes=(port_forward("wan", client=Place("internet", 65)),))
+def address_file(files):
+    files.policy["addresses"]["feed"] = {"file": "feed.txt"}
+    files.named["feed.txt"] = "\n".join(Place("internet", 65).addresses) + "\n"
+    files.add_rule("any", "any", "drop", source="feed")
+
+
+@feature("apply", keeps=(Path(LAN, DMZ, 7004),))
+def notrack(files):
+    files.policy["notrack"] = [{"from": "lan", "to": "dmz", "services": files.service(7004)}]
+
+
+@feature("apply", opens=(Path(LAN, INTERNET, 7005, DMZ),))
+def redirect(files):
+    entry = {"on": "lan", "protocol": "udp", "ports": 7005, "to": DMZ.addresses}
+    files.policy["nat"]["redirect"] = [entry]
+
+
+@feature("apply", keeps=(Path(LAN, INTERNET, 7006),))
+def snat(files):
+    entry = {"from": "lan", "to": "fibre", "services": files.service(7006), "ports": "2000-9999"}
+    files.policy["nat"]["snat"] = [entry | {"address": Place("wan", VIP["main"]).address(4)}]
+
+
+key("apply", "log_refused", True)
+key("apply", "clamp_mss", False)
+key("apply", "helpers", {"ftp": [21], "sip": [5060]})
+key("apply", "ssh_from", ["10.0.3.0/24"])
+
+# ---- live lists ---------------------------------------------------------------------------------
+
+LISTED = {"banned": Place("internet", 66), "blocked": Place("internet", 67)}
+"""The source that the step `set` adds to each live list."""
+for _name, _source in LISTED.items():
+    FEATURES[_name] = Feature(
+        _name, "set", chance=0, closes=(port_forward("wan", client=_source),)
+    )

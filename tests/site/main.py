@@ -1,0 +1,69 @@
+"""The command behind `make site-test`. Run it as `tests/world -m tests.site.main`."""
+
+import argparse
+import secrets
+import shlex
+import sys
+import time
+
+from tests.site.plan import draw, parse, shrink
+from tests.site.runner import BUILD, run
+
+FINDINGS_SHOWN_MAX = 8
+
+
+def say(text):
+    sys.stdout.write(f"{text}\n")
+    sys.stdout.flush()
+
+
+def report(name, failure, shrink_runs):
+    """Print a failure, and the shortest plan found that breaks the same rule."""
+    say(f"FAILED: {name}. The nodes' logs are in {BUILD / name}")
+    for finding in failure.findings[:FINDINGS_SHOWN_MAX]:
+        say(f"  {finding.rule}: {finding.text}")
+    say(f"To repeat it: make site-test PLAN={shlex.quote(str(failure.plan))}")
+
+    def fails(plan):
+        again = run(plan, BUILD / f"{name}-shrinking")
+        is_same = again is not None and again.rule == failure.rule
+        say(f"  {'fails' if is_same else 'does not fail so'}: {plan}")
+        return again.plan if is_same else None
+
+    if shrink_runs:
+        shortest = shrink(failure.plan, fails, shrink_runs)
+        say(f"FAILED: {name}, shortened: make site-test PLAN={shlex.quote(str(shortest))}")
+
+
+def main():
+    parser = argparse.ArgumentParser(
+        prog="tests.site.main", description="The randomized site test."
+    )
+    parser.add_argument(
+        "--seed", type=int, default=secrets.randbelow(10**6), help="the first seed"
+    )
+    parser.add_argument("--seeds", type=int, default=1, help="how many seeds to run")
+    parser.add_argument("--steps", type=int, default=10, help="the steps of each seed")
+    parser.add_argument("--plan", help="run this printed plan instead of a seed")
+    parser.add_argument(
+        "--shrink", type=int, default=20, help="the most runs to shorten a failure"
+    )
+    options = parser.parse_args()
+    seeds = range(options.seed, options.seed + options.seeds)
+    plans = ((f"seed-{seed}", draw(seed, options.steps)) for seed in seeds)
+    try:
+        chosen = [("plan", parse(options.plan))] if options.plan else plans
+    except ValueError as error:
+        parser.error(str(error))
+    for name, plan in chosen:
+        say(f"{name}: {plan}")
+        began = time.monotonic()
+        if failure := run(plan, BUILD / name, say):
+            report(name, failure, options.shrink)
+            return 1
+        say(f"{name} passed in {time.monotonic() - began:.0f} s")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

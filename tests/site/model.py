@@ -1,0 +1,217 @@
+"""What the manual promises for the site in a given state. Pure, and independent of the product."""
+
+from dataclasses import dataclass, replace
+from functools import cache
+from typing import NamedTuple
+
+from tests.site.features import FEATURES, files_of
+from tests.site.paths import ALLOWED, FORBIDDEN, LINKS, UPLINK, UPLINKS, VIP, Place
+
+PROVIDER = "internet"
+"""The host that has the providers' routers."""
+FAULTS_MAX = 3
+"""With so few faults, two running gateways that are not isolated still share a segment."""
+ORDERS = ("drain", "maintenance")
+"""The kinds of `Fault` that are an operator's orders, and break nothing."""
+_OPTIONAL = [path for each in FEATURES.values() for path in each.opens + each.closes + each.keeps]
+PROBES = tuple(probe for path in (*ALLOWED, *FORBIDDEN, *_OPTIONAL) for probe in path.probes)
+
+
+class Fault(NamedTuple):
+    """A fault that lasts until it is undone: on a node, on a network, or on a node's port."""
+
+    kind: str
+    node: str = ""
+    network: str = ""
+
+
+@cache
+def _cluster(features):
+    return files_of(features).cluster
+
+
+@dataclass(frozen=True)
+class State:
+    """The features and faults of the site after some steps."""
+
+    features: frozenset[str] = frozenset()
+    faults: frozenset[Fault] = frozenset()
+    earlier_policy: frozenset[str] | None = None
+    """The features of the policy that a rollback restores, if the last change was an apply."""
+    behind: frozenset[str] = frozenset()
+    """The gateways that were away when the policy or a live list changed."""
+    is_new: bool = True
+    """True before the first step."""
+
+    # ---- the configuration ----------------------------------------------------------------------
+
+    @property
+    def nodes(self):
+        return list(_cluster(self.features)["nodes"])
+
+    @property
+    def gateways(self):
+        return [node for node in self.nodes if node != "wit"]
+
+    @property
+    def groups(self):
+        return _cluster(self.features)["groups"]
+
+    @property
+    def segments(self):
+        return list(_cluster(self.features)["nodes"]["gw1"]["segments"])
+
+    def group_of(self, probe):
+        is_guest = probe.path.client.network == "guest" and "two-groups" in self.features
+        return "guests" if is_guest else "main"
+
+    @property
+    def allowed(self):
+        """The probes that the policy and the routes let through."""
+        paths = set(ALLOWED)
+        for each in FEATURES.values():
+            paths |= {*each.keeps, *(each.opens if each.name in self.features else each.closes)}
+        return frozenset(probe for probe in PROBES if probe.path in paths)
+
+    @property
+    def usable(self):
+        """The allowed probes that are answered when there is no fault.
+
+        Without `uplinks`, a request that arrives on wan2 is answered through the other provider.
+        """
+        lost = "wan2" if "one-uplink" in self.features else ""
+        return frozenset(probe for probe in self.allowed if probe.path.target.network != lost)
+
+    # ---- the faults -----------------------------------------------------------------------------
+
+    def has(self, kind, node="", network=""):
+        return Fault(kind, node, network) in self.faults
+
+    def with_fault(self, *fault):
+        return replace(self, faults=self.faults | {Fault(*fault)})
+
+    @property
+    def failures(self):
+        return sorted(fault for fault in self.faults if fault.kind not in ORDERS)
+
+    @property
+    def present(self):
+        """The nodes that are running and not isolated."""
+        return [n for n in self.nodes if not (self.has("off", n) or self.has("isolate", n))]
+
+    @property
+    def present_gateways(self):
+        return [node for node in self.present if node in self.gateways]
+
+    def has_carrier(self, node, network):
+        return not (
+            self.has("cut", node, network)
+            or self.has("remove", node, network)
+            or self.has("dead", "", network)
+        )
+
+    def passes(self, node, network):
+        """Return True if a node's port on a segment or link passes frames."""
+        return self.has_carrier(node, network) and not self.has("mute", node, network)
+
+    def works(self, gateway, segment):
+        """Return True if a gateway reaches the hosts of a segment."""
+        return self.passes(gateway, segment) and self.passes(PROVIDER, segment)
+
+    def known_dead(self, gateway, group):
+        """Return the segments of a group whose failure a gateway can detect."""
+        checked = self.groups[group].get("upstream", ())
+        return {
+            segment
+            for segment in self.groups[group]["vips"]
+            if not self.has_carrier(gateway, segment)
+            or (segment in checked and not self.works(gateway, segment))
+        }
+
+    def linked(self, one, other):
+        """Return True if two present nodes share a working link."""
+        return one == other or any(self.passes(one, at) and self.passes(other, at) for at in LINKS)
+
+    def hears(self, one, other):
+        """Return True if heartbeats pass between two present nodes."""
+        return "wit" not in (one, other) or self.linked(one, other)
+
+    @property
+    def is_manageable(self):
+        """True if Raft has a majority, and reaches every present node."""
+        present = self.present
+        return 2 * len(present) > len(self.nodes) and all(
+            self.linked(one, other) for one in present for other in present
+        )
+
+    @property
+    def is_covered(self):
+        """True if the model can predict this state.
+
+        It cannot if a gateway returns with an old policy and finds no peer that has the new one.
+        """
+        can_catch_up = self.is_manageable and not self.behind & {*self.present}
+        return len(self.failures) <= FAULTS_MAX and (can_catch_up or not self.behind)
+
+    def caught_up(self):
+        """Return the state after the gateways that have returned have fetched the policy."""
+        informed = set(self.present_gateways) - self.behind
+        if not (informed and self.is_manageable):
+            return self
+        return replace(self, behind=self.behind - set(self.present))
+
+    # ---- the promises ---------------------------------------------------------------------------
+
+    @property
+    def candidates(self):
+        """The gateways that can get a lease."""
+        needed = 1 if "two-node" in self.features else len(self.nodes) // 2 + 1
+        return [
+            gateway
+            for gateway in self.present_gateways
+            if not self.has("maintenance", gateway)
+            and sum(self.hears(gateway, node) for node in self.present) >= needed
+        ]
+
+    def holders(self, group):
+        """Return the candidates that may hold a group: no other has only some of their faults."""
+        dead = {gateway: self.known_dead(gateway, group) for gateway in self.candidates}
+        return [one for one in dead if not any(other < dead[one] for other in dead.values())]
+
+    def uplinks(self, holder, group):
+        """Return the uplinks that a new flow may take."""
+        if "one-uplink" in self.features:
+            return ["wan"]
+        alive = [at for at in UPLINKS if at not in self.known_dead(holder, group)] or ["wan"]
+        return alive if "both-uplinks" in self.features else alive[:1]
+
+    def routes(self, probe, holder):
+        """Return the segments that a new flow may cross, by the source that its server sees."""
+        path, family, group = probe.path, probe.family, self.group_of(probe)
+        segments = {path.client.segment, path.server.segment} - {UPLINK}
+        own = path.client.address(family)
+        if path.client.segment == UPLINK:
+            return {own: segments | {path.target.segment}}
+        if path.server.segment != UPLINK:
+            return {own: segments}
+        return {
+            own if (at, family) == ("wan", 6) else Place(at, VIP[group]).address(family): (
+                segments | {at}
+            )
+            for at in self.uplinks(holder, group)
+        }
+
+    def route_of_connection(self, probe, source):
+        """Return the segments of an established flow. It keeps the uplink that it began on."""
+        path = probe.path
+        if path.server.segment != UPLINK:
+            return self.routes(probe, "")[path.client.address(probe.family)]
+        by_cable = source == Place("wan2", VIP[self.group_of(probe)]).address(probe.family)
+        return {path.client.segment, "wan2" if by_cable else "wan"}
+
+    def serves(self, holder, segments):
+        return all(self.works(holder, segment) for segment in segments)
+
+    def keeps_connections(self, holder):
+        """Return True if the flows of a group that `holder` had must outlive this state."""
+        return holder in self.present or bool(self.candidates)

@@ -1,0 +1,331 @@
+"""The site's machines, hosts and switches, in namespaces.
+
+Unlike the nodes of the lab, each machine has its own /etc/hafw, /var/lib/hafw, /run, BPF file
+system and processes. A power cut discards all its namespaces, so only the two directories survive.
+"""
+
+import os
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+
+from hafw.kernel.netns import entered
+from hafw.lab.namespaces import create_namespace, kill_all_in, namespace_path
+from hafw.lab.timeouts import run_with_idle_timeout
+from hafw.lab.topology import HOST_SYSCTLS, SWITCH_SYSCTLS, remove_namespaces
+from tests.site.features import EXAMPLE, files_of
+from tests.site.model import PROBES, PROVIDER
+from tests.site.paths import LINKS, NETWORKS, ROUTER, UPLINKS, VIP, Place, prefixes
+from tests.support.waiting import wait_for
+
+PROGRAMS = Path(sys.executable).parent
+COMMAND_S = 60
+SWITCH = "switch"
+HOSTS = sorted({network.host for network in NETWORKS.values()})
+INSIDE = ("lan", "guest", "dmz", "vlan")
+BRANCH_ROUTER = Place("wan", 50)
+SITE_PREFIXES = ("10.0.0.0/16", "2001:db8::/48")
+CLIENT_SYSCTLS = {
+    # Where the kernel allows it, TCP retries every second, and so resumes soon after an outage.
+    "net/ipv4/tcp_rto_max_ms": 1000,
+    "net/ipv4/tcp_retries2": 255,
+}
+INIT = """
+set -e
+hostname "$2"
+mount -t tmpfs run /run
+mount -t sysfs sys /sys
+mount -t bpf bpf /sys/fs/bpf
+mount --bind "$1/etc" /etc/hafw
+mount --bind "$1/lib" /var/lib/hafw
+echo up
+while :; do sleep 1000 & wait; done
+"""
+"""A machine's first process, which also reaps orphans."""
+
+
+def namespace_of(host):
+    return f"hafw-site-{host}"
+
+
+def _run(*command, stdin="", check=True):
+    done = run_with_idle_timeout([str(word) for word in command], COMMAND_S, stdin=stdin)
+    assert not (check and done.returncode), f"{done.args} {stdin}: {done.stderr}"
+    return done
+
+
+def _enter(host):
+    return ["nsenter", f"--net={namespace_path(namespace_of(host))}"]
+
+
+def _ip(enter, commands):
+    if commands:
+        _run(*enter, "ip", "-batch", "-", stdin="\n".join(commands) + "\n")
+
+
+def _set_sysctls(namespace, values):
+    with entered(namespace):
+        for name, value in values.items():
+            with suppress(FileNotFoundError):
+                Path("/proc/sys", name).write_text(str(value))
+
+
+def _interface(device, addresses):
+    """Return the commands that bring an interface up with its addresses."""
+    return [f"link set {device} up"] + [
+        f"address add {address} dev {device}{' nodad' * (':' in address)}" for address in addresses
+    ]
+
+
+def _default_routes(router, metric=1024):
+    return [
+        f"route replace {everything} via {address} metric {metric}"
+        for everything, address in zip(("0.0.0.0/0", "::/0"), router.addresses, strict=True)
+    ]
+
+
+def _child_of(process):
+    """Return the process that `unshare` or `nsenter` has forked."""
+    children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
+    return int(wait_for(f"{process.args} forks", children.read_text))
+
+
+class Machine:
+    """A node's machine. hafwd is started and stopped as systemd would."""
+
+    def __init__(self, name, folder, programs):
+        self.name, self.folder, self.programs = name, folder, programs
+        self.etc = folder / "etc"
+        self.pid = None
+        self._processes = []
+        self._hafwd = None
+        for directory in (self.etc, folder / "lib"):
+            directory.mkdir(parents=True)
+
+    @property
+    def enter(self):
+        return ["nsenter", "-t", str(self.pid), "-m", "-n", "-p", "-u"]
+
+    def power_on(self):
+        unshare = ["unshare", "--mount", "--net", "--pid", "--uts", "--kill-child", "--mount-proc"]
+        with (self.folder / "init.log").open("a") as log:
+            init = subprocess.Popen(
+                [*unshare, "bash", "-c", INIT, "init", self.folder, self.name],
+                stdout=subprocess.PIPE, stderr=log, start_new_session=True,
+            )  # fmt: skip
+        self._processes.append(init)
+        with init.stdout:
+            assert init.stdout.readline() == b"up\n", f"{self.name} did not boot"
+        self.pid = _child_of(init)
+        _set_sysctls(Path(f"/proc/{self.pid}/ns/net"), HOST_SYSCTLS)
+
+    def power_off(self, unplug=lambda: None):
+        """Kill all processes, call `unplug`, and only then let the namespaces go.
+
+        The kernel removes a namespace's gates and rules before its interfaces, and would forward
+        everything in between.
+        """
+        with ExitStack() as namespaces:
+            if (pid := self.pid) is not None:
+                for kind in ("net", "mnt"):
+                    namespaces.enter_context(Path(f"/proc/{pid}/ns/{kind}").open())
+                self.pid = None
+                os.kill(pid, signal.SIGKILL)
+            while self._processes:
+                self._processes.pop().wait()
+            unplug()
+
+    def run(self, *command, stdin="", check=True):
+        return _run(
+            *self.enter, "env", f"HAFW_NODE={self.name}", *command, stdin=stdin, check=check
+        )
+
+    def spawn(self, *command):
+        with (self.folder / f"{Path(command[0]).name}.log").open("a") as log:
+            process = subprocess.Popen(
+                [*self.enter, *command], stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                start_new_session=True,
+            )  # fmt: skip
+        self._processes.append(process)
+        return process
+
+    def start_hafwd(self):
+        hafwd = self.programs / "hafwd"
+        self._hafwd = self.spawn(hafwd, "--node", self.name, "--config", "/etc/hafw/cluster.yaml")
+
+    def restart_hafwd(self, number=signal.SIGTERM):
+        if self._hafwd.poll() is None:
+            os.kill(_child_of(self._hafwd), number)
+        wait_for(f"hafwd on {self.name} exits", lambda: self._hafwd.poll() is not None)
+        self.start_hafwd()
+
+
+class Network:
+    """The whole site. `follow` gives it the faults of a state."""
+
+    def __init__(self, state, folder, programs):
+        # The machines always have the interface of the optional VLAN.
+        self._nodes = files_of(state.features | {"vlan"}).cluster["nodes"]
+        self._has_two_groups = "two-groups" in state.features
+        self.machines = {name: Machine(name, folder / name, programs) for name in self._nodes}
+        self._namespaces = [namespace_of(host) for host in (SWITCH, *HOSTS)]
+        self._ports = {}
+        """The carrier and the bridge of each switch port, by host and network."""
+        self._created = 0
+        self._keys = {}
+        self._branch = None
+        self._mount_points = [
+            path for path in (Path("/etc/hafw"), Path("/var/lib/hafw")) if not path.exists()
+        ]
+
+    def build(self):
+        """Create the switches and the hosts."""
+        for directory in self._mount_points:
+            directory.mkdir()
+        for namespace in self._namespaces:
+            create_namespace(namespace)
+            _set_sysctls(namespace, HOST_SYSCTLS | CLIENT_SYSCTLS)
+        _set_sysctls(namespace_of(SWITCH), SWITCH_SYSCTLS)
+        bridges = (*INSIDE, *UPLINKS, *LINKS)
+        _ip(_enter(SWITCH), [f"link add {at} up type bridge mcast_snooping 0" for at in bridges])
+        for side in ("gateway", "branch"):
+            private = _run("wg", "genkey").stdout.strip()
+            self._keys[side] = private, _run("wg", "pubkey", stdin=private).stdout.strip()
+        for host in INSIDE:
+            self._add_host(host, [Place(host)], _default_routes(Place(host, VIP["main"])))
+        self._add_internet()
+        self._add_branch()
+
+    def close(self):
+        for machine in self.machines.values():
+            machine.power_off()
+        if self._branch is not None:
+            self._branch.terminate()
+            self._branch.wait()
+        kill_all_in(self._namespaces)
+        remove_namespaces(tuple(self._namespaces))
+        for directory in self._mount_points:
+            directory.rmdir()
+
+    def follow(self, state):
+        """Switch machines on and off, and set all interfaces and cables. Return who has booted."""
+        booted = []
+        for name, machine in self.machines.items():
+            if state.has("off", name):
+                machine.power_off(partial(self._follow_interfaces, state, name))
+            elif machine.pid is None:
+                machine.power_on()
+                booted.append(machine)
+            self._follow_interfaces(state, name)
+        commands = []
+        for (host, network), was in self._ports.items():
+            is_bridged = not (state.has("mute", host, network) or state.has("isolate", host))
+            now = self._ports[host, network] = state.has_carrier(host, network), is_bridged
+            if now != was:
+                master = f"master {network}" if is_bridged else "nomaster"
+                commands.append(f"link set {host}-{network} {master} {'up' if now[0] else 'down'}")
+        _ip(_enter(SWITCH), commands)
+        for machine in booted:
+            if machine.name != "wit":
+                self._start_services(machine)
+        return booted
+
+    def route(self, host, number):
+        """Give a host the default router with this host number."""
+        _ip(_enter(host), _default_routes(Place(host, number)))
+
+    def _follow_interfaces(self, state, name):
+        """Create and delete a node's interfaces, as its system's network configuration would."""
+        machine, switch, own = self.machines[name], [], ["link set lo up"]
+        node = self._nodes[name]
+        for network, interface in (node.get("segments", {}) | node["links"]).items():
+            is_wanted = machine.pid is not None and not state.has("remove", name, network)
+            if is_wanted and (name, network) not in self._ports:
+                switch.append(self._cable(name, network, interface["device"], machine.pid))
+                addresses = interface.get("addresses") or [interface["address"]]
+                own += _interface(interface["device"], addresses)
+                if network in UPLINKS:
+                    own += _default_routes(Place(network, ROUTER), 1024 + UPLINKS.index(network))
+            elif not is_wanted and self._ports.pop((name, network), None):
+                switch.append(f"link del {name}-{network}")
+        _ip(_enter(SWITCH), switch)
+        if switch and machine.pid is not None:
+            _ip(machine.enter, own)
+
+    def _cable(self, host, network, device, namespace):
+        """Return the command that connects a new interface to a switch.
+
+        An interface keeps its MAC address over a reboot. The two ends get different indexes,
+        because the kernel would otherwise report a change of the carrier up to a second late.
+        """
+        self._ports[host, network] = True, True
+        self._created += 1
+        host_number = [*self.machines, *HOSTS].index(host)
+        mac = f"02:68:61:66:{host_number:02x}:{[*NETWORKS, *LINKS].index(network):02x}"
+        return (
+            f"link add {host}-{network} index {1000 + self._created} up master {network} "
+            f"type veth peer name {device} address {mac} netns {namespace}"
+        )
+
+    def _add_host(self, host, places, routes):
+        """Connect a host to the segments of `places`, and give it the addresses of its probes."""
+        namespace = namespace_of(host)
+        _ip(
+            _enter(SWITCH), [self._cable(host, at.network, at.network, namespace) for at in places]
+        )
+        ends = {end for probe in PROBES for end in (probe.path.client, probe.path.server)}
+        beyond = [at for at in ends if at.host == host and at.network not in (*INSIDE, *UPLINKS)]
+        commands = _interface("lo", [address for at in beyond for address in at.addresses])
+        for place in places:
+            commands += _interface(place.network, place.prefixed)
+        _ip(_enter(host), commands + routes)
+
+    def _add_internet(self):
+        """Add both providers and the Internet. A provider drops the other's IPv4 addresses."""
+        routed = [(SITE_PREFIXES, "main")] + [(prefixes("guest"), "guests")] * self._has_two_groups
+        routes = [
+            f"route add {prefix} via {vip}"
+            for networks, group in routed
+            for prefix, vip in zip(networks, Place("wan", VIP[group]).addresses, strict=True)
+        ]
+        _set_sysctls(namespace_of(PROVIDER), {"net/ipv4/conf/all/rp_filter": 1})
+        self._add_host(PROVIDER, [Place(uplink, ROUTER) for uplink in UPLINKS], routes)
+
+    def _add_branch(self):
+        self._add_host("branch", [BRANCH_ROUTER], [])
+        self._branch = subprocess.Popen(
+            [*_enter("branch"), "wireguard-go", "-f", "wg-branch"],
+            stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
+        )  # fmt: skip
+        configuration = (
+            f"[Interface]\nPrivateKey = {self._keys['branch'][0]}\nListenPort = 51820\n"
+            f"[Peer]\nPublicKey = {self._keys['gateway'][1]}\n"
+            f"Endpoint = {Place('wan', VIP['main']).address(4)}:51820\n"
+            f"AllowedIPs = {', '.join(SITE_PREFIXES)}\n"
+        )
+        _configure_tunnel(_enter("branch"), "wg-branch", configuration, SITE_PREFIXES)
+
+    def _start_services(self, machine):
+        """Start WireGuard and dnsmasq on a gateway, with the reference site's files."""
+        machine.spawn("wireguard-go", "-f", "wg0")
+        configuration = (EXAMPLE / "wg0.conf").read_text()
+        configuration = configuration.replace("GATEWAY-PRIVATE-KEY", self._keys["gateway"][0])
+        configuration = configuration.replace("BRANCH-PUBLIC-KEY", self._keys["branch"][1])
+        _configure_tunnel(machine.enter, "wg0", configuration, prefixes("branch"))
+        machine.spawn(
+            "dnsmasq", f"--conf-file={EXAMPLE / 'dnsmasq.conf'}", "--keep-in-foreground",
+            "--no-resolv", "--leasefile-ro", "--pid-file=", "--log-facility=-", "--quiet-dhcp",
+        )  # fmt: skip
+
+
+def _configure_tunnel(enter, device, configuration, networks):
+    """Do what wg-quick does, once wireguard-go has created the interface."""
+    command = [*enter, "wg", "setconf", device, "/dev/stdin"]
+    wait_for(
+        f"{device} is configured",
+        lambda: _run(*command, stdin=configuration, check=False).returncode == 0,
+    )
+    _ip(enter, [f"link set {device} up", *(f"route add {at} dev {device}" for at in networks)])

@@ -1,0 +1,294 @@
+"""Run a plan on real daemons: carry out each step as an operator would, and check the result."""
+
+import json
+import shutil
+import signal
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from typing import NamedTuple
+
+from hafw.lab.machine import require_machine
+from hafw.lab.timeouts import IdleTimeout
+from tests.site import checker
+from tests.site.checker import BOUNDS_S, Finding
+from tests.site.features import changed_by, cluster_text, features_in, policy_texts
+from tests.site.model import State
+from tests.site.network import PROGRAMS, Network
+from tests.site.paths import VIP
+from tests.site.plan import Plan, states_of
+from tests.site.steps import KINDS
+from tests.site.traffic import Traffic
+from tests.support import earlier_release
+from tests.support.paths import ROOT
+from tests.support.waiting import wait_for
+
+BUILD = ROOT / "build" / "site-test"
+BUSY_FACTOR = 3
+"""The bounds count idle CPU time. On a busy machine they stretch by at most this factor."""
+START_S = 10
+"""The time that a step gets in addition if it boots a machine."""
+PROGRESS_S = 8
+STRAY_S = 0.4
+TRIAL_S = 2
+HOLD_S = 3
+"""How long the site must keep working after the last step."""
+
+
+class Failure(NamedTuple):
+    """The broken rules of a run, and its plan up to the step that broke them."""
+
+    plan: Plan
+    findings: list[Finding]
+
+    @property
+    def rule(self):
+        return self.findings[0].rule
+
+
+class BrokenRuleError(Exception):
+    """The findings that end a run."""
+
+
+def run(plan, logs, say=lambda _text: None):
+    """Run a plan, and return its Failure or None. After a failure, `logs` has the nodes' files."""
+    require_machine()
+    programs = _released_programs() if plan.steps[:1] == (("upgrade",),) else PROGRAMS
+    state, done = State(plan.features), []
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="hafw-site-")))
+        site = Site(Network(state, folder, programs), stack, say)
+        began = time.monotonic()
+        try:
+            site.start(state)
+            say(f"{time.monotonic() - began:5.1f} s  started, {site.describe()}")
+            for step, before, during, state in states_of(plan):
+                done.append(step)
+                site.take_step(step, before, during, state)
+                say(f"{time.monotonic() - began:5.1f} s  {' '.join(step)}: {site.describe()}")
+            site.settle(state, state.allowed, time.monotonic() + HOLD_S)
+        except BrokenRuleError as error:
+            site.save(logs)
+            return Failure(Plan(plan.features, tuple(done)), list(error.args))
+    return None
+
+
+def _released_programs():
+    """Return the programs of the last release, which is installed once."""
+    commit = earlier_release.RELEASES[-1]
+    if not (complete := BUILD / commit / "complete").exists():
+        shutil.rmtree(complete.parent, ignore_errors=True)
+        earlier_release.install(complete.parent, commit)
+        complete.touch()
+    return complete.parent / "bin"
+
+
+def _write(folder, texts):
+    for name, text in texts.items():
+        (folder / name).write_text(text)
+
+
+class Site:
+    """The running site, and the procedures of the manual that the steps use."""
+
+    def __init__(self, network, stack, say):
+        self.network = network
+        self._stack, self._say = stack, say
+        self._machines = network.machines
+        self._traffic = self._seen = None
+        self._last_holders = {}
+
+    def start(self, state):
+        self._stack.callback(self.network.close)
+        self.network.build()
+        self.network.follow(state)
+        gateways = [self._machines[name] for name in state.gateways]
+        self._traffic = Traffic(gateways, state.groups)
+        self._stack.callback(self._traffic.close)
+        self._traffic.begin_step(state.usable, kept=())
+        self._traffic.start()
+        self.hafwctl("gw1", "key", "init")
+        for name, machine in self._machines.items():
+            if name != "gw1":
+                skipped = shutil.ignore_patterns("sync.key") if name == "wit" else None
+                shutil.copytree(gateways[0].etc / "gw1", machine.etc / name, ignore=skipped)
+            _write(machine.etc, {"cluster.yaml": cluster_text(state.features)})
+            _write(machine.etc, policy_texts(state.features))
+            machine.start_hafwd()
+        self.settle(state, state.allowed, time.monotonic(), START_S)
+
+    def take_step(self, step, before, during, after):
+        kept = {
+            probe
+            for probe in after.usable
+            for holder in [self._last_holders[after.group_of(probe)]]
+            if during.keeps_connections(holder) and after.keeps_connections(holder)
+        }
+        self._traffic.begin_step(after.usable, kept)
+        booted = self.network.follow(during) + self.network.follow(after)
+        for machine in booted:
+            machine.start_hafwd()
+        KINDS[step[0]].perform(self, before, *step[1:])
+        permitted = before.allowed | during.allowed | after.allowed
+        self.settle(after, permitted, time.monotonic(), START_S * bool(booted))
+
+    def settle(self, state, permitted, since, extra_s=0):
+        """Wait until no rule is broken. Raises BrokenRuleError if one stays broken."""
+        timeouts = {
+            rule: IdleTimeout(bound_s + extra_s, BUSY_FACTOR * (bound_s + extra_s))
+            for rule, bound_s in BOUNDS_S.items()
+            if bound_s
+        }
+        progress_at = time.monotonic() + PROGRESS_S
+        while True:
+            seen = self._traffic.observe(since)
+            since = time.monotonic() - 0.3
+            findings = checker.check_packets(state, seen, permitted) or self._check_status(
+                state, seen
+            )
+            if not findings:
+                # Packets are observed again, because the site may have changed meanwhile.
+                again = self._traffic.observe(since)
+                findings = checker.check_packets(state, again, permitted)
+                if not findings and again.active == seen.active:
+                    break
+            late = [at for at in findings if at.rule not in timeouts or timeouts[at.rule].is_over]
+            if late:
+                raise BrokenRuleError(*late, *(at for at in findings if at not in late))
+            if findings and time.monotonic() > progress_at:
+                progress_at = time.monotonic() + PROGRESS_S
+                self._say(f"         waiting: {findings[0].text} ({len(findings)} in all)")
+        self._seen = again
+        self._last_holders |= again.active
+        self._traffic.end_step(again)
+
+    def _check_status(self, state, seen):
+        with ThreadPoolExecutor() as pool:
+            gateways = state.present_gateways
+            statuses = dict(zip(gateways, pool.map(self._status, gateways), strict=True))
+        if silent := [name for name, status in statuses.items() if status is None]:
+            return [Finding("redundancy", f"{name} has no status") for name in silent]
+        if self._machines["gw1"].programs != PROGRAMS:  # The release's problems have no codes.
+            return checker.check_redundancy(state, seen, statuses)
+        return checker.check_status(state, seen, statuses)
+
+    def _status(self, node):
+        return json.loads(self.hafwctl(node, "status", "--json", check=False).stdout or "null")
+
+    def describe(self):
+        active = ", ".join(f"{group} on {node}" for group, node in self._seen.active.items())
+        old = sum(each.is_moving for each in self._seen.connections.values())
+        return f"{active or 'no holder'}; {len(self._seen.answered)} probes, {old} connections"
+
+    def save(self, logs):
+        """Copy each node's files, logs, status and routes to a directory."""
+        shutil.rmtree(logs, ignore_errors=True)
+        for name, machine in self._machines.items():
+            shutil.copytree(machine.folder, logs / name, ignore=shutil.ignore_patterns("*.key"))
+            if machine.pid is not None:
+                script = (
+                    f"{machine.programs}/hafwctl status -v; ip address; ip rule; ip -6 rule;"
+                    "ip route show table all; ip neighbour; nft list ruleset; conntrack -L -p tcp"
+                )
+                state = machine.run("sh", "-c", script, check=False).stdout
+                _write(logs / name, {"state.txt": state})
+
+    # ---- procedures -----------------------------------------------------------------------------
+
+    def hafwctl(self, node, *arguments, check=True):
+        machine = self._machines[node]
+        done = machine.run(machine.programs / "hafwctl", *arguments, check=False)
+        if check and done.returncode:
+            command = " ".join(["hafwctl", *map(str, arguments)])
+            raise BrokenRuleError(Finding("command", f"{node}: {command}: {done.stderr.strip()}"))
+        return done
+
+    def kill(self, node, daemon):
+        machine = self._machines[node]
+        if daemon == "hafwd":
+            machine.restart_hafwd(signal.SIGKILL)
+            return
+        [pid] = [row["pid"] for row in self._status(node)["daemons"] if row["daemon"] == daemon]
+        machine.run("kill", "-KILL", pid)
+
+    def stray(self, state):
+        backups = [at for at in state.present_gateways if at != self._seen.active.get("main")]
+        for number in (state.gateways.index(backups[0]) + 1, VIP["main"]):
+            for host in ("lan", "dmz"):
+                self.network.route(host, number)
+            time.sleep(STRAY_S)
+
+    def apply_in_place(self, node, features, switched):
+        """Make one change to the policy that a gateway has in /etc/hafw, and apply it.
+
+        hafw may refuse files that are outdated. Then start again from the policy in force.
+        """
+        etc = self._machines[node].etc
+        for is_first in (True, False):
+            found = features_in((etc / "policy.yaml").read_text())
+            edited = (features - changed_by("apply") | found) - switched | (switched - features)
+            _write(etc, policy_texts(edited))
+            is_outdated = found != features & changed_by("apply")
+            if not self.hafwctl(
+                node, "policy", "apply", check=not (is_first and is_outdated)
+            ).returncode:
+                return
+            self.hafwctl(node, "policy", "show", "--to", "/etc/hafw")
+
+    def apply_copy(self, node, features, *options):
+        copy = Path(tempfile.mkdtemp(prefix="copy-", dir=self._machines[node].folder))
+        _write(copy, policy_texts(features))
+        self.hafwctl(node, "policy", "apply", copy / "policy.yaml", *options)
+
+    def try_policy(self, node, features):
+        self.apply_copy(node, features, "--confirm", f"{TRIAL_S}s")
+        time.sleep(TRIAL_S)
+        wait_for(
+            "the trial ends",
+            lambda: all(row["confirm_left_s"] is None for row in self._status(node)["policy"]),
+        )
+
+    def edit_cluster(self, features, *, is_refused):
+        edited, first = {"cluster.yaml": cluster_text(features)}, self._machines["gw1"]
+        unedited = {"cluster.yaml": (first.etc / "cluster.yaml").read_text()}
+        _write(first.etc, edited)
+        done = self.hafwctl("gw1", "check", "/etc/hafw/cluster.yaml", check=not is_refused)
+        if is_refused:
+            if not done.returncode:
+                text = "hafwctl check accepts a cluster.yaml that the policy in force does not fit"
+                raise BrokenRuleError(Finding("command", text))
+            _write(first.etc, unedited)
+            return
+        for machine in self._machines.values():
+            _write(machine.etc, edited)
+        self._restart_in_turn()
+
+    def upgrade(self):
+        for machine in self._machines.values():
+            machine.programs = PROGRAMS
+            machine.restart_hafwd(signal.SIGUSR1)  # As the package does: the other daemons stay.
+        for name in self._machines:
+            wait_for(f"the new hafwd on {name} answers", lambda name=name: self._answers(name), 30)
+        self.hafwctl("gw1", "check", "/etc/hafw/cluster.yaml")
+        self._restart_in_turn()
+
+    def _answers(self, node):
+        status = self._status(node)
+        return status is not None and all(row["up"] for row in status["nodes"])
+
+    def _restart_in_turn(self):
+        """Do the manual's rolling restart: the BACKUP, the ACTIVE gateway, and the witness."""
+        active = self._seen.active["main"]
+        for name in sorted(self._machines, key=lambda name: (name == "wit", name == active)):
+            if name != "wit":
+                self.hafwctl(name, "node", "drain", name, "--yes")
+            self._machines[name].restart_hafwd()
+            if name != "wit":
+                # systemctl would return only when hafwd is ready.
+                wait_for(f"hafwd on {name} answers", lambda name=name: self._has_hafwd(name), 30)
+                self.hafwctl(name, "node", "online", name)
+
+    def _has_hafwd(self, node):
+        return Path(f"/proc/{self._machines[node].pid}/root/run/hafw/{node}/hafwd.sock").exists()

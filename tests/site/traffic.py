@@ -1,0 +1,331 @@
+"""One thread that plays all hosts of the site, and reads the gates in the gateways' kernels.
+
+Both ends of every probe are in this thread, so it notices a forbidden packet that arrives even if
+no reply can return.
+"""
+
+import itertools
+import selectors
+import socket
+import struct
+import threading
+import time
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+
+from cluster.gate.deadlines import GateReader
+from hafw.errors import HafwError
+from hafw.kernel.netns import entered
+from tests.site.checker import Connection, Seen
+from tests.site.model import PROBES
+from tests.site.network import namespace_of
+from tests.site.paths import DHCP_PORT
+
+TICK_S = 0.04
+ROUND_TICKS = 8
+"""Rounds are counted in ticks, so that replies are read even if this thread gets little CPU."""
+ROUNDS_KEPT = 4
+RECONNECT_S = 1.5
+WINDOW_BYTES = 16384
+"""Small TCP windows, so that a replica whose windows are outdated soon stalls its connection."""
+CHUNK = bytes(4000)
+PADDING = bytes(1200)
+FAMILY = {4: socket.AF_INET, 6: socket.AF_INET6}
+PRINTER_MAC, PRINTER_ADDRESS = bytes.fromhex("020000000120"), "10.0.1.20"
+"""The fixed lease in examples/site/dnsmasq.conf."""
+
+
+@dataclass
+class _Round:
+    """One new UDP flow for every probe."""
+
+    sent_at: float
+    sockets: list = field(default_factory=list)
+    probes: dict = field(default_factory=dict)
+    """The probes by the token that their payload starts with."""
+    arrived: set = field(default_factory=set)
+    answered: dict = field(default_factory=dict)
+
+
+@dataclass
+class _Stream:
+    """A TCP connection on which both ends send all the time."""
+
+    opened_at: float
+    token: bytes
+    received_at: dict = field(default_factory=dict)
+    """When each end's socket last received data."""
+    source: str = ""
+    is_reset: bool = False
+    must_survive: bool = False
+
+    def moved_since(self, moment):
+        return len(self.received_at) == 2 and min(self.received_at.values()) >= moment
+
+
+class Traffic(threading.Thread):
+    """The probes, connections and gate samples of one run. All public methods are thread-safe."""
+
+    def __init__(self, machines, groups):
+        super().__init__(name="site-traffic", daemon=True)
+        self._gates = [_Gate(machine) for machine in machines]
+        self._groups = {name: group["index"] for name, group in groups.items()}
+        self._lock = threading.Lock()
+        self._is_stopping = False
+        self._selector = selectors.DefaultSelector()
+        self._numbers = itertools.count()
+        self._rounds = []
+        self._streams = {}
+        self._wanted = frozenset()
+        self._active, self._changed_at, self._seen_at = {}, 0.0, 0.0
+        self._ever_arrived, self._overlaps = set(), set()
+        self._dhcp = self._listen()
+
+    # ---- for the test ---------------------------------------------------------------------------
+
+    def begin_step(self, wanted, kept):
+        """Keep connections open on the probes `wanted`. Only those in `kept` must survive."""
+        with self._lock:
+            self._ever_arrived.clear()
+            self._wanted = frozenset(probe for probe in wanted if probe.path.stream)
+            for probe, stream in self._streams.items():
+                stream.must_survive &= probe in kept
+
+    def end_step(self, seen):
+        """Require from now on that the connections survive which were moving in `seen`."""
+        with self._lock:
+            for probe, connection in seen.connections.items():
+                stream = self._streams.get(probe)
+                if stream and connection.is_moving and stream.opened_at < self._seen_at:
+                    stream.must_survive = True
+
+    def observe(self, since):
+        """Wait for a complete round that began after `since` and after the last failover."""
+        while True:
+            assert self.is_alive(), "the traffic thread has failed"
+            with self._lock:
+                last = self._rounds[-2] if len(self._rounds) > 1 else None
+                if last and last.sent_at >= max(since, min(self._changed_at, since + 5)):
+                    return self._seen(last)
+            time.sleep(TICK_S)
+
+    def close(self):
+        self._is_stopping = True
+        if self.is_alive():
+            self.join()
+        for key in list(self._selector.get_map().values()):
+            self._close(key.fileobj)
+        for end in (end for stream in self._streams.values() for end in stream.received_at):
+            end.close()
+        self._selector.close()
+        for gate in self._gates:
+            gate.close()
+
+    def _seen(self, last):
+        self._seen_at = last.sent_at
+        connections = {
+            probe: Connection(stream.source, stream.moved_since(last.sent_at), stream.is_reset)
+            for probe, stream in self._streams.items()
+            if stream.must_survive or (stream.moved_since(last.sent_at) and not stream.is_reset)
+        }
+        return Seen(
+            dict(self._active), dict(last.answered), frozenset(last.arrived), connections,
+            frozenset(self._ever_arrived), frozenset(self._overlaps),
+        )  # fmt: skip
+
+    # ---- the loop -------------------------------------------------------------------------------
+
+    def run(self):
+        next_tick, ticks = 0.0, itertools.count()
+        while not self._is_stopping:
+            events = self._selector.select(max(0, next_tick - time.monotonic()))
+            with self._lock:
+                for key, _ in events:
+                    with suppress(OSError):
+                        key.data(key.fileobj)
+                if (now := time.monotonic()) >= next_tick:
+                    next_tick = now + TICK_S
+                    self._sample_gates(now)
+                    self._feed_streams(now)
+                    if next(ticks) % ROUND_TICKS == 0:
+                        self._send_round(now)
+
+    def _sample_gates(self, now):
+        for gate in self._gates:
+            gate.follow()
+        active = {}
+        for group, index in self._groups.items():
+            # Reading twice excludes a switchover between the readings of two gates.
+            opened = [gate for gate in self._gates if gate.is_open(index)]
+            if len(opened) > 1 and all(gate.is_open(index) for gate in opened):
+                self._overlaps.add(group)
+            if opened:
+                active[group] = opened[-1].machine.name
+        if active != self._active:
+            self._active, self._changed_at = active, now
+
+    def _socket(self, place, family, kind, port, on_readable):
+        with entered(namespace_of(place.host)):
+            made = socket.socket(FAMILY[family], kind | socket.SOCK_NONBLOCK)
+        self._selector.register(made, selectors.EVENT_READ, on_readable)
+        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if kind == socket.SOCK_STREAM:
+            made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, WINDOW_BYTES)
+        made.bind(("" if port == DHCP_PORT + 1 else place.address(family), port))
+        return made
+
+    def _client(self, probe, kind, on_readable):
+        """Return a token, and a socket whose port no recent flow has used."""
+        number = next(self._numbers)
+        port = 10000 + number % 50000
+        client = self._socket(probe.path.client, probe.family, kind, port, on_readable)
+        client.connect_ex((probe.path.target.address(probe.family), probe.path.port))
+        return struct.pack("!I", number), client
+
+    def _close(self, closing):
+        self._selector.unregister(closing)
+        closing.close()
+
+    def _listen(self):
+        """Open all servers, and return the socket of the DHCP client."""
+        servers = {(probe.path.server, probe.family, probe.path.port) for probe in PROBES}
+        for server, family, port in servers:
+            if port == DHCP_PORT:
+                dhcp = self._socket(server, 4, socket.SOCK_DGRAM, port + 1, self._on_offer)
+                dhcp.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+                dhcp.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, server.network.encode())
+            else:
+                self._socket(server, family, socket.SOCK_DGRAM, port, self._on_request)
+                self._socket(server, family, socket.SOCK_STREAM, port, self._on_connect).listen()
+        return dhcp
+
+    # ---- new flows ------------------------------------------------------------------------------
+
+    def _send_round(self, now):
+        if len(self._rounds) == ROUNDS_KEPT:
+            for client in self._rounds.pop(0).sockets:
+                self._close(client)
+        this = _Round(now)
+        self._rounds.append(this)
+        for probe in PROBES:
+            if probe.path.port == DHCP_PORT:
+                token = struct.pack("!I", next(self._numbers))
+                send = partial(self._dhcp.sendto, _discover(token), ("<broadcast>", DHCP_PORT))
+            else:
+                on_reply = partial(self._on_reply, this, probe)
+                token, client = self._client(probe, socket.SOCK_DGRAM, on_reply)
+                this.sockets.append(client)
+                send = partial(client.send, token + PADDING)
+            this.probes[token] = probe
+            with suppress(OSError):
+                send()
+
+    def _on_request(self, server):
+        request, source = server.recvfrom(2000)
+        for each in self._rounds:
+            if probe := each.probes.get(request[:4]):
+                each.arrived.add(probe)
+                self._ever_arrived.add(probe)
+                server.sendto(source[0].encode().ljust(len(request)), source)
+
+    def _on_reply(self, this, probe, client):
+        this.answered[probe] = client.recv(2000).decode().strip()
+
+    def _on_offer(self, client):
+        """Count a DHCP offer as an answer if it has the fixed lease, and the VIP as the router."""
+        offer = client.recv(2000)
+        for each in self._rounds:
+            if probe := each.probes.get(offer[4:8]):
+                router = bytes([3, 4]) + socket.inet_aton(probe.path.target.address(4))
+                if socket.inet_ntoa(offer[16:20]) == PRINTER_ADDRESS and router in offer[240:]:
+                    each.answered[probe] = probe.path.client.address(4)
+
+    # ---- connections ----------------------------------------------------------------------------
+
+    def _feed_streams(self, now):
+        for probe, stream in list(self._streams.items()):
+            is_stuck = now > stream.opened_at + RECONNECT_S and not stream.moved_since(
+                now - RECONNECT_S
+            )
+            if not stream.must_survive and (is_stuck or probe not in self._wanted):
+                for end in self._streams.pop(probe).received_at:
+                    end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                    with suppress(KeyError):
+                        self._selector.unregister(end)
+                    end.close()
+                continue
+            for end in stream.received_at:
+                try:
+                    end.send(stream.token + CHUNK)
+                except BlockingIOError:
+                    pass
+                except OSError:
+                    stream.is_reset = True
+        for probe in self._wanted - self._streams.keys():
+            stream = self._streams[probe] = _Stream(now, b"")
+            stream.token, client = self._client(
+                probe, socket.SOCK_STREAM, partial(self._on_data, stream)
+            )
+            stream.received_at[client] = 0.0
+
+    def _on_connect(self, listener):
+        end, _ = listener.accept()
+        end.setblocking(False)
+        self._selector.register(end, selectors.EVENT_READ, self._on_token)
+
+    def _on_token(self, end):
+        """Assign a server's socket to the stream whose token it receives first."""
+        with suppress(OSError):
+            token = end.recv(4)
+            for stream in self._streams.values():
+                if stream.token == token:
+                    stream.source, stream.received_at[end] = end.getpeername()[0], 0.0
+                    self._selector.modify(
+                        end, selectors.EVENT_READ, partial(self._on_data, stream)
+                    )
+                    return
+        self._close(end)
+
+    def _on_data(self, stream, end):
+        with suppress(OSError):
+            if end.recv(1 << 16):
+                stream.received_at[end] = time.monotonic()
+                return
+        stream.is_reset = True
+        self._selector.unregister(end)
+
+
+def _discover(token):
+    """Return a DHCPDISCOVER that asks for a reply by broadcast (RFC 2131, section 2)."""
+    header = struct.pack("!4B4sHH16x16s192x", 1, 1, 6, 0, token, 0, 0x8000, PRINTER_MAC)
+    return header + bytes([99, 130, 83, 99, 53, 1, 1, 255]).ljust(64, b"\0")
+
+
+class _Gate:
+    """The gate of one gateway, which is a new one after each boot."""
+
+    def __init__(self, machine):
+        self.machine = machine
+        self._reader = self._pin = None
+
+    def follow(self):
+        pins = Path(f"/proc/{self.machine.pid}/root/sys/fs/bpf/hafw/{self.machine.name}")
+        try:
+            pin = pins, (pins / "gate").stat().st_ino
+            if pin != self._pin:
+                self.close()
+                self._reader = GateReader.open(SimpleNamespace(bpf=pins, node=self.machine.name))
+                self._pin = pin
+        except (OSError, HafwError):
+            self.close()
+
+    def is_open(self, index):
+        return self._reader is not None and self._reader.left_s(index) > 0
+
+    def close(self):
+        if self._reader is not None:
+            self._reader.close()
+        self._reader = self._pin = None

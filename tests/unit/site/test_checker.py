@@ -1,0 +1,193 @@
+"""Test the site test's model, and that its checker catches planted mistakes."""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.site.checker import BOUNDS_S, Connection, Seen, check_packets, check_status
+from tests.site.model import State
+from tests.site.paths import DMZ, GUEST, INTERNET, LAN, Path, Probe
+from tests.site.plan import parse, states_of
+
+WEB = Probe(Path(LAN, INTERNET, 443, stream=True), 4)
+WEB6 = WEB._replace(family=6)
+SSH = Probe(Path(LAN, DMZ, 22, stream=True), 6)
+TUNNEL = next(at for at in State().usable if at.path.client.host == "branch")
+MAIL = Probe(Path(LAN, INTERNET, 25), 4)
+GUEST_TO_LAN = Probe(Path(GUEST, LAN, 22), 6)
+FIBRE, CABLE = "198.51.100.254", "203.0.113.254"
+
+
+def state_after(text):
+    plan = parse(text)
+    course = [State(plan.features), *(after for *_, after in states_of(plan))]
+    return course[len(plan.steps)]
+
+
+def correct(state, holder="gw1"):
+    """Return what a faultless product shows."""
+    answered = {
+        probe: source
+        for probe in state.usable
+        for source, route in state.routes(probe, holder).items()
+        if state.serves(holder, route)
+    }
+    connections = {at: Connection(source) for at, source in answered.items() if at.path.stream}
+    passed = frozenset(answered)
+    return Seen(dict.fromkeys(state.groups, holder), answered, passed, connections, passed)
+
+
+def without(seen, probe):
+    return replace(seen, answered={at: by for at, by in seen.answered.items() if at != probe})
+
+
+def rules(findings):
+    assert {finding.rule for finding in findings} <= BOUNDS_S.keys()
+    return {finding.rule for finding in findings}
+
+
+def problem(code, scope, severity="failure", **fields):
+    row = {"code": code, "scope": scope, "severity": severity, "fields": fields}
+    return row | {"problem": "", "do": ""}
+
+
+def status(*problems, **tables):
+    empty = {name: [] for name in ("daemons", "sync", "peers", "lease", "raft", "policy")}
+    return {"gw1": empty | tables | {"problems": list(problems)}}
+
+
+@pytest.mark.parametrize(
+    ("plan", "holders"),
+    [
+        (":", ["gw1", "gw2"]),
+        (": cut gw1 wan", ["gw2"]),
+        (": dead guest; cut gw1 wan", ["gw2"]),
+        (": cut gw1 lan; cut gw2 dmz", ["gw1", "gw2"]),
+        (": mute gw1 wan", ["gw2"]),
+        (": off gw2; cut gw1 lan", ["gw1"]),
+        (": off gw2; off wit", []),
+        (": isolate gw2; cut wit sync0", ["gw1"]),
+        (": isolate gw2; cut wit sync0; cut gw1 sync1", []),
+        (": maintenance gw2; off gw1", []),
+        (": drain gw2; off gw1", ["gw2"]),
+        ("two-node: off gw1", ["gw2"]),
+        ("three-gateways: off gw1; remove gw3 lan", ["gw2"]),
+        ("two-groups: cut gw1 guest", ["gw1", "gw2"]),
+    ],
+)
+def test_who_may_hold_the_group(plan, holders):
+    assert state_after(plan).holders("main") == holders
+
+
+@pytest.mark.parametrize(
+    ("plan", "probe", "sources"),
+    [
+        (":", WEB, {FIBRE}),
+        (":", WEB6, {"2001:db8:0:1::10"}),
+        (": dead wan", WEB, {CABLE}),
+        (": mute internet wan", WEB6, {"2001:db8:b::254"}),
+        ("both-uplinks:", WEB, {FIBRE, CABLE}),
+        ("one-uplink: dead wan", WEB, {FIBRE}),
+    ],
+)
+def test_which_address_a_server_sees(plan, probe, sources):
+    assert state_after(plan).routes(probe, "gw1").keys() == sources
+
+
+def test_connections_are_lost_only_with_the_last_gateway_that_has_them():
+    assert state_after(": off gw1").keeps_connections("gw1")
+    assert state_after(": off gw2; off wit").keeps_connections("gw1")
+    assert not state_after("two-node: off gw2; off gw1").keeps_connections("gw1")
+
+
+@pytest.mark.parametrize("plan", [":", ": dead dmz", "no-smtp two-groups: dead wan; cut gw2 lan"])
+def test_a_correct_site_has_no_finding(plan):
+    state = state_after(plan)
+    assert check_packets(state, correct(state), state.allowed) == []
+
+
+MISTAKES = {
+    "split-brain": lambda seen: replace(seen, overlaps=frozenset({"main"})),
+    "leak": lambda seen: replace(seen, ever_arrived=frozenset({GUEST_TO_LAN})),
+    "still-open": lambda seen: replace(seen, arrived=frozenset({MAIL})),
+    "holder": lambda seen: replace(seen, active={}),
+    "served": lambda seen: without(seen, WEB6),
+    "tunnel": lambda seen: without(seen, TUNNEL),
+    "connection-reset": lambda seen: replace(
+        seen, connections={**seen.connections, WEB: Connection(FIBRE, is_reset=True)}
+    ),
+    "connection-stalled": lambda seen: replace(
+        seen, connections={**seen.connections, WEB: Connection(FIBRE, is_moving=False)}
+    ),
+}
+
+
+@pytest.mark.parametrize("rule", MISTAKES)
+def test_a_planted_mistake_breaks_its_rule(rule):
+    before, state = State(), state_after(": apply gw1 no-smtp")
+    assert rules(check_packets(state, MISTAKES[rule](correct(state)), before.allowed)) == {rule}
+
+
+def test_a_holder_that_keeps_its_group_beside_a_better_gateway_is_caught():
+    state = state_after(": dead guest; cut gw1 wan")
+    assert rules(check_packets(state, correct(state, "gw1"), state.allowed)) == {"holder"}
+
+
+def test_a_holder_without_a_majority_is_caught():
+    state = state_after(": off gw2; off wit")
+    assert rules(check_packets(state, correct(state), state.allowed)) == {"holder"}
+
+
+def test_a_flow_on_the_wrong_uplink_and_a_refused_connection_are_caught():
+    state = State()
+    seen = correct(state)
+    others = {at: each for at, each in seen.connections.items() if at != WEB}
+    for wrong in (
+        replace(seen, answered={**seen.answered, WEB: CABLE}),
+        replace(seen, connections=others),
+    ):
+        assert rules(check_packets(state, wrong, state.allowed)) == {"served"}
+
+
+def test_a_connection_may_wait_for_its_uplink():
+    state = state_after(": dead wan")
+    seen = correct(state)
+    seen = replace(seen, connections={**seen.connections, WEB: Connection(FIBRE, is_moving=False)})
+    assert check_packets(state, seen, state.allowed) == []
+
+
+NO_DMZ = problem("segment_no_carrier", "gw1", segment="dmz", interface="dmz0")
+NO_WITNESS = problem("peer_unreachable", "gw1", peer="wit")
+
+
+@pytest.mark.parametrize(
+    ("problems", "broken"),
+    [
+        ([NO_DMZ, NO_WITNESS], set()),
+        ([NO_WITNESS, NO_DMZ], set()),
+        ([], {"true-cause"}),
+        ([NO_WITNESS], {"true-cause"}),
+        ([problem("peer_unreachable", "gw1", peer="gw2"), NO_DMZ], {"true-cause"}),
+        ([problem("segment_no_carrier", "gw1", segment="lan", interface="lan0")], {"true-cause"}),
+    ],
+)
+def test_status_must_name_the_cause_of_a_failed_probe(problems, broken):
+    state = state_after(": dead dmz; off wit")
+    assert SSH not in correct(state).answered
+    assert rules(check_status(state, correct(state), status(*problems))) == broken
+
+
+@pytest.mark.parametrize(
+    ("statuses", "broken"),
+    [
+        (status(), set()),
+        (status(problem("link_flapping", "gw1", "look")), set()),
+        (status(NO_WITNESS), {"healthy"}),
+        (status(problem("routes_differ", "gw2", "look")), {"healthy"}),
+        (status(sync=[{"group": "main", "synced": False, "reason": ""}]), {"redundancy"}),
+        (status(daemons=[{"daemon": "leased", "state": "down"}]), {"redundancy"}),
+        (status(raft=[{"read_only": True}]), {"redundancy"}),
+    ],
+)
+def test_a_site_without_faults_must_be_healthy(statuses, broken):
+    assert rules(check_status(State(), correct(State()), statuses)) == broken

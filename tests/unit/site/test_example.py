@@ -1,0 +1,35 @@
+"""Test that the reference site is valid, alone and with the features of the site test."""
+
+import subprocess
+
+import pytest
+
+from tests.site.features import EXAMPLE, FEATURES, cluster_text, compatible, policy_texts
+from tests.site.network import PROGRAMS
+
+
+def check(file):
+    return subprocess.run(
+        [PROGRAMS / "hafwctl", "check", file], capture_output=True, text=True, check=False
+    )
+
+
+def test_the_reference_site_passes_check_without_a_warning():
+    done = check(EXAMPLE / "cluster.yaml")
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_dnsmasq_accepts_its_file():
+    subprocess.run(["dnsmasq", "--test", f"--conf-file={EXAMPLE / 'dnsmasq.conf'}"], check=True)
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["first-features", "last-features"])
+def test_as_many_features_as_fit_together_pass_check(tmp_path, order):
+    features = frozenset()
+    for name in 2 * list(FEATURES)[::order]:
+        if compatible(features | {name}):
+            features |= {name}
+    for name, text in {"cluster.yaml": cluster_text(features), **policy_texts(features)}.items():
+        (tmp_path / name).write_text(text)
+    done = check(tmp_path / "cluster.yaml")
+    assert done.returncode == 0, done.stderr

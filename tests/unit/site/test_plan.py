@@ -1,0 +1,112 @@
+"""Test how the site test draws, prints and shrinks its plans."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.site.features import FEATURES, changed_by
+from tests.site.plan import Plan, draw, parse, shrink, states_of
+from tests.site.steps import KINDS
+from tests.support.paths import ROOT
+
+
+@pytest.fixture(scope="module")
+def plans():
+    return [draw(seed, 10) for seed in range(200)]
+
+
+def test_a_printed_plan_is_read_back(plans):
+    assert [parse(str(plan)) for plan in plans] == plans
+    assert {len(plan.steps) for plan in plans} == {10}
+
+
+def test_a_seed_gives_the_same_plan_in_another_process(plans):
+    """The order of a set of strings differs between processes."""
+    script = "from tests.site.plan import draw\nfor seed in range(20): print(draw(seed, 10))"
+    printed = subprocess.check_output([sys.executable, "-c", script], cwd=ROOT, text=True)
+    assert printed.splitlines() == [str(plan) for plan in plans[:20]]
+
+
+def test_200_seeds_use_every_step_and_feature(plans):
+    assert {step[0] for plan in plans for step in plan.steps} == KINDS.keys()
+    states = [after for plan in plans for *_, after in states_of(plan)]
+    assert set().union(*(state.features for state in states)) == FEATURES.keys()
+
+
+def test_faults_overlap_and_are_all_undone_at_the_end(plans):
+    courses = [[after for *_, after in states_of(plan)] for plan in plans]
+    assert sum(any(len(state.failures) > 1 for state in course) for course in courses) > 50
+    assert not any(course[-1].faults for course in courses)
+
+
+def test_a_change_is_repeated_within_a_plan(plans):
+    assert sum(str(plan).partition(":")[2].count("second-vip") > 1 for plan in plans) > 1
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "cut gw1 lan",
+        "no-such-feature:",
+        "banned:",
+        "two-node three-gateways:",
+        ": dance",
+        ": cut gw3 lan",
+        ": cut gw1 lan; cut gw1 lan",
+        ": undo off gw1",
+        ": apply gw1",
+        ": apply gw1 balance",
+        ": apply gw1 vlan-zone",
+        ": rollback gw1",
+        ": off gw2; edit second-vip",
+        ": off gw2; off wit; apply gw1 no-smtp",
+        ": off gw2; apply gw1 no-smtp; off gw1",
+        ": cut gw2 lan; move main gw2",
+        ": stray; upgrade",
+        "two-node: isolate gw1",
+    ],
+)
+def test_a_plan_that_cannot_be_run_is_refused(text):
+    with pytest.raises(ValueError):
+        parse(text)
+
+
+def test_an_edit_that_the_policy_does_not_fit_changes_nothing():
+    *_, after = next(states_of(parse("vlan vlan-zone: edit vlan")))
+    assert after.features == {"vlan", "vlan-zone"}
+
+
+def test_a_rollback_restores_the_policy_but_not_the_live_lists():
+    *_, (*_, after) = states_of(
+        parse("snat: apply gw1 snat no-smtp; set gw2 banned; rollback gw2")
+    )
+    assert after.features == {"snat", "banned"}
+    assert "banned" in changed_by("set")
+
+
+def fails_at_the_second_change_of_vips(plan):
+    changes = [at for at, step in enumerate(plan.steps) if "second-vip" in step]
+    if "balance" in plan.features and len(changes) > 1:
+        return Plan(plan.features, plan.steps[: changes[1] + 1])
+    return None
+
+
+LONG = parse(
+    "balance routes snat weights: cut gw1 lan; undo cut gw1 lan; edit second-vip vlan; stray;"
+    "apply gw1 vlan-zone; off wit; reboot gw2; undo off wit; edit routes second-vip"
+)
+
+
+def test_shrinking_leaves_only_what_the_failure_needs():
+    def fails(plan):
+        assert parse(str(plan)) == plan
+        return fails_at_the_second_change_of_vips(plan)
+
+    assert str(shrink(LONG, fails, 100)) == "balance: edit second-vip; edit second-vip"
+
+
+def test_shrinking_stops_at_its_bound_and_repeats_no_run():
+    runs = []
+    assert shrink(LONG, runs.append, 7) == LONG
+    assert len(runs) == len(set(runs)) == 7
