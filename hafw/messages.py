@@ -475,6 +475,8 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     """The only segment affected. The fault then counts as that segment's, with its weight."""
     settle_ms: Annotated[int, msgspec.Meta(ge=0, le=SETTLE_MS_MAX)] = 0
     """How much later than this node another one may notice that the same fault began or ended."""
+    soft: bool = False
+    """If True, the fault only lowers the node's rank, and an operator's decisions outrank it."""
 
 
 class Blocked(Message, frozen=True, omit_defaults=True):

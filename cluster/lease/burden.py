@@ -8,7 +8,7 @@ The cost is ordered by weight first. A segment adds its weight once, however man
 Between equal weights the *extent* decides: the number of faults, in which a dead segment counts
 for more than any faults of a live one.
 
-A failing upstream check is *soft*: it lowers a node's rank, but an operator may still move a group
+A failing check is *soft*: it lowers a node's rank, but an operator may still move a group
 there. All other faults are *hard*. A node is *outdone* by one that has lighter hard faults and is
 no heavier in total. A synced candidate that no other synced candidate outdoes is *ready*. The
 lightest one always is, so a fault never leaves a group without a ready candidate.

@@ -37,7 +37,7 @@ from cluster.lease.events import DampingParams
 
 LEASED_RESTARTED = "its leased restarted"
 SILENT = "silent on every link and segment"
-NO_UPSTREAM = "its upstream check fails"
+NO_UPSTREAM = "one of its checks fails"
 
 
 class DampedState(msgspec.Struct, frozen=True):

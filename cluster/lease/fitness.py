@@ -82,7 +82,9 @@ class FaultScale:
         else:
             weight = fault.weight or self._group_weight(fault.condition)
         wait_ns = fault.settle_ms * NS_PER_MS
-        return WeighedFault(fault.name, fault.condition, weight, fault.segment, settle_ns=wait_ns)
+        return WeighedFault(
+            fault.name, fault.condition, weight, fault.segment, soft=fault.soft, settle_ns=wait_ns
+        )
 
     def found(self, why: Condition) -> WeighedFault:
         """Return any other reason for being unfit as a fault, of a segment if it names one."""
@@ -272,12 +274,20 @@ class FitnessTracker:
         return self._summaries.get(group, _NO_FAULTS).lacks_policy
 
 
+def _describe_soft(fault: WeighedFault) -> str:
+    """Describe a failing upstream check, or one of the `checks` of cluster.yaml."""
+    is_upstream = fault.condition.kind is leased.UPSTREAM_CHECK_FAILS
+    return (
+        upstream_fails(fault.segment) if is_upstream else fault.condition.text[:REASON_CHARS_MAX]
+    )
+
+
 def _summarize(faults: list[WeighedFault], shared: set[str]) -> _Summary:
     """Describe a group's faults. Those in `shared` come last, because they explain no move."""
     faults = sorted(faults, key=lambda fault: fault.identity in shared)
     hard = [fault for fault in faults if not fault.soft]
     carrier = "; ".join(fault.condition.text for fault in hard if fault.dead)[:REASON_CHARS_MAX]
     why_not = carrier if not hard or hard[0].dead else hard[0].condition.text[:REASON_CHARS_MAX]
-    upstream = next((upstream_fails(fault.segment) for fault in faults if fault.soft), "")
+    upstream = next((_describe_soft(fault) for fault in faults if fault.soft), "")
     lacks_policy = any(fault.condition.code in _POLICY_WEIGHTS for fault in hard)
     return _Summary(why_not, carrier, upstream, lacks_policy)

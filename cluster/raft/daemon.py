@@ -42,7 +42,7 @@ from hafw.conditions import raftd
 from hafw.conditions.model import sentences
 from hafw.config.daemon_main import daemon_main
 from hafw.config.key_mismatch import key_conditions
-from hafw.config.model import ClusterConfig
+from hafw.config.model import ClusterConfig, GroupConfig
 from hafw.errors import StateError
 from hafw.instance import claim_instance
 from hafw.keyring import read_key
@@ -133,13 +133,21 @@ def configure_command(config: ClusterConfig) -> Configure:
         )
         for name, node in config.nodes.items()
     ]
-    groups = [GroupSettings(name, g.index, tuple(g.order)) for name, g in config.groups.items()]
+    groups = [_group_settings(name, group) for name, group in config.groups.items()]
     voters = config.voters
     return Configure(
         tuple(sorted(members, key=lambda m: m.id)),
         tuple(sorted(groups, key=lambda g: g.index)),
         FoundingVoters(voters.id, voters.members, voters.hash),
     )
+
+
+def _group_settings(name: str, group: GroupConfig) -> GroupSettings:
+    """Return what Raft stores about a group of cluster.yaml."""
+    order, after_s = tuple(group.order), group.preempt_after_s
+    if after_s is None:
+        return GroupSettings(name, group.index, order)
+    return GroupSettings(name, group.index, order, True, after_s, file_preempt_after_s=after_s)
 
 
 class Raftd:
@@ -304,8 +312,10 @@ class Raftd:
                 (m.name, m.id, m.role, tuple(sorted(m.addresses.items())))
                 for m in self._configured.members
             }
-            and [(g.name, g.index, g.order) for g in state.groups]
-            == [(g.name, g.index, g.order) for g in self._configured.groups]
+            and [(g.name, g.index, g.order, g.file_preempt_after_s) for g in state.groups]
+            == [
+                (g.name, g.index, g.order, g.file_preempt_after_s) for g in self._configured.groups
+            ]
             and state.voters == self._configured.voters
         )
 

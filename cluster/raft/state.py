@@ -69,6 +69,7 @@ class GroupSettings(_Part, frozen=True):
     nodes, or empty. With `preempt`, the group fails back to a better node that has been fit for
     `preempt_after_s`; by default it stays where it is. `weights` is an operator's override of
     cluster.yaml. It is not encoded while unset, so the digest equals that of older releases.
+    The same holds for `file_preempt_after_s`, the value of cluster.yaml's `preempt_after_s`.
     """
 
     name: Name
@@ -78,6 +79,13 @@ class GroupSettings(_Part, frozen=True):
     preempt_after_s: Delay = PREEMPT_AFTER_S
     preferred: tuple[Name, ...] = ()
     weights: dict[Name, Weight] | msgspec.UnsetType = msgspec.UNSET
+    file_preempt_after_s: Delay | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def preempts_as_in_file(self) -> bool:
+        """True unless an operator's preemption differs from cluster.yaml's."""
+        effective = self.preempt_after_s if self.preempt else msgspec.UNSET
+        return effective == self.file_preempt_after_s
 
     @property
     def ranked(self) -> tuple[Name, ...]:
@@ -162,8 +170,8 @@ class _Command(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True
 class Configure(_Command, frozen=True):
     """The command that sets members, groups and founders from cluster.yaml.
 
-    Remaining members keep their state, and remaining groups their preemption. A member that the
-    file no longer lists is removed, and an operator's order is dropped when the file's order
+    Remaining members keep their state. A member that the file no longer lists is removed. An
+    operator's order or preemption of a group is dropped when the file's value for it
     changes. The members of the first such command vote; later ones join with a token.
     """
 

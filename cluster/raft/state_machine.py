@@ -7,7 +7,7 @@ commands in the same order therefore have the same state, byte for byte (`digest
 Raft *assigns*, and the lease *executes*. Nothing here opens or closes a gate, and a cluster
 without Raft keeps its leases. Members, roles, addresses, orders and founders come from
 cluster.yaml, through a `Configure` that the leader proposes when its file differs. Member states,
-wanted voters, preemption, tokens, the policy generation and the history exist only here.
+wanted voters, overrides, tokens, the policy generation and the history exist only here.
 """
 
 from __future__ import annotations
@@ -127,10 +127,11 @@ def _configure(state: State, command: Configure) -> tuple[State, str]:
         before = _find(state.groups, group.name)
         if before is not None:
             kept = {at: n for at, n in (before.weights or {}).items() if at in group.order}
+            valid = before if before.file_preempt_after_s == group.file_preempt_after_s else group
             group = msgspec.structs.replace(
                 group,
-                preempt=before.preempt,
-                preempt_after_s=before.preempt_after_s,
+                preempt=valid.preempt,
+                preempt_after_s=valid.preempt_after_s,
                 preferred=before.preferred if before.order == group.order else (),
                 weights=kept if any(kept.values()) else msgspec.UNSET,
             )

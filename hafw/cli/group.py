@@ -151,7 +151,10 @@ def order(
 def preempt(
     name: str, wanted: str, after_s: float, node: str | None, config_file: Path | None
 ) -> None:
-    """Turn automatic failback of GROUP to a preferred node on or off. The default is off.
+    """Turn automatic failback of GROUP to a preferred node on or off.
+
+    The setting is stored in Raft, and overrides the group's `preempt_after_s` in cluster.yaml
+    until that key changes.
 
     Failback is a planned move: it loses nothing, and waits until the preferred node is synced.
     """

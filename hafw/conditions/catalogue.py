@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import ModuleType
 
 from hafw.conditions import (
+    checks,
     comparison,
     fitness,
     hafwd,
@@ -22,6 +23,7 @@ MODULES = {
     status: "Groups, daemons, peers and policy",
     comparison: "Comparisons between nodes",
     hafwd: "hafwd",
+    checks: "Checks",
     leased: "hafw-leased",
     syncd: "hafw-syncd",
     raftd: "hafw-raftd",

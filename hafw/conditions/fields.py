@@ -34,7 +34,7 @@ _PATTERNS = {
     FieldType.FOREIGN_CHAIN: rf"(?:ip6?|inet|bridge) (?!hafw){_WORD} {_WORD}",
 }
 _NAMES = {
-    FieldType.NAME: "classifier counter daemon device digest group link links mode node "
+    FieldType.NAME: "check classifier counter daemon device digest group link links mode node "
     "observer other other_digest peer peers program role segment state stored_by sysctl",
     FieldType.INTERFACE: "interface interfaces",
     FieldType.ADDRESS: "address network router",

@@ -18,6 +18,7 @@ from itertools import combinations
 from typing import Annotated, Literal, Self
 
 from hafw.config.accounting import AccountingConfig
+from hafw.config.checks import CHECKS_MAX, CheckConfig
 from hafw.config.fields import (
     Address,
     Device,
@@ -71,6 +72,7 @@ CONSTRAINTS = (
     "one segment is not optional.",
     "A group's `addresses` are on no segment or link, its `routes` shadow none, and each "
     "appears once in the file.",
+    "A check names existing groups and gateways, and a segment that each of its gateways has.",
 )
 """The constraints that `cluster_problems` and the models check, for the reference page."""
 
@@ -93,6 +95,7 @@ def cluster_problems(cluster: ClusterConfig) -> list[Violation]:
         *_upstream_problems(cluster),
         *_segment_weight_problems(cluster),
         *role_problems(cluster),
+        *_check_problems(cluster),
     ]
 
 
@@ -574,6 +577,42 @@ def _upstream_problems(cluster: ClusterConfig) -> Iterator[Violation]:
                     )
 
 
+def _check_problems(cluster: ClusterConfig) -> Iterator[Violation]:
+    """Yield errors for checks that name unknown groups, gateways or segments, or probe a VIP."""
+    gateways = [name for name, node in cluster.nodes.items() if node.role == "gateway"]
+    vips = {vip for group in cluster.groups.values() for of in group.vips.values() for vip in of}
+    for name, check in cluster.checks.items():
+        path, interface = f"checks.{name}", check.interface
+        named = [
+            *((f"groups.{n}", at, "group") for n, at in enumerate(check.groups or ())),
+            *((f"nodes.{n}", at, "gateway") for n, at in enumerate(check.nodes or ())),
+            *((f"interface.device_on.{at}", at, "gateway") for at in check.devices_on),
+        ]
+        unknown = [
+            Violation(f"{path}.{key}", f"no {what} is named {at}; there are {', '.join(known)}")
+            for key, at, what in named
+            if at not in (known := list(cluster.groups) if what == "group" else gateways)
+        ]
+        yield from unknown
+        runners = [] if unknown else [at for at in gateways if cluster.runs_check(at, check)]
+        if check.nodes and not (unknown or runners):
+            yield Violation(f"{path}.nodes", "none of them is a candidate of the check's groups")
+        key, place = "segment", check.segment
+        if interface:
+            key, place = "interface.port_of", interface.port_of
+        if check.segment in cluster.devices:
+            if any("*" in device_of(cluster, at, check.segment or "") for at in runners):
+                yield Violation(f"{path}.{key}", f"the device of {place} is a pattern")
+        elif place and (lack := [n for n in runners if place not in cluster.nodes[n].segments]):
+            yield Violation(f"{path}.{key}", f"{lack[0]} has no segment {place}")
+        for key, address in check.targets.items():
+            if address in vips:
+                message = (
+                    f"{address} is a VIP, which every gateway has itself; use another address"
+                )
+                yield Violation(f"{path}.{key}", message)
+
+
 def _has_ipv4(vips: Sequence[object]) -> bool:
     """Return True if any of the VIPs is an IPv4 address."""
     return any(isinstance(vip, IPv4Address) for vip in vips)
@@ -704,6 +743,14 @@ class GroupConfig(Model):
         min_length=1,
         max_length=62,
         description="The gateways that may hold the group, best first.",
+    )
+    preempt_after_s: float | None = Field(
+        None,
+        ge=1,
+        le=86400,
+        description="Turns on failback: the group moves to an earlier gateway of `order` that has "
+        "been healthy and synced for this long. `hafwctl group preempt` overrides it.",
+        exclude_if=operator.not_,
     )
     vips: dict[SegmentName, Annotated[list[Vip], Field(min_length=1, max_length=VIPS_MAX)]] = (
         Field(min_length=1, description="The IPv4 and IPv6 VIPs, by segment.")
@@ -1054,6 +1101,12 @@ class ClusterConfig(Model):
         max_length=64,
         description="Interfaces that carry flows but are on no segment, by name.",
     )
+    checks: dict[Name, CheckConfig] = Field(
+        default={},
+        max_length=CHECKS_MAX,
+        description="Tests that decide which gateway is the better one, by name.",
+        exclude_if=operator.not_,
+    )
     lease: LeaseConfig = Field(LeaseConfig(), description="Heartbeats and leases.")
     sync: SyncConfig = Field(SyncConfig(), description="Replication of conntrack entries.")
     raft: RaftConfig = Field(RaftConfig(), description="Membership and assignment.")
@@ -1113,6 +1166,15 @@ class ClusterConfig(Model):
             if node in group.order
             and (group.addresses or group.routes or group.systemd_target or group.on_role)
         }
+
+    def runs_check(self, node: str, check: CheckConfig) -> bool:
+        """Return True if the check is meant for this node, and for a group that it can hold."""
+        orders = [self.groups[name].order for name in check.groups or self.groups]
+        return node in (check.nodes or [node]) and any(node in order for order in orders)
+
+    def checks_of(self, node: str) -> dict[str, CheckConfig]:
+        """Return the checks that a node runs, by name."""
+        return {name: at for name, at in self.checks.items() if self.runs_check(node, at)}
 
     def node_name(self, node_id: int) -> str:
         """Return the name of a node id: ``-`` for 0, and ``node<id>`` for an unknown one."""

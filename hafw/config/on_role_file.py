@@ -1,6 +1,6 @@
-"""Protect a cluster.yaml that has `on_role`.
+"""Protect a cluster.yaml that has `on_role` or `checks`.
 
-Those commands run as root, and they often hold a secret, such as the URL of a webhook.
+Their commands can run as root, and they often hold a secret, such as the URL of a webhook.
 """
 
 from __future__ import annotations
@@ -12,24 +12,30 @@ from hafw.config.model import ClusterConfig
 
 
 def has_commands(config: ClusterConfig) -> bool:
-    """Return True if any group has `on_role` commands."""
-    return any(group.on_role for group in config.groups.values())
+    """Return True if any group has `on_role` commands, or a check has a command or a URL."""
+    return _runs_commands(config) or any(check.http for check in config.checks.values())
+
+
+def _runs_commands(config: ClusterConfig) -> bool:
+    """Return True if `on_role` or a check has a command."""
+    in_checks = any(check.command for check in config.checks.values())
+    return in_checks or any(group.on_role for group in config.groups.values())
 
 
 def without_commands(config: ClusterConfig) -> ClusterConfig:
-    """Return a copy of the configuration without `on_role` commands, for a witness."""
+    """Return a copy of the configuration without `on_role` and `checks`, for a witness."""
     groups = {
         name: group.model_copy(update={"on_role": []}) for name, group in config.groups.items()
     }
-    return config.model_copy(update={"groups": groups})
+    return config.model_copy(update={"groups": groups, "checks": {}})
 
 
 def write_access_problem(file: Path, config: ClusterConfig) -> str:
-    """Return an error if a user other than root could change the `on_role` commands, or ""."""
-    if not (has_commands(config) and file.is_file()):
+    """Return an error if a user other than root could change the file's commands, or ""."""
+    if not (_runs_commands(config) and file.is_file()):
         return ""
     found = file.stat()
-    why = f"{file} has on_role commands, which run as root, and"
+    why = f"{file} has commands, which can run as root, and"
     if found.st_uid != 0:
         return f"{why} belongs to uid {found.st_uid}; run: chown root: {file}"
     if found.st_mode & stat.S_IWOTH or (found.st_mode & stat.S_IWGRP and found.st_gid != 0):
@@ -39,7 +45,7 @@ def write_access_problem(file: Path, config: ClusterConfig) -> str:
 
 
 def read_access_note(file: Path, config: ClusterConfig) -> str:
-    """Return a warning if every user can read the `on_role` commands, or ""."""
+    """Return a warning if every user can read the file's commands or URLs, or ""."""
     if not (has_commands(config) and file.is_file() and file.stat().st_mode & stat.S_IROTH):
         return ""
-    return f"every user can read its on_role commands; if they hold a secret: chmod 600 {file}"
+    return f"every user can read its commands or URLs; if they hold a secret: chmod 600 {file}"

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple, cast
 
 from cluster import refusals
+from hafw.conditions import checks
 from hafw.conditions.model import FAILURE, WARNING, without_numbers
 from hafw.status.condition_rows import unfit_of_report
 from hafw.status.model import StatusTables
@@ -48,6 +49,8 @@ own
   fit fit: 1 if this gateway could forward now.
 unfit reason
   unfit one: 1 for each reason why this gateway cannot forward.
+checks check
+  check_up up: 1 if this check of cluster.yaml passes, 0 if it fails.
 groups group
   group_active active: 1 if the group's gate is open: this node is ACTIVE.
   group_held held: 1 if this node knows a holder of the group.
@@ -158,6 +161,7 @@ def metric_tables(tables: StatusTables) -> MetricTables:
             for (code, severity), count in sorted(codes.items())
         ],
         "unfit": [{"reason": reason, "one": 1} for reason in sorted(reasons)],
+        "checks": _check_rows(tables),
         "refused": [{"daemon": daemon, "count": count} for daemon, count in refused.items()],
         "owners": [row for row in tables["balance"] if row["director"] == row["node"]],
         "daemons": [
@@ -174,6 +178,17 @@ def metric_tables(tables: StatusTables) -> MetricTables:
             for row in tables["groups"]
         ],
     }
+
+
+def _check_rows(tables: StatusTables) -> list[Mapping[str, Any]]:
+    """Return whether each check that runs passes, according to the node's conditions."""
+    up = {checks.CHECK_PASSES.code: 1, checks.CHECK_FAILS.code: 0, checks.CHECK_WARNS.code: 0}
+    rows: list[Mapping[str, Any]] = [*tables["notes"], *tables["alarms"]]
+    return [
+        {"check": row["fields"]["check"], "up": up[row["code"]]}
+        for row in rows
+        if row.get("code") in up
+    ]
 
 
 def samples_of(tables: MetricTables) -> Samples:

@@ -36,6 +36,7 @@ from hafw.kernel.nft.tables import OWN_TABLES
 from hafw.metrics.exporter import MetricsExporter
 from hafw.node.api_handler import ApiHandler
 from hafw.node.auxiliary import AccountingDaemon, ClassifierDaemon, RoleDaemon
+from hafw.node.checks import CheckMonitor
 from hafw.node.children import Children
 from hafw.node.dependencies import HafwdDependencies
 from hafw.node.drill_scheduler import DrillScheduler
@@ -128,7 +129,9 @@ class Node:
             ForeignChainMonitor(config, name, faults.source("blocked"), find_dead_ends, log)
         )
         upstream = add(FallbackUpstreamChecks(plan_checks(config, name), lambda: daemons.leased))
-        add(UplinkRouting(config.nodes[name], upstream.leased, repairs, log))
+        checks = add(CheckMonitor(config, paths, faults.source("checks"), publish, log))
+        own_node = config.nodes[name]
+        add(UplinkRouting(own_node, upstream.leased, repairs, log, checks.failing_uplinks))
         add(GroupDevices(config, name, paths, log))
         add(ArpResolver(config, name))
         relay = add(RaftRelay(config, name, daemons.client, daemons.raft, log))

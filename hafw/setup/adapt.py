@@ -139,21 +139,21 @@ def closed_ssh_ports(text: str, ports: Iterable[int]) -> list[int]:
 
 
 def for_witness(text: str) -> str:
-    """Return cluster.yaml without `on_role`, whose commands may hold secrets.
+    """Return cluster.yaml without `on_role` and `checks`, whose commands may hold secrets.
 
     The file is regenerated from its values, so that no comment or anchor keeps a command.
     """
     if not has_commands(read_cluster(text)):
         return text
     value = json.loads(json.dumps(parse_document("cluster.yaml", text).value))
+    value.pop("checks", None)
     for group in value["groups"].values():
         group.pop("on_role", None)
     writer, written = YAML(typ="safe", pure=True), io.StringIO()
     writer.representer.sort_base_mapping_type_on_output = False
     writer.dump(value, written)
-    return (
-        f"# The gateways' file without on_role, which a witness never runs.\n{written.getvalue()}"
-    )
+    comment = "The gateways' file without on_role and checks, which a witness never runs."
+    return f"# {comment}\n{written.getvalue()}"
 
 
 def _as_networks(entries: Iterable[str]) -> Iterator[Network]:

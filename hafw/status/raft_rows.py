@@ -51,6 +51,8 @@ class AssignmentRow(TypedDict):
     """True if the group fails back to a more preferred node."""
     preempt_after_s: float | None
     """The delay before a failback."""
+    preempt_from: str
+    """Where the failback was set: ``cluster.yaml`` or ``hafwctl``."""
     assigned: str | None
     """The node that should hold the group."""
 
@@ -161,6 +163,7 @@ def group_rows(state: State) -> list[AssignmentRow]:
             "order_from": "hafwctl" if group.preferred else "cluster.yaml",
             "preempt": group.preempt,
             "preempt_after_s": group.preempt_after_s if group.preempt else None,
+            "preempt_from": "cluster.yaml" if group.preempts_as_in_file else "hafwctl",
             "assigned": assigned(state, group.name),
         }
         for group in state.groups

@@ -231,10 +231,10 @@ class _ClusterView:
         shared = {_kind_of(reason) for reason in self._unfit.get(holder, [])}
         if own := [reason for reason in reasons if _kind_of(reason) not in shared]:
             return own[0].text
-        # The node's report may be late, or its only other fault is an upstream check.
+        # The node's report may be late, or its only other fault is a failing check.
         peer = self._peer(name)
         reason = self._own[index].reason if peer is None else peer.reasons.get(index, "")
-        return reason or "an upstream check fails"
+        return reason or "one of its checks fails"
 
     def _dead_segments(self, name: str, group: GroupConfig) -> list[str]:
         """Return the group's required segments on which a node has no carrier or no interface."""

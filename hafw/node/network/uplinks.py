@@ -24,7 +24,7 @@ import asyncio
 import errno
 import struct
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from ipaddress import ip_address
 from typing import NamedTuple
 
@@ -52,6 +52,7 @@ from hafw.kernel.rules import (
 )
 from hafw.messages import LeasedStatus
 from hafw.node.runtime.component import (
+    ChecksChanged,
     InterfacesChanged,
     NextPass,
     NodeEvent,
@@ -59,7 +60,7 @@ from hafw.node.runtime.component import (
     Reconciler,
 )
 from hafw.node.runtime.repair_log import RepairLog
-from hafw.policy.compiler.names import POLICY_TABLE
+from hafw.policy.compiler.names import CHECKED_UPLINK_SET, POLICY_TABLE
 
 PRIORITY, TABLES_FROM = 32000, 74100
 POLL_S = 1.0
@@ -94,6 +95,13 @@ class LoadedUplink(NamedTuple):
         yield UplinkRule(PRIORITY + 5, self.family, 0, 0, TABLES_FROM + self.id, oif=self.device)
 
 
+class NamedUplink(NamedTuple):
+    """The id and the interface of an uplink that a check of cluster.yaml names."""
+
+    id: int
+    device: str
+
+
 class RouteUpdate(NamedTuple):
     """The result of updating the uplinks' routes: whether any changed, and the kernel's
     refusals.
@@ -120,6 +128,24 @@ def loaded_uplinks() -> list[LoadedUplink] | None:
             router = str(ip_address(key[20:])) if any(key[20:]) else ""
             found.append(LoadedUplink(number, family, text(device), router))
     return sorted(found)
+
+
+def named_uplinks(names: Collection[str]) -> dict[str, NamedUplink] | None:
+    """Return those of the checks' uplinks that the policy in the kernel has; None without a
+    policy. Raises KernelError.
+    """
+    found = {}
+    for name in names:
+        try:
+            for element in read_elements(POLICY_TABLE, CHECKED_UPLINK_SET.format(name)):
+                number, device = struct.unpack_from("=I16s", element_key(element))
+                found[name] = NamedUplink(number, text(device))
+        except KernelError as error:
+            if error.errno != errno.ENOENT:
+                raise
+            if not inet_table_exists(POLICY_TABLE):
+                return None
+    return found
 
 
 def update_uplink_routes(
@@ -171,6 +197,7 @@ class UplinkRouting(Reconciler):
     """The component that maintains the ip rules and routing tables of the policy's uplinks.
 
     `leased` returns hafw-leased's latest status, which has the results of the upstream checks.
+    `failing` returns the ids of the uplinks through which one of `checks` fails, with its name.
     """
 
     gateway_only = True
@@ -181,8 +208,10 @@ class UplinkRouting(Reconciler):
         leased: Callable[[], LeasedStatus | None],
         mended: RepairLog,
         log: structlog.stdlib.BoundLogger,
+        failing: Callable[[], Mapping[int, str]] = dict,
     ) -> None:
         super().__init__()
+        self._failing = failing
         self._segments = {port.device: name for name, port in node.segments.items()}
         self._leased, self._repair_log, self._log = leased, mended, log
         self._uplinks: dict[LoadedUplink, str] | None = None
@@ -191,8 +220,8 @@ class UplinkRouting(Reconciler):
         self._notes: list[Condition] = []
 
     def on_event(self, event: NodeEvent) -> None:
-        """Wake the loop if an interface or the policy has changed."""
-        if isinstance(event, InterfacesChanged | OwnTablesChanged):
+        """Wake the loop if an interface, a check or the policy has changed."""
+        if isinstance(event, InterfacesChanged | ChecksChanged | OwnTablesChanged):
             self.wake()
 
     def conditions(self) -> list[Condition]:
@@ -227,10 +256,9 @@ class UplinkRouting(Reconciler):
         ways = loaded_uplinks()
         if ways is None:  # Somebody has flushed nftables, and the policy is about to be back.
             return RouteUpdate(changed=False, refusals=[])
-        self._uplinks = {way: self._why_down(way.device) for way in ways}
-        return update_uplink_routes(
-            ways, {way.device for way, why in self._uplinks.items() if why}
-        )
+        checks = {number: f"check {name} fails" for number, name in self._failing().items()}
+        self._uplinks = {way: self._why_down(way.device) or checks.get(way.id, "") for way in ways}
+        return update_uplink_routes(ways, {way.id for way, why in self._uplinks.items() if why})
 
     def _why_down(self, device: str) -> str:
         """Return why the uplink on a device takes no new flows, or "" if it is up."""

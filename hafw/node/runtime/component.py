@@ -66,6 +66,10 @@ class PolicyChecked(msgspec.Struct, frozen=True):
     """The event that a policy may have come into force, or may be gone."""
 
 
+class ChecksChanged(msgspec.Struct, frozen=True):
+    """The event that one of the `checks` of cluster.yaml has begun to fail or to pass."""
+
+
 class LeasedPolled(msgspec.Struct, frozen=True):
     """The event that hafwd has asked hafw-leased for its status, as it does on every tick."""
 
@@ -84,6 +88,7 @@ NodeEvent = (
     | ForeignRulesChanged
     | DevicesChecked
     | PolicyChecked
+    | ChecksChanged
     | LeasedPolled
     | StopRequested
 )

@@ -44,6 +44,7 @@ from hafw.policy.compiler.expressions import (
 from hafw.policy.compiler.gate_marks import SHUT_MARK
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.matches import rule_matches
+from hafw.policy.compiler.names import CHECKED_UPLINK_SET
 from hafw.policy.compiler.nat import by_weight, rule_comment
 from hafw.policy.compiler.zones import by_zones
 from hafw.policy.schema.marks import UPLINK_ID_MAX, UPLINK_SHIFT, Mark, uplink_id
@@ -114,10 +115,14 @@ def _uplink_choices(item: Mark) -> list[tuple[list[Expression], str]]:
 
 def _add_router_sets(table: TableWriter, site: GatewayView, uplinks: list[str]) -> None:
     """Add the sets uplinks4 and uplinks6, from which hafwd reads each uplink's id, interface and
-    router.
+    router, and a set for each uplink that a check names.
 
     Keeping them in the ruleset means that they always match the loaded policy.
     """
+    checked = {check.uplink for check in site.cluster.checks.values()}
+    for name in filter(checked.__contains__, uplinks):
+        way = [uplink_id(site.policy, name), site.egress_device(site.policy.uplinks[name].segment)]
+        table.set(CHECKED_UPLINK_SET.format(name), ["mark", "ifname"], [{"concat": way}])
     for family, none in ((4, "0.0.0.0"), (6, "::")):
         rows = []
         for name in uplinks:

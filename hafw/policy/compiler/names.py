@@ -11,3 +11,5 @@ FORMER_TABLES = ("hafw_cluster",)
 MARKER = "loaded-"
 """The name prefix of the empty chain that carries the ruleset's hash
 (`hafw.policy.compiler.compile`)."""
+CHECKED_UPLINK_SET = "checked_uplink_{}"
+"""The set with the id and the interface of an uplink that a check of cluster.yaml names."""

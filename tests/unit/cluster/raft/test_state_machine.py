@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cluster.raft.daemon import configure_command
 from cluster.raft.state import (
     DAMPED_MAX,
     HISTORY_MAX,
@@ -36,6 +37,7 @@ from cluster.raft.state import (
     hash_token,
 )
 from cluster.raft.state_machine import apply, assigned
+from tests.support.node_facts import CONFIG
 
 MEMBERS = (
     ClusterMember("gw1", 1, "gateway", {"sync0": "203.0.113.1"}),
@@ -254,6 +256,31 @@ def test_an_order_set_by_hand_is_in_force_until_the_files_changes():
     turned = Configure(MEMBERS, (GroupSettings("main", 1, ("gw2", "gw1")),), FOUND.voters)
     state, _ = apply(state, turned)
     assert (state.groups[0].preferred, state.groups[0].preempt) == ((), True)
+
+
+def test_preemption_set_by_hand_is_in_force_until_the_files_changes():
+    def file(after_s):
+        group = CONFIG.groups["main"].model_copy(update={"preempt_after_s": after_s})
+        return configure_command(CONFIG.model_copy(update={"groups": {"main": group}}))
+
+    state = State()
+    for command, expected in (
+        (file(30.0), (30.0, True)),
+        (SetGroup("main", False), (None, False)),
+        (file(30.0), (None, False)),
+        (file(40.0), (40.0, True)),
+        (file(None), (None, True)),
+        (SetGroup("main", True, 5.0), (5.0, False)),
+        (file(None), (5.0, False)),
+    ):
+        state, refusal = apply(state, command)
+        [group] = state.groups
+        assert not refusal
+        assert (
+            group.preempt_after_s if group.preempt else None,
+            group.preempts_as_in_file,
+        ) == expected
+    assert b"file_preempt" not in msgspec.msgpack.encode(state), "older releases compare digests"
 
 
 def test_a_drained_node_is_assigned_nothing_while_another_is_online():

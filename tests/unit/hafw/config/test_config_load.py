@@ -277,8 +277,8 @@ def test_a_missing_key_is_told_at_its_parent(tmp_path):
         (
             "quux",
             "known keys: addresses, balance, handoff_packets, index, on_role, "
-            "optional_segments, order, own_next_hop, routes, segment_weights, systemd_target, "
-            "upstream, vips, vrid, weights",
+            "optional_segments, order, own_next_hop, preempt_after_s, routes, segment_weights, "
+            "systemd_target, upstream, vips, vrid, weights",
         ),
     ],
 )

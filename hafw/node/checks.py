@@ -1,0 +1,350 @@
+"""The component that runs the `checks` of cluster.yaml, and acts on their results. Shell.
+
+Interfaces are read here. Commands and network probes run in two worker processes
+(`hafw.checks.worker`), so that hafwd neither forks a shell nor parses what a server sends.
+
+A failing check is a weighted fault for hafw-leased, which compares it with the other gateways'
+faults. The fault is soft, so a drain outranks it. Nothing here writes to Raft, where an
+operator's drain or maintenance is stored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+import structlog
+
+from hafw.checks.interface import interface_failure
+from hafw.checks.schedule import repeat
+from hafw.checks.state import PASSING, STARTING, Change, CheckState, Task, one_line
+from hafw.conditions import Condition, checks
+from hafw.config.checks import CheckConfig, InterfaceCheck
+from hafw.config.inherited import cluster_memfd
+from hafw.config.model import ClusterConfig, device_of
+from hafw.config.pydantic_shim import inherit_on_fd
+from hafw.errors import KernelError, StateError
+from hafw.instance import running_pid, write_atomically
+from hafw.kernel.rules import uplink_mark
+from hafw.messages import SETTLE_MS_MAX, Fault
+from hafw.node.local.faults import FaultSource
+from hafw.node.network.uplinks import NamedUplink, named_uplinks
+from hafw.node.runtime.component import (
+    WHEN_WOKEN,
+    ChecksChanged,
+    DevicesChecked,
+    InterfacesChanged,
+    NextPass,
+    NodeEvent,
+    OwnTablesChanged,
+    Publish,
+    Reconciler,
+)
+from hafw.paths import NodePaths
+
+STATE_FILE = "checks.json"
+RESTART_S = 1.0
+STOPPED_ALARM_S = 10.0
+"""How long the end of a worker is reported."""
+_LINE_BYTES_MAX = 8192
+_LINE_REST_S = 0.002
+"""The pause after each line from a worker, which bounds the load that a broken one causes."""
+_SETTLE_MARGIN_MS = 200
+
+
+class CheckMonitor(Reconciler):
+    """The component that holds the state of each check, and turns failures into faults.
+
+    Its reconcile loop follows the uplinks of the policy in force.
+    """
+
+    gateway_only = True
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        paths: NodePaths,
+        faults: FaultSource,
+        publish: Publish,
+        log: structlog.stdlib.BoundLogger,
+    ) -> None:
+        super().__init__()
+        self._config, self._node, self._file = config, paths.node, paths.run / STATE_FILE
+        self._faults, self._publish, self._log = faults, publish, log
+        self._checks = config.checks_of(paths.node)
+        is_adopted = running_pid(paths, "leased") is not None
+        self._states = self._first_states(is_adopted=is_adopted)
+        self._uplink_names = {check.uplink for check in self._checks.values() if check.uplink}
+        self._uplinks: dict[str, NamedUplink] | None = None
+        """The uplinks that checks name and the policy has; None until a policy was seen."""
+        if is_adopted:  # A failed uplink must not take new flows while hafwd starts.
+            with suppress(KernelError):
+                self._uplinks = named_uplinks(self._uplink_names)
+        self._devices_checked = asyncio.Event()
+        self._interface_events: list[asyncio.Event] = []
+        worker = partial(CheckWorker, config, paths.node, self._record, log)
+        self._commands = worker("the command checks", partial(self._tasks, of_commands=True))
+        self._probes = worker("the network checks", partial(self._tasks, of_commands=False))
+        if self._checks:
+            self._report_faults()
+
+    async def run(self) -> None:
+        """Run all checks until cancelled, once the node's addresses are set up."""
+        if not self._checks:
+            self._file.unlink(missing_ok=True)
+            return
+        self._save()
+        await self._devices_checked.wait()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._commands.run())
+            group.create_task(self._probes.run())
+            for name, check in self._checks.items():
+                if check.interface:
+                    group.create_task(self._track(name, check.interface))
+            if self._uplink_names:
+                await super().run()
+
+    def on_event(self, event: NodeEvent) -> None:
+        """Start after the first check of the devices, and follow interfaces and the policy."""
+        match event:
+            case DevicesChecked():
+                self._devices_checked.set()
+            case InterfacesChanged():
+                for changed in self._interface_events:
+                    changed.set()
+            case OwnTablesChanged():
+                self.wake()
+
+    def conditions(self) -> list[Condition]:
+        """Return one condition for each check, and one for a worker that has ended."""
+        found = [*self._commands.conditions(), *self._probes.conditions()]
+        for name, state in self._states.items():
+            if self._lacks_uplink(name):
+                found.append(checks.CHECK_WITHOUT_UPLINK(check=name))
+            elif state.passes:
+                found.append(checks.CHECK_PASSES(check=name))
+            else:
+                kind = checks.CHECK_FAILS if self._checks[name].weight else checks.CHECK_WARNS
+                found.append(kind(check=name, reason=state.reason))
+        return found
+
+    def failing_uplinks(self) -> dict[int, str]:
+        """Return the id of each uplink through which a check fails, with that check's name."""
+        return {
+            uplink.id: name
+            for name, check in self._failing().items()
+            if (uplink := (self._uplinks or {}).get(check.uplink or ""))
+        }
+
+    async def reconcile(self) -> NextPass:
+        """Read the uplinks that checks name, and restart the probes if one has changed."""
+        try:
+            found = await asyncio.to_thread(named_uplinks, self._uplink_names)
+        except KernelError as error:
+            self._log.debug("checked_uplinks_unknown", error=str(error))
+            return NextPass(poll_s=RESTART_S)
+        if found is not None and found != self._uplinks:
+            self._uplinks = found
+            # A policy that brings such a check's uplink must not move a group by itself.
+            self._states |= dict.fromkeys(filter(self._lacks_uplink, self._checks), PASSING)
+            self._save()
+            self._probes.restart()
+            self._report_faults()
+            self._publish(ChecksChanged())
+        return WHEN_WOKEN
+
+    def _first_states(self, *, is_adopted: bool) -> dict[str, CheckState]:
+        """Return the states with which the checks begin.
+
+        A hafw-leased that has outlived the last hafwd may hold groups, and the new hafwd must not
+        move them by itself. The checks then continue where they were, and new ones pass.
+        """
+        if not is_adopted:
+            return dict.fromkeys(self._checks, STARTING)
+        saved: dict[str, CheckState] = {}
+        with suppress(OSError, UnicodeDecodeError, msgspec.MsgspecError):
+            saved = msgspec.json.decode(self._file.read_bytes(), type=dict[str, CheckState])
+        return {name: saved.get(name, PASSING) for name in self._checks}
+
+    def _lacks_uplink(self, name: str) -> bool:
+        """Return True if a check names an uplink that the policy in force does not have."""
+        uplink = self._checks[name].uplink
+        return bool(uplink) and self._uplinks is not None and uplink not in self._uplinks
+
+    def _failing(self) -> dict[str, CheckConfig]:
+        """Return the checks that count as failing."""
+        return {
+            name: check
+            for name, check in self._checks.items()
+            if not (self._states[name].passes or self._lacks_uplink(name))
+        }
+
+    def _tasks(self, *, of_commands: bool) -> dict[str, Task]:
+        """Return what one of the two workers has to run, with the current states."""
+        tasks = {}
+        for name, check in self._checks.items():
+            if not (check.command if of_commands else check.targets):
+                continue
+            if not check.uplink:
+                device = check.segment and device_of(self._config, self._node, check.segment)
+                tasks[name] = Task(self._states[name], device or "")
+            elif uplink := (self._uplinks or {}).get(check.uplink):
+                tasks[name] = Task(self._states[name], uplink.device, uplink_mark(uplink.id))
+        return tasks
+
+    async def _track(self, name: str, interface: InterfaceCheck) -> None:
+        """Run an interface check, at its interval and whenever any interface changes."""
+        segment, changed = interface.port_of, asyncio.Event()
+        master = device_of(self._config, self._node, segment) if segment else ""
+        attempt = partial(asyncio.to_thread, interface_failure, interface.on(self._node), master)
+        self._interface_events.append(changed)
+        report = partial(self._record, name)
+        await repeat(self._checks[name], self._states[name], attempt, report, changed)
+
+    def _record(self, name: str, state: CheckState) -> None:
+        """Store a check's new state, and act on it unless only the reason has changed."""
+        before, self._states[name] = self._states[name], state
+        if state.verdict == before.verdict and before != STARTING:
+            return
+        self._report_faults()
+        self._publish(ChecksChanged())
+        self._save()
+        if state.passes:
+            self._log.info("check_passed", check=name)
+        else:
+            self._log.warning("check_failed", check=name, reason=state.reason)
+
+    def _report_faults(self) -> None:
+        """Tell hafw-leased the failing checks that have a weight, for each of their groups."""
+        self._faults.report(
+            Fault(
+                self._config.groups[group].index,
+                f"check:{name}",
+                checks.CHECK_FAILS(check=name, reason=""),  # The reason may change often.
+                weight=check.weight,
+                settle_ms=_settle_ms(check),
+                soft=True,
+            )
+            for name, check in self._failing().items()
+            if check.weight
+            for group in check.groups or self._config.groups
+        )
+
+    def _save(self) -> None:
+        """Write the states for the next hafwd. A full /run must not stop the checks."""
+        with suppress(StateError):
+            write_atomically(self._file, msgspec.json.encode(self._states), mode=0o600)
+
+
+def _settle_ms(check: CheckConfig) -> int:
+    """Return how much later than this one another gateway may notice the same failure."""
+    if check.interface:
+        return 0  # The kernel reports the change at once.
+    return min(max(check.interval_ms, check.timeout_ms) + _SETTLE_MARGIN_MS, SETTLE_MS_MAX)
+
+
+class CheckWorker:
+    """One worker process, which runs while `tasks` returns any, and is restarted when it ends.
+
+    `record` gets each new state. `what` names the worker's checks in messages.
+    """
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        node: str,
+        record: Callable[[str, CheckState], None],
+        log: structlog.stdlib.BoundLogger,
+        what: str,
+        tasks: Callable[[], dict[str, Task]],
+    ) -> None:
+        self._config, self._node, self._record, self._log = config, node, record, log
+        self._what, self._tasks = what, tasks
+        self._outdated = asyncio.Event()
+        self._error, self._alarm_until = "", 0.0
+
+    def restart(self) -> None:
+        """Replace the process, because its tasks have changed."""
+        self._outdated.set()
+
+    def conditions(self) -> list[Condition]:
+        """Return a failure if the process has ended lately."""
+        if time.monotonic() >= self._alarm_until:
+            return []
+        return [checks.CHECKS_STOPPED(what=self._what, error=self._error)]
+
+    async def run(self) -> None:
+        """Keep a process running with the current tasks, until cancelled."""
+        while True:
+            self._outdated.clear()
+            async with asyncio.TaskGroup() as group:
+                running = group.create_task(self._keep_running())
+                await self._outdated.wait()
+                running.cancel()
+
+    async def _keep_running(self) -> None:
+        """Start the process again whenever it ends. The checks keep their states meanwhile."""
+        while tasks := self._tasks():
+            try:
+                error = await self._run_process(tasks)
+            except OSError as failure:
+                error = f"it cannot be started: {failure.strerror}"
+            if error != self._error or not self.conditions():
+                self._log.error("checks_stopped", what=self._what, error=error)
+            self._error, self._alarm_until = error, time.monotonic() + STOPPED_ALARM_S
+            await asyncio.sleep(RESTART_S)
+
+    async def _run_process(self, tasks: dict[str, Task]) -> str:
+        """Run one process until it ends, and return why it did. Raises OSError."""
+        config_fd = cluster_memfd(self._config)
+        try:
+            process = await asyncio.create_subprocess_exec(
+                *(sys.executable, "-m", "hafw.checks.worker", self._node),
+                stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=asyncio.subprocess.STDOUT,
+                cwd="/",
+                env=os.environ | inherit_on_fd(config_fd),
+                pass_fds=[config_fd],
+                start_new_session=True,
+                limit=_LINE_BYTES_MAX,
+            )
+        finally:
+            os.close(config_fd)
+        assert process.stdin is not None
+        assert process.stdout is not None
+        try:
+            process.stdin.write(msgspec.json.encode(tasks) + b"\n")
+            said = await self._read_changes(process.stdout, tasks)
+        finally:
+            process.stdin.close()
+            with suppress(ProcessLookupError):
+                process.kill()
+            code = await process.wait()
+        return said or (f"exit code {code}" if code >= 0 else f"signal {-code}")
+
+    async def _read_changes(self, lines: asyncio.StreamReader, tasks: dict[str, Task]) -> str:
+        """Record the changes that the process prints. Return its last other line, at its end."""
+        said = ""
+        while True:
+            try:
+                line = await lines.readline()
+            except ValueError:
+                return "it printed too long a line"
+            if not line:
+                return said
+            try:
+                change = msgspec.json.decode(line, type=Change)
+            except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+                said = one_line(line.decode(errors="replace"))
+            else:
+                if change.check in tasks:  # The worker for probes is not trusted.
+                    verdict, reason = change.state.verdict, one_line(change.state.reason)
+                    self._record(change.check, CheckState(verdict, reason))
+            await asyncio.sleep(_LINE_REST_S)

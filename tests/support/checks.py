@@ -1,0 +1,34 @@
+"""The lab's configuration with `checks`, and hafwd's component for them without the rest."""
+
+from hafw.config.model import ClusterConfig
+from hafw.node.checks import CheckMonitor
+from hafw.node.local.faults import FaultSource
+from hafw.paths import NodePaths
+from tests.support.node_facts import CONFIG
+
+
+def with_checks(checks, **more):
+    return ClusterConfig.model_validate(CONFIG.model_dump() | {"checks": checks, **more})
+
+
+class Monitored:
+    """A `CheckMonitor` of gw1, with the faults that it reports and the events that it logs."""
+
+    def __init__(self, config):
+        self.paths = NodePaths("gw1")
+        self.paths.run.mkdir(parents=True, exist_ok=True)
+        self.faults, self.events, self.logged = [], [], []
+        source = FaultSource(lambda faults: setattr(self, "faults", faults))
+        self.monitor = CheckMonitor(config, self.paths, source, self.events.append, self)  # type: ignore[arg-type]
+
+    def info(self, event, **fields):
+        self.logged.append((event, fields.get("check")))
+
+    debug = warning = error = info
+
+    def codes(self):
+        return {at.fields.get("check"): at.code for at in self.monitor.conditions()}
+
+    def reason(self, name):
+        [found] = [at for at in self.monitor.conditions() if at.fields.get("check") == name]
+        return found.fields.get("reason", "")
