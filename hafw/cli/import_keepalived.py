@@ -46,6 +46,8 @@ def import_(files: tuple[Path, ...], output: Path | None, force: bool, fmt: str)
         output.parent.mkdir(parents=True, exist_ok=True)
         try:
             with output.open("w" if force else "x", encoding="utf-8") as stream:
+                if made.has_commands and output.is_file():
+                    output.chmod(0o600)
                 stream.write(made.text)
         except FileExistsError:
             raise RefusedError(

@@ -79,6 +79,54 @@ GW2 = (
     .replace("        198.51.100.2\n", "        198.51.100.1\n")
 )
 
+SCRIPTED = """\
+global_defs {
+    enable_script_security
+    script_user nobody
+}
+vrrp_script chk_proxy {
+    script "/bin/sh -c 'test -e /run/proxy || exit 1'"
+    interval 2
+    fall 3
+    user root
+}
+vrrp_script chk_far {
+    script "/bin/ping -c 1 198.18.0.1"
+    timeout 3
+    weight -150
+}
+vrrp_instance VI_WAN {
+    interface eth0
+    virtual_router_id 51
+    priority 150
+    preempt_delay 30
+    unicast_src_ip 192.0.2.1
+    unicast_peer {
+        192.0.2.2
+    }
+    virtual_ipaddress {
+        192.0.2.10/24
+    }
+    track_interface {
+        eth1
+    }
+    track_script {
+        chk_proxy
+        chk_far
+    }
+    virtual_routes {
+        default via 192.0.2.254 dev eth0 metric 5
+        src 192.0.2.10 to 198.18.1.0/24 via 192.0.2.7 table 7 no_track
+        2001:db8:9::/48 via fe80::1 dev eth0
+        blackhole 198.18.2.0/24 no_track
+    }
+    notify "/bin/echo any"
+    notify_master "/bin/echo 'two words' *" root
+    notify_backup /bin/true
+}
+"""
+"""One node's file with scripts, tracked interfaces, routes and preemption."""
+
 SYNC1 = """\
 Sync {
 	Mode FTFW {

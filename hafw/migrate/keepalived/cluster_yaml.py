@@ -25,6 +25,9 @@ COMMENT_COLUMN = 32
 LINE_VIPS_MAX = 4
 """The most VIPs that are written on one line."""
 
+_PREEMPTS = "as in keepalived; without this key a group does not fail back"
+_REVIEW = "review these: each is killed after 10 s, unless you raise its timeout_s"
+
 _PLAIN = re.compile(r"[A-Za-z][A-Za-z0-9_.-]*")
 _YAML_KEYWORDS = frozenset(
     ("true", "false", "yes", "no", "on", "off", "null", "y", "n", "inf", "nan")
@@ -46,6 +49,11 @@ def render_cluster_yaml(plan: PlannedCluster, files: Iterable[str]) -> str:
     lines.append("groups:")
     for number, group in enumerate(plan.groups, 1):
         lines += _group_lines(group, number)
+    if plan.checks:
+        lines.append("checks:")
+    for name, check in plan.checks.items():
+        lines.append(f"  {yaml_scalar(name)}:")
+        lines += [f"    {key}: {_flow_value(value)}" for key, value in check.items()]
     if plan.is_unicast:
         lines += ["sync:", "  transport: unicast"]
     return "\n".join(lines) + "\n"
@@ -125,6 +133,8 @@ def _group_lines(group: PlannedGroup, number: int) -> Iterator[str]:
     yield f"    index: {number}"
     yield _commented_line(f"    vrid: {group.vrid}", group.vrid_note)
     yield _commented_line(f"    order: [{', '.join(group.order)}]", group.order_note)
+    if group.preempt_after_s:
+        yield _commented_line(f"    preempt_after_s: {group.preempt_after_s:g}", _PREEMPTS)
     yield "    vips:"
     for segment, vips in group.vips.items():
         if len(vips) <= LINE_VIPS_MAX:
@@ -136,6 +146,23 @@ def _group_lines(group: PlannedGroup, number: int) -> Iterator[str]:
         yield "    upstream:"
     for segment, address in group.upstream.items():
         yield f"      {segment}: {{address: {_address_value(address)}}}"
+    if group.routes:
+        yield "    routes:"
+    yield from (f"      - {_flow_value(route)}" for route in group.routes)
+    if group.on_role:
+        yield _commented_line("    on_role:", _REVIEW)
+    yield from (f"      - {_flow_value(command)}" for command in group.on_role)
+
+
+def _flow_value(value: object) -> str:
+    """Return a mapping, a list, a text or a number as YAML on one line."""
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{key}: {_flow_value(at)}" for key, at in value.items()) + "}"
+    if isinstance(value, list):
+        return f"[{', '.join(map(_flow_value, value))}]"
+    if isinstance(value, str) and not value.isascii() and value.isprintable():
+        return json.dumps(value, ensure_ascii=False)  # YAML has no surrogate pairs.
+    return yaml_scalar(value) if isinstance(value, str) else str(value)
 
 
 def _address_value(address: object, length: int = GUESSED_PREFIX_LENGTH) -> str:

@@ -19,6 +19,7 @@ from hafw.migrate.keepalived.sources import LeftOutStatement
 from hafw.migrate.keepalived.vrrp import DEFAULT_PRIORITY, Address, VrrpAddress, VrrpInstance
 
 GROUPS_MAX = 15
+PREEMPT_S_MIN, PREEMPT_S_MAX = 1.0, 86400.0
 VIPS_MAX = 256
 """The most VIPs of one group on one segment."""
 
@@ -118,9 +119,49 @@ def plan_groups(
             name, vrid, [m.name for m in master_order(bundle.routers, members)], placed
         )
         group.note = _group_comment(bundle)
+        group.instances = [(m.name, at) for r in bundle.routers for m, at in r.on.items()]
+        group.preempt_after_s = _preempt_after_s(group, left_out)
+        left_out += _changed_vrids(group)
         if len(set(wanted)) > 1:
             group.vrid_note = "now used on all its segments: no other router there may use it"
         yield group
+
+
+def _changed_vrids(group: PlannedGroup) -> Iterator[LeftOutStatement]:
+    """Yield a report entry for each instance whose VRID is not the one that its group gets."""
+    for _, at in group.instances:
+        if at.vrid and at.vrid != group.vrid:
+            why = (
+                "each group has one VRID of its own for all segments, and that of "
+                f"{group.name} is {group.vrid}"
+            )
+            why += ", so the VIPs' virtual MAC changes" if at.keeps_mac else ""
+            instead = f"check that no other router on {at.device[:40]} uses VRID {group.vrid}"
+            yield LeftOutStatement(at.file, at.line, f"virtual_router_id {at.vrid}", why, instead)
+
+
+def _preempt_after_s(group: PlannedGroup, left_out: list[LeftOutStatement]) -> float | None:
+    """Return a group's failback delay; None if its preferred node did not take everything back.
+
+    The last node of the order has nobody to preempt, so its file counts only if it is the only
+    one.
+    """
+    able = [at for node, at in group.instances if node != group.order[-1]]
+    priorities = {
+        node: [at.priority for of, at in group.instances if of == node] for node in group.order
+    }
+    if all(found == priorities[group.order[0]] for found in priorities.values()):
+        return None  # Only a higher priority preempts.
+    delays = [at.preempt_delay_s for at in able or [at for _, at in group.instances]]
+    if None not in delays:
+        return min(max([PREEMPT_S_MIN, *filter(None, delays)]), PREEMPT_S_MAX)
+    why = "another instance of its group has nopreempt, and a group moves only as a whole"
+    left_out += [
+        LeftOutStatement(at.file, at.line, "preempt", why, "groups.NAME.preempt_after_s")
+        for _, at in group.instances
+        if at.preempt_delay_s is not None and set(delays) != {None}
+    ]
+    return None
 
 
 def _by_cost_of_new_vrid(routers: list[VirtualRouter]) -> list[VrrpInstance]:

@@ -4,9 +4,9 @@ Shell.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
-from ipaddress import ip_interface
+from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network, ip_interface
 from pathlib import Path
 
 from hafw.errors import RefusedError
@@ -19,13 +19,14 @@ from hafw.migrate.keepalived.interfaces import (
     report_unused_channels,
     segment_interfaces,
 )
-from hafw.migrate.keepalived.left_out import explain_tracked_device
 from hafw.migrate.keepalived.local_host import LocalHost, is_local_keepalived_file
 from hafw.migrate.keepalived.members import OldClusterMember, identify_members, name_members
 from hafw.migrate.keepalived.names import is_in_path
 from hafw.migrate.keepalived.plan import PlannedCluster, PlannedGroup, PlannedNode
 from hafw.migrate.keepalived.preprocessor import node_ids
-from hafw.migrate.keepalived.segments import InferredSegment, infer_segments
+from hafw.migrate.keepalived.routes import add_routes
+from hafw.migrate.keepalived.scripts import ScriptConverter
+from hafw.migrate.keepalived.segments import infer_segments
 from hafw.migrate.keepalived.sources import ConfigSource, LeftOutStatement, read_source
 from hafw.migrate.keepalived.vrrp import KeepalivedConfig, read_vrrp
 
@@ -36,6 +37,8 @@ class ImportedCluster:
 
     text: str
     left_out: list[LeftOutStatement] = field(default_factory=list)
+    has_commands: bool = False
+    """True if the text has commands, which may hold secrets."""
 
 
 def import_files(files: list[Path], machine: LocalHost) -> ImportedCluster:
@@ -60,9 +63,11 @@ def import_files(files: list[Path], machine: LocalHost) -> ImportedCluster:
         )
     installed = {node.file for node in nodes if is_local_keepalived_file(node.file)}
     plan = _build_plan(identify_members(nodes, links, machine, installed), left_out)
-    return ImportedCluster(
-        render_cluster_yaml(plan, map(str, files)), list(dict.fromkeys(left_out))
+    has_commands = any(group.on_role for group in plan.groups) or any(
+        "command" in check for check in plan.checks.values()
     )
+    text = render_cluster_yaml(plan, map(str, files))
+    return ImportedCluster(text, list(dict.fromkeys(left_out)), has_commands)
 
 
 def _read_nodes(
@@ -105,33 +110,32 @@ def _build_plan(
     for number, link in enumerate(links):
         for member, port in link.items():
             nodes[member].links[f"sync{number}"] = port
-    _add_upstream_checks(members, nodes.values(), groups, left_out)
-    left_out += _report_tracked_devices(members, segments, groups)
+    files = {member.name: member.vrrp for member in members if member.vrrp}
+    segment_of = {(m.name, dev): s.name for (m, dev), s in segments.items() if s.name in used}
+    _add_upstream_checks(files, nodes.values(), groups)
+    add_routes(groups, segment_of, {net for _, net in _networks(nodes.values())}, left_out)
+    scripts = ScriptConverter(files, segment_of, left_out)
+    checks = scripts.checks(groups)
+    for group in groups:
+        group.on_role = scripts.role_commands(group)
+    left_out += _report_unused_instances(members, groups)
     left_out += report_unused_channels(members)
     if any(member.vrrp is None for member in members):
         for group in groups:
             group.order_note = "check this: only one node's file was read"
     is_unicast = any(member.sync and member.sync.is_unicast for member in members)
-    return PlannedCluster(list(nodes.values()), groups, is_unicast)
+    return PlannedCluster(list(nodes.values()), groups, is_unicast, checks)
 
 
-def _report_tracked_devices(
-    members: list[OldClusterMember],
-    segments: dict[tuple[OldClusterMember, str], InferredSegment],
-    groups: list[PlannedGroup],
+def _report_unused_instances(
+    members: list[OldClusterMember], groups: list[PlannedGroup]
 ) -> Iterator[LeftOutStatement]:
-    """Yield a report entry for each `track_interface` device.
-
-    A group monitors only the interfaces that have one of its VIPs.
-    """
-    group_of = {vip: group for group in groups for vips in group.vips.values() for vip in vips}
-    for member in members:
-        for instance in member.instances:
-            own = [group_of[vip.address] for vip in instance.vips if vip.address in group_of]
-            for line in instance.tracked_devices:
-                segment = segments.get((member, line.keyword))
-                is_watched = bool(segment and own and segment.name in own[0].vips)
-                yield explain_tracked_device(line, is_watched=is_watched)
+    """Yield a report entry for each instance that is in no group."""
+    used = {id(instance) for group in groups for _, instance in group.instances}
+    why = "it has no usable VIP, so its VRID, scripts and routes are not converted"
+    for at in (at for member in members for at in member.instances if id(at) not in used):
+        what = f"vrrp_instance {at.name[:40]}"
+        yield LeftOutStatement(at.file, at.line, what, why, "add them to another group")
 
 
 def _node_comment(member: OldClusterMember) -> str:
@@ -141,38 +145,41 @@ def _node_comment(member: OldClusterMember) -> str:
     return f"{member.vrrp.file}{', this machine' if member.machine else ''}"
 
 
-def _add_upstream_checks(
-    members: list[OldClusterMember],
+def _own_addresses(
     nodes: Collection[PlannedNode],
-    groups: list[PlannedGroup],
-    left_out: list[LeftOutStatement],
-) -> None:
-    """Turn tracked ping scripts into upstream checks on the segments that hold their targets.
-
-    A ping that cannot be placed is reported in `left_out`.
-    """
-    own = [
+) -> list[tuple[str, IPv4Interface | IPv6Interface]]:
+    """Return the nodes' own addresses that are known, each with its segment."""
+    return [
         (segment, ip_interface(address))
         for node in nodes
         for segment, port in node.segments.items()
         for address in port.addresses
         if address is not None
     ]
-    networks = [(segment, address.network) for segment, address in own]
-    networks += [(s, p.network) for node in nodes for s, p in node.segments.items() if p.network]
-    taken = {address.ip for _, address in own} | {
+
+
+def _networks(nodes: Collection[PlannedNode]) -> list[tuple[str, IPv4Network | IPv6Network]]:
+    """Return the networks that are known, each with its segment."""
+    found = [(segment, address.network) for segment, address in _own_addresses(nodes)]
+    return found + [(s, p.network) for n in nodes for s, p in n.segments.items() if p.network]
+
+
+def _add_upstream_checks(
+    files: Mapping[str, KeepalivedConfig],
+    nodes: Collection[PlannedNode],
+    groups: list[PlannedGroup],
+) -> None:
+    """Turn tracked ping scripts into upstream checks on the segments that hold their targets.
+
+    Any other ping remains a script, and becomes one of `checks`.
+    """
+    networks = _networks(nodes)
+    taken = {address.ip for _, address in _own_addresses(nodes)} | {
         vip for group in groups for vips in group.vips.values() for vip in vips
     }
-    for ping in dict.fromkeys(p for m in members if m.vrrp for p in m.vrrp.pings):
-        near = {segment for segment, network in networks if ping.address in network}
-        found = [(g, s) for g in groups for s in g.vips if s in near and ping.address not in taken]
-        for group, segment in found:
-            group.upstream.setdefault(segment, ping.address)
-        if not any(group.upstream[segment] == ping.address for group, segment in found):
-            why = (
-                f"a segment has only one upstream check, and {ping.address} would be its second"
-                if found
-                else f"{ping.address} is not another host on a segment with known addresses"
-            )
-            instead = "groups.NAME.upstream.SEGMENT, if you know which segment leads to it"
-            left_out.append(LeftOutStatement(ping.file, ping.line, "vrrp_script", why, instead))
+    for group in groups:
+        lines = [(node, line) for node, at in group.instances for line in at.tracked_scripts]
+        for ping in filter(None, (files[node].ping_of(line) for node, line in lines)):
+            for segment, network in networks:
+                if segment in group.vips and ping.address in network and ping.address not in taken:
+                    group.upstream.setdefault(segment, ping.address)

@@ -24,19 +24,14 @@ _SCRIPTS = (
     "groups.NAME.on_role: [{run: SCRIPT}], where $HAFW_ROLE is ACTIVE or BACKUP; for a service "
     "groups.NAME.systemd_target",
 )
-_ON_ACTIVE = (
-    _REVIEW_SCRIPT,
-    "groups.NAME.on_role: [{run: SCRIPT, when: active}]; for a service groups.NAME.systemd_target",
+_NO_SUCH_STATE = (
+    "hafw has no such state: a gateway that fails or stops runs the commands for BACKUP",
+    "groups.NAME.on_role: [{run: SCRIPT, when: backup}], if those do not cover it",
 )
-_ON_BACKUP = (_REVIEW_SCRIPT, "groups.NAME.on_role: [{run: SCRIPT, when: backup}]")
-_CHECKS = (
-    "hafw does not use scripts to choose the ACTIVE node",
-    "a ping: groups.NAME.upstream; else a timer that calls `hafwctl node drain` and `online`",
-)
+_CHECKS = ("hafw tracks no files, processes or BFD sessions", "a `command` in `checks`")
 _ANNOUNCED = ("hafw announces the virtual MAC automatically", "lease.announce_interval_s")
 _CARRIER = (
-    "hafw always reacts at once to the link state of a group's segments, and ignores other "
-    "interfaces",
+    "hafw always reacts at once to the link state of a group's segments",
     "for a flapping link: `damping` in cluster.yaml",
 )
 _BALANCED = (
@@ -69,20 +64,12 @@ _PROCESS_SETTINGS = re.compile(
     r"|reload_\w+|include_check|config_save_dir|tmp_config_directory|data_use_instance"
     r"|child_wait_time|random_seed|json_version|process_monitor_rcv_bufs\w*"
 )
-_NO_PREEMPTION = (
-    "a group stays where it is until that node fails",
-    "for failback: `hafwctl group preempt`",
-)
 
 _KEEPALIVED = {
     "advert_int": ("hafw has its own timers", "lease.heartbeat_ms and lease.lease_ms"),
     "authentication": ("hafw signs with its own keys", "`hafwctl key init`"),
     "auth_type": ("hafw signs with its own keys", "`hafwctl key init`"),
     "auth_pass": ("hafw signs with its own keys", "`hafwctl key init`"),
-    "nopreempt": ("this is hafw's default", ""),
-    "preempt": _NO_PREEMPTION,
-    "preempt_delay": _NO_PREEMPTION,
-    "track_interface": _CARRIER,
     "net_namespace": _NAMESPACE,
     "vrrp_strict": _TO_VIPS,
     "vrrp_iptables": _TO_VIPS,
@@ -96,25 +83,14 @@ _KEEPALIVED = {
     "linkbeat_use_polling": _CARRIER,
     "linkbeat_interfaces": _CARRIER,
     "interface_up_down_delays": _CARRIER,
-    "track_script": _CHECKS,
     "track_file": _CHECKS,
     "track_process": _CHECKS,
     "track_bfd": _CHECKS,
-    "vrrp_script": _CHECKS,
     "vrrp_track_file": _CHECKS,
     "vrrp_track_process": _CHECKS,
     "bfd_instance": _CHECKS,
-    "global_tracking": _CHECKS,
-    "sync_group_tracking_weight": _CHECKS,
-    "notify_master": _ON_ACTIVE,
-    "notify_backup": _ON_BACKUP,
-    "notify_fault": _ON_BACKUP,
-    "notify_stop": _ON_BACKUP,
-    "virtual_routes": (
-        "these routes are missing until you add them",
-        "the system's own routes on both gateways; for the ACTIVE node alone "
-        "groups.NAME.routes: [{to: NETWORK, via: ROUTER, device: SEGMENT}]",
-    ),
+    "notify_fault": _NO_SUCH_STATE,
+    "notify_stop": _NO_SUCH_STATE,
     "virtual_rules": _ROUTES,
     "static_routes": _STATIC,
     "static_rules": _STATIC,
@@ -186,6 +162,11 @@ _CONNTRACKD = {
 }
 
 
+def is_conntrackd_command(text: str) -> bool:
+    """Return True if a notify script only calls conntrackd, which hafw replaces."""
+    return _CONNTRACKD_COMMAND.fullmatch(text) is not None
+
+
 def explain_keepalived_statement(
     statement: Statement, *, is_global: bool = False
 ) -> LeftOutStatement:
@@ -194,7 +175,7 @@ def explain_keepalived_statement(
     found = _KEEPALIVED.get(keyword) or next(
         (words for start, words in _KEEPALIVED_PREFIXES if keyword.startswith(start)), None
     )
-    if found in (_SCRIPTS, _ON_ACTIVE, _ON_BACKUP) and _CONNTRACKD_COMMAND.fullmatch(rest):
+    if found in (_SCRIPTS, _NO_SUCH_STATE) and is_conntrackd_command(rest):
         found = _REPLICATION_SCRIPTS
     if not re.fullmatch(r"[A-Za-z][\w-]{0,40}", keyword):
         keyword = "a line without keyword"
@@ -213,10 +194,10 @@ def explain_tracked_device(line: Statement, *, is_watched: bool) -> LeftOutState
     device = line.keyword[:40]
     if not is_watched:
         why = f"{device} is not a segment of the group, so the group does not move when it fails"
-        instead = f"make {device} a segment in nodes.NAME.segments, with a VIP of the group"
+        instead = f"`checks` with `interface: {{device: {device}}}`"
     elif "weight" in line.words:
         why, instead = (
-            f"hafw has no weights for devices: a failure of {device} moves the group",
+            f"its weight is not converted: {device} is a segment, and its failure moves the group",
             "",
         )
     else:

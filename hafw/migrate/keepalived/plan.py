@@ -8,6 +8,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 
+from hafw.migrate.keepalived.vrrp import VrrpInstance
+
+Keys = dict[str, object]
+"""The keys and values of one entry of cluster.yaml, such as a check or a route."""
+
 
 @dataclass(slots=True)
 class PlannedInterface:
@@ -44,12 +49,18 @@ class PlannedGroup:
     note: str = ""
     vrid_note: str = ""
     order_note: str = ""
+    instances: list[tuple[str, VrrpInstance]] = field(default_factory=list)
+    """The instances that the group was made from, each with the name of its node."""
+    preempt_after_s: float | None = None
+    routes: list[Keys] = field(default_factory=list)
+    on_role: list[Keys] = field(default_factory=list)
 
 
 @dataclass(slots=True)
 class PlannedCluster:
-    """The nodes, groups and replication transport of the cluster.yaml to be written."""
+    """The nodes, groups, replication transport and checks of the cluster.yaml to be written."""
 
     nodes: list[PlannedNode] = field(default_factory=list)
     groups: list[PlannedGroup] = field(default_factory=list)
     is_unicast: bool = False
+    checks: dict[str, Keys] = field(default_factory=dict)

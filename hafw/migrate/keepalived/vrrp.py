@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from itertools import pairwise
 
 from hafw.migrate.keepalived.blocks import BlockParser, Statement
-from hafw.migrate.keepalived.left_out import explain_keepalived_statement, explain_tracked_device
+from hafw.migrate.keepalived.left_out import explain_keepalived_statement
 from hafw.migrate.keepalived.preprocessor import preprocess
 from hafw.migrate.keepalived.sources import ConfigSource, LeftOutStatement
 
@@ -21,6 +22,9 @@ DEFAULT_PRIORITY = 100
 _TOP_WORDS = frozenset(
     ("global_defs", "vrrp_instance", "vrrp_sync_group", "vrrp_script", "virtual_server")
 )
+_SHARED_WORDS = ("track_interface", "track_script", "notify_master", "notify_backup", "notify")
+"""The statements that both an instance and a sync group may have."""
+_WEIGHT_FLAGS = ("sync_group_tracking_weight", "global_tracking")
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +40,15 @@ class VrrpAddress:
     device: str
     file: str
     line: int
+
+
+@dataclass(frozen=True, slots=True)
+class NotifyScript:
+    """A notify script, with the `kind` (INSTANCE or GROUP) and the `name` of its block."""
+
+    statement: Statement
+    kind: str
+    name: str
 
 
 @dataclass(slots=True)
@@ -59,6 +72,16 @@ class VrrpInstance:
     keeps_mac: bool = False
     tracked_devices: list[Statement] = field(default_factory=list)
     """The `track_interface` lines of the instance and of its sync group."""
+    tracked_scripts: list[Statement] = field(default_factory=list)
+    """The `track_script` lines, likewise."""
+    unheeded: list[Statement] = field(default_factory=list)
+    """Those of the tracked lines that keepalived ignores if they have a weight."""
+    notifies: list[NotifyScript] = field(default_factory=list)
+    routes: list[Statement] = field(default_factory=list)
+    vmacs: list[str] = field(default_factory=list)
+    """The names of the interface that `use_vmac` creates."""
+    preempt_delay_s: float | None = 0.0
+    """None if the instance does not preempt."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +104,21 @@ class KeepalivedConfig:
     sync_groups: dict[str, list[str]] = field(default_factory=dict)
     pings: list[PingScript] = field(default_factory=list)
     """The ping scripts that an instance or a sync group tracks."""
+    scripts: dict[str, Statement] = field(default_factory=dict)
+    """The `vrrp_script` blocks, by name."""
+    script_user: tuple[str, ...] = ()
+    """The default user of scripts, and their group if it is given."""
+
+    def is_reversed(self, line: Statement) -> bool:
+        """Return True if a line of `track_script` counts the script's success as a failure."""
+        own = [at for at in self.scripts[line.keyword].inner if at.keyword == "weight"]
+        words = [word for at in (*own, line) for word in at.words[1:]]
+        return [word for word in words if word.endswith("reverse")][-1:] == ["reverse"]
+
+    def ping_of(self, line: Statement) -> PingScript | None:
+        """Return the ping that a line of `track_script` requires, if that is all it does."""
+        script = self.scripts.get(line.keyword)
+        return _parse_ping(script) if script and not self.is_reversed(line) else None
 
 
 def read_vrrp(
@@ -96,8 +134,7 @@ def read_vrrp(
     reader = _VrrpReader(node, left_out)
     for statement in blocks.read(preprocess(source, node_id)):
         reader.read_statement(statement)
-    reader.resolve_scripts()
-    reader.share_tracked_devices()
+    reader.finish()
     return node
 
 
@@ -109,9 +146,7 @@ class _VrrpReader:
         self._node = node
         self._left_out = left_out
         self._device = DEFAULT_DEVICE
-        self._scripts: dict[str, Statement] = {}
-        self._tracked: list[Statement] = []
-        self._group_devices: list[tuple[str, Statement]] = []
+        self._sync_groups: list[Statement] = []
 
     def read_statement(self, statement: Statement) -> None:
         """Process one top-level statement."""
@@ -123,34 +158,32 @@ class _VrrpReader:
             case "vrrp_sync_group":
                 self._read_sync_group(statement)
             case "vrrp_script":
-                self._scripts[statement.value] = statement
+                self._node.scripts[statement.value] = statement
             case _:
                 self._report_unsupported(statement)
 
-    def resolve_scripts(self) -> None:
-        """Keep the tracked ping scripts as possible upstream checks, and report all other scripts.
+    def finish(self) -> None:
+        """Give the instances what their sync groups track and notify, and find the ping scripts.
 
         Call this after all statements have been read.
         """
-        tracked = {line.keyword for block in self._tracked for line in block.inner}
-        pings = {name: found for name, s in self._scripts.items() if (found := _parse_ping(s))}
-        self._node.pings += [ping for name, ping in pings.items() if name in tracked]
-        for name, script in self._scripts.items():
-            if name not in pings:
-                self._report_unsupported(script)
-        for block in self._tracked:
-            if any(line.keyword not in pings for line in block.inner):
-                self._report_unsupported(block)
-
-    def share_tracked_devices(self) -> None:
-        """Copy each sync group's tracked interfaces to its instances, once all have been read."""
-        for group, line in self._group_devices:
-            names = self._node.sync_groups[group]
-            members = [instance for instance in self._node.instances if instance.name in names]
-            for instance in members:
-                instance.tracked_devices.append(line)
-            if not members:
-                self._left_out.append(explain_tracked_device(line, is_watched=False))
+        node = self._node
+        for block in self._sync_groups:
+            names = node.sync_groups[block.value]
+            members = [instance for instance in node.instances if instance.name in names]
+            heeds_weights = any(at.keyword in _WEIGHT_FLAGS for at in block.inner)
+            for instance in members if len(members) > 1 and not heeds_weights else ():
+                instance.unheeded = [*instance.tracked_devices, *instance.tracked_scripts]
+            for statement in block.inner:
+                if statement.keyword in _SHARED_WORDS and not members:
+                    self._report_invalid(statement, statement.keyword, "its group has no instance")
+                for instance in members if statement.keyword in _SHARED_WORDS else ():
+                    _add_shared(instance, statement, "GROUP", block.value)
+        lines = [line for instance in node.instances for line in instance.tracked_scripts]
+        node.pings += dict.fromkeys(filter(None, map(node.ping_of, lines)))
+        for name in sorted(node.scripts.keys() - {line.keyword for line in lines}):
+            why = "nothing tracks it, so keepalived does not run it either"
+            self._report_invalid(node.scripts[name], f"vrrp_script {name[:40]}", why)
 
     def _report_unsupported(self, statement: Statement, *, is_global: bool = False) -> None:
         """Report a statement that has no equivalent in cluster.yaml."""
@@ -163,27 +196,26 @@ class _VrrpReader:
         self._left_out.append(LeftOutStatement(statement.file, statement.line, what, why, instead))
 
     def _read_globals(self, block: Statement) -> None:
-        """Read router_id and default_interface from `global_defs`, and report the rest."""
+        """Read the node's name and defaults from `global_defs`, and report the rest."""
         for statement in block.inner:
             if statement.keyword == "router_id":
                 self._node.router_id = statement.value
+            elif statement.keyword == "script_user":
+                self._node.script_user = statement.words[1:]
             elif statement.keyword == "default_interface" and statement.value:
                 self._device = statement.value
             else:
                 self._report_unsupported(statement, is_global=True)
 
     def _read_sync_group(self, block: Statement) -> None:
-        """Record the instances, tracked interfaces and tracked scripts of a `vrrp_sync_group`."""
+        """Record the instances of a `vrrp_sync_group`, and keep the block for `finish`."""
+        self._sync_groups.append(block)
         members = self._node.sync_groups.setdefault(block.value, [])
         for statement in block.inner:
             if statement.keyword == "group":
                 names = [word for line in statement.inner for word in line.words]
                 members += [*statement.words[1:], *names]
-            elif statement.keyword == "track_interface":
-                self._group_devices += [(block.value, line) for line in _entries(statement)]
-            elif statement.keyword == "track_script":
-                self._tracked.append(statement)
-            else:
+            elif statement.keyword not in (*_SHARED_WORDS, *_WEIGHT_FLAGS):
                 self._report_unsupported(statement)
 
     def _read_instance(self, block: Statement) -> VrrpInstance:
@@ -206,11 +238,13 @@ class _VrrpReader:
                 case "use_vmac":
                     made.keeps_mac = True
                     devices[statement.value] = ""
-                case "track_script":
-                    self._tracked.append(statement)
-                case "track_interface":
-                    made.tracked_devices += _entries(statement)
-                case "preempt":
+                case keyword if keyword in _SHARED_WORDS:
+                    _add_shared(made, statement, "INSTANCE", made.name)
+                case "virtual_routes":
+                    made.routes += statement.inner
+                case "preempt_delay":
+                    made.preempt_delay_s = number(statement.value, 0)
+                case "preempt" | "nopreempt":
                     pass
                 case "virtual_ipaddress" | "virtual_ipaddress_excluded":
                     addresses += statement.inner
@@ -222,8 +256,10 @@ class _VrrpReader:
                     ]
                 case _:
                     self._report_unsupported(statement)
-        if not any(statement.keyword == "nopreempt" for statement in block.inner):
-            self._report_unsupported(Statement(block.file, block.line, ("preempt",)))
+        # nopreempt has no effect on an instance that starts as MASTER.
+        if not made.is_master and any(at.keyword == "nopreempt" for at in block.inner):
+            made.preempt_delay_s = None
+        made.vmacs = [name or f"vrrp.{made.vrid}" for name in devices]
         # A VIP may name the interface that use_vmac creates.
         for statement in addresses:
             made.vips += self._read_vip(statement, made.device, devices)
@@ -258,6 +294,23 @@ class _VrrpReader:
             statement.file,
             statement.line,
         )
+
+
+def number(word: str, default: float) -> float:
+    """Parse a decimal number without a sign, or return `default` if the word is none."""
+    return (
+        float(word) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]{0,9})?|\.[0-9]{1,9}", word) else default
+    )
+
+
+def _add_shared(instance: VrrpInstance, statement: Statement, kind: str, name: str) -> None:
+    """Add one of `_SHARED_WORDS` to an instance. It stands in the block `kind` `name`."""
+    if statement.keyword == "track_interface":
+        instance.tracked_devices += _entries(statement)
+    elif statement.keyword == "track_script":
+        instance.tracked_scripts += _entries(statement)
+    else:
+        instance.notifies.append(NotifyScript(statement, kind, name))
 
 
 def _entries(block: Statement) -> list[Statement]:

@@ -87,7 +87,7 @@ def test_everything_left_out_is_named_with_its_line_and_no_secret(imported):
         "authentication {"
     )
     assert "cluster" not in rows["gw1.conf", "notify_master"].instead
-    assert "both gateways" in rows["gw2.conf", "virtual_routes"].instead
+    assert "VRID 51" in rows["gw2.conf", "virtual_router_id 52"].instead
     assert ("conntrackd.conf", "Filter") in rows
     assert "s3cret" not in made.text + repr(made.left_out)
     # The ping is an upstream check.
@@ -97,15 +97,14 @@ def test_everything_left_out_is_named_with_its_line_and_no_secret(imported):
 
 
 def test_what_followed_the_master_is_told_its_key(imported):
-    more = "notify_master /up\nnotify_fault /down\nnotify /any\nvirtual_routes {\n10.0.0.0/8\n}\n"
+    more = "notify_fault /down\nnotify_deleted /any\nvirtual_routes {\n10.0.0.0/8\n}\n"
     more += 'notify_backup "/etc/conntrackd/primary-backup.sh backup"'
     made = imported({"k.conf": instance(vips="192.0.2.10/24\n10.1.1.1 dev lo", more=more)})
     instead = {row.what: row.instead for row in made.left_out}
-    assert "on_role: [{run: SCRIPT, when: active}]" in instead["notify_master"]
     assert "when: backup" in instead["notify_fault"]
-    assert "$HAFW_ROLE" in instead["notify"]
+    assert "$HAFW_ROLE" in instead["notify_deleted"]
     assert instead["notify_backup"] == ""
-    assert "groups.NAME.routes" in instead["virtual_routes"]
+    assert "both gateways" in instead["virtual_routes"]
     assert '{address: "10.1.1.1/32"}' in instead["VIP 10.1.1.1"]
 
 
@@ -447,7 +446,7 @@ def test_programs_get_the_list(capsys, files):
     rows = json.loads(out)
     assert code == 0
     assert list(rows[0]) == ["file", "line", "left_out", "why", "instead"]
-    assert any(row["left_out"] == "virtual_routes" for row in rows)
+    assert any(row["left_out"] == "virtual_router_id 52" for row in rows)
 
 
 def test_wrong_usage_and_a_missing_file(capsys, tmp_path):

@@ -16,7 +16,7 @@ from hafw.errors import ConfigError, RefusedError
 from hafw.migrate.keepalived.importer import import_files
 from hafw.migrate.keepalived.local_host import LocalHost
 from tests.fuzz.mutation import fuzz
-from tests.support.keepalived_pair import PAIR
+from tests.support.keepalived_pair import PAIR, SCRIPTED
 
 NOWHERE = LocalHost("elsewhere")
 TEXT = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0\r\n"), max_size=30)
@@ -180,7 +180,7 @@ def importing(folder):
     return take
 
 
-GOOD = [text.encode() for text in PAIR.values()] + [
+GOOD = [text.encode() for text in (*PAIR.values(), SCRIPTED)] + [
     b"$A=192.0.2.1\n~SEQ(N,1,3) $A\n@gw1 $B= \\\n x \\\n y\n"
     b"vrrp_instance V { virtual_ipaddress {\n"
     b"~LST({A,B},{1,2},{3,4}) 192.0.${A}.${B}/24 dev eth0\n} }\n"

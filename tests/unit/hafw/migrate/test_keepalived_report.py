@@ -42,16 +42,20 @@ WAN = {"name": "WAN", "device": "eth0", "vip": "198.51.100.254/24"}
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        (instance(TRACKS), "eth0 is not a segment of the group"),
-        (instance() + f"vrrp_sync_group G {{\ngroup {{\nLAN\n}}\n{TRACKS}\n}}", "eth0 is no"),
-        (instance(f"state MASTER\n{TRACKS}") + instance("state BACKUP", **WAN), "eth0 is no"),
+        (instance(TRACKS), ""),
+        (instance() + f"vrrp_sync_group G {{\ngroup {{\nLAN\n}}\n{TRACKS}\n}}", ""),
+        (instance(f"state MASTER\n{TRACKS}") + instance("state BACKUP", **WAN), ""),
         (instance(TRACKS) + instance(**WAN), "automatically"),
-        (instance("track_interface {\neth1 weight -5\n}"), "no weights"),
+        (instance("track_interface {\neth1 weight -5\n}"), "weight is not converted"),
+        (instance("track_interface {\neth0 weight 0 reverse\n}"), "is down"),
     ],
-    ids=["no VIP", "of a sync group", "another group's", "watched", "weight"],
+    ids=["no VIP", "of a sync group", "another group's", "watched", "weight", "reverse"],
 )
-def test_a_tracked_device_is_watched_only_as_a_segment_of_its_group(imported, text, words):
-    assert words in said(imported(text), "track_interface")
+def test_a_tracked_device_becomes_a_check_or_is_reported(imported, text, words):
+    made = imported(text)
+    assert words in said(made, "track_interface")
+    assert ("interface: {device: eth0}" in made.text) == (not said(made, "track_interface"))
+    assert bool(words) == bool(said(made, "track_interface"))
 
 
 @pytest.mark.parametrize(
