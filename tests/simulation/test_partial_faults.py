@@ -1,0 +1,260 @@
+"""Gateways with faults of single segments: the group settles on the lightest and stays there.
+
+The lease cores and each gateway's `MovePlanner` are real. The checkers have their own model of the
+faults, which is a set of names with a weight for each.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from random import Random
+
+import pytest
+
+from cluster.lease import burden
+from cluster.lease.burden import Burden, Comparison, Cost
+from cluster.lease.handover import HandOver
+from cluster.lease.view import NodeView
+from hafw.conditions.model import UNCLASSIFIED
+from hafw.messages import Fault
+from hafw.node.membership import mover
+from tests.simulation.lease_node import GROUP, HEARTBEAT_NS, LEASE_NS, MS, UPSTREAM_NS
+from tests.simulation.runs import patched
+from tests.simulation.test_moves import Moves
+
+NAMES = ("lan", "wan", "spare", "guest")
+SEGMENTS = tuple((name, f"{name}0") for name in NAMES)
+CHECKS = {"dns": 30, "web": 100}
+"""The weights of the checks that hafwd reports."""
+SETTLING_LOOKS, QUIET_LOOKS = 8, 7
+"""Polls of hafwd. Each span is longer than the wait before a preemption."""
+SEEDS, SEEDS_LONG = 12, 2_000
+
+
+@dataclass(frozen=True)
+class Faults:
+    """The faults of one gateway."""
+
+    dead: frozenset[str] = frozenset()
+    unanswered: frozenset[str] = frozenset()
+    checks: frozenset[str] = frozenset()
+
+    def __or__(self, other):
+        return Faults(
+            self.dead | other.dead, self.unanswered | other.unanswered, self.checks | other.checks
+        )
+
+    def counted(self, weights):
+        """Return the faults that are not optional. A dead segment answers no ping either."""
+        found = {("dead", name) for name in self.dead} | {("check", name) for name in self.checks}
+        found |= {("unanswered", name) for name in self.dead | self.unanswered}
+        return {(kind, name) for kind, name in found if weights[name]}
+
+    def weight(self, weights):
+        return sum(weights[name] for name in {name for _, name in self.counted(weights)})
+
+
+SPARE = Faults(dead=frozenset({"spare"}))
+WAN = Faults(dead=frozenset({"wan"}))
+SPARE_UNANSWERED = Faults(unanswered=frozenset({"spare"}))
+DNS = Faults(checks=frozenset({"dns"}))
+
+
+class Site(Moves):
+    """A cluster whose gateways have four segments and two checks."""
+
+    def __init__(self, seed=1, gateways=(1, 2), weights=None, *, preempt=False):
+        self.weights = dict.fromkeys(NAMES, 100) | (weights or {}) | CHECKS
+        super().__init__(seed, gateways, SEGMENTS, tuple((weights or {}).items()))
+        self.faults = dict.fromkeys(gateways, Faults())
+        self.place(dict.fromkeys(gateways, "online"), preempt=preempt)
+
+    def set(self, node, faults):
+        """Give a gateway these faults and no others."""
+        world, self.faults[node] = self.world, faults
+        machine = world.nodes[node]
+        machine.unanswered = frozenset((GROUP, name) for name in faults.unanswered)
+        world.carrier(machine, faults.dead)
+        settle_ms = UPSTREAM_NS // MS
+        checks = [
+            Fault(GROUP, name, UNCLASSIFIED(text=name), CHECKS[name], settle_ms=settle_ms)
+            for name in sorted(faults.checks)
+        ]
+        world.report(machine, checks)
+
+    def share(self, faults):
+        """Give all gateways the same faults, the holder last, and return the holder."""
+        [holder] = self.holders()
+        for node in sorted(self.faults, key=lambda node: node == holder):
+            self.set(node, faults)
+            self.wait(2 * HEARTBEAT_NS)
+        self.wait(4 * LEASE_NS)
+        assert self.holders() == [holder]
+        return holder
+
+    def wait(self, duration_ns):
+        self.world.run(self.world.now + duration_ns)
+
+    def as_older_release(self, node):
+        """Make a gateway neither report nor compare burdens."""
+        core = self.world.nodes[node].core
+        assert core is not None
+        vars(core.view)["_has_room_for_burdens"] = lambda: False
+
+
+def draw_faults(rng, share):
+    return Faults(
+        *(frozenset(n for n in of if rng.random() < share) for of in (NAMES, NAMES, CHECKS))
+    )
+
+
+def check_lightest(site):
+    """Assert that no gateway has a subset of the holder's faults, or lighter ones."""
+    [holder] = site.holders()
+    held, weights = site.faults[holder], site.weights
+    for node, faults in site.faults.items():
+        assert not faults.counted(weights) < held.counted(weights), f"{node} has fewer faults"
+        assert faults.weight(weights) >= held.weight(weights), f"{node} has lighter faults"
+
+
+def check_skew_moves_nothing(site, rng):
+    """Let a check fail and recover on all gateways, which notice it at different times."""
+    before, takeovers = dict(site.faults), len(site.world.takeovers)
+    if not any("dns" in faults.checks for faults in before.values()):
+        for added in (DNS, Faults()):
+            for node in rng.sample(list(before), len(before)):
+                site.set(node, before[node] | added)
+                site.wait(UPSTREAM_NS // 5)
+            site.wait(4 * LEASE_NS)
+    assert len(site.world.takeovers) == takeovers, "a check that fails everywhere moved the group"
+
+
+def check_power_cut(site):
+    """Assert that the lightest survivor takes over as fast as a gateway without faults."""
+    [holder] = site.holders()
+    site.world.power_cut(site.world.nodes[holder])
+    del site.faults[holder]
+    site.wait(2 * LEASE_NS)
+    assert site.holders(), "the takeover is slow"
+    check_lightest(site)
+
+
+def check_seed(seed):
+    rng = Random(f"partial faults {seed}")
+    gateways = rng.choice(((1, 2), (1, 2, 3)))
+    weights = {name: rng.choice((0, 10, 100, 100, 1000)) for name in NAMES[1:]}
+    site = Site(seed, gateways, weights, preempt=rng.random() < 0.5)
+    shared = draw_faults(rng, 0.2)
+    for drained in (rng.choice(gateways), None):
+        for node in rng.sample(gateways, len(gateways)):
+            site.set(node, shared | draw_faults(rng, 0.12))
+            site.wait(rng.randrange(HEARTBEAT_NS))
+        site.wait(4 * LEASE_NS)
+        states = {node: "draining" if node == drained else "online" for node in gateways}
+        site.place(states, preempt=site.state.groups[0].preempt)
+        assert site.run(SETTLING_LOOKS) <= len(gateways), "the group bounces"
+        site.run(1)
+        assert site.run(QUIET_LOOKS) == 0, "the group bounces"
+    check_lightest(site)
+    check_skew_moves_nothing(site, rng)
+    check_power_cut(site)
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_the_group_settles_on_the_lightest_gateway(seed):
+    check_seed(seed)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3600)
+def test_the_group_settles_in_many_more_worlds():
+    for seed in range(SEEDS, SEEDS_LONG):
+        check_seed(seed)
+
+
+def _one_bit(faults):
+    return Cost(int(any(True for _ in faults)))
+
+
+def _ties_outdo(self, node):
+    own = self.burdens[node].hard.amount
+    return any(self.burdens[at].hard.amount <= own > 0 for at in self.synced if at != node)
+
+
+MISTAKES = {
+    "all_faults_count_alike": (burden, "cost_of", _one_bit),
+    "equal_faults_outdo": (Comparison, "is_outdone", _ties_outdo),
+    "checks_not_awaited": (HandOver, "_is_certain", lambda *_: True),
+    "mover_ignores_faults": (mover, "_faults", lambda *_: (0, False)),
+    "faults_not_compared": (NodeView, "comparison", lambda *_: None),
+    "lighter_hard_faults_suffice": (Burden, "outdoes", lambda a, b: a.hard.amount < b.hard.amount),
+}
+CAUGHT_AT = {"mover_ignores_faults": 2}
+"""The seed that catches each mistake, where it is not 0. The correct code passes these seeds."""
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_planted_mistake_is_caught(mistake):
+    with patched(*MISTAKES[mistake]), pytest.raises(AssertionError):
+        check_seed(CAUGHT_AT.get(mistake, 0))
+
+
+@pytest.mark.parametrize("shared", [SPARE, SPARE_UNANSWERED, DNS], ids=str)
+def test_a_shared_fault_does_not_delay_the_move_away_from_a_pulled_cable(shared):
+    site = Site()
+    holder = site.share(shared)
+    site.set(holder, shared | WAN)
+    site.wait(2 * HEARTBEAT_NS + 10 * MS)
+    assert site.holders() == [3 - holder]
+
+
+@pytest.mark.parametrize("shared", [SPARE, SPARE_UNANSWERED, DNS], ids=str)
+def test_a_shared_fault_blocks_neither_a_drain_nor_a_failback(shared):
+    site = Site(preempt=True)
+    assert site.share(shared) == 1
+    site.place({1: "draining", 2: "online"}, preempt=True)
+    assert (site.run(2), site.holders()) == (1, [2])
+    site.place({1: "online", 2: "online"}, preempt=True)
+    assert (site.run(SETTLING_LOOKS), site.holders()) == (1, [1])
+
+
+def test_a_drain_does_not_exchange_one_dead_segment_for_another():
+    site = Site()
+    site.set(2, WAN)
+    site.wait(LEASE_NS)
+    site.set(1, SPARE)
+    site.place({1: "draining", 2: "online"}, preempt=False)
+    assert site.run(3) == 0
+    assert "wan" in site.movers[1].stuck["main"]
+
+
+def test_the_refusal_names_the_fault_that_is_not_shared():
+    site = Site()
+    site.share(Faults(dead=frozenset({"lan"})))
+    site.world.lack(site.world.nodes[2], unfit=True)
+    site.wait(LEASE_NS)
+    site.world.move(site.world.nodes[1], 2, 0)
+    site.wait(LEASE_NS)
+    assert site.world.replies[-1].reason.endswith("forwarding is off")
+
+
+def test_a_cable_that_flaps_beside_a_shared_fault_is_damped():
+    site = Site()
+    site.share(SPARE)
+    for faults in (SPARE | WAN, SPARE) * 2:
+        site.set(1, faults)
+        site.wait(2 * LEASE_NS)
+    machine = site.world.nodes[2]
+    assert machine.core is not None
+    assert machine.core.view.flaps.damped(GROUP, machine.local(site.world.now)) == {1}
+
+
+@pytest.mark.parametrize("older", [1, 2])
+def test_beside_an_older_release_only_a_gateway_without_faults_takes_over(older):
+    site = Site()
+    site.as_older_release(older)
+    site.share(SPARE)
+    site.set(1, SPARE | WAN)
+    assert site.run(3) == 0
+    site.set(2, Faults())
+    assert (site.run(3), site.holders()) == (1, [2])
