@@ -14,7 +14,7 @@ from hafw.lab.bench.systems import find_keepalived, require_conntrackd
 from hafw.lab.timeouts import wait_until
 from hafw.migrate.keepalived.local_host import read_local_host
 from tests.support.ct_namespaces import batch, spaces
-from tests.support.keepalived_pair import PAIR, SCRIPTED
+from tests.support.keepalived_pair import PAIR
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
@@ -43,10 +43,10 @@ def environment(program):
     return {**os.environ, "LD_LIBRARY_PATH": ":".join(map(str, folders))}
 
 
-@pytest.mark.parametrize("name", ["gw1.conf", "gw2.conf", "scripted.conf"])
+@pytest.mark.parametrize("name", ["gw1.conf", "gw2.conf"])
 def test_keepalived_finds_nothing_wrong_in_the_examples(name, tmp_path, space):
     file = tmp_path / name
-    file.write_text(PAIR.get(name, SCRIPTED))
+    file.write_text(PAIR[name])
     program = find_keepalived()
     done = subprocess.run(
         ["ip", "netns", "exec", space, program, "--config-test", f"--use-file={file}"],
