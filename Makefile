@@ -100,15 +100,15 @@ vm-test: install box ## package, systemd, ifupdown, cloud-init, reboots and IPse
 	tests/world -m pytest -v --maxfail=3 --durations=0 tests/vm/test_debian_13.py tests/vm/test_ipsec_balance.py
 
 # What docs/reference/roles.md shows. Only fetched: the tests install them in copies of this machine.
-PROGRAMS := systemd busybox charon-systemd dnsmasq frr libcharon-extra-plugins libstrongswan-standard-plugins radvd strongswan-swanctl tayga
-$(VENV)/.programs: $(VENV)/.installed
+PROGRAMS := systemd busybox charon-systemd dhcpcd-base dnsmasq frr isc-dhcp-server libcharon-extra-plugins libstrongswan-standard-plugins radvd strongswan-swanctl tayga
+$(VENV)/.programs: $(VENV)/.installed Makefile
 	rm -rf $(VENV)/programs && mkdir $(VENV)/programs
 	cd $(VENV)/programs && apt-get update -qq \
-	  && $(APT_DOWNLOAD) tayga $$(apt-get install -s --no-upgrade --no-install-recommends $(PROGRAMS) | awk '/^Inst/ { print $$2 }')
+	  && $(APT_DOWNLOAD) dhcpcd-base isc-dhcp-server radvd tayga $$(apt-get install -s --no-upgrade --no-install-recommends $(PROGRAMS) | awk '/^Inst/ { print $$2 }')
 	@touch $@
 
 roles-test: install $(VENV)/.programs ## systemd, FRR, strongSwan and others follow the ACTIVE node through faults
-	tests/world -m pytest -x tests/integration/hafw/roles/test_role_programs.py
+	tests/world -m pytest -x tests/integration/hafw/roles/test_role_programs.py tests/integration/hafw/roles/test_dhcp_wan.py
 
 pppoe-test: install box ## the ACTIVE node alone dials, in one virtual machine
 	tests/vm/package

@@ -203,7 +203,7 @@ def _off_network_vips(cluster: ClusterConfig, name: str, group: GroupConfig) -> 
 
     Such a VIP is valid, because it may be routed to the segment, but it is usually a typo.
     """
-    for segment, vips in group.vips.items():
+    for segment, vips in group.routable_vips.items():
         networks = {
             address.network
             for node in cluster.nodes.values()

@@ -13,6 +13,7 @@ import msgspec
 
 from hafw.attraction import is_group_interface
 from hafw.attraction.model import GroupInterface
+from hafw.config.fields import needs_scope
 from hafw.kernel.device_list import DeviceState
 
 
@@ -173,15 +174,19 @@ def _remove_misplaced_vips(
     """Return the steps that remove VIPs from interfaces that hafw does not manage.
 
     A BACKUP would answer ARP for a VIP that keepalived or netplan has put there. A VIP on the
-    loopback device is harmless and stays.
+    loopback device is harmless and stays. So does a link-local VIP on another network.
     """
-    vips = {str(vip) for device in wanted for vip in device.vips}
+    vips = {
+        (str(vip), device.parent if needs_scope(vip) else "")
+        for device in wanted
+        for vip in device.vips
+    }
     return [
         RemoveAddress(have.name, address.text, vip=True)
         for have in others
         if have.name != "lo"
         for address in have.addresses
-        if address.text.partition("/")[0] in vips
+        if any((address.text.partition("/")[0], scope) in vips for scope in ("", have.name))
     ]
 
 

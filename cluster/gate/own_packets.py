@@ -50,7 +50,7 @@ def why_no_own_gate() -> str:
 
 def load_own_packets_program(family: int, gate_fd: int, vips: Vips) -> int:
     """Load the gate for the node's own packets of one NFPROTO family. Return its descriptor."""
-    entries = {_key(vip): struct.pack("=I", group) for vip, group in vips.items()}
+    entries = {address_key(vip): struct.pack("=I", group) for vip, group in vips.items()}
     with bpf.closing(bpf.create_hash("hafw_vips", entries)) as vips_fd:
         return load_compiled(
             "own_packets",
@@ -63,9 +63,9 @@ def load_own_packets_program(family: int, gate_fd: int, vips: Vips) -> int:
         )
 
 
-def _key(vip: Address) -> bytes:
-    """Return a VIP as a key of the program's map: 16 bytes, with IPv4 mapped into IPv6."""
-    return vip.packed if vip.version == 6 else bytes(10) + b"\xff\xff" + vip.packed
+def address_key(address: Address) -> bytes:
+    """Return an address as a key of a program's map: 16 bytes, with IPv4 mapped into IPv6."""
+    return address.packed if address.version == 6 else bytes(10) + b"\xff\xff" + address.packed
 
 
 def _name(vips: Vips) -> str:

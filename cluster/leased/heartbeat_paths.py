@@ -33,7 +33,7 @@ class PathPlan(msgspec.Struct, frozen=True):
 
 
 def plan_paths(config: ClusterConfig, node_name: str) -> list[PathPlan]:
-    """Return a heartbeat path for each link and each IPv4 segment of the node."""
+    """Return a heartbeat path for each link and each IPv4 segment that is not quiet."""
     own = config.nodes[node_name]
     plans: list[PathPlan] = []
     others = [node for name, node in config.nodes.items() if name != node_name]
@@ -42,7 +42,11 @@ def plan_paths(config: ClusterConfig, node_name: str) -> list[PathPlan]:
             node.id: str(node.links[name].address.ip) for node in others if name in node.links
         }
         plans.append(PathPlan(name, link.device, peers, link=True))
-    addressed = {name: port for name, port in own.segments.items() if port.ipv4 is not None}
+    addressed = {
+        name: port
+        for name, port in own.segments.items()
+        if port.ipv4 is not None and name not in config.quiet_segments
+    }
     # Two-node mode acts on the peer's silence, which must not be caused by one failed path.
     turns = 1 if config.quorum == "two-node" else -(-len(addressed) // SEGMENTS_PER_ROUND)
     for name, port in addressed.items():

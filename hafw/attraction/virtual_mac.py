@@ -2,7 +2,7 @@
 
 On each segment with VIPs, every candidate has a macvlan in private mode with the MAC
 00:00:5e:00:01:VRID. It receives the group's frames and handles ARP and ND. Forwarded packets leave
-by the parent interface, with the node's own MAC.
+by the parent interface, with the node's own MAC unless `cluster.gate.source_mac` replaces it.
 
 The holder announces itself with gratuitous ARP, unsolicited neighbour advertisements and multicast
 listener (MLD) reports. They tell switches which port has the virtual MAC, and hosts which MAC each
@@ -103,9 +103,16 @@ class VirtualMac:
         return [eui64_link_local(self._group.virtual_mac)]
 
     def announcements(self, node: NodeConfig) -> dict[str, list[bytes]]:
-        """Return the gratuitous ARP, neighbour advertisements and MLD reports of each macvlan."""
+        """Return the gratuitous ARP, neighbour advertisements and MLD reports of each macvlan.
+
+        The hosts in `proxy_arp` are announced like VIPs.
+        """
         interfaces = sorted(self.interfaces(node), key=lambda interface: interface.segment)
-        return {one.name: announcement_frames(one.mac, one.vips) for one in interfaces}
+        proxied = self._group.proxied_on
+        return {
+            one.name: announcement_frames(one.mac, [*one.vips, *proxied(one.segment)])
+            for one in interfaces
+        }
 
 
 def announcement_frames(mac: str, vips: Sequence[IPv4Address | IPv6Address]) -> list[bytes]:

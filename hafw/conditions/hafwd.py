@@ -109,6 +109,16 @@ GROUP_DEVICE_UNUSABLE = Kind(
     FAILURE,
     "device {device}: {reason}, so its flows end here, or would after a failover: bring it up",
 )
+ACTIVE_DEVICE_UNUSABLE = Kind(
+    "active_device_unusable",
+    FAILURE,
+    "device {device}: {reason} on the ACTIVE node: check the program that sets it up",
+)
+BACKUP_DEVICE_UP = Kind(
+    "backup_device_up",
+    FAILURE,
+    "device {device}: {reason} on a BACKUP, and may draw the ACTIVE node's traffic: take it down",
+)
 GROUP_DEVICES_CLOSED = Kind(
     "group_devices_closed", FAILURE, "the devices of groups are closed: {error}"
 )

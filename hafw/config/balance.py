@@ -9,9 +9,18 @@ from hafw.config.model import ClusterConfig, GroupConfig
 from hafw.human import first_few
 
 
+def handoff_segments(cluster: ClusterConfig, group: GroupConfig) -> list[str]:
+    """Return the segments between which a group's flows may be handed off, sorted.
+
+    An owner cannot send from the virtual MAC, and without heartbeats the director cannot tell
+    whether an owner reaches a segment.
+    """
+    return sorted(group.vips.keys() - {*group.send_from_virtual_mac, *cluster.quiet_segments})
+
+
 def dispatch_tag(cluster: ClusterConfig, group: GroupConfig) -> bytes:
     """Return bytes 1 to 3 of the source MAC address of the frames that a director dispatches."""
-    identity = " ".join((cluster.name, str(group.index), *sorted(group.vips)))
+    identity = " ".join((cluster.name, str(group.index), *handoff_segments(cluster, group)))
     return hashlib.sha256(identity.encode()).digest()[:3]
 
 
@@ -56,6 +65,11 @@ def balance_notes(cluster: ClusterConfig, name: str) -> Iterator[str]:
     }
     if outside:
         yield f"group {name}: {why_ipv4_stays(sorted(outside))}"
+    if kept := sorted(group.vips.keys() - handoff_segments(cluster, group)):
+        yield (
+            f"group {name}: flows through {first_few(kept)} stay on the director, because of "
+            "send_from_virtual_mac or quiet_segments"
+        )
     if not cluster.sync.enabled:
         yield f"group {name}: no flow is handed off, because sync.enabled is false"
     if group.routes or group.addresses or cluster.may_differ.routes:

@@ -66,6 +66,11 @@ def without_scope(address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Addre
     return address
 
 
+def needs_scope(address: IPv4Address | IPv6Address) -> bool:
+    """Return True for an IPv6 link-local address, which is unique only on its own segment."""
+    return address.version == 6 and address.is_link_local
+
+
 def parse_network(value: object) -> IPv4Network | IPv6Network:
     """Parse an address or a network. Raises ValueError with a hint for fixing it."""
     if isinstance(value, IPv4Network | IPv6Network):

@@ -13,7 +13,14 @@ import hashlib
 import operator
 import re
 from collections.abc import Iterator, Sequence
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Interface, ip_address
+from ipaddress import (
+    IPv4Address,
+    IPv4Interface,
+    IPv4Network,
+    IPv6Interface,
+    IPv6Network,
+    ip_address,
+)
 from itertools import combinations
 from typing import Annotated, Literal, Self
 
@@ -30,9 +37,11 @@ from hafw.config.fields import (
     Network,
     Port,
     SegmentName,
+    needs_scope,
     raise_problems,
 )
 from hafw.config.metrics import MetricsConfig
+from hafw.config.proxy_arp import PROXIED_HOSTS_MAX, ProxiedHost
 from hafw.config.pydantic_shim import Field, model_validator
 from hafw.config.roles import (
     COMMANDS_MAX,
@@ -62,8 +71,14 @@ CONSTRAINTS = (
     "A group's candidates are gateways with all of its segments, each listed once.",
     "A group's `weights` name its candidates, and not all are 0.",
     "A gateway has an IPv4 address of its own where its group has an IPv4 VIP.",
-    "A VIP is not a node's own address, is used once, and is a unicast address that is not "
-    "link-local: hafw creates the IPv6 virtual link-local address itself.",
+    "A VIP is a unicast address, is not a node's own address, and is used once. An IPv6 "
+    "link-local VIP may be used once on each segment.",
+    "A host in `proxy_arp` is on one segment and is not the cluster itself. Its group has a VIP "
+    "of its address family on `segment` and on `answer_on`.",
+    "`send_from_virtual_mac` names segments on which the group has VIPs.",
+    "`quiet_segments` names segments that are not in `sync.segments`. With `quorum: two-node`, it "
+    "does not name all of them.",
+    "An `active_only` device has a group, and is not declared by a prefix.",
     "An entry of `devices` is not named like a segment, and its interface has no other use.",
     "`own_next_hop` names segments of all of the group's candidates, each for one group.",
     "An upstream check is on a segment of the group, pings an address outside the cluster, and "
@@ -90,6 +105,8 @@ def cluster_problems(cluster: ClusterConfig) -> list[Violation]:
         *_sync_segment_problems(cluster),
         *_group_problems(cluster),
         *_vip_problems(cluster),
+        *_proxy_problems(cluster),
+        *_provider_problems(cluster),
         *_device_problems(cluster),
         *_next_hop_problems(cluster),
         *_upstream_problems(cluster),
@@ -168,7 +185,7 @@ def role_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     }
     virtual = {group.device(segment): segment for group in groups for segment in group.vips}
     seen: dict[object, str] = {
-        vip: "a VIP" for group in groups for vips in group.vips.values() for vip in vips
+        vip: "a VIP" for group in groups for vips in group.routable_vips.values() for vip in vips
     }
     for path, one in _addresses_and_routes(cluster):
         if isinstance(one, ActiveAddress):
@@ -415,22 +432,87 @@ def _vip_problems(cluster: ClusterConfig) -> Iterator[Violation]:
                         path, f"{member} needs an IPv4 address of its own on {segment}"
                     )
             for place, vip in enumerate(vips):
-                address = str(vip)
+                address = f"{vip} on {segment}" if needs_scope(vip) else str(vip)
                 if vip.is_multicast or vip.is_unspecified or vip.is_loopback:
                     yield Violation(f"{path}.{place}", f"{address} cannot be a VIP")
-                elif vip.is_link_local and vip.version == 6:
-                    yield Violation(
-                        f"{path}.{place}", "the virtual link-local address is created by hafw"
-                    )
+                elif needs_scope(vip) and (why := _link_local_problem(cluster, segment, vip)):
+                    yield Violation(f"{path}.{place}", why)
                 elif address in own:
                     yield Violation(
                         f"{path}.{place}", f"{address} is an own address of {own[address]}"
                     )
                 elif address in seen:
                     yield Violation(
-                        f"{path}.{place}", f"{address} is already a VIP of {seen[address]}"
+                        f"{path}.{place}", f"{vip} is already a VIP of {seen[address]}"
                     )
                 seen.setdefault(address, f"{name} on {segment}")
+
+
+def _link_local_problem(cluster: ClusterConfig, segment: str, vip: Address) -> str:
+    """Return why a link-local address cannot be a VIP on a segment, or "" if it can."""
+    if "%" in str(vip):
+        return f"must be without a device; write {str(vip).partition('%')[0]}"
+    if vip in VIRTUAL_LINK_LOCALS:
+        return "the virtual link-local address is created by hafw"
+    for name, node in cluster.nodes.items():
+        port = node.segments.get(segment)
+        if port is not None and any(vip == own.ip for own in port.addresses):
+            return f"{vip} is an own address of {name} (segment {segment})"
+    return ""
+
+
+def _proxy_problems(cluster: ClusterConfig) -> Iterator[Violation]:
+    """Yield errors for hosts in `proxy_arp` that conflict, or that the group cannot serve."""
+    taken = {entry[3].ip: f"an own address of {entry[2]}" for entry in _interfaces(cluster)}
+    for name, group in cluster.groups.items():
+        taken |= {vip: f"a VIP of {name}" for vips in group.vips.values() for vip in vips}
+    links = [link.address.network for n in cluster.nodes.values() for link in n.links.values()]
+    segments: dict[Address, str] = {}
+    answered: dict[tuple[Address, str], str] = {}
+    for name, group in cluster.groups.items():
+        for place, host in enumerate(group.proxy_arp):
+            path, at = f"groups.{name}.proxy_arp.{place}", host.address
+            special = at.is_multicast or at.is_unspecified or at.is_loopback or needs_scope(at)
+            if special or "%" in str(at):
+                yield Violation(f"{path}.address", f"{at} cannot be routed to a host")
+            elif at in taken:
+                yield Violation(f"{path}.address", f"{at} is {taken[at]}")
+            elif any(at in network for network in links):
+                yield Violation(f"{path}.address", f"{at} is in the network of a link")
+            elif (first := segments.setdefault(at, host.segment)) != host.segment:
+                yield Violation(f"{path}.segment", f"{at} is on segment {first} already")
+            elif (first := answered.setdefault((at, host.answer_on), path)) != path:
+                yield Violation(path, f"this is {first} already")
+            if host.answer_on == host.segment:
+                yield Violation(f"{path}.answer_on", "the host itself answers on its own segment")
+            for key, segment in (("segment", host.segment), ("answer_on", host.answer_on)):
+                if all(vip.version != at.version for vip in group.vips.get(segment, [])):
+                    text = f"the group has no IPv{at.version} VIP on segment {segment}"
+                    yield Violation(f"{path}.{key}", text)
+
+
+def _provider_problems(cluster: ClusterConfig) -> Iterator[Violation]:
+    """Yield errors in `send_from_virtual_mac` and `quiet_segments`."""
+    for name, group in cluster.groups.items():
+        for place, segment in enumerate(group.send_from_virtual_mac):
+            if segment not in group.vips:
+                path = f"groups.{name}.send_from_virtual_mac.{place}"
+                yield Violation(path, f"the group has no VIP on segment {segment}")
+    ports = [port for node in cluster.nodes.values() for port in node.segments.items()]
+    known = sorted({name for name, _ in ports})
+    for place, name in enumerate(cluster.quiet_segments):
+        if name not in known:
+            text = f"no segment is named {name}; there are {', '.join(known)}"
+            yield Violation(f"quiet_segments.{place}", text)
+        elif name in (cluster.sync.segments or []):
+            yield Violation(f"quiet_segments.{place}", f"{name} is in sync.segments too")
+    beating = {name for name, port in ports if port.ipv4 is not None}
+    if cluster.quorum == "two-node" and beating and beating <= set(cluster.quiet_segments):
+        yield Violation(
+            "quiet_segments",
+            "with quorum: two-node some segment must carry heartbeats, or cutting the links "
+            "causes a split brain",
+        )
 
 
 def _device_problems(cluster: ClusterConfig) -> Iterator[Violation]:
@@ -450,6 +532,10 @@ def _device_problems(cluster: ClusterConfig) -> Iterator[Violation]:
             )
         if config.group is None and config.vip_port is not None:
             yield Violation(f"{path}.vip_port", "a device without a group has no VIP")
+        if config.active_only and config.group is None:
+            yield Violation(f"{path}.active_only", "a device without a group has no ACTIVE node")
+        elif config.active_only and any("*" in config.on(node) for node in gateways):
+            yield Violation(f"{path}.active_only", "it needs one interface; give a name without *")
         for node_name in config.device_on:
             if node_name not in gateways:
                 known = ", ".join(gateways)
@@ -547,14 +633,14 @@ def _upstream_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors for upstream checks with a wrong segment, target or address family."""
     own = {str(entry[3].ip): f"an own address of {entry[2]}" for entry in _interfaces(cluster)}
     for name, group in cluster.groups.items():
-        vips = {str(vip) for found in group.vips.values() for vip in found}
+        vips = {str(vip) for found in group.routable_vips.values() for vip in found}
         for segment, check in group.upstream.items():
             path = f"groups.{name}.upstream.{segment}"
             if segment not in group.segments:
                 yield Violation(path, f"the group has no VIP on segment {segment}")
                 continue
             address = str(check.address)
-            if address in own or address in vips:
+            if address in own or address in vips or check.address in group.vips.get(segment, []):
                 what = own.get(address, "a VIP of the group")
                 yield Violation(
                     f"{path}.address", f"{address} is {what}; ping a host outside the cluster"
@@ -580,7 +666,8 @@ def _upstream_problems(cluster: ClusterConfig) -> Iterator[Violation]:
 def _check_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors for checks that name unknown groups, gateways or segments, or probe a VIP."""
     gateways = [name for name, node in cluster.nodes.items() if node.role == "gateway"]
-    vips = {vip for group in cluster.groups.values() for of in group.vips.values() for vip in of}
+    groups = cluster.groups.values()
+    vips = {vip for group in groups for of in group.routable_vips.values() for vip in of}
     for name, check in cluster.checks.items():
         path, interface = f"checks.{name}", check.interface
         named = [
@@ -633,6 +720,9 @@ SYNC_MULTICAST = IPv4Network("239.0.0.0/8")
 
 VIPS_MAX = 256
 """The most VIPs of one group on one segment, both families together."""
+
+VIRTUAL_LINK_LOCALS = IPv6Network("fe80::200:5eff:fe00:100/120")
+"""The link-local addresses that are derived from the virtual MACs 00:00:5e:00:01:xx."""
 
 WEIGHT, WEIGHT_MAX = 100, 1000
 
@@ -727,6 +817,13 @@ class DeviceConfig(Model):
         "packets get the group's first VIP on the segment as their source.",
     )
 
+    active_only: bool = Field(
+        False,
+        description="The interface is up only on the group's ACTIVE node, for example with an "
+        "address from DHCP. `masquerade` uses the IPv4 address that it has at the moment.",
+        exclude_if=operator.not_,
+    )
+
     def on(self, node_name: str) -> str:
         """Return the interface's name, or its pattern ending in ``*``, on one gateway."""
         return self.device_on.get(node_name, self.device)
@@ -759,6 +856,18 @@ class GroupConfig(Model):
         default=[],
         description="Segments where a router may send to the ACTIVE node's own address instead of "
         "a VIP. On other segments, only frames for the virtual MAC are forwarded.",
+    )
+    send_from_virtual_mac: list[SegmentName] = Field(
+        default=[],
+        description="Segments on which forwarded packets, and those from a VIP, leave with the "
+        "virtual MAC as their source instead of the node's own.",
+        exclude_if=operator.not_,
+    )
+    proxy_arp: list[ProxiedHost] = Field(
+        default=[],
+        max_length=PROXIED_HOSTS_MAX,
+        description="Hosts for which the ACTIVE node answers ARP or ND on another segment.",
+        exclude_if=operator.not_,
     )
     upstream: dict[SegmentName, UpstreamConfig] = Field(
         default_factory=dict, description="Ping checks of a host behind a segment, by segment."
@@ -828,6 +937,15 @@ class GroupConfig(Model):
     def segments(self) -> list[str]:
         """The segments on which the group receives traffic: those with VIPs or `own_next_hop`."""
         return sorted({*self.vips, *self.own_next_hop})
+
+    @property
+    def routable_vips(self) -> dict[str, list[Address]]:
+        """The VIPs by segment, without IPv6 link-local ones. A segment's list may be empty."""
+        return {at: [v for v in vips if not needs_scope(v)] for at, vips in self.vips.items()}
+
+    def proxied_on(self, segment: str) -> list[Address]:
+        """Return the addresses of the hosts in `proxy_arp` that are answered for on a segment."""
+        return [host.address for host in self.proxy_arp if host.answer_on == segment]
 
     @property
     def families(self) -> frozenset[int]:
@@ -1057,8 +1175,8 @@ class MayDifferConfig(Model):
         [],
         max_length=1024,
         description="Routes to these networks and their subnets. `0.0.0.0/0` and `::/0` match "
-        "only the default route. An `ip rule` counts as a route to its destination "
-        "network, or else to its source network.",
+        "only the default route, whose absence then makes no gateway unfit. An `ip rule` "
+        "counts as a route to its destination network, or else to its source network.",
     )
     sysctls: list[Comparable] = Field(
         [], description="The table sizes and timeouts that may differ."
@@ -1105,6 +1223,12 @@ class ClusterConfig(Model):
         default={},
         max_length=CHECKS_MAX,
         description="Tests that decide which gateway is the better one, by name.",
+        exclude_if=operator.not_,
+    )
+    quiet_segments: list[SegmentName] = Field(
+        default=[],
+        description="Segments that carry no heartbeats, probes or replication, such as a "
+        "provider's network.",
         exclude_if=operator.not_,
     )
     lease: LeaseConfig = Field(LeaseConfig(), description="Heartbeats and leases.")
@@ -1157,6 +1281,11 @@ class ClusterConfig(Model):
         groups = self.groups.values()
         required = {at for one in groups for at in one.segments if at not in one.optional_segments}
         return sorted({at for one in groups for at in one.optional_segments} - required)
+
+    @property
+    def proxied_hosts(self) -> dict[Address, str]:
+        """The segment of each host in the groups' `proxy_arp`, by address."""
+        return {at.address: at.segment for g in self.groups.values() for at in g.proxy_arp}
 
     def followed_groups(self, node: str) -> dict[str, GroupConfig]:
         """Return the node's groups with addresses, routes, a target or commands for its role."""

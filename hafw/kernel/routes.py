@@ -91,6 +91,11 @@ def read_local_routes() -> list[KernelRoute]:
     ]
 
 
+def own_routes(table: int) -> list[KernelRoute]:
+    """Return the routes with hafw's protocol number in a table. Raises KernelError."""
+    return [at for family in FAMILIES.values() for at in _dump(family, table, UPLINK_PROTOCOL, {})]
+
+
 def uplink_route(family: int, table: int) -> tuple[int, str] | None:
     """Return the interface index and router of an uplink table's route. Raises KernelError."""
     for route in _dump(FAMILIES[family], table, UPLINK_PROTOCOL, {}):

@@ -212,7 +212,7 @@ def _client_and_server(
     config: ClusterConfig, file: str
 ) -> tuple[tuple[Interface, ...], tuple[Interface, ...], tuple[tuple[str, Address], ...]]:
     """Return the client's addresses, the server's addresses, and the client's routes."""
-    vips = [group.vips[LAN] for group in config.groups.values() if LAN in group.vips]
+    vips = [group.routable_vips[LAN] for group in config.groups.values() if LAN in group.vips]
     texts = list(SERVER_ADDRESSES)
     for place in range(2, len(vips) + 1):
         texts += [f"198.51.100.{10 * place}/24", f"2001:db8:2::{10 * place}/64"]
@@ -241,7 +241,7 @@ def _host_addresses(
     addresses of the VIPs' network are chosen, preferring the targets of upstream checks.
     """
     groups = config.groups.values()
-    vips = [vip for group in groups for vip in group.vips.get(segment, [])]
+    vips = [vip for group in groups for vip in group.routable_vips.get(segment, [])]
     own = [
         a
         for n in config.nodes.values()

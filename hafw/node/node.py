@@ -50,6 +50,7 @@ from hafw.node.network.foreign_chains import ForeignChainMonitor
 from hafw.node.network.forwarding import ForwardingSwitch
 from hafw.node.network.group_devices import GroupDevices
 from hafw.node.network.scheduling import LeaseLoopScheduling
+from hafw.node.network.segment_options import SegmentOptions
 from hafw.node.network.strict_routers import ArpResolver
 from hafw.node.network.tunnels import TunnelTakeover
 from hafw.node.network.uplinks import UplinkRouting
@@ -133,6 +134,7 @@ class Node:
         own_node = config.nodes[name]
         add(UplinkRouting(own_node, upstream.leased, repairs, log, checks.failing_uplinks))
         add(GroupDevices(config, name, paths, log))
+        add(SegmentOptions(config, name, paths, log))
         add(ArpResolver(config, name))
         relay = add(RaftRelay(config, name, daemons.client, daemons.raft, log))
         generations = add(

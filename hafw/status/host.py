@@ -16,7 +16,7 @@ from hafw.config.model import ClusterConfig, Comparable
 from hafw.config.on_role_file import has_commands, without_commands
 from hafw.errors import KernelError
 from hafw.kernel import sysctl
-from hafw.kernel.device_list import mac_of, mtu_of
+from hafw.kernel.device_list import index_of, mac_of, mtu_of
 from hafw.kernel.routes import MAIN_TABLE, KernelRoute, read_routes
 from hafw.kernel.rules import RoutingRule, read_rules
 from hafw.status.facts import HostFacts
@@ -74,15 +74,18 @@ class HostReader:
     def words(self, routes: list[KernelRoute], rules: list[RoutingRule]) -> tuple[str, ...]:
         """Return the routes and rules that are compared between gateways, as text.
 
-        The connected routes of the node's own addresses are left out, even if added by hand.
+        The connected routes of the node's own addresses are left out, even if added by hand. So
+        are the routes through `active_only` devices.
         """
         config, node = self._config, self._node
         ports = config.nodes[node].segments.values()
         own = {(str(at.network), (port.device,)) for port in ports for at in port.addresses}
+        following = {index_of(at.on(node)) for at in config.devices.values() if at.active_only}
         texts = [
             format_route(config, node, route)
             for route in routes
             if is_compared(config, route.to)
+            and not (route.ifindex and route.ifindex in following)
             and not (route.on_link and (route.to, route.via) in own)
         ]
         return (

@@ -7,7 +7,12 @@ from ipaddress import IPv4Address, IPv6Address
 import msgspec
 
 from hafw.attraction import attraction_method, gated_device_groups
-from hafw.config.balance import dispatch_tag, segments_without_ipv4_handoff, why_ipv4_stays
+from hafw.config.balance import (
+    dispatch_tag,
+    handoff_segments,
+    segments_without_ipv4_handoff,
+    why_ipv4_stays,
+)
 from hafw.config.model import ClusterConfig
 from sync.handoff.programs import SEGMENTS_MAX
 
@@ -56,7 +61,7 @@ class HandoffSettings:
             if name != node_name
         }
         """The names of the links of each other candidate, by node id."""
-        names = sorted(group.vips)[:SEGMENTS_MAX]
+        names = handoff_segments(config, group)[:SEGMENTS_MAX]
         judged = gated_device_groups(config, node_name)
         outside = segments_without_ipv4_handoff(config, node_name, group)
         self.ipv4_stays = why_ipv4_stays(outside)

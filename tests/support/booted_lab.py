@@ -43,7 +43,7 @@ def added(whole, part):
     """Return `whole` with `part` merged in: dictionaries recursively, lists by appending."""
     if isinstance(whole, dict):
         return whole | {key: added(whole.get(key), value) for key, value in part.items()}
-    return whole + part if isinstance(whole, list) else part
+    return whole + [new for new in part if new not in whole] if isinstance(whole, list) else part
 
 
 def from_the_page(*headings, more=None):
@@ -142,16 +142,54 @@ class Host:
         )
 
 
-class BootedLab:
+class Connections:
+    """TCP connections between hosts of a lab, which `stack` closes."""
+
+    def __init__(self, stack):
+        self._stack, self._streams = stack, {}
+
+    def connect(self, name, caller, called, address, *, source="", dialled=None):
+        """Open a TCP connection for `speak` to use, and return the source address the server
+        sees.
+        """
+        ends = []
+        for host, at in ((caller, dialled or address), (called, address)):
+            with entered(f"hafw-{host}"):
+                end = socket.socket(socket.AF_INET6 if ":" in at else socket.AF_INET)
+            end.settimeout(30)
+            ends.append(self._stack.enter_context(end))
+        near, listener = ends
+        listener.bind((address, 0))
+        listener.listen()
+        near.bind((source, 0))
+        near.connect((dialled or address, listener.getsockname()[1]))
+        far, seen = listener.accept()
+        self._streams[name] = near, self._stack.enter_context(far)
+        return seen[0]
+
+    def speak(self, timeout_s):
+        """Assert that every open connection carries a message in both directions."""
+        for way in (0, 1):
+            for ends in self._streams.values():
+                ends[way].sendall(b"word")
+            for name, ends in self._streams.items():
+                ends[1 - way].settimeout(timeout_s)
+                try:
+                    assert ends[1 - way].recv(4) == b"word", name
+                except OSError as error:
+                    raise AssertionError(f"{name}: {error}") from None
+
+
+class BootedLab(Connections):
     """The booted hosts of a lab. `active` and `backup` are the gateways expected in those
     roles.
     """
 
     def __init__(self, lab, folder, stack):
-        self.lab, self._stack = lab, stack
+        super().__init__(stack)
+        self.lab = lab
         self.hosts = {name: Host(folder, name) for name in (*lab.config.nodes, "client", "server")}
         self.active, self.backup = self.hosts["gw1"], self.hosts["gw2"]
-        self._streams = {}
 
     def install(self, packages, files, typed):
         """Run the script `packages` for all hosts, and configure the nodes.
@@ -201,37 +239,6 @@ class BootedLab:
     def move(self):
         self.active.run(f"hafwctl group move main {self.backup.name} --yes --wait 30")
         self.swap()
-
-    def connect(self, name, caller, called, address, *, source="", dialled=None):
-        """Open a TCP connection for `speak` to use, and return the source address the server
-        sees.
-        """
-        ends = []
-        for host, at in ((caller, dialled or address), (called, address)):
-            with entered(f"hafw-{host}"):
-                end = socket.socket(socket.AF_INET6 if ":" in at else socket.AF_INET)
-            end.settimeout(30)
-            ends.append(self._stack.enter_context(end))
-        near, listener = ends
-        listener.bind((address, 0))
-        listener.listen()
-        near.bind((source, 0))
-        near.connect((dialled or address, listener.getsockname()[1]))
-        far, seen = listener.accept()
-        self._streams[name] = near, self._stack.enter_context(far)
-        return seen[0]
-
-    def speak(self, timeout_s):
-        """Assert that every open connection carries a message in both directions."""
-        for way in (0, 1):
-            for ends in self._streams.values():
-                ends[way].sendall(b"word")
-            for name, ends in self._streams.items():
-                ends[1 - way].settimeout(timeout_s)
-                try:
-                    assert ends[1 - way].recv(4) == b"word", name
-                except OSError as error:
-                    raise AssertionError(f"{name}: {error}") from None
 
 
 @contextmanager

@@ -7,15 +7,19 @@ it.
 from __future__ import annotations
 
 import asyncio
+import time
+from contextlib import closing
+from ipaddress import ip_interface
 
 import structlog
 
+from cluster.gate.deadlines import GateReader
 from cluster.gate.open_mark import mark_open
 from hafw.attraction import gated_device_groups
 from hafw.conditions import Condition, hafwd
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError
-from hafw.kernel.device_list import is_up
+from hafw.kernel.device_list import DeviceState, is_up, read_devices
 from hafw.node.runtime.component import (
     WHEN_WOKEN,
     InterfacesChanged,
@@ -28,6 +32,21 @@ from hafw.paths import NodePaths
 POLL_S = 1.0
 REST_S = 0.05
 """The shortest pause between two checks, however often devices change."""
+SETTLE_S = 10.0
+"""How long an `active_only` device may take to follow the role, for example to get a lease."""
+
+
+def role_fault(name: str, found: DeviceState | None, *, active: bool) -> str:
+    """Return how an `active_only` device contradicts the node's role, or "" if it does not."""
+    if found is None:
+        return f"there is no {name}" if active else ""
+    if not active:
+        return f"{name} is up" if found.up else ""
+    if not found.up:
+        return f"{name} is down"
+    # Ethernet needs an address to resolve its router. Other devices need only a route.
+    addressed = any(not ip_interface(at.text).ip.is_link_local for at in found.addresses)
+    return "" if addressed or not found.mac else f"{name} has no address"
 
 
 class GroupDevices(Reconciler):
@@ -48,9 +67,18 @@ class GroupDevices(Reconciler):
             name: device.on(node_name)
             for name, device in config.devices.items()
             if device.group is not None
+            and not device.active_only
             and node_name in config.groups[device.group].order
             and not device.on(node_name).endswith("*")
         }
+        self._following = {
+            name: (device.on(node_name), config.groups[device.group].index)
+            for name, device in config.devices.items()
+            if device.group is not None and device.active_only
+        }
+        """The interface name and the group index of each `active_only` device."""
+        self._role_faults: dict[tuple[str, bool], tuple[str, float]] = {}
+        """How an `active_only` device is wrong and since when, by its name and the node's role."""
         self._paths, self._log = paths, log
         self.error = ""
         """Why the last check failed; empty if it succeeded."""
@@ -74,6 +102,10 @@ class GroupDevices(Reconciler):
             hafwd.GROUP_DEVICE_UNUSABLE(device=name, reason=reason)
             for name, reason in self._missing.items()
         ]
+        for (name, active), (reason, since) in self._role_faults.items():
+            if time.monotonic() - since >= SETTLE_S:
+                kind = hafwd.ACTIVE_DEVICE_UNUSABLE if active else hafwd.BACKUP_DEVICE_UP
+                found.append(kind(device=name, reason=reason))
         if self._wanted and self.error:
             found.append(hafwd.GROUP_DEVICES_CLOSED(error=self.error))
         return found
@@ -83,6 +115,17 @@ class GroupDevices(Reconciler):
         await self._check()
         return WHEN_WOKEN if self._is_done else NextPass(rest_s=REST_S, poll_s=POLL_S)
 
+    def _find_role_faults(self) -> dict[tuple[str, bool], tuple[str, float]]:
+        """Compare the `active_only` devices with the roles that the gate shows."""
+        devices, faults = {device.name: device for device in read_devices()}, {}
+        with closing(GateReader.open(self._paths)) as gate:
+            for name, (interface, index) in self._following.items():
+                active = bool(gate.left_s(index))
+                if reason := role_fault(interface, devices.get(interface), active=active):
+                    _, since = self._role_faults.get((name, active), ("", time.monotonic()))
+                    faults[name, active] = reason, since
+        return faults
+
     async def _check(self) -> None:
         """Attach the gate to the group's devices, and record which of them are missing or down."""
         if not (self._paths.bpf / "gate").exists():
@@ -90,6 +133,8 @@ class GroupDevices(Reconciler):
         self._checked = True
         try:
             changed = await asyncio.to_thread(mark_open, self._paths, self._wanted)
+            if self._following:
+                self._role_faults = await asyncio.to_thread(self._find_role_faults)
         except (HafwError, OSError) as error:
             if str(error) != self.error:
                 self._log.error("group_devices_failed", error=str(error))

@@ -49,6 +49,7 @@ from cluster.gate.own_packets import (
     why_no_own_gate,
 )
 from cluster.gate.renamed import block_forwarding, blocks_exactly
+from cluster.gate.source_mac import source_mac_repairs
 from hafw.attraction import group_interfaces
 from hafw.attraction.model import GroupInterface
 from hafw.conditions import Condition, hafwd
@@ -69,6 +70,7 @@ from hafw.node.network.interfaces import (
     uses_ipv6,
     with_node,
 )
+from hafw.node.network.proxy_arp import proxy_repairs
 from hafw.node.network.sysctls import interface_sysctls, node_sysctls, virtual_sysctls
 from hafw.paths import NodePaths
 
@@ -162,6 +164,9 @@ def teardown_node(config: ClusterConfig, node_name: str) -> list[str]:
             links.delete(device.name)
         changes = [f"removed {device.name}" for device in own]
         mark_open(paths, {})  # Devices that stay.
+        left = links.devices()
+        for _, remove in (*proxy_repairs([], left), *source_mac_repairs(paths, {}, left)):
+            remove()
         for link in config.nodes[node_name].links.values():
             if paths.bpf.is_dir() and (index := index_of(link.device)):
                 tcx_remove_named(ADMIT_NAME, index, link.device)
@@ -361,12 +366,15 @@ def _defer_gate_writes(
 
 
 def vips_of(config: ClusterConfig, node_name: str) -> Vips:
-    """Map each VIP of the groups that this node is a candidate for to its group's index."""
+    """Map each VIP of the groups that this node is a candidate for to its group's index.
+
+    A packet from a link-local VIP leaves by the group's interface, whose own gate suffices.
+    """
     return {
         vip: group.index
         for group in config.groups.values()
         if node_name in group.order
-        for vips in group.vips.values()
+        for vips in group.routable_vips.values()
         for vip in vips
     }
 

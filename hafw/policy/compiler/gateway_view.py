@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
 
 from hafw.attraction import gated_device_groups, node_methods
 from hafw.config.model import ClusterConfig, GroupConfig, NodeConfig
@@ -29,12 +29,23 @@ class InterfacePeers:
     others: tuple[Ip, ...]
 
 
+def _without(network: Net, host: Ip) -> list[Net]:
+    """Return the fewest networks that cover all addresses of `network` except `host`."""
+    if host not in network:
+        return [network]
+    return [
+        ip_network((type(host)(int(host) ^ 1 << bit), host.max_prefixlen - bit), strict=False)
+        for bit in range(host.max_prefixlen - network.prefixlen)
+    ]
+
+
 class GatewayView:
     """The policy and cluster configuration as seen from one gateway, with lookups for the
     compiler.
 
-    A "place" is a segment or an entry of `devices`. Raises RefusedError if the node is unknown or
-    is not a gateway.
+    A "place" is a segment or an entry of `devices`. Link-local VIPs do not count as VIPs here:
+    nothing is translated to them, and other networks may use the same address. Raises RefusedError
+    if the node is unknown or is not a gateway.
     """
 
     def __init__(self, policy: Policy, cluster: ClusterConfig, node_name: str) -> None:
@@ -58,6 +69,7 @@ class GatewayView:
         ]
         """The interfaces that hafwd creates for this node's groups."""
         self._services: dict[str, Service] = {}
+        self._networks: dict[str, list[Net]] = {}
         self.lists = AddressSets(policy)
         self.names = RuleNumbers(policy, cluster)
         self.required_events = (
@@ -156,14 +168,16 @@ class GatewayView:
 
     def vips(self, group: GroupConfig, segment: str, family: int) -> list[Ip]:
         """Return a group's VIPs of one IP version on a segment."""
-        return [vip for vip in group.vips.get(segment, []) if vip.version == family]
+        return [vip for vip in group.routable_vips.get(segment, []) if vip.version == family]
 
     def vips_on(self, segments: Iterable[str]) -> list[Ip]:
         """Return the VIPs on these segments, including those of groups that this node is not
         in.
         """
         groups = self.cluster.groups.values()
-        return [vip for group in groups for s in segments for vip in group.vips.get(s, [])]
+        return [
+            vip for group in groups for s in segments for vip in group.routable_vips.get(s, [])
+        ]
 
     @cached_property
     def group_of_vip(self) -> dict[Ip, str]:
@@ -171,7 +185,7 @@ class GatewayView:
         return {
             vip: name
             for name, group in self.cluster.groups.items()
-            for vips in group.vips.values()
+            for vips in group.routable_vips.values()
             for vip in vips
         }
 
@@ -188,12 +202,21 @@ class GatewayView:
         return sorted(set(found), key=int)
 
     def networks(self, segment: str) -> list[Net]:
-        """Return the networks of a segment, except link-local ones."""
-        return [
-            address.network
-            for address in self.node.segments[segment].addresses
-            if not address.ip.is_link_local
-        ]
+        """Return the networks of a segment's hosts, except link-local ones.
+
+        A host in `proxy_arp` counts for the segment that it is on, whichever network its address
+        is from.
+        """
+        if segment not in self._networks:
+            own = self.node.segments[segment].addresses
+            found: list[Net] = [at.network for at in own if not at.ip.is_link_local]
+            for host, its_segment in self.cluster.proxied_hosts.items():
+                if its_segment != segment and its_segment in self.node.segments:
+                    found = [part for network in found for part in _without(network, host)]
+                elif its_segment == segment and not any(host in network for network in found):
+                    found.append(ip_network(host))
+            self._networks[segment] = found
+        return self._networks[segment]
 
     def other_gateways(self, family: int) -> list[Ip]:
         """Return the other gateways' own segment addresses of one IP version."""
@@ -226,6 +249,8 @@ class GatewayView:
         """Return the heartbeat peers on each interface: links first, then segments."""
         found = self._link_peers(frozenset({"gateway", "witness"}))
         for segment, port in self.node.segments.items():
+            if segment in self.cluster.quiet_segments:
+                continue
             own = [address.ip for address in port.addresses]
             others_on = [
                 address.ip

@@ -24,6 +24,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from ipaddress import IPv4Address
 from itertools import product
 from typing import Any, TypeVar
 
@@ -60,6 +61,8 @@ from hafw.policy.schema.nat import Dnat, Masquerade, Netmap, Pool, Redirect, Sna
 _SEED = 0x68616677
 """Without a seed each kernel picks a random one. Changing it would move every sticky source."""
 _ICMP = {4: 1, 6: 58}
+LEASED_ADDRESS = Pool(IPv4Address(0), IPv4Address(0))
+"""The placeholder for the IPv4 address that an `active_only` device has at the moment."""
 _Chosen = TypeVar("_Chosen")
 
 
@@ -351,6 +354,8 @@ def _source_pools(site: GatewayView, rule: Masquerade, group: str, segment: str)
                     yield pool
         elif segment not in site.cluster.devices and vips:
             yield Pool(vips[0], vips[0])
+        elif family == 4 and (device := site.cluster.devices.get(segment)) and device.active_only:
+            yield LEASED_ADDRESS
 
 
 def _add_snat_rules(table: TableWriter, site: GatewayView, rule: Masquerade, comment: str) -> None:
@@ -374,9 +379,16 @@ def _add_snat_rules(table: TableWriter, site: GatewayView, rule: Masquerade, com
                     *(match for match in matches if match != of_family),
                     protocols,
                     count(),
-                    {"snat": arguments},
+                    _source_nat(part.address, arguments),
                     comment=comment,
                 )
+
+
+def _source_nat(pool: Pool, arguments: dict[str, Any]) -> Expression:
+    """Return the statement `snat`, or `masquerade` if only the kernel knows the address."""
+    if pool != LEASED_ADDRESS:
+        return {"snat": arguments}
+    return {"masquerade": {"port": arguments["port"]} if "port" in arguments else None}
 
 
 def _snat_variants(

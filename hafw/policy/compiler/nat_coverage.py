@@ -20,7 +20,7 @@ from hafw.config.model import ClusterConfig
 from hafw.errors import Violation
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.hint_checks import hint_errors
-from hafw.policy.compiler.nat import SourcePart, destination_parts, source_parts
+from hafw.policy.compiler.nat import LEASED_ADDRESS, SourcePart, destination_parts, source_parts
 from hafw.policy.schema.conditions import Conditions
 from hafw.policy.schema.model import (
     Dnat,
@@ -90,7 +90,9 @@ def _outside_pools(site: GatewayView) -> Iterator[_OutsidePool]:
     """Yield the outside addresses of a gateway's SNAT, netmap and DNAT rules."""
     for path, rule in site.policy.nat.sources:
         yield from (
-            _OutsidePool(path, p.address, p.group, [p.segment]) for p in source_parts(site, rule)
+            _OutsidePool(path, p.address, p.group, [p.segment])
+            for p in source_parts(site, rule)
+            if p.address != LEASED_ADDRESS
         )
     for path, netmap in site.policy.nat.maps:
         near = [s for s in site.segments if any(map(netmap.inside.overlaps, site.networks(s)))]

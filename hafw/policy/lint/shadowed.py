@@ -171,5 +171,7 @@ def _matched_destinations(rule: Dnat | Redirect, cluster: ClusterConfig) -> Part
         return frozenset(families)
     if rule.destination:
         return frozenset(product(families, rule.destination))
-    vips = [v for g in cluster.groups.values() for on in rule.on for v in g.vips.get(on, [])]
+    vips = [
+        v for g in cluster.groups.values() for on in rule.on for v in g.routable_vips.get(on, [])
+    ]
     return frozenset(vip for vip in rule.vip or vips if vip.version in families)

@@ -67,6 +67,7 @@ class _AddressIndex:
             for address in port.addresses
             if not address.ip.is_link_local
         }
+        self._proxied = cluster.proxied_hosts
         self._lengths = sorted({(net.version, net.prefixlen) for net in self._segments})
         self._firsts = {int(net.network_address) for net in self._segments}
         self._names = {net.network_address: net for net in self._segments}
@@ -83,6 +84,8 @@ class _AddressIndex:
         """Return the segment whose network contains `net`, or None. A broadcast address gives
         None.
         """
+        if proxied := {at for host, at in self._proxied.items() if host in net}:
+            return proxied.pop() if net.num_addresses == 1 else None
         for version, length in self._lengths:
             if version != net.version or length > net.prefixlen:
                 continue

@@ -355,7 +355,7 @@ def vips_on(cluster: ClusterConfig, segments: Sequence[str]) -> dict[Address, st
         vip: name
         for name, group in cluster.groups.items()
         for segment in segments
-        for vip in group.vips.get(segment, [])
+        for vip in group.routable_vips.get(segment, [])
     }
 
 
@@ -380,7 +380,7 @@ def nat_site_problems(policy: _WithNat, cluster: ClusterConfig) -> Iterator[Viol
                 yield from _pool_problems(f"{path}.address.{number}", pool, egress, cluster)
             continue
         for place in egress:
-            if place in cluster.devices:
+            if place in cluster.devices and not cluster.devices[place].active_only:
                 yield (
                     Violation(
                         f"{path}.to",

@@ -147,6 +147,8 @@ MAY_KNOW = {
     "hafw.attraction.virtual_mac": "the implementation",
     "hafw.attraction": "chooses the method",
     "hafw.config.model": "declares and checks the keys",
+    "hafw.config.balance": "keeps flows that need the virtual MAC on the director",
+    "cluster.gate.source_mac": "sends from the virtual MAC",
     "hafw.cli.setup_command": "takes the option --vrid",
     "hafw.cli.setup_questions": "asks for the VRID",
     "hafw.node.network.strict_routers": "asks ARP from the virtual MAC",

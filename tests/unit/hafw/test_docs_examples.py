@@ -73,4 +73,4 @@ def test_each_step_of_adding_a_vlan_leaves_valid_files(tmp_path):
 
 
 def test_there_are_such_examples():
-    assert len(ADDED) == 5
+    assert len(ADDED) == 6

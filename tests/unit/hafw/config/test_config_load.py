@@ -186,9 +186,9 @@ def test_a_wrong_value(tmp_path, old, new, said):
         ),
         (
             '"2001:db8:2::fe"]',
-            '"fe80::1"]',
+            '"fe80::200:5eff:fe00:101"]',
             "groups.main.vips.wan.1: the virtual link-local address is created by hafw "
-            '(got "fe80::1")',
+            '(got "fe80::200:5eff:fe00:101")',
         ),
         (
             "[198.51.100.2/24, ",
@@ -277,8 +277,9 @@ def test_a_missing_key_is_told_at_its_parent(tmp_path):
         (
             "quux",
             "known keys: addresses, balance, handoff_packets, index, on_role, "
-            "optional_segments, order, own_next_hop, preempt_after_s, routes, segment_weights, "
-            "systemd_target, upstream, vips, vrid, weights",
+            "optional_segments, order, own_next_hop, preempt_after_s, proxy_arp, routes, "
+            "segment_weights, send_from_virtual_mac, systemd_target, "
+            "upstream, vips, vrid, weights",
         ),
     ],
 )

@@ -1,0 +1,97 @@
+"""Keep up what `proxy_arp` and `send_from_virtual_mac` need on a gateway's segments. Shell.
+
+This is not left to the set-up worker, because these things are lost in normal operation and must
+be back at once, without a warning. The kernel deletes an interface's proxy entries when it loses
+its carrier, and a bond may change its MAC with its active port.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+import structlog
+
+from cluster.gate.source_mac import source_mac_repairs, wanted_source_macs
+from hafw.conditions import Condition, hafwd
+from hafw.config.model import ClusterConfig
+from hafw.errors import HafwError
+from hafw.kernel.device_list import read_devices
+from hafw.node.network.proxy_arp import proxy_repairs, wanted_proxies
+from hafw.node.runtime.component import (
+    WHEN_WOKEN,
+    DevicesChecked,
+    InterfacesChanged,
+    NextPass,
+    NodeEvent,
+    Reconciler,
+)
+from hafw.paths import NodePaths
+
+POLL_S = 4.0
+REST_S = 0.05
+"""The shortest pause between two passes, however often devices change."""
+
+
+class SegmentOptions(Reconciler):
+    """The component that maintains host routes, proxy entries and the source MAC programs.
+
+    If the configuration has none, one pass removes those of an earlier configuration.
+    """
+
+    gateway_only = True
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        node_name: str,
+        paths: NodePaths,
+        log: structlog.stdlib.BoundLogger,
+    ) -> None:
+        super().__init__()
+        self._proxies = wanted_proxies(config, node_name)
+        self._source_macs = wanted_source_macs(config, node_name)
+        self._paths, self._log = paths, log
+        self._error = ""
+        self._done = False
+
+    def on_event(self, event: NodeEvent) -> None:
+        """Wake the loop if an interface has changed, or the gate may have been set up."""
+        if isinstance(event, InterfacesChanged | DevicesChecked) and not self._done:
+            self.wake()
+
+    def conditions(self) -> list[Condition]:
+        """Return a failure if the kernel has refused something in the last pass."""
+        return [hafwd.DEVICE_SETUP_FAILED(error=self._error)] if self._error else []
+
+    async def reconcile(self) -> NextPass:
+        """Add what is missing, and remove what is no longer configured."""
+        if not (self._paths.bpf / "gate").exists():
+            return NextPass(poll_s=POLL_S)  # The node is not prepared yet.
+        try:
+            error = await asyncio.to_thread(self.repair)
+        except HafwError as unreadable:
+            error = str(unreadable)
+        if error and error != self._error:
+            self._log.error("segment_options_failed", error=error)
+        self._error = error
+        self._done = not (error or self._proxies or self._source_macs)
+        return WHEN_WOKEN if self._done else NextPass(rest_s=REST_S, poll_s=POLL_S)
+
+    def repair(self) -> str:
+        """Carry out all repairs, even if some fail, and return the first error or "".
+
+        Raises KernelError if the kernel's state cannot be read.
+        """
+        devices, repaired, errors = read_devices(), [], []
+        for fault, carry_out in (
+            *proxy_repairs(self._proxies, devices),
+            *source_mac_repairs(self._paths, self._source_macs, devices),
+        ):
+            try:
+                carry_out()
+                repaired.append(fault)
+            except HafwError as error:
+                errors.append(f"{fault}: {error}")
+        if repaired:
+            self._log.info("segment_options_set", faults=repaired[:8], count=len(repaired))
+        return errors[0] if errors else ""
