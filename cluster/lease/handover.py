@@ -436,6 +436,9 @@ class HandOver:
             if not faults:
                 self._tolerated = ()
             return []
+        if view.all_share(index):
+            self._worse_since_ns, self._tolerated = None, faults
+            return []
         comparison, own = view.comparison(index, now_ns), view.params.node_id
         unfit = view.fitness.why_not(index)
         outdone = bool(unfit) if comparison is None else comparison.is_outdone(own)

@@ -87,7 +87,9 @@ class PeerView(msgspec.Struct):
         self.beat_ns = now_ns
         self.groups = {group.group: group for group in beat.groups}
         self.routes = advertised_routes(beat)
-        self.burdens = advertised_burdens(beat)
+        # Most heartbeats have only one entry for node 0, and so no burdens to decode.
+        if self.burdens or (len(beat.echoes) > 1 and not beat.echoes[-2][0]):
+            self.burdens = advertised_burdens(beat)
         return True
 
 
@@ -394,6 +396,19 @@ class NodeView:
                 synced.append(node)
         return Comparison(burdens, synced)
 
+    def all_share(self, group: int) -> bool:
+        """Return True if all candidates have this node's faults, which may last for months.
+
+        Nothing then has to be compared, and this is much cheaper than `comparison`.
+        """
+        own = self.fitness.burdens.get(group)
+        for node in self.fitness.groups[group].order:
+            if node != self.params.node_id:
+                told = self.peers[node].burdens.get(group)
+                if told is None or told[0] != own:
+                    return False
+        return own is not None
+
     def _has_room_for_burdens(self) -> bool:
         """Return True unless the cluster has too many nodes for the echoes to hold all burdens."""
         return len(self.peers) + 1 + len(self.params.groups) <= ECHOES_MAX
@@ -635,9 +650,9 @@ class FlapWatch:
         ]
         deaf = len(silent) == len(view.peers) > 1
         for index, (order, damping) in self._groups.items():
-            own = view.fitness.why_not(index) or view.fitness.upstream(index)
-            if own and self._is_lightest(self._own, index, now_ns):
-                own = ""
+            own = ""
+            if index in view.fitness.burdens and not self._is_lightest(self._own, index, now_ns):
+                own = view.fitness.why_not(index) or view.fitness.upstream(index)
             self._observe(damping, self._own, own, now_ns)
             for node in silent:
                 if node in order and not deaf and running.get(index) != node:
@@ -653,6 +668,8 @@ class FlapWatch:
 
     def _is_lightest(self, node: int, group: int, now_ns: int) -> bool:
         """Return True if no candidate is better off than the node, so its faults are no loss."""
+        if self._view.all_share(group):
+            return True
         comparison = self._view.comparison(group, now_ns)
         return comparison is not None and comparison.is_lightest(node)
 

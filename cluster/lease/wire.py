@@ -146,8 +146,6 @@ def advertised_burdens(beat: Beat) -> dict[int, tuple[Burden, bool]]:
 
     Groups without faults are missing, and an older release reports none.
     """
-    if len(beat.echoes) < 2 or beat.echoes[-2][0]:
-        return {}
     found = {}
     for _, first, second in [echo for echo in beat.echoes if echo[0] == 0][1:]:
         total, hard = _decode_cost(first), _decode_cost(second)
