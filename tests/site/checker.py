@@ -22,13 +22,14 @@ BOUNDS_S = {
     "healthy": 30,
 }
 """The rules, and how long after a step each may be broken."""
-_NO_CARRIER = {"segment_no_carrier", "interface_down"}
+_OPTIONAL = {"optional_segment_fault"}
+_NO_CARRIER = {"segment_no_carrier", "interface_down"} | _OPTIONAL
 _NO_HEARTBEATS = {"link_cut", "node_link_cut"}
 SIGNS = {
     "cut": _NO_CARRIER | _NO_HEARTBEATS,
     "dead": _NO_CARRIER | _NO_HEARTBEATS,
-    "mute": _NO_HEARTBEATS | {"upstream_check_fails"},
-    "remove": {"segment_no_interface", "interface_missing"},
+    "mute": _NO_HEARTBEATS | {"upstream_check_fails"} | _OPTIONAL,
+    "remove": {"segment_no_interface", "interface_missing"} | _OPTIONAL,
     "off": {"peer_unreachable"},
     "isolate": {"peer_unreachable"},
 }
@@ -155,8 +156,8 @@ def check_redundancy(state, seen, statuses):
 
 def _check_cause(state, seen, failed, node, problems):
     """Require that the first problem is a real fault, and that each failed probe is explained."""
-    roots = [row for row in causes(problems) if row["severity"] == "failure"]
-    roots = [row for row in roots if row["code"] not in HEADLINES]
+    roots = [row for row in causes(problems) if row["code"] not in HEADLINES | LINGERING]
+    roots.sort(key=lambda row: row["severity"] != "failure")  # Warnings are shown last.
     if not roots:
         yield Finding("true-cause", f"{min(map(str, failed))} fails, and {node} names no cause")
         return

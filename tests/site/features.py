@@ -253,6 +253,12 @@ def reverse_order(files):
     files.main["order"].reverse()
 
 
+@feature("edit", chance=0.35, unreleased=True)
+def optional_segments(files):
+    files.main["optional_segments"] = [at for at in ("guest", "wan2") if at in files.main["vips"]]
+
+
+key("edit", "groups.main.segment_weights", {"lan": 500, "dmz": 50}, unreleased=True)
 key("edit", "groups.main.addresses", [{"address": "10.0.7.1/32"}])
 key("edit", "groups.main.on_role", [{"run": "true"}])
 key("edit", "devices.mgmt", {"device": "mgmt*"})

@@ -128,6 +128,10 @@ class State:
             or (segment in checked and not self.works(gateway, segment))
         }
 
+    def handicap(self, gateway, group):
+        """Return the dead segments that count against a gateway as the holder of a group."""
+        return self.known_dead(gateway, group) - {*self.groups[group].get("optional_segments", ())}
+
     def linked(self, one, other):
         """Return True if two present nodes share a working link."""
         return one == other or any(self.passes(one, at) and self.passes(other, at) for at in LINKS)
@@ -175,7 +179,7 @@ class State:
 
     def holders(self, group):
         """Return the candidates that may hold a group: no other has only some of their faults."""
-        dead = {gateway: self.known_dead(gateway, group) for gateway in self.candidates}
+        dead = {gateway: self.handicap(gateway, group) for gateway in self.candidates}
         return [one for one in dead if not any(other < dead[one] for other in dead.values())]
 
     def uplinks(self, holder, group):

@@ -69,7 +69,7 @@ def _fittest(state, group):
         for gateway in state.candidates
         if not state.has("drain", gateway)
         and all(
-            state.known_dead(gateway, group) <= state.known_dead(other, group)
+            state.handicap(gateway, group) <= state.handicap(other, group)
             for other in state.candidates
         )
     ]

@@ -73,6 +73,8 @@ def status(*problems, **tables):
         ("two-node: off gw1", ["gw2"]),
         ("three-gateways: off gw1; remove gw3 lan", ["gw2"]),
         ("two-groups: cut gw1 guest", ["gw1", "gw2"]),
+        ("optional-segments: cut gw1 guest", ["gw1", "gw2"]),
+        ("optional-segments: cut gw1 guest; cut gw2 lan", ["gw1"]),
     ],
 )
 def test_who_may_hold_the_group(plan, holders):
