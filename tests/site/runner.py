@@ -26,8 +26,6 @@ from tests.support.paths import ROOT
 from tests.support.waiting import wait_for
 
 BUILD = ROOT / "build" / "site-test"
-BUSY_FACTOR = 3
-"""The bounds count idle CPU time. On a busy machine they stretch by at most this factor."""
 START_S = 10
 """The time that a step gets in addition if it boots a machine."""
 PROGRESS_S = 8
@@ -136,11 +134,7 @@ class Site:
 
     def settle(self, state, permitted, since, extra_s=0):
         """Wait until no rule is broken. Raises BrokenRuleError if one stays broken."""
-        timeouts = {
-            rule: IdleTimeout(bound_s + extra_s, BUSY_FACTOR * (bound_s + extra_s))
-            for rule, bound_s in BOUNDS_S.items()
-            if bound_s
-        }
+        timeouts = {rule: IdleTimeout(s + extra_s) for rule, s in BOUNDS_S.items() if s}
         progress_at = time.monotonic() + PROGRESS_S
         while True:
             seen = self._traffic.observe(since)
