@@ -85,6 +85,8 @@ HOST_PROBE_MARK = 0x4842
 """The skb mark of the probes that hafw-syncd sends with a host's address as their source. They
 must bypass conntrack.
 """
+PROBE_ZONE = 0x4846
+"""The conntrack zone ("HF") of the self-test's probes. No host's packet can match an entry."""
 SYNCD_PORT = 0x48414657
 """The netlink port id ("HAFW") of hafw-syncd. An event with this id does not end a flow."""
 

@@ -24,6 +24,7 @@ ACCOUNTS = {
     "leased": ("hafw-leased", 65521),
     "syncd": ("hafw-syncd", 65522),
     "acctd": ("hafw-acctd", 65523),
+    "probed": ("hafw-probed", 65524),
     "checks": ("hafw-checks", 65525),
 }
 """Each daemon's user, and the id that it takes if that user does not exist. Debian reserves the

@@ -12,6 +12,7 @@ from hafw.conditions import (
     keys,
     leased,
     raftd,
+    self_test,
     services,
     status,
     syncd,
@@ -28,6 +29,7 @@ MODULES = {
     syncd: "hafw-syncd",
     raftd: "hafw-raftd",
     keys: "Keys",
+    self_test: "The self-test",
     services: "Accounting and classifiers",
 }
 """The modules of the catalogue, each with its heading on the reference page."""
@@ -42,6 +44,7 @@ UNFIT = frozenset(codes_of(fitness))
 FROM_LEASED = frozenset(codes_of(fitness, leased, keys))
 FROM_SYNCD = frozenset(codes_of(syncd, keys))
 FROM_RAFTD = frozenset(codes_of(raftd, keys))
+FROM_PROBED = frozenset(codes_of(self_test))
 FROM_SERVICES = frozenset(codes_of(services))
 FROM_PEER = {code for code, kind in KINDS.items() if kind.severity is not NOTE} - {
     *codes_of(comparison)

@@ -91,6 +91,13 @@ POLICY_OUTDATED = _reason(
     "policy_outdated", "it lacks the cluster's policy", "`hafwctl policy show`"
 )
 
+SELF_TEST_FAILED = _reason(
+    "self_test_failed",
+    "its self-test from {segment} to {other} failed while it was ACTIVE",
+    "remove what drops forwarded packets; if it stays unfit, `systemctl restart hafwd`",
+    inline=False,
+)
+
 _DROPS = "chain {chain} drops all new flows"
 RULE_DROPS_FLOWS = _reason(
     "rule_drops_flows", _DROPS, "`nft -a list chain {chain}`, and delete that rule"

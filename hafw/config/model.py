@@ -50,6 +50,7 @@ from hafw.config.roles import (
     ActiveRoute,
     RoleCommand,
 )
+from hafw.config.self_test import SelfTestConfig
 from hafw.errors import ConstraintError, Violation
 from hafw.messages import SEGMENT_WEIGHT
 from hafw.messages import WEIGHT_MAX as FAULT_WEIGHT_MAX
@@ -68,6 +69,7 @@ CONSTRAINTS = (
     "A link or segment is the same network on every node that has it.",
     "Any two nodes share a link.",
     "`sync.segments` names segments of the gateways, each once.",
+    "`self_test.skip` names segments of the gateways, and its two ports have no other use.",
     "A group's candidates are gateways with all of its segments, each listed once.",
     "A group's `weights` name its candidates, and not all are 0.",
     "A gateway has an IPv4 address of its own where its group has an IPv4 VIP.",
@@ -103,6 +105,7 @@ def cluster_problems(cluster: ClusterConfig) -> list[Violation]:
         *_address_problems(cluster),
         *_link_problems(cluster),
         *_sync_segment_problems(cluster),
+        *_self_test_problems(cluster),
         *_group_problems(cluster),
         *_vip_problems(cluster),
         *_proxy_problems(cluster),
@@ -386,6 +389,21 @@ def _sync_segment_problems(cluster: ClusterConfig) -> Iterator[Violation]:
             )
         elif name in named[:place]:
             yield Violation(f"sync.segments.{place}", f"{name} is listed twice")
+
+
+def _self_test_problems(cluster: ClusterConfig) -> Iterator[Violation]:
+    """Yield errors for unknown segments in `self_test.skip`, and for ports that are in use."""
+    config = cluster.self_test
+    known = sorted({name for node in cluster.nodes.values() for name in node.segments})
+    for place, name in enumerate(config.skip):
+        if name not in known:
+            message = f"no segment is named {name}; there are {', '.join(known)}"
+            yield Violation(f"self_test.skip.{place}", message)
+    taken = {cluster.lease.port: "lease", cluster.sync.port: "sync", cluster.raft.port: "raft"}
+    for key, port in (("port", config.port), ("probe_port", config.probe_port)):
+        if config.enabled and port in taken:
+            yield Violation(f"self_test.{key}", f"{port} is already {taken[port]}.port")
+        taken.setdefault(port, "self_test")
 
 
 def _group_problems(cluster: ClusterConfig) -> Iterator[Violation]:
@@ -1250,6 +1268,11 @@ class ClusterConfig(Model):
     )
     accounting: AccountingConfig | None = Field(
         None, description="Records of flows and logged packets.", exclude_if=operator.not_
+    )
+    self_test: SelfTestConfig = Field(
+        SelfTestConfig(),
+        description="Probes through each gateway's data path.",
+        exclude_if=SelfTestConfig().__eq__,
     )
     quorum: Literal["majority", "two-node"] = Field(
         "majority",

@@ -92,6 +92,11 @@ conntrack
 own
   accounting_missed_total missed: Accounting records dropped, and gaps of unknown size.
   replicas_refused_total replicas_refused: Replicas that the kernel refused.
+self_test result
+  self_test_rounds_total count: Rounds of the self-test: `passed`, `lost` or `inconclusive`.
+own
+  self_test_failing_paths paths_failing: Paths through this node that have a self-test alarm.
+  self_test_resignations_total resignations: Times that the self-test made this node unfit.
 segments segment
   segment_received_packets_total received_packets: Packets received on the segment's interface.
   segment_received_bytes_total received_bytes: Bytes received on the segment's interface.
@@ -142,6 +147,7 @@ def metric_tables(tables: StatusTables) -> MetricTables:
     refused = {row["daemon"]: 0 for row in tables["daemons"][1:] if row["state"] == "up"}
     if "syncd" in refused:
         own["replicas_refused"] = 0
+    self_test: dict[str, int] = {}
     for row in tables["counters"]:
         daemon, name = row["daemon"], row["counter"]
         if name in _REFUSALS.get(daemon, ()) or (daemon, name[:8]) == ("syncd", "refused_"):
@@ -150,9 +156,14 @@ def metric_tables(tables: StatusTables) -> MetricTables:
             own[name] = row["value"]
         elif name.startswith("accounting_") and name.endswith(("_left_out", "_gaps")):
             own["missed"] = own.get("missed", 0) + row["value"]
+        elif name.startswith("self_test_"):
+            self_test[name.removeprefix("self_test_")] = row["value"]
     reasons = {without_numbers(reason.text) for reason in unfit_of_report(report)}
     return cast(MetricTables, tables) | {
-        "own": [own],
+        "own": [self_test | own],
+        "self_test": [
+            {"result": at, "count": self_test.get(at)} for at in ("passed", "lost", "inconclusive")
+        ],
         "problems": [
             {"severity": at.value, "count": severities.count(at)} for at in (FAILURE, WARNING)
         ],

@@ -76,6 +76,7 @@ from hafw.node.runtime.component import (
     SysctlsChanged,
 )
 from hafw.node.runtime.repair_log import RepairLog
+from hafw.node.self_test import SelfTestDaemon
 from hafw.paths import NodePaths
 from hafw.status.weights import WeightTracker
 
@@ -152,6 +153,7 @@ class Node:
         add(LeaseLoopScheduling(cpus.lease, repairs, log))
         add(RoleDaemon(config, paths, children, arguments))
         add(AccountingDaemon(config, paths, children, arguments))
+        add(SelfTestDaemon(config, paths, children, faults, arguments))
         add(ClassifierDaemon(paths, children, policy.classifiers, log))
         drills = add(DrillScheduler(config, paths, cpus.hafwd, arguments, log))
         reporter = add(ReportExchange(config, config_file, name, daemons.raft))

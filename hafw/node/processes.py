@@ -34,6 +34,7 @@ _OOM_SCORES = {
     "classd": (-600, 200),
     "roled": (-800, 100),
     "acctd": (0, 500),
+    "probed": (0, 500),
 }
 """The oom_score_adj of each child, and a fallback in the same order for a hafwd that may not lower
 scores. Without syncd a node still holds its groups, and nothing waits for raftd.

@@ -95,7 +95,10 @@ class Filter:
         return [family for version, family in _FAMILIES.items() if named <= {version}]
 
     def matches(self, entry: FlowEntry) -> bool:
-        """Return True if the entry meets all criteria. hafw's sentinel entries never match."""
+        """Return True if the entry meets all criteria.
+
+        hafw's sentinel entries never match, and the self-test's only if their zone is asked for.
+        """
         orig, reply = entry.key.orig, entry.reply
         for at, first, last in self._spans:
             if not first <= (orig.src, orig.dst, reply.src, reply.dst)[at] <= last:
@@ -118,6 +121,7 @@ class Filter:
             and not ("UNREPLIED" in (self.status or ()) and entry.status & flow.IPS_SEEN_REPLY)
             and (not self.any_nat or entry.status & _NAT)
             and self.zone in (None, entry.key.zone)
+            and (self.zone is not None or entry.key.zone != flow.PROBE_ZONE)
             and (self.group is None or self.group == flow.mark_group(entry.mark))
             and (entry.mark & flow.MARK_MASK or entry.key not in flow.SENTINELS.values())
             and self.spared.isdisjoint((orig.src, reply.src))

@@ -47,6 +47,7 @@ from hafw.policy.compiler.gate_marks import (
     add_tunnel_source_rules,
 )
 from hafw.policy.compiler.gateway_view import GatewayView, Ip, Net
+from hafw.policy.compiler.self_test import add_probe_raw_rules
 
 COUNTERS = {"spoofed": "packets whose source belongs to another segment"}
 
@@ -69,6 +70,7 @@ def add_raw_chains(table: TableWriter, site: GatewayView) -> None:
     for family, of in ((4, "ipv4_addr"), (6, "ipv6_addr")):
         table.set(f"own{family}", ["ifname", of], _own_address_elements(site, family))
     add_gate_mark_rules(table, site)
+    add_probe_raw_rules(table, site)
     add_tunnel_source_rules(table, site)
     networks: dict[Net, str] = {}
     for segment in site.segments:

@@ -26,6 +26,7 @@ from hafw.policy.compiler.names import FORMER_TABLES, MARKER, POLICY_TABLE
 from hafw.policy.compiler.names import TABLES as TABLES  # Of the first release.
 from hafw.policy.compiler.nat import add_nat_rules
 from hafw.policy.compiler.nat_coverage import cluster_conflicts
+from hafw.policy.compiler.self_test import add_probe_nat_rules
 from hafw.policy.compiler.state_table import state_table
 from hafw.policy.compiler.vip_rules import add_vip_rules
 from hafw.policy.schema.model import Policy
@@ -46,6 +47,7 @@ def compile_policy(
     table = TableWriter(POLICY_TABLE)
     add_raw_chains(table, site)
     add_filter_rules(table, site, merged=merged)
+    add_probe_nat_rules(table, site)
     add_nat_rules(table, site)
     add_mark_rules(table, site)
     add_vip_rules(table, site)

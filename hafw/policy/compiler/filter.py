@@ -54,6 +54,7 @@ from hafw.policy.compiler.handoff_hints import add_hint_chains
 from hafw.policy.compiler.helpers import accept_established, add_helper_rules
 from hafw.policy.compiler.nat import accept_translated
 from hafw.policy.compiler.rule import add_synproxy_ack_rules, log_statements
+from hafw.policy.compiler.self_test import accept_probes
 from hafw.policy.compiler.sync_classes import add_sync_class_chains
 from hafw.policy.compiler.untracked import add_notrack_rules
 from hafw.policy.compiler.verdict_maps import write_rules
@@ -165,6 +166,7 @@ def _add_builtin_rules(table: TableWriter, site: GatewayView) -> None:
     """
     _drop_refusals_from_vips(table)
     accept_established(table, site, "forward")
+    accept_probes(table, site)
     add_notrack_rules(table, site)
     add_synproxy_ack_rules(table, site)
     add_unknown_flow_rules(table, site)

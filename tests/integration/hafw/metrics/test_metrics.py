@@ -229,6 +229,9 @@ def test_prometheus_has_every_name_and_panel_and_sees_a_fault(lab, tmp_path):
             "hafw_unfit",
             "hafw_conditions",
             "hafw_accounting_missed_total",
+            "hafw_self_test_rounds_total",
+            "hafw_self_test_failing_paths",
+            "hafw_self_test_resignations_total",
         }:
             has(name)
         active = Running(lab).active()

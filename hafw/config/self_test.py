@@ -1,0 +1,24 @@
+"""The schema of the section ``self_test`` in cluster.yaml."""
+
+from __future__ import annotations
+
+from hafw.config.fields import Model, Port, SegmentName
+from hafw.config.pydantic_shim import Field
+
+
+class SelfTestConfig(Model):
+    """The data-path self-test. About once a second, another gateway sends probes through each
+    gateway, the way a host's packets go.
+    """
+
+    enabled: bool = Field(False, description="Run the self-test.")
+    skip: tuple[SegmentName, ...] = Field(
+        (), max_length=256, description="The segments that carry no probes."
+    )
+    failover: bool = Field(
+        True,
+        description="Hand a group over if its ACTIVE node drops probes that a BACKUP forwards. "
+        "With `false`, a failure only raises an alarm.",
+    )
+    port: Port = Field(7415, description="The UDP port on which gateways arrange probes on links.")
+    probe_port: Port = Field(7416, description="The UDP port to which probes go on segments.")

@@ -1,0 +1,180 @@
+"""The rules of table hafw_policy that let the probes of the self-test through (ADR 0033). Pure.
+
+A probe is forwarded whatever the policy says, so it must not be possible to forge one. Each probe
+carries a random ticket, which the local hafw-probed has put into the set `self_test_tickets`. The
+first packet with that ticket removes it. Other packets that look like probes are dropped before
+conntrack.
+
+================== ===========================================================================
+self_test_raw      Admits messages from peers and probes for this node, both untracked.
+self_test_ticket   Checks the ticket of a probe to be forwarded, and assigns `PROBE_ZONE`.
+self_test_forward  Accepts it, and keeps its entry from being replicated or accounted.
+self_test_nat      Gives it the source address that the hosts of its segment would get.
+================== ===========================================================================
+
+Without `self_test` in cluster.yaml, these functions add nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from hafw.flow import GROUP_MASK, HANDOVER_MARK, PROBE_ZONE
+from hafw.policy.compiler.expressions import (
+    ACCEPT,
+    DROP,
+    RETURN,
+    Expression,
+    TableWriter,
+    address_in,
+    arrives_at,
+    count,
+    ct,
+    ct_mark_is,
+    ct_state,
+    event_set,
+    family_is,
+    goto,
+    iifname,
+    in_set,
+    jump,
+    mark_set,
+    meta,
+    meta_set,
+    oifname,
+    one_of,
+    payload,
+    payload_set,
+    peer,
+    set_add,
+)
+from hafw.policy.compiler.gateway_view import GatewayView, Ip
+from hafw.policy.compiler.nat import source_parts
+from hafw.selftest.contract import TICKET_S
+from hafw.selftest.paths import probe_address, probe_paths
+
+COUNTERS = {"self_test_forged": "packets that look like probes of the self-test and lack a ticket"}
+TICKETS = "self_test_tickets"
+TICKETS_MAX = 4096
+_RAW, _TICKET, _FORWARD, _NAT = (f"self_test_{at}" for at in ("raw", "ticket", "forward", "nat"))
+_PROTOCOLS = {4: "ip", 6: "ip6"}
+_NOTRACK: Expression = {"notrack": None}
+_IS_PROBE = ct("zone", PROBE_ZONE)
+_MARK: Expression = {"meta": {"key": "mark"}}
+_LOAD_TICKET: Expression = {
+    "mangle": {"key": _MARK, "value": {"payload": {"base": "th", "offset": 64, "len": 32}}}
+}
+"""nft 1.0.6 has no set type for raw payload, so the ticket goes through the packet mark."""
+
+
+def add_probe_raw_rules(table: TableWriter, site: GatewayView) -> None:
+    """Add the rules that run before conntrack. Call it before adding the anti-spoofing rules."""
+    config = site.cluster.self_test
+    if not config.enabled:
+        return
+    for name in COUNTERS:
+        table.counter(name)
+    table.set(TICKETS, "mark", [], flags=["timeout"], size=TICKETS_MAX)
+    table.chain(_RAW)
+    table.chain(_TICKET)
+    ports = one_of(sorted((config.port, config.probe_port)))
+    table.rule("raw_prerouting", payload("udp", "dport", ports), jump(_RAW))
+    for matches, new_source in _incoming_matches(site):
+        table.rule(_RAW, *matches, _NOTRACK, new_source, ACCEPT)
+    probe = payload("udp", "dport", config.probe_port)
+    for source, destination in _between_gateways():
+        table.rule(_RAW, probe, source, destination, goto(_TICKET))
+        table.rule("raw_output", probe, destination, _NOTRACK)
+
+    table.rule(_TICKET, meta("mark", HANDOVER_MARK), DROP)
+    spend = {"set": {"op": "delete", "elem": _MARK, "set": f"@{TICKETS}"}}
+    zone = {"mangle": {"key": {"ct": {"key": "zone"}}, "value": PROBE_ZONE}}
+    valid = [_LOAD_TICKET, in_set(_MARK, TICKETS)]
+    table.rule(_TICKET, *valid, spend, meta_set("mark", 0), zone, RETURN)
+    table.rule(_TICKET, count("self_test_forged"), DROP)
+
+    own = [payload("udp", "sport", config.port), payload("udp", "dport", config.port)]
+    admit = set_add(_MARK, TICKETS, timeout_s=TICKET_S)
+    table.rule("raw_output", *own, oifname("lo"), _LOAD_TICKET, admit, DROP)
+    table.rule("raw_output", *own, peer(4, "out", "links"), _NOTRACK)
+
+
+def _between_gateways() -> list[list[Expression]]:
+    """Return, for each family, the conditions that source and destination are other gateways."""
+    return [
+        [payload(protocol, field, f"@gateways{family}") for field in ("saddr", "daddr")]
+        for family, protocol in _PROTOCOLS.items()
+    ]
+
+
+def _incoming_matches(site: GatewayView) -> Iterator[tuple[list[Expression], Expression | None]]:
+    """Yield the conditions for each kind of packet to hafw-probed, and its new source if any.
+
+    A probe returns with this node's own address or a VIP as its source, and IPv4 would drop it as
+    a martian (fib_validate_source). It therefore gets another gateway's address.
+    """
+    config = site.cluster.self_test
+    to_link = address_in("daddr", [link.address.ip for link in site.node.links.values()], 4)
+    assert to_link is not None, "a node has at least one link"
+    yield [payload("udp", "dport", config.port), peer(4, "in", "links"), to_link], None
+    devices = sorted(site.device(at) for at in site.segments if at not in config.skip)
+    for family, protocol in _PROTOCOLS.items():
+        if devices and (others := site.other_gateways(family)):
+            matches = [
+                payload("udp", "dport", config.probe_port),
+                iifname(one_of(devices)),
+                arrives_at(family, f"own{family}"),
+                payload(protocol, "ttl" if family == 4 else "hoplimit", 254, ">="),
+            ]
+            yield matches, payload_set("ip", "saddr", str(others[0])) if family == 4 else None
+
+
+def accept_probes(table: TableWriter, site: GatewayView) -> None:
+    """Add the filter rules. Call it before adding the rules that drop misdirected packets."""
+    if not site.cluster.self_test.enabled:
+        return
+    for matches, _ in _incoming_matches(site):
+        table.rule("input", *matches, ACCEPT)
+    table.chain(_FORWARD)
+    probe = payload("udp", "dport", site.cluster.self_test.probe_port)
+    for ends in _between_gateways():  # Only packets with a ticket get this far.
+        table.rule("forward", probe, *ends, goto(_FORWARD))
+    # A host's flow fails without its group or its entry, as with br_netfilter. So must a probe.
+    table.rule(_FORWARD, iifname("@unforwarded", "!="), ct_mark_is(GROUP_MASK, 0), DROP)
+    table.rule(_FORWARD, ct_state("new"), event_set(), mark_set(0, 0), ACCEPT)
+    table.rule(_FORWARD, DROP)
+
+
+def add_probe_nat_rules(table: TableWriter, site: GatewayView) -> None:
+    """Add the NAT rules. Call it before adding any other.
+
+    A probe through a BACKUP gets the node's own address, because a VIP must not appear there.
+    """
+    if not site.cluster.self_test.enabled:
+        return
+    sources = _translated_sources(site)
+    table.chain(_NAT)
+    table.rule("nat_prerouting", _IS_PROBE, ACCEPT)
+    table.rule("nat_postrouting", _IS_PROBE, goto(_NAT))
+    rules: dict[tuple[str, str, int], Ip | None] = {}
+    for group, _, ingress, egress, family in probe_paths(site.cluster, site.name):
+        way_in, way_out = site.ingress[group][ingress], site.device(egress)
+        if way_in.own_interface not in site.marked_devices:
+            own = probe_address(site.cluster, site.name, egress, family)
+            rules[way_in.own_interface, way_out, family] = own
+        rules[way_in.interface, way_out, family] = sources.get((group, ingress, egress, family))
+    for (incoming, outgoing, family), address in rules.items():
+        if address is not None:
+            snat = {"snat": {"family": _PROTOCOLS[family], "addr": str(address)}}
+            table.rule(_NAT, iifname(incoming), oifname(outgoing), family_is(family), snat)
+
+
+def _translated_sources(site: GatewayView) -> dict[tuple[str, str, str, int], Ip]:
+    """Return the policy's first new source address by group, way in, way out and family."""
+    found: dict[tuple[str, str, str, int], Ip] = {}
+    for _, rule in site.policy.nat.sources:
+        for part in source_parts(site, rule):
+            for ingress in site.zone_segments(part.zone):
+                way = part.group, ingress, part.segment, part.family
+                found.setdefault(way, part.address.first)
+    return found

@@ -1,0 +1,1 @@
+"""The daemon hafw-probed, which tests the data path with probes from other gateways."""

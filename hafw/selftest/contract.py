@@ -1,0 +1,33 @@
+"""The definitions that hafw-probed shares with hafwd and the policy compiler."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import msgspec
+
+from hafw.conditions import Condition
+from hafw.paths import NodePaths
+
+DAEMON, REPORT_FILE = "probed", "probed.report"
+TICKET_S = 5
+"""How long the ruleset keeps a ticket that no probe has used."""
+
+
+class ProbedReport(msgspec.Struct):
+    """The status that hafw-probed writes for hafwd every second. `at` is monotonic time."""
+
+    pid: int = 0
+    config: int = 0
+    at: float = 0.0
+    counters: dict[str, int] = {}
+    conditions: list[Condition] = []
+    unfit: dict[str, Condition] = {}
+    """The reason for each group that the node has resigned from, by the group's name."""
+
+
+def read_report(paths: NodePaths) -> ProbedReport:
+    """Return hafw-probed's last status report, or an empty one if it cannot be read."""
+    with suppress(OSError, msgspec.MsgspecError):
+        return msgspec.json.decode((paths.run / REPORT_FILE).read_bytes(), type=ProbedReport)
+    return ProbedReport()

@@ -1,0 +1,537 @@
+"""The rounds of the self-test, as the tested gateway and as its peer. Pure.
+
+Each gateway tests itself, and a peer lends it a place on the wire (ADR 0033)::
+
+    tested node                                peer
+    admits the ticket in its ruleset
+                     ── Invite (link) ──►      sends the probe to the node's MAC on `ingress`
+                     ◄── Sent (link) ───
+    forwards the probe to `egress` ─────►
+    waits `TRANSIT_S`
+                     ── Query (link) ───►      empties its sockets
+                     ◄── Outcome (link) ─
+
+A probe counts as lost only if the peer says so, so a slow or missing daemon raises no alarm. A
+lost probe makes its path suspected. The following rounds on that path are diagnoses: they add the
+packets of `hafw.selftest.wire.Diagnosis`, and the node taps its own interfaces.
+`hafw.selftest.verdict` draws the conclusions.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from itertools import groupby
+from typing import NamedTuple, assert_never
+
+from hafw.conditions import Condition, self_test
+from hafw.config.model import ClusterConfig
+from hafw.selftest.paths import FAMILIES, Ip, ProbePath, entrances, probe_address, probe_paths
+from hafw.selftest.verdict import (
+    RESIGN_ROUNDS,
+    Evidence,
+    PathRecord,
+    Resignation,
+    alarm_conditions,
+    locate,
+    recovery_s,
+)
+from hafw.selftest.wire import (
+    PACKET_BYTES_MAX,
+    SMALL_BYTES,
+    Diagnosis,
+    Invite,
+    Outcome,
+    ProbeMessage,
+    Query,
+    Sent,
+    probe_packet,
+)
+
+INTERVAL_S = 1.0
+"""The time between two steps of a group's rotation, and between rounds on a failed path."""
+TRANSIT_S = 0.2
+"""The time that a probe gets to return, counted from the peer's confirmation."""
+ROUND_S_MAX = 2.0
+"""The age at which a round is abandoned. The ruleset keeps a ticket for longer."""
+FRESH_S = 3.0
+"""The age up to which a passed probe shows that this node could take a group."""
+STALE_S = 10.0
+"""The time without a complete round after which a failure is no longer reported."""
+ROUNDS_MAX, SERVED_MAX = 24, 64
+"""The most rounds at a time as the tested node and as a peer. Their tickets fill one filter."""
+COUNTERS = ("passed", "lost", "inconclusive", "resignations")
+
+
+class Port(NamedTuple):
+    """A segment's interface that has a carrier."""
+
+    mac: str
+    mtu: int
+
+
+# ---- events ------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class HostRead:
+    """The working interfaces by segment, and whether the conntrack table is nearly full."""
+
+    ports: Mapping[str, Port]
+    conntrack_full: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class TermsRead:
+    """The gate's term of each group that is ACTIVE here."""
+
+    terms: Mapping[str, int]
+
+
+@dataclass(frozen=True, slots=True)
+class MessageReceived:
+    """An authenticated message. Submit it after the packets that were queued before it."""
+
+    peer: str
+    message: ProbeMessage
+
+
+@dataclass(frozen=True, slots=True)
+class TicketReceived:
+    """A datagram with this ticket has been delivered to this node."""
+
+    ticket: int
+
+
+@dataclass(frozen=True, slots=True)
+class PacketTapped:
+    """An IP packet with this ticket has come in on an interface, or has left by it."""
+
+    ticket: int
+    interface: str
+    outgoing: bool
+    packet: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class EffectFailed:
+    """This node could not do its part of the round with this ticket, or of any round if 0."""
+
+    ticket: int = 0
+
+
+Event = HostRead | TermsRead | MessageReceived | TicketReceived | PacketTapped | EffectFailed
+
+
+# ---- effects -----------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class AdmitTickets:
+    """Make the ruleset forward one probe for each ticket. The first one names the round."""
+
+    tickets: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class SendMessage:
+    """Send a message to a peer over all links."""
+
+    peer: str
+    message: ProbeMessage
+
+
+@dataclass(frozen=True, slots=True)
+class SendProbe:
+    """Send an IP packet to a MAC address, past this node's routes, for the round `ticket`."""
+
+    ticket: int
+    interface: str
+    mac: str
+    packet: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class SendDatagram:
+    """Send a ticket to a neighbour through the IP stack. An error counts as a loss."""
+
+    ticket: int
+    interface: str
+    source: Ip
+    destination: Ip
+
+
+Effect = AdmitTickets | SendMessage | SendProbe | SendDatagram
+
+
+@dataclass(slots=True)
+class _Round:
+    """A round in which this node is tested."""
+
+    path: ProbePath
+    invite: Invite
+    entrance: str
+    expires_at: float
+    size: int = 0
+    """The size of the full probe; 0 until the peer has confirmed it."""
+    query_at: float | None = None
+    asked: bool = False
+    came_in: set[int] = field(default_factory=set)
+    left: set[int] = field(default_factory=set)
+    altered: bool = False
+    inward_arrived: bool = False
+
+
+@dataclass(slots=True)
+class _Served:
+    """A round in which this node is the peer. `mirror` is the same path through this node."""
+
+    mirror: ProbePath
+    expected: frozenset[int]
+    expires_at: float
+    seen: set[int] = field(default_factory=set)
+
+
+class SelfTest:
+    """One gateway's self-test. `draw_ticket` returns a random 32-bit number other than 0."""
+
+    def __init__(self, cluster: ClusterConfig, node: str, draw_ticket: Callable[[], int]) -> None:
+        self._cluster, self._node, self._draw_ticket = cluster, node, draw_ticket
+        self._entrances = entrances(cluster, node)
+        self._addresses = {
+            (name, segment, family): address
+            for name, config in cluster.nodes.items()
+            for segment in config.segments
+            for family in FAMILIES
+            if (address := probe_address(cluster, name, segment, family))
+        }
+        self._records = {path: PathRecord() for path in probe_paths(cluster, node)}
+        self._rotations: dict[str, deque[list[ProbePath]]] = {}
+        """Each group's steps. A step has the paths that differ only in family and way out."""
+        for (group, *_), step in groupby(self._records, key=lambda path: path[:3]):
+            self._rotations.setdefault(group, deque()).append(list(step))
+        self._host, self._terms = HostRead({}), dict[str, int]()
+        self._due: dict[ProbePath, float] = {}
+        self._rounds: dict[int, _Round] = {}
+        self._served: dict[int, _Served] = {}
+        self._rotate_at = 0.0
+        self._answered_at: float | None = None
+        self._resignations: dict[str, Resignation] = {}
+        self._times_resigned = Counter[str]()
+        self._resigned_peers: set[tuple[str, str]] = set()
+        """The group and peer of each resignation that a peer's latest answer has reported."""
+        self.counters = Counter(dict.fromkeys(COUNTERS, 0))
+
+    def handle(self, event: Event, *, now: float) -> list[Effect]:
+        """Apply one event and return the effects, in the order they must be carried out."""
+        self._expire(now)
+        match event:
+            case HostRead():
+                self._host = event
+            case TermsRead(terms):
+                self._on_terms(terms)
+            case MessageReceived(peer, message):
+                return self._on_message(peer, message, now)
+            case TicketReceived(ticket):
+                self._on_ticket(ticket)
+            case PacketTapped():
+                self._on_tapped(event)
+            case EffectFailed(ticket):
+                self._served.pop(ticket, None)
+                for known in [at for at in self._rounds if ticket in (0, at)]:
+                    self._abandon(known)
+            case _:
+                assert_never(event)
+        return []
+
+    def deadline(self) -> float:
+        """Return when `tick` must be called next."""
+        times = [at.query_at or at.expires_at for at in self._rounds.values()]
+        if len(self._rounds) < ROUNDS_MAX:
+            times += self._due.values()
+        return min([self._rotate_at, *times])
+
+    def tick(self, *, now: float) -> list[Effect]:
+        """Ask for the outcomes that are due, and begin the next rounds."""
+        self._expire(now)
+        effects: list[Effect] = []
+        for ticket, one in self._rounds.items():
+            if one.query_at is not None and now >= one.query_at:
+                one.query_at, one.asked = None, True
+                effects.append(SendMessage(one.path.peer, Query(ticket)))
+        if now >= self._rotate_at:
+            self._rotate_at = now + INTERVAL_S
+            self._rotate(now)
+        for path, due_at in sorted(self._due.items(), key=lambda item: item[1]):
+            if due_at <= now and len(self._rounds) < ROUNDS_MAX:
+                del self._due[path]
+                effects += self._begin(path, now)
+        return effects
+
+    # ---- what the shell reads ------------------------------------------------------------------
+
+    def expected_tickets(self) -> frozenset[int]:
+        """Return the tickets that may be delivered to this node now."""
+        inward = (diagnosis.inward for _, diagnosis in self._diagnoses())
+        return frozenset(inward).union(*(one.expected for one in self._served.values()))
+
+    def tapped_tickets(self) -> frozenset[int]:
+        """Return the tickets that the tap must report. Without any, no tap is needed."""
+        return frozenset(
+            ticket for one, more in self._diagnoses() for ticket in (one.invite.ticket, more.small)
+        )
+
+    def conditions(self, *, now: float) -> list[Condition]:
+        """Return the failures, and a note on how many paths pass."""
+        if self._answered_at is None or now - self._answered_at > STALE_S:
+            return [self_test.IDLE()]
+        alarms = alarm_conditions(
+            (path, record.alarm, path.group in self._terms)
+            for path, record in self._records.items()
+            if record.alarm is not None
+        )
+        tested = [at for path, at in self._records.items() if self._entrance_key(path)]
+        passing = sum(at.passes for at in tested)
+        return [*alarms, self_test.PASSES(count=passing, limit=len(tested))]
+
+    def failing_paths(self) -> int:
+        """Return the number of paths with an alarm."""
+        return sum(record.alarm is not None for record in self._records.values())
+
+    def unfit(self) -> dict[str, Condition]:
+        """Return the reason for each group that this node has resigned from."""
+        return {group: one.reason for group, one in self._resignations.items()}
+
+    # ---- as the tested node --------------------------------------------------------------------
+
+    def _diagnoses(self) -> list[tuple[_Round, Diagnosis]]:
+        """Return the running rounds that are diagnoses."""
+        return [(at, at.invite.diagnosis) for at in self._rounds.values() if at.invite.diagnosis]
+
+    def _entrance_key(self, path: ProbePath) -> tuple[str, str, bool] | None:
+        """Return the key of the path's entrance in the node's present role, if it has one."""
+        key = path.group, path.ingress, path.group in self._terms
+        return key if key in self._entrances else None
+
+    def _on_terms(self, terms: Mapping[str, int]) -> None:
+        """Forget all results of the groups whose role or term has changed."""
+        changed = {at for at in self._rotations if terms.get(at) != self._terms.get(at)}
+        self._terms = dict(terms)
+        if changed:
+            for ticket in [at for at, one in self._rounds.items() if one.path.group in changed]:
+                self._abandon(ticket)
+            self._records |= {at: PathRecord() for at in self._records if at.group in changed}
+
+    def _expire(self, now: float) -> None:
+        """Drop the rounds that have taken too long."""
+        for ticket in [at for at, one in self._rounds.items() if now >= one.expires_at]:
+            self._abandon(ticket)
+        self._served = {at: one for at, one in self._served.items() if now < one.expires_at}
+
+    def _abandon(self, ticket: int) -> None:
+        """End a round without a result."""
+        del self._rounds[ticket]
+        self.counters["inconclusive"] += 1
+
+    def _rotate(self, now: float) -> None:
+        """Schedule each group's next step and every path in doubt, and drop stale failures."""
+        for steps in self._rotations.values():
+            for path in steps[0]:
+                self._due.setdefault(path, now)
+            steps.rotate(-1)
+        for path, record in self._records.items():
+            resignation = self._resignations.get(path.group)
+            if record.judged_at is not None and record.suspected:
+                if now - record.judged_at > STALE_S:
+                    self._records[path] = PathRecord()
+                self._due.setdefault(path, now)
+            elif resignation and resignation.concerns(path):
+                self._due.setdefault(path, now)
+
+    def _begin(self, path: ProbePath, now: float) -> list[Effect]:
+        """Invite the path's peer to send probes, unless the path cannot be tested now."""
+        key, ports = self._entrance_key(path), self._host.ports
+        running = any(one.path == path for one in self._rounds.values())
+        if key is None or running or path.ingress not in ports or path.egress not in ports:
+            return []
+        ticket, *more = (self._draw_ticket() for _ in range(4))
+        diagnosis = Diagnosis(*more) if self._records[path].suspected else None
+        interface, mac = self._entrances[key]
+        mac = mac or ports[path.ingress].mac
+        invite = Invite(
+            ticket, path.group, path.ingress, path.egress, 4 if path.family == 4 else 6, mac,
+            diagnosis,
+        )  # fmt: skip
+        self._rounds[ticket] = _Round(path, invite, interface, now + ROUND_S_MAX)
+        admitted = (ticket, diagnosis.small) if diagnosis else (ticket,)
+        return [AdmitTickets(admitted), SendMessage(path.peer, invite)]
+
+    def _on_message(self, peer: str, message: ProbeMessage, now: float) -> list[Effect]:
+        """Handle a peer's message. Each arrives once per link, and only the first copy counts."""
+        one = self._rounds.get(message.ticket)
+        match message:
+            case Invite():
+                return self._serve(peer, message, now)
+            case Query():
+                return self._answer(peer, message.ticket, now)
+            case Sent(size=size):
+                if one and one.path.peer == peer and not one.size:
+                    one.size, one.query_at = size, now + TRANSIT_S
+                    if more := one.invite.diagnosis:
+                        return [self._datagram(one.path, one.path.egress, more.outward)]
+            case Outcome():
+                if one and one.path.peer == peer and one.asked:
+                    self._judge(self._rounds.pop(message.ticket), message, now)
+            case _:
+                assert_never(message)
+        return []
+
+    def _on_ticket(self, ticket: int) -> None:
+        """Note a delivered datagram in the round that waits for it."""
+        for one, diagnosis in self._diagnoses():
+            one.inward_arrived |= ticket == diagnosis.inward
+        for served in self._served.values():
+            served.seen |= served.expected & {ticket}
+
+    def _on_tapped(self, tapped: PacketTapped) -> None:
+        """Note that a probe has entered by its entrance, or has left by its egress segment."""
+        for one, diagnosis in self._diagnoses():
+            if tapped.ticket not in (one.invite.ticket, diagnosis.small):
+                continue
+            if tapped.outgoing and tapped.interface == self._device(one.path.egress):
+                one.left.add(tapped.ticket)
+            elif not tapped.outgoing and tapped.interface == one.entrance:
+                one.came_in.add(tapped.ticket)
+                # A host that intercepts a probe could pass on a copy that must be dropped.
+                if tapped.ticket == diagnosis.small:
+                    genuine = self._packet(one.path.peer, one.path, diagnosis.small, SMALL_BYTES)
+                    one.altered |= tapped.packet != genuine
+
+    def _judge(self, one: _Round, outcome: Outcome, now: float) -> None:
+        """Record the result of a complete round, and schedule a diagnosis if it needs one."""
+        path, more, record = one.path, one.invite.diagnosis, self._records[one.path]
+        self._answered_at = now
+        self._resigned_peers.discard((path.group, path.peer))
+        if outcome.resigned:
+            self._resigned_peers.add((path.group, path.peer))
+        returned = outcome.ticket in outcome.seen
+        self.counters["passed" if returned else "lost"] += 1
+        if returned:
+            record.add(None, now=now)
+        elif more is None:
+            record.suspected, record.judged_at = True, now
+        else:
+            evidence = Evidence(
+                size=one.size,
+                full_came_in=outcome.ticket in one.came_in,
+                small_came_in=more.small in one.came_in,
+                small_left=more.small in one.left,
+                small_returned=more.small in outcome.seen,
+                inward_arrived=one.inward_arrived,
+                outward_arrived=more.outward in outcome.seen,
+                conntrack_full=self._host.conntrack_full,
+            )
+            record.add(locate(path, evidence), unaltered=not one.altered, now=now)
+        if record.suspected and (record.alarm is None or 0 < record.proven < RESIGN_ROUNDS):
+            self._due[path] = now
+        self._decide(path, record, outcome, now)
+
+    def _decide(self, path: ProbePath, record: PathRecord, outcome: Outcome, now: float) -> None:
+        """Resign from the path's group if the fault is this node's alone, or end a resignation."""
+        group, active = path.group, path.group in self._terms
+        if resignation := self._resignations.get(group):
+            if resignation.concerns(path) and resignation.is_ended_by(
+                record, active=active, now=now
+            ):
+                del self._resignations[group]
+        elif (
+            active
+            and self._cluster.self_test.failover
+            and record.proven >= RESIGN_ROUNDS
+            and outcome.forwards
+            and all(of != group for of, _ in self._resigned_peers)
+        ):
+            self._resignations[group] = Resignation(path, recovery_s(self._times_resigned[group]))
+            self._times_resigned[group] += 1
+            self.counters["resignations"] += 1
+
+    # ---- as the peer ---------------------------------------------------------------------------
+
+    def _serve(self, peer: str, invite: Invite, now: float) -> list[Effect]:
+        """Send the probes that a peer asks for. Without a working interface, stay silent."""
+        mirror = ProbePath(invite.group, peer, invite.ingress, invite.egress, invite.family)
+        segments, ports = (invite.ingress, invite.egress), self._host.ports
+        if (
+            invite.ticket in self._served
+            or len(self._served) >= SERVED_MAX
+            or not all(segment in ports for segment in segments)
+            or not all(
+                (node, segment, invite.family) in self._addresses
+                for node in (self._node, peer)
+                for segment in segments
+            )
+        ):
+            return []
+        size = max(SMALL_BYTES, min(PACKET_BYTES_MAX, *(ports[at].mtu for at in segments)))
+        sizes, more = {invite.ticket: size}, invite.diagnosis
+        sizes |= {more.small: SMALL_BYTES} if more else {}
+        device = self._device(invite.ingress)
+        effects: list[Effect] = [
+            SendProbe(invite.ticket, device, invite.mac, self._packet(self._node, mirror, *probe))
+            for probe in sizes.items()
+        ]
+        expected = frozenset((*sizes, more.outward) if more else sizes)
+        self._served[invite.ticket] = _Served(mirror, expected, now + ROUND_S_MAX)
+        if more:
+            effects.append(self._datagram(mirror, invite.ingress, more.inward))
+            # The peer may need to know whether this node does better on the same path.
+            record = self._records.get(mirror)
+            if record and (record.judged_at is None or now - record.judged_at > INTERVAL_S):
+                self._due.setdefault(mirror, now)
+        return [*effects, SendMessage(peer, Sent(invite.ticket, size))]
+
+    def _answer(self, peer: str, ticket: int, now: float) -> list[Effect]:
+        """Tell a peer which of its packets have arrived, and how this node's own test stands."""
+        served = self._served.get(ticket)
+        if served is None or served.mirror.peer != peer:
+            return []
+        del self._served[ticket]
+        group, own = served.mirror.group, self._records.get(served.mirror, PathRecord())
+        resigned = group in self._resignations
+        forwards = (
+            own.passes
+            and self._has_all_ports(group)
+            and own.judged_at is not None
+            and now - own.judged_at <= FRESH_S
+            and not resigned
+            and not any(at.proven for path, at in self._records.items() if path.group == group)
+        )
+        return [SendMessage(peer, Outcome(ticket, frozenset(served.seen), forwards, resigned))]
+
+    def _has_all_ports(self, group: str) -> bool:
+        """Return True if the group's required segments work here.
+
+        A resignation outweighs a dead segment, and must not send the group to a worse node.
+        """
+        config = self._cluster.groups[group]
+        return self._host.ports.keys() >= set(config.segments) - set(config.optional_segments)
+
+    # ---- addresses -----------------------------------------------------------------------------
+
+    def _device(self, segment: str) -> str:
+        """Return this node's own interface on a segment."""
+        return self._cluster.nodes[self._node].segments[segment].device
+
+    def _packet(self, sender: str, path: ProbePath, ticket: int, size: int) -> bytes:
+        """Build the probe that `sender` sends to itself along a path."""
+        source, destination = (
+            self._addresses[sender, segment, path.family]
+            for segment in (path.ingress, path.egress)
+        )
+        return probe_packet(source, destination, self._cluster.self_test.probe_port, ticket, size)
+
+    def _datagram(self, path: ProbePath, segment: str, ticket: int) -> SendDatagram:
+        """Return the effect that sends a ticket straight to the path's peer on a segment."""
+        own, other = (self._addresses[at, segment, path.family] for at in (self._node, path.peer))
+        return SendDatagram(ticket, self._device(segment), own, other)

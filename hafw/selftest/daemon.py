@@ -1,0 +1,219 @@
+"""The main loop of hafw-probed, which runs the data-path self-test. Shell.
+
+The daemon starts as root and then keeps only `CAP_NET_RAW`. Its root helper reads the gate and
+writes the report for hafwd. `hafw.selftest.core` makes all decisions.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import time
+from contextlib import suppress
+from pathlib import Path
+from secrets import randbelow
+from typing import assert_never
+
+import msgspec
+
+from cluster.gate.deadlines import GateReader
+from hafw.accounting.contract import config_id
+from hafw.conditions.model import NOTE, sentences
+from hafw.config.daemon_main import daemon_main
+from hafw.config.model import ClusterConfig
+from hafw.errors import HafwError, KernelError, StateError
+from hafw.instance import Instance, claim_instance, write_atomically
+from hafw.kernel.counters import conntrack_size
+from hafw.kernel.device_list import has_carrier, mac_of, mtu_of
+from hafw.keyring import read_key
+from hafw.logs import configure_logs
+from hafw.paths import NodePaths
+from hafw.privileges import Capability, drop_privileges, user_of
+from hafw.root_helper import AsRoot, start_helper
+from hafw.selftest.contract import DAEMON, REPORT_FILE, ProbedReport
+from hafw.selftest.core import (
+    AdmitTickets,
+    Effect,
+    EffectFailed,
+    Event,
+    HostRead,
+    MessageReceived,
+    Port,
+    SelfTest,
+    SendDatagram,
+    SendMessage,
+    SendProbe,
+    TermsRead,
+)
+from hafw.selftest.sockets import ProbeSockets
+from hafw.selftest.wire import TICKET, MessageCodec
+
+TICK_S = 1.0
+CONNTRACK_FULL_SHARE = 0.95
+
+
+def _draw_ticket() -> int:
+    """Return an unpredictable ticket."""
+    return 1 + randbelow(0xFFFFFFFF)
+
+
+class Probed:
+    """The hafw-probed daemon. The constructor raises OSError and StateError."""
+
+    def __init__(self, cluster: ClusterConfig, paths: NodePaths) -> None:
+        self._cluster, self._paths, node = cluster, paths, paths.node
+        self._log = configure_logs(DAEMON, node)
+        key = read_key(paths.lease_key)
+        self._codec = MessageCodec(key, cluster_id=cluster.cluster_id, node=node)
+        self._core = SelfTest(cluster, node, _draw_ticket)
+        self._sockets = ProbeSockets(cluster, node)
+        self._report = ProbedReport(os.getpid(), config_id(cluster))
+        self._refused = 0
+        self._logged: tuple[list[str], list[str]] = [], []
+        # Mapping the gate's BPF map requires write access, so only the root helper does it.
+        self._gate: GateReader | None = None
+        self._read_terms, self._open_gate = AsRoot(self._gate_terms), AsRoot(self._reopen_gate)
+        self._store_report = AsRoot(self._write_report)
+        self._stopping = False
+
+    def run(self, own: Instance) -> None:
+        """Run the self-test until SIGTERM or SIGINT."""
+        signals, signalled = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        signal.set_wakeup_fd(signalled, warn_on_full_buffer=False)
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, self._stop)
+        tick_at = 0.0
+        while not self._stopping:
+            if ticks := time.monotonic() >= tick_at:
+                tick_at = time.monotonic() + TICK_S
+                self._read_host(own)
+            self._receive()
+            self._carry_out(self._core.tick(now=time.monotonic()))
+            if ticks or self._core.unfit() != self._report.unfit:
+                self._sockets.close_idle_tap()
+                self._publish()
+            wait_s = min(tick_at, self._core.deadline()) - time.monotonic()
+            select.select([signals, self._sockets.messages.fileno()], [], [], max(0.0, wait_s))
+
+    def _stop(self, *_: object) -> None:
+        """Handle a termination signal by asking the main loop to stop."""
+        self._stopping = True
+
+    def _receive(self) -> None:
+        """Pass all waiting input to the core.
+
+        Messages are read first and handled last. Whatever arrived before a question is then known
+        when it is answered, however long this process did not run.
+        """
+        datagrams = self._sockets.read_messages()
+        for event in self._sockets.read_packets():
+            self._submit(event)
+        if self._sockets.tap_has_overflowed():
+            self._submit(EffectFailed())
+        with suppress(OSError):  # The root helper has ended, and the daemon is stopping.
+            self._submit(TermsRead(msgspec.json.decode(self._read_terms(), type=dict[str, int])))
+        for datagram in datagrams:
+            if decoded := self._codec.decode(datagram):
+                self._submit(MessageReceived(*decoded))
+            elif len(datagram) != TICKET.size:  # Without the ruleset, own tickets come back.
+                self._refused += 1
+
+    def _submit(self, event: Event) -> None:
+        """Pass an event to the core, and carry out its effects."""
+        if effects := self._core.handle(event, now=time.monotonic()):
+            self._carry_out(effects)
+
+    def _carry_out(self, effects: list[Effect]) -> None:
+        """Update the socket filters, and then send what the core asks for."""
+        try:
+            self._sockets.watch(self._core.expected_tickets(), self._core.tapped_tickets())
+        except OSError as error:
+            # Without the filters, a probe that has arrived would be reported as lost.
+            raise KernelError(error.errno or 0, "setting a socket filter", "probes") from None
+        failed = set()
+        for effect in effects:
+            match effect:
+                case AdmitTickets(tickets):
+                    if not all(map(self._sockets.admit, tickets)):
+                        failed.add(tickets[0])
+                case SendMessage(peer, message):
+                    if message.ticket not in failed:
+                        self._sockets.send_message(peer, self._codec.encode(peer, message))
+                case SendProbe():
+                    if not self._sockets.send_probe(effect):
+                        failed.add(effect.ticket)
+                case SendDatagram():
+                    self._sockets.send_datagram(effect)
+                case _:
+                    assert_never(effect)
+        for ticket in failed:
+            self._submit(EffectFailed(ticket))
+
+    def _read_host(self, own: Instance) -> None:
+        """Read the interfaces and the conntrack table's size, and restore the gate and lock."""
+        ports = {
+            segment: Port(mac, mtu_of(port.device))
+            for segment, port in self._cluster.nodes[self._paths.node].segments.items()
+            if has_carrier(port.device) and (mac := mac_of(port.device))
+        }
+        # Without its rules, this node would drop returning probes and report them as lost.
+        if not self._sockets.admit(_draw_ticket()):
+            ports = {}
+        entries, limit = conntrack_size("count") or 0, conntrack_size("max") or 0
+        self._submit(HostRead(ports, 0 < CONNTRACK_FULL_SHARE * limit <= entries))
+        with suppress(HafwError, OSError):
+            self._open_gate()
+        with suppress(StateError, OSError):
+            if not own.in_place():
+                own.renew()
+
+    def _publish(self) -> None:
+        """Write the report for hafwd, and log a change of its failures."""
+        core, report, now = self._core, self._report, time.monotonic()
+        report.at, report.conditions, report.unfit = now, core.conditions(now=now), core.unfit()
+        more = {"paths_failing": core.failing_paths(), "messages_refused": self._refused}
+        report.counters = {**core.counters, **more}
+        failures = sentences(at for at in report.conditions if at.severity is not NOTE)
+        if (state := (failures, sorted(report.unfit))) != self._logged:
+            self._log.warning("self_test_changed", failures=failures, resigned=state[1])
+            self._logged = state
+        with suppress(StateError, OSError):
+            self._store_report(report)
+
+    # ---- in the root helper --------------------------------------------------------------------
+
+    def _gate_terms(self) -> bytes:
+        """Return the term of each group whose gate is open, as JSON."""
+        gate, groups = self._gate, self._cluster.groups.items()
+        terms = {name: gate.term(group.index) for name, group in groups} if gate else {}
+        return msgspec.json.encode({name: term for name, term in terms.items() if term})
+
+    def _reopen_gate(self) -> None:
+        """Open the gate's map again, because it may have been replaced."""
+        old, self._gate = self._gate, GateReader.open(self._paths)
+        if old is not None:
+            old.close()
+
+    def _write_report(self, report: ProbedReport) -> None:
+        """Write the status report that hafwd reads."""
+        write_atomically(self._paths.run / REPORT_FILE, msgspec.json.encode(report), mode=0o600)
+
+
+def _run(config: ClusterConfig, name: str, _: Path) -> None:
+    """Start hafw-probed for a node: open its sockets, drop root, and run."""
+    paths = NodePaths(name)
+    with claim_instance(paths, DAEMON) as own:
+        try:
+            probed = Probed(config, paths)
+        except OSError as error:
+            ports = f"UDP ports {config.self_test.port} and {config.self_test.probe_port}"
+            raise KernelError(error.errno or 0, "opening sockets", ports) from None
+        user = user_of(DAEMON)
+        start_helper(DAEMON, user)
+        drop_privileges(user, [Capability.NET_RAW])
+        probed.run(own)
+
+
+if __name__ == "__main__":
+    daemon_main("hafw-probed", "Tests the data path with probes. Started by hafwd.", _run)

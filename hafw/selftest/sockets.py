@@ -1,0 +1,154 @@
+"""The sockets of hafw-probed. Shell.
+
+Kernel filters pass only packets with a ticket of a running round, so other packets neither wake
+the daemon nor fill its queues. The tap costs every forwarded packet a little, and is therefore
+open only during a diagnosis.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from typing import Any
+
+from hafw.config.model import ClusterConfig
+from hafw.kernel.sysctl import has_ipv6
+from hafw.selftest.core import PacketTapped, SendDatagram, SendProbe, TicketReceived
+from hafw.selftest.wire import HOP_LIMIT, MESSAGE_BYTES_MAX, SMALL_BYTES, TICKET, TICKET_OFFSETS
+from hafw.socket_filter import Line, assemble, attach_filter
+
+READS_MAX = 512
+"""The most packets that are read from one socket at a time."""
+_ETH_P_ALL, _SOL_PACKET, _PACKET_STATISTICS = 3, 263, 6
+_ETHERTYPES = {4: 0x0800, 6: 0x86DD}
+_UDP_HEADER_BYTES = 8
+_LOAD_WORD, _JUMP_IF_EQUAL = 0x20, 0x15
+
+
+def ticket_filter(tickets: Collection[int], *offsets: int) -> bytes:
+    """Return a socket filter that passes packets with one of the tickets at one of the offsets."""
+    lines: list[Line | str] = []
+    for offset in offsets:
+        lines.append((_LOAD_WORD, "", "", offset))
+        lines += [(_JUMP_IF_EQUAL, "pass", "", ticket) for ticket in tickets]
+    return assemble([*lines, (_JUMP_IF_EQUAL, "drop", "drop", 0)])
+
+
+def _queued(sock: socket.socket, size: int) -> Iterator[tuple[bytes, Any]]:
+    """Yield the first `size` bytes and the sender of each packet that waits on a socket."""
+    with suppress(OSError):
+        for _ in range(READS_MAX):
+            yield sock.recvfrom(size)
+
+
+def _open(family: int, protocol: int = 0) -> socket.socket:
+    """Open a non-blocking datagram socket."""
+    return socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK, protocol)
+
+
+class ProbeSockets:
+    """The sockets for messages, probes and the tap. The constructor raises OSError."""
+
+    def __init__(self, cluster: ClusterConfig, node: str) -> None:
+        self._config, own = cluster.self_test, cluster.nodes[node]
+        self._link_addresses = {
+            name: [str(link.address.ip) for at, link in peer.links.items() if at in own.links]
+            for name, peer in cluster.nodes.items()
+        }
+        self.messages = _open(socket.AF_INET)
+        self.messages.bind(("", self._config.port))
+        self._sender = _open(socket.AF_PACKET)
+        self._receivers = [_open(socket.AF_INET)]
+        if has_ipv6():
+            self._receivers.append(_open(socket.AF_INET6))
+            self._receivers[1].setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        for receiver in self._receivers:
+            attach_filter(receiver, ticket_filter(()))
+            receiver.bind(("", self._config.probe_port))
+        self._expected = self._tapped = frozenset[int]()
+        self._tap: socket.socket | None = None
+
+    def watch(self, expected: frozenset[int], tapped: frozenset[int]) -> None:
+        """Let these tickets through the filters, and open the tap if needed. Raises OSError."""
+        if expected != self._expected:
+            for receiver in self._receivers:
+                attach_filter(receiver, ticket_filter(expected, _UDP_HEADER_BYTES))
+            self._expected = expected
+        if tapped != self._tapped:
+            is_new = self._tap is None
+            self._tap = self._tap or _open(socket.AF_PACKET, socket.htons(_ETH_P_ALL))
+            attach_filter(self._tap, ticket_filter(tapped, *TICKET_OFFSETS.values()))
+            if is_new:  # Discard what came before the filter.
+                list(_queued(self._tap, 1))
+                self.tap_has_overflowed()
+            self._tapped = tapped
+
+    def close_idle_tap(self) -> None:
+        """Close the tap unless a diagnosis is running."""
+        if self._tap is not None and not self._tapped:
+            self._tap.close()
+            self._tap = None
+
+    def admit(self, ticket: int) -> bool:
+        """Add a ticket to the ruleset's set. Return False if the ruleset has not taken it.
+
+        The rule that adds the ticket drops the datagram, which the kernel reports as EPERM.
+        """
+        try:
+            self.messages.sendto(TICKET.pack(ticket), ("127.0.0.1", self._config.port))
+        except OSError as error:
+            return isinstance(error, PermissionError)
+        return False
+
+    def send_message(self, peer: str, datagram: bytes) -> None:
+        """Send a datagram to a peer over every link that works."""
+        for address in self._link_addresses[peer]:
+            with suppress(OSError):
+                self.messages.sendto(datagram, (address, self._config.port))
+
+    def send_probe(self, probe: SendProbe) -> bool:
+        """Send a probe as a frame. Return False if this node could not send it."""
+        mac = bytes.fromhex(probe.mac.replace(":", ""))
+        ethertype = _ETHERTYPES[probe.packet[0] >> 4]
+        try:
+            self._sender.sendto(probe.packet, (probe.interface, ethertype, 0, 0, mac))
+        except OSError:
+            return False
+        return True
+
+    def send_datagram(self, datagram: SendDatagram) -> None:
+        """Send a ticket to a neighbour through the IP stack, ignoring errors."""
+        family, level, option = {
+            4: (socket.AF_INET, socket.IPPROTO_IP, socket.IP_TTL),
+            6: (socket.AF_INET6, socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS),
+        }[datagram.source.version]
+        with suppress(OSError), _open(family) as sock:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, datagram.interface.encode())
+            sock.setsockopt(level, option, HOP_LIMIT)
+            sock.bind((str(datagram.source), 0))
+            to = str(datagram.destination), self._config.probe_port
+            sock.sendto(TICKET.pack(datagram.ticket), to)
+
+    def read_messages(self) -> list[bytes]:
+        """Return the datagrams that wait on the socket for messages."""
+        return [datagram for datagram, _ in _queued(self.messages, MESSAGE_BYTES_MAX)]
+
+    def read_packets(self) -> Iterator[TicketReceived | PacketTapped]:
+        """Yield an event for each delivered ticket and each tapped probe that waits."""
+        for receiver in self._receivers:
+            for content, _ in _queued(receiver, TICKET.size):
+                yield TicketReceived(int.from_bytes(content))
+        for packet, sender in _queued(self._tap, SMALL_BYTES) if self._tap else ():
+            interface, ethertype, kind = sender[:3]
+            offset = TICKET_OFFSETS[4 if ethertype == _ETHERTYPES[4] else 6]
+            ticket = int.from_bytes(packet[offset : offset + TICKET.size])
+            yield PacketTapped(ticket, interface, kind == socket.PACKET_OUTGOING, packet)
+
+    def tap_has_overflowed(self) -> bool:
+        """Return True if the tap has lost packets since the last call."""
+        if self._tap is None:
+            return False
+        statistics = self._tap.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8)
+        return bool(struct.unpack("=II", statistics)[1])

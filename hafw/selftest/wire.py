@@ -1,0 +1,127 @@
+"""The messages with which two gateways arrange a probe, and the probe itself. Pure.
+
+Messages cross the links only. Each is an HMAC-SHA256 followed by msgpack, and is decoded only
+after the HMAC is verified. Unknown fields are skipped, so that a later release may add some. An
+answer counts only for the round whose random number it repeats, so a replay is no evidence.
+
+A probe is a UDP datagram that begins with a random 32-bit *ticket*, followed by zeros.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import struct
+from typing import Annotated, Literal
+
+import msgspec
+
+from cluster.checksum import checksum
+from hafw.selftest.paths import Ip
+
+TICKET = struct.Struct("!I")
+TICKET_OFFSETS = {4: 28, 6: 48}
+"""The position of the ticket in an IP packet, by family."""
+SMALL_BYTES = 128
+PACKET_BYTES_MAX = 65535
+MESSAGE_BYTES_MAX = 1024
+HOP_LIMIT = 255
+_TAG_BYTES = 32
+_UDP, _DONT_FRAGMENT, _PORT_MIN = 17, 0x4000, 1024
+
+Ticket = Annotated[int, msgspec.Meta(ge=1, le=0xFFFFFFFF)]
+
+
+class Diagnosis(msgspec.Struct, frozen=True):
+    """The tickets of the further packets that locate a loss."""
+
+    small: Ticket
+    """A small probe through the tested node."""
+    inward: Ticket
+    """A plain datagram from the peer to the tested node, on the ingress segment."""
+    outward: Ticket
+    """A plain datagram from the tested node to the peer, on the egress segment."""
+
+
+class _Message(msgspec.Struct, frozen=True):
+    """The base of all messages. `ticket` is that of the full-size probe, and names the round."""
+
+    ticket: Ticket
+
+
+class Invite(_Message, frozen=True, tag="invite"):
+    """The tested node's request to send a probe to `mac`, and to watch for its return."""
+
+    group: str
+    ingress: str
+    egress: str
+    family: Literal[4, 6]
+    mac: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{2}(:[0-9a-f]{2}){5}\Z")]
+    diagnosis: Diagnosis | None = None
+
+
+class Sent(_Message, frozen=True, tag="sent"):
+    """The peer's confirmation that the probes have left, the largest with `size` bytes."""
+
+    size: Annotated[int, msgspec.Meta(ge=SMALL_BYTES, le=PACKET_BYTES_MAX)]
+
+
+class Query(_Message, frozen=True, tag="query"):
+    """The tested node's question which packets of a round have arrived."""
+
+
+class Outcome(_Message, frozen=True, tag="outcome"):
+    """The peer's answer to a `Query`, given after it has emptied its sockets."""
+
+    seen: frozenset[Ticket]
+    forwards: bool = False
+    """True if the same probe has just passed through the peer, which could take the group."""
+    resigned: bool = False
+    """True if the peer has given up the group because of its own self-test."""
+
+
+ProbeMessage = Invite | Sent | Query | Outcome
+
+
+class MessageCodec:
+    """The encoder and decoder of one node's authenticated messages."""
+
+    def __init__(self, lease_key: bytes, *, cluster_id: int, node: str) -> None:
+        label = b"hafw self-test v1\0" + cluster_id.to_bytes(4, "big")
+        self._key, self._node = hashlib.sha256(label + lease_key).digest(), node
+        self._decoder = msgspec.msgpack.Decoder(tuple[str, str, ProbeMessage])
+
+    def encode(self, peer: str, message: ProbeMessage) -> bytes:
+        """Encode a message to a peer."""
+        body = msgspec.msgpack.encode((self._node, peer, message))
+        return hmac.digest(self._key, body, "sha256") + body
+
+    def decode(self, datagram: bytes) -> tuple[str, ProbeMessage] | None:
+        """Return the sender and the message, or None unless it is valid and for this node."""
+        tag, body = datagram[:_TAG_BYTES], datagram[_TAG_BYTES:]
+        if not hmac.compare_digest(tag, hmac.digest(self._key, body, "sha256")):
+            return None
+        try:
+            sender, receiver, message = self._decoder.decode(body)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+            return None
+        return (sender, message) if receiver == self._node else None
+
+
+def probe_packet(source: Ip, destination: Ip, port: int, ticket: int, size: int) -> bytes:
+    """Build a probe as an IP packet of `size` bytes that may not be fragmented.
+
+    The source port follows from the ticket, so that each probe is the first packet of a flow.
+    """
+    ends = source.packed + destination.packed
+    length = size - TICKET_OFFSETS[source.version] + 8
+    ports = struct.pack("!HHH", _PORT_MIN + ticket % (0x10000 - _PORT_MIN), port, length)
+    # The padding is zeros, which add nothing to the checksum (RFC 768; RFC 8200, section 8.1).
+    total = checksum(ends + struct.pack("!HH", _UDP, length) + ports + TICKET.pack(ticket))
+    udp = ports + struct.pack("!H", total or 0xFFFF) + TICKET.pack(ticket)
+    if source.version == 4:
+        header = struct.pack("!BBHHHBB", 0x45, 0, size, 0, _DONT_FRAGMENT, HOP_LIMIT, _UDP)
+        header += struct.pack("!H", checksum(header + ends))
+    else:
+        header = struct.pack("!IHBB", 6 << 28, length, _UDP, HOP_LIMIT)
+    return (header + ends + udp).ljust(size, b"\0")
