@@ -100,8 +100,11 @@ def test_an_optional_segment_is_not_probed(load):
     assert ways(cluster, 4) == [("lan", "wan"), ("wan", "lan")]
 
 
-def test_a_group_with_one_segment_left_is_probed_towards_another(load):
-    cluster = load("self_test: {enabled: true, skip: [wan]}", with_dmz(""))
+@pytest.mark.parametrize(
+    "more", ["self_test: {enabled: true, skip: [wan]}", f"{ENABLED}\nquiet_segments: [wan]"]
+)
+def test_a_group_with_one_segment_left_is_probed_towards_another(load, more):
+    cluster = load(more, with_dmz(""))
     assert (ways(cluster, 4), ways(cluster, 6)) == ([("lan", "dmz")], [])
 
 
