@@ -97,8 +97,8 @@ SYSCTLS_DIFFER = Kind(
 MTUS_DIFFER = Kind(
     "mtus_differ",
     WARNING,
-    "{peer} has a different MTU than {other} on {what}[ and {count} more]: connections with "
-    "large packets may hang after a failover",
+    "{peer} has a different MTU than {other} on {what}[ and {count} more]: large packets "
+    "may be lost between them, or after a failover",
     "set the same MTU on {peer} and {other}, with `ip link set INTERFACE mtu N` and in the "
     "network configuration",
 )

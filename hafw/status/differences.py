@@ -296,19 +296,19 @@ def _mtus_key(row: ReportRow) -> object:
 
 
 def _same_mtus(one: ReportRow, other: ReportRow) -> bool:
-    """Return True if two nodes have equal MTUs on all segments that they share."""
-    return not _segments_with_other_mtu(one, other)
+    """Return True if two nodes have equal MTUs on all segments and links that they share."""
+    return not _networks_with_other_mtu(one, other)
 
 
-def _segments_with_other_mtu(one: ReportRow, other: ReportRow) -> list[str]:
-    """Return the shared segments on which two nodes have different MTUs."""
+def _networks_with_other_mtu(one: ReportRow, other: ReportRow) -> list[str]:
+    """Return the shared segments and links on which two nodes have different MTUs."""
     return sorted(name for name, mtu in one["mtus"].items() if other["mtus"].get(name, mtu) != mtu)
 
 
 def _mtus_condition(row: ReportRow, usual: ReportRow) -> Condition:
     """Return the condition for a node whose MTUs differ from those of `usual`."""
     node, other = row["of"], usual["of"]
-    names = _segments_with_other_mtu(row, usual)
+    names = _networks_with_other_mtu(row, usual)
     pairs = ", ".join(
         f"{name} ({row['mtus'][name]}, not {usual['mtus'][name]})" for name in names[:NAMES_MAX]
     )

@@ -53,7 +53,7 @@ class HostFacts(msgspec.Struct, frozen=True):
     `cluster_hash` covers the file's settings and `cluster_file` its bytes. `routes` has the
     configured routes as text, or None if they cannot be read. `defaults` tells, by family (4 and
     6), whether there is a default route. `sizes` has sysctls. `macs`, by segment and link, must
-    differ between nodes. `mtus` has the MTU of each segment.
+    differ between nodes. `mtus` has the MTU of each segment and link.
     """
 
     release: str = ""

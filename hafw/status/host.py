@@ -62,9 +62,9 @@ class HostReader:
                 self._formatted = (routes, rules), self.words(routes, rules)
             words = self._formatted[1]
         node = self._config.nodes[self._node]
-        devices = {name: port.device for name, port in node.segments.items()}
+        devices = {name: port.device for name, port in node.links.items()}
+        devices |= {name: port.device for name, port in node.segments.items()}
         mtus = {name: mtu for name, device in devices.items() if (mtu := mtu_of(device))}
-        devices |= {name: port.device for name, port in node.links.items()}
         macs = {name: mac for name, device in devices.items() if (mac := mac_of(device))}
         return HostFacts(
             self._release, self._cluster_hash, self._cluster_file, words, defaults, sizes, macs,

@@ -548,7 +548,7 @@ class ReportRow(TypedDict):
     macs: dict[str, str]
     """The MAC address on each segment and link."""
     mtus: NotRequired[dict[str, int]]
-    """The MTU on each segment."""
+    """The MTU on each segment and link."""
     balanced: NotRequired[list[str]]
     """The groups that the node's cluster.yaml balances."""
     problems: int

@@ -239,6 +239,12 @@ def test_segments_with_another_mtu_are_named():
     assert "MTU than gw1 on lan (1500, not 9000):" in text
 
 
+def test_the_mtus_of_segments_and_links_are_read(monkeypatch):
+    monkeypatch.setattr("hafw.status.host.mtu_of", {"lan0": 1500, "wan0": 0, "sync0": 9000}.get)
+    mtus = HostReader(load_cluster(ROOT / "hafw/lab/cluster.yaml"), None, "gw1").read().mtus
+    assert mtus == {"lan": 1500, "sync0": 9000}
+
+
 @pytest.mark.parametrize("mtus", [{}, {"lan": 9000}], ids=["earlier release", "missing interface"])
 def test_an_unknown_mtu_is_no_difference(mtus):
     usual = row("gw1", active=True, mtus={"lan": 9000, "wan": 1500})
