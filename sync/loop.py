@@ -51,6 +51,7 @@ from hafw.messages import (
 )
 from hafw.paths import NodePaths
 from sync.assembly import SyncdParts
+from sync.conflict_listener import ConflictListener
 from sync.conntrack.sockets import Overrun
 from sync.groups.roles import BecomeStale, Follow, RoleEffect, StartHolding, StopHolding
 from sync.poller import SyncdPoller
@@ -111,6 +112,7 @@ class Syncd:
         self._follower = parts.follower
         self._reception = parts.reception
         self._server = parts.server
+        self._conflicts = ConflictListener(config, node_name)
         self._reporter = SyncStatusBuilder(config, self._node_id, parts)
         self._stopping = self._reloading = False
         self._key_problem = ""
@@ -156,6 +158,7 @@ class Syncd:
     def close(self) -> None:
         """Close all parts of hafw-syncd."""
         self._parts.close()
+        self._conflicts.close()
 
     def _turn(self) -> None:
         """Run one iteration of the main loop: wait, then handle messages, datagrams and events."""
@@ -494,6 +497,8 @@ class Syncd:
         self._second_at = now + 1.0
         self._transport.refresh(now=now)
         self._server_problems = self._server.listen()
+        held = {number: at.epoch for number, at in self._roles.states.items() if at.active}
+        self._conflicts.poll(held, now=now)
         if flows := self._holder.deleted.take_restored_count():
             self._log.warning("table_flushed", flows_put_back=flows)
         if abs(len(self._parts.registry) - self._trimmed) >= TRIM_FLOWS:
@@ -510,13 +515,14 @@ class Syncd:
 
     def _status(self) -> SyncdStatus:
         """Build the daemon's status, with the counters and alarms of all parts."""
-        counters = self._counters.copy()
+        counters = self._counters + self._conflicts.counters
         for part in self._parts.counters():
             counters.update(part)
         alarms = [syncd.KEY_FILE_REFUSED(error=self._key_problem)] if self._key_problem else []
         alarms += [*self._parts.conditions, *self._transport.conditions(), *self._server_problems]
         alarms += self._parts.prober.alarms(now=time.monotonic())
         alarms += [alarm for balance in self._balanced.values() for alarm in balance.conditions()]
+        alarms += self._conflicts.conditions()
         return self._reporter.status(
             session=self._outbox.session,
             seq=self._outbox.position,

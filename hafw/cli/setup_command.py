@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from hafw.cli.scope import require_root
-from hafw.errors import RefusedError
+from hafw.errors import ConfigError, RefusedError, StateError
 from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
     from hafw.setup.node_files import NodeFiles
-    from hafw.setup.plan import MachineInventory
+    from hafw.setup.plan import ClusterPlan, MachineInventory
     from hafw.setup.wire import JoinFiles
 
 HEALTHY_S = 600.0
@@ -68,8 +68,9 @@ _NO_START = click.option(
 )
 @click.option("--vip", "vips", multiple=True, metavar="ADDRESS", help="A VIP, on any segment.")
 @click.option(
-    "--vrid", type=click.IntRange(1, 255), default=51, show_default=True,
-    help="The virtual router ID. No other router on the segments may use it.",
+    "--vrid", type=click.IntRange(1, 255),
+    help="The virtual router ID. No other router on the segments may use it.  [default: one that "
+    "setup does not hear on the segments]",
 )  # fmt: skip
 @click.option(
     "--ssh-from",
@@ -117,12 +118,39 @@ def setup(
         _check_ssh(files.policy, read_machine(), refuse=False)
     else:
         plan = make_plan(read_machine(), given, Prompter(by_terminal=not yes))
+        plan = replace(plan, vrid=_choose_vrid(plan, given.vrid, force=force))
         files = _write(plan, yes=yes, force=force)
     files = _distribute(files, by_hand=by_hand, minutes=minutes)
     if not no_start:
         _start(ctx, files.node, ask=not yes)
     if files.policy:
         _warn_if_nothing_is_forwarded(files.cluster, files.policy)
+
+
+def _choose_vrid(plan: ClusterPlan, given: int | None, *, force: bool) -> int:
+    """Return the given VRID, with a warning if it is in use, or else one that is not in use.
+
+    A repeated setup keeps the VRID of its cluster.yaml, because it might hear its own cluster.
+    """
+    from hafw.setup import node_files, vrid
+    from hafw.setup.adapt import read_cluster
+
+    if not force:
+        with suppress(ConfigError):
+            groups = read_cluster(node_files.read_config_file(node_files.CLUSTER)).groups
+            return given or next(iter(groups.values())).vrid
+    devices = [found.device for found in plan.nodes[0].segments.values()]
+    say(f"listening for other virtual routers on {', '.join(devices)}")
+    used: frozenset[int] = frozenset()
+    try:
+        used = vrid.listen_for_vrids(devices)
+    except (OSError, StateError) as error:
+        say(f"warning: cannot listen, so make sure that the VRID is free: {error}")
+    if used:
+        say(f"VRIDs in use: {', '.join(map(str, sorted(used)))}")
+    if given in used:
+        say(f"warning: another router uses VRID {given}; without --vrid, setup chooses a free one")
+    return given or vrid.propose_vrid((vip for vips in plan.vips.values() for vip in vips), used)
 
 
 def _warn_if_nothing_is_forwarded(cluster: str, policy: str) -> None:

@@ -39,9 +39,9 @@ from hafw.setup.plan import (
     propose_ssh,
     propose_vips,
 )
+from hafw.setup.vrid import propose_vrid
 
 T = TypeVar("T")
-VRID = 51
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,15 +56,14 @@ class SetupFlags:
     witness: str | None = None
     no_witness: bool = False
     vips: tuple[str, ...] = ()
-    vrid: int = VRID
+    vrid: int | None = None
     ssh_from: tuple[str, ...] = ()
 
     @property
     def any(self) -> bool:
         """Whether any flag describes a new cluster, as opposed to resuming an earlier setup."""
         return any((self.name, self.segments, self.links, self.gateways, self.witness,
-                    self.no_witness, self.vips, self.ssh_from,
-                    self.vrid != VRID))  # fmt: skip
+                    self.no_witness, self.vips, self.ssh_from, self.vrid))  # fmt: skip
 
 
 @dataclass(slots=True)
@@ -122,7 +121,7 @@ def make_plan(machine: MachineInventory, wishes: SetupFlags, answers: Prompter) 
         tuple(nodes),
         vips,
         outside,
-        wishes.vrid,
+        wishes.vrid or propose_vrid((vip for some in vips.values() for vip in some), ()),
         ssh_from,
         machine.ssh_port,
         machine.more_ssh_ports,

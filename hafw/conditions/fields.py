@@ -15,7 +15,7 @@ class FieldType(Enum):
     """One word, such as the name of a node, a group or a daemon."""
     INTERFACE = auto()
     ADDRESS = auto()
-    """An IP address, with or without a prefix length."""
+    """A MAC address, or an IP address with or without a prefix length."""
     FOREIGN_CHAIN = auto()
     """``FAMILY TABLE CHAIN``. Never hafw's: a peer must not get the operator to open it."""
     NUMBER = auto()
@@ -35,12 +35,13 @@ _PATTERNS = {
 }
 _NAMES = {
     FieldType.NAME: "check classifier counter daemon device digest group link links mode node "
-    "observer other other_digest peer peers program role segment state stored_by sysctl",
+    "observer other other_digest peer peers program protocol role segment state stored_by sysctl",
     FieldType.INTERFACE: "interface interfaces",
-    FieldType.ADDRESS: "address network router",
+    FieldType.ADDRESS: "address mac network router",
     FieldType.FOREIGN_CHAIN: "chain",
     FieldType.NUMBER: "cpu era family generation key lease_ms log_group mtu next_voter_set "
-    "node_id own_era own_version pid port ports size table uplink version voter_set voters",
+    "node_id own_era own_version pid port ports priority size table uplink version voter_set "
+    "voters vrid",
     FieldType.MEASURE: "age_s count left_s limit needed_ms other_count percent",
     FieldType.FLAG: "answers fast ipv6 isolated more newer several settled witness",
     FieldType.TEXT: "command directory error file reason route text what",

@@ -123,6 +123,27 @@ GROUP_DEVICES_CLOSED = Kind(
     "group_devices_closed", FAILURE, "the devices of groups are closed: {error}"
 )
 FORWARDING_NOT_SET = Kind("forwarding_not_set", FAILURE, "forwarding cannot be set: {error}")
+BRIDGE_NETFILTER_REPLACED = Kind(
+    "bridge_netfilter_replaced",
+    NOTE,
+    "br_netfilter is off for {interfaces}: hafwd has replaced the bridge-nf-call sysctls by an "
+    "option of each other bridge",
+)
+BRIDGE_NETFILTER_ON = Kind(
+    "bridge_netfilter_on",
+    FAILURE,
+    "br_netfilter stops the traffic of {interfaces}, and hafwd cannot switch it off: {error}",
+    "on {node}: `sysctl -w net.bridge.bridge-nf-call-iptables=0 "
+    "net.bridge.bridge-nf-call-ip6tables=0`",
+)
+ROUTING_RULE_BYPASSED = Kind(
+    "routing_rule_bypassed",
+    FAILURE,
+    "the routing rule with priority {priority} ([IPv6{ipv6}|IPv4][, and {count} more]) names iif "
+    "{interface}, but the packets to forward arrive on {interfaces}",
+    "on {node}: `ip[ -6{ipv6}] rule show iif {interface}`; add such a rule for {interfaces} too, "
+    "also in the network configuration",
+)
 
 # ---- uplinks -----------------------------------------------------------------------------------
 

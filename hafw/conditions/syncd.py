@@ -107,6 +107,42 @@ DISPATCH_LINK_FAILS = Kind(
     "{mtu}, and frames from more than one MAC address",
 )
 
+# ---- other routers on the segments -------------------------------------------------------------
+
+_OTHER_VRID = "give group {group} another vrid in cluster.yaml, or the other router another ID"
+
+VRID_CONFLICT = Kind(
+    "vrid_conflict",
+    FAILURE,
+    "segment {segment}: the {protocol} router {address} uses VRID {vrid} and the virtual MAC "
+    "{mac} of group {group}",
+    _OTHER_VRID,
+)
+VRID_SHARED = Kind(
+    "vrid_shared",
+    WARNING,
+    "segment {segment}: the {protocol} router {address} uses VRID {vrid} of group {group}, so far "
+    "with another MAC ({mac})",
+    _OTHER_VRID,
+)
+VIRTUAL_MAC_CONFLICT = Kind(
+    "virtual_mac_conflict",
+    FAILURE,
+    "segment {segment}: the host {address} uses the virtual MAC {mac} of group {group}",
+    _OTHER_VRID,
+)
+VIP_CONFLICT = Kind(
+    "vip_conflict",
+    FAILURE,
+    "segment {segment}: the host {mac} uses the VIP {address}[ and {count} more] of group {group}",
+    "find {mac} in the switch's address table, and remove {address} from that host",
+)
+CONFLICTS_NOT_DETECTED = Kind(
+    "conflicts_not_detected",
+    WARNING,
+    "hafw-syncd cannot listen on {interface} for other hosts with a group's addresses: {error}",
+)
+
 # ---- the sync key ------------------------------------------------------------------------------
 
 KEY_FILE_REFUSED = Kind("key_file_refused", FAILURE, "{error}")

@@ -83,6 +83,7 @@ CONSTRAINTS = (
     "An `active_only` device has a group, and is not declared by a prefix.",
     "An entry of `devices` is not named like a segment, and its interface has no other use.",
     "`own_next_hop` names segments of all of the group's candidates, each for one group.",
+    "`ignore_conflicts` names segments on which the group has a VIP.",
     "An upstream check is on a segment of the group, pings an address outside the cluster, and "
     "every candidate has its own address of that family on the segment.",
     "`optional_segments` and `segment_weights` name different segments of the group, and at least "
@@ -112,6 +113,7 @@ def cluster_problems(cluster: ClusterConfig) -> list[Violation]:
         *_provider_problems(cluster),
         *_device_problems(cluster),
         *_next_hop_problems(cluster),
+        *_ignored_segment_problems(cluster),
         *_upstream_problems(cluster),
         *_segment_weight_problems(cluster),
         *role_problems(cluster),
@@ -599,6 +601,15 @@ def _overlap(one: str, other: str) -> bool:
     return other.startswith(one[:-1]) if one.endswith("*") else one == other
 
 
+def _ignored_segment_problems(cluster: ClusterConfig) -> Iterator[Violation]:
+    """Yield errors for `ignore_conflicts` segments on which the group has no VIP."""
+    for name, group in cluster.groups.items():
+        for place, segment in enumerate(group.ignore_conflicts):
+            if segment not in group.vips:
+                path = f"groups.{name}.ignore_conflicts.{place}"
+                yield Violation(path, f"the group has no VIP on a segment {segment}")
+
+
 def _next_hop_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors for `own_next_hop` segments that a candidate lacks or two groups use."""
     groups: dict[str, str] = {}
@@ -757,6 +768,11 @@ class SegmentPort(Model):
     addresses: list[Interface] = Field(
         min_length=1, max_length=8, description="The node's own addresses on the segment."
     )
+    accept_ra: bool = Field(
+        False,
+        description="Learn IPv6 routes and addresses from router advertisements on the segment.",
+        exclude_if=operator.not_,
+    )
 
     @property
     def ipv4(self) -> IPv4Interface | None:
@@ -885,6 +901,12 @@ class GroupConfig(Model):
         default=[],
         max_length=PROXIED_HOSTS_MAX,
         description="Hosts for which the ACTIVE node answers ARP or ND on another segment.",
+        exclude_if=operator.not_,
+    )
+    ignore_conflicts: list[SegmentName] = Field(
+        default=[],
+        description="Segments on which hafw does not look for other hosts with the group's VRID, "
+        "virtual MAC or VIPs.",
         exclude_if=operator.not_,
     )
     upstream: dict[SegmentName, UpstreamConfig] = Field(

@@ -73,7 +73,7 @@ def read_rules() -> list[RoutingRule]:
             oif=rule.oif,
             inverted=rule.inverted,
         )
-        for rule in _dump()
+        for rule in dump_rules()
         if rule.action == TO_TABLE and rule.protocol in _CONFIGURED
     ]
 
@@ -84,7 +84,7 @@ def uplink_rules() -> set[UplinkRule]:
         UplinkRule(
             r.priority, IP_VERSIONS[r.family], r.mark, r.mask, r.table, r.suppresses_default, r.oif
         )
-        for r in _dump()
+        for r in dump_rules()
         if r.protocol == UPLINK_PROTOCOL
     }
 
@@ -102,7 +102,7 @@ def set_uplink_rule(rule: UplinkRule, *, present: bool) -> None:
     change_routing(kind, flags, body, f"IPv{rule.family} rule {rule.priority}")
 
 
-def _dump() -> Iterator[RuleMessage]:
+def dump_rules() -> Iterator[RuleMessage]:
     """Yield all IPv4 routing rules, then all IPv6 ones. Raises KernelError."""
     for family in FAMILIES.values():
         query = FIB_RULE_HDR.pack(family, 0, 0, 0, 0, 0)

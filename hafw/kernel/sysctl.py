@@ -61,7 +61,11 @@ PHYSICAL = (
     ),
     Sysctl("net/ipv4/conf/{}/rp_filter", "0", "packets arrive on the virtual MAC interface"),
     Sysctl("net/ipv4/conf/{}/send_redirects", "0", "hosts must not learn a node's own address"),
-    Sysctl("net/ipv6/conf/{}/accept_ra", "0", "a gateway must ignore router advertisements"),
+    Sysctl(
+        "net/ipv6/conf/{}/accept_ra",
+        "0",
+        "router advertisements count only on a segment with accept_ra in cluster.yaml",
+    ),
 )
 VIRTUAL = (
     *PHYSICAL,
@@ -81,6 +85,10 @@ VIRTUAL = (
     ),
 )
 WITH_IPV6 = (Sysctl("net/ipv6/conf/{}/disable_ipv6", "0", "it has IPv6 addresses"),)
+ACCEPTING_RA = (
+    Sysctl("net/ipv6/conf/{}/accept_ra", "2", "the segment has accept_ra in cluster.yaml"),
+)
+"""The kernel ignores router advertisements while it forwards, unless the value is 2."""
 _FORWARDING = ("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding")
 
 

@@ -45,10 +45,12 @@ from hafw.node.local.faults import FaultReporter
 from hafw.node.local.server import ApiServer
 from hafw.node.log_copier import LogCopier
 from hafw.node.membership.raft_relay import RaftRelay
+from hafw.node.network.bridge_netfilter import BridgeNetfilter
 from hafw.node.network.devices import DeviceReconciler, DeviceSetup, devices_used
 from hafw.node.network.foreign_chains import ForeignChainMonitor
 from hafw.node.network.forwarding import ForwardingSwitch
 from hafw.node.network.group_devices import GroupDevices
+from hafw.node.network.routing_rules import RoutingRuleMonitor
 from hafw.node.network.scheduling import LeaseLoopScheduling
 from hafw.node.network.segment_options import SegmentOptions
 from hafw.node.network.strict_routers import ArpResolver
@@ -137,6 +139,8 @@ class Node:
         add(GroupDevices(config, name, paths, log))
         add(SegmentOptions(config, name, paths, log))
         add(ArpResolver(config, name))
+        add(BridgeNetfilter(config.nodes[name], paths.run, repairs, log))
+        add(RoutingRuleMonitor(config, name))
         relay = add(RaftRelay(config, name, daemons.client, daemons.raft, log))
         generations = add(
             GenerationManager(config, paths, policy, policy_checked, chains.withhold, log)

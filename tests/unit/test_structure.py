@@ -102,6 +102,7 @@ def test_the_cores_stand_apart(top):
             "netlink",
             "nft.tables",
             "rtnetlink",
+            "tap",
             "uapi",
         )
     }

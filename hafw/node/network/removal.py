@@ -26,6 +26,7 @@ from hafw.kernel.nft.batch import delete_tables_batch, send_batch
 from hafw.kernel.nft.dump import INET
 from hafw.kernel.nft.synproxy_anchor import SYNPROXY_TABLE
 from hafw.kernel.nft.tables import OWN_TABLES, file_tables, inet_table_exists
+from hafw.node.network.bridge_netfilter import restore_sysctls
 from hafw.node.network.setup import teardown_node
 from hafw.node.network.uplinks import update_uplink_routes
 from hafw.paths import NodePaths
@@ -81,6 +82,7 @@ def main(argv: list[str] | None = None) -> int:
             ["removed the routes of uplinks"] if update_uplink_routes([]).changed else []
         ),
         lambda: iter(teardown_node(load_cluster(options.config), options.node)),
+        lambda: iter(restore_sysctls(NodePaths(options.node).run)),
     ]
     code = 0
     for step in steps:

@@ -23,9 +23,12 @@ def interface_sysctls(node: NodeConfig, device: str) -> list[sysctl.Sysctl]:
     """Return the settings of one segment's interface."""
     settings = sysctl.device_sysctls(sysctl.PHYSICAL, device)
     ports = [port for port in node.segments.values() if port.device == device]
-    if any(address.version == 6 for port in ports for address in port.addresses):
+    accepts_ra = any(port.accept_ra for port in ports)
+    if accepts_ra:
+        settings += sysctl.device_sysctls(sysctl.ACCEPTING_RA, device)
+    if accepts_ra or any(address.version == 6 for port in ports for address in port.addresses):
         settings += sysctl.device_sysctls(sysctl.WITH_IPV6, device)
-    return settings
+    return list({setting.key: setting for setting in settings}.values())  # The later one counts.
 
 
 def virtual_sysctls(device: GroupInterface) -> list[sysctl.Sysctl]:

@@ -145,7 +145,10 @@ KNOWLEDGE = re.compile(
 )
 MAY_KNOW = {
     "hafw.attraction.virtual_mac": "the implementation",
+    "hafw.attraction.claims": "parses VRRP and CARP",
+    "hafw.attraction.conflicts": "reports other users of the VRID",
     "hafw.attraction": "chooses the method",
+    "hafw.conditions.syncd": "declares the conflicts",
     "hafw.config.model": "declares and checks the keys",
     "hafw.config.balance": "keeps flows that need the virtual MAC on the director",
     "cluster.gate.source_mac": "sends from the virtual MAC",

@@ -54,7 +54,9 @@ def test_what_the_network_page_adds_to_them_is_right(added, tmp_path):
     if "zones" in added:  # This example uses the device that the previous one declares.
         before = ADDED[ADDED.index(added) - 1]
         cluster, policy = merged(cluster, before), merged(policy, added)
-    elif "nodes" in added:  # This example replaces the nodes' links.
+    elif "links" in added.get("nodes", {}).get(
+        "gw1", {}
+    ):  # This example replaces the nodes' links.
         nodes = {name: {**node, **added["nodes"][name]} for name, node in cluster["nodes"].items()}
         cluster = {**cluster, "nodes": nodes}
     else:
@@ -73,4 +75,4 @@ def test_each_step_of_adding_a_vlan_leaves_valid_files(tmp_path):
 
 
 def test_there_are_such_examples():
-    assert len(ADDED) == 6
+    assert len(ADDED) == 7

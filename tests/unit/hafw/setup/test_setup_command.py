@@ -1,12 +1,14 @@
 """Test `hafwctl setup` from the command line up to the files that it writes."""
 
-from ipaddress import ip_interface
+from ipaddress import ip_address, ip_interface
 
 import pytest
 
 from hafw.cli import setup_command
 from hafw.cli.main import main
-from hafw.setup import discovery
+from hafw.errors import RefusedError
+from hafw.setup import discovery, vrid
+from hafw.setup.adapt import read_cluster
 from hafw.setup.plan import FoundDevice, MachineInventory
 
 DEVICES = {"eth0": "198.51.100.1/24", "eth1": "192.0.2.1/24", "sync0": "10.99.0.1/24"}
@@ -15,7 +17,15 @@ PLAN = ("--node", "gw1", "--gateway", "gw2", "--witness", "wit",
 
 
 @pytest.fixture
-def setup(tmp_path, monkeypatch, capsys):
+def heard(monkeypatch):
+    """Return the set of VRIDs that setup hears on the segments, which a test may change."""
+    found: set[int] = set()
+    monkeypatch.setattr(vrid, "listen_for_vrids", lambda _devices: frozenset(found))
+    return found
+
+
+@pytest.fixture
+def setup(tmp_path, monkeypatch, capsys, heard):
     """Return a function that runs setup on a machine without a default route.
 
     The function returns the exit code and the output.
@@ -56,3 +66,39 @@ def test_an_imported_cluster_gets_a_first_policy(setup, tmp_path):
     code, said = setup("--node", "gw1")
     assert (code, "policy.yaml is not there yet" in said) == (0, True)
     assert policy.read_text() == proposed
+
+
+def written_vrid(tmp_path):
+    return read_cluster((tmp_path / "etc/cluster.yaml").read_text()).groups["main"].vrid
+
+
+def test_it_proposes_a_vrid_that_it_does_not_hear_and_keeps_it(setup, heard, tmp_path):
+    assert setup(*PLAN)[0] == 0
+    first = written_vrid(tmp_path)
+    heard.add(first)
+    assert (setup(*PLAN)[0], written_vrid(tmp_path)) == (0, first)
+    assert setup(*PLAN, "--force")[0] == 0
+    assert written_vrid(tmp_path) not in (first, 51)
+
+
+def test_a_given_vrid_is_taken_with_a_warning_if_it_is_heard(setup, heard, tmp_path):
+    heard.add(51)
+    code, said = setup(*PLAN, "--vrid", "51")
+    assert (code, written_vrid(tmp_path), "uses VRID 51" in said) == (0, 51, True)
+
+
+def test_it_goes_on_with_a_warning_if_it_cannot_listen(setup, monkeypatch):
+    def refuse(_devices):
+        raise PermissionError(1, "Operation not permitted")
+
+    monkeypatch.setattr(vrid, "listen_for_vrids", refuse)
+    code, said = setup(*PLAN)
+    assert (code, "Operation not permitted" in said) == (0, True)
+
+
+def test_the_proposal_depends_on_the_vips_and_finds_the_last_free_vrid():
+    proposals = {vrid.propose_vrid([ip_address(f"192.0.2.{n}")], ()) for n in range(50)}
+    assert len(proposals) > 30
+    assert vrid.propose_vrid([], range(2, 256)) == 1
+    with pytest.raises(RefusedError):
+        vrid.propose_vrid([], range(256))
