@@ -151,3 +151,9 @@ def test_an_ignored_segment_is_neither_heard_nor_probed(tmp_path):
     with pytest.raises(ConfigError) as refused:
         lab_with(tmp_path, "vrid: 1", "vrid: 1\n    ignore_conflicts: [wna]")
     assert [at.path for at in refused.value.problems] == ["groups.main.ignore_conflicts.0"]
+
+
+def test_the_announcements_for_proxied_hosts_are_the_clusters_own(tmp_path):
+    host = "{address: 198.51.100.50, segment: lan, answer_on: wan}"
+    gateway = Gateway(lab_with(tmp_path, "vrid: 1", f"vrid: 1\n    proxy_arp: [{host}]"))
+    assert gateway.hear(arp(VIRTUAL, "198.51.100.50"), on="wan0") == []
