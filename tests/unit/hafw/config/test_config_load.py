@@ -276,7 +276,7 @@ def test_a_missing_key_is_told_at_its_parent(tmp_path):
         ("ordre", "did you mean order?"),
         (
             "quux",
-            "known keys: addresses, balance, handoff_packets, index, on_role, "
+            "known keys: addresses, balance, handoff_packets, ignore_conflicts, index, on_role, "
             "optional_segments, order, own_next_hop, preempt_after_s, proxy_arp, routes, "
             "segment_weights, send_from_virtual_mac, systemd_target, "
             "upstream, vips, vrid, weights",
