@@ -8,6 +8,7 @@ from typing import Protocol
 import msgspec
 
 from cluster.lease.wire import AdvertisedVoters, Envelope
+from hafw.attraction import group_interfaces
 from hafw.conditions import Condition
 from hafw.config.model import (
     DRIFT,
@@ -63,7 +64,7 @@ class GroupParams(msgspec.Struct, frozen=True):
     weights: tuple[tuple[str, int], ...] = ()
     """The (segment, weight) pairs that differ from the default. An optional segment weighs 0."""
     virtual: tuple[tuple[str, str], ...] = ()
-    """The (segment, interface) pairs of the group's virtual MAC interfaces."""
+    """The (segment, interface) pairs of the interfaces that hafwd creates for the group."""
 
     @property
     def label(self) -> str:
@@ -132,7 +133,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeaseParams:
         """Derive one node's lease parameters from cluster.yaml."""
-        node = config.nodes[node_name]
+        node, created = config.nodes[node_name], group_interfaces(config, node_name)
         return cls(
             node_id=node.id,
             gateway=node.role == "gateway",
@@ -155,7 +156,9 @@ class LeaseParams(msgspec.Struct, frozen=True):
                         *group.segment_weights.items(),
                         *((segment, 0) for segment in group.optional_segments),
                     ),
-                    virtual=tuple((segment, group.device(segment)) for segment in group.segments),
+                    virtual=tuple(
+                        (at.segment, at.name) for at in created if at.group == group_name
+                    ),
                 )
                 for group_name, group in config.groups.items()
             ),

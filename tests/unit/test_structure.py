@@ -27,8 +27,8 @@ hafw.selftest
 cluster.health hafw.accounting hafw.policy.store hafw.report sync.snapshots
 cluster.gate hafw.classifier hafw.kernel.nft hafw.migrate.keepalived hafw.node.local sync.conntrack
 cluster.raft hafw.kernel
-cluster.lease hafw.attraction hafw.lab.probes hafw.node.runtime hafw.policy.schema
-sync.flows sync.peers
+cluster.lease hafw.lab.probes hafw.node.runtime hafw.policy.schema
+hafw.attraction sync.flows sync.peers
 hafw.config sync.wire
 hafw
 cluster hafw.conditions hafw.migrate sync.native
