@@ -93,11 +93,6 @@ def run_with_idle_timeout(
 
 
 def _idle_s() -> float:
-    """Return the idle time of all CPUs since boot, in seconds, from /proc/stat.
-
-    The time of niced processes counts as idle, because they yield to a lab that is not niced.
-    """
+    """Return the idle time of all CPUs since boot, in seconds, from /proc/stat."""
     with Path("/proc/stat").open() as file:
-        _, _, nice, _, idle, *_ = file.readline().split()
-    ticks = int(idle) + (int(nice) if os.getpriority(os.PRIO_PROCESS, 0) <= 0 else 0)
-    return ticks / os.sysconf("SC_CLK_TCK")
+        return int(file.readline().split()[4]) / os.sysconf("SC_CLK_TCK")

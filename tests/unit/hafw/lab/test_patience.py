@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import io
-import os
 import sys
 import time
 from dataclasses import dataclass
-from pathlib import Path
 
 import pytest
 
@@ -42,14 +39,6 @@ def test_on_an_idle_machine_the_bound_is_a_time(machine):
     assert not wait.is_over
     machine.pass_s(2, idle=2)
     assert wait.is_over
-
-
-@pytest.mark.parametrize(("own_nice", "ticks"), [(0, 4200), (10, 4000)])
-def test_niced_work_counts_as_idle_unless_the_lab_is_niced_too(monkeypatch, own_nice, ticks):
-    with monkeypatch.context() as patch:
-        patch.setattr(Path, "open", lambda _: io.StringIO("cpu  10 200 30 4000 5 6 7 0 0 0\n"))
-        patch.setattr(os, "getpriority", lambda *_: own_nice)
-        assert timeouts._idle_s() == ticks / os.sysconf("SC_CLK_TCK")
 
 
 def test_time_without_an_idle_cpu_does_not_count(machine):
