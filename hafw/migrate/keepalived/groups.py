@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from hafw.attraction.model import eui64_link_local
+from hafw.config.model import VIRTUAL_LINK_LOCALS
 from hafw.migrate.keepalived.members import OldClusterMember
 from hafw.migrate.keepalived.names import NAME_LENGTH_MAX, group_name, unique_name
 from hafw.migrate.keepalived.plan import PlannedGroup
@@ -233,19 +234,35 @@ class _VipAllocator:
         self._left_out = left_out
         self._owners: dict[Address, VirtualRouter] = {}
         self._link_locals: dict[_RouterBundle, list[VrrpAddress]] = {}
+        self._placed_link_locals: set[tuple[str, Address]] = set()
 
     def placed(self, bundle: _RouterBundle) -> dict[str, list[Address]]:
-        """Return a group's usable VIPs by segment, and set its link-local ones aside."""
+        """Return a group's usable VIPs by segment.
+
+        Link-local ones are set aside if the group has no other VIP on their segment.
+        """
         found: dict[str, list[Address]] = {}
-        link_locals = self._link_locals.setdefault(bundle, [])
+        link_locals: list[tuple[str, VrrpAddress]] = []
         for router in bundle.routers:
             for member, instance in router.on.items():
                 for vip in instance.vips:
-                    here = found.setdefault(self._segments[member, vip.device].name, [])
+                    segment = self._segments[member, vip.device].name
+                    here = found.setdefault(segment, [])
                     if vip.address.version == 6 and vip.address.is_link_local:
-                        link_locals.append(vip)
+                        link_locals.append((segment, vip))
                     elif self._claim(vip, router, len(here)):
                         here.append(vip.address)
+        aside = self._link_locals.setdefault(bundle, [])
+        for segment, vip in link_locals:
+            here, key = found[segment], (segment, vip.address)
+            usable = 0 < len(here) < VIPS_MAX and vip.address not in VIRTUAL_LINK_LOCALS
+            if vip.address in here:
+                continue
+            if usable and key not in self._placed_link_locals:
+                self._placed_link_locals.add(key)
+                here.append(vip.address)
+            else:
+                aside.append(vip)
         return {segment: vips for segment, vips in found.items() if vips}
 
     def _claim(self, vip: VrrpAddress, router: VirtualRouter, before: int) -> bool:
@@ -273,7 +290,7 @@ class _VipAllocator:
         return False
 
     def report_link_locals(self, bundle: _RouterBundle, vrid: int) -> None:
-        """Report a group's link-local VIPs as left out, naming the address that hafw uses
+        """Report the link-local VIPs that were set aside, naming the address that hafw uses
         instead.
         """
         generated = eui64_link_local(f"00:00:5e:00:01:{vrid:02x}")

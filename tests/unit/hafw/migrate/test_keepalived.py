@@ -213,7 +213,7 @@ vrrp_instance VI_1 {
         ("~LST({A,B},{2,7},{3,8}) 192.0.${A}.${B}", ["192.0.2.7", "192.0.3.8"]),
         ("$VIP=192.0.2.${N}\n$N=4\n$VIP\n$N=5\n${VIP}/24", ["192.0.2.4", "192.0.2.5"]),
         ("192.0.2.300\n192.0.2.10", ["192.0.2.10"]),
-        ("fe80::1/64\n2001:db8::1/64", ["2001:db8::1"]),
+        ("fe80::1/64\n2001:db8::1/64", ["2001:db8::1", "fe80::1"]),
         ("192.0.2.10\n192.0.2.10", ["192.0.2.10"]),
         ("224.0.0.1\n127.0.0.1\n192.0.2.10", ["192.0.2.10"]),
     ],
@@ -271,10 +271,12 @@ def test_instances_that_one_node_had_first_are_one_group(imported):
 
 
 def test_ipv6_beside_ipv4_is_the_same_group_and_segment(imported):
-    text = instance("LAN_4") + instance("LAN_6", "fe80::1\n2001:db8::1/64")
+    text = instance("LAN_4") + instance(
+        "LAN_6", "fe80::1\nfe80::200:5eff:fe00:102\n2001:db8::1/64"
+    )
     made = imported({"keepalived.conf": text})
-    assert vips(made) == {"lan": ["192.0.2.10", "2001:db8::1"]}
-    (row,) = (row for row in made.left_out if row.what == "VIP fe80::1")
+    assert vips(made) == {"lan": ["192.0.2.10", "2001:db8::1", "fe80::1"]}
+    (row,) = (row for row in made.left_out if row.what.startswith("VIP fe80:"))
     assert "fe80::200:5eff:fe00:133" in row.instead
 
 
