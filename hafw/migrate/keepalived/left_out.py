@@ -60,7 +60,7 @@ _CONNTRACKD_COMMAND = re.compile(
 """Matches a single call of conntrackd or its sample script, optionally with a user and a group."""
 _PROCESS_SETTINGS = re.compile(
     r"(?:\w+_)?(?:process_names?|rt_priority|rlimit_rt+ime|no_swap|cpu_affinity)|bfd_priority"
-    r"|script_user|enable_script_security|(?:max|min)_auto_priority\w*|use_pid_dir|instance|umask"
+    r"|script_user|(?:max|min)_auto_priority\w*|use_pid_dir|instance|umask"
     r"|reload_\w+|include_check|config_save_dir|tmp_config_directory|data_use_instance"
     r"|child_wait_time|random_seed|json_version|process_monitor_rcv_bufs\w*"
 )
@@ -70,6 +70,10 @@ _KEEPALIVED = {
     "authentication": ("hafw signs with its own keys", "`hafwctl key init`"),
     "auth_type": ("hafw signs with its own keys", "`hafwctl key init`"),
     "auth_pass": ("hafw signs with its own keys", "`hafwctl key init`"),
+    "enable_script_security": (
+        "hafw does not check who can change a script",
+        "let only root change each script that runs as root, and its directories",
+    ),
     "net_namespace": _NAMESPACE,
     "vrrp_strict": _TO_VIPS,
     "vrrp_iptables": _TO_VIPS,
