@@ -95,7 +95,8 @@ def add_probe_raw_rules(table: TableWriter, site: GatewayView) -> None:
 
     own = [payload("udp", "sport", config.port), payload("udp", "dport", config.port)]
     admit = set_add(_MARK, TICKETS, timeout_s=TICKET_S)
-    table.rule("raw_output", *own, oifname("lo"), _LOAD_TICKET, admit, DROP)
+    # hafw-probed holds the port in IPv4 only, so any local user could send from it in IPv6.
+    table.rule("raw_output", family_is(4), *own, oifname("lo"), _LOAD_TICKET, admit, DROP)
     table.rule("raw_output", *own, peer(4, "out", "links"), _NOTRACK)
 
 
