@@ -14,6 +14,8 @@ from hafw.kernel.rtnetlink import DUMP_REQUESTS, IFINFOMSG, link_header, link_in
 
 SYSCTLS = {4: "net/bridge/bridge-nf-call-iptables", 6: "net/bridge/bridge-nf-call-ip6tables"}
 """The sysctl for each IP version. It exists only while the module br_netfilter is loaded."""
+TAGGED_SYSCTL = "net/bridge/bridge-nf-filter-vlan-tagged"
+"""Unless this is on, br_netfilter leaves frames with a VLAN tag alone."""
 _OPTIONS = {4: uapi.IFLA_BR_NF_CALL_IPTABLES, 6: uapi.IFLA_BR_NF_CALL_IP6TABLES}
 
 

@@ -23,7 +23,7 @@ from hafw.conditions import Condition, hafwd
 from hafw.config.model import NodeConfig
 from hafw.errors import KernelError
 from hafw.kernel import sysctl
-from hafw.kernel.bridges import SYSCTLS, Bridge, read_bridges, set_filtered
+from hafw.kernel.bridges import SYSCTLS, TAGGED_SYSCTL, Bridge, read_bridges, set_filtered
 from hafw.node.runtime.component import (
     ON_TICK,
     InterfacesChanged,
@@ -46,6 +46,13 @@ def _families_on() -> frozenset[int]:
     with suppress(KernelError):
         return frozenset(family for family, key in SYSCTLS.items() if sysctl.read(key) != "0")
     return frozenset()
+
+
+def _filters_tagged_frames() -> bool:
+    """Return True if br_netfilter also affects a segment that is a VLAN on top of a bridge."""
+    with suppress(KernelError):
+        return sysctl.read(TAGGED_SYSCTL) != "0"
+    return False
 
 
 def _record(run: Path, family: int) -> Path:
@@ -111,8 +118,8 @@ class BridgeNetfilter(Reconciler):
 
     def _update(self, on: frozenset[int]) -> None:
         """Set the options first and the sysctls last, so the other bridges stay filtered."""
-        bridges = read_bridges()
-        own = [bridge for bridge in bridges if self._devices & {bridge.name, *bridge.vlans}]
+        bridges, tagged = read_bridges(), _filters_tagged_frames()
+        own = [at for at in bridges if self._devices & {at.name, *(at.vlans if tagged else ())}]
         self._segment_bridges = [bridge.name for bridge in own]
         if not own:
             restore_sysctls(self._run)
