@@ -722,7 +722,7 @@ def _check_problems(cluster: ClusterConfig) -> Iterator[Violation]:
         elif place and (lack := [n for n in runners if place not in cluster.nodes[n].segments]):
             yield Violation(f"{path}.{key}", f"{lack[0]} has no segment {place}")
         for key, address in check.targets.items():
-            if address in vips:
+            if address in vips or any(address in of.vips.get(place or "", ()) for of in groups):
                 message = (
                     f"{address} is a VIP, which every gateway has itself; use another address"
                 )
@@ -1267,7 +1267,7 @@ class ClusterConfig(Model):
     )
     quiet_segments: list[SegmentName] = Field(
         default=[],
-        description="Segments that carry no heartbeats, probes or replication, such as a "
+        description="Segments that carry no heartbeats, self-test or replication, such as a "
         "provider's network.",
         exclude_if=operator.not_,
     )

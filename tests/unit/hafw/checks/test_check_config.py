@@ -53,6 +53,15 @@ def test_a_mistake_is_reported_at_its_key(check, path):
     assert ".".join(map(str, found)) == f"checks.it.{path}".rstrip(".")
 
 
+def test_a_link_local_vip_is_no_target_on_its_own_segment():
+    value = CONFIG.model_dump()
+    value["groups"]["main"]["vips"]["lan"].append("fe80::1")
+    check = {"ping": {"addresses": ["fe80::1"]}}
+    ClusterConfig.model_validate(value | {"checks": {"it": check | {"segment": "wan"}}})
+    with pytest.raises(ValidationError, match="is a VIP"):
+        ClusterConfig.model_validate(value | {"checks": {"it": check | {"segment": "lan"}}})
+
+
 def test_a_file_without_the_new_keys_is_hashed_as_before():
     dumped = CONFIG.model_dump()
     assert "checks" not in dumped
