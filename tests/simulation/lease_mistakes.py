@@ -420,6 +420,8 @@ def planted(mistake, world=None):
             stack.enter_context(patched(*patches[mistake]))
         if mistake == "old_voters_accepted":
             stack.enter_context(patched(NodeView, "in_set", _in_any_set))
+        if mistake == "given_to_anybody":  # The shortcut for equal faults would hide it.
+            stack.enter_context(patched(NodeView, "all_share", lambda *_: False))
         if mistake == "opening_unproven":
             stack.enter_context(patched(Acceptor, "release", _releases_unopened))
         if mistake == "anybody_votes":
