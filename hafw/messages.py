@@ -463,7 +463,8 @@ SETTLE_MS_MAX = 3_600_000
 class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     """One reason, found by hafwd, why this node serves a group badly or not at all.
 
-    Without `weight` and `segment`, the fault affects the whole group and outweighs all others.
+    Without `weight`, `segment` and `family`, the fault affects the whole group and outweighs all
+    others.
     """
 
     group: int
@@ -477,6 +478,8 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     """How much later than this node another one may notice that the same fault began or ended."""
     soft: bool = False
     """If True, the fault only lowers the node's rank, and an operator's decisions outrank it."""
+    family: Literal[4, 6] | None = None
+    """The only IP version affected. Such faults in all of a group's versions stop the group."""
 
 
 class Blocked(Message, frozen=True, omit_defaults=True):

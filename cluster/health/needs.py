@@ -78,8 +78,8 @@ class ForwardingRequirements(msgspec.Struct, frozen=True):
     ports: tuple[RequiredInterface, ...]
     families: Mapping[int, frozenset[int]]
     routed_by_role: frozenset[int] = frozenset()
-    """The IP versions whose default route is added with a group or may differ, so that a BACKUP
-    does not need one."""
+    """The IP versions whose default route is added with a group, or may differ in a cluster
+    with an `active_only` device, so that a BACKUP does not need one."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> ForwardingRequirements:
@@ -119,7 +119,9 @@ class ForwardingRequirements(msgspec.Struct, frozen=True):
             for group in config.groups.values()
             for route in group.routes
             if route.is_default
-        ) | {network.version for network in config.may_differ.routes if network.prefixlen == 0}
+        )
+        if any(device.active_only for device in config.devices.values()):
+            by_role |= {at.version for at in config.may_differ.routes if at.prefixlen == 0}
         families = {group.index: group.families for group in groups}
         return cls(segments, tuple(ports), families, by_role)
 

@@ -5,13 +5,14 @@ are a strict subset of another's is always lighter, and a fault that all nodes s
 comparison. Heartbeats therefore carry costs and no lists, however many segments there are.
 
 The cost is ordered by weight first. A segment adds its weight once, however many faults it has.
-Between equal weights the *extent* decides: the number of faults, in which a dead segment counts
-for more than any faults of a live one.
+Between equal weights the *extent* decides, but only if the same segments are broken, which a
+digest shows. The extent is the number of faults, in which a dead segment counts for more than any
+faults of a live one. Of equal weights in different segments, neither is lighter.
 
 A failing check is *soft*: it lowers a node's rank, but an operator may still move a group
 there. All other faults are *hard*. A node is *outdone* by one that has lighter hard faults and is
-no heavier in total. A synced candidate that no other synced candidate outdoes is *ready*. The
-lightest one always is, so a fault never leaves a group without a ready candidate.
+no heavier in total. A synced candidate that no other synced candidate outdoes is *ready*. Outdoing
+has no cycles, so a fault never leaves a group without a ready candidate.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ import msgspec
 
 from hafw.conditions import Condition
 
-WEIGHT_BITS, EXTENT_BITS, DIGEST_BITS = 26, 16, 16
+WEIGHT_BITS, EXTENT_BITS, DIGEST_BITS = 26, 12, 21
+_NAME_BITS = 8
+"""The low bits of a digest stand for the faults' names, and the others for their segments."""
 WHOLE_GROUP = 1 << 22
 """The weight of a fault that stops the whole group. It exceeds 400 segments of the top weight."""
 DEAD_EXTENT = 16
@@ -57,6 +60,17 @@ class Cost(msgspec.Struct, frozen=True, gc=False):
     amount: int = 0
     digest: int = 0
 
+    @property
+    def weight(self) -> int:
+        """The amount without the extent."""
+        return self.amount >> EXTENT_BITS
+
+    def is_lighter(self, other: Cost) -> bool:
+        """Return True if this weighs less, or has lesser faults in the same segments."""
+        if self.digest >> _NAME_BITS == other.digest >> _NAME_BITS:
+            return self.amount < other.amount
+        return self.weight < other.weight
+
 
 class Burden(msgspec.Struct, frozen=True, gc=False):
     """The cost of all faults of a node in one group, and that of its hard faults alone."""
@@ -66,20 +80,21 @@ class Burden(msgspec.Struct, frozen=True, gc=False):
 
     def outdoes(self, other: Burden) -> bool:
         """Return True if this has lighter hard faults than `other`, and is no heavier in total."""
-        return self.hard.amount < other.hard.amount and self.total.amount <= other.total.amount
+        return self.hard.is_lighter(other.hard) and not other.total.is_lighter(self.total)
 
     def may_replace(self, holder: Burden) -> bool:
         """Return True if a planned move from a node with the burden `holder` may come here.
 
         It may not if it would only exchange one broken segment for another.
         """
-        if self.hard.amount == holder.hard.amount and self.hard != holder.hard:
-            return self.total.amount < holder.total.amount
-        return not holder.outdoes(self)
+        own, held = self.hard, holder.hard
+        if own == held or own.is_lighter(held) or held.is_lighter(own):
+            return not holder.outdoes(self)
+        return self.total.weight < holder.total.weight
 
     def is_as_good_as(self, other: Burden) -> bool:
         """Return True if this is lighter than `other`, or has the same faults."""
-        return self.total.amount < other.total.amount or self.total == other.total
+        return self.total.is_lighter(other.total) or self.total == other.total
 
 
 NO_BURDEN = Burden()
@@ -96,8 +111,14 @@ def cost_of(faults: Iterable[WeighedFault]) -> Cost:
         DEAD_EXTENT if at in dead else min(n, DEAD_EXTENT - 1) for at, n in counts.items()
     )
     weight = min(sum(weights.values()), (1 << WEIGHT_BITS) - 1)
-    digest = zlib.crc32("\n".join(sorted(counted)).encode()) % (1 << DIGEST_BITS)
+    digest = _digest(weights, DIGEST_BITS - _NAME_BITS) << _NAME_BITS
+    digest |= _digest(counted, _NAME_BITS)
     return Cost(weight << EXTENT_BITS | min(extent, (1 << EXTENT_BITS) - 1), digest)
+
+
+def _digest(names: Iterable[str], bits: int) -> int:
+    """Return a digest of a set of names."""
+    return zlib.crc32("\n".join(sorted(names)).encode()) % (1 << bits)
 
 
 def burden_of(faults: Collection[WeighedFault]) -> Burden:
@@ -126,5 +147,5 @@ class Comparison(msgspec.Struct, frozen=True):
 
     def is_lightest(self, node: int) -> bool:
         """Return True if no candidate, synced or not, is lighter than the node."""
-        amount = self.burdens[node].total.amount
-        return all(amount <= other.total.amount for other in self.burdens.values())
+        total = self.burdens[node].total
+        return not any(other.total.is_lighter(total) for other in self.burdens.values())

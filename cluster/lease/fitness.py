@@ -8,7 +8,7 @@ different times, so the difference must last for `MISSING_ROUTE_BEATS` heartbeat
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from cluster.lease.burden import WHOLE_GROUP, Burden, WeighedFault, burden_of
@@ -75,10 +75,17 @@ class FaultScale:
         weight, settle_ns = self._weights.get(segment, SEGMENT_WEIGHT), self._group.upstream_ns
         return WeighedFault("upstream", why, weight, segment, soft=True, settle_ns=settle_ns)
 
-    def reported(self, fault: Fault) -> WeighedFault:
-        """Return a fault that hafwd has found, with its weight."""
+    def reported(self, fault: Fault, stopped: Collection[int] = ()) -> WeighedFault:
+        """Return a fault that hafwd has found, with its weight.
+
+        `stopped` has the `family` of each of the group's reported faults.
+        """
         if fault.segment:
             weight = self._weights.get(fault.segment, SEGMENT_WEIGHT)
+        elif fault.family:
+            families = self._group.families
+            stops_all = all(family in stopped for family in families)
+            weight = WHOLE_GROUP // max(1, len(families)) if stops_all else self._family_weight()
         else:
             weight = fault.weight or self._group_weight(fault.condition)
         wait_ns = fault.settle_ms * NS_PER_MS
@@ -106,8 +113,12 @@ class FaultScale:
         If it stops only one of two address families, it weighs half of all segments.
         """
         if "ipv6" in why.fields and len(self._group.families) > 1:
-            return max(1, sum(self._weights.values()) // 2)
+            return self._family_weight()
         return _POLICY_WEIGHTS.get(why.code, WHOLE_GROUP)
+
+    def _family_weight(self) -> int:
+        """Return the weight of a fault that stops one of two address families."""
+        return max(1, sum(self._weights.values()) // 2)
 
 
 class FitnessTracker:
@@ -214,6 +225,8 @@ class FitnessTracker:
             # Without a policy hafwd keeps forwarding off, which is no separate fault.
             reasons = [why for why in reasons if why.kind is not fitness.FORWARDING_OFF]
             reasons.insert(0, fitness.NO_POLICY())
+        reported = [fault for fault in self._reported if fault.group == index]
+        stopped = {fault.family for fault in reported if fault.family}
         return [
             *(
                 scale.dead(name, device, absent=name in faults.absent)
@@ -221,7 +234,7 @@ class FitnessTracker:
                 if name in faults.dead
             ),
             *map(scale.found, reasons),
-            *(scale.reported(fault) for fault in self._reported if fault.group == index),
+            *(scale.reported(fault, stopped) for fault in reported),
             *(
                 scale.found(fitness.DEFAULT_ROUTE_MISSING(ipv6=family == 6, router=""))
                 for (group, family), beats in sorted(self._outdone.items())

@@ -27,7 +27,7 @@ from typing import Protocol
 import msgspec
 
 from cluster.lease.acceptor import Acceptor
-from cluster.lease.burden import WeighedFault, cost_of
+from cluster.lease.burden import Cost, WeighedFault, cost_of
 from cluster.lease.candidacy import ranked_successors as heirs_of
 from cluster.lease.events import (
     NS_PER_MS,
@@ -450,7 +450,7 @@ class HandOver:
             self._worse_since_ns = now_ns
         settled = [fault for fault in faults if fault.settle_ns <= now_ns - self._worse_since_ns]
         if len(settled) < len(faults):
-            lightest = 0 if comparison is None else comparison.burdens[heirs[0]].total.amount
+            lightest = Cost() if comparison is None else comparison.burdens[heirs[0]].total
             if not self._is_certain(settled, lightest):
                 return []
         if not outdone:
@@ -471,9 +471,12 @@ class HandOver:
         if own in stays:
             stays = set()
         heirs = heirs_of(view, group, now_ns)
+        if (comparison := view.comparison(group.index, now_ns)) is not None:
+            burdens = comparison.burdens
+            heirs = [node for node in heirs if burdens[node].total.is_lighter(burdens[own].total)]
         return [node for node in heirs if node not in stays and costs[node] < costs[own]]
 
-    def _is_certain(self, settled: Sequence[WeighedFault], peer_cost: int) -> bool:
+    def _is_certain(self, settled: Sequence[WeighedFault], peer_cost: Cost) -> bool:
         """Return True if the settled faults alone justify a move, whatever the others turn out as.
 
         They do if one of them is new, or if they cost more than all faults of the peer. A shared
@@ -481,7 +484,7 @@ class HandOver:
         """
         tolerated = {fault.identity for fault in self._tolerated}
         is_new = any(fault.identity not in tolerated for fault in settled)
-        return is_new or cost_of(settled).amount > peer_cost
+        return is_new or peer_cost.is_lighter(cost_of(settled))
 
     def _start_fault_move(self, node: int, epoch: int, fault: str, now_ns: int) -> list[Effect]:
         """Start an immediate hand-over to `node` because of a local fault."""

@@ -1215,7 +1215,8 @@ class MayDifferConfig(Model):
         [],
         max_length=1024,
         description="Routes to these networks and their subnets. `0.0.0.0/0` and `::/0` match "
-        "only the default route, whose absence then makes no gateway unfit. An `ip rule` "
+        "only the default route. If the cluster has an `active_only` device, its absence then "
+        "makes no gateway unfit. An `ip rule` "
         "counts as a route to its destination network, or else to its source network.",
     )
     sysctls: list[Comparable] = Field(

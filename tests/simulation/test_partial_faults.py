@@ -189,7 +189,7 @@ MISTAKES = {
     "faults_not_compared": (NodeView, "comparison", lambda *_: None),
     "lighter_hard_faults_suffice": (Burden, "outdoes", lambda a, b: a.hard.amount < b.hard.amount),
 }
-CAUGHT_AT = {"mover_ignores_faults": 2}
+CAUGHT_AT = {"mover_ignores_faults": 3}
 """The seed that catches each mistake, where it is not 0. The correct code passes these seeds."""
 
 
@@ -226,6 +226,30 @@ def test_a_drain_does_not_exchange_one_dead_segment_for_another():
     site.place({1: "draining", 2: "online"}, preempt=False)
     assert site.run(3) == 0
     assert "wan" in site.movers[1].stuck["main"]
+
+
+@pytest.mark.parametrize("soft", [False, True])
+def test_lesser_faults_in_another_segment_do_not_attract_the_group(soft):
+    site = Site()
+    world, why = site.world, UNCLASSIFIED(text="broken")
+    world.report(world.nodes[2], [Fault(GROUP, "one", why, segment="lan", soft=soft)])
+    site.wait(LEASE_NS)
+    two = [Fault(GROUP, name, why, segment="guest", soft=soft) for name in ("one", "two")]
+    world.report(world.nodes[1], two)
+    assert (site.run(3), site.holders()) == (0, [1])
+
+
+def test_a_shared_check_does_not_move_the_group_to_a_lesser_fault_in_another_segment():
+    site = Site()
+    world = site.world
+    lan = Fault(GROUP, "address", UNCLASSIFIED(text="no address"), segment="lan")
+    world.report(world.nodes[2], [lan])
+    site.wait(LEASE_NS)
+    site.set(1, SPARE)
+    site.wait(LEASE_NS)
+    site.set(1, SPARE | DNS)
+    site.wait(UPSTREAM_NS // 2)
+    assert site.holders() == [1]
 
 
 def test_the_refusal_names_the_fault_that_is_not_shared():

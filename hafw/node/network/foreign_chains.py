@@ -27,6 +27,7 @@ from hafw.kernel.nft.blocking_chains import (
 )
 from hafw.kernel.nft.nat_anchor import ANCHOR_TABLE
 from hafw.kernel.nft.tables import OWN_TABLES
+from hafw.messages import Fault
 from hafw.node.local.client import LocalClient
 from hafw.node.local.faults import FaultSource
 from hafw.node.network.devices import devices_used
@@ -62,18 +63,30 @@ def find_dead_ends(config: ClusterConfig, node: str) -> Sequence[BlockingChain]:
     ]
 
 
+def dropped_families(
+    config: ClusterConfig, node_name: str, found: Sequence[BlockingChain]
+) -> list[Fault]:
+    """Return one fault for each group and address family that a foreign chain drops. Pure."""
+    faults: dict[tuple[int, int], Fault] = {}
+    for group in config.groups.values():
+        families = {vip.version for vips in group.vips.values() for vip in vips}
+        for chain in found if node_name in group.order else ():
+            for family in () if chain.ports else sorted(families.intersection(chain.drops)):
+                name = f"drops_flows:ipv{family}"
+                fault = Fault(group.index, name, chain.condition, family=family)
+                faults.setdefault((group.index, family), fault)
+    return list(faults.values())
+
+
 def blocked_groups(
     config: ClusterConfig, node_name: str, found: Sequence[BlockingChain]
 ) -> dict[int, Condition]:
     """Map the index of each group whose address family a foreign chain drops to the reason.
     Pure.
     """
-    blocked = {}
-    for group in config.groups.values():
-        families = {vip.version for vips in group.vips.values() for vip in vips}
-        reasons = [e.condition for e in found if not e.ports and families.intersection(e.drops)]
-        if reasons and node_name in group.order:
-            blocked[group.index] = reasons[0]
+    blocked: dict[int, Condition] = {}
+    for fault in dropped_families(config, node_name, found):
+        blocked.setdefault(fault.group, fault.condition)
     return blocked
 
 
@@ -96,6 +109,7 @@ class ForeignChainMonitor(Reconciler):
         self._config, self._node_name, self._client = config, node_name, client
         self._find, self._log = find, log
         self._blocked: dict[int, Condition] = {}
+        self._dropped: list[Fault] = []
         self._withheld: dict[int, Condition] | None = None
         self._sent: dict[int, Condition] = {}
         self._heartbeat_drops: list[Condition] = []
@@ -112,7 +126,7 @@ class ForeignChainMonitor(Reconciler):
             if self._withheld is None:
                 self.wake()
             self._withheld = reasons
-            self._client.tell_blocked(reasons | self._blocked)
+            self._tell()
 
     def on_event(self, event: NodeEvent) -> None:
         """Wake the loop if foreign rules have changed, and note whether any peer is reachable."""
@@ -139,9 +153,16 @@ class ForeignChainMonitor(Reconciler):
             self._check_at = time.monotonic() + CHECK_S
         reasons = (self._withheld or {}) | self._blocked
         due = reasons or self._sent or self._withheld is not None
-        if due and self._client.tell_blocked(reasons):
+        if due and self._tell():
             self._sent = reasons
         return NextPass(rest_s=rest_s, poll_s=REPEAT_S if due else CHECK_S)
+
+    def _tell(self) -> bool:
+        """Report all faults, or return False. A bare client takes only one reason per group."""
+        withheld = self._withheld or {}
+        if isinstance(self._client, FaultSource):
+            return self._client.tell_blocked(withheld, self._dropped)
+        return self._client.tell_blocked(withheld | self._blocked)
 
     async def _read_chains(self) -> None:
         """Read the foreign chains, and update the blocked groups and the heartbeat alarms."""
@@ -154,6 +175,7 @@ class ForeignChainMonitor(Reconciler):
         if blocked != self._blocked:
             self._log.warning("others_chains_drop", blocked=sentences(blocked.values()))
         self._blocked = blocked
+        self._dropped = dropped_families(self._config, self._node_name, found)
         self._heartbeat_drops = [
             end.condition.replace(isolated=True) for end in found if end.ports
         ]

@@ -211,8 +211,14 @@ def test_flows_through_such_a_segment_are_not_handed_off(more):
     [(["0.0.0.0/0"], {4}), (["::/0", "10.0.0.0/8"], {6}), (["0.0.0.0/1", "2000::/3"], set())],
 )
 def test_a_default_route_that_may_differ_is_not_needed(routes, excused):
-    config = cluster({"may_differ": {"routes": routes}})
+    config = cluster({"may_differ": {"routes": routes}, "devices": {"isp": ISP}})
     assert ForwardingRequirements.from_config(config, "gw1").routed_by_role == excused
+
+
+@pytest.mark.parametrize("devices", [{}, {"isp": ISP | {"active_only": False}}])
+def test_without_an_active_only_device_a_default_route_that_may_differ_is_needed(devices):
+    config = cluster({"may_differ": {"routes": ["0.0.0.0/0", "::/0"]}, "devices": devices})
+    assert not ForwardingRequirements.from_config(config, "gw1").routed_by_role
 
 
 @pytest.mark.parametrize("active_only", [True, False])

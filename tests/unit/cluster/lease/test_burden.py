@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from cluster.lease.burden import WHOLE_GROUP, WeighedFault, burden_of, cost_of
+from cluster.lease.burden import WHOLE_GROUP, Burden, WeighedFault, burden_of, cost_of
 from cluster.lease.core import LeaseCore
 from cluster.lease.events import GroupParams, LeaseParams, OwnFaults, SendEnvelope
 from cluster.lease.fitness import FitnessTracker
@@ -49,6 +49,8 @@ def beat(echoes):
 def test_a_strict_subset_is_lighter(fewer, more):
     if more - fewer:
         assert cost_of(fewer).amount < cost_of(fewer | more).amount
+        assert cost_of(fewer).is_lighter(cost_of(fewer | more))
+        assert burden_of(fewer).may_replace(burden_of(fewer | more))
 
 
 @given(SETS, SETS)
@@ -125,9 +127,26 @@ def test_a_missing_interface_is_the_same_fault_as_a_missing_carrier():
     assert tracker(OwnFaults(wan)).burdens == tracker(OwnFaults(wan, absent=wan)).burdens
 
 
-def test_one_family_that_is_not_forwarded_is_better_than_no_lan():
-    no_ipv6 = tracker(unfit(fitness.FORWARDING_OFF(ipv6=True))).burdens[1]
-    assert no_ipv6.outdoes(tracker(OwnFaults(frozenset({"lan"}))).burdens[1])
+def test_a_lesser_fault_wins_only_in_the_same_segment():
+    why = fitness.ADDRESS_MISSING(
+        interface="lan0", address="192.0.2.2/24", segment="lan", family=4
+    )
+    lesser = tracker(unfit(why)).burdens[1]
+    lan, wan = (tracker(OwnFaults(frozenset({at}))).burdens[1] for at in ("lan", "wan"))
+    for is_better in (Burden.outdoes, Burden.may_replace, Burden.is_as_good_as):
+        assert is_better(lesser, lan)
+        assert not is_better(lesser, wan)
+        assert not is_better(wan, lesser)
+
+
+@pytest.mark.parametrize(("weight", "moves"), [(100, False), (200, True)])
+def test_one_family_that_is_not_forwarded_is_better_only_than_a_heavier_lan(
+    tmp_path, weight, moves
+):
+    config = with_keys(tmp_path, f"segment_weights: {{lan: {weight}}}")
+    no_ipv6 = tracker(unfit(fitness.FORWARDING_OFF(ipv6=True)), config).burdens[1]
+    no_lan = tracker(OwnFaults(frozenset({"lan"})), config).burdens[1]
+    assert no_ipv6.outdoes(no_lan) == no_ipv6.may_replace(no_lan) == moves
 
 
 def test_a_node_without_a_policy_is_worse_than_any_other():

@@ -7,15 +7,19 @@ from typing import cast
 
 import msgspec
 import pytest
+import structlog
 
+from cluster.lease.burden import WHOLE_GROUP
 from cluster.lease.events import BlockedReported, LeaseParams
 from cluster.lease.fitness import FitnessTracker
 from cluster.leased.daemon import local_event
 from hafw.conditions import Condition, fitness
 from hafw.conditions.model import UNCLASSIFIED
+from hafw.kernel.nft.blocking_chains import BlockingChain
 from hafw.messages import DATAGRAM_BYTES_MAX, Blocked, Fault, decode_leased, encode
 from hafw.node.local.client import LocalClient
 from hafw.node.local.faults import FaultReporter
+from hafw.node.network.foreign_chains import ForeignChainMonitor
 from hafw.paths import NodePaths
 from tests.support.node_facts import CONFIG
 
@@ -100,3 +104,34 @@ def test_a_fault_of_an_unknown_kind_keeps_its_sentence():
     later = Fault(1, "new", Condition("of_a_later_release"), weight=5)
     event = local_event(decode_leased(encode(Blocked({}, faults=[(later, "it is new")]))), "", 0)
     assert event == BlockedReported({}, (Fault(1, "new", UNCLASSIFIED(text="it is new"), 5),))
+
+
+FOUR = BlockingChain("ip", "filter", "FORWARD", (4,))
+SIX = BlockingChain("ip6", "filter", "FORWARD", (6,))
+
+
+def report_chains(leased, *chains, withheld=None):
+    """Have a new hafwd report these chains, and return the cost that hafw-leased gives them."""
+    source = FaultReporter(CONFIG, "gw1", leased.client).source("blocked")
+    monitor = ForeignChainMonitor(CONFIG, "gw1", source, lambda: chains, structlog.get_logger())
+    monitor.withhold(withheld or {})
+    asyncio.run(monitor.reconcile())
+    leased.conditions()
+    return leased.tracker.burdens[1].total
+
+
+def test_a_blocking_chain_does_not_hide_an_outdated_policy(leased):
+    report_chains(leased, FOUR, withheld={1: OUTDATED})
+    assert leased.conditions() == [FOUR.condition, OUTDATED]
+    assert leased.tracker.lacks_policy(1)
+
+
+def test_each_dropped_family_is_a_fault_and_all_of_them_stop_the_group(leased):
+    four, six = report_chains(leased, FOUR), report_chains(leased, SIX)
+    assert four.weight == six.weight == 100
+    assert four.digest != six.digest
+    assert report_chains(leased, FOUR, BlockingChain("ip", "mine", "forward", (4,))) == four
+    both = report_chains(leased, FOUR, SIX)
+    assert (both.weight, leased.conditions()) == (WHOLE_GROUP, [FOUR.condition, SIX.condition])
+    inet = BlockingChain("inet", "mine", "forward", (4, 6))
+    assert (report_chains(leased, inet), leased.conditions()) == (both, [inet.condition])

@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from cluster.lease.burden import EXTENT_BITS
 from hafw.conditions import fitness
 from hafw.conditions import leased as of_leased
 from hafw.messages import CandidateStatus, has_conditions, without_conditions
@@ -13,7 +14,7 @@ from tests.unit.hafw.status.test_survival import changed, view
 
 LAN = fitness.NO_CARRIER(segment="lan", interface="lan0")
 WAN = fitness.NO_CARRIER(segment="wan", interface="wan0")
-SEGMENT = 100 << 16
+SEGMENT = 100 << EXTENT_BITS
 OPTIONAL = CONFIG.model_copy(
     update={
         "groups": {"main": CONFIG.groups["main"].model_copy(update={"optional_segments": ["wan"]})}
