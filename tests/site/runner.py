@@ -156,7 +156,7 @@ class Site:
                 self._say(f"         waiting: {findings[0].text} ({len(findings)} in all)")
         self._seen = again
         self._last_holders |= again.active
-        self._traffic.end_step(again)
+        self._traffic.end_step()
 
     def _check_status(self, state, seen):
         with ThreadPoolExecutor() as pool:

@@ -28,7 +28,6 @@ TICK_S = 0.04
 ROUND_TICKS = 8
 """Rounds are counted in ticks, so that replies are read even if this thread gets little CPU."""
 ROUNDS_KEPT = 4
-RECONNECT_S = 1.5
 WINDOW_BYTES = 16384
 """Small TCP windows, so that a replica whose windows are outdated soon stalls its connection."""
 CHUNK = bytes(4000)
@@ -80,7 +79,8 @@ class Traffic(threading.Thread):
         self._rounds = []
         self._streams = {}
         self._wanted = frozenset()
-        self._active, self._changed_at, self._seen_at = {}, 0.0, 0.0
+        self._active, self._changed_at = {}, 0.0
+        self._observed = {}
         self._ever_arrived, self._overlaps = set(), set()
         self._dhcp = self._listen()
 
@@ -94,13 +94,11 @@ class Traffic(threading.Thread):
             for probe, stream in self._streams.items():
                 stream.must_survive &= probe in kept
 
-    def end_step(self, seen):
-        """Require from now on that the connections survive which were moving in `seen`."""
+    def end_step(self):
+        """Require from now on that the connections of the last observation survive."""
         with self._lock:
-            for probe, connection in seen.connections.items():
-                stream = self._streams.get(probe)
-                if stream and connection.is_moving and stream.opened_at < self._seen_at:
-                    stream.must_survive = True
+            for stream in self._observed.values():
+                stream.must_survive = True
 
     def observe(self, since):
         """Wait for a complete round that began after `since` and after the last failover."""
@@ -125,11 +123,21 @@ class Traffic(threading.Thread):
             gate.close()
 
     def _seen(self, last):
-        self._seen_at = last.sent_at
+        # A new connection counts only after a whole round. Otherwise, one that stalls soon after
+        # each reconnect could pass every check.
+        self._observed = {
+            probe: stream
+            for probe, stream in self._streams.items()
+            if stream.must_survive
+            or (
+                stream.opened_at < last.sent_at
+                and stream.moved_since(last.sent_at)
+                and not stream.is_reset
+            )
+        }
         connections = {
             probe: Connection(stream.source, stream.moved_since(last.sent_at), stream.is_reset)
-            for probe, stream in self._streams.items()
-            if stream.must_survive or (stream.moved_since(last.sent_at) and not stream.is_reset)
+            for probe, stream in self._observed.items()
         }
         return Seen(
             dict(self._active), dict(last.answered), frozenset(last.arrived), connections,
@@ -247,9 +255,8 @@ class Traffic(threading.Thread):
 
     def _feed_streams(self, now):
         for probe, stream in list(self._streams.items()):
-            is_stuck = now > stream.opened_at + RECONNECT_S and not stream.moved_since(
-                now - RECONNECT_S
-            )
+            oldest = self._rounds[0].sent_at if len(self._rounds) == ROUNDS_KEPT else 0.0
+            is_stuck = stream.opened_at < oldest and not stream.moved_since(oldest)
             if not stream.must_survive and (is_stuck or probe not in self._wanted):
                 for end in self._streams.pop(probe).received_at:
                     end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
