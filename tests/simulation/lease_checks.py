@@ -189,8 +189,11 @@ class Judged:
                 and not peer.inbox
                 and max(peer.started_at, self.nodes[sender].started_at) < settled
             ):
-                owed = Owed(message.epoch, message.position, self.now, peer.process)
-                peer.owed[message.group] = owed
+                known = peer.owed.get(message.group)
+                # A retransmission does not start the target's wait again.
+                if known is None or (known.epoch, known.process) != (message.epoch, peer.process):
+                    owed = Owed(message.epoch, message.position, self.now, peer.process)
+                    peer.owed[message.group] = owed
 
     def store(self, node, group, announce_ns, accept_ns, won):
         """Write a node's gate deadlines and run the safety checks.
