@@ -63,7 +63,10 @@ def test_a_command_moves_the_group_but_never_against_an_operator(tmp_path):
 
         (tmp_path / f"proxy-{first}").touch()
         wait_20s("the group moves", lambda: cluster.holders() == [second])
-        assert [row["code"] for row in status(first)["problems"]] == ["check_fails"]
+        wait_20s(  # For a moment, the old holder is also not synced with the new one.
+            "the check is the only problem",
+            lambda: [row["code"] for row in status(first)["problems"]] == ["check_fails"],
+        )
 
         epoch, pid = cluster.epoch(second), lab.pids(second)["hafwd"]
         os.kill(pid, signal.SIGKILL)
