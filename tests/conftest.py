@@ -14,6 +14,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadScopeScheduling
 
+pytest_plugins = ["tests.support.host_stalls"]
 settings.register_profile("hafw", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("hafw")
 ROOT = Path(__file__).resolve().parents[1]
