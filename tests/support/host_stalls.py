@@ -7,8 +7,8 @@ fails without such a stall is never repeated, and each repetition is reported as
 
 import os
 import threading
-from pathlib import Path
-from time import monotonic  # Bound here, because tests patch the module.
+from os import pread  # Bound here, like `monotonic`, because tests patch the modules.
+from time import monotonic
 
 import pytest
 from _pytest.runner import runtestprotocol
@@ -17,12 +17,15 @@ REPEATS_MAX = 2
 SAMPLE_S = 0.05
 STALL_S = 0.05
 """Half of the default lease."""
+STAT = os.open("/proc/stat", os.O_RDONLY)
+"""It stays open, because some tests use up all descriptors while the thread takes samples."""
+TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 def stolen_s():
     """Return the time that the hypervisor has taken from each CPU since boot."""
-    rows = [line.split() for line in Path("/proc/stat").read_text().splitlines()]
-    return [int(row[8]) / os.sysconf("SC_CLK_TCK") for row in rows[1:] if row[0].startswith("cpu")]
+    rows = [line.split() for line in pread(STAT, 1 << 16, 0).splitlines()]
+    return [int(row[8]) / TICKS_PER_S for row in rows[1:] if row[0].startswith(b"cpu")]
 
 
 def stall_s(before, after, elapsed_s):

@@ -1,6 +1,7 @@
 """Test that only a measured stall of the hypervisor makes pytest repeat a failed test."""
 
 import os
+import resource
 import subprocess
 import sys
 
@@ -36,6 +37,17 @@ def test_only_a_large_share_of_stolen_time_is_a_stall():
     assert stall_s([0, 1], [0, 1.25], 0.3) == 0.25
     assert stall_s([0, 1], [0.04, 1.04], 0.05) == 0
     assert stall_s([0, 1], [0, 1.25], 5.0) == 0
+
+
+def test_sampling_needs_no_free_descriptor():
+    """Some tests use up all descriptors of the process in which the plugin's thread runs."""
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    try:
+        samples = stolen_s()
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert len(samples) == os.cpu_count()
 
 
 @pytest.mark.parametrize(
