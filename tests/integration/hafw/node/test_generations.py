@@ -385,6 +385,30 @@ class TestWithAWitness:
         assert cluster.all_have("mended")
 
     @long
+    def test_a_boot_does_not_fall_back_to_a_file_that_is_older_than_the_generation(self, cluster):
+        node, config = cluster.backup(), cluster.lab.config_file
+        text = config.read_text()
+        cluster.current_files()
+        cluster.configured.write_text(policy("older"))  # An edited file follows no generation.
+        config.write_text(text + "devices: {spare: {device: spare0}}\n")
+        newer = cluster.file("newer")
+        newer.write_text(newer.read_text().replace("[lan]", "[lan]\n  more: [spare]"))
+        try:
+            cluster.type("gw1", f"policy apply {newer}")
+        finally:
+            config.write_text(text)
+        cluster.lab.power_off(node)
+        cluster.lab.start(node)
+        wait_for(
+            "a failure", lambda: "cannot be loaded" in cluster.type(node, "policy show", None)
+        )
+        time.sleep(5)  # A load of the file would begin at once, and take about a second.
+        assert cluster.has(node) == ""
+        cluster.type(cluster.active(), f"policy apply {cluster.file('fitting')}")
+        wait_for("a policy that fits", lambda: cluster.all_have("fitting"))
+        cluster.current_files()
+
+    @long
     def test_a_policy_that_is_wrong_for_a_flow_ends_it_only_when_told(self, cluster):
         active, rule = cluster.active(), "  - {from: lan, to: wan, services: ping, action: drop}\n"
         file, server = (
