@@ -12,7 +12,7 @@ UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help install debian bpf drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test rows-test site-test test test-system test-all schedules check format requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
+.PHONY: help install debian bpf drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test rows-test site-test test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -165,6 +165,17 @@ format: install ## format and fix
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
+# Sphinx has an environment of its own, which nothing else needs.
+DOCS_VENV := build/docs-venv
+$(DOCS_VENV)/.installed: requirements-docs.txt | debian
+	$(PYTHON) -m venv --clear $(DOCS_VENV)
+	$(DOCS_VENV)/bin/pip install --quiet --disable-pip-version-check --require-hashes --only-binary :all: -r requirements-docs.txt
+	@touch $@
+
+docs: $(DOCS_VENV)/.installed ## the manual as a searchable site, build/manual/index.html; fails on a dead link
+	rm -rf build/manual build/doctrees  # Or only the pages that changed would be checked.
+	$(DOCS_VENV)/bin/sphinx-build --quiet --fail-on-warning --conf-dir docs --doctree-dir build/doctrees . build/manual
+
 bench-failover: install ## 300 power cuts a profile, idle and starved, beside keepalived (some 45 minutes)
 	$(BIN)/hafwctl drill bench-failover --json bench-failover.json
 
@@ -205,6 +216,8 @@ requirements: ## export the pinned requirements again (needs uv)
 	uv pip compile --universal --generate-hashes --no-header --no-annotate --no-emit-index-url --no-strip-extras \
 	  -c requirements.txt pyproject.toml -o requirements-run.txt
 	grep -A1 '^netfilterqueue==' requirements.txt >requirements-classifier.txt
+	printf '%s\n' myst-parser sphinx | uv pip compile --universal --generate-hashes --no-header --no-annotate --no-emit-index-url \
+	  --no-strip-extras --python-version 3.11 - -o requirements-docs.txt
 
 wheel: install ## dist/hafw-*.whl
 	$(BIN)/pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist .

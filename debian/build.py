@@ -209,7 +209,23 @@ def add_files(stage: Path, upstream: str, version: str) -> None:
     for name in ("hafw-leased", "hafw-syncd", "hafw-raftd"):
         (share / f"man/man8/{name}.8.gz").symlink_to("hafwd.8.gz")
     docs = share / "doc/hafw"
-    shutil.copytree(ROOT / "docs", docs, dirs_exist_ok=True)
+    add_manual(docs)
+    write_text(docs / "copyright", copyright_text(stage))
+    date = run("git", "-C", ROOT, "log", "-1", "--format=%cD")
+    changes = CHANGELOG.format(version, upstream, MAINTAINER, date)
+    write_gzipped(docs / "changelog.gz", changes)
+    write_text(share / "lintian/overrides/hafw", (HERE / "lintian-overrides").read_text())
+
+
+def add_manual(docs: Path) -> None:
+    """Copy the README, the manual and the examples into the directory `docs`."""
+    for source in (ROOT / "README.md", *ROOT.glob("docs/**/*"), *ROOT.glob("examples/**/*")):
+        if source.is_file() and source.suffix not in (".py", ".pyc"):
+            copy = docs / packaged(source)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            copy.write_bytes(
+                relinked(source).encode() if source.suffix == ".md" else source.read_bytes()
+            )
     examples = re.findall(
         r"^```yaml\n(.*?)^```",
         (docs / "operating/install.md").read_text(),
@@ -217,11 +233,21 @@ def add_files(stage: Path, upstream: str, version: str) -> None:
     )
     for name, example in zip(("cluster.yaml", "policy.yaml"), examples, strict=True):
         write_text(docs / "examples" / name, example)
-    write_text(docs / "copyright", copyright_text(stage))
-    date = run("git", "-C", ROOT, "log", "-1", "--format=%cD")
-    changes = CHANGELOG.format(version, upstream, MAINTAINER, date)
-    write_gzipped(docs / "changelog.gz", changes)
-    write_text(share / "lintian/overrides/hafw", (HERE / "lintian-overrides").read_text())
+
+
+def packaged(source: Path) -> Path:
+    """Return a file's path in the package's documentation, which has no level ``docs/``."""
+    return source.relative_to(ROOT / "docs" if source.is_relative_to(ROOT / "docs") else ROOT)
+
+
+def relinked(page: Path) -> str:
+    """Return the text of a page, with its relative links adjusted to the package's layout."""
+
+    def adjust(link: re.Match[str]) -> str:
+        target = (page.parent / link[0]).resolve()
+        return os.path.relpath(packaged(target), packaged(page).parent)
+
+    return re.sub(r"(?<=\]\()[\w./-]+(?=[#)])", adjust, page.read_text())
 
 
 def write_text(file: Path, text: str) -> None:
