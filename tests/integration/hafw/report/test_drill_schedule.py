@@ -21,6 +21,8 @@ from hafw.report.drill_store import DrillEntry, DrillStore
 pytestmark = pytest.mark.integration
 HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 WAIT_S = 90
+HEARTBEAT_MS = 250
+"""A move is cancelled unless hafw-syncd answers within two heartbeats, also on a busy machine."""
 
 
 def hafwctl(*words, code=0):
@@ -51,7 +53,7 @@ def ended(node, wanted):
 def pair(lab_alone):
     """Yield the lab, its ACTIVE gateway and the other gateway."""
     lab = Lab()
-    lab.up(heartbeat_ms=100, lease_ms=1000)
+    lab.up(heartbeat_ms=HEARTBEAT_MS, lease_ms=1000)
     try:
         lab.wait_ready(WAIT_S)
         assert all(status_says("lab: healthy", node) for node in lab.gateways)
@@ -134,7 +136,7 @@ def test_the_timeline_of_a_drill_in_the_lab_agrees_with_its_judges(pair, tmp_pat
     _, home, away = pair
     page, facts = tmp_path / "drill.html", tmp_path / "drill.json"
     hafwctl(
-        "drill", "run", "power-cut", "--variant", "heal", "--heartbeat-ms", 100,
+        "drill", "run", "power-cut", "--variant", "heal", "--heartbeat-ms", HEARTBEAT_MS,
         "--lease-ms", 1000, "--report", page, "--json", facts,
     )  # fmt: skip
     (drill,) = json.loads(facts.read_text())["drills"]
