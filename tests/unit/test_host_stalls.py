@@ -15,8 +15,18 @@ import time
 import pytest
 from tests.support import host_stalls
 
-runs = []
-host_stalls.stolen_s = lambda: [len(runs) * {stolen_s}]
+runs, samples = [], []
+
+def stolen_s():
+    samples.append(len(runs))
+    return [samples[-1] * {stolen_s}]
+
+host_stalls.stolen_s = stolen_s
+
+def wait_for_sample():
+    count = len(samples)
+    while len(runs) not in samples[count:]:
+        time.sleep(0.01)
 
 @pytest.fixture
 def fresh():
@@ -25,9 +35,9 @@ def fresh():
 def test_it(fresh, tmp_path):
     assert not fresh
     fresh.append(1)
-    time.sleep(0.2)
+    wait_for_sample()
     runs.append(1)
-    time.sleep(0.2)
+    wait_for_sample()
     assert len(runs) > {failures}
 """
 

@@ -69,8 +69,10 @@ def running(checks):
 
 
 def children(pid):
-    files = Path(f"/proc/{pid}/task").glob("*/children")
-    return [int(child) for file in files for child in read(file).split()]
+    with suppress(OSError):  # The process has just ended.
+        files = Path(f"/proc/{pid}/task").glob("*/children")
+        return [int(child) for file in files for child in read(file).split()]
+    return []
 
 
 def read(file):
@@ -113,7 +115,7 @@ def test_commands_that_fail_hang_fork_or_flood(space, tmp_path):
             wait_20s(f"the child of {name} is killed", lambda: has_ended(first))  # noqa: B023
         (tmp_path / "broken").touch()
         it.expect(file="exit code 1")
-        assert "check:file" in [fault.name for fault in it.faults]
+        wait_20s("the fault", lambda: "check:file" in [fault.name for fault in it.faults])
         (tmp_path / "broken").unlink()
         it.expect(file="")
 

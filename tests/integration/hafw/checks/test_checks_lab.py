@@ -47,6 +47,10 @@ def test_a_command_moves_the_group_but_never_against_an_operator(tmp_path):
   disk: {{command: {run}, {FAST}, weight: 0}}"""
     with own_lab(tmp_path, more) as lab:
         cluster = Running(lab)
+        for node in lab.gateways:  # Until its first result, a check fails and may move the group.
+            has(node, "check_passes", "proxy")
+            has(node, "check_passes", "disk")
+        lab.wait_ready(30)
         first, second = cluster.active(), cluster.backup()
         [row] = table("cluster", "groups", "--node", first)
         assert (row["preempt_after_s"], row["preempt_from"]) == (3600, "cluster.yaml")

@@ -123,6 +123,8 @@ def exchange(connections):
 def plug_in(space, node, bridge, *addresses):
     sh(node, f"ip link add {space[-6:]} up master {bridge} type veth peer eth0 netns {space}")
     sh(space, "ip link set eth0 up" + "".join(f"; ip address add {a} dev eth0" for a in addresses))
+    port = f"ip -d link show dev {space[-6:]}"  # The bridge learns of the carrier a moment later.
+    wait_for("the port forwards", lambda: "state forwarding" in sh(node, port))
 
 
 def test_a_bridged_segment_works_with_br_netfilter_through_moves(cluster):
@@ -168,6 +170,14 @@ def router_advertisement(source, prefix):
     return ip_frame(OTHER_MAC, source, 58, body[:2] + total.to_bytes(2) + body[4:])
 
 
+def all_report_a_route_via(router):
+    rows = json.loads(hafwctl("status", "--json").stdout)["reports"]
+    found = {
+        (row["of"], router in str(row["route_names"])) for row in rows if row["of"] in GATEWAYS
+    }
+    return found == {(node, True) for node in GATEWAYS}
+
+
 def test_only_a_segment_with_accept_ra_learns_a_router_and_a_prefix(cluster):
     send("client", "lan0", [router_advertisement("fe80::bad", "2001:db8:bad::")])
     send("server", "wan0", [router_advertisement("fe80::66", "2001:db8:66::")])
@@ -178,6 +188,8 @@ def test_only_a_segment_with_accept_ra_learns_a_router_and_a_prefix(cluster):
         assert "fe80::bad" not in learned
         assert "2001:db8:bad:" not in learned
     move(cluster)
+    # Each hafwd reads its routes every few seconds, and the gateways differ until both have.
+    wait_for("both report the route", partial(all_report_a_route_via, "fe80::66"), 30)
     assert not problems("routes_lacking", "routes_extra", "routes_differ", "device_setup_failed")
     assert all("fe80::66" in sh(node, "ip -6 route show default") for node in GATEWAYS)
 

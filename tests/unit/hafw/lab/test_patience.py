@@ -67,5 +67,6 @@ def test_a_command_that_takes_longer_than_a_look_loses_nothing(monkeypatch):
 def test_a_command_that_never_ends_is_an_error_that_names_it(monkeypatch):
     monkeypatch.setattr(timeouts, "COMMAND_POLL_S", 0.01)
     monkeypatch.setattr(IdleTimeout, "is_over", True)
-    with pytest.raises(StateError, match=r"^sleep 1000 did not end in 0 s$"):
+    monkeypatch.setattr(IdleTimeout, "waited_s", 7.0)
+    with pytest.raises(StateError, match=r"^sleep 1000 did not end in 7 s$"):
         run_with_idle_timeout(["sleep", "1000"], 1)
