@@ -1,0 +1,272 @@
+"""Follow docs/tutorial.md with real daemons, on the network of the site test.
+
+The commands run as the page has them, with three exceptions, because the machines have neither
+systemd nor sshd: `systemctl` and `scp` are imitated, and cluster.yaml gets slower timers.
+"""
+
+import json
+import logging
+import re
+import shutil
+import socket
+import ssl
+import threading
+from contextlib import ExitStack
+from dataclasses import replace
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from hafw.kernel.netns import entered
+from hafw.lab.namespaces import namespace_path
+from hafw.lab.timeouts import run_with_idle_timeout, wait_until
+from tests.site import tutorial
+from tests.site.features import TEST_SETTINGS
+from tests.site.model import Fault, State
+from tests.site.network import COMMAND_S, PROGRAMS, SITE_PREFIXES, Network, namespace_of
+from tests.site.paths import DHCP_PORT, INTERNET, UPLINKS, VIP, Place
+from tests.site.traffic import _discover
+from tests.site.tutorial import CLUSTER, Action, Command, File, commands_under
+from tests.support.waiting import wait_for
+
+pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.long]
+log = logging.getLogger(__name__)
+HOSTS = {"pc": "lan", "visitor": "guest", "web": "dmz", "outside": "internet"}
+"""The site's host for each prompt of the page that is not a node."""
+GATEWAYS = ("gw1", "gw2")
+CHECK = re.compile(r"ping |curl |hafwctl (status|conntrack list|cluster history)")
+"""The commands that change nothing, and that a reader repeats until the site has settled."""
+SETTLE_S = 30
+SLOW_TIMERS = "".join(f"{key}: {json.dumps(value)}\n" for key, value in TEST_SETTINGS.items())
+
+
+class BareNetwork(Network):
+    """The site's network, on whose gateways only the tutorial starts services."""
+
+    def _start_services(self, machine):
+        pass
+
+    def with_keys(self, text):
+        """Replace the placeholders of WireGuard's keys."""
+        text = text.replace("GATEWAY-PRIVATE-KEY", self._keys["gateway"][0])
+        return text.replace("BRANCH-PUBLIC-KEY", self._keys["branch"][1])
+
+
+class WebServer(ThreadingHTTPServer):
+    address_family = socket.AF_INET6
+
+    def server_bind(self):
+        """Bind without looking up the host's name."""
+        self.socket.bind(self.server_address)
+
+
+class Reader:
+    """Someone who does what the tutorial says."""
+
+    def __init__(self, folder, stack):
+        self._folder, self._stack, self._state = folder, stack, State()
+        self._network = BareNetwork(self._state, folder, PROGRAMS)
+        self._machines = self._network.machines
+        self._units = {name: [] for name in self._machines}
+        self._session = ()
+        stack.callback(self._network.close)
+        self._network.build()
+        self._network.follow(self._state)
+        self._prepare_hosts()
+
+    def follow(self, item):
+        match item:
+            case File():
+                self._write(item)
+            case Command():
+                self._type(item)
+            case Action("copy the keys"):
+                self._copy_keys()
+            case Action("change the cluster"):
+                self._change_cluster()
+            case Action("open the session"):
+                self._open_session()
+            case Action("use the session"):
+                self._use_session()
+            case Action("connect a laptop"):
+                self._connect_laptop()
+            case Action(words):
+                self._switch_fault(*words.split())
+
+    def _prepare_hosts(self):
+        """Make the providers depend on NAT for IPv4, and start the web server."""
+        self._type(Command("outside", f"ip route del {SITE_PREFIXES[0]}"))
+        for uplink in UPLINKS:
+            for vip, own in zip(
+                Place(uplink, VIP["main"]).addresses, INTERNET.addresses, strict=True
+            ):
+                self._type(Command("outside", f"ip route add {vip} dev {uplink} src {own}"))
+        key, certificate = self._folder / "web.key", self._folder / "web.pem"
+        options = f"-x509 -newkey ed25519 -nodes -subj /CN=web -keyout {key} -out {certificate}"
+        self._type(Command("web", f"openssl req {options}"))
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(certificate, key)
+        with entered(namespace_of("dmz")):
+            server = self._stack.enter_context(WebServer(("::", 443), SimpleHTTPRequestHandler))
+        server.socket = context.wrap_socket(
+            server.socket, server_side=True, do_handshake_on_connect=False
+        )
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        self._stack.callback(server.shutdown)
+
+    # ---- files and commands ---------------------------------------------------------------------
+
+    def _write(self, file):
+        """Create a file on all machines that need it, or edit it on gw1."""
+        names = self._machines if file.path == CLUSTER else GATEWAYS
+        text = self._network.with_keys(file.text) + SLOW_TIMERS * (file.path == CLUSTER)
+        for name in names if file.is_new else ["gw1"]:
+            # The only part of /etc that a machine has to itself is /etc/hafw.
+            (self._machines[name].etc / Path(file.path).name).write_text(text)
+
+    def _type(self, command):
+        log.info("%s: %s", command.host, command.line)
+        words = command.line.split()
+        if words[0] == "systemctl":
+            self._systemctl(command.host, *words[1:])
+        elif words[0] == "scp":
+            self._scp(command.host, *words[1:])
+        else:
+            self._run(command)
+
+    def _run(self, command):
+        if command.host in HOSTS:
+            enter = ["nsenter", f"--net={namespace_path(namespace_of(HOSTS[command.host]))}"]
+        else:
+            enter = self._machines[command.host].enter
+        shell = [*enter, "env", "-i", f"PATH={PROGRAMS}:/usr/sbin:/usr/bin", "sh", "-c"]
+        outputs = []
+
+        def is_met():
+            done = run_with_idle_timeout([*shell, command.line], COMMAND_S)
+            outputs.append(done.stdout + done.stderr)
+            return command.is_met_by(done.returncode, outputs[-1])
+
+        # A packet that must not pass gets no second chance to be lost.
+        is_repeated = CHECK.match(command.line) and (command.shown or not command.must_fail)
+        is_passed = wait_until(SETTLE_S, is_met, poll_s=0.2) if is_repeated else is_met()
+        log.info("%s", outputs[-1])
+        assert is_passed, f"{command}\n{outputs[-1]}"
+
+    def _scp(self, host, pattern, target):
+        source = Path(f"/proc/{self._machines[host].pid}/root")
+        name, directory = target.split(":")
+        for file in source.glob(pattern.lstrip("/")):
+            if (name, file.name) != ("wit", "sync.key"):
+                shutil.copy(file, f"/proc/{self._machines[name].pid}/root{directory}")
+
+    def _systemctl(self, name, *words):
+        match words:
+            case ("restart", "hafwd"):
+                self._machines[name].restart_hafwd()
+                self._await_hafwd(name)
+            # Debian's package enables dnsmasq.
+            case ("enable", "--now", unit) | ("restart", "dnsmasq" as unit):
+                self._units[name].append(unit)
+                self._start(name, unit)
+            case _:
+                pytest.fail(f"systemctl {' '.join(words)} is not imitated")
+
+    def _start(self, name, unit):
+        machine = self._machines[name]
+        if unit == "hafwd":
+            machine.start_hafwd()
+        elif unit == "dnsmasq":
+            machine.spawn(
+                "dnsmasq", "--conf-file=/etc/hafw/site.conf", "--keep-in-foreground",
+                "--no-resolv", "--leasefile-ro", "--pid-file=", "--log-facility=-",
+            )  # fmt: skip
+        else:
+            assert unit == "wg-quick@wg0"
+            assert machine.spawn("wg-quick", "up", "/etc/hafw/wg0.conf").wait() == 0
+
+    def _await_hafwd(self, name):
+        ready = Path(f"/proc/{self._machines[name].pid}/root/run/hafw/{name}/hafwd.sock")
+        wait_for(f"hafwd on {name} answers", ready.exists, SETTLE_S)
+
+    # ---- the procedures of the how-to pages -----------------------------------------------------
+
+    def _copy_keys(self):
+        create, *copy = commands_under("operating/keys.md", "Create and copy the keys")
+        self._type(create)
+        for name, option in (("gw2", ""), ("wit", " --witness")):
+            for host, line, *_ in copy:
+                line = line.replace("gw2", name).replace("key init", f"key init{option}")
+                self._type(Command(host.replace("gw2", name), line))
+
+    def _change_cluster(self):
+        """Check and copy the file, and restart the BACKUP, the other gateway and the witness."""
+        self._type(Command("gw1", f"hafwctl check {CLUSTER}"))
+        for name in ("gw2", "wit"):
+            self._scp("gw1", CLUSTER, f"{name}:{CLUSTER}")
+        status = self._machines["gw1"].run(PROGRAMS / "hafwctl", "status", check=False).stdout
+        log.info("%s", status)
+        for name in sorted(GATEWAYS, key=lambda name: bool(re.search(f"{name} +ACTIVE", status))):
+            for command in commands_under("operating/operate.md", "Rolling restart"):
+                self._type(Command(name, command.line.replace(command.host, name)))
+        self._type(Command("wit", "systemctl restart hafwd"))
+        self._type(Command("gw1", "hafwctl status"))
+
+    # ---- what the page asks for in words --------------------------------------------------------
+
+    def _switch_fault(self, *words):
+        """Begin a fault of the site test, such as `off gw1`, or end it with `undo`."""
+        if words[0] == "undo":
+            self._state = replace(self._state, faults=self._state.faults - {Fault(*words[1:])})
+        else:
+            assert words[0] in ("cut", "off"), words
+            self._state = self._state.with_fault(*words)
+        for machine in self._network.follow(self._state):
+            for unit in reversed(self._units[machine.name]):
+                self._start(machine.name, unit)
+
+    def _open_session(self):
+        address = INTERNET.address(4), 22
+        with entered(namespace_of("internet")):
+            listener = self._stack.enter_context(socket.create_server(address))
+        with entered(namespace_of("lan")):
+            client = self._stack.enter_context(socket.create_connection(address, SETTLE_S))
+        server = self._stack.enter_context(listener.accept()[0])
+        server.settimeout(SETTLE_S)
+        self._session = server, client
+
+    def _use_session(self):
+        """Send both ways. The server is first, because only a replica lets its packet in."""
+        for sender, receiver in (self._session, reversed(self._session)):
+            sender.sendall(b"x")
+            assert receiver.recv(1) == b"x"
+
+    def _connect_laptop(self):
+        with entered(namespace_of("guest")):
+            laptop = socket.socket(type=socket.SOCK_DGRAM)
+        with laptop:
+            laptop.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+            laptop.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"guest")
+            laptop.bind(("", DHCP_PORT + 1))
+            laptop.settimeout(1)
+
+            def ask():
+                laptop.sendto(_discover(b"test"), ("<broadcast>", DHCP_PORT))
+                try:
+                    return laptop.recv(2000)
+                except TimeoutError:
+                    return None
+
+            offer = wait_for("the laptop is offered an address", ask, SETTLE_S)
+        assert re.fullmatch(r"10\.0\.2\.1\d\d", socket.inet_ntoa(offer[16:20]))
+        for option in (3, 6):  # The router and the name server (RFC 2132).
+            assert bytes([option, 4]) + socket.inet_aton("10.0.2.254") in offer[240:]
+
+
+def test_a_reader_builds_the_reference_site(tmp_path, caplog):
+    caplog.set_level(logging.INFO, __name__)  # A failure shows the transcript.
+    with ExitStack() as stack:
+        reader = Reader(tmp_path, stack)
+        for item in tutorial.items_of(tutorial.PAGE.read_text()):
+            reader.follow(item)
