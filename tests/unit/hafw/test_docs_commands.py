@@ -14,7 +14,11 @@ import pytest
 from hafw.cli.main import cli
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs/operating").glob("*.md"))]
+PAGES = [
+    ROOT / "README.md",
+    ROOT / "docs/tutorial.md",
+    *sorted((ROOT / "docs/operating").glob("*.md")),
+]
 LINE = re.compile(r"^\w+# (?:.* )?hafwctl (.+?)(?: +(?:&&|\||>).*)?$", re.MULTILINE)
 SHOWN = [(page, line) for page in PAGES for line in LINE.findall(page.read_text())]
 NAMED = sorted(
