@@ -82,6 +82,7 @@ class ConflictDetector:
             for at in interfaces
             if at.segment not in config.groups[at.group].ignore_conflicts
         }
+        self._quiet = frozenset(config.quiet_segments)
         self._by_parent: dict[str, list[GroupInterface]] = {}
         for interface in self._interfaces.values():
             self._by_parent.setdefault(interface.parent, []).append(interface)
@@ -123,16 +124,21 @@ class ConflictDetector:
         return [Probe(at, probe_frame(at.mac, vip)) for at, vip in self._due_probes(now)]
 
     def _due_probes(self, now: float) -> list[tuple[GroupInterface, Address]]:
-        """Return the next VIPs to probe: those in conflict first, then all in turn."""
+        """Return the next VIPs to probe: those in conflict first, then all in turn.
+
+        VIPs on `quiet_segments` are never probed.
+        """
         if now >= self._probe_at and not self._to_probe:
             self._probe_at = now + PROBE_S
             judged = (at for at in self._interfaces.values() if at.group_index in self.judged)
-            self._to_probe.extend((at, vip) for at in judged for vip in at.vips)
+            probed = (at for at in judged if at.segment not in self._quiet)
+            self._to_probe.extend((at, vip) for at in probed for vip in at.vips)
         due: list[tuple[GroupInterface, Address]] = []
         if now >= self._confirm_at:
             self._confirm_at = now + CONFIRM_S
             taken = [(self._interfaces[at], vip) for _, at, vip in self._conflicts if vip]
-            due = taken[: PROBES_MAX // 2]
+            due = [(at, vip) for at, vip in taken if at.segment not in self._quiet]
+            del due[PROBES_MAX // 2 :]
         while self._to_probe and len(due) < PROBES_MAX:
             due.append(self._to_probe.popleft())
         return due

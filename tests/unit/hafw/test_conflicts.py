@@ -157,3 +157,11 @@ def test_the_announcements_for_proxied_hosts_are_the_clusters_own(tmp_path):
     host = "{address: 198.51.100.50, segment: lan, answer_on: wan}"
     gateway = Gateway(lab_with(tmp_path, "vrid: 1", f"vrid: 1\n    proxy_arp: [{host}]"))
     assert gateway.hear(arp(VIRTUAL, "198.51.100.50"), on="wan0") == []
+
+
+def test_a_quiet_segment_is_heard_but_never_probed(tmp_path):
+    gateway = Gateway(lab_with(tmp_path, "\ngroups:", "\nquiet_segments: [wan]\ngroups:"))
+    assert list(gateway.detector.filters()) == ["lan0", "wan0"]
+    claims = arp(OTHER_MAC, "198.51.100.254"), advertisement(OTHER_MAC, "2001:db8:2::fe")
+    assert gateway.hear(*claims, on="wan0") == ["vip_conflict"]
+    assert {name for name, _ in gateway.first_probes + gateway.wait(61)} == {"hv1-lan"}
