@@ -49,7 +49,10 @@ def _open(family: int, protocol: int = 0) -> socket.socket:
 
 
 class ProbeSockets:
-    """The sockets for messages, probes and the tap. The constructor raises OSError."""
+    """The sockets for messages, probes and the tap. The constructor raises OSError.
+
+    Root must call it, because the ruleset takes no tickets from another user's socket.
+    """
 
     def __init__(self, cluster: ClusterConfig, node: str) -> None:
         self._config, own = cluster.self_test, cluster.nodes[node]

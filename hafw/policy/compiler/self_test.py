@@ -95,8 +95,10 @@ def add_probe_raw_rules(table: TableWriter, site: GatewayView) -> None:
 
     own = [payload("udp", "sport", config.port), payload("udp", "dport", config.port)]
     admit = set_add(_MARK, TICKETS, timeout_s=TICKET_S)
-    # hafw-probed holds the port in IPv4 only, so any local user could send from it in IPv6.
-    table.rule("raw_output", family_is(4), *own, oifname("lo"), _LOAD_TICKET, admit, DROP)
+    # Any local user can bind the port in IPv6, and in IPv4 while hafw-probed is down. `skuid` is
+    # the user who opened the socket, and hafw-probed opens it before it gives up root.
+    from_probed = [family_is(4), *own, oifname("lo"), meta("skuid", 0)]
+    table.rule("raw_output", *from_probed, _LOAD_TICKET, admit, DROP)
     table.rule("raw_output", *own, peer(4, "out", "links"), _NOTRACK)
 
 

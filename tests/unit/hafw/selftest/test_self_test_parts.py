@@ -12,7 +12,7 @@ from cluster.checksum import checksum
 from hafw.config.load import load_cluster
 from hafw.errors import ConfigError
 from hafw.policy.compiler.compile import compile_policy
-from hafw.policy.compiler.expressions import family_is
+from hafw.policy.compiler.expressions import family_is, meta
 from hafw.policy.compiler.self_test import TICKETS
 from hafw.policy.reader import load_policy
 from hafw.selftest.core import ROUNDS_MAX, SERVED_MAX
@@ -63,11 +63,12 @@ def test_without_the_key_nothing_changes(load):
     load("lease: {port: 7415}")
 
 
-def test_tickets_are_admitted_only_in_the_family_whose_port_the_daemon_holds(load):
+def test_tickets_are_admitted_only_from_an_ipv4_socket_that_root_has_opened(load):
     rules = ruleset(load(ENABLED)).split('"rule":')
     admitting = [rule for rule in rules if '"op": "add"' in rule and f'"@{TICKETS}"' in rule]
     assert len(admitting) == 1
     assert json.dumps(family_is(4)) in admitting[0]
+    assert json.dumps(meta("skuid", 0)) in admitting[0]
 
 
 @pytest.mark.parametrize(
