@@ -27,7 +27,7 @@ _BY_UDP: dict[int | str, str] = {
 
 def unmatchable_conditions(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
     """Yield a warning, starting with its path, for each address or port that can never match."""
-    index = _AddressIndex(policy, cluster)
+    index = AddressIndex(policy, cluster)
     items: list[tuple[str, Rule | Masquerade]] = [
         *((f"rules.{number}", rule) for number, rule in enumerate(policy.rules)),
         *((f"nat.snat.{number}", rule) for number, rule in enumerate(policy.nat.snat)),
@@ -53,7 +53,7 @@ def _literal_entries(entries: Sequence[Entry] | None) -> Iterator[tuple[int, Net
             yield place, entry
 
 
-class _AddressIndex:
+class AddressIndex:
     """An index of the cluster's segment networks, node addresses and VIPs."""
 
     def __init__(self, policy: Policy, cluster: ClusterConfig) -> None:
@@ -118,7 +118,7 @@ class _AddressIndex:
         return f"this is one address that no host has; write {whole} for the network"
 
 
-def _source_warning(index: _AddressIndex, rule: Rule | Masquerade, net: Net) -> str | None:
+def _source_warning(index: AddressIndex, rule: Rule | Masquerade, net: Net) -> str | None:
     """Return a warning if no packet matching the rule can have this source, else None."""
     if isinstance(rule, Rule) and "dhcp" in (rule.services or ()):
         return None  # A DHCP client without an address sends from 0.0.0.0.
@@ -133,7 +133,7 @@ def _source_warning(index: _AddressIndex, rule: Rule | Masquerade, net: Net) -> 
     )
 
 
-def _destination_warning(index: _AddressIndex, rule: Rule | Masquerade, net: Net) -> str | None:
+def _destination_warning(index: AddressIndex, rule: Rule | Masquerade, net: Net) -> str | None:
     """Return a warning if no packet matching the rule can have this destination, else None."""
     if "self" in rule.from_:
         return None

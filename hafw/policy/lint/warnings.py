@@ -9,6 +9,7 @@ from hafw.config.model import ClusterConfig
 from hafw.policy.compiler.hint_checks import hint_warnings
 from hafw.policy.compiler.nat_coverage import reply_path_warnings
 from hafw.policy.lint.blocked_forwards import blocked_port_forwards
+from hafw.policy.lint.cross_group import cross_group_warnings
 from hafw.policy.lint.handoff import handoff_warnings
 from hafw.policy.lint.nft_files import file_warnings
 from hafw.policy.lint.own_networks import list_warnings
@@ -27,6 +28,7 @@ def policy_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
         file_warnings(policy, cluster),
         handoff_warnings(policy, cluster),
         reply_path_warnings(policy, cluster),
+        cross_group_warnings(policy, cluster),
         shadowed_rules(policy, cluster),
         unmatchable_conditions(policy, cluster),
         hint_warnings(policy, cluster),
