@@ -9,8 +9,17 @@ from hypothesis import strategies as st
 import hafw.lab
 from cluster.health.upstream import UpstreamChecks, UpstreamPlan, plan_checks
 from cluster.lease.candidacy import rank
-from cluster.lease.events import Effect, LeaseParams, OwnFaults, RequestPosition
+from cluster.lease.events import (
+    BlockedReported,
+    Effect,
+    LeaseParams,
+    LogEvent,
+    OwnFaults,
+    RequestPosition,
+)
+from hafw.conditions.checks import CHECK_FAILS
 from hafw.config.load import load_cluster
+from hafw.messages import Fault
 from tests.support.lease_fixture import (
     HEARTBEAT,
     MS,
@@ -97,6 +106,16 @@ def test_a_holder_that_is_not_answered_hands_over_to_one_that_is():
         RequestPosition(1, epoch)
     ]
     assert bench.core.view.counters["moves_no_upstream"] == 1
+
+
+def test_a_move_for_one_of_the_checks_has_the_same_counter_and_names_the_check():
+    bench, _ = holder()
+    fault = Fault(1, "check:dns", CHECK_FAILS(check="dns", reason=""), weight=100, soft=True)
+    effects = bench.core.handle(BlockedReported({}, (fault,)), now_ns=bench.now)
+    effects += live(bench, WORSE + HEARTBEAT, upstream=True)
+    began = [dict(at.facts) for at in done(effects, LogEvent) if at.event == "move_began"]
+    assert {facts["why"] for facts in began} == {fault.condition.text}
+    assert bench.core.view.counters["moves_no_upstream"] == len(began)
 
 
 def test_a_far_side_that_comes_and_goes_for_both_moves_nothing():
