@@ -137,7 +137,7 @@ class Node:
         own_node = config.nodes[name]
         add(UplinkRouting(own_node, upstream.leased, repairs, log, checks.failing_uplinks))
         add(GroupDevices(config, name, paths, log))
-        add(SegmentOptions(config, name, paths, log))
+        add(SegmentOptions(config, paths, log))
         add(ArpResolver(config, name))
         add(BridgeNetfilter(config.nodes[name], paths.run, repairs, log))
         add(RoutingRuleMonitor(config, name))

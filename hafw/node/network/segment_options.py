@@ -41,15 +41,11 @@ class SegmentOptions(Reconciler):
     gateway_only = True
 
     def __init__(
-        self,
-        config: ClusterConfig,
-        node_name: str,
-        paths: NodePaths,
-        log: structlog.stdlib.BoundLogger,
+        self, config: ClusterConfig, paths: NodePaths, log: structlog.stdlib.BoundLogger
     ) -> None:
         super().__init__()
-        self._proxies = wanted_proxies(config, node_name)
-        self._source_macs = wanted_source_macs(config, node_name)
+        self._proxies = wanted_proxies(config, paths.node)
+        self._source_macs = wanted_source_macs(config, paths.node)
         self._paths, self._log = paths, log
         self._error = ""
         self._done = False

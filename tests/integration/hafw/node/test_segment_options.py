@@ -44,7 +44,7 @@ def hosts(*addresses):
 
 
 def repair(net, config):
-    return SegmentOptions(config, "gw1", net.paths("gw1"), LOG).repair()
+    return SegmentOptions(config, net.paths("gw1"), LOG).repair()
 
 
 def proxied(net):
@@ -91,7 +91,7 @@ def test_each_change_leaves_only_what_is_configured(net):
 def test_a_refusal_is_reported_and_stops_nothing_else(net):
     net.run("gw1", "sysctl", "-w", "net.ipv6.conf.lan0.disable_ipv6=1")
     config = cluster(proxy_arp=hosts("2001:db8:2::50", "198.51.100.50"))
-    options = SegmentOptions(config, "gw1", net.paths("gw1"), LOG)
+    options = SegmentOptions(config, net.paths("gw1"), LOG)
     asyncio.run(options.reconcile())
     assert [at.code for at in options.conditions()] == ["device_setup_failed"]
     assert proxied(net)[1] == ["198.51.100.50"]
