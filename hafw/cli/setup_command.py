@@ -108,7 +108,7 @@ def setup(
     if ctx.invoked_subcommand is not None:
         return
     require_root()
-    from hafw.cli.setup_questions import Prompter, SetupFlags, make_plan
+    from hafw.cli.setup_questions import Prompter, SetupFlags, plan_from_flags
     from hafw.setup.discovery import read_machine
     from hafw.setup.node_files import CLUSTER, config_directory
 
@@ -117,7 +117,7 @@ def setup(
         files = _existing_files(given.node, yes=yes)
         _check_ssh(files.policy, read_machine(), refuse=False)
     else:
-        plan = make_plan(read_machine(), given, Prompter(by_terminal=not yes))
+        plan = plan_from_flags(read_machine(), given, Prompter(by_terminal=not yes))
         plan = replace(plan, vrid=_choose_vrid(plan, given.vrid, force=force))
         files = _write(plan, yes=yes, force=force)
     files = _distribute(files, by_hand=by_hand, minutes=minutes)

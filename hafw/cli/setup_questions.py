@@ -93,35 +93,37 @@ class Prompter:
                 click.echo(f"  {error}", err=True)
 
 
-def make_plan(machine: MachineInventory, wishes: SetupFlags, answers: Prompter) -> ClusterPlan:
+def plan_from_flags(
+    machine: MachineInventory, flags: SetupFlags, answers: Prompter
+) -> ClusterPlan:
     """Plan a new cluster from the machine, the flags and the answers to any open questions.
 
     Raises RefusedError, or UsageError if --yes needs more flags.
     """
-    node = _ask_name(wishes.node, "This node's name", name_of_host(socket.gethostname()), answers)
-    name = _ask_name(wishes.name, "Name of the cluster", cluster_name_of(node), answers)
-    first = _plan_first_node(machine, node, _roles_from_flags(wishes), answers)
+    node = _ask_name(flags.node, "This node's name", name_of_host(socket.gethostname()), answers)
+    name = _ask_name(flags.name, "Name of the cluster", cluster_name_of(node), answers)
+    first = _plan_first_node(machine, node, _roles_from_flags(flags), answers)
     outside, inner = _ask_outside(machine, first, answers)
     taken: set[Address] = {at.ip for found in first.places.values() for at in found.addresses}
     taken |= machine.routers
-    nodes = [first, *_plan_gateways(first, wishes, answers, taken)]
-    if not wishes.no_witness and (witness := _plan_witness(nodes, wishes, answers, taken)):
+    nodes = [first, *_plan_gateways(first, flags, answers, taken)]
+    if not flags.no_witness and (witness := _plan_witness(nodes, flags, answers, taken)):
         nodes.append(witness)
-    vips = _plan_vips(first, outside, wishes, answers, taken)
+    vips = _plan_vips(first, outside, flags, answers, taken)
     ssh_from = (
-        _parse_networks(" ".join(wishes.ssh_from))
-        if wishes.ssh_from
+        _parse_networks(" ".join(flags.ssh_from))
+        if flags.ssh_from
         else _ask_ssh_from(machine, first, inner, answers)
     )
     if answers.missing:
-        flags = " ".join(answers.missing)
-        raise click.UsageError(f"--yes needs what this machine cannot know. Proposed: {flags}")
+        proposed = " ".join(answers.missing)
+        raise click.UsageError(f"--yes needs what this machine cannot know. Proposed: {proposed}")
     return ClusterPlan(
         name,
         tuple(nodes),
         vips,
         outside,
-        wishes.vrid or propose_vrid((vip for some in vips.values() for vip in some), ()),
+        flags.vrid or propose_vrid((vip for some in vips.values() for vip in some), ()),
         ssh_from,
         machine.ssh_port,
         machine.more_ssh_ports,
@@ -195,15 +197,15 @@ def _ask_name(given: str | None, question: str, proposed: str, answers: Prompter
     return clean_name(given) if given else answers.ask(question, proposed, clean_name)
 
 
-def _roles_from_flags(wishes: SetupFlags) -> DeviceRoles:
+def _roles_from_flags(flags: SetupFlags) -> DeviceRoles:
     """Parse the --segment and --link flags into an assignment of devices."""
     roles = DeviceRoles()
-    for text in wishes.segments:
+    for text in flags.segments:
         name, equals, device = text.partition("=")
         if not equals:
             raise RefusedError(f"--segment {text}: write its name and its device, as lan=eth1")
         roles.segments[name] = device
-    for number, text in enumerate(wishes.links):
+    for number, text in enumerate(flags.links):
         name, equals, device = text.rpartition("=")
         roles.links[name if equals else f"sync{number}"] = device
     return roles
@@ -249,7 +251,7 @@ def _ask_roles(machine: MachineInventory, proposed: dict[str, str]) -> DeviceRol
 
 
 def _plan_gateways(
-    first: NodePlan, wishes: SetupFlags, answers: Prompter, taken: set[Address]
+    first: NodePlan, flags: SetupFlags, answers: Prompter, taken: set[Address]
 ) -> list[NodePlan]:
     """Plan the other gateways from the --gateway flags, or ask for one."""
     made = [first]
@@ -257,25 +259,25 @@ def _plan_gateways(
     def read(text: str) -> NodePlan:
         return _plan_node(made, text, answers, taken)
 
-    for text in wishes.gateways:
+    for text in flags.gateways:
         node = read(text)
         made.append(node)
-    if not wishes.gateways:
+    if not flags.gateways:
         proposed = next_name(first.name, [])
         made.append(answers.ask("Name of the other gateway", proposed, read, "--gateway"))
     return made[1:]
 
 
 def _plan_witness(
-    nodes: Sequence[NodePlan], wishes: SetupFlags, answers: Prompter, taken: set[Address]
+    nodes: Sequence[NodePlan], flags: SetupFlags, answers: Prompter, taken: set[Address]
 ) -> NodePlan | None:
     """Plan the witness from the --witness flag, or ask for one. Return None for no witness."""
 
     def read(text: str) -> NodePlan | None:
         return None if text == "-" else _plan_node(nodes, text, answers, taken, witness=True)
 
-    if wishes.witness:
-        return read(wishes.witness)
+    if flags.witness:
+        return read(flags.witness)
     question = "Name of the witness, a small third machine that votes (- for none)"
     return answers.ask(question, "wit", read, "--witness")
 
@@ -311,13 +313,13 @@ def _plan_node(
 def _plan_vips(
     first: NodePlan,
     outside: str | None,
-    wishes: SetupFlags,
+    flags: SetupFlags,
     answers: Prompter,
     taken: set[Address],
 ) -> dict[str, tuple[Address, ...]]:
     """Return the VIPs by segment, from the --vip flags or by asking."""
-    if wishes.vips:
-        return assign_vips(first, wishes.vips)
+    if flags.vips:
+        return assign_vips(first, flags.vips)
     vips: dict[str, tuple[Address, ...]] = {}
     for segment, proposed in propose_vips(first, outside, taken).items():
         what = "a free address for outgoing traffic" if segment == outside else "the hosts' router"

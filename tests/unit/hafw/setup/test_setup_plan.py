@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hafw.cli.setup_questions import Prompter, SetupFlags, make_plan
+from hafw.cli.setup_questions import Prompter, SetupFlags, plan_from_flags
 from hafw.config.load import load_cluster
 from hafw.errors import ConfigError, RefusedError
 from hafw.kernel.device_list import AddressState, DeviceState
@@ -59,8 +59,10 @@ FLAGS = {
 }
 
 
-def planned(devices=OFFICE, *, of=None, **wishes):
-    return make_plan(of or machine(devices), SetupFlags(**{**FLAGS, **wishes}), Prompter(False))
+def planned(devices=OFFICE, *, of=None, **flags):
+    return plan_from_flags(
+        of or machine(devices), SetupFlags(**{**FLAGS, **flags}), Prompter(False)
+    )
 
 
 def test_the_files_of_the_install_page_come_out(tmp_path):
@@ -82,7 +84,7 @@ def test_the_files_of_the_install_page_come_out(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("devices", "wishes"),
+    ("devices", "flags"),
     [
         ({"ens3": "203.0.113.9/29", "ens4": "10.0.0.1/8", "ens5": "172.16.0.1/29"}, {}),
         ({**OFFICE, "eth4": "172.20.0.1/24", "eth5": "172.21.0.1/24"}, {}),
@@ -93,15 +95,15 @@ def test_the_files_of_the_install_page_come_out(tmp_path):
     ],
     ids=["three devices", "six devices", "both families", "no witness", "three gateways", "named"],
 )  # fmt: skip
-def test_what_is_proposed_is_right(devices, wishes):
+def test_what_is_proposed_is_right(devices, flags):
     """Accepting every proposed VIP, as a user at the terminal might, gives valid files."""
     here = machine(devices, wan=next(iter(devices)), router="")
     answers = Prompter(by_terminal=False)
     with pytest.raises(click.UsageError) as missing:
-        make_plan(here, SetupFlags(**{**FLAGS, **wishes, "vips": ()}), answers)
+        plan_from_flags(here, SetupFlags(**{**FLAGS, **flags, "vips": ()}), answers)
     vips = tuple(text.removeprefix("--vip ") for text in answers.missing)
     assert all(vip in missing.value.message for vip in vips)
-    plan = make_plan(here, SetupFlags(**{**FLAGS, **wishes, "vips": vips}), Prompter(False))
+    plan = plan_from_flags(here, SetupFlags(**{**FLAGS, **flags, "vips": vips}), Prompter(False))
     check_texts(cluster_text(plan), policy_text(plan))
 
 
@@ -127,7 +129,7 @@ def test_a_device_that_somebody_logs_in_by_is_no_link():
 
 
 @pytest.mark.parametrize(
-    ("wishes", "words"),
+    ("flags", "words"),
     [
         ({"segments": ("lan=eht1",)}, "did you mean eth1"),
         ({"segments": ("eth1",)}, "as lan=eth1"),
@@ -144,9 +146,9 @@ def test_a_device_that_somebody_logs_in_by_is_no_link():
         ({"ssh_from": ("192.0.2.1/24",)}, "host bits"),
     ],
 )
-def test_a_slip_of_the_pen_is_said_in_words(wishes, words):
+def test_a_slip_of_the_pen_is_said_in_words(flags, words):
     with pytest.raises(RefusedError, match=words):
-        planned(**wishes)
+        planned(**flags)
 
 
 def test_a_vip_that_is_a_nodes_own_address_is_found_by_the_check():
@@ -192,14 +194,16 @@ def test_a_free_address_can_be_a_hosts(prefix, number, taken):
 # ---- at a terminal ---------------------------------------------------------------------------
 
 
-def at_terminal(typed, here=None, **wishes):
+def at_terminal(typed, here=None, **flags):
     """Answer the prompts with `typed`, and return the plan and the output."""
     plans = []
 
     @click.command()
     def command():
         plans.append(
-            make_plan(here or machine(OFFICE), SetupFlags(**wishes), Prompter(by_terminal=True))
+            plan_from_flags(
+                here or machine(OFFICE), SetupFlags(**flags), Prompter(by_terminal=True)
+            )
         )
 
     result = CliRunner().invoke(command, input="\n".join(typed) + "\n" * 20)
