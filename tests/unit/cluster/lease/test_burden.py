@@ -62,6 +62,15 @@ def test_a_shared_fault_changes_no_comparison(one, other):
     assert without[0].outdoes(without[1]) == beside[0].outdoes(beside[1])
 
 
+def test_lighter_hard_faults_outdo_only_if_the_checks_do_not_outweigh_them():
+    def checking(weight):
+        return burden_of([WeighedFault("check", WHY, weight, soft=True)])
+
+    broken = burden_of([WeighedFault("dead", WHY, 100, "spare", dead=True)])
+    assert checking(100).outdoes(broken)
+    assert not checking(101).outdoes(broken)
+
+
 def test_a_dead_segment_includes_its_other_faults_and_costs_more():
     dead = WeighedFault("dead", WHY, 100, "lan", dead=True)
     partial = [fault for fault in FAULTS if fault.segment == "lan"]
