@@ -94,7 +94,7 @@ build/box/disk.qcow2: vagrant/box
 
 box: build/box/disk.qcow2 ## a Debian 13 for `vagrant up` with libvirt
 
-vm-test: install box ## package, systemd, ifupdown, cloud-init, reboots and IPsec in virtual machines (up to an hour)
+vm-test: install box ## package, systemd, ifupdown, cloud-init, reboots and IPsec in virtual machines (90 minutes without KVM)
 	cd vagrant && vagrant validate --ignore-provider
 	tests/vm/package
 	tests/world -m pytest -v --maxfail=3 --durations=0 tests/vm/test_debian_13.py tests/vm/test_ipsec_balance.py
