@@ -22,6 +22,7 @@ from hafw.classifier.protocol import READY, ClassifierSpec
 from hafw.errors import RefusedError
 
 START_S_MAX = 30.0
+END_S_MAX = 5.0
 ENDED = "its process ended"
 
 
@@ -64,13 +65,16 @@ class ClassifierProcess:
         kind, rest = self.receive()
         return "" if kind == READY else printable(rest) or ENDED
 
-    def kill(self) -> None:
-        """Kill the worker's process group and close its socket."""
+    def kill(self, wait_s: float = 0.005) -> None:
+        """Kill the worker's process group and close its socket.
+
+        By default it hardly waits for the worker to end, because packets may be queued.
+        """
         with suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
         self.socket.close()
         with suppress(subprocess.TimeoutExpired):  # Else the next Popen reaps it.
-            self._process.wait(0.005)
+            self._process.wait(wait_s)
 
 
 def printable(said: bytes) -> str:
@@ -92,7 +96,7 @@ def check_startup(orders: Sequence[ClassifierSpec], timeout_s: float = START_S_M
                 worker = ClassifierProcess(order, quiet=True)
             except OSError as error:
                 raise _refusal(order, str(error)) from None
-            stack.callback(worker.kill)
+            stack.callback(worker.kill, END_S_MAX)
             starting[worker.socket] = worker
         while starting:
             ready = select.select(starting, [], [], max(0.0, deadline - time.monotonic()))[0]

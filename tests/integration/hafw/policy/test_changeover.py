@@ -137,9 +137,11 @@ def test_a_classifier_blocks_neither_a_boot_nor_a_generation_nor_other_changes(s
         ("raise SystemExit(3)", "mine.py:1: SystemExit: 3", 30),
         ("import os; os._exit(0)", "its process ended", 30),
         ("import time; time.sleep(999)", "not ready within 0.5 s", 0.5),
+        ("import sys; sys.large = b'x' * (1 << 29); raise SystemExit(4)", "SystemExit: 4", 120),
     ],
-    ids=["exits", "dies", "hangs"],
+    ids=["exits", "dies", "hangs", "is slow to end"],
 )
+@pytest.mark.filterwarnings("error::ResourceWarning")  # The worker must have been reaped.
 def test_code_that_exits_or_hangs_at_its_start_is_refused(code, cause, timeout_s):
     order = ClassifierSpec("mine", 32768, "mine.py", code, "classify", "drop", 100, 8, {})
     with pytest.raises(RefusedError, match=cause):
