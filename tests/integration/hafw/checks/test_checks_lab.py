@@ -83,6 +83,7 @@ def test_a_command_moves_the_group_but_never_against_an_operator(tmp_path):
         (tmp_path / f"proxy-{second}").touch()
         for verb in ("drain", "maintenance"):
             wait_20s("the group moves back", lambda: cluster.holders() == [first])
+            lab.wait_ready(30)  # The old holder must be synced before it can take the group again.
             well("node", verb, first, "--yes")
             assert cluster.holders() == [second], "the operator comes before the failing check"
             epoch = cluster.epoch(second)
@@ -124,10 +125,19 @@ def test_a_far_target_decides_whether_its_uplink_takes_new_flows(tmp_path):
         furnish(hosts, map(namespace_of, (cluster.active(), cluster.backup())), "lan0")
         inside(other, "sysctl", "-qw", "net.ipv4.conf.eth0.arp_ignore=1")
 
+        def routes_follow(node, code):
+            """The notes on uplinks change after the ip rules, which follow the check's result."""
+            wanted = {"uplink_up", "uplink_down"} if code == "check_fails" else {"uplink_up"}
+            wait_20s(
+                lambda: f"{node}: {codes(node)}",
+                lambda: {at for at, _ in codes(node)} & {"uplink_up", "uplink_down"} == wanted,
+            )
+
         def flows_take(code, arrives):
             for node in cluster.gateways:
                 has(node, code, "far")
                 has(node, "check_without_uplink", "lost")
+                routes_follow(node, code)
             for family in (4, 6):
                 flows.connect(Case("client lan.10 far.1 80", f"{arrives} far.1 80"), family)
 

@@ -52,7 +52,8 @@ def test_children_outlive_a_killed_hafwd_and_the_next_one_adopts_them(world):
     assert (world.pid("leased"), world.pid("syncd")) == pids
     world.start()
     assert world.pids() == pids
-    assert sorted(world.runs()) == ["policy", "setup"], "a new hafwd disturbed what was right"
+    wait_for("the new hafwd verifies", lambda: "--verify" in (world.stubs / "runs").read_text())
+    assert sorted(world.runs()) == ["policy", "policy", "setup"], "it disturbed what was right"
     assert world.status()["policy"][0]["generation"] == 1
 
 
@@ -185,13 +186,15 @@ def alive(pid):
 def test_a_removed_run_folder_leaves_one_generation_of_daemons(world, hafwd_dies):
     first = world.start()
     old = world.pids()
-    if hafwd_dies:  # Kill it before it can react.
-        first.send_signal(signal.SIGSTOP)
+    first.send_signal(signal.SIGSTOP)  # Or it may create files in the half-removed directory.
+    wait_for("hafwd is stopped", lambda: (process_state(first.pid) or "?")[0] == "T")
     shutil.rmtree(world.paths.run)
     if hafwd_dies:
         first.kill()
         first.wait(timeout=10)
         world.start()
+    else:
+        first.send_signal(signal.SIGCONT)
     wait_for("the old daemons are gone", lambda: not any(map(alive, old)), 60.0)
     new = world.pids()
     assert not set(new) & set(old)

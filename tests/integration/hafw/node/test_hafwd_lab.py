@@ -60,14 +60,25 @@ def problems(document):
     ]
 
 
+def settled_status():
+    """Return the first status without problems. The nodes' reports lag behind a healed lab."""
+    document: dict[str, Any] = {}
+
+    def is_settled():
+        document.update(status())
+        return problems(document) == []
+
+    wait_for(lambda: f"no problems: {problems(document)}", is_settled, 20)
+    return document
+
+
 def children(cluster, node):
     paths = cluster.lab.paths(node)
     return running_pid(paths, "leased"), running_pid(paths, "syncd")
 
 
 def test_status_beside_the_lab_shows_all_nodes_and_agrees_with_the_kernel(cluster):
-    document = status()
-    assert problems(document) == []
+    document = settled_status()
     active = cluster.active()
     assert {row["node"] for row in document["nodes"]} == {"gw1", "gw2", "wit"}
     assert {row["holder"] for row in document["groups"]} == {active}
@@ -106,7 +117,7 @@ def test_timers_reckon_with_what_the_nodes_measure(cluster):
 
 def test_a_stopped_witness_is_the_last_loss_that_is_survived(cluster):
     active, backup = cluster.active(), cluster.backup()
-    before = rows(status(), "survival", node=active)
+    before = rows(settled_status(), "survival", node=active)
     assert [row["losing"] for row in before if not row["survives"]] == []
     assert len(before) == 7, "three nodes, two links, two segments"
     leased_pid, _ = children(cluster, "wit")
@@ -202,7 +213,10 @@ def test_a_deleted_device_on_the_backup_comes_back_gated_and_silent(cluster):
         return bool(row["present"] and row["up"] and row["gated"])
 
     wait_for("the device is back", mended)
-    assert rows(status(), "counters", node=backup, counter="devices_repaired")[0]["value"] >= 1
+    wait_for(  # It is counted when the worker has ended.
+        "the repair is counted",
+        lambda: rows(status(), "counters", node=backup, counter="devices_repaired")[0]["value"],
+    )
 
 
 def test_two_nodes_with_the_same_mac_address_are_told_of(cluster):
@@ -223,7 +237,7 @@ def test_two_nodes_with_the_same_mac_address_are_told_of(cluster):
 
 
 def test_a_policy_that_is_wrong_is_refused_and_changes_nothing(cluster, tmp_path):
-    before = {row["node"]: row["hash"] for row in status()["policy"]}
+    before = {row["node"]: row["hash"] for row in settled_status()["policy"]}
     bad = tmp_path / "bad.yaml"
     bad.write_text("zones: {lan: lan, wan: wan}\nbogus: 1\n")
     result = hafwctl("policy", "apply", str(bad))
@@ -306,7 +320,11 @@ def test_sync_verify_says_who_cannot_be_asked(cluster):
 def test_raft_may_die_on_every_node_and_no_lease_notices(cluster):
     active, epoch = cluster.active(), cluster.epoch(cluster.active())
     nodes = tuple(cluster.lab.config.nodes)
-    moves = {row["moves"] for row in rows(status(), "raft")}
+
+    def histories():
+        return {row["moves"] for row in rows(status(), "raft")}
+
+    moves = wait_for("all have one history", lambda: len(found := histories()) == 1 and found)
     pids = {node: cluster.lab.pids(node)["raftd"] for node in nodes}
     for pid in pids.values():
         os.kill(pid, signal.SIGKILL)
@@ -317,6 +335,7 @@ def test_raft_may_die_on_every_node_and_no_lease_notices(cluster):
     assert (cluster.active(), cluster.epoch(active)) == (active, epoch)
     cluster.lab.wait_ready(20)  # This includes a Raft leader on every node.
     assert all(cluster.lab.pids(node)["raftd"] != pids[node] for node in nodes)
-    assert {row["moves"] for row in rows(status(), "raft")} == moves, "the history is kept"
+    # A node that knows the leader may not have applied its log yet.
+    wait_for("the history is kept", lambda: histories() == moves)
     (group,) = rows(status(), "groups", node=active)
     assert (group["assigned"], group["holder"]) == (active, active)

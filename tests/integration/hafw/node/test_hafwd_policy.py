@@ -62,8 +62,9 @@ def test_a_file_applied_by_hand_stays_over_a_restart_of_hafwd(world):
     first.wait(timeout=90)
     world.start()
     world.pids()
+    wait_for("the new hafwd verifies", lambda: "--verify" in (world.stubs / "runs").read_text())
     assert world.status()["policy"][0]["file"] == str(other)
-    assert sorted(world.runs()) == ["policy", "policy", "setup"]
+    assert sorted(world.runs()) == ["policy", "policy", "policy", "setup"]
 
 
 def test_a_refused_apply_changes_nothing_and_is_over(world):

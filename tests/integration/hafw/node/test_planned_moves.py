@@ -153,7 +153,10 @@ def test_forced_an_unsynced_node_is_active_and_never_without_a_majority(cluster)
     assert "two nodes could be ACTIVE; nothing overrides that" in refused.stderr
     assert cluster.holders() == [active]
     cluster.lab.heal(backup)
-    wait_for("it is heard", lambda: all(p.alive for p in cluster.leased(backup).peers))
+    wait_for(
+        "it hears and is heard",
+        lambda: all(p.alive for node in (backup, active) for p in cluster.leased(node).peers),
+    )
     well("group", "force-active", "main", backup, "--yes")
     wait_for("it is ACTIVE", lambda: cluster.holders() == [backup])
     wait_for("history", lambda: newest_move()["why"].startswith("forced: hafwctl group force"))

@@ -26,6 +26,8 @@ from tests.support.gate_env import CONFIG_TEXT, GROUP, MAC, VIP4, VIP6, Renewal,
 
 pytestmark = pytest.mark.integration
 DEVICE = "hv7-lan"
+AHEAD_MS = 1900
+"""The gate stays open even if a busy machine pauses the thread that renews it."""
 
 
 @pytest.fixture(scope="module")
@@ -108,7 +110,7 @@ def test_a_second_set_up_changes_nothing(node):
 
 
 def test_set_up_of_an_active_node_loses_no_packet(node):
-    with Renewal(node.paths("gw1")):
+    with Renewal(node.paths("gw1"), ahead_ms=AHEAD_MS):
         stop = threading.Event()
 
         def again():
@@ -203,7 +205,7 @@ def test_hosts_find_the_vip_whatever_keepalived_wanted_of_arp(node):
 
     The kernel then answers only on the interface that routes to the requester, the physical one.
     """
-    with Renewal(node.paths("gw1")):
+    with Renewal(node.paths("gw1"), ahead_ms=AHEAD_MS):
         for scope in ("all", DEVICE):
             sysctl.write(f"net/ipv4/conf/{scope}/arp_filter", "1")
             node.forget_neighbours()
@@ -212,7 +214,7 @@ def test_hosts_find_the_vip_whatever_keepalived_wanted_of_arp(node):
                 f"set net/ipv4/conf/{scope}/arp_filter = 0"
             ]
             node.forget_neighbours()
-            assert node.ping(VIP4)
+            assert node.ping(VIP4, wait_s=1.0)
 
 
 # ---- beside a running leased -------------------------------------------------------------------
@@ -294,8 +296,8 @@ def test_a_lost_pin_is_found_and_healed(node, pin):
     assert not attached(node.paths("gw1"), DEVICE)
     prepare_node(node.config, "gw1")
     assert check_node(node.config, "gw1") == []
-    with Renewal(node.paths("gw1")):
-        assert node.ping(VIP4)
+    with Renewal(node.paths("gw1"), ahead_ms=AHEAD_MS):
+        assert node.ping(VIP4, wait_s=1.0)
     node.forget_neighbours()
     assert not node.ping(VIP4)
 

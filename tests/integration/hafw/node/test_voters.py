@@ -88,6 +88,9 @@ def test_a_backup_leaves_and_joins_again_and_its_vote_with_it(cluster):
 
 
 def test_a_broken_witness_is_replaced(cluster):
+    wait_for(
+        "both gateways vote", lambda: all(cluster.leased(n).may_vote for n in cluster.gateways)
+    )
     with held_throughout(cluster) as active:
         paths = cluster.lab.paths("wit")
         cluster.lab.power_off("wit")

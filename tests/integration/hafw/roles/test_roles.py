@@ -5,6 +5,7 @@ import signal
 import subprocess
 import time
 from contextlib import contextmanager, suppress
+from pathlib import Path
 
 import pytest
 
@@ -48,7 +49,8 @@ class Site(Running):
         self.folder = folder
 
     def told(self, node):
-        return [line.split() for line in (self.folder / node).read_text().splitlines()]
+        file = self.folder / node  # The first command creates it.
+        return [line.split() for line in file.read_text().splitlines()] if file.exists() else []
 
     def has(self, node):
         """Return how many of the role's two addresses and six routes the node has."""
@@ -56,9 +58,13 @@ class Site(Running):
         return sum("10.88." in line or "fd00:88:" in line for line in shown.splitlines())
 
     def command_runs(self, node):
+        """Return True if the last command lives. One with a pending SIGKILL never runs again."""
         with suppress(OSError, ValueError):
-            state = process_state(int((self.folder / f"{node}.pid").read_text()))
-            return state is not None and state[0] != "Z"
+            pid = int((self.folder / f"{node}.pid").read_text())
+            pending = Path(f"/proc/{pid}/status").read_text().partition("ShdPnd:")[2].split()[0]
+            is_killed = int(pending, 16) & 1 << (signal.SIGKILL - 1)
+            state = process_state(pid)
+            return state is not None and state[0] != "Z" and not is_killed
         return False
 
     def pid(self, node, daemon):
@@ -97,7 +103,11 @@ class Site(Running):
         return words in hafwctl("status", "--node", node, "--json").stdout
 
     def wait_backup(self, node, timeout_s=AT_ONCE_S):
-        wait_for(f"{node} is told BACKUP", lambda: self.told(node)[-1][0] == "BACKUP", timeout_s)
+        wait_for(
+            f"{node} is told BACKUP",
+            lambda: [line[0] for line in self.told(node)[-1:]] == ["BACKUP"],
+            timeout_s,
+        )
         assert not self.has(node)
         assert not self.command_runs(node)
 
