@@ -44,8 +44,7 @@ class Running:
         return [node for node in self.gateways if self.announces(node)]
 
     def active(self):
-        wait_for("one gateway is ACTIVE", lambda: len(self.holders()) == 1)
-        return self.holders()[0]
+        return wait_for("one gateway is ACTIVE", lambda: len(at := self.holders()) == 1 and at[0])
 
     def backup(self):
         active = self.active()
