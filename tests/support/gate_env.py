@@ -82,17 +82,16 @@ def _echo(address, wait_s):
     message = message[:2] + struct.pack("!H", ~total & 0xFFFF) + ident
     target = socket.getaddrinfo(address, None, family, socket.SOCK_RAW)[0][4]
     with socket.socket(family, socket.SOCK_RAW, protocol) as raw:
-        end = time.monotonic() + wait_s
         try:
             raw.sendto(message, target)
-            while (left := end - time.monotonic()) > 0:
-                raw.settimeout(left)
+            end = time.monotonic() + wait_s
+            while True:  # An answer that is queued counts, even if this process reads it late.
+                raw.settimeout(max(0.0, end - time.monotonic()))
                 got = raw.recv(2048)[skip:]
                 if got[0] == answer and got[4:8] == ident:
                     return True
         except OSError:  # No answer in time, or the neighbour cannot be found.
             return False
-    return False
 
 
 class GateNet:
@@ -223,7 +222,7 @@ class GateNet:
 class Renewal:
     """A minimal lease loop: a thread that keeps the gate's deadlines `ahead_ms` in the future."""
 
-    def __init__(self, paths, *, announce=True, ahead_ms=200):
+    def __init__(self, paths, *, announce=True, ahead_ms=1000):
         self._writer = GateWriter.open(paths)
         self._announce = announce
         self._ahead_ns = ahead_ms * 1_000_000

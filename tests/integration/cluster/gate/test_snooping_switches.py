@@ -21,6 +21,9 @@ LEASE = "224.0.0.141"
 SYNC = "239.192.74.11"
 PORT = 7499
 NOBODY6 = "2001:db8:1::dead"
+NO_REPORTS = """table ip no_reports {
+    chain out { type filter hook output priority 0; ip protocol igmp drop; }
+}"""
 
 
 @pytest.fixture(scope="module")
@@ -80,11 +83,14 @@ def test_snooping_lets_both_copies_through(net, pair, querier):
     assert other.copies(b"beat") == 2, "by multicast and by unicast"
 
 
-def test_a_switch_that_drops_unregistered_multicast_leaves_the_unicast(net, pair):
+def test_a_switch_that_drops_unregistered_multicast_leaves_the_unicast(net, pair, request):
     one, other, group = pair
     snoop(net, querier=True, flood=False)
     if group == SYNC:
-        # Simulate a membership that has expired because there is no querier.
+        # Simulate a membership that has expired, and let no further report renew it.
+        wait_for("gw2 is a member", lambda: "gw2" in members(net, group))
+        net.run("gw2", "nft", NO_REPORTS)
+        request.addfinalizer(lambda: net.run("gw2", "nft", "delete table ip no_reports"))
         net.run("sw", "bridge", "mdb", "del", "dev", "lan", "port", "gw2", "grp", group)
     one.sockets.send(b"beat", 0)
     assert other.copies(b"beat") == 1, "by unicast alone"

@@ -16,6 +16,7 @@ from cluster.leased.daemon import now_boottime_ns
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.tables import OWN_TABLES
 from hafw.lab.timeouts import IdleTimeout
+from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 SPACE = f"hafw-t-machine-{os.getpid()}"
@@ -163,6 +164,9 @@ def test_lost_messages_are_made_up_for(watch):
 
 
 def test_others_routes_and_rules_wake_nobody(watch):
+    # The end of duplicate address detection is a notification too.
+    tentative = ["ip", "-n", SPACE, "-6", "address", "show", "tentative"]
+    wait_for("no tentative address", lambda: not subprocess.check_output(tentative).strip())
     while ready := select.select(watch.descriptors(), [], [], 0.05)[0]:
         watch.poll(ready, now_boottime_ns())  # Consume the notifications from its own start.
     ip("route add 198.51.100.0/24 via 192.0.2.9")

@@ -9,6 +9,7 @@ import pytest
 from cluster.health.upstream import UpstreamPlan
 from cluster.health.upstream_sockets import UpstreamSockets
 from hafw.kernel.netns import entered
+from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 NODE, FAR = f"hafw-t-up-n{os.getpid()}", f"hafw-t-up-f{os.getpid()}"
@@ -66,6 +67,12 @@ def run_until(sockets, wanted):
 def test_silence_is_seen_and_its_end_and_a_new_device_is_taken(address):
     plan = UpstreamPlan(1, "lan", "lan0", address, EACH_NS, 3)
     with entered(NODE):
+        # The kernel activates a new link up to a second late (net/core/link_watch.c).
+        ping = ["ping", "-c1", "-W1", address]
+        wait_for(
+            "the link works",
+            lambda: subprocess.run(ping, check=False, capture_output=True).returncode == 0,
+        )
         sockets = UpstreamSockets([plan], time.monotonic_ns())
         for _ in range(40):
             assert sockets.turn(time.monotonic_ns()) == frozenset(), "it answers"

@@ -14,6 +14,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -32,6 +33,7 @@ from hafw.lab.timeouts import IdleTimeout
 from hafw.messages import LeasedStatus, MoveRequest, StatusRequest, decode_leased, encode
 from tests.support.conditions import codes
 from tests.support.inherited_config import start_given
+from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 CONFIG = """
@@ -54,6 +56,7 @@ groups:
 """
 KEY = bytes(range(32))
 PORT = 7410
+SO_RCVBUFFORCE = 33
 RESTART_WAIT_S = 2.02
 
 
@@ -159,6 +162,8 @@ class Daemon:
         with entered(self.bed.peer_space):
             made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
             made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            # Heartbeats pile up while a test waits, and must not crowd out an answer.
+            made.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 1 << 22)
             made.bind(("", PORT))
             request = socket.inet_aton("224.0.0.141") + socket.inet_aton("203.0.113.1")
             made.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, request)
@@ -232,6 +237,27 @@ class Daemon:
             time.sleep(0.01)
         raise AssertionError(f"{name} stays below {least}: {self.status().counters}")
 
+    def received(self):
+        """Return how many authentic datagrams of gateway 1 the daemon has read."""
+        return next(peer for peer in self.status().peers if peer.node_id == 1).links[0].received
+
+    def send_and_wait(self, datagrams):
+        """Send authentic datagrams, and wait until the daemon has read as many."""
+        wanted = self.received() + len(datagrams)
+        for datagram in datagrams:
+            self.send(datagram)
+        wait_for("the datagrams are read", lambda: self.received() >= wanted)
+
+    @contextmanager
+    def stopped(self):
+        """Keep every thread of the daemon stopped during the block."""
+        self.process.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        try:
+            yield
+        finally:
+            self.process.send_signal(signal.SIGCONT)
+
     def end(self, number=signal.SIGTERM):
         if self.process.poll() is None:
             self.process.send_signal(number)
@@ -298,7 +324,8 @@ def test_copies_on_the_same_or_other_paths_act_once(daemon):
     datagram = daemon.envelope(heard=[])
     for _ in range(5):
         daemon.send(datagram)
-    time.sleep(0.1)
+    daemon.send(datagram[:20])
+    daemon.counter("truncated")  # It is read after the copies.
     status = daemon.status()
     assert "replayed" not in status.counters
     peer = next(peer for peer in status.peers if peer.node_id == 1)
@@ -361,8 +388,9 @@ def test_what_strangers_send_is_counted_logged_once_and_changes_nothing(daemon):
     assert "duplicate_node" in codes(daemon.status())
     daemon.prove()
     daemon.send(replay := daemon.envelope(heard=[]))
-    for _ in range(300):  # More than the duplicate filter remembers by content.
-        daemon.send(daemon.envelope(heard=[]))
+    # More than the duplicate filter remembers by content, in batches that fit the socket buffer.
+    for _ in range(10):
+        daemon.send_and_wait([daemon.envelope(heard=[]) for _ in range(30)])
     daemon.counter("unproven")
     daemon.send(replay)
     assert daemon.counter("replayed") == 1
@@ -436,8 +464,11 @@ def test_device_that_vanishes_and_returns_is_bound_again(daemon):
 def test_link_that_is_down_is_counted_and_survived(daemon):
     run("ip", "-n", daemon.bed.node_space, "link", "set", "sync0", "down")
     daemon.counter("send_errors", 5)
-    run("ip", "-n", daemon.bed.node_space, "link", "set", "sync0", "up")
     daemon.peer.settimeout(0.01)
+    with suppress(TimeoutError):
+        while True:  # Discard the heartbeats from before the link went down.
+            daemon.peer.recv(9000)
+    run("ip", "-n", daemon.bed.node_space, "link", "set", "sync0", "up")
     patience = IdleTimeout(3)
     while not patience.is_over:
         try:
@@ -464,7 +495,8 @@ def test_node_that_cannot_write_its_era_runs_and_does_not_vote(bed):
 def test_state_that_is_removed_under_it_is_there_for_the_next_start(daemon):
     folder = daemon.bed.root / "lib/wit"
     was = {name: (folder / name).read_bytes() for name in ("era", "voters")}
-    shutil.rmtree(folder)
+    with daemon.stopped():  # Otherwise it may restore a file before the directory is removed.
+        shutil.rmtree(folder)
     patience = IdleTimeout(10)
     while not (folder / "era").exists():  # This file is written last.
         assert not patience.is_over, daemon.log_file.read_text()
@@ -491,14 +523,15 @@ def test_local_nonsense_is_counted(daemon):
 
 def test_a_flood_of_status_questions_costs_one_status_a_turn(daemon):
     daemon.status()
-    daemon.process.send_signal(signal.SIGSTOP)
     path = daemon.bed.root / "run" / f"f{os.getpid()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as asking:
         asking.bind(str(path))
         asking.settimeout(3)
-        for _ in range(9):  # net.unix.max_dgram_qlen is 10.
-            asking.sendto(encode(StatusRequest()), str(daemon.bed.root / "run/wit/leased.sock"))
-        daemon.process.send_signal(signal.SIGCONT)
+        with daemon.stopped():
+            for _ in range(9):  # net.unix.max_dgram_qlen is 10.
+                asking.sendto(
+                    encode(StatusRequest()), str(daemon.bed.root / "run/wit/leased.sock")
+                )
         answers = {asking.recv(65536) for _ in range(9)}
     assert len(answers) == 1
 

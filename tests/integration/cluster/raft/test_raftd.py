@@ -114,7 +114,7 @@ def test_the_leader_is_killed_and_comes_back(world):
     wait_for("two of three agree", lambda: others[0].propose(command).ok)
     world[old].start()
     wait_for("the old leader has it", lambda: has(world[old], command))
-    assert len({m.must().digest for m in world.members.values()}) == 1
+    wait_for("one state", lambda: len({m.must().digest for m in world.members.values()}) == 1)
 
 
 def test_a_change_is_agreed_on_though_the_leader_goes_under_it(world):
@@ -140,7 +140,8 @@ def test_a_restart_of_all_keeps_the_state(world):
     for member in world.members.values():
         member.start()
     world.wait_agreed()
-    assert all(has(member, command) for member in world.members.values())
+    # They may agree on an earlier state until the new leader has committed an entry.
+    wait_for("all have it", lambda: all(has(m, command) for m in world.members.values()))
     assert all(member.must().term > terms[name] for name, member in world.members.items())
 
 
@@ -229,7 +230,7 @@ def test_a_removed_folder_is_an_alarm_and_what_it_says_mends_it(world):
     gw2.stop()
     gw2.start()
     wait_for("gw2 has fetched it", lambda: gw2.status() is not None and has(gw2, command))
-    assert gw2.must().alarms == []
+    wait_for(lambda: f"no alarm: {gw2.must().alarms}", lambda: gw2.must().alarms == [])
     assert (gw2.folder / "journal").exists()
 
 
@@ -242,7 +243,7 @@ def test_a_wrong_key_is_a_stranger(world):
     wait_for("gw1 refuses it", lambda: world["gw1"].counter("bad_tag") > refused)
     wait_for("it has no leader", lambda: wit.status() is not None and wit.must().read_only)
     assert not any(peer.connected for peer in wit.must().peers)
-    assert world.leader([world["gw1"], world["gw2"]]) is not None
+    wait_for("the others have a leader", lambda: world.leader([world["gw1"], world["gw2"]]))
     wrong = OTHER_KEYS(peer="wit", witness=True, daemon="raftd")
     wait_for("all say whose key is wrong", lambda: all(
         wrong in member.must().conditions
@@ -257,6 +258,7 @@ def peer(world):
     world["wit"].stop()
     gw1 = world["gw1"]
     wait_for("gw1 misses the witness", lambda: not all(p.connected for p in gw1.must().peers))
+    world.wait_agreed([gw1, world["gw2"]])  # The witness may have been the leader.
     made = Peer(world)
     yield made
     made.socket.close()

@@ -2,6 +2,7 @@
 catch.
 """
 
+import json
 import os
 import signal
 import socket
@@ -23,6 +24,7 @@ from hafw.lab.probes.loop import now_ns
 from hafw.lab.probes.plan import Addresses
 from hafw.node.network.setup import prepare_node, teardown_node
 from tests.support.gate_env import CONFIG_TEXT, GROUP, Renewal, built_net
+from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed]
 DEVICE = "hv7-wan"
@@ -58,10 +60,34 @@ def nodes(net):
 @pytest.fixture
 def judge(nodes):
     judge = GateChecker(nodes.file, "main", nodes.namespace(""))
-    time.sleep(LOOK_S)
-    judge.take()
+    discard_until_checked_again(judge)
     yield judge
     judge.close()
+
+
+def take_until(judge, what, amount, above):
+    """Take records until their `amount` adds up to more than `above`, and return the last."""
+    records = []
+
+    def is_enough():
+        time.sleep(LOOK_S)
+        records.append(judge.take())
+        return sum(map(amount, records)) > above
+
+    wait_for(what, is_enough)
+    return records[-1]
+
+
+def discard_until_checked_again(judge):
+    """Discard records until a check of the interfaces has begun and ended after this call."""
+    judge.take()
+    take_until(judge, "two checks", lambda record: record.devices.looks, 1)
+
+
+def wait_for_dual(judge):
+    """Wait for more than 100 ms of split brain, and return the reasons by gateway."""
+    last = take_until(judge, "split brain", lambda record: record.verdict([]).dual_ms, 100)
+    return last.devices.reasons
 
 
 def verdict(judge, moves=None):
@@ -113,7 +139,8 @@ def test_accepting_twice_is_dual_unless_it_was_commanded(nodes, judge):
         start_ns = now_ns()
         with Renewal(nodes.paths("gw1"), announce=False), Renewal(nodes.paths("gw2")):
             time.sleep(0.05)
-        moves = [MoveWindow(start_ns, now_ns(), 200_000_000)] if commanded else []
+        end_ns = now_ns()
+        moves = [MoveWindow(start_ns, end_ns, end_ns - start_ns)] if commanded else []
         found = verdict(judge, moves)
         assert (found.dual_ms == 0) is commanded
         assert (found.allowed_ms > 0) is commanded
@@ -124,10 +151,7 @@ def test_programs_that_always_pass_are_no_gate(nodes, judge):
         with nodes.inside(node):
             teardown_node(nodes.config, node)
             prepare_node(nodes.config, node, gate_always_pass=True)
-    time.sleep(LOOK_S)
-    record = judge.take()
-    assert record.verdict([]).dual_ms > 100
-    assert "is not the gate" in record.devices.reasons["gw2"]
+    assert "is not the gate" in wait_for_dual(judge)["gw2"]
 
 
 def test_a_program_that_only_has_the_gates_name_is_no_gate(nodes, judge):
@@ -141,27 +165,20 @@ def test_a_program_that_only_has_the_gates_name_is_no_gate(nodes, judge):
             bpf.pin(program, pin)
             for device in ("hv7-lan", DEVICE):
                 link_pin = paths.bpf / f"link-{device}-in"
-                link_pin.unlink()
                 ifindex = socket.if_nametoindex(device)
                 with bpf.closing(bpf.tcx_attach(program, ifindex, Hook.IN.value, device)) as link:
+                    link_pin.unlink()  # Only now, so that the hook is never seen empty.
                     bpf.pin(link, link_pin)
     with Renewal(nodes.paths("gw1")):
-        time.sleep(LOOK_S)
-    record = judge.take()
-    assert record.verdict([]).dual_ms > 100
-    assert "hook in is not the gate" in record.devices.reasons["gw2"]
+        assert "hook in is not the gate" in wait_for_dual(judge)["gw2"]
 
 
 def test_a_device_that_lost_a_program_is_open_until_it_is_down(nodes, judge):
     (nodes.paths("gw2").bpf / f"link-{DEVICE}-out").unlink()
     with Renewal(nodes.paths("gw1")):
-        time.sleep(LOOK_S)
-        record = judge.take()
-        assert record.verdict([]).dual_ms > 100
-        assert "no program on hook out" in record.devices.reasons["gw2"]
+        assert "no program on hook out" in wait_for_dual(judge)["gw2"]
         nodes.ip("gw2", f"link set {DEVICE} down")
-        time.sleep(0.15)
-        judge.take()
+        discard_until_checked_again(judge)
         time.sleep(LOOK_S)
     found = verdict(judge)
     assert found.clean, found
@@ -287,12 +304,23 @@ def frame_judge(switch, tmp_path):
     judge.close()
 
 
+def wait_for_frames(count):
+    """Wait until the switch port of gw1 has sent `count` more frames, without asking the judge."""
+
+    def sent():
+        (link,) = json.loads(ip("sw", "-j -s link show gw1-lan0"))
+        return link["stats64"]["tx"]["packets"]
+
+    before = sent()
+    wait_for(f"{count} frames", lambda: sent() >= before + count)
+
+
 def watch(judge, *, gw1, gw2):
     forward("gw1", gw1)
     forward("gw2", gw2)
-    time.sleep(0.05)
+    wait_for_frames(50)  # By then the judge has read what was forwarded before the change.
     judge.take()
-    time.sleep(0.3)
+    wait_for_frames(300)
     return judge.verdict([])
 
 

@@ -103,7 +103,7 @@ def test_restart_after_death_and_children_live_on(stand_in):
     told = stand_in(f"sleep 601 & echo $! >> {'$0'}.child\nexec sleep 600")
     told.run("gw1")
     child_file = told.script.with_name("hafwd.child")
-    wait_for("the child started", child_file.exists)
+    wait_for("the child started", lambda: child_file.exists() and child_file.read_text())
     first, child = told.pid(), int(child_file.read_text().split()[0])
     os.kill(first, signal.SIGKILL)
     wait_for("restarted", lambda: len(told.starts()) == 2)
@@ -156,6 +156,7 @@ def test_sigterm_is_passed_on(stand_in):
 def test_a_second_labd_is_refused(stand_in):
     told = stand_in("exec sleep 600")
     assert told.run("gw1").returncode == 0
+    wait_for("started", told.starts)  # By then labd has written its pid, which the cleanup needs.
     assert told.run("gw2").returncode == 1
     log = (lab_directory() / "labd.log").read_text()
     assert "a labd is running already" in log
