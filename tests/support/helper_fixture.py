@@ -139,6 +139,16 @@ class HelperWorld:
         for gateway in self.cluster.gateways:
             gateway.wait_synced()
 
+    def passed(self, number):
+        """Wait until the holder has ended a pass over its table, and no other pass is running."""
+
+        def ended():
+            status = self.cluster[number].status()
+            own_pass = None if status is None else status.groups[0].own_pass
+            return own_pass is not None and not own_pass.running
+
+        wait_for(f"the pass of gw{number} ends", ended)
+
     def refuse_new(self, number):
         """Make a gateway forward only the flows that it has a conntrack entry for."""
         rule = "insert rule inet helpers forward ct status & confirmed == 0 counter drop"

@@ -86,6 +86,7 @@ def open_streams():
         world.replicated()
         world.power_cut()
         world.cluster[2].wait_synced()
+        world.passed(2)
         left = {version: [s for s in made if s.version == version] for version in OUTSIDE}
         yield lambda: [left[version].pop() for version in OUTSIDE]
 
@@ -107,10 +108,10 @@ def test_true_ends_come_soon(open_streams):
         stream.server.close()
         stream.reaches("over", lambda state, _: state == "TIME_WAIT")
     for stream in open_streams():
+        asked = stream.undone
         stream.client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         stream.client.close()
         with pytest.raises(ConnectionResetError):
             stream.server.recv(1)
-        asked = stream.undone
         wait_for("both are asked", lambda: stream.undone > asked)  # noqa: B023
         stream.reaches("believed", lambda state, left: state in ("CLOSE", "gone") and left <= 10)

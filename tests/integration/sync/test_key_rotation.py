@@ -40,6 +40,11 @@ def trio(tmp_path):
         world.lead(1, 1)
         for number in (2, 3, 1):
             world[number].wait_synced()
+        # A follower is synced without the session of the other follower.
+        wait_for(
+            "all sessions are accepted",
+            lambda: all(gateway.counter("sessions_accepted") >= 2 for gateway in world.gateways),
+        )
         yield world
 
 
@@ -72,6 +77,21 @@ def churn(gateway):
 def do(gateway, step, source=None, without=()):
     folder = None if source is None else source.paths.etc
     rotate(gateway.paths, step, source=folder, without=without)
+
+
+def wait_keys_known(world):
+    """Wait until each running gateway knows the keys of the others, on which a step depends."""
+
+    def known():
+        statuses = {one.name: one.status() for one in world.gateways if one.process is not None}
+        return all(statuses.values()) and all(
+            (peer.opens_keys, peer.seals_key) == (own.opens_keys, own.seals_key)
+            for status in statuses.values()
+            for peer in status.peers
+            if (own := statuses.get(peer.name))
+        )
+
+    wait_for("the gateways know each other's keys", known)
 
 
 def do_in_time(gateway, step, without=()):
@@ -144,6 +164,7 @@ def test_a_rotation_under_churn_loses_nothing(trio):
         ]
         for gateway, step, source in steps:
             do(gateway, step, source)
+            wait_keys_known(trio)
             churned(rounds)
         for gateway in trio.gateways:
             do_in_time(gateway, "finish")
@@ -170,15 +191,19 @@ def test_a_rotation_is_taken_back(trio):
     with churn(gw1):
         do(gw1, "begin")
         do(gw2, "accept", gw1)
+        wait_keys_known(trio)
         with pytest.raises(RefusedError, match="First on gw3: hafwctl key rotate accept"):
             do(gw1, "switch")
         do(gw3, "accept", gw1)
+        wait_keys_known(trio)
         do(gw1, "switch")
+        wait_keys_known(trio)
         with pytest.raises(RefusedError, match="First on gw1: hafwctl key rotate abort"):
             do(gw2, "abort")
         with pytest.raises(RefusedError, match="gw2 and gw3 still encrypts with the old key"):
             do(gw1, "finish")
         do(gw1, "abort")
+        wait_keys_known(trio)
         for gateway in trio.gateways:
             do_in_time(gateway, "abort")
     tables_equal(trio)
@@ -190,22 +215,24 @@ def test_a_rotation_is_taken_back(trio):
 def test_a_node_that_was_away_is_refused_and_gets_back_in(trio, tmp_path):
     gw1, gw2, gw3 = trio.gateways
     gw3.stop()
-    wait_for(
-        "gw3 is silent", lambda: (s := gw1.status()) and (s.peers[1].beacon_age_ms or 0) > 3100
-    )
+    wait_for("gw3 is silent", lambda: all(silent_ms(one, "gw3") > 3100 for one in (gw1, gw2)))
     do(gw1, "begin")
     do(gw2, "accept", gw1)
+    wait_keys_known(trio)
     with pytest.raises(RefusedError, match="gw3 is unreachable"):
         do(gw1, "switch")
     for gateway in (gw1, gw2):
         do(gateway, "switch", without=["gw3"])
+    wait_keys_known(trio)
     for gateway in (gw1, gw2):
         do_in_time(gateway, "finish", without=["gw3"])
+    gw3.beacons = []  # The last one of the stopped daemon says that it is synced.
     gw3.start()
     wait_for("gw1 says so", lambda: "what gw3 sends is refused" in alarms(gw1))
     wait_for("gw3 says so", lambda: "what gw1 sends is refused" in alarms(gw3))
     assert "hafwctl key rotate accept" in alarms(gw3)
     assert gw1.counter("refused_unknown_key") > 0
+    wait_for("a beacon of gw3", lambda: gw3.beacons)
     assert not gw3.beacons[-1].synced[1], "it does not count as a candidate"
     # Follow the alarm's advice.
     copy = tmp_path / "copy"
@@ -243,6 +270,7 @@ def test_the_command_shows_where_all_are(trio, tmp_path):
     assert hafwctl(gw2, "rotate", "accept", "--from", str(gw1.paths.etc)).endswith(
         "encrypts with 0\n"
     )
+    wait_keys_known(trio)
     rows = json.loads(hafwctl(gw1, "show", "--json"))
     assert [list(row) for row in rows] == [["node", "opens", "seals", "seals_s", "state"]] * 3
     assert [row["state"] for row in rows] == ["accepted", "accepted", "rest"]

@@ -137,6 +137,10 @@ def test_no_replica_has_less_time_than_its_owners_flow():
             )
 
         wait_for("no replica is shorter", none_shorter)
+        # Act just after a refresh, so that the next one cannot precede the negative assertion.
+        refreshes = first.counter("passes_refresh")
+        wait_for("a refresh", lambda: first.counter("passes_refresh") > refreshes)
+        world.passed(1)
         raised = [build_update(flow.key, timeout_s=5_000) for flow in flows if left(flow) < 1_000]
         assert not any(first.kernel.execute(raised))
         assert not none_shorter(), "the kernel was silent"

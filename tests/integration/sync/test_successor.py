@@ -22,12 +22,15 @@ def test_a_third_gateway_needs_no_snapshot_and_one_that_returns_has_its_leftover
         one, two, third = spaces.nodes
         loops = Ctbench(compile_ctbench(spaces.folder))
         loops.insert(one.space, write_flows(spaces.folder / "flows", FLOWS), rate=20_000)
+        wait_for("replicas", lambda: two.entries() == third.entries() == FLOWS, 30)
         # More deltas than flows means that a digest has arrived.
-        wait_for("replicas", lambda: third.counter("deltas_received") >= FLOWS + 6, 30)
+        wait_for("a digest", lambda: third.counter("deltas_received") >= FLOWS + 6, 30)
         one.stop(signal.SIGKILL)
         # Delete one flow on the next holder.
         source, _, port = (word.split("=")[1] for word in listed(two)[0].split()[4:7])
         run_in(two.space, "conntrack", "-D", "-p", "tcp", "-s", source, "--sport", port)
+        # As the holder it would publish the deletion, and nothing would need a repair.
+        wait_for("the deletion", lambda: two.counter("replicas_deleted_by_others") == 1, 30)
         fetched = third.counter("snapshots_done")
         spaces.lead(2)
         wait_for("gone over", lambda: third.counter("snapshots_spared") == 1, 30)

@@ -153,8 +153,8 @@ def test_it_is_silent_and_in_no_dump_of_the_group(site, family, kind, port, mark
 @kinds
 def test_delayed_speaks_with_its_first_packet_after_the_delay(site, family, kind):
     gateway = Gateway(site, DELAYED)
+    begun = time.monotonic()  # The delay starts with the first packet.
     talk = Talk(site, family, kind, DELAYED)
-    begun = time.monotonic()
     heard: list[tuple[EventKind, int]] = []
 
     def speaks():

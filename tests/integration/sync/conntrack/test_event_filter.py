@@ -28,6 +28,7 @@ from sync.conntrack.sockets import CONNTRACK_GROUPS, EXPECTATION_GROUPS, EventSo
 from tests.support.ct_namespaces import spaces, strict
 from tests.support.syncd_fixture import syncd_world
 from tests.support.syncd_flows import flow, mixed
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.integration
 GROUPS = CONNTRACK_GROUPS + EXPECTATION_GROUPS
@@ -141,4 +142,4 @@ def test_a_backup_reads_none_of_its_own_echo_and_lives_without_the_filter(tmp_pa
             assert world[2].counter("echoes_heard") == 0
         else:
             assert len(alarms) == 1
-            assert world[2].counter("echoes_heard") >= 32
+            wait_for("the echoes are read", lambda: world[2].counter("echoes_heard") >= 32)
