@@ -23,6 +23,7 @@ from hafw.kernel.nft.libnftables import Nftables
 from hafw.policy.compiler.names import TABLES
 from hafw.policy.loader.client import apply_policy
 from hafw.policy.loader.kernel_state import kernel_contents
+from tests.support.waiting import wait_for
 
 LAB = Path(__file__).resolve().parents[2] / "hafw/lab"
 VIRTUAL_MAC = bytes.fromhex("00005e000101")
@@ -67,6 +68,11 @@ class Site:
 
     def ip(self, space, text):
         run("ip", "-n", space, *text.split())
+
+    def wait_up(self, space, device):
+        """Wait until a device can send. The kernel acts on a new carrier up to a second late."""
+        show = "ip", "-n", space, "link", "show", device
+        wait_for(f"{device} is up in {space}", lambda: " state UP " in run(*show))
 
     def nft(self, text):
         return run("ip", "netns", "exec", self.gateway, "nft", *text.split())
@@ -177,6 +183,8 @@ def _build(site):
         site.ip(gate, f"link set {device} up")
         site.ip(gate, f"addr add {net}.1/24 dev {device}")
         site.ip(gate, f"addr add {host}::1/64 dev {device} nodad")
+        site.wait_up(space, "eth0")
+        site.wait_up(gate, device)
         virtual = f"hv1-{device[:-1]}"
         site.ip(gate, f"link add {virtual} link {device} type macvlan mode private")
         site.ip(gate, f"link set {virtual} address 00:00:5e:00:01:01 addrgenmode none")

@@ -5,6 +5,7 @@ long flows and is not ACTIVE.
 """
 
 import json
+import select
 import signal
 import socket
 import subprocess
@@ -18,6 +19,7 @@ import pytest
 
 from hafw.cli.scope import Scope
 from hafw.cli.traffic.policy_flush import flush_changed
+from hafw.flow import mark_owner
 from hafw.kernel.netns import entered
 from sync.conntrack.requests import build_create
 from sync.conntrack.sockets import RequestSocket
@@ -90,6 +92,20 @@ def begun(stack, words, until):
     return process
 
 
+def lines_until_interrupt(process, least):
+    """Send Ctrl-C once the process has printed `least` lines, and return all of its lines."""
+    printed = bytearray()
+
+    def has_printed():
+        if select.select([process.stdout], [], [], 0)[0]:
+            printed.extend(process.stdout.read1())
+        return printed.count(b"\n") >= least
+
+    wait_for(lambda: f"{least} lines, not {printed}", has_printed)
+    process.send_signal(signal.SIGINT)
+    return (printed + process.stdout.read()).splitlines()
+
+
 def test_flows_are_listed_and_ended_from_the_other_gateway(connect):
     with ExitStack() as stack:
         events = "conntrack -E -e NEW,DESTROY --dport 7001 --json --node "
@@ -97,6 +113,8 @@ def test_flows_are_listed_and_ended_from_the_other_gateway(connect):
         four, six, unreplicated = connect(4, 7001), connect(6, 7002), connect(4, 22)
         own = connect(4, 7003, "gw2")
         wait_for("handed off", lambda: passes(four) and marks("gw1", 7001) == [0x10820000])
+        # The commands below read gw2's own copy of the flows.
+        wait_for("gw2 knows", lambda: [*map(mark_owner, marks("gw2", 7001))] == [2])
         listed = table("conntrack", "list", "-p", "tcp", "-d", "198.51.100.8/29", *ON_GW2)
         assert sorted((row["dport"], row["group"], row["owner"]) for row in listed) == [
             (22, None, "gw1"), (7001, "main", "gw2"), (7003, None, "gw2"),
@@ -114,8 +132,8 @@ def test_flows_are_listed_and_ended_from_the_other_gateway(connect):
         assert marks("gw1", 7001) == marks("gw2", 7001) == []
         assert (passes(four, 0.3), passes(six)) == (False, True)
         for process in listeners:
-            process.send_signal(signal.SIGINT)
-            heard = [json.loads(line)["event"] for line in process.stdout]
+            printed = lines_until_interrupt(process, 2)
+            heard = [json.loads(line)["event"] for line in printed]
             assert (heard, process.wait()) == (["NEW", "DESTROY"], 0)
 
     assert table("conntrack", "flush", "--yes", *ON_GW2)[0]["ended"] >= 2

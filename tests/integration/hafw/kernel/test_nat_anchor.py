@@ -39,6 +39,8 @@ def spaces():
     try:
         for name in names:
             subprocess.run(["ip", "netns", "add", name], check=True)
+            # A router finds no neighbour while its link-local address is tentative.
+            run(name, "sysctl -w net.ipv6.conf.default.accept_dad=0")
         for space, device, four, six in ENDS:
             run(GATEWAY, f"ip link add {device} type veth peer name e0 netns {space}")
             for where, at, octet in ((GATEWAY, device, 1), (space, "e0", 2)):

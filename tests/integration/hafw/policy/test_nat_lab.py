@@ -83,7 +83,10 @@ def test_every_kind_lives_through_a_power_cut(tmp_path):
         backup = cluster.backup()
         last = f"dport={9000 + len(spoken) - 1} "
         wait_for("the last expectation has come", lambda: last in entries(backup, "expect"))
-        assert helpers_in(entries(backup)) == EVERY
+        wait_for(
+            lambda: f"every helper, not {helpers_in(entries(backup))}",
+            lambda: helpers_in(entries(backup)) == EVERY,
+        )
 
         cut_power(cluster)
 

@@ -151,6 +151,8 @@ def _link(site):
         for space, host in ((site.gateway, 1), (site.server, 2)):
             site.ip(space, f"addr add 203.0.113.{host}/25 dev sync0")
             site.ip(space, "link set sync0 up")
+        for space in (site.gateway, site.server):
+            site.wait_up(space, "sync0")
         yield
     finally:
         site.close_sockets()

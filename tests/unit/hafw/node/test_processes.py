@@ -60,8 +60,9 @@ def test_leased_goes_before_the_others_for_cpu_and_memory(tmp_path, monkeypatch)
 
 
 def test_a_worker_is_ended_first_when_memory_runs_out():
-    command = ["cat", "/proc/self/oom_score_adj"]
-    shown = ["sh", "-c", f"sleep 0.5; exec {' '.join(command)}"]
+    score = "/proc/$$/oom_score_adj"  # The parent sets it after the worker has started.
+    wait = f"until grep -qx {WORKER_OOM_SCORE} {score}; do sleep 0.01; done"
+    shown = ["sh", "-c", f"{wait}; cat {score}"]
     cpus = frozenset(os.sched_getaffinity(0))
     result = asyncio.run(run_worker(shown, timeout_s=20, cpus=cpus))
     assert int(result.stdout) == WORKER_OOM_SCORE
