@@ -80,6 +80,18 @@ class World:
             else:
                 gateway.follow(counter, number)
 
+    def wait_sessions(self):
+        """Wait until each gateway has accepted the current session of every other one."""
+
+        def accepted():
+            found = [gateway.status() for gateway in self.gateways]
+            sessions = {status.node_id: status.session for status in found if status}
+            return all(found) and all(
+                peer.session == sessions[peer.node_id] for status in found for peer in status.peers
+            )
+
+        wait_for("all sessions are accepted", accepted)
+
     def wait_equal(self, one, other, timeout_s=10.0):
         """Wait until two gateways have the same flows, with equal NAT, status and TCP state."""
 

@@ -68,6 +68,7 @@ class Gateway:
         self._leased = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._leased.bind(str(self.paths.leased_socket))
         self._leased.settimeout(0.05)
+        self._saying = threading.Lock()  # A repetition must not overtake the next role.
         self._ending = threading.Event()
         self._thread = threading.Thread(target=self._play_leased, daemon=True)
         self._thread.start()
@@ -144,8 +145,9 @@ class Gateway:
         self._say_role()
 
     def _say_role(self):
-        if self.role is not None:
-            self._send(self.role)
+        with self._saying:
+            if (role := self.role) is not None:
+                self._send(role)
 
     def _send(self, message):
         with suppress(OSError):
@@ -159,7 +161,22 @@ class Gateway:
         number = epoch(counter, holder)
         self.say(RoleChange(1, False, number, holder if lives else 0, False))
 
+    def _group_in_role(self):
+        """Return the group's status if syncd has the last role or a newer epoch, else None."""
+        role, status = self.role, self.status()
+        if status is None:
+            return None
+        group = status.groups[0]
+        if role is None or group.epoch > role.epoch:
+            return group
+        told = (role.epoch, role.active, role.holder_id)
+        return group if (group.epoch, group.active, group.holder_id) == told else None
+
+    def wait_role(self):
+        wait_for(lambda: f"{self.name} has {self.role}; {self.status()}", self._group_in_role)
+
     def ask_position(self):
+        """Make syncd read its pending events and send its deltas, and return its position."""
         assert self.role is not None
         before = len(self.positions)
         self._send(PositionRequest(1, self.role.epoch))
@@ -172,10 +189,19 @@ class Gateway:
         return self.beacons[-1].reasons.get(1, "") if self.beacons else "no beacon yet"
 
     def wait_synced(self, timeout_s=15.0):
+        """Wait until syncd is synced in its last role. A new holder may still be adopting."""
+
+        def synced():
+            if not (self.beacons and self.beacons[-1].synced.get(1)):
+                return False
+            # The beacon may be older than the role, or come from the previous process.
+            group = self._group_in_role()
+            return group is not None and group.synced
+
         self.beacons = []
         wait_for(
             lambda: f"{self.name} synced (last: {self.reason}); {self.status()}",
-            lambda: self.beacons and self.beacons[-1].synced.get(1),
+            synced,
             timeout_s,
         )
 

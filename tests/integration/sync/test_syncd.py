@@ -201,7 +201,6 @@ def test_a_returning_node_replaces_every_stale_entry(pair):
     assert not liberal(list(gw1.table().values()))
     pair.wait_equal(1, 2)
     pair.lead(2, 2)
-    # A beacon sent before gw1 learns its new role also says "synced".
     wait_for("stale entries", lambda: gw1.counter("entries_gone_stale") == 80)
     gw1.wait_synced()
     tcp = [entry for entry in gw1.table().values() if entry.tcp is not None]

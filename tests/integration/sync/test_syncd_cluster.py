@@ -8,6 +8,7 @@ import os
 import signal
 import time
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import zmq
@@ -123,14 +124,17 @@ def test_a_snapshot_is_for_members_only(trio):
         (server, curve_keys(os.urandom(32), "client")),  # Has the public key, is no member.
         (server, curve_keys(master, "server")),  # The wrong end's key.
     ]
+    refused = partial(trio[1].counter, "snapshot_clients_refused")
     with entered(trio[2].space):
         for server_key, own in strangers:
+            before = refused()
             with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
                 dealer.linger = 0
                 dealer.curve_serverkey = server_key
                 dealer.curve_publickey, dealer.curve_secretkey = own.public, own.secret
                 dealer.connect("tcp://203.0.113.1:7412")
                 dealer.send(encode_snapshot(SnapshotRequest(1, 2, 1)))
+                wait_for("a refusal", lambda: refused() > before)  # noqa: B023
                 assert not dealer.poll(500), "an answer to a stranger"
         member = curve_keys(master, "client")
         with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
@@ -142,7 +146,7 @@ def test_a_snapshot_is_for_members_only(trio):
             dealer.send(encode_snapshot(SnapshotRequest(1, 2, 1)))
             assert dealer.poll(3000)
             decode_reply(dealer.recv())
-    assert trio[1].counter("snapshot_clients_refused") >= 2
+    assert refused() >= 2
     assert trio[1].counter("snapshot_malformed") == 1
 
 
@@ -201,6 +205,7 @@ def test_a_holder_that_dies_while_it_serves_a_snapshot(trio):
     gw1, gw2 = trio[1], trio[2]
     gw1.put(mixed(300))
     trio.wait_equal(1, 2)
+    trio.wait_equal(1, 3)
     gw2.stop(signal.SIGKILL)
     gw1.signal(signal.SIGSTOP)
     gw2.start()

@@ -37,9 +37,10 @@ def wait_clean(gateway):
     since = time.monotonic()
 
     def clean():
+        waited_s = time.monotonic() - since  # Read first: the age grows while the reply waits.
         digest = watch(gateway)
         age_s = None if digest is None else digest.clean_age_s
-        return age_s is not None and age_s < time.monotonic() - since
+        return age_s is not None and age_s < waited_s
 
     wait_for(lambda: f"{gateway.name} clean: {watch(gateway)}", clean)
 

@@ -24,7 +24,7 @@ def test_flows_that_end_between_two_leases_of_a_node_end_on_the_peer(pair):
     gw1.say(RoleChange(1, False, epoch(1, 1), 0, False))
     wait_for("gw1 holds nothing", lambda: (s := gw1.status()) and not s.groups[0].active)
     gw1.delete(flows[:25])
-    time.sleep(0.3)
+    gw1.ask_position()  # The events are read before the next lease.
     pair.lead(1, 2, contiguous=True)
     pair.wait_equal(1, 2)
     assert len(gw2.table()) == 15

@@ -87,7 +87,7 @@ def test_events_while_not_holding_are_not_published(pair):
     gw1.put(mixed(10))
     pair.wait_equal(1, 2)
     gw1.say(RoleChange(1, False, epoch(1, 1), 0, False))
-    time.sleep(0.1)
+    gw1.wait_role()
     late = mixed(5, first=50)
     gw1.put(late)
     time.sleep(0.3)
@@ -130,7 +130,12 @@ def test_position_covers_everything_before_the_question(pair):
     assert reply.epoch == epoch(1, 1)
 
     def applied():
-        return reply.position in gw2.beacons[-1].applied
+        # The next digest moves the position on.
+        return any(
+            (at.sender_id, at.session) == (1, reply.position.session)
+            and at.seq >= reply.position.seq
+            for at in gw2.beacons[-1].applied
+        )
 
     wait_for("the position is applied", applied, 5)
     assert len(gw2.table()) == 200

@@ -27,7 +27,7 @@ def test_thirty_percent_loss_on_both_links_loses_nothing(pair):
     pair.lose(1, 30)
     for start in range(0, 600, 4):  # A datagram each, so that some are lost on both for certain.
         gw1.put(mixed(4, first=start))
-        time.sleep(0.002)
+        gw1.ask_position()
     gw1.delete(mixed(100))
     pair.wait_equal(1, 2, 20)
     assert len(gw2.table()) == 500
@@ -148,7 +148,10 @@ def test_a_recorded_earlier_session_is_never_accepted(pair):
             time.sleep(0.05)
     refused = wait_for("refusals", lambda: gw2.counter("datagrams_retired_session"))
     assert refused > 0
-    assert gw2.counter("refused_truncated") + gw2.counter("refused_lying_length") > 0
+    wait_for(
+        "the halves are refused",
+        lambda: gw2.counter("refused_truncated") + gw2.counter("refused_lying_length") > 0,
+    )
     assert gw2.table() == {}
     status = gw2.status()
     assert status is not None
@@ -168,7 +171,10 @@ def test_garbage_is_counted(pair):
     with bus:
         bus.sendto(b"not msgpack", str(gw2.paths.syncd_socket))
     wait_for("counted", lambda: gw2.counter("local_malformed") == 1)
-    assert gw2.counter("refused_truncated") + gw2.counter("refused_bad_magic") >= 5
+    wait_for(
+        "the datagrams are counted",
+        lambda: gw2.counter("refused_truncated") + gw2.counter("refused_bad_magic") >= 5,
+    )
     gw1.put(mixed(3))
     pair.wait_equal(1, 2)
     assert IPPROTO_TCP in {entry.key.orig.proto for entry in gw2.table().values()}

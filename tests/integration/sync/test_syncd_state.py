@@ -126,8 +126,11 @@ def test_every_kind_of_state_goes_there_and_back(pair, codecs):
     for gateway in pair.gateways:
         gateway.wait_synced()
     wait_same(pair, len(flows))
+    wait_for(
+        "the marks that gw2 has said",
+        lambda: [mark_owner(entry.mark) for entry in gw1.table().values()] == [2] * len(flows),
+    )
     assert gw2.counter("adopt_EPERM") == 0
-    assert {mark_owner(entry.mark) for entry in gw1.table().values()} == {2}, "said by gw2"
     gw2.delete(flows)
     wait_same(pair, 0)
 

@@ -209,6 +209,7 @@ def unharmed(pair):
             found.append([status.counters.get(name, 0) for name in names])
         return found
 
+    pair.wait_sessions()
     before, kept = state(), resident_mb(pair[1])
     yield
     pair[1].put(mixed(8, first=_rounds[0] * 8))
@@ -290,6 +291,7 @@ def test_a_recording_is_refused_counted_and_harmless(pair):
     pair[2].stop()
     pair[2].start()
     pair.lead(2, 3)
+    pair.wait_sessions()  # Until then, gw1 is synced with the old session.
     pair[2].wait_synced()
     pair[1].wait_synced()
     accepted = pair[1].counter("sessions_accepted")
@@ -361,4 +363,4 @@ def test_every_false_question_for_a_snapshot_is_refused_counted_and_harmless(pai
             if counter:
                 # libzmq lets a non-member retry, whereas a member's frames arrive once.
                 value = before + (1 if "clients" in counter else len(frames))
-                assert pair[1].counter(counter) >= value, what
+                wait_for(what, partial(reached, pair[1], counter, value))
