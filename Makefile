@@ -12,7 +12,7 @@ UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help install debian bpf drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test rows-test site-test test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
+.PHONY: help install debian bpf drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test rows-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -148,6 +148,11 @@ test-system: install ## the other tests that CI runs: clusters, labs, packages, 
 site-test: install ## random features, operations and faults on examples/site (SEED=, SEEDS=, STEPS=, PLAN=, SHRINK=)
 	tests/world -m tests.site.main $(if $(SEED),--seed $(SEED)) $(if $(SEEDS),--seeds $(SEEDS)) \
 	  $(if $(STEPS),--steps $(STEPS)) $(if $(PLAN),--plan '$(PLAN)') $(if $(SHRINK),--shrink $(SHRINK))
+
+site-seeds: install ## many seeds of site-test side by side, each with a log in build/site-test (SEED=, SEEDS=, JOBS=)
+	mkdir -p build/site-test
+	seq $(or $(SEED),1) inf | head -n $(or $(SEEDS),200) | xargs -P $(or $(JOBS),3) -I@ sh -c \
+	  'tests/world -m tests.site.main --seed @ --shrink 0 >build/site-test/seed-@.log 2>&1 && echo seed @ passed || ! echo seed @ FAILED'
 
 test-all: install $(VENV)/.programs ## everything, long simulations and fuzzing included
 	$(BIN)/pytest -n auto -k "not many_more_schedules" tests/unit tests/simulation

@@ -1,5 +1,6 @@
 """Run a plan on real daemons: carry out each step as an operator would, and check the result."""
 
+import fcntl
 import json
 import shutil
 import signal
@@ -76,10 +77,13 @@ def run(plan, logs, say=lambda _text: None):
 def _released_programs():
     """Return the programs of the last release, which is installed once."""
     commit = earlier_release.RELEASES[-1]
-    if not (complete := BUILD / commit / "complete").exists():
-        shutil.rmtree(complete.parent, ignore_errors=True)
-        earlier_release.install(complete.parent, commit)
-        complete.touch()
+    BUILD.mkdir(parents=True, exist_ok=True)
+    with (BUILD / "release.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Several seeds may run at once.
+        if not (complete := BUILD / commit / "complete").exists():
+            shutil.rmtree(complete.parent, ignore_errors=True)
+            earlier_release.install(complete.parent, commit)
+            complete.touch()
     return complete.parent / "bin"
 
 
