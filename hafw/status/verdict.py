@@ -401,7 +401,22 @@ def _reported_problems(tables: StatusTables, known: list[ProblemRow]) -> list[Pr
         if (left := report["problems"] - len(report["problem_texts"])) > 0:
             more = comparison.MORE_PROBLEMS(count=left, several=left > 1)
             problems.append(problem_row(report["of"], more))
+    unexplained = _idle_voters(tables) - asked - {row["scope"] for row in known + problems}
+    problems += [problem_row(node, status.VOTE_PENDING()) for node in sorted(unexplained)]
     return problems + _missing_reports(tables, asked)
+
+
+def _idle_voters(tables: StatusTables) -> set[str]:
+    """Return the voters whose heartbeats say that they do not vote.
+
+    A node that has just started sends heartbeats before its first report.
+    """
+    voters = {row["node"]: row["voters"] or [] for row in tables["lease"]}
+    return {
+        row["peer"]
+        for row in tables["peers"]
+        if row["alive"] and not row["votes"] and row["peer"] in voters.get(row["node"], [])
+    }
 
 
 def _lacks_holder(report: ReportRow, problem: ProblemRow) -> bool:

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from cluster.lease.burden import EXTENT_BITS
 from hafw.conditions import fitness
 from hafw.conditions import leased as of_leased
-from hafw.messages import CandidateStatus, has_conditions, without_conditions
+from hafw.messages import CandidateStatus, VoterSetStatus, has_conditions, without_conditions
 from hafw.status.rows import build_tables
 from hafw.status.survival import survival_rows
 from hafw.status.verdict import find_problems
@@ -94,6 +94,19 @@ def test_failures_of_an_optional_segment_are_warnings():
 def test_a_dead_optional_segment_is_one_warning():
     dead = of_leased.OPTIONAL_SEGMENT_FAULT(segment="wan", reason=WAN.text)
     assert problems(OPTIONAL, dead) == [("optional_segment_fault", "look")]
+
+
+def test_a_voter_that_has_just_started_is_a_warning_before_its_first_report():
+    def found(members=(1, 2, 9), **fields):
+        voters = VoterSetStatus(1, [*members], [*members])
+        status = replace(view("gw1", changed("gw1", "wit", **fields)), voters=voters)
+        tables = build_tables(CONFIG, replace(facts("gw1", active=True), leased=status))
+        return [(row["scope"], row["code"]) for row in find_problems(tables)]
+
+    assert found(votes=True) == []
+    assert found(votes=False) == [("wit", "vote_pending")]
+    assert found(members=(1, 2), votes=False) == []
+    assert found(votes=False, alive=False) == [("gw1", "peer_unreachable")]
 
 
 def test_an_older_hafwd_gets_no_candidates_and_a_newer_one_asks_for_them():
