@@ -25,6 +25,7 @@ from hafw.policy.compiler.nat_coverage import coverage_gaps
 from hafw.policy.lint.warnings import policy_warnings
 from hafw.policy.loader.dry_run import check_nft_syntax
 from hafw.policy.reader import policy_file, validate_policy
+from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Policy
 
 Kind = Literal["cluster", "policy", "unknown"]
@@ -281,10 +282,17 @@ def _policy_facts(policy: Policy) -> list[tuple[str, str]]:
     zones = ", ".join(f"{name} ({', '.join(s)})" for name, s in policy.zones.items())
     translations = f"{len(nat.snat)} snat, {len(nat.masquerade)} masquerade, {len(nat.dnat)} dnat"
     translations += f", {len(nat.maps)} netmap" if nat.maps else ""
+    disabled = [
+        f"{path}.{number}"
+        for path, items in policy.sections
+        for number, item in enumerate(items)
+        if item.disabled
+    ]
     return [
         ("zones", zones),
         ("rules", str(len(policy.rules))),
         ("translations", translations),
+        *([("disabled", first_few(disabled))] if disabled else []),
         ("helpers", ", ".join(policy.helpers) or "none"),
         ("hash", policy_hash(policy)),
     ]
@@ -292,8 +300,10 @@ def _policy_facts(policy: Policy) -> list[tuple[str, str]]:
 
 def forwards_nothing(policy: Policy) -> bool:
     """Return True if the policy accepts only traffic to the gateways themselves."""
-    accepts = (rule for rule in policy.rules if rule.action == "accept")
-    by_others = policy.nat.dnat or policy.notrack or any(rule.jump for rule in policy.rules)
+    rules = policy.enabled_rules
+    accepts = (rule for rule in rules if rule.action == "accept")
+    others = [*enabled(policy.nat.dnat), *enabled(policy.notrack)]
+    by_others = others or any(rule.jump for rule in rules)
     return not by_others and all(set(rule.to) == {"self"} for rule in accepts)
 
 
@@ -302,8 +312,13 @@ def _policy_notes(policy: Policy) -> list[str]:
     notes = []
     if forwards_nothing(policy):
         notes.append("nothing is forwarded: no rule leads from one segment to another")
-    to_self = [rule for rule in policy.rules if "self" in rule.to and rule.action == "accept"]
-    ssh = any(rule.services is None or "ssh" in rule.services for rule in to_self)
+    to_self = [r for r in policy.enabled_rules if "self" in r.to and r.action == "accept"]
+    ssh = any(
+        rule.all_services is None
+        or "ssh" in rule.all_services
+        or any(low <= 22 <= high for low, high in rule.tcp or ())
+        for rule in to_self
+    )
     if not ssh and not policy.ssh_from:
         notes.append("neither ssh_from nor a rule to self lets ssh reach the nodes")
     return notes

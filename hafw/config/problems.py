@@ -214,6 +214,8 @@ def constraint_problems(
 def _key_hint(key: str, schema: dict[str, Any]) -> str | None:
     """Return a hint for an unknown key: the closest known key, or a list of all."""
     known = sorted(schema.get("properties", {}))
+    if key in ("port", "ports", "dport", "proto", "protocol") and {"tcp", "services"} <= {*known}:
+        return "for a destination port, write tcp: 8080 or udp: 8080"
     if close := get_close_matches(key, known, n=1, cutoff=0.6):
         return f"did you mean {close[0]}?"
     return f"known keys: {', '.join(known)}" if known else None

@@ -20,8 +20,7 @@ from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands
 from hafw.errors import ConfigError, RefusedError
 from hafw.kernel.logins import SSH_PORT
-from hafw.policy.schema.model import Policy, Service
-from hafw.policy.schema.services import BUILT_IN
+from hafw.policy.schema.model import Policy
 from hafw.setup.plan import Address, FoundDevice, Interface, Network
 from hafw.setup.templates import link_line, rules_head, segment_line, ssh_line
 
@@ -123,15 +122,10 @@ def closed_ssh_ports(text: str, ports: Iterable[int]) -> list[int]:
         policy = validate(parse_document("policy.yaml", text), Policy)
     except ConfigError:
         return []  # The validation of the files reports this error.
-    rules = [rule for rule in policy.rules if "self" in rule.to and rule.action == "accept"]
-    if policy.nft or any(rule.services is None for rule in rules):
+    rules = [r for r in policy.enabled_rules if "self" in r.to and r.action == "accept"]
+    if policy.nft or any(rule.all_services is None for rule in rules):
         return []
-    services = [
-        policy.services.get(name) or Service.model_validate(BUILT_IN[name])
-        for rule in rules
-        for name in rule.services or ()
-        if name in policy.services or name in BUILT_IN
-    ]
+    services = [policy.service(name) for rule in rules for name in rule.all_services or ()]
     if any({"tcp", 6} & set(service.protocols) for service in services):
         return []
     ranges = [(SSH_PORT, SSH_PORT), *(each for service in services for each in service.tcp)]

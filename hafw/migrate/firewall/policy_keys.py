@@ -55,6 +55,17 @@ def _built_in(keys: dict[str, list[Any]]) -> Spans:
 _BUILT_IN = {name: _built_in(keys) for name, keys in BUILT_IN.items()}
 
 
+def _take_built_in(services: Spans, meant: Spans | None) -> tuple[list[str], Spans]:
+    """Return the names of the built-in services among the ranges, and the remaining ranges."""
+    names = []
+    for name, spans in _BUILT_IN.items():
+        spans = intersect_spans(spans, meant) if meant else spans
+        if all(span in services for span in spans):
+            names.append(name)
+            services = subtract_spans(services, spans)
+    return names, services
+
+
 def port_texts(ports: Spans) -> list[int | str]:
     """Format port ranges for policy.yaml, as numbers and `first-last` strings."""
     return [first if first == last else f"{first}-{last}" for first, last in ports]
@@ -206,7 +217,7 @@ class PolicyKeyBuilder:
             every if "source" in keys or "destination" in keys or len(self.families) == 1 else None
         )
         if whole != every:
-            keys["services"] = self._name_services(whole, meant)
+            keys |= self._service_keys(whole, meant)
         if rest := subtract_spans(whole, services):
             keys["except_services"] = self._name_services(rest, meant)
         ports = next(iter(packets.values())).source_ports
@@ -217,18 +228,26 @@ class PolicyKeyBuilder:
             keys["nft"] = f"th sport != {{ {others} }}"
         return keys
 
+    def _service_keys(self, services: Spans, meant: Spans | None) -> Keys:
+        """Return the keys that cover the ranges exactly: `services`, and the ports that no
+        built-in service has as `tcp`, `udp` and `sctp`.
+        """
+        names, rest = _take_built_in(services, meant)
+        keys: Keys = {}
+        for protocol in protocols_of(rest):
+            if protocol in PORT_PROTOCOLS and (ports := ports_of(rest, protocol)) != PORTS:
+                keys[PORT_PROTOCOLS[protocol]] = port_texts(ports)
+            else:
+                names.append(self._declare_service(protocol, ports_of(rest, protocol)))
+        return ({"services": names} if names else {}) | keys
+
     def _name_services(self, services: Spans, meant: Spans | None) -> list[str]:
         """Return service names that cover the ranges exactly.
 
         Built-in services are used where they fit, and one service per protocol is declared for the
         rest.
         """
-        names = []
-        for name, spans in _BUILT_IN.items():
-            spans = intersect_spans(spans, meant) if meant else spans
-            if all(span in services for span in spans):
-                names.append(name)
-                services = subtract_spans(services, spans)
+        names, services = _take_built_in(services, meant)
         return names + [
             self._declare_service(p, ports_of(services, p)) for p in protocols_of(services)
         ]

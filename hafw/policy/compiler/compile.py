@@ -58,7 +58,7 @@ def compile_policy(
     commands = table.replaced()
     nft_source = (
         [line.text for line in policy.nft_text.lines],
-        [r.nft for r in policy.rules if r.nft],
+        [r.nft for r in policy.enabled_rules if r.nft],
     )
     digest = hashlib.sha256(msgspec.json.encode([commands, rest, nft_source])).hexdigest()[:16]
     marker = {"family": "inet", "table": POLICY_TABLE, "name": MARKER + digest}

@@ -14,7 +14,6 @@ from hafw.errors import RefusedError
 from hafw.policy.compiler.address_sets import AddressSets
 from hafw.policy.compiler.rule_names import RuleNumbers
 from hafw.policy.schema.model import Policy, Service
-from hafw.policy.schema.services import BUILT_IN
 
 Ip = IPv4Address | IPv6Address
 Net = IPv4Network | IPv6Network
@@ -143,10 +142,9 @@ class GatewayView:
         return [s for s in self.policy.zones[zone] if s in self.node.segments]
 
     def service(self, name: str) -> Service:
-        """Return the service of this name from the policy, or else the built-in one."""
+        """Return `Policy.service` for this name, cached."""
         if name not in self._services:
-            own = self.policy.services.get(name)
-            self._services[name] = own or Service.model_validate(BUILT_IN[name])
+            self._services[name] = self.policy.service(name)
         return self._services[name]
 
     def zone_places(self, zone: str) -> list[str]:

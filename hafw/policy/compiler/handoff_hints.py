@@ -72,7 +72,7 @@ def min_handoff_packets(policy: Policy, cluster: ClusterConfig) -> int | None:
 
     Returns None if nothing in the policy asks for a hand-off.
     """
-    if any(rule.ask and rule.sync == "always" for rule in policy.rules):
+    if any(rule.ask and rule.sync == "always" for rule in policy.enabled_rules):
         return 1
     hints = {rule_hint(rule, cluster) for _, rule in policy.wishing} - {HINT_DIRECTOR}
     return min((hinted_packets(each, 1) for each in hints), default=None)
@@ -129,7 +129,9 @@ def add_hint_chains(table: TableWriter, site: GatewayView) -> None:
         table.chain(f"wish_{hint}")
         for ours in _balanced_flow_matches(site):
             table.rule(f"wish_{hint}", ct_not_confirmed(), ours, _set_hint(site, hint))
-    for name, rule in {n: r for r in site.policy.rules if (n := _accepting_chain(r))}.items():
+    for name, rule in {
+        n: r for r in site.policy.enabled_rules if (n := _accepting_chain(r))
+    }.items():
         table.chain(name)
         if written := hint_jump(site, rule):
             table.rule(name, written)

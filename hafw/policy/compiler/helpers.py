@@ -45,7 +45,9 @@ def _helper_statement(table: TableWriter, helper: str, protocol: str) -> Express
 
 def accept_established(table: TableWriter, site: GatewayView, chain: str) -> None:
     """Add the rules that accept established and related packets in a chain."""
-    if "sip" in site.policy.helpers or any(rule.helper == "sip" for rule in site.policy.rules):
+    if "sip" in site.policy.helpers or any(
+        rule.helper == "sip" for rule in site.policy.enabled_rules
+    ):
         table.rule(chain, ct_state("established"), ACCEPT)
         _add_sip_signalling_rules(table, chain)
     table.rule(chain, ct_state("established", "related"), ACCEPT)

@@ -47,6 +47,7 @@ from hafw.policy.compiler.matches import rule_matches
 from hafw.policy.compiler.names import CHECKED_UPLINK_SET
 from hafw.policy.compiler.nat import by_weight, rule_comment
 from hafw.policy.compiler.zones import by_zones
+from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.marks import UPLINK_ID_MAX, UPLINK_SHIFT, Mark, uplink_id
 
 _ALL = 0xFFFFFFFF
@@ -61,13 +62,14 @@ def add_mark_rules(table: TableWriter, site: GatewayView) -> None:
     """
     policy = site.policy
     uplinks = [name for name, uplink in policy.uplinks.items() if site.has(uplink.segment)]
-    if not (policy.marks or uplinks):
+    items = list(enabled(policy.marks))
+    if not (items or uplinks):
         return
     table.base_chain("marks", "prerouting", -90)
     table.chain("mark_flow")
     table.rule("marks", meta("mark", SHUT_MARK), ACCEPT)
     table.rule("marks", ct_state("new"), ct_not_confirmed(), jump("mark_flow"))
-    for mark in sorted({item.mark for item in policy.marks if item.mark}):
+    for mark in sorted({item.mark for _, item in items if item.mark}):
         table.rule(
             "marks", ct_mark_is(site.names.mark_mask, mark), _set_packet_mark(USER_MARK_MASK, mark)
         )
@@ -77,7 +79,7 @@ def add_mark_rules(table: TableWriter, site: GatewayView) -> None:
         _add_router_sets(table, site, uplinks)
     for name in uplinks:
         _add_uplink_rules(table, site, name)
-    for number, item in enumerate(policy.marks):
+    for number, item in items:
         chain, comment = f"marks_{number}", rule_comment(f"marks.{number}", item.comment)
         table.chain(chain)
         for _, matches in rule_matches(site, item):

@@ -7,10 +7,10 @@ from typing import Any
 
 from hafw.policy.compiler.expressions import Expression, family_is, meta, one_of, payload, ports_in
 from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.schema.conditions import TRANSPORTS as TRANSPORTS
 from hafw.policy.schema.conditions import Conditions
 from hafw.policy.schema.fields import ANY_TYPE
 
-TRANSPORTS = ("tcp", "udp", "sctp")
 _ICMP_PROTOCOLS = {4: 1, 6: 58}
 
 Matches = tuple[int | None, list[Expression]]
@@ -23,7 +23,7 @@ def rule_matches(site: GatewayView, rule: Conditions) -> Iterator[Matches]:
     No packet matches more than one of them.
     """
     for family, addresses in _address_matches(site, rule):
-        for service_family, service in service_matches(site, rule.services, rule.source_ports):
+        for service_family, service in service_matches(site, rule.all_services, rule.source_ports):
             if family is None or service_family is None or family == service_family:
                 yield family or service_family, [*addresses, *service]
 

@@ -21,7 +21,7 @@ from hafw.errors import Violation
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.hint_checks import hint_errors
 from hafw.policy.compiler.nat import LEASED_ADDRESS, SourcePart, destination_parts, source_parts
-from hafw.policy.schema.conditions import Conditions
+from hafw.policy.schema.conditions import Conditions, enabled
 from hafw.policy.schema.model import (
     Dnat,
     Masquerade,
@@ -102,7 +102,7 @@ def _outside_pools(site: GatewayView) -> Iterator[_OutsidePool]:
                 netmap.inside.version in site.forwarded_families(place, group) for place in inner
             ):
                 yield _OutsidePool(path, Pool.of(netmap.outside), group, netmap.on)
-    for number, dnat in enumerate(site.policy.nat.dnat):
+    for number, dnat in enabled(site.policy.nat.dnat):
         for entry in dnat.destination or ():
             if not isinstance(entry, str) and site.segment_of(entry[0]) in dnat.on:
                 yield _OutsidePool(f"nat.dnat.{number}", Pool.of(entry), None, dnat.on)
@@ -147,7 +147,7 @@ def _untranslated_uplinks(site: GatewayView) -> Iterator[str]:
     parts = [p for _, rule in policy.nat.sources for p in source_parts(site, rule)]
     translated = {part.segment for part in parts}.union(*(r.on for _, r in policy.nat.maps))
     zones = {part.zone for part in parts}
-    for number, item in enumerate(policy.marks):
+    for number, item in enabled(policy.marks):
         if zones and ("any" in (*zones, *item.from_) or zones.intersection(item.from_)):
             for name in item.uplink or ():
                 place = policy.uplinks[name].segment
@@ -167,7 +167,7 @@ def _unserved_zones(policy: Policy, sites: list[GatewayView]) -> Iterator[str]:
         for zone in policy.zones
         if not any(site.ingress_devices(site.zone_places(zone)) for site in sites)
     }
-    for number, rule in enumerate(policy.rules if unmatched else []):
+    for number, rule in enabled(policy.rules if unmatched else []):
         for zone in unmatched.intersection(rule.from_ if set(rule.to) != {"self"} else ()):
             why = "no group has a VIP or a device there"
             yield f"rules.{number}.from: nothing is forwarded from {zone}: {why}"
@@ -178,8 +178,8 @@ def _unmatched_families(policy: Policy, site: GatewayView) -> Iterator[str]:
     excludes.
     """
     items: list[tuple[str, Conditions | Dnat | Redirect, set[int]]] = [
-        *((f"rules.{n}", r, service_families(policy, r)) for n, r in enumerate(policy.rules)),
-        *((f"marks.{n}", r, service_families(policy, r)) for n, r in enumerate(policy.marks)),
+        *((f"rules.{n}", r, service_families(policy, r)) for n, r in enabled(policy.rules)),
+        *((f"marks.{n}", r, service_families(policy, r)) for n, r in enabled(policy.marks)),
         *((p, r, service_families(policy, r)) for p, r in policy.nat.sources),
         *((p, r, families_of([t.address for t in r.to])) for p, r in policy.nat.destinations),
     ]

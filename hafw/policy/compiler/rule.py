@@ -43,6 +43,7 @@ from hafw.policy.compiler.handoff_hints import accept_verdict
 from hafw.policy.compiler.helpers import assign_helper
 from hafw.policy.compiler.matches import TRANSPORTS, rule_matches, service_matches
 from hafw.policy.compiler.zones import ROUTED, rule_placements
+from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.fields import Rate
 from hafw.policy.schema.model import Log, Rule, Synproxy
 
@@ -194,7 +195,7 @@ def add_synproxy_ack_rules(table: TableWriter, site: GatewayView) -> None:
     packets. The cookie proves that the SYN was accepted. The gateway then sends a SYN in the
     client's name.
     """
-    rules = [(number, rule) for number, rule in enumerate(site.policy.rules) if rule.synproxy]
+    rules = [(number, rule) for number, rule in enabled(site.policy.rules) if rule.synproxy]
     third = [ct_state("invalid"), tcp_flags(("syn", "ack", "fin", "rst"), ("ack",))]
     for number, rule in rules:
         for (chain, way, _), (_, matches) in product(

@@ -73,9 +73,9 @@ class RuleNumbers:
 
     def _assign_numbers(self, policy: Policy) -> None:
         """Assign a free number to each accepting rule by the hash of its name, commented rules
-        first.
+        first. A disabled rule keeps its number, because its flows may still be open.
         """
-        named = [(dnat.comment, path) for path, dnat in policy.nat.destinations]
+        named = [(dnat.comment, path) for path, dnat in policy.nat.written("dnat", "redirect")]
         named += [
             (rule.comment, f"rules.{number}")
             for number, rule in enumerate(policy.rules)

@@ -73,7 +73,7 @@ def add_sync_class_chains(table: TableWriter, site: GatewayView) -> None:
     """Add the chains for the sync classes that the policy uses. Call it before adding the policy's
     rules.
     """
-    given = {rule.sync for rule in site.policy.rules}
+    given = {rule.sync for rule in site.policy.enabled_rules}
     given |= {rule.sync for _, rule in site.policy.nat.destinations}
     used = given - {"always"}
     _add_ready_chain(table, site, delayed="delayed" in used)

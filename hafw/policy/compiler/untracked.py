@@ -23,6 +23,7 @@ from hafw.policy.compiler.expressions import (
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.matches import rule_matches
 from hafw.policy.compiler.zones import by_zones
+from hafw.policy.schema.conditions import enabled
 
 CHAIN = "untracked"
 _SWAPPED = {"saddr": "daddr", "daddr": "saddr", "sport": "dport", "dport": "sport"}
@@ -33,7 +34,7 @@ def add_notrack_rules(table: TableWriter, site: GatewayView) -> None:
 
     Call it before adding the forward rule that drops untracked packets.
     """
-    if not site.policy.notrack:
+    if not (items := list(enabled(site.policy.notrack))):
         return
     table.base_chain(CHAIN, "prerouting", -290)
     table.rule(CHAIN, iifname("@unforwarded"), ACCEPT)
@@ -41,7 +42,7 @@ def add_notrack_rules(table: TableWriter, site: GatewayView) -> None:
         table.chain(chain)
         table.rule(chain, syn(), RETURN)
         table.rule(chain, verdict)
-    for number, item in enumerate(site.policy.notrack):
+    for number, item in items:
         comment = f"notrack.{number}" + (f": {item.comment}" if item.comment else "")
         for _, request in rule_matches(site, item):
             for ingress, egress, matches, untrack, accept in (

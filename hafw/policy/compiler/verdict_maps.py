@@ -39,6 +39,7 @@ from hafw.policy.compiler.rule import add_reject_chain, comment_of, write_rule
 from hafw.policy.compiler.sync_classes import accept_as
 from hafw.policy.compiler.zones import ROUTED, rule_placements
 from hafw.policy.schema.addresses import Entry, address_text
+from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import PLAIN_KEYS, Rule
 
 RUN_MIN = 16
@@ -106,16 +107,17 @@ class _VerdictMap:
 
 
 def write_rules(table: TableWriter, site: GatewayView, *, merged: bool) -> None:
-    """Add all rules of the policy to the table; with `merged`, runs of simple rules become
+    """Add the enabled rules of the policy to the table; with `merged`, runs of simple rules become
     maps.
     """
     rules, names = site.policy.rules, (f"rules_map_{n}" for n in range(MAPS_MAX))
     reader = _RuleSplitter(site)
-    entries = [reader.entries(rule) if merged and len(rules) >= RUN_MIN else [] for rule in rules]
-    if any(found and rule.action == "reject" for rule, found in zip(rules, entries, strict=True)):
+    merged = merged and len(rules) >= RUN_MIN
+    entries = {number: reader.entries(rule) if merged else [] for number, rule in enabled(rules)}
+    if any(found and rules[number].action == "reject" for number, found in entries.items()):
         add_reject_chain(table, site, _REJECTED)
     before = table.rules
-    for plain, found in groupby(range(len(rules)), key=lambda number: bool(entries[number])):
+    for plain, found in groupby(entries, key=lambda number: bool(entries[number])):
         row = list(found)
         if plain and len(row) >= RUN_MIN:
             for vmap in _build_maps(
@@ -127,6 +129,9 @@ def write_rules(table: TableWriter, site: GatewayView, *, merged: bool) -> None:
         else:
             for number in row:
                 write_rule(table, site, number, rules[number])
+    for rule in rules:
+        if rule.disabled and rule.jump:  # An nft file may add to the chain without declaring it.
+            table.users_chain(rule.jump)
     table.split_long_chains(before, ("forward", "input", ROUTED, "output"))
 
 
@@ -143,7 +148,7 @@ class _RuleSplitter:
         if rule.action == "continue" or rule.log or not rule.model_fields_set <= _KEYS:
             return []
         sources, destinations = _networks(rule.source), _networks(rule.destination)
-        ports = self._ports(tuple(rule.services or ()), tuple(rule.source_ports or ()))
+        ports = self._ports(tuple(rule.all_services or ()), tuple(rule.source_ports or ()))
         if len(sources) * len(destinations) * len(ports) > ENTRIES_MAX or sources is destinations:
             return []
         zones = tuple(rule.from_), tuple(rule.to)

@@ -29,6 +29,7 @@ from hafw.policy.compiler.expressions import (
 )
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.nat import destination_parts
+from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.nat import Pool
 
 
@@ -49,12 +50,14 @@ def _nat_addresses(table: TableWriter, site: GatewayView) -> set[str]:
     if site.policy.nft_text.says("snat|dnat|redirect|masquerade"):
         return set(map(str, vips))  # A map or a variable may stand for any of them.
     new = {str(rule[-1]["snat"]["addr"]) for rule in table.rules_with("nat_postrouting", "snat")}
-    pools = [pool for snat in site.policy.nat.snat for pool in snat.address if pool.size > 1]
+    pools = [
+        pool for _, snat in enabled(site.policy.nat.snat) for pool in snat.address if pool.size > 1
+    ]
     pools += [Pool.of(rule.outside) for _, rule in site.policy.nat.maps]
     new |= {str(vip) for vip in vips if any(vip in pool for pool in pools)}
     forwarded = {
         str(vip)
-        for dnat in site.policy.nat.dnat
+        for _, dnat in enabled(site.policy.nat.dnat)
         for part in destination_parts(site, dnat)
         for vip in part.vips
     }

@@ -14,6 +14,7 @@ from ipaddress import IPv4Network, IPv6Network
 from hafw.config.model import ClusterConfig
 from hafw.policy.compiler.gateway_view import GatewayView, Ip
 from hafw.policy.compiler.matches import TRANSPORTS
+from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.fields import TargetAddress
 from hafw.policy.schema.model import Dnat, Policy, Redirect, Rule
 
@@ -46,7 +47,7 @@ def blocked_port_forwards(policy: Policy, cluster: ClusterConfig) -> list[str]:
 
 def _refuses(rule: Rule) -> bool:
     """Return True if a rule does not accept and has no source or other narrowing condition."""
-    return rule.action != "accept" and rule.source is None and not rule.is_narrowed
+    return not (rule.action == "accept" or rule.source or rule.is_narrowed or rule.disabled)
 
 
 def _deciding_rule(
@@ -82,7 +83,7 @@ class _RulesFrom:
         self._open: list[int] = []
         self._to: dict[IPv4Network | IPv6Network, list[int]] = {}
         zones = {"any", *(z for z, segments in site.policy.zones.items() if segment in segments)}
-        for place, rule in enumerate(site.policy.rules[: last + 1]):
+        for place, rule in enabled(site.policy.rules[: last + 1]):
             # A rule that accepts some sources shows that refusing the others is intended.
             if (rule.source is not None and rule.action != "accept") or zones.isdisjoint(
                 rule.from_
@@ -129,10 +130,10 @@ def _decides(site: GatewayView, rule: Rule, dnat: Dnat | Redirect, target: Targe
         and target.address not in site.lists.resolved(destination)
     ):
         return False
-    if rule.services is None or (dnat.ports is None and rule.action == "accept"):
+    if (names := rule.all_services) is None or (dnat.ports is None and rule.action == "accept"):
         return True
     ports = dnat.ports if target.port is None else [(target.port, target.port)]
-    services = [site.service(name) for name in rule.services]
+    services = [site.service(name) for name in names]
     whole = {protocol for service in services for protocol in service.protocols}
     return all(
         protocol in TRANSPORTS

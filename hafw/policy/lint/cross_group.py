@@ -12,6 +12,7 @@ from ipaddress import ip_network
 from hafw.config.model import ClusterConfig
 from hafw.policy.lint.unmatchable import AddressIndex
 from hafw.policy.schema.addresses import Entry
+from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Policy
 
 
@@ -45,11 +46,11 @@ def cross_group_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str
                 )
                 return
 
-    for number, rule in enumerate(policy.rules):
+    for number, rule in enabled(policy.rules):
         sources, destinations = places(rule.from_, rule.source), places(rule.to, rule.destination)
         if rule.action == "accept":
             yield from warn(f"rules.{number}", sources, destinations)
-        elif not (rule.is_narrowed or rule.source or rule.destination or rule.services):
+        elif not (rule.is_narrowed or rule.source or rule.destination or rule.all_services):
             for source in sources:  # No later rule sees this traffic.
                 apart[source] -= destinations
     for path, dnat in policy.nat.destinations:

@@ -15,6 +15,7 @@ from hafw.config.model import ClusterConfig
 from hafw.human import first_few
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.schema.addresses import AddressList, Entry, list_of, union_of
+from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Policy, Rule
 
 Network = IPv4Network | IPv6Network
@@ -107,7 +108,7 @@ def list_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
     local = list_of(one.network for one in own)
     feeds = {n: f for n, f in files.items() if cut_off(own, f) and f.without(local).count}
     site = GatewayView(policy, cluster, next(iter(cluster.groups.values())).order[0])
-    for number, rule in enumerate(policy.rules) if feeds else ():
+    for number, rule in enabled(policy.rules) if feeds else ():
         for key, zones, entries, excepted in _blocking_ends(rule):
             places = {
                 place for zone in zones if zone != "self" for place in site.zone_places(zone)
@@ -126,7 +127,7 @@ def _blocking_ends(rule: Rule) -> Iterator[tuple[str, list[str], list[Entry], li
     """Yield (key, zones, addresses, exceptions) if a rule blocks by source or destination
     alone.
     """
-    is_partial = rule.services or rule.source_ports or rule.mark or rule.limit or rule.nft
+    is_partial = rule.all_services or rule.source_ports or rule.mark or rule.limit or rule.nft
     if rule.action not in ("drop", "reject") or is_partial:
         return
     if rule.source and not rule.destination:

@@ -7,18 +7,25 @@ earlier one's. Shadowing by several rules together is not detected.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache, partial
 from itertools import product
 
 from hafw.config.model import ClusterConfig
-from hafw.policy.schema.model import Dnat, Policy, Redirect, Snat
+from hafw.policy.schema.conditions import TRANSPORTS, Conditions, enabled
+from hafw.policy.schema.fields import merge_ports
+from hafw.policy.schema.model import Dnat, Policy, Redirect, Service, Snat
 
 STEPS_MAX = 300_000
 """Maximum number of pairs compared, about half a second's work. Later findings are omitted."""
 
 Part = frozenset[object] | None
 """The values that one key of a rule matches, or None for all values."""
+Services = dict[str, list[tuple[int, int]]] | None
+"""The port ranges that a rule matches, by protocol, or None for all traffic. An ICMP type or a
+protocol without ports is a key with no ranges.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,13 +44,46 @@ class _RuleSummary:
     """True if the rule has conditions that are not in `parts`."""
     ports: str = ""
     """The protocol and ports of a DNAT rule, as text for the warning."""
+    services: Services = None
 
     def covers(self, other: _RuleSummary) -> bool:
         """Return True if this rule's conditions match everything that the other rule's match."""
         return all(
             mine is None or (its is not None and its <= mine)
             for mine, its in zip(self.parts, other.parts, strict=True)
-        )
+        ) and _covers_services(self.services, other.services)
+
+
+def _covers_services(mine: Services, its: Services) -> bool:
+    """Return True if the first services match everything that the second match."""
+    if mine is None or its is None:
+        return mine is None
+    return its.keys() <= mine.keys() and all(
+        any(low <= first and last <= high for low, high in mine[key])
+        for key, ranges in its.items()
+        for first, last in ranges
+    )
+
+
+def _service_resolver(policy: Policy) -> Callable[[Conditions], Services]:
+    """Return a function that resolves a rule's services, so that names and ports compare."""
+    resolve = cache(partial(_resolve_services, cache(policy.service)))
+    return lambda rule: resolve(tuple(names)) if (names := rule.all_services) else None
+
+
+def _resolve_services(service: Callable[[str], Service], names: Sequence[str]) -> Services:
+    """Return the ports, ICMP types and protocols of the named services."""
+    found: dict[str, list[tuple[int, int]]] = {}
+    for one in map(service, names):
+        for key in one.given:
+            for value in getattr(one, key):
+                if key in TRANSPORTS:
+                    found.setdefault(key, []).append(value)
+                elif value in TRANSPORTS:
+                    found[value] = [(0, 65535)]
+                else:
+                    found[f"{key} {value}"] = []
+    return {key: merge_ports(ranges) for key, ranges in found.items()}
 
 
 def shadowed_rules(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
@@ -95,14 +135,16 @@ def _index_keys(
 
 def _rules(policy: Policy) -> Iterator[_RuleSummary]:
     """Yield a comparable summary of each filter rule."""
-    for number, rule in enumerate(policy.rules):
+    services = _service_resolver(policy)
+    for number, rule in enabled(policy.rules):
         accepts = rule.action == "accept"
         yield _RuleSummary(
             f"rules.{number}",
-            (_zones(policy, rule.from_), _zones(policy, rule.to), _part(rule.services)),
+            (_zones(policy, rule.from_), _zones(policy, rule.to)),
             _index_keys(rule.source, rule.destination),
             (accepts, rule.sync, str(rule.limit_per_source), rule.owner, rule.handoff, rule.ask),
             has_more=rule.is_narrowed,
+            services=services(rule),
         )
 
 
@@ -111,6 +153,7 @@ def _snat_rules(policy: Policy, cluster: ClusterConfig) -> Iterator[_RuleSummary
     vips = {
         vip for group in cluster.groups.values() for vips in group.vips.values() for vip in vips
     }
+    services = _service_resolver(policy)
     for path, rule in policy.nat.sources:
         new = rule.address if isinstance(rule, Snat) else []
         # A VIP translates only its own group's flows. Other flows reach the later rules.
@@ -121,23 +164,25 @@ def _snat_rules(policy: Policy, cluster: ClusterConfig) -> Iterator[_RuleSummary
                 _zones(policy, rule.from_),
                 _zones(policy, rule.to),
                 frozenset({address.version for address in new} or {4, 6}),
-                _part(rule.services),
             ),
             _index_keys(rule.source, rule.destination),
             (*new, rule.ports),
             has_more=one_group or _has_more(rule),
+            services=services(rule),
         )
 
 
 def _marks(policy: Policy) -> Iterator[_RuleSummary]:
     """Yield a comparable summary of each entry of `marks`."""
-    for number, item in enumerate(policy.marks):
+    services = _service_resolver(policy)
+    for number, item in enabled(policy.marks):
         yield _RuleSummary(
             f"marks.{number}",
-            (_zones(policy, item.from_), _part(item.services)),
+            (_zones(policy, item.from_),),
             _index_keys(item.source, item.destination),
             (item.mark, str(item.uplink)),
             has_more=_has_more(item),
+            services=services(item),
         )
 
 

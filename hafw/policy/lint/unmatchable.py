@@ -12,6 +12,7 @@ from ipaddress import IPv4Network, IPv6Network
 
 from hafw.config.model import ClusterConfig
 from hafw.policy.schema.addresses import Entry
+from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Dnat, Masquerade, Policy, Redirect, Rule
 from hafw.policy.schema.services import BUILT_IN
 
@@ -29,9 +30,8 @@ def unmatchable_conditions(policy: Policy, cluster: ClusterConfig) -> Iterator[s
     """Yield a warning, starting with its path, for each address or port that can never match."""
     index = AddressIndex(policy, cluster)
     items: list[tuple[str, Rule | Masquerade]] = [
-        *((f"rules.{number}", rule) for number, rule in enumerate(policy.rules)),
-        *((f"nat.snat.{number}", rule) for number, rule in enumerate(policy.nat.snat)),
-        *((f"nat.masquerade.{number}", rule) for number, rule in enumerate(policy.nat.masquerade)),
+        *((f"rules.{number}", rule) for number, rule in enabled(policy.rules)),
+        *policy.nat.sources,
     ]
     for path, rule in items:
         for place, net in _literal_entries(rule.source):
@@ -120,7 +120,9 @@ class AddressIndex:
 
 def _source_warning(index: AddressIndex, rule: Rule | Masquerade, net: Net) -> str | None:
     """Return a warning if no packet matching the rule can have this source, else None."""
-    if isinstance(rule, Rule) and "dhcp" in (rule.services or ()):
+    if isinstance(rule, Rule) and (
+        "dhcp" in (rule.services or ()) or any(low <= 67 <= high for low, high in rule.udp or ())
+    ):
         return None  # A DHCP client without an address sends from 0.0.0.0.
     if warning := index.missing_prefix_warning(net):
         return warning

@@ -18,6 +18,7 @@ from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.matches import service_matches
 from hafw.policy.loader.load_record import FlowStatement
 from hafw.policy.nft_files.variables import definitions
+from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Notrack
 from hafw.policy.schema.nft_text import Line, NftText
 
@@ -39,7 +40,7 @@ def statements(site: GatewayView) -> dict[str, FlowStatement]:
     """
     found = {
         _fingerprint(_scope(site, item)): FlowStatement("notrack", f"notrack.{number}")
-        for number, item in enumerate(site.policy.notrack)
+        for number, item in enabled(site.policy.notrack)
     }
     if site.policy.nft_text.says("|".join(_STATEMENTS.values())):
         found |= _file_statements(site)
@@ -96,7 +97,7 @@ def _scope(site: GatewayView, item: Notrack) -> list[object]:
         sorted({device for zone in zones for device in site.incoming(zone)})
         for zones in (item.from_, item.to)
     ]
-    scope += service_matches(site, item.services, item.source_ports)
+    scope += service_matches(site, item.all_services, item.source_ports)
     for entries in (item.source, item.except_source, item.destination, item.except_destination):
         live = sorted(name for name in site.policy.live_lists if name in (entries or ()))
         ranges = [site.lists.resolved(entries).of(family) for family in (4, 6)] if entries else []

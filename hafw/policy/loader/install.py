@@ -134,13 +134,13 @@ def _prepare(cluster: ClusterConfig, node: str, file: Path, *, merged: bool) -> 
         tuple(keys),
         without_large_sets(wanted, keys).digest() if keys else "",
         statements(GatewayView(policy, cluster, node)),
-        any(rule.synproxy for rule in policy.rules) or _mentions_synproxy(policy),
+        any(rule.synproxy for rule in policy.enabled_rules) or _mentions_synproxy(policy),
     )
 
 
 def _mentions_synproxy(policy: Policy) -> bool:
     """Return True if the policy's nft files or `nft` conditions mention synproxy."""
-    in_rules = any("synproxy" in rule.nft for rule in policy.rules if rule.nft)
+    in_rules = any("synproxy" in rule.nft for rule in policy.enabled_rules if rule.nft)
     return in_rules or policy.nft_text.says("synproxy")
 
 

@@ -22,6 +22,7 @@ from hafw.policy.compiler.rule import nft_text_conditions
 from hafw.policy.nft_files import guards
 from hafw.policy.nft_files.guards import name_of
 from hafw.policy.nft_files.variables import as_set, definitions
+from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Policy
 from hafw.policy.schema.nft_text import Line, NftText
 
@@ -51,10 +52,9 @@ def load_nft_files(
     `nft` must load into the namespace `apart`, which already has hafw's own tables. Raises
     ConfigError or KernelError.
     """
-    rules = list(enumerate(site.policy.rules))
     inline = {
         number: parts
-        for number, rule in rules
+        for number, rule in enabled(site.policy.rules)
         if rule.nft and (parts := nft_text_conditions(number, rule))
     }
     lines = [
@@ -66,7 +66,7 @@ def load_nft_files(
         for n, (chain, words, then) in inline.items()
     ]
     files = NftText((*site.policy.nft_text.lines, *lines))
-    jumps = {rule.jump: number for number, rule in rules if rule.jump}
+    jumps = {rule.jump: number for number, rule in enumerate(site.policy.rules) if rule.jump}
     before = _read_all_tables(apart)
     for chain in jumps.keys() & map(name_of, before.rules):
         raise blame(jumps[chain], "jump", "is a chain of hafw's own; choose another name")

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from difflib import get_close_matches
 from functools import cached_property
-from typing import Annotated, Any, Literal, Protocol, Self
+from typing import Annotated, Any, Literal, Protocol, Self, TypeVar
 
 from pydantic import AfterValidator, Field, model_validator
 
@@ -45,6 +45,9 @@ OneAddress = Annotated[Address, AfterValidator(without_scope)]
 Only = Annotated[Addresses | None, *IfGiven]
 OnlyServices = Annotated[Services | None, *IfGiven]
 OnlyAddresses = Annotated[Annotated[list[OneAddress], *OneOrMore] | None, *IfGiven]
+OnlyPorts = Annotated[Ports | None, *IfGiven]
+TRANSPORTS = ("tcp", "udp", "sctp")
+SERVICES_DESCRIPTION = "Services to match. Without `services`, `tcp`, `udp` and `sctp`, all match."
 
 
 class _Versioned(Protocol):
@@ -115,6 +118,31 @@ def optional_field(description: str, default: Any = None) -> Any:
     return Field(default, description=description, exclude_if=operator.not_)
 
 
+def disabled_field() -> Any:
+    """Declare the key `disabled`, which all rules, NAT rules and marks have."""
+    return optional_field(
+        "Keep the entry and its number in the file, but [do not load it]"
+        "(../operating/policy.md#switch-a-rule-off).",
+        default=False,
+    )
+
+
+class _Switchable(Protocol):
+    """Any entry of a policy that has the key `disabled`."""
+
+    @property
+    def disabled(self) -> bool:
+        """True if the entry is not loaded."""
+
+
+_Item = TypeVar("_Item", bound=_Switchable)
+
+
+def enabled(items: Iterable[_Item]) -> Iterator[tuple[int, _Item]]:
+    """Yield the entries of a section that are not disabled, each with its number in the file."""
+    return ((number, item) for number, item in enumerate(items) if not item.disabled)
+
+
 class Conditions(Model):
     """Conditions on addresses and services. A packet must meet all that are given."""
 
@@ -126,7 +154,21 @@ class Conditions(Model):
         None, description="Destination addresses, written as for `source` and matched after DNAT."
     )
     except_destination: Only = optional_field("Addresses to exclude.")
-    services: OnlyServices = Field(None, description="Services to match; all if omitted.")
-    source_ports: Annotated[Ports | None, *IfGiven] = optional_field(
-        "Source ports; for TCP, UDP and SCTP only."
-    )
+    services: OnlyServices = Field(None, description=SERVICES_DESCRIPTION)
+    tcp: OnlyPorts = optional_field("TCP destination ports, in addition to `services`.")
+    udp: OnlyPorts = optional_field("UDP destination ports, in addition to `services`.")
+    sctp: OnlyPorts = optional_field("SCTP destination ports, in addition to `services`.")
+    source_ports: OnlyPorts = optional_field("Source ports; for TCP, UDP and SCTP only.")
+    disabled: bool = disabled_field()
+
+    @property
+    def all_services(self) -> list[str] | None:
+        """The services that the entry matches, or None for all traffic.
+
+        Each range of `tcp`, `udp` and `sctp` is a service with a name such as ``tcp/80-90``, which
+        no declared service can have. `Policy.service` resolves both kinds.
+        """
+        if not (self.tcp or self.udp or self.sctp):
+            return self.services
+        ports = ((key, *span) for key in TRANSPORTS for span in getattr(self, key) or ())
+        return [*(self.services or ()), *(f"{key}/{low}-{high}" for key, low, high in ports)]

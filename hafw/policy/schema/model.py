@@ -32,6 +32,7 @@ from hafw.policy.schema.conditions import (
     Ports,
     Segments,
     SyncClass,
+    enabled,
     optional_field,
     unknown_name,
 )
@@ -58,9 +59,9 @@ from hafw.policy.schema.marks import (
 from hafw.policy.schema.nat import Dnat as Dnat
 from hafw.policy.schema.nat import Masquerade as Masquerade
 from hafw.policy.schema.nat import Nat as Nat
+from hafw.policy.schema.nat import Netmap, nat_problems, nat_site_problems, unknown_places
 from hafw.policy.schema.nat import Redirect as Redirect
 from hafw.policy.schema.nat import Snat as Snat
-from hafw.policy.schema.nat import nat_problems, nat_site_problems, unknown_places
 from hafw.policy.schema.nft_text import NftText
 from hafw.policy.schema.services import BUILT_IN
 from hafw.policy.schema.snippets import Snippets
@@ -86,6 +87,7 @@ RELATIONS = (
     "per entry of `to`.",
     "An uplink's routers are on its segment, one per address family. Uplinks have different ids.",
     "With a port in `to`, a dnat or redirect has a single port.",
+    "A disabled entry passes the checks within policy.yaml. It is not compared with cluster.yaml.",
     "Segments exist in cluster.yaml. A group has a VIP on each outgoing segment of a masquerade.",
     "A dnat's VIPs belong to the cluster and cover each address family of its targets. Without "
     "`vip`, they are the VIPs of its segments.",
@@ -99,6 +101,7 @@ listed on the reference page.
 RESERVED_ZONES = ("any", "self")
 PLAIN_KEYS = frozenset(
     {"from_", "to", "source", "destination", "services", "action", "comment", "counter"}
+    | {"tcp", "udp", "sctp", "disabled"}
 )
 """The keys of a simple rule. Scripts generate tens of thousands of these, so they get a fast
 path.
@@ -148,7 +151,7 @@ def _list_problems(policy: Policy) -> Iterator[Violation]:
     for name in policy.addresses:
         if name in RESERVED_LIST_NAMES:
             yield Violation(f"addresses.{name}", "this name is reserved; choose another")
-    for path, entries in conditions(policy):
+    for path, entries in conditions(policy, disabled_too=True):
         for entry in entries:
             if isinstance(entry, str) and entry not in policy.addresses:
                 yield _unknown_list(path, entry, policy)
@@ -161,17 +164,11 @@ def _unknown_list(path: str, name: str, policy: Policy) -> Violation:
     return Violation(path, f"{name} is neither an address or network nor a list under addresses")
 
 
-def conditions(policy: Policy) -> Iterator[tuple[str, list[Entry]]]:
+def conditions(policy: Policy, *, disabled_too: bool = False) -> Iterator[tuple[str, list[Entry]]]:
     """Yield the dotted path and entries of every address condition in the policy."""
-    parts: list[tuple[str, Sequence[Model]]] = [
-        ("rules", policy.rules),
-        ("notrack", policy.notrack),
-        *((f"nat.{key}", items) for key, items in policy.nat),
-        ("marks", policy.marks),
-    ]
     yield "ssh_from", policy.ssh_from
-    for path, items in parts:
-        for number, item in enumerate(items):
+    for path, items in policy.sections:
+        for number, item in enumerate(items) if disabled_too else enabled(items):
             for key in ("source", "destination", "except_source", "except_destination"):
                 if entries := getattr(item, key, None):
                     yield f"{path}.{number}.{key}", entries
@@ -207,7 +204,7 @@ def _rule_problems(policy: Policy) -> Iterator[Violation]:
 def _snat_and_mark_problems(policy: Policy) -> Iterator[Violation]:
     """Yield errors in the zones and services of source NAT rules and `marks` entries."""
     services = BUILT_IN.keys() | policy.services.keys()
-    for path, rule in policy.nat.sources:
+    for path, rule in policy.nat.written("snat", "masquerade"):
         for key, names in (("from", rule.from_), ("to", rule.to)):
             if "self" in names:
                 yield Violation(f"{path}.{key}", "the node's own packets are not translated")
@@ -307,7 +304,7 @@ def _ask_problems(path: str, rule: Rule, policy: Policy) -> Iterator[Violation]:
 
 def _hint_problems(policy: Policy) -> Iterator[Violation]:
     """Yield errors for `owner` and `handoff` on rules whose flows cannot be handed off."""
-    for path, rule in policy.wishing:
+    for path, rule in _with_hints(enumerate(policy.rules), enumerate(policy.nat.dnat)):
         key = f"{path}.{'owner' if rule.owner else 'handoff'}"
         if isinstance(rule, Rule) and rule.action != "accept":
             yield Violation(key, "a rule that does not accept leaves nothing to hand off")
@@ -319,6 +316,16 @@ def _hint_problems(policy: Policy) -> Iterator[Violation]:
             )
 
 
+def _with_hints(
+    rules: Iterable[tuple[int, Rule]], dnats: Iterable[tuple[int, Dnat]]
+) -> list[tuple[str, Rule | Dnat]]:
+    """Return those of the numbered rules that have `owner` or `handoff`, with their paths."""
+    return [
+        *((f"rules.{n}", r) for n, r in rules if r.owner or r.handoff),
+        *((f"nat.dnat.{n}", r) for n, r in dnats if r.owner or r.handoff),
+    ]
+
+
 def _possible_families(policy: Policy, rule: Conditions) -> set[int]:
     """Return the IP versions that a rule's source, destination and services have in common."""
     return (
@@ -328,7 +335,7 @@ def _possible_families(policy: Policy, rule: Conditions) -> set[int]:
 
 def service_families(policy: Policy, rule: Conditions) -> set[int]:
     """Return the IP versions that a rule's services can match."""
-    if rule.services is None:
+    if rule.services is None or rule.tcp or rule.udp or rule.sctp:
         return {4, 6}
     given = _protocols(policy, rule.services)
     if given - {"icmp", "icmpv6"}:
@@ -607,6 +614,28 @@ class Policy(Model):
         copy._nft_text = text
         return copy
 
+    def service(self, name: str) -> Service:
+        """Return a declared or built-in service, or a range of `Conditions.all_services`."""
+        protocol, _, ports = name.partition("/")
+        return self.services.get(name) or Service.model_validate(
+            {protocol: ports} if ports else BUILT_IN[name]
+        )
+
+    @property
+    def sections(self) -> list[tuple[str, Sequence[Conditions | Dnat | Redirect | Netmap]]]:
+        """The lists of rules, NAT rules and marks, each with its dotted path."""
+        return [
+            ("rules", self.rules),
+            ("notrack", self.notrack),
+            *((f"nat.{key}", items) for key, items in self.nat),
+            ("marks", self.marks),
+        ]
+
+    @property
+    def enabled_rules(self) -> list[Rule]:
+        """The filter rules that are not disabled. For their numbers, use `enabled`."""
+        return [rule for rule in self.rules if not rule.disabled]
+
     @property
     def live_lists(self) -> list[str]:
         """The names of the address lists that `hafwctl set` can add to."""
@@ -614,16 +643,13 @@ class Policy(Model):
 
     @property
     def asked(self) -> dict[str, Classifier]:
-        """The classifiers that at least one rule uses with `ask`, by name."""
-        return {rule.ask: self.classifiers[rule.ask] for rule in self.rules if rule.ask}
+        """The classifiers that at least one enabled rule uses with `ask`, by name."""
+        return {rule.ask: self.classifiers[rule.ask] for rule in self.enabled_rules if rule.ask}
 
     @property
     def wishing(self) -> list[tuple[str, Rule | Dnat]]:
-        """The rules and DNAT rules that have `owner` or `handoff`, each with its dotted path."""
-        return [
-            *((f"rules.{n}", r) for n, r in enumerate(self.rules) if r.owner or r.handoff),
-            *((f"nat.dnat.{n}", r) for n, r in enumerate(self.nat.dnat) if r.owner or r.handoff),
-        ]
+        """The enabled rules and DNAT rules that have `owner` or `handoff`, with their paths."""
+        return _with_hints(enabled(self.rules), enabled(self.nat.dnat))
 
     @model_validator(mode="after")
     def _relations(self) -> Self:

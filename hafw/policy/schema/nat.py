@@ -13,6 +13,7 @@ from pydantic import Field, PlainSerializer, PlainValidator, WithJsonSchema
 from hafw.config.fields import Address, Model, Name, Network, parse_network
 from hafw.errors import Violation
 from hafw.policy.schema.conditions import (
+    SERVICES_DESCRIPTION,
     Comment,
     Conditions,
     Names,
@@ -22,6 +23,7 @@ from hafw.policy.schema.conditions import (
     Ports,
     Segments,
     SyncClass,
+    disabled_field,
     families_of,
     optional_field,
     unknown_name,
@@ -95,7 +97,7 @@ class Masquerade(Conditions):
 
     from_: Names = Field(alias="from", description="Zones the packet comes from.")
     to: Names = Field(description="Zones the packet goes to.")
-    services: OnlyServices = optional_field("Services to match; all if omitted.")
+    services: OnlyServices = optional_field(SERVICES_DESCRIPTION)
     ports: Annotated[PortRange | None, *ValueIfGiven] = optional_field(
         "The range for translated source ports and ICMP ids. By default a port is kept if it is "
         "free."
@@ -140,6 +142,7 @@ class _ToServers(Model):
         "always", description="When these flows are replicated; see `sync` of a rule."
     )
     comment: Comment | None = Field(None, description="Shown in `nft list`.")
+    disabled: bool = disabled_field()
 
     def shares(self, family: int) -> list[tuple[Target, int]]:
         """Return the targets of one IP version that have a weight above 0, with their weights."""
@@ -189,6 +192,7 @@ class Netmap(Model):
     )
     except_destination: Only = Field(None, description="Remote addresses to exclude.")
     comment: Comment | None = Field(None, description="Shown in `nft list`.")
+    disabled: bool = disabled_field()
 
 
 class Nat(Model):
@@ -211,23 +215,27 @@ class Nat(Model):
         "1:1 NAT of [IPv6 prefixes](nat.md#nptv6-and-rfc-6296).", []
     )
 
-    def _with_paths(self, *keys: str) -> list[tuple[str, Any]]:
-        """Return the rules under the given keys, each with its dotted path."""
+    def written(self, *keys: str) -> list[tuple[str, Any]]:
+        """Return all rules under the given keys, also disabled ones, with their dotted paths."""
         return [(f"nat.{k}.{n}", rule) for k in keys for n, rule in enumerate(getattr(self, k))]
+
+    def _with_paths(self, *keys: str) -> list[tuple[str, Any]]:
+        """Return the enabled rules under the given keys, each with its dotted path."""
+        return [(path, rule) for path, rule in self.written(*keys) if not rule.disabled]
 
     @property
     def sources(self) -> list[tuple[str, Masquerade]]:
-        """The SNAT and masquerade rules with their dotted paths, in the order they are tried."""
+        """The enabled SNAT and masquerade rules with their paths, in the order they are tried."""
         return self._with_paths("snat", "masquerade")
 
     @property
     def destinations(self) -> list[tuple[str, Dnat | Redirect]]:
-        """The DNAT and redirect rules with their dotted paths, in the order they are tried."""
+        """The enabled DNAT and redirect rules with their paths, in the order they are tried."""
         return self._with_paths("dnat", "redirect")
 
     @property
     def maps(self) -> list[tuple[str, Netmap]]:
-        """The netmap and NPTv6 rules with their dotted paths, in the order they are tried."""
+        """The enabled netmap and NPTv6 rules with their paths, in the order they are tried."""
         return self._with_paths("netmap", "nptv6")
 
 
@@ -258,12 +266,13 @@ def nat_problems(policy: _WithNat) -> Iterator[Violation]:
                 yield Violation(
                     f"{path}.{place}", "source or destination has no address of this family"
                 )
-    for path, dnat in policy.nat.destinations:
+    for path, dnat in policy.nat.written("dnat", "redirect"):
         yield from _port_problems(path, dnat)
         yield from _target_problems(path, dnat)
     taken: dict[object, str] = {}
-    for path, netmap in policy.nat.maps:
+    for path, netmap in policy.nat.written("netmap", "nptv6"):
         yield from _netmap_problems(path, netmap)
+    for path, netmap in policy.nat.maps:
         for on in () if netmap.destination or netmap.except_destination else netmap.on:
             if (first := taken.setdefault((on, netmap.outside), path)) != path:
                 yield (

@@ -171,7 +171,7 @@ def test_comments_keep_their_letters_and_a_changed_one_is_reported():
     mangle = f'*mangle\n-A FORWARD -m comment --comment "{"长" * 80}" -j TTL --ttl-set 9\nCOMMIT\n'
     made = imported({"old": filter_table(*rules) + mangle})
     document, policy = read_policy(Path("policy.yaml"), CLUSTER)
-    assert [rule.comment for rule in policy.rules if rule.services] == [*comments[:-1], "a 'b'"]
+    assert [rule.comment for rule in policy.rules if rule.tcp] == [*comments[:-1], "a 'b'"]
     assert [note.origin.line for note in made.notes if "double quote" in note.why] == [9]
     assert check_nft_syntax(document, policy, CLUSTER)
 

@@ -32,6 +32,7 @@ RANGE = '[192.0.2.11-192.0.2.13, "2001:db8:1::11-2001:db8:1::13"]'
         ('except_destination: [198.51.100.9, "2001:db8:2::9"]', [(1, 10, 8)], [(1, 10, 9)]),
         ("services: all-udp, except_services: [one, ssh, ping]", [2, 22], [1]),
         ("source_ports: [53, 60-61]", [(1, 10, 10, 53), (2, 10, 10, 61)], [53, (1, 10, 10, 62)]),
+        ("udp: [5, 7-8], tcp: 6, services: one", [1, 5, 7, 8], [2, 6, 9]),
         ("source_ports: 53, services: two", [(2, 10, 10, 53)], [2, (1, 10, 10, 53)]),
         ('nft: ["udp dport > 4", "udp dport < 7"], except_services: one', [5, 6], [4, 7]),
     ],

@@ -43,7 +43,7 @@ REFUSED = {
         [
             "write echo-request",
             "write 1-65535 for all ports",
-            "declare one under services, with tcp: [8080]",
+            "for a port, write tcp: 8080 or udp: 8080",
             'write 0.0.0.0/0 and "::/0" for all',
         ],
     ),
