@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import os
 import sys
+from dataclasses import asdict
 from pathlib import Path
+from typing import Any
 
 import click
 
 from hafw.check import CheckReport, check_file
 from hafw.cli.scope import DEFAULT_CONFIG, Scope, find_scope
+from hafw.cli.show.outcome import json_option, outcome, print_document
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError, ConfigProblem, HafwError
@@ -27,6 +30,7 @@ from hafw.policy.store.files import PolicyStore
     type=click.Path(dir_okay=False, path_type=Path),
     help="The cluster.yaml to check a policy file against.  [default: the one beside it]",
 )
+@json_option
 def check(file: Path, cluster: Path | None) -> None:
     """Validate FILE: a cluster.yaml with the policy that it names, or a policy.yaml.
 
@@ -42,9 +46,21 @@ def check(file: Path, cluster: Path | None) -> None:
         click.echo(f"hafwctl: error: {line}", err=True)
     for warning in (*report.warnings, *(report.also.warnings if report.also else ())):
         click.echo(f"hafwctl: warning: {warning}", err=True)
-    _show(report)
+    if outcome().json:
+        print_document(indent=2, ok=report.ok, files=_file_rows(report))
+    else:
+        _show(report)
     if not report.ok:
         sys.exit(1)
+
+
+def _file_rows(report: CheckReport) -> list[dict[str, Any]]:
+    """Return the JSON row of a report, and that of the policy that a cluster.yaml names."""
+    row = {
+        "file": report.file, "kind": report.kind, "problems": list(map(asdict, report.problems)),
+        "warnings": report.warnings, "notes": report.notes, "facts": dict(report.facts),
+    }  # fmt: skip
+    return [row, *(_file_rows(report.also) if report.also else ())]
 
 
 def _show(report: CheckReport) -> None:

@@ -10,6 +10,7 @@ import click
 
 from hafw.cli.raft import ask_raft, print_alarms, propose
 from hafw.cli.scope import find_scope, require_root, scope_options
+from hafw.cli.show.outcome import change_options, give_result
 from hafw.cli.show.render import format_option, render
 from hafw.cli.voters import voters
 from hafw.paths import NodePaths
@@ -93,6 +94,7 @@ def history(
     help="How long the token is valid.",
 )
 @scope_options
+@change_options
 def token(minutes: int, node: str | None, config_file: Path | None) -> None:
     """Create a one-time token with which a node that has left can join again.
 
@@ -104,5 +106,5 @@ def token(minutes: int, node: str | None, config_file: Path | None) -> None:
     made, now = secrets.token_urlsafe(16), time.time()
     asked, _ = ask_raft(find_scope(node, config_file))
     propose(asked, AddToken(hash_token(made), round(now + 60 * minutes), round(now)))
-    click.echo(made)
+    give_result(made, token=made)
     click.echo(f"valid for one hafwctl node join within {minutes} minutes", err=True)

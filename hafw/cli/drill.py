@@ -22,6 +22,7 @@ from hafw.cli.bench.measuring import (
     write_json,
 )
 from hafw.cli.scope import find_scope, require_root, scope_options
+from hafw.cli.show.outcome import change_options, changing, give_result
 from hafw.cli.show.render import format_option, render
 from hafw.errors import RefusedError
 from hafw.paths import NodePaths
@@ -233,6 +234,7 @@ def schedule() -> None:
 )  # fmt: skip
 @REPORT_OPTION
 @scope_options
+@change_options
 def add(
     when: tuple[str, ...], group: str | None, stay_s: int, late_min: int, check: str,
     page_file: Path | None, node: str | None, config_file: Path | None,
@@ -267,7 +269,8 @@ def add(
         check=_parse_check_command(check), report=str(page_file.resolve()) if page_file else "",
     )  # fmt: skip
     diary = DrillStore(NodePaths(node))
-    diary.plan(entry)
+    with changing():
+        diary.plan(entry)
     _notify_hafwd(node)
     click.echo(
         f"{node} moves {entry.what} at {format_local_time(at)}, if the cluster is healthy then\n"
@@ -275,7 +278,7 @@ def add(
         f"to cancel it: hafwctl drill schedule cancel {entry.id}",
         err=True,
     )
-    click.echo(entry.id)
+    give_result(entry.id, id=entry.id)
 
 
 @schedule.command("list")
@@ -311,6 +314,7 @@ def list_scheduled(node: str | None, config_file: Path | None, fmt: str) -> None
 @schedule.command()
 @click.argument("wanted", metavar="ID")
 @scope_options
+@change_options
 def cancel(wanted: str, node: str | None, config_file: Path | None) -> None:
     """Cancel a drill that has not started. Run this on the node that scheduled it."""
     require_root()
@@ -320,7 +324,8 @@ def cancel(wanted: str, node: str | None, config_file: Path | None) -> None:
         diary = DrillStore(NodePaths(name))
         for entry in diary.entries("planned") + diary.entries("running"):
             if entry.id == wanted:
-                diary.cancel(entry)
+                with changing(diary.file(entry, "planned").exists):
+                    diary.cancel(entry)
                 _notify_hafwd(name)
                 click.echo(f"drill {wanted} is cancelled", err=True)
                 return

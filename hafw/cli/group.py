@@ -4,13 +4,24 @@ from __future__ import annotations
 
 import re
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options
-from hafw.cli.show.render import format_option, render
+from hafw.cli.show.outcome import (
+    DryRunEnded,
+    UnknownOutcomeError,
+    change_options,
+    changing,
+    confirm,
+    dry_run_option,
+    only_reading,
+    outcome,
+)
+from hafw.cli.show.render import format_option, print_rows
 from hafw.errors import RefusedError, StateError
 from hafw.paths import NodePaths
 
@@ -43,6 +54,7 @@ def group() -> None:
     help="Wait this long for NODE to be synced, instead of refusing at once.",
 )
 @scope_options
+@change_options
 def move(
     name: str, target: str, yes: bool, wait_s: float, node: str | None, config_file: Path | None
 ) -> None:
@@ -73,9 +85,9 @@ def move(
     _request_move(scope, asked, api.Move(name, target, wait_s, dry_run=True))
     click.echo(_describe_move(document, name, holder, target, rows[0]), err=True)
     print_differences(document, holder, [target])
-    if not yes:
-        click.confirm("Move it?", abort=True, err=True)
-    _request_move(scope, asked, api.Move(name, target, wait_s))
+    confirm("Move it?", yes=yes)
+    with changing():
+        _request_move(scope, asked, api.Move(name, target, wait_s))
 
 
 @group.command("force-active")
@@ -83,6 +95,7 @@ def move(
 @click.argument("target", metavar="NODE")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @scope_options
+@change_options
 def force_active(
     name: str, target: str, yes: bool, node: str | None, config_file: Path | None
 ) -> None:
@@ -108,9 +121,9 @@ def force_active(
         "brain",
         err=True,
     )
-    if not yes:
-        click.confirm("Force it?", abort=True, err=True)
-    _request_move(scope, target, api.Move(name, target, 0.0, force=True))
+    confirm("Force it?", yes=yes)
+    with changing():
+        _request_move(scope, target, api.Move(name, target, 0.0, force=True))
 
 
 @group.command()
@@ -118,6 +131,7 @@ def force_active(
 @click.argument("nodes", metavar="NODE...", nargs=-1)
 @click.option("--reset", is_flag=True, help="Restore the order in cluster.yaml.")
 @scope_options
+@change_options
 def order(
     name: str, nodes: tuple[str, ...], reset: bool, node: str | None, config_file: Path | None
 ) -> None:
@@ -148,6 +162,7 @@ def order(
     help="How long the preferred node must have been healthy without interruption.",
 )
 @scope_options
+@change_options
 def preempt(
     name: str, wanted: str, after_s: float, node: str | None, config_file: Path | None
 ) -> None:
@@ -171,6 +186,7 @@ def preempt(
 @click.option("--reset", is_flag=True, help="Restore the weights in cluster.yaml.")
 @scope_options
 @format_option
+@dry_run_option
 def weights(
     name: str, pairs: tuple[str, ...], reset: bool,
     node: str | None, config_file: Path | None, fmt: str,
@@ -184,6 +200,8 @@ def weights(
     if reset and pairs:
         raise click.UsageError("give weights or --reset, not both")
     given = _parse_weights(pairs)
+    if not (given or reset):
+        only_reading()
     require_root()
     from cluster.raft.state import SetWeights, decode_state
     from cluster.raft.state_machine import apply
@@ -202,10 +220,12 @@ def weights(
     if given or reset:
         command = SetWeights(name, {} if reset else weights_in_force(config, state, name) | given)
         after, _ = apply(state, command)
-        if given or after != state or raft.read_only:
-            propose(asked, command)
+        with suppress(DryRunEnded):
+            if given or after != state or raft.read_only:
+                propose(asked, command)
+            text = f"the weights of group {name} are agreed; its flows: hafwctl status"
+            click.echo(text, err=True)
         state = after
-        click.echo(f"the weights of group {name} are agreed; its flows: hafwctl status", err=True)
     elif raft.read_only:
         click.echo(
             f"hafwctl: there is no Raft leader: this is the last state that {asked} knew", err=True
@@ -224,7 +244,7 @@ def weights(
         }
         for owner, weight in wanted.items()
     ]
-    click.echo(render(rows, fmt), nl=False)
+    print_rows(rows, fmt)
     if not any(online.values()):
         click.echo("no node with a weight is online: the ACTIVE one forwards all flows", err=True)
 
@@ -329,8 +349,8 @@ def _request_move(scope: Scope, asked: str, request: api.Move) -> None:
 
     reply = ask_hafwd(NodePaths(asked), request, request.wait_s + MOVE_MARGIN_S + 1.0)
     if not isinstance(reply, Unavailable):
-        if not reply.ok:
-            raise RefusedError(reply.error)
+        if not reply.ok:  # hafwd may have lost sight of a move that it has requested.
+            raise (RefusedError if request.dry_run else UnknownOutcomeError)(reply.error)
         result = reply.result
     elif reply.state == "silent":
         raise StateError(f"{asked}: {unanswered_move_error(reply, request)}")
@@ -342,5 +362,6 @@ def _request_move(scope: Scope, asked: str, request: api.Move) -> None:
     elif result["reason"]:
         after = "nothing was changed"
         if result["released"]:
+            outcome().note(True)
             after = "the lease was released, and the best-ranked node will claim it"
         raise RefusedError(f"group {request.group} was not moved: {result['reason']}; {after}")

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
+from hafw.cli.show.outcome import change_options, changing, give_result
 from hafw.cli.show.render import format_option, render
 
 if TYPE_CHECKING:
@@ -35,6 +36,7 @@ def key() -> None:
 )
 @click.option("--force", is_flag=True, help="Replace existing keys.")
 @click.option("--missing", is_flag=True, help="Add only the keys that do not exist yet.")
+@change_options
 def init(node: str, source: Path | None, witness: bool, force: bool, missing: bool) -> None:
     """Create a node's keys, or copy those of another node.
 
@@ -43,7 +45,7 @@ def init(node: str, source: Path | None, witness: bool, force: bool, missing: bo
     key and the raft key, but never the sync key.
     """
     from hafw.errors import RefusedError
-    from hafw.node.membership.keys import init_keys
+    from hafw.node.membership.keys import changes_keys, init_keys
     from hafw.paths import NodePaths
 
     if not witness and _is_witness(node):
@@ -52,9 +54,10 @@ def init(node: str, source: Path | None, witness: bool, force: bool, missing: bo
             "Nothing was changed"
         )
     role: Literal["gateway", "witness"] = "witness" if witness else "gateway"
-    made = init_keys(NodePaths(node), role=role, source=source, force=force, missing=missing)
-    for path in made:
-        click.echo(path)
+    how: dict[str, Any] = {"role": role, "source": source, "force": force, "missing": missing}
+    with changing(lambda: changes_keys(NodePaths(node), **how)):
+        made = init_keys(NodePaths(node), **how)
+    give_result(*made, files=list(map(str, made)))
 
 
 @key.command()
@@ -195,6 +198,7 @@ _WITHOUT = click.option(
 
 @rotate.command()
 @_NODE
+@change_options
 def begin(node: str) -> None:
     """Create a new sync key, without encrypting with it yet.
 
@@ -218,6 +222,7 @@ def begin(node: str) -> None:
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     help="A copy of the key directory of a gateway that has the new key.",
 )
+@change_options
 def accept(node: str, source: Path) -> None:
     """Import the new key from another gateway's key directory, without encrypting with it yet.
 
@@ -232,6 +237,7 @@ def accept(node: str, source: Path) -> None:
 @rotate.command()
 @_NODE
 @_WITHOUT
+@change_options
 def switch(node: str, without: tuple[str, ...]) -> None:
     """Start encrypting with the new key. Every other gateway must already accept it."""
     _print_keys(node, _rotate_step(node, "switch", without=without))
@@ -241,6 +247,7 @@ def switch(node: str, without: tuple[str, ...]) -> None:
 @rotate.command()
 @_NODE
 @_WITHOUT
+@change_options
 def finish(node: str, without: tuple[str, ...]) -> None:
     """Drop the old key. Every other gateway must already encrypt with the new one."""
     _print_keys(node, _rotate_step(node, "finish", without=without))
@@ -249,6 +256,7 @@ def finish(node: str, without: tuple[str, ...]) -> None:
 @rotate.command()
 @_NODE
 @_WITHOUT
+@change_options
 def abort(node: str, without: tuple[str, ...]) -> None:
     """Undo one step of a rotation: from switched to accepted, or from accepted to rest."""
     ring = _rotate_step(node, "abort", without=without)
@@ -265,22 +273,27 @@ def _rotate_step(
 ) -> Keyring:
     """Carry out one step of a sync key rotation on this node, and return the new keyring."""
     from hafw.cli.scope import require_root
+    from hafw.node.membership.rotate import changes_keyring
     from hafw.node.membership.rotate import rotate as do
     from hafw.paths import NodePaths
 
     require_root()
     paths = NodePaths(node)
     _require_sync_key(paths)
-    return do(paths, step, source=source, without=without)
+    with changing(lambda: changes_keyring(paths, step, source=source, without=without)):
+        return do(paths, step, source=source, without=without)
 
 
 def _print_keys(node: str, ring: Keyring) -> None:
     """Print which keys the node decrypts and encrypts with."""
     from hafw.keyring import show_keys
+    from hafw.node.membership.rotation import phase
 
     plural = "s" if len(ring.keys) > 1 else ""
     opens = show_keys(ring.fingerprints)
-    click.echo(f"{node} decrypts with key{plural} {opens}, encrypts with {ring.seals}")
+    row = _row(node, ring.fingerprints, ring.seals, None, phase(ring))
+    del row["seals_s"]
+    give_result(f"{node} decrypts with key{plural} {opens}, encrypts with {ring.seals}", **row)
 
 
 def _print_next_step(when: str, step: str) -> None:

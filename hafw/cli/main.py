@@ -82,6 +82,23 @@ class LazyGroup(click.Group):
         command: click.Command = getattr(import_module(module), name)
         return command
 
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run a command. If it fails with ``--json``, print the error as its document."""
+        from hafw.cli.show.outcome import print_failure
+
+        try:
+            return super().invoke(ctx)
+        except click.ClickException as error:
+            print_failure(error.format_message(), error.exit_code)
+            raise
+        except (click.Abort, EOFError, KeyboardInterrupt):
+            print_failure("aborted", EXIT_REFUSED)
+            raise
+        except (HafwError, OSError) as error:
+            text = _describe_os_error(error) if isinstance(error, OSError) else str(error)
+            print_failure(text, EXIT_REFUSED)
+            raise
+
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002 click's
         """Write the list of commands for --help without importing them."""
         with formatter.section("Commands"):

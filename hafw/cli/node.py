@@ -13,6 +13,7 @@ import click
 
 from hafw.cli.raft import ProposalRefusedError, ask_raft, own_node, propose
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options, wait_option
+from hafw.cli.show.outcome import change_options, confirm, outcome
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.paths import NodePaths
 
@@ -61,6 +62,7 @@ def _arguments(wait_s: float) -> Callable[[Callable[..., Any]], Callable[..., An
 @node.command()
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @_arguments(60.0)
+@change_options
 def drain(
     name: str | None, yes: bool, why: str, wait_s: float,
     node: str | None, config_file: Path | None,
@@ -84,6 +86,7 @@ def drain(
 @node.command()
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @_arguments(60.0)
+@change_options
 def maintenance(
     name: str | None, yes: bool, why: str, wait_s: float,
     node: str | None, config_file: Path | None,
@@ -99,7 +102,8 @@ def maintenance(
     member, state = _member(scope, name)
     _require_transition(state, member, "maintenance")
     _confirm(scope, member, state, yes, "goes into maintenance: it hands over")
-    _set_state(scope, member, "draining", why)
+    at_once = member.state == "maintenance" or outcome().dry_run
+    _set_state(scope, member, "maintenance" if at_once else "draining", why)
     _wait_drained(scope, member, state, wait_s)
     try:
         _set_state(scope, member, "maintenance", why)
@@ -113,6 +117,7 @@ def maintenance(
 
 @node.command()
 @_arguments(30.0)
+@change_options
 def online(
     name: str | None, why: str, wait_s: float, node: str | None, config_file: Path | None
 ) -> None:
@@ -142,6 +147,7 @@ def online(
 @node.command()
 @click.argument("name", metavar="NODE")
 @scope_options
+@change_options
 def undamp(name: str, node: str | None, config_file: Path | None) -> None:
     """Clear the flap damping of NODE, so that it is preferred like any other node.
 
@@ -162,6 +168,7 @@ def undamp(name: str, node: str | None, config_file: Path | None) -> None:
 @click.argument("given", metavar="TOKEN")
 @_wait_for_voters
 @scope_options
+@change_options
 def join(given: str, wait_s: float, node: str | None, config_file: Path | None) -> None:
     """Join the cluster as a voting member, after `leave` or as a new node in cluster.yaml.
 
@@ -191,6 +198,7 @@ def join(given: str, wait_s: float, node: str | None, config_file: Path | None) 
 )
 @_wait_for_voters
 @scope_options
+@change_options
 def leave(
     yes: bool, force: bool, wait_s: float, node: str | None, config_file: Path | None
 ) -> None:
@@ -214,8 +222,7 @@ def leave(
         )
     voting = None if scope.config().quorum == "two-node" else _own_voter(scope, name, force)
     click.echo(f"{name} leaves the cluster; joining again requires a token", err=True)
-    if not yes:
-        click.confirm("Leave?", abort=True, err=True)
+    confirm("Leave?", yes=yes)
     propose(name, Leave(name, votes=scope.config().quorum == "two-node", forced=force))
     click.echo(f"{name} has left", err=True)
     if voting is not None and wait_s:
@@ -292,7 +299,9 @@ def _set_state(
     if len(why) > WHY_CHARS_MAX:
         raise click.UsageError(f"--why takes {WHY_CHARS_MAX} characters at most")
     asked, _ = ask_raft(scope)
-    propose(asked, SetMemberState(member.name, to, why, round(time.time())))
+    repeated = (member.state, member.why) == (to, why)
+    at_s = member.since_s if repeated else round(time.time())
+    propose(asked, SetMemberState(member.name, to, why, at_s))
 
 
 def _print_differences(scope: Scope, member: ClusterMember, state: State, held: list[str]) -> None:
@@ -315,8 +324,7 @@ def _confirm(scope: Scope, member: ClusterMember, state: State, yes: bool, what:
     click.echo(f"{member.name} {what} {', '.join(held) or rest}", err=True)
     if held:
         _print_differences(scope, member, state, held)
-    if not yes and held:
-        click.confirm("Continue?", abort=True, err=True)
+        confirm("Continue?", yes=yes)
 
 
 def _wait_drained(scope: Scope, member: ClusterMember, state: State, wait_s: float) -> None:

@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING
 
 import click
 
+from hafw.cli.scope import DEFAULT_CONFIG, Scope
+from hafw.cli.show.outcome import UnknownOutcomeError, changing, outcome
 from hafw.errors import RefusedError, StateError
 from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from cluster.raft.state import Command
-    from hafw.cli.scope import Scope
     from hafw.messages import RaftStatus
 
 
@@ -81,19 +82,40 @@ class ProposalRefusedError(RefusedError):
 def propose(name: str, command: Command) -> None:
     """Commit a command through the named node's raftd, even across a change of leader.
 
-    Raises StateError if raftd does not answer, and RefusedError if the cluster refuses.
+    Raises StateError if raftd does not answer, and RefusedError if the cluster refuses. A dry
+    run ends here.
     """
     from hafw.node.local.client import Unavailable
     from hafw.node.local.raft import RaftClient
 
-    answer = RaftClient(NodePaths(name)).agree(command)
-    if isinstance(answer, Unavailable):
-        doubt = "" if answer.state == "down" else "; the outcome is unknown"
-        raise StateError(answer.reason + doubt)
-    if not answer.ok and answer.known:
-        raise ProposalRefusedError(answer.reason)
-    if not answer.ok:
-        raise RefusedError(f"{answer.reason}; the outcome is unknown")
+    with changing(lambda: _changes_state(name, command)):
+        answer = RaftClient(NodePaths(name)).agree(command)
+        if isinstance(answer, Unavailable):
+            doubt = "" if answer.state == "down" else "; the outcome is unknown"
+            raise StateError(answer.reason + doubt)
+        if not answer.ok and answer.known:
+            raise ProposalRefusedError(answer.reason)
+        if not answer.ok:
+            raise UnknownOutcomeError(f"{answer.reason}; the outcome is unknown")
+
+
+def _changes_state(name: str, command: Command) -> bool:
+    """Return whether a command would change the Raft state that the named node knows.
+
+    A dry run is refused here if the cluster would refuse it. Raises StateError or RefusedError.
+    """
+    from cluster.raft.state import decode_state
+    from cluster.raft.state_machine import apply
+    from hafw.node.local.raft import LEADER_S
+
+    _, status = ask_raft(Scope([name], DEFAULT_CONFIG), within_s=LEADER_S)
+    state = decode_state(status.state)
+    after, refusal = apply(state, command)
+    if status.read_only:  # The state may be outdated.
+        refusal = "there is no Raft leader, which requires a majority of the members"
+    if refusal and outcome().dry_run:
+        raise ProposalRefusedError(refusal)
+    return bool(refusal) or after != state
 
 
 def print_alarms(status: RaftStatus) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -15,9 +16,10 @@ from click.core import ParameterSource
 from hafw.cli.main import EXIT_REFUSED, EXIT_UNKNOWN
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options
 from hafw.cli.show.causes import find_causes
+from hafw.cli.show.outcome import print_error
 from hafw.cli.show.overview import first_line, render_overview
 from hafw.cli.show.render import Row, format_option, render, render_tables, terminal_width
-from hafw.errors import HafwError
+from hafw.errors import HafwError, StateError
 from hafw.human import format_duration_s
 from hafw.status.model import (
     CounterRow,
@@ -66,9 +68,10 @@ def status(
     """Show the cluster's health, its problems and their remedies.
 
     Run it on any node: the other nodes are shown from their reports. With --node, only that node's
-    own problems count. Values from a daemon that is down are shown as unknown. The exit code is 0
-    if the cluster is healthy, 1 if it is not, and 3 if the status cannot be determined (you are
-    not root, there is no node here, or nothing answers).
+    own problems count, and a node on another machine is shown from its report. Values from a
+    daemon that is down are shown as unknown. The exit code is 0 if the cluster is healthy, 1 if it
+    is not, and 3 if the status cannot be determined (you are not root, there is no node here, or
+    nothing answers).
     """
 
     # HAFW_NODE says who this machine is, --node that one node is meant.
@@ -76,7 +79,11 @@ def status(
 
     def poll() -> StatusDocument:
         """Collect the status of the nodes that the options select."""
+        from hafw.status.client import other_local_nodes
+
         require_root()
+        if node and alone and (local := other_local_nodes(node)):
+            return _collect_remote(node, find_scope(local[0], config_file))
         return collect(find_scope(node, config_file), alone=alone)
 
     if watch:
@@ -84,7 +91,7 @@ def status(
     try:
         document = poll()
     except HafwError as error:
-        _print_error(error)
+        print_error(str(error), EXIT_UNKNOWN)
         ctx.exit(EXIT_UNKNOWN)
     click.echo(_render_status(document, fmt, verbose), nl=False)
     ctx.exit(_exit_code(document))
@@ -95,10 +102,16 @@ def _exit_code(document: StatusDocument) -> int:
     return 0 if document["healthy"] else EXIT_REFUSED
 
 
-def _print_error(error: HafwError) -> None:
-    """Print to stderr why the status could not be determined."""
-    for line in str(error).splitlines():
-        click.echo(f"hafwctl: error: {line}", err=True)
+def _collect_remote(node: str, local: Scope) -> StatusDocument:
+    """Return the status of a node on another machine, from its report. Raises HafwError."""
+    from hafw.status.document import reported_by
+
+    document = collect(local)
+    # What the daemons know counts first, because cluster.yaml may be invalid or edited.
+    known = {row["peer"] for row in document["peers"]} | {row["of"] for row in document["reports"]}
+    if node not in known and node not in (nodes := local.config().nodes):
+        raise StateError(f"no node is named {node}; there are {', '.join(nodes)}")
+    return reported_by(node, document)
 
 
 def _render_status(document: StatusDocument, fmt: str, verbose: bool) -> str:
@@ -124,6 +137,8 @@ def _watch(
                 document = poll()
             except HafwError as error:
                 code, text = EXIT_UNKNOWN, f"not known: {error}\n"
+                if lines == "json":
+                    text = json.dumps({"error": str(error), "exit_code": code}) + "\n"
             else:
                 code = _exit_code(document)
                 text = show(document) if screen or lines != "pretty" else _log_line(document)

@@ -11,6 +11,7 @@ import click
 
 from hafw.cli.main import EXIT_REFUSED
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options
+from hafw.cli.show.outcome import change_options, changing, confirm, give_result, outcome
 from hafw.cli.show.render import format_option, render
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.paths import NodePaths
@@ -87,6 +88,7 @@ def verify(ctx: click.Context, node: str | None, config_file: Path | None, fmt: 
     type=click.Path(dir_okay=False, path_type=Path),
     help="The cluster.yaml to use instead of the one that hafwd was started with.",
 )
+@change_options
 def resync(target: str, yes: bool, config_file: Path | None) -> None:
     """Make NODE fetch all flows of the groups that other nodes hold, and wait for it.
 
@@ -105,14 +107,32 @@ def resync(target: str, yes: bool, config_file: Path | None) -> None:
         f"{target} fetches all flows of the groups that others hold, and is unsynced until then",
         err=True,
     )
-    if not yes:
-        click.confirm("Fetch them?", abort=True, err=True)
-    result = _resync(scope, target)
-    for group, why in sorted(result["refused"].items()):
-        click.echo(f"group {group} is not fetched: {why}", err=True)
-    if not result["groups"]:
-        raise RefusedError(f"{target} follows no group now; nothing was changed")
+    confirm("Fetch them?", yes=yes)
+    with changing(lambda: _follows_a_group(scope, target)):
+        result = _resync(scope, target)
+        give_result(groups=result["groups"], refused=result["refused"])
+        for group, why in sorted(result["refused"].items()):
+            click.echo(f"group {group} is not fetched: {why}", err=True)
+        if not result["groups"]:
+            raise _nothing_to_fetch(target)
     _wait_for_snapshots(scope, target, result["groups"], before)
+
+
+def _follows_a_group(scope: Scope, node: str) -> bool:
+    """Return True. In a dry run, raise RefusedError if no other node holds a replicated group."""
+    from hafw.cli.status import collect
+
+    if outcome().dry_run:
+        document = collect(Scope([node], scope.config_file))
+        held = {r["group"] for r in document["groups"] if r["holder"] not in (None, "-", node)}
+        if held.isdisjoint(row["group"] for row in document["sync"]):
+            raise _nothing_to_fetch(node)
+    return True
+
+
+def _nothing_to_fetch(node: str) -> RefusedError:
+    """Build the error for a node that has no group to fetch."""
+    return RefusedError(f"{node} follows no group now; nothing was changed")
 
 
 def _gateways(scope: Scope) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -10,7 +11,8 @@ import click
 
 from hafw.cli.raft import ask_raft, propose
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options, wait_option
-from hafw.cli.show.render import format_option, render
+from hafw.cli.show.outcome import DryRunEnded, dry_run_option, only_reading
+from hafw.cli.show.render import format_option, print_rows
 from hafw.errors import RefusedError, StateError
 from hafw.paths import NodePaths
 
@@ -40,6 +42,7 @@ WAIT_S = 20.0
 @wait_option(WAIT_S, "Wait this long for a change to be in force. 0 only requests it.")
 @scope_options
 @format_option
+@dry_run_option
 def voters(
     add: str | None,
     remove: str | None,
@@ -64,10 +67,13 @@ def voters(
     if add is not None and remove is not None:
         raise RefusedError("one node at a time: --add or --remove")
     name = add or remove
-    if name is not None:
-        _change(scope, name, add=add is not None, force=force, wait_s=wait_s)
+    if name is None:
+        only_reading()
+    else:
+        with suppress(DryRunEnded):
+            _change(scope, name, add=add is not None, force=force, wait_s=wait_s)
     _, leased = ask_leased(scope)
-    click.echo(render(_rows(config, leased), fmt), nl=False)
+    print_rows(_rows(config, leased), fmt)
 
 
 def ask_leased(scope: Scope) -> tuple[str, LeasedStatus]:

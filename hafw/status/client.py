@@ -52,18 +52,26 @@ def gather_tables(
     return build_tables(config, gather_directly(config, node, paths, hafwd=hafwd))
 
 
-def require_local(node: str) -> None:
-    """Raise StateError if this machine runs another node, and has never started this one.
+def other_local_nodes(node: str) -> list[str]:
+    """Return the nodes of this machine if `node` has never run here, and otherwise none.
 
-    Its daemons and devices would all be missing here, which would look like an outage. The nodes
-    of a lab share one machine.
+    The nodes of a lab share one machine.
     """
     run_root = NodePaths(node).run.parent
     started = sorted(path.parent.name for path in run_root.glob("*/hafwd.lock"))
     if not started or node in started or (run_root / "lab" / "cluster.yaml").exists():
-        return
-    if not any(NodePaths(node).run.glob("*.lock")):  # A daemon may have been started by hand.
+        return []
+    # A daemon may have been started by hand.
+    return [] if any(NodePaths(node).run.glob("*.lock")) else started
+
+
+def require_local(node: str) -> None:
+    """Raise StateError if this machine runs another node, and has never started this one.
+
+    Its daemons and devices would all be missing here, which would look like an outage.
+    """
+    if started := other_local_nodes(node):
         raise StateError(
             f"{node} does not run on this machine, which is {' and '.join(started)}. Run the "
-            f"command on {node}, or see what {node} reports with hafwctl status, without --node"
+            f"command on {node}, or see what {node} reports: hafwctl status --node {node}"
         )

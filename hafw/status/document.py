@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from typing import cast
 
 from hafw.conditions import status
+from hafw.errors import StateError
 from hafw.status.condition_rows import alarm_row, note_row
 from hafw.status.differences import different_releases
 from hafw.status.model import COLUMNS, StatusDocument, StatusTables
@@ -49,3 +50,22 @@ def merge(cluster: str, parts: Iterable[StatusTables], *, alone: bool = False) -
     if different := different_releases(newest_reports(tables)):
         tables["notes"].append(note_row("-", "reports", different))
     return {"cluster": cluster, "healthy": not problems, "problems": problems, **tables}
+
+
+def reported_by(node: str, local: StatusDocument) -> StatusDocument:
+    """Return the status document of a node on another machine, from the status of this one.
+
+    It has the node's report, and whether its heartbeats arrive. Raises StateError if these tell
+    nothing about the present.
+    """
+    tables = empty_tables()
+    tables["reports"] = [row for row in local["reports"] if row["of"] == node]
+    tables["peers"] = [row for row in local["peers"] if row["peer"] == node]
+    tables["moves"] = [row for row in local["moves"] if node in (row["from"], row["to"])]
+    document = merge(local["cluster"], [tables])
+    if document["healthy"] and not newest_reports(document):
+        raise StateError(
+            f"this machine has no current report of {node}: run the command on {node}, or see "
+            "hafwctl status, without --node"
+        )
+    return document

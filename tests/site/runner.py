@@ -173,7 +173,8 @@ class Site:
         return checker.check_status(state, seen, statuses)
 
     def _status(self, node):
-        return json.loads(self.hafwctl(node, "status", "--json", check=False).stdout or "null")
+        status = json.loads(self.hafwctl(node, "status", "--json", check=False).stdout or "null")
+        return None if status is None or "error" in status else status
 
     def describe(self):
         active = ", ".join(f"{group} on {node}" for group, node in self._seen.active.items())

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,7 @@ from hafw.cli.doctor.text import as_text
 from hafw.cli.main import EXIT_REFUSED, EXIT_UNKNOWN
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options
 from hafw.cli.show.causes import find_causes
+from hafw.cli.show.outcome import attempting, dry_run_option, outcome, print_error
 from hafw.cli.show.render import format_option, render_tables, terminal_width
 from hafw.cli.status import collect
 from hafw.conditions.model import FAILURE
@@ -47,6 +48,7 @@ _NAMES: dict[str, Any] = {"multiple": True, "type": click.Choice([*SUBJECTS]), "
 )
 @click.option("--only", **_NAMES, help="Run only this subject or check; may be repeated.")
 @click.option("--skip", **_NAMES, help="Skip this subject or check; may be repeated.")
+@dry_run_option
 @click.pass_context
 def doctor(
     ctx: click.Context,
@@ -65,20 +67,24 @@ def doctor(
     """
     if not (checks := select_checks(only, skip)):
         raise click.UsageError("--skip leaves nothing to check")
+    now = outcome()
     try:
         require_root()
         scope = find_scope(node, config_file)
-        document = diagnose(scope, checks, fix=fix)
+        with attempting() if fix else nullcontext():
+            document = diagnose(scope, checks, fix=fix and not now.dry_run)
     except HafwError as error:
-        for line in str(error).splitlines():
-            click.echo(f"hafwctl: error: {line}", err=True)
+        print_error(str(error), EXIT_UNKNOWN)
         ctx.exit(EXIT_UNKNOWN)
+    fixable = fix and now.dry_run and any(row["safe"] for row in document["findings"])
+    now.note(bool(fixable) or any(not row["error"] for row in document["fixes"]))
     if fmt == "pretty":
         in_lab = netns.path_of(f"hafw-{scope.nodes[0]}").exists()
         click.echo(as_text(document, terminal_width(), in_lab=in_lab))
     else:
         tables = {name: rows for name, rows in document.items() if isinstance(rows, list)}
-        click.echo(render_tables(document if fmt == "json" else tables, fmt), nl=False)
+        shown = {**document, **now.change_keys} if fmt == "json" else tables
+        click.echo(render_tables(shown, fmt), nl=False)
     ctx.exit(0 if document["healthy"] else EXIT_REFUSED if document["findings"] else EXIT_UNKNOWN)
 
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime
 from difflib import unified_diff
 from glob import glob
+from itertools import starmap
 from os import environ
 from pathlib import Path
 from typing import Any
@@ -16,7 +18,17 @@ from click.core import ParameterSource
 
 from hafw.cli.policy.common import Duration, ask_gateway, gateways_of, local_gateway, warn
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options
-from hafw.cli.show.render import format_option, render
+from hafw.cli.show.outcome import (
+    attempting,
+    changing,
+    dry_run_option,
+    give_result,
+    json_option,
+    only_reading,
+    outcome,
+    print_document,
+)
+from hafw.cli.show.render import format_option, print_rows, render
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.human import first_few
 from hafw.kernel.logins import SSH_PORT
@@ -96,6 +108,7 @@ def check(
 )
 @click.option("--force", is_flag=True, help="Apply even if FILE is based on an older generation.")
 @_cluster_options
+@dry_run_option
 def apply(
     file: Path | None,
     flush: bool,
@@ -137,12 +150,13 @@ def apply(
         _show(rows, fmt)
         if not local:
             warn(f"the gateways cannot share it yet ({result['alone']}): apply it on each")
-        _warn_of_lockout(scope)
+        _warn_of_lockout(scope, file if outcome().dry_run else None)
 
 
 @policy.command()
 @_flush
 @_cluster_options
+@dry_run_option
 def confirm(flush: bool, node: str | None, config_file: Path | None, fmt: str, **how: Any) -> None:
     """Keep the policy generation that is on trial.
 
@@ -157,6 +171,7 @@ def confirm(flush: bool, node: str | None, config_file: Path | None, fmt: str, *
 @_trial
 @_flush
 @_cluster_options
+@dry_run_option
 def rollback(
     generation: int | None,
     flush: bool,
@@ -201,6 +216,7 @@ def history(node: str | None, config_file: Path | None, fmt: str) -> None:
 @click.argument("sides", nargs=-1, metavar="[[OLD] NEW]")
 @click.option("--exit-code", is_flag=True, help="Exit with 1 if they differ.")
 @scope_options
+@json_option
 def diff(
     sides: tuple[str, ...], exit_code: bool, node: str | None, config_file: Path | None
 ) -> None:
@@ -223,7 +239,10 @@ def diff(
             name, name, f"({both[0] or 'in force'})", f"({both[1]})", lineterm="",
         )
     ]  # fmt: skip
-    click.echo("\n".join(lines) or "No difference.", err=not lines)
+    if outcome().json:
+        print_document(indent=2, differs=bool(lines), diff="".join(f"{at}\n" for at in lines))
+    else:
+        click.echo("\n".join(lines) or "No difference.", err=not lines)
     if lines and exit_code:
         click.get_current_context().exit(1)
 
@@ -239,6 +258,7 @@ def diff(
 )
 @scope_options
 @format_option
+@dry_run_option
 def show(
     generation: int | None,
     text: bool,
@@ -248,6 +268,8 @@ def show(
     fmt: str,
 ) -> None:
     """Show whether the policy is in force on each gateway, or print the text of GENERATION."""
+    if not directory:
+        only_reading()
     require_root()
     scope = find_scope(node, config_file)
     if text or directory or generation is not None:
@@ -256,6 +278,8 @@ def show(
         )
         if directory:
             _write(scope, directory, texts, in_force=generation is None)
+        elif fmt == "json":
+            give_result(texts=texts)
         else:
             click.echo(next(iter(texts.values())), nl=False)
         return
@@ -265,7 +289,7 @@ def show(
     if not rows:
         raise RefusedError("there is no gateway among the nodes asked: a witness has no policy")
     shown = [with_cluster_generation(row) for row in rows] if fmt == "pretty" else rows
-    click.echo(render(shown, fmt), nl=False)
+    print_rows(shown, fmt)
     if any(row["state"] not in ("in force", "recorded") for row in rows):
         raise RefusedError("a policy is not in force as it should be")
 
@@ -287,31 +311,78 @@ def _policy_path(scope: Scope, file: Path | None) -> Path:
 def _change(scope: Scope, **what: Any) -> dict[str, Any]:
     """Send a cluster-wide policy change to a local gateway's hafwd, and return the result."""
     given = {key: value for key, value in what.items() if value is not None}
-    request = api.PolicyChange(user=environ.get("SUDO_USER", "root"), **given)
-    return ask_gateway(local_gateway(scope), request, "hafwctl policy history")
+    now, paths = outcome(), local_gateway(scope)
+    request = api.PolicyChange(
+        user=environ.get("SUDO_USER", "root"), dry_run=bool(now.dry_run), **given
+    )
+    before = PolicyStore(paths).ledger() if now.json and not now.dry_run else None
+    try:
+        with attempting():
+            result = ask_gateway(paths, request, "hafwctl policy history")
+    except RefusedError:
+        if before and PolicyStore(paths).ledger() != before:  # It failed after it was offered.
+            now.changed = None
+        raise
+    # An older hafwd, which still runs after an upgrade of the package, does not tell.
+    now.note(bool(result.setdefault("changed", list(result.get("done", ())))))
+    return result
 
 
 def _apply_locally(scope: Scope, file: Path) -> list[dict[str, Any]]:
     """Load a policy on the local gateways only, one at a time, and stop at the first error."""
     from hafw.node.local.client import Unavailable, ask_hafwd
 
+    now = outcome()
     rows: list[dict[str, Any]] = []
     for name in gateways_of(scope):
-        reply = ask_hafwd(NodePaths(name), api.PolicyApply(file=str(file)), APPLY_S_MAX)
-        done = "; ".join(f"in force on {row['node']}" for row in rows) or "nothing was changed"
-        if isinstance(reply, Unavailable):
-            raise StateError(f"{name}: {reply.reason} ({done})")
-        if not reply.ok:
-            raise RefusedError(f"{name}: {reply.error} ({done})")
-        rows.append(reply.result)
+        paths = NodePaths(name)
+        differs = not (now.json or now.dry_run) or not _has_local_policy(paths, file)
+        if now.dry_run:
+            row = _try_locally(scope, paths, file)
+        else:
+            done = "; ".join(f"in force on {row['node']}" for row in rows) or "nothing was changed"
+            with attempting():
+                reply = ask_hafwd(paths, api.PolicyApply(file=str(file)), APPLY_S_MAX)
+                if isinstance(reply, Unavailable):
+                    raise StateError(f"{name}: {reply.reason} ({done})")
+                if not reply.ok:
+                    raise RefusedError(f"{name}: {reply.error} ({done})")
+            row = reply.result
+        now.note(differs)
+        rows.append(row | {"changed": differs} if now.json else row)
     return rows
+
+
+def _has_local_policy(paths: NodePaths, file: Path) -> bool:
+    """Return whether a gateway has exactly these files in force, and not as a generation."""
+    from hafw.policy.reader import pack
+
+    with suppress(HafwError, OSError):
+        if pack(file) == paths.loaded_pack.read_bytes():
+            row = ask_gateway(paths, api.PolicyShow(), "hafwctl policy show")
+            return row["state"] == "in force" and row.get("cluster_generation") is None
+    return False
+
+
+def _try_locally(scope: Scope, paths: NodePaths, file: Path) -> dict[str, Any]:
+    """Test a policy on one gateway, and return the row that loading it there would give."""
+    nodes = scope.config().nodes
+    others = [name for name in nodes if nodes[name].role == "gateway" and name != paths.node]
+    request = api.PolicyChange("check", file=str(file), without=tuple(others))
+    facts = ask_gateway(paths, request, "hafwctl policy show")["done"][paths.node]
+    return {"node": paths.node, **facts, "file": str(file)}
 
 
 def _show(rows: list[dict[str, Any]], fmt: str) -> None:
     """Print the rows' warnings, each once, and then the rows as a table."""
+    _warn_of_rows(rows)
+    print_rows(rows, fmt)
+
+
+def _warn_of_rows(rows: list[dict[str, Any]]) -> None:
+    """Take the warnings out of the rows, and print each once."""
     for warning in dict.fromkeys(text for row in rows for text in row.pop("warnings", ())):
         warn(warning)
-    click.echo(render(rows, fmt), nl=False)
 
 
 def _report_change(scope: Scope, result: dict[str, Any], fmt: str, *, flush: bool) -> None:
@@ -328,23 +399,31 @@ def _report_change(scope: Scope, result: dict[str, Any], fmt: str, *, flush: boo
     if fmt == "pretty":  # A node's own count of loads means nothing to an operator.
         for row in rows:
             row["generation"] = row.pop("cluster_generation")
-    _show(rows, fmt)
+    _warn_of_rows(rows)
+    if fmt != "json":
+        print_rows(rows, fmt)
     for warning in result.get("warnings", ()):
         warn(warning)
     for name in result["away"]:
         warn(f"{name} is not known to have it: it loads it when it is back")
-    words = f"Generation {loaded.number} is in force."
-    if (left_s := result["confirm_left_s"]) is not None:
+    dry_run, store = bool(outcome().dry_run), PolicyStore(local_gateway(scope))
+    words = f"Generation {loaded.number} {'would be' if dry_run else 'is'} in force."
+    if (left_s := None if dry_run else result["confirm_left_s"]) is not None:
         words += f" It is undone in {left_s:.0f} s, unless: hafwctl policy confirm"
     click.echo(words, err=True)
     if left_s is None:  # A trial is undone automatically, so it cannot lock anybody out.
-        _warn_of_lockout(scope)
-    replaced = head.last.pack if head.last.undone else loaded.back
+        _warn_of_lockout(scope, store.path(loaded.pack) if dry_run else None)
+    replaced, ended = head.last.pack if head.last.undone else loaded.back, 0
     if flush and replaced:
         from hafw.cli.traffic.policy_flush import flush_changed
 
-        store = PolicyStore(local_gateway(scope))
-        flush_changed(scope, store.path(replaced), store.path(loaded.pack))
+        old, new = store.path(replaced), store.path(loaded.pack)
+        with attempting():
+            ended = flush_changed(scope, old, new, dry_run=dry_run)
+        outcome().note(ended > 0)
+    if fmt == "json":  # It comes last, because flows that were ended are a change too.
+        changed = result["done"] if ended else result["changed"]
+        print_rows([row | {"changed": row["node"] in changed} for row in rows], fmt)
 
 
 def _warn_of_lockout(scope: Scope, file: Path | None = None) -> None:
@@ -397,6 +476,11 @@ def _policy_texts(paths: NodePaths, which: str | None) -> dict[str, str]:
     return unpack(content)
 
 
+def _has_text(file: Path, text: str) -> bool:
+    """Return whether a file exists with exactly this content."""
+    return file.is_file() and file.read_bytes() == text.encode()
+
+
 def _write(scope: Scope, directory: Path, unpacked: dict[str, str], *, in_force: bool) -> None:
     """Write a generation's files, or none of them if one would replace something else."""
     from hafw.node.policy.policy_files import MAIN, PolicyFiles, by_name, write_file
@@ -419,12 +503,14 @@ def _write(scope: Scope, directory: Path, unpacked: dict[str, str], *, in_force:
         if why := why or files.why_protected(file, texts):
             raise RefusedError(f"{file} {why} (nothing was written): use another directory")
         targets[file] = texts[name]
-    for file, text in targets.items():
-        try:
-            write_file(file, text, main)
-        except OSError as error:
-            raise StateError(f"cannot write {file}: {error.strerror}") from None
-        click.echo(file)
+    give_result(files=list(map(str, targets)))
+    with changing(lambda: not all(starmap(_has_text, targets.items()))):
+        for file, text in targets.items():
+            try:
+                write_file(file, text, main)
+            except OSError as error:
+                raise StateError(f"cannot write {file}: {error.strerror}") from None
+            give_result(file)
     for pattern in filter(is_pattern, texts):
         for name in sorted(set(glob(pattern, root_dir=directory)) - set(texts)):
             warn(f"{directory / name} is not part of the generation, but {pattern} includes it")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from hafw.cli.scope import DEFAULT_CONFIG, find_scope
-from hafw.cli.show.render import format_option, render
+from hafw.cli.show.render import format_option, print_rows
 from hafw.errors import ConfigError, RefusedError, StateError
 
 if TYPE_CHECKING:
@@ -107,7 +107,7 @@ def import_(
             | {"rule": n.origin.text, "why": n.why}
             for n in made.notes
         ]
-        click.echo(render(rows, fmt), nl=False)
+        print_rows(rows, fmt)
     click.echo(f"wrote {', '.join(str(output.with_name(n)) for n in made.files)}", err=True)
     _check(output, cluster)
     if any(note.outcome == "more open" for note in made.notes):

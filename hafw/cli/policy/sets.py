@@ -15,6 +15,7 @@ import msgspec
 
 from hafw.cli.policy.common import Duration, ask_gateway, gateways_of, local_gateway, warn
 from hafw.cli.scope import Scope, find_scope, scope_options
+from hafw.cli.show.outcome import UnknownOutcomeError, change_options, changing, give_result
 from hafw.cli.show.render import format_option, render
 from hafw.config.text_file import read_text, text_of
 from hafw.errors import KernelError, RefusedError
@@ -92,6 +93,7 @@ _except_local_option = click.option(
     is_flag=True,
     help="Proceed even if that blocks local addresses or much of the Internet.",
 )
+@change_options
 def add(timeout: int | None, node: str | None, config_file: Path | None, **what: Any) -> None:
     """Add entries to a list. An entry that is already listed for longer keeps its timeout."""
     until = now_ms() + 1000 * timeout if timeout else FOREVER
@@ -108,6 +110,7 @@ def add(timeout: int | None, node: str | None, config_file: Path | None, **what:
     help="Proceed even if that blocks local addresses or much of the Internet, or empties the "
     "list.",
 )
+@change_options
 def replace(timeout: int | None, node: str | None, config_file: Path | None, **what: Any) -> None:
     """Replace all entries of a list in one step.
 
@@ -120,6 +123,7 @@ def replace(timeout: int | None, node: str | None, config_file: Path | None, **w
 
 @set_.command("del")
 @_entry_arguments
+@change_options
 def delete(node: str | None, config_file: Path | None, **what: Any) -> None:
     """Remove entries, or parts of a listed network. To remove all, name 0.0.0.0/0 ::/0."""
     _change(find_scope(node, config_file), DELETED, **what)
@@ -205,7 +209,9 @@ def _change(
         warn(f"none of it was added to {name}; what policy.yaml or nft has put there stays")
     if replaces:
         wanted = _replacement_changes(read_lists(PolicyStore(paths)), wanted, until, now)
-    gateways = _send(paths, name, wanted)
+    give_result(list=name, entries=count)
+    with changing(lambda: _differs(read_lists(PolicyStore(paths)), wanted, now)):
+        gateways = _send(paths, name, wanted)
     verb = "in all" if replaces else "added" if until else "removed"
     click.echo(
         f"{name}: {count} {'entry' if count == 1 else 'entries'} {verb} on {gateways}", err=True
@@ -262,16 +268,28 @@ def _replacement_changes(stored: Lists, wanted: Lists, until: int, now: int) -> 
     return {name: replacement(stored.get(name, []), spans, now) for name, spans in wanted.items()}
 
 
+def _differs(stored: Lists, wanted: Lists, now: int) -> bool:
+    """Return whether a change would list or remove an address, or extend a timeout."""
+    for name, spans in wanted.items():
+        listed = active_spans(stored.get(name, []), now)
+        added = active_spans(spans, now)
+        removed = [span for span in spans if span[2][1] == DELETED]
+        if within(listed, removed) or replacement(within(listed, added), added, now):
+            return True
+    return False
+
+
 def _send(paths: NodePaths, name: str, wanted: Lists) -> str:
     """Have hafwd make the change, and return the names of the gateways that have made it."""
     with NamedTemporaryFile(dir=paths.run) as changes:
         changes.write(msgspec.msgpack.encode(wanted))
         changes.flush()
         result = ask_gateway(paths, api.SetChange(changes.name), f"hafwctl set list {name}")
+    give_result(gateways=list(result["errors"]), away=result["away"])
     for away in result["away"]:
         warn(f"{away} does not answer: it catches up when it is back")
     if errors := [f"{node}: {error}" for node, error in result["errors"].items() if error]:
-        raise RefusedError("\n".join(errors))
+        raise UnknownOutcomeError("\n".join(errors))
     return ", ".join(result["errors"])
 
 

@@ -58,13 +58,33 @@ def fits(heads: Sequence[str], rows: Sequence[Sequence[str]], width: int) -> boo
     return _total(_widths([list(line) for line in [heads, *rows]], width)) <= width
 
 
-def records(heads: Sequence[str], rows: Sequence[Sequence[str]], width: int) -> list[str]:
-    """Lay out a table as one paragraph for each row, with the heading before each value."""
-    lines = []
+def transposed(
+    heads: Sequence[str],
+    rows: Sequence[Sequence[str]],
+    width: int,
+    *,
+    paint: Callable[[str], str] = str,
+) -> list[str]:
+    """Lay out a wide table with its headings down the left side, and a column for each row.
+
+    As many rows stand side by side as fit into `width` unwrapped. The others follow in further
+    blocks. The values of a row that is too wide even alone are wrapped.
+    """
+    label = max(map(len, heads), default=0)
+    blocks: list[list[Sequence[str]]] = []
+    used = width
     for row in rows:
-        words = [f"{head} {cell}" for head, cell in zip(heads[1:], row[1:], strict=True)]
-        lines += paragraph(f"{row[0]}: {', '.join(words)}", width, rest=GAP)
-    return lines
+        needs = len(GAP) + max(map(len, row))
+        if used + needs > width:
+            blocks.append([])
+            used = label
+        blocks[-1].append(row)
+        used += needs
+    lines = []
+    for block in blocks:
+        first, *rest = zip(heads, *block, strict=True)
+        lines += ["", *columns(first, rest, width, paint=paint)]
+    return lines[1:]
 
 
 def _total(widths: list[int]) -> int:

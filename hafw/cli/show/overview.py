@@ -38,7 +38,9 @@ def render_overview(document: StatusDocument, *, width: int, now: datetime) -> s
     lines += ["", *columns(HEADS, table, width, drop=("lag", "policy", "last move", "synced"))]
     if shares := newest_shares(document):
         lines += ["", *share_lines(shares, width)]
-    if not any(row.get("code") in HOLDER_MISSING for row in document["problems"]):
+    if not document["nodes"]:
+        lines += ["", *paragraph(_source_sentence(document), width)]
+    elif not any(row.get("code") in HOLDER_MISSING for row in document["problems"]):
         lines += ["", *paragraph(_survival_sentence(document), width)]
     lines += [
         f"When {node} may carry groups again: hafwctl node online {node}"
@@ -297,6 +299,17 @@ def _last_move(document: StatusDocument, node: str, now: datetime) -> str:
     verb = "took" if move["to"] == node else "gave" if move["planned"] else "lost"
     ago = format_ago_s((now - datetime.fromisoformat(move["when"])).total_seconds())
     return f"{verb} {move['group']} {ago}"
+
+
+def _source_sentence(document: StatusDocument) -> str:
+    """Return the sentence that says how old the report of a node on another machine is."""
+    if not document["reports"]:
+        return "No report of that node has arrived here."
+    row = min(document["reports"], key=lambda row: row["age_ms"])
+    return (
+        f"{row['node']} received the last report of {row['of']} "
+        f"{format_ago_s(row['age_ms'] / 1e3)}. For all tables, run the command on {row['of']}."
+    )
 
 
 def _survival_sentence(document: StatusDocument) -> str:

@@ -17,7 +17,8 @@ from typing import Any
 import click
 
 from hafw.cli.show.layout import columns as columns_of
-from hafw.cli.show.layout import fits, records
+from hafw.cli.show.layout import fits, transposed
+from hafw.cli.show.outcome import note_format, outcome
 
 FORMATS = ("pretty", "tsv", "json")
 
@@ -31,9 +32,11 @@ _GOOD_WORDS = frozenset(("up", "yes", "ACTIVE", "open", "in force"))
 
 def format_option(function: Any) -> Any:
     """Add the options ``--format`` and ``--json`` to a command."""
-    function = click.option("--json", "fmt", flag_value="json", help="The same as --format json.")(
-        function
-    )
+    # They are eager, so that a wrong value of another option is reported as JSON too.
+    noted: dict[str, Any] = {"is_eager": True, "callback": note_format}
+    function = click.option(
+        "--json", "fmt", flag_value="json", help="The same as --format json.", **noted
+    )(function)
     return click.option(
         "--format",
         "fmt",
@@ -41,7 +44,21 @@ def format_option(function: Any) -> Any:
         default="pretty",
         show_default=True,
         help="Output format: for people, for shells or for programs.",
+        **noted,
     )(function)
+
+
+def print_rows(rows: Sequence[Row], fmt: str) -> None:
+    """Print a table as the command's only document, even if the command fails afterwards.
+
+    In the JSON of a command that changes something, each row has ``changed`` and ``dry_run``. A
+    row may bring its own ``changed``.
+    """
+    now = outcome()
+    now.printed = True
+    if fmt == "json":
+        rows = [{**row, **now.change_keys, **row} for row in rows]
+    click.echo(render(rows, fmt), nl=False)
 
 
 def render(
@@ -62,7 +79,7 @@ def render(
     if fmt == "tsv":
         return "".join("\t".join(line) + "\n" for line in [names, *cells])
     heads = [name.replace("_", " ") for name in names]
-    if sys.stdout.isatty():
+    if heads and sys.stdout.isatty():
         return _fitted(title, heads, cells)
     return _plain(title, heads, cells)
 
@@ -119,10 +136,10 @@ def _fitted(title: str, heads: list[str], cells: list[list[str]]) -> str:
     """Render a table with colour, wrapped to the width of the terminal."""
     width = terminal_width()
     spaced = [[cell.replace(",", ", ") if " " not in cell else cell for cell in c] for c in cells]
-    if fits(heads, spaced, width):
-        lines = columns_of(heads, spaced, width, paint=paint)
-    else:
-        lines = records(heads, spaced, width)
+    lines = columns_of(heads, spaced, width, paint=paint) if fits(heads, spaced, width) else []
+    # A column that is squeezed to a word per line is harder to read than a line per value.
+    if not lines or len(lines) > 1 + len(cells) * (len(heads) + 1):
+        lines = transposed(heads, spaced, width, paint=paint)
     titled = [click.style(title.upper(), bold=True)] if title else []
     return "".join(f"{line}\n" for line in titled + lines)
 

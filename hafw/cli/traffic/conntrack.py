@@ -16,7 +16,8 @@ import click
 
 from hafw import flow
 from hafw.cli.scope import find_scope, require_root, scope_options
-from hafw.cli.show.render import format_option, render
+from hafw.cli.show.outcome import attempting, confirm, dry_run_option, outcome
+from hafw.cli.show.render import format_option, print_rows, render
 from hafw.cli.traffic.filters import comma_list, filter_options
 from hafw.cli.traffic.flow_query import PROTOCOLS, FlowEndpoint
 from hafw.cli.traffic.gateways import ClusterTables, end_flows
@@ -132,6 +133,7 @@ def count(fmt: str, **given: Any) -> None:
 @conntrack.command()
 @_YES
 @_options
+@dry_run_option
 def delete(yes: bool, fmt: str, **given: Any) -> None:
     """End the matching flows and their replicas. Exit 1 if none matches.
 
@@ -147,6 +149,7 @@ def delete(yes: bool, fmt: str, **given: Any) -> None:
 @conntrack.command()
 @_YES
 @_options
+@dry_run_option
 def flush(yes: bool, fmt: str, **given: Any) -> None:
     """End all forwarded flows, or those that match, after confirmation.
 
@@ -160,26 +163,32 @@ def flush(yes: bool, fmt: str, **given: Any) -> None:
 def _confirm_and_end(cluster: ClusterTables, wanted: Filter, yes: bool, fmt: str) -> int:
     """End the matching flows after confirmation, then print and return how many."""
     cluster.require_holders(wanted.group)
-    ended = 0
-    if yes or _confirm(cluster, wanted):
+    ended, dry_run = 0, outcome().dry_run
+    if dry_run:
+        ended = _confirm(cluster, wanted)
+    elif yes or _confirm(cluster, wanted):
         # A group may have moved while the prompt was waiting.
         cluster = cluster if yes else ClusterTables(cluster.scope)
-        ended = end_flows(cluster, lambda now, node: now.find(node, wanted), wanted.group)
-    summary = f"{format_flow_count(ended)} ended\n"
-    click.echo(summary if fmt == "pretty" else render([{"ended": ended}], fmt), nl=False)
+        with attempting():
+            ended = end_flows(cluster, lambda now, node: now.find(node, wanted), wanted.group)
+    outcome().note(ended > 0)
+    if fmt == "pretty":
+        click.echo(f"{format_flow_count(ended)} {'would be ended' if dry_run else 'ended'}")
+    else:
+        print_rows([{"ended": ended}], fmt)
     return ended
 
 
-def _confirm(cluster: ClusterTables, wanted: Filter) -> bool:
-    """Show the first matching flows and ask whether to end them. Return False if none matches."""
+def _confirm(cluster: ClusterTables, wanted: Filter) -> int:
+    """Show the first matching flows and ask whether to end them. Return how many match."""
     found = _find_all(cluster, wanted)
     if not (first := list(islice(found, SHOWN_BEFORE_ASKING))):
-        return False
+        return 0
     more = sum(1 for _ in found)
     lines = [_format_entry(cluster, *each) for each in first] + [f"and {more} more"] * bool(more)
     click.echo("\n".join(lines), err=True)
-    question = f"End {format_flow_count(len(first) + more)} on all gateways?"
-    return click.confirm(question, abort=True, err=True)
+    confirm(f"End {format_flow_count(len(first) + more)} on all gateways?", yes=False)
+    return len(first) + more
 
 
 @conntrack.command()

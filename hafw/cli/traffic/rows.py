@@ -9,6 +9,7 @@ from typing import Any
 
 from hafw import flow
 from hafw.cli.show.layout import paragraph
+from hafw.cli.show.outcome import outcome
 from hafw.cli.show.render import terminal_width
 from hafw.cli.traffic.flow_query import PROTOCOLS, endpoints_of
 from hafw.flow import FlowEntry
@@ -80,8 +81,10 @@ def stream_rows(rows: Iterable[FlowRow], fmt: str, columns: Sequence[str] = COLU
         for row in rows:
             write(tsv_line(row))
     else:
-        write("[")
-        for number, row in enumerate(rows):
-            write(f"{',' if number else ''}\n{json.dumps(row)}")
-        write("\n]\n")
+        now, before = outcome(), "["  # An error before the first row gets a document of its own.
+        for row in rows:
+            write(f"{before}\n{json.dumps(row)}")
+            now.printed, before = True, ","
+        write("\n]\n" if before == "," else "[\n]\n")
+        now.printed = True
     sys.stdout.flush()

@@ -46,8 +46,9 @@ class PolicyApply(_Request, frozen=True):
 class PolicyChange(_Request, frozen=True, omit_defaults=True):
     """A request to check, apply, confirm or roll back a policy on all gateways but `without`.
 
-    The result has ``done`` (facts by gateway), ``away``, ``head`` and ``confirm_left_s``. Or it
-    has ``alone``, which says why each gateway must load the policy by itself.
+    The result has ``done`` (facts by gateway), ``away``, ``changed`` (gateways), ``head`` and
+    ``confirm_left_s``. Or it has ``alone``, which says why each gateway must load the policy by
+    itself.
     """
 
     verb: Literal["check", "apply", "confirm", "rollback"]
@@ -58,6 +59,8 @@ class PolicyChange(_Request, frozen=True, omit_defaults=True):
     without: tuple[str, ...] = ()
     force: bool = False
     """Apply `file` even if it reverts changes that were made since its base generation."""
+    dry_run: bool = False
+    """Make all checks and return the result that the change would have, but decide nothing."""
 
 
 class SetChange(_Request, frozen=True):

@@ -40,21 +40,11 @@ def init_keys(
     `force` is set; with `missing` it is left as it is, for a release that adds a key. An invalid
     source key raises StateError.
     """
-    names = KEY_NAMES[role]
-    if missing:
-        names = tuple(name for name in names if not (paths.etc / name).exists())
-    targets = [paths.etc / name for name in names]
-    there = [str(target) for target in targets if target.exists()]
-    if there and not force:
-        raise RefusedError(
-            f"{' and '.join(there)} exist{'s' if len(there) == 1 else ''}; nothing was changed. "
-            "Replacing a key cuts this node off until all nodes have the new one: use --force"
-        )
-    keys = [_new_or_copied(name, source) for name in names]
+    keys = _keys_to_write(paths, role, source, force=force, missing=missing)
     try:
         paths.etc.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
         paths.etc.mkdir(mode=0o700, exist_ok=True)
-        for target, key in zip(targets, keys, strict=True):
+        for target, key in keys.items():
             write_key(target, key, force=force)
         if role == "witness" and force:
             (paths.etc / "sync.key").unlink(missing_ok=True)
@@ -62,7 +52,30 @@ def init_keys(
         raise RefusedError(f"{error.filename} appeared meanwhile; it was not changed") from None
     except OSError as error:
         raise StateError(f"cannot write keys under {paths.etc}: {error.strerror}") from None
-    return targets
+    return list(keys)
+
+
+def changes_keys(
+    paths: NodePaths, *, role: str, source: Path | None, force: bool, missing: bool
+) -> bool:
+    """Return whether `init_keys` would change a key. Raises the same refusals."""
+    keys = _keys_to_write(paths, role, source, force=force, missing=missing)
+    removes = role == "witness" and force and paths.sync_key.exists()
+    return removes or any(not at.exists() or at.read_bytes() != key for at, key in keys.items())
+
+
+def _keys_to_write(
+    paths: NodePaths, role: str, source: Path | None, *, force: bool, missing: bool
+) -> dict[Path, bytes]:
+    """Return the content of each key file to write. Raises RefusedError or StateError."""
+    names = [name for name in KEY_NAMES[role] if not (missing and (paths.etc / name).exists())]
+    there = [str(paths.etc / name) for name in names if (paths.etc / name).exists()]
+    if there and not force:
+        raise RefusedError(
+            f"{' and '.join(there)} exist{'s' if len(there) == 1 else ''}; nothing was changed. "
+            "Replacing a key cuts this node off until all nodes have the new one: use --force"
+        )
+    return {paths.etc / name: _new_or_copied(name, source) for name in names}
 
 
 def _new_or_copied(name: str, source: Path | None) -> bytes:

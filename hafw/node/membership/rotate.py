@@ -56,6 +56,14 @@ def rotate(
     return new
 
 
+def changes_keyring(
+    paths: NodePaths, step: RotationStep, *, source: Path | None, without: Collection[str]
+) -> bool:
+    """Return whether `rotate` would change the keyring. Raises the same refusals."""
+    ring = read_keyring(paths.sync_key)
+    return _decide(paths, ring, step, source, without) != ring
+
+
 def _decide(
     paths: NodePaths,
     ring: Keyring,

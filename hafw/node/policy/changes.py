@@ -56,7 +56,8 @@ class GenerationChange:
 
     `names` are the gateways that should take part, this one included, and `id` is random. With
     `two_node`, a gateway that cannot reach the other decides alone (ADR 0014). The public methods
-    raise HafwError, and return the facts of the gateways that have done the work.
+    raise HafwError, and return the facts of the gateways that have done the work. With
+    `dry_run` they make the same checks, and leave in `planned` what they would decide.
     """
 
     gateway: GenerationFollower
@@ -64,6 +65,11 @@ class GenerationChange:
     id: str
     at_s: float
     two_node: bool = False
+    dry_run: bool = False
+    planned: Decision | None = None
+    unchanged: set[str] = field(default_factory=set)
+    """The gateways that had the wanted generation in force already."""
+    _hashes: dict[str, str] = field(default_factory=dict)
     _present: list[str] = field(default_factory=list)
     _step: int = 0
     _alone: bool = False
@@ -99,7 +105,9 @@ class GenerationChange:
         tried = await self._ask_all(TryPack(wanted.pack))
         history = head.history if head.step else ()
         same = wanted.pack == head.last.pack and not (head.last.undone or wanted.confirm_s)
-        if not same:
+        if same:
+            self.unchanged = {name for name in tried if tried[name].hash == self._hashes[name]}
+        else:
             number = head.last.number + 1 if head.step else 0
             if own and back not in (head.pack, wanted.pack):
                 history += (replace(own, number=number, back=head.pack),)
@@ -107,6 +115,9 @@ class GenerationChange:
             facts = next(iter(tried.values()))
             made = replace(wanted, back=back, hash=facts.hash, rules=facts.rules)
             history += (replace(made, number=max(number, 1), at_s=self.at_s),)
+        if self.dry_run:
+            self.planned = Decision(self._step, self.id, history)
+            return tried
         decided = await self._decide(history)
         loaded = await self._wait_until_loaded(decided, may_undo=bool(back) and not same)
         return {
@@ -126,6 +137,8 @@ class GenerationChange:
         if not head.on_trial:
             raise RefusedError("no generation waits for a confirmation")
         history = (*head.history[:-1], replace(last, confirm_s=0.0))
+        if self.dry_run:
+            return self._plan(replace(head, history=history))
         return await self._wait_until_loaded(await self._decide(history), may_undo=False)
 
     async def undo(self, why: str, *, keep_flows: bool = False) -> dict[str, CompileSummary]:
@@ -133,9 +146,18 @@ class GenerationChange:
         quorum.
         """
         undone = self.gateway.head.undo(why, keep_flows=keep_flows)
-        await self.gateway.learn(undone)
+        if not self.dry_run:
+            await self.gateway.learn(undone)
         self._present = list(await self.gateway.exchange(self.names))
+        if self.dry_run:
+            return self._plan(undone)
         return await self._wait_until_loaded(undone, may_undo=False)
+
+    def _plan(self, decision: Decision) -> dict[str, CompileSummary]:
+        """End a dry run that compiles nothing, and return the facts from the history."""
+        self.planned = decision
+        wanted = decision.generation_of(decision.pack) or decision.last
+        return dict.fromkeys(self._present, CompileSummary(wanted.hash, 0, wanted.rules))
 
     async def _gather(self, *, to_decide: bool = True) -> Decision:
         """Find the gateways that answer, and return the newest head that they know.
@@ -149,7 +171,9 @@ class GenerationChange:
             # Raft first: what it agrees on from now on makes this change fail.
             if agreed := await machine.agreed():
                 await gateway.learn_agreed(*agreed)
-            self._present = list(await gateway.exchange(self.names))
+            answers = await gateway.exchange(self.names)
+            self._present = list(answers)
+            self._hashes = {name: answer.facts.hash for name, answer in answers.items()}
             heard = machine.heard()
             silent = [name for name in self.names if name in heard and name not in self._present]
             self._alone = self.two_node and not agreed and len(self._present) == 1

@@ -45,7 +45,9 @@ async def change_policy(
         return {"alone": "sync.key or raft.key is missing"}
     names = [name for name in keeper.names if name not in request.without]
     two_node = keeper.config.quorum == "two-node"
-    change = GenerationChange(keeper.gateway, names, uuid4().hex, now_ms() / 1e3, two_node)
+    change = GenerationChange(
+        keeper.gateway, names, uuid4().hex, now_ms() / 1e3, two_node, dry_run=request.dry_run
+    )
     warnings: list[str] = []
     try:
         done = await _carry_out(keeper, change, request, warnings)
@@ -62,7 +64,8 @@ async def change_policy(
     return {
         "done": msgspec.to_builtins(done),
         "away": [name for name in keeper.names if name not in done],
-        "head": msgspec.to_builtins(keeper.gateway.head),
+        "changed": [n for n in done if request.verb != "check" and n not in change.unchanged],
+        "head": msgspec.to_builtins(change.planned or keeper.gateway.head),
         "confirm_left_s": keeper.gateway.trial_left_s,
         "warnings": warnings,
     }
@@ -84,7 +87,8 @@ async def _carry_out(
         if head.on_trial and request.number is None:
             undone = await change.undo(f"rolled back by {by}", keep_flows=True)
             # The end of a trial is not tried first, so its warnings come from the load.
-            if loaded := await asyncio.to_thread(read_loaded, keeper.paths):
+            loaded = await asyncio.to_thread(read_loaded, keeper.paths)
+            if loaded and not request.dry_run:
                 warnings += loaded.cut_flows
             return undone
         former = _rollback_target(head, request.number, has_local_policy=keeper.has_local_policy)

@@ -6,7 +6,8 @@ import pytest
 from msgspec import structs
 from msgspec.structs import replace
 
-from hafw.cli.show.layout import columns, fits, paragraph, records
+from hafw._compat.layout import records
+from hafw.cli.show.layout import columns, fits, paragraph
 from hafw.cli.show.overview import render_overview
 from hafw.conditions.hafwd import CHILD_EXITED
 from hafw.human import format_ago_s

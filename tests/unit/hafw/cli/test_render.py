@@ -2,9 +2,12 @@
 
 import json
 
+import click
 import pytest
 
 from hafw.cli.show.render import render, render_tables
+from hafw.cli.status import _sections
+from tests.support.node_facts import document, healthy
 
 ROWS = [
     {"node": "gw1", "up": True, "rtt": 0.25, "vips": ["a", "b"], "reason": None},
@@ -48,3 +51,36 @@ def test_tables_in_tsv_name_their_table_first():
 def test_tables_in_json_are_an_object():
     tables = {"nodes": [{"node": "gw1"}], "empty": []}
     assert json.loads(render_tables(tables, "json")) == tables
+
+
+@pytest.fixture
+def on_terminal(monkeypatch):
+    """Return a function that renders rows for a terminal of 80 columns, as lines."""
+
+    def lines(rows):
+        monkeypatch.setenv("COLUMNS", "80")
+        monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+        return click.unstyle(render(rows, "pretty")).splitlines()
+
+    return lines
+
+
+def test_a_wide_table_is_turned_so_that_values_stay_aligned(on_terminal):
+    rows = [{"node": name} | {f"counter_{n}": n for n in range(9)} for name in ("gw1", "gw2")]
+    assert on_terminal(rows) == [
+        "node       gw1  gw2",
+        *(f"counter {n}  {n}    {n}" for n in range(9)),
+    ]
+
+
+def test_rows_that_do_not_fit_side_by_side_follow_each_other(on_terminal):
+    rows = [{"node": name, "hash": "f" * 64, "why": "word " * 20} for name in ("gw1", "gw2")]
+    lines = on_terminal(rows)
+    assert [line[:4] for line in lines[:6]] == ["node", "hash", "why ", "    ", "", "node"]
+    assert max(map(len, lines)) <= 80
+
+
+def test_every_table_of_the_status_fits_80_columns(on_terminal):
+    status = document(healthy())
+    for title, rows in [*_sections(status), ("policy show", status["policy"])]:
+        assert all(len(line) <= 80 for line in on_terminal(rows)), title
