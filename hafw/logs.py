@@ -30,6 +30,7 @@ KINDS_MAX = 512
 """The most kinds that are tracked. Beyond that, the least recently seen one is forgotten."""
 SUBJECT_FIELDS = (
     "child",
+    "code",
     "device",
     "group",
     "level",
@@ -39,6 +40,7 @@ SUBJECT_FIELDS = (
     "peer",
     "reason",
     "segment",
+    "subject",
 )
 
 
@@ -93,15 +95,22 @@ def _drop_repeats() -> Callable[[Any, str, Line], Line]:
     return processor
 
 
-def configure_logs(daemon: str, node: str, level: str = "info") -> structlog.stdlib.BoundLogger:
-    """Set up structlog once per process and return a logger bound to daemon and node."""
+def configure_logs(
+    daemon: str, node: str, level: str = "info", output: Callable[..., object] | None = None
+) -> structlog.stdlib.BoundLogger:
+    """Set up structlog once per process and return a logger bound to daemon and node.
+
+    `output` is a processor that writes the lines itself, in place of the renderer.
+    """
     processors: list[Any] = [
         structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
         _drop_repeats(),
         structlog.processors.TimeStamper(fmt="iso", utc=True),
     ]
-    if sys.stderr.isatty():
+    if output is not None:
+        processors.append(output)
+    elif sys.stderr.isatty():
         processors.append(structlog.dev.ConsoleRenderer())
     else:
         processors += [structlog.processors.dict_tracebacks, structlog.processors.JSONRenderer()]

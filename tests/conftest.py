@@ -17,6 +17,7 @@ from xdist.scheduler import LoadScopeScheduling
 pytest_plugins = ["tests.support.host_stalls"]
 settings.register_profile("hafw", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("hafw")
+os.environ["HAFW_SYSLOG"] = ""  # The daemons under test do not write to the machine's syslog.
 ROOT = Path(__file__).resolve().parents[1]
 sys.dont_write_bytecode = False
 """Without bytecode files, each process would rewrite the assertions of all test files again."""

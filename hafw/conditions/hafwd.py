@@ -267,6 +267,19 @@ PLACEMENT_NOT_SAVED = Kind(
 
 # ---- everything else ---------------------------------------------------------------------------
 
+CLUSTER_FILE_EDITED = Kind(
+    "cluster_file_edited",
+    WARNING,
+    "{file} has changes that are not in use (in {what}): hafwd reads it only when it starts",
+    "on {node}: `hafwctl check /etc/hafw/cluster.yaml`; then drain and restart the nodes one at a "
+    "time, or undo the edit",
+)
+CLUSTER_FILE_INVALID = Kind(
+    "cluster_file_invalid",
+    WARNING,
+    "{file} is missing or invalid, so hafwd could not start again",
+    "on {node}: `hafwctl check /etc/hafw/cluster.yaml`, and correct the file",
+)
 REPAIRED = Kind("repaired", WARNING, "{text} ({age_s:.0f} s ago[, {count} times so far])")
 """hafwd has undone somebody's change. `count` is 0 after the first time."""
 WG_MISSING = Kind(

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from hafw.config.document import read_document, validate
+from hafw.config.document import parse_document, validate
 from hafw.config.model import ClusterConfig
+from hafw.config.text_file import read_text
 
 CLUSTER_BYTES_MAX = 4 << 20
 """The size limit, well above 62 nodes with 50 segments and 15 groups with hundreds of VIPs."""
@@ -13,4 +14,14 @@ CLUSTER_BYTES_MAX = 4 << 20
 
 def load_cluster(file: Path) -> ClusterConfig:
     """Read and validate cluster.yaml. Raises ConfigError."""
-    return validate(read_document(file, bytes_max=CLUSTER_BYTES_MAX), ClusterConfig)
+    return parse_cluster(file, read_cluster_text(file))
+
+
+def read_cluster_text(file: Path) -> str:
+    """Read cluster.yaml without parsing it. Raises ConfigError."""
+    return read_text(file, bytes_max=CLUSTER_BYTES_MAX)
+
+
+def parse_cluster(file: Path, text: str) -> ClusterConfig:
+    """Parse and validate the text that was read from `file`. Raises ConfigError."""
+    return validate(parse_document(str(file), text), ClusterConfig)

@@ -96,12 +96,13 @@ class _Node:
         """Start the node's hafwd process."""
         command = [str(hafwd_script()), "--node", self.name, "--config", str(self._config)]
         log_file = lab_directory() / f"{self.name}.hafwd.log"
+        own = {"HAFW_NODE": self.name, "HAFW_SYSLOG": ""}  # A drill is not for the host's syslog.
         if not self._here:
             command = ["nsenter", f"--net={namespace_path(namespace_of(self.name))}", *command]
         with contextlib.nullcontext() if self._here else log_file.open("ab") as log:
             self.process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                env=self._environment | {"HAFW_NODE": self.name} | clock_environment(self.name),
+                env=self._environment | own | clock_environment(self.name),
                 start_new_session=True,
             )  # fmt: skip
         self._started = now

@@ -63,6 +63,8 @@ class Children(Reconciler):
         self._processes = Processes(paths, self._commands, cpus, self._on_exit, config)
         self._exit_callbacks: dict[str, Callable[[], None]] = {}
         self._events: deque[Event] = deque()
+        self._signalled: set[str] = set()
+        """The daemons that were asked to stop, so that their exit is no warning."""
         self._all_stopped = asyncio.Event()
         for name in commands:
             if running_pid(paths, name) is not None:
@@ -161,6 +163,7 @@ class Children(Reconciler):
                         self._exit_callbacks[name]()
                 case SignalChild(name, pid, kill):
                     self._log.info("child_signalled", child=name, pid=pid, kill=kill)
+                    (self._signalled.discard if kill else self._signalled.add)(name)
                     self._processes.signal(name, kill=kill)
                 case _:
                     assert_never(effect)
@@ -173,7 +176,9 @@ class Children(Reconciler):
             case StartFailed(name, reason):
                 self._log.error("child_start_failed", child=name, reason=reason)
             case ChildExited(name, how):
-                self._log.warning("child_exited", child=name, how=how)
+                write = self._log.info if name in self._signalled else self._log.warning
+                self._signalled.discard(name)
+                write("child_exited", child=name, how=how)
             case StopAll():
                 self._log.info("stopping")
             case ChildAnswered() | SetWanted() | RestartChild():

@@ -14,6 +14,7 @@ import argparse
 import os
 import signal
 import sys
+from contextlib import ExitStack, closing
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
@@ -68,7 +69,7 @@ def run_hafwd(arguments: argparse.Namespace, parts: HafwdDependencies) -> None:
         disable_unfiltered_forwarding(name, parts)
     config_file: Path = arguments.config.absolute()
     try:
-        config = _load(config_file)
+        config, text = _load(config_file)
     except HafwError:
         if by_keys == "unknown":
             disable_unfiltered_forwarding(name, parts)
@@ -87,7 +88,7 @@ def run_hafwd(arguments: argparse.Namespace, parts: HafwdDependencies) -> None:
     if role == "gateway":
         _require_trusted(config_file, config)
     os.umask(0o077)
-    _serve(config, config_file, paths, parts, arguments.stop_children_on_exit)
+    _serve(config, config_file, text, paths, parts, arguments.stop_children_on_exit)
 
 
 def _require_trusted(config_file: Path, config: ClusterConfig) -> None:
@@ -98,16 +99,21 @@ def _require_trusted(config_file: Path, config: ClusterConfig) -> None:
         raise StateError(problem)
 
 
-def _load(config_file: Path) -> ClusterConfig:
-    """Load cluster.yaml. The loader is imported late, so that forwarding is switched off first."""
-    from hafw.config.load import load_cluster
+def _load(config_file: Path) -> tuple[ClusterConfig, str]:
+    """Load cluster.yaml, and return it with its text.
 
-    return load_cluster(config_file)
+    The loader is imported late, so that forwarding is switched off first.
+    """
+    from hafw.config.load import parse_cluster, read_cluster_text
+
+    text = read_cluster_text(config_file)
+    return parse_cluster(config_file, text), text
 
 
 def _serve(
     config: ClusterConfig,
     config_file: Path,
+    config_text: str,
     paths: NodePaths,
     parts: HafwdDependencies,
     stop_children: bool,
@@ -121,13 +127,16 @@ def _serve(
     from hafw.node.node import Node
     from hafw.node.notify import Notifier
     from hafw.node.run_directory import write_hafwd_record
+    from hafw.node.runtime.log_output import LogOutput
 
     notifier = Notifier(os.environ)
     name = paths.node
-    with claim_instance(paths, "hafwd") as own:
-        log = configure_logs("hafwd", name)
+    with ExitStack() as last, claim_instance(paths, "hafwd") as own:
         cpus = plan_cpus(config.cpus, usable_cpus())
         os.sched_setaffinity(0, cpus.hafwd)
+        # Its threads inherit the CPUs. A blocked log must not delay the release of the lock.
+        output = last.enter_context(closing(LogOutput(os.environ)))
+        log = configure_logs("hafwd", name, output=output)
         write_hafwd_record(paths, config_file, config.name)
         log.info("hafwd_started", config=str(config_file), role=config.nodes[name].role)
         unsafe = os.environ.get(UNSAFE_GATE, "") not in ("", "0")
@@ -138,7 +147,7 @@ def _serve(
             """Run the node until a signal stops it; return whether its children were stopped."""
             node = Node(
                 config, config_file, name, paths, parts, cpus, log,
-                unsafe_gate=unsafe, own=own, notifier=notifier,
+                unsafe_gate=unsafe, own=own, notifier=notifier, config_text=config_text,
             )  # fmt: skip
             loop = asyncio.get_running_loop()
             for number in (signal.SIGTERM, signal.SIGINT):

@@ -30,6 +30,7 @@ import structlog
 
 from cluster.health.upstream import plan_checks
 from hafw.config.cpus import CpuPlan
+from hafw.config.load import read_cluster_text
 from hafw.config.model import ClusterConfig
 from hafw.instance import Instance
 from hafw.kernel.nft.tables import OWN_TABLES
@@ -38,6 +39,7 @@ from hafw.node.api_handler import ApiHandler
 from hafw.node.auxiliary import AccountingDaemon, ClassifierDaemon, RoleDaemon
 from hafw.node.checks import CheckMonitor
 from hafw.node.children import Children
+from hafw.node.cluster_file import ClusterFile
 from hafw.node.dependencies import HafwdDependencies
 from hafw.node.drill_scheduler import DrillScheduler
 from hafw.node.kernel_events import KernelEvents
@@ -74,6 +76,7 @@ from hafw.node.runtime.component import (
     OwnTablesChanged,
     PolicyChecked,
     Publish,
+    ReloadRequested,
     StopRequested,
     SysctlsChanged,
 )
@@ -99,6 +102,7 @@ class Node:
         unsafe_gate: bool,
         own: Instance | None = None,
         notifier: Notifier | None = None,
+        config_text: str | None = None,
     ) -> None:
         self._config, self._config_file, self._name, self._paths = config, config_file, name, paths
         self._parts, self._cpus, self._log = parts, cpus, log
@@ -109,6 +113,8 @@ class Node:
         self.stop_requested = asyncio.Event()
         self.stop_children = True
         self.components = Components()
+        text = config_text or read_cluster_text(config_file)
+        self._cluster_file = self.components.add(ClusterFile(config, config_file, text, log))
         self._add_components(own, notifier or Notifier({}), unsafe_gate=unsafe_gate)
 
     def _add_components(
@@ -214,6 +220,7 @@ class Node:
 
     def reload_policy(self, then: Callable[[], None] = lambda: None) -> None:
         """Reload the policy for SIGHUP, and call `then` once it is loaded or refused."""
+        self.components.publish(ReloadRequested())
         if self._is_gateway:
             self._loader.reload(then)
         else:
@@ -226,14 +233,17 @@ class Node:
 
     def _policy_manager(self) -> PolicyManager:
         """Build the node's policy manager. That of a witness never asks the kernel."""
+        running = self._cluster_file.running
         return PolicyManager(
             self._paths,
             configured=self._config_file.parent / self._config.policy,
             config_file=self._config_file,
-            command=[*self._parts.policy, *self._arguments],
+            command=[*self._parts.policy, "--node", self._name, "--config", str(running)],
             cpus=self._cpus.all,  # The worker binds itself to the policy CPU before it loads.
             in_kernel=self._parts.policy_in_kernel if self._is_gateway else lambda: True,
             cluster=self._config,
+            running_file=running,
+            is_edited=self._cluster_file.is_edited,
         )
 
     def _device_setup(self, *, unsafe_gate: bool) -> DeviceSetup:

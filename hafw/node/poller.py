@@ -25,7 +25,8 @@ from hafw.node.policy.generations import GenerationManager
 from hafw.node.reporter import ReportExchange
 from hafw.node.runtime.component import ON_TICK, LeasedPolled, NextPass, Publish, Reconciler
 from hafw.status.gather import read_traffic
-from hafw.status.problem_tracker import ProblemTracker
+from hafw.status.log_events import ConditionLog, MoveLog
+from hafw.status.model import ProblemRow
 from hafw.status.report import NodeReport
 from hafw.status.rows import assess_node
 from hafw.status.weights import WeightTracker
@@ -93,7 +94,9 @@ class DaemonPoller(Reconciler):
         self._always_rebuild = bool(weights.groups) or any(
             device.group for device in config.devices.values()
         )
-        self._log, self._problems = log, ProblemTracker()
+        self._log, self._moves = log, MoveLog(config, node)
+        self._conditions = ConditionLog(now=time.monotonic())
+        self._problems: list[ProblemRow] = []
         self._report = NodeReport(node)
         self._built_from: object = None
         self._send_at = self._rebuild_at = 0.0
@@ -106,12 +109,8 @@ class DaemonPoller(Reconciler):
         await self._reporter.read_host_if_due()
         inputs = (*map(status_fingerprint, answers), self._own_fingerprint())
         if self._always_rebuild or inputs != self._built_from or begun >= self._rebuild_at:
-            self._report, problems = assess_node(self._config, self._status.facts_of(*answers))
-            ended, new = self._problems.update(problems)
-            for fields in ended:
-                self._log.info("condition_cleared", **fields)
-            for fields in new:
-                self._log.warning("condition_raised", **fields)
+            facts = self._status.facts_of(*answers)
+            self._report, self._problems = assess_node(self._config, facts)
             # Rebuild on every tick while there is a problem, so that its end is known at once.
             self._built_from = None if self._report.problem_count else inputs
             self._rebuild_at = begun + REBUILD_S
@@ -119,7 +118,18 @@ class DaemonPoller(Reconciler):
         elif begun >= self._send_at:
             traffic = read_traffic(self._config, self._node)
             await self._send(replace(self._report, traffic=traffic), answers.raft)
+        self._log_changes(answers)
         return ON_TICK
+
+    def _log_changes(self, answers: DaemonAnswers) -> None:
+        """Log the conditions that have begun or ended, and the groups that have moved."""
+        now = time.monotonic()
+        events = self._conditions.update(self._problems, now=now)
+        if isinstance(answers.leased, LeasedStatus):
+            raft = answers.raft if isinstance(answers.raft, RaftStatus) else None
+            events += self._moves.update(answers.leased, raft, now=now)
+        for level, event, facts in events:
+            getattr(self._log, level)(event, **facts)
 
     def _own_fingerprint(self) -> object:
         """Return a comparable value of those parts of hafwd's state that the report shows."""

@@ -65,14 +65,14 @@ def unrecorded_takeovers(
             default=None,
         )
         from_id = 0 if before is None else before.to_id
-        why = _takeover_reason(config, leased, from_id)
+        why = takeover_reason(config, leased, from_id)
         found.append(
             RecordMove(MoveRecord(name, group.epoch, from_id, leased.node_id, round(at_s, 3), why))
         )
     return found
 
 
-def _takeover_reason(config: ClusterConfig, leased: LeasedStatus, from_id: int) -> str:
+def takeover_reason(config: ClusterConfig, leased: LeasedStatus, from_id: int) -> str:
     """Guess why this node took a group over from `from_id`, by whether that node is reachable."""
     if from_id == 0:
         return "no previous holder is known"
@@ -229,7 +229,6 @@ class RaftRelay(Component):
             return
         self.moved += 1
         self.mover.done(move.group, now=time.monotonic())
-        self._log.info("moved", **facts)
         await self._raft.propose_async(
             planned_move(
                 self._config, state, answer,

@@ -69,6 +69,22 @@ FLUSH_TRIES, FLUSH_RETRY_S = 6, 5.0
 """Ending the flows of an undone trial fails while a group has no ACTIVE gateway."""
 
 
+def describe_decision(before: Decision, head: Decision) -> str:
+    """Say what has happened to the cluster's policy between two decisions, for the log."""
+    last = head.last
+    name = f"policy generation {last.number}"
+    if last.undone:
+        return f"{name} was undone: {last.undone}"
+    if before.step and (before.last.number, before.last.pack) == (last.number, last.pack):
+        return f"{name} was {'confirmed' if before.on_trial else 'applied again'}"
+    source = f"from {last.file}"
+    if last.is_rollback:
+        earlier = [one.number for one in head.history[:-1] if one.pack == last.pack]
+        source = "as a rollback" + (f" to generation {earlier[-1]}" if earlier else "")
+    trial = f"; it is undone unless confirmed within {last.confirm_s:g} s" if head.on_trial else ""
+    return f"{name} was applied by {last.by} {source}{trial}"
+
+
 class GenerationManager(Component):
     """The component that keeps this gateway on the cluster's policy generation and live lists.
 
@@ -96,7 +112,10 @@ class GenerationManager(Component):
         self.channel = PolicyChannel(config, paths, self._serve)
         self.lists = LiveLists(config, self.store, policy)
         self.files = PolicyFiles(paths, policy.config_file, policy.configured)
-        self.gateway = GenerationFollower(self, self.store.ledger(), booted=policy.record is None)
+        ledger = self.store.ledger()
+        self._logged = ledger.head
+        """The newest decision that the log has, from this hafwd or an earlier one."""
+        self.gateway = GenerationFollower(self, ledger, booted=policy.record is None)
         own = self.has_local_policy or self.gateway.ledger.own_file
         if self.gateway.behind or (self.gateway.head.step and not own):
             policy.begin_with(self.store.path(self.gateway.head.pack))
@@ -104,7 +123,7 @@ class GenerationManager(Component):
         self._raft_step = 0
         self._answers: dict[str, PolicyAnswer] = {}
         """The latest answer of each gateway that answers."""
-        self._offered = self._logged = ""
+        self._offered = ""
         self._no_error_at = self._known_at = self.now()
         self._ledger_lock, self._files_lock = asyncio.Lock(), asyncio.Lock()
         self._files_error = self._fallback_tried = self._flush_failed = ""
@@ -159,10 +178,12 @@ class GenerationManager(Component):
     async def keep(self) -> None:
         """Write the gateway's ledger to disk, and wake the loops. Raises StateError."""
         head = self.gateway.head
-        if head.step and head.rank != self._logged:
-            self._logged, last = head.rank, head.last
-            self._log.info(
-                "generation_learnt",
+        if head.rank != self._logged.rank:
+            message, last = describe_decision(self._logged, head), head.last
+            self._logged = head
+            write = self._log.warning if last.undone and not last.keeps_flows else self._log.info
+            write(
+                "generation_learnt", message=message, subject=head.rank,
                 number=last.number, by=last.by, on_trial=head.on_trial, undone=last.undone,
             )  # fmt: skip
         try:
@@ -329,6 +350,9 @@ class GenerationManager(Component):
         """Record that an operator has loaded a local policy, which stays until the next
         generation.
         """
+        if self.has_local_policy:
+            message = f"policy {self.policy.wanted_file} was loaded on this gateway only"
+            self._log.info("policy_loaded_locally", message=message)
         if self.gateway.head.step and self.has_local_policy:
             self.gateway.error = self._refused_reload = ""
             own_file = self.policy.wanted_file.resolve() == self.policy.configured.resolve()

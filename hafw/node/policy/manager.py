@@ -109,7 +109,8 @@ class PolicyManager:
 
     Only one load or restore runs at a time. `command` starts the policy worker for this node, and
     `in_kernel` returns whether hafw's tables are loaded. If `cluster` is given, the worker that
-    verifies the tables need not read cluster.yaml.
+    verifies the tables need not read cluster.yaml. `running_file` is a copy of the cluster.yaml
+    that hafwd runs, and `is_edited` returns whether `config_file` has come to differ from it.
     """
 
     def __init__(
@@ -122,10 +123,13 @@ class PolicyManager:
         cpus: frozenset[int],
         in_kernel: Callable[[], bool],
         cluster: ClusterConfig | None = None,
+        running_file: Path | None = None,
+        is_edited: Callable[[], bool] = lambda: False,
     ) -> None:
         self._paths = paths
         self.configured = configured
         self.config_file = config_file
+        self._running_file, self._is_edited = running_file or config_file, is_edited
         self._command = command
         self._cpus = cpus
         self._in_kernel = in_kernel
@@ -297,7 +301,7 @@ class PolicyManager:
 
     async def run_module(self, module: str, *arguments: str) -> WorkerResult:
         """Run a Python module that compiles policies, with a long lease as for a load."""
-        node = ["--node", self._paths.node, "--config", str(self.config_file)]
+        node = ["--node", self._paths.node, "--config", str(self._running_file)]
         async with self._heavy.piece():
             return await run_worker(
                 [sys.executable, "-m", module, *node, *arguments],
@@ -310,8 +314,13 @@ class PolicyManager:
         report = parse_result(result.stdout)
         if report is None or not report.ok:
             self.failures += 1
-            raise RefusedError(report.error if report else result.error)
+            raise RefusedError(self._with_hint(report.error if report else result.error))
         return report
+
+    def _with_hint(self, error: str) -> str:
+        """Add to a policy's error that an edit of cluster.yaml does not count yet, if so."""
+        hint = f"hafwd uses {self.config_file} as it was at its start; the edit needs a restart"
+        return f"{error}\n{hint}" if self._is_edited() else error
 
     async def ensure(self, file: Path) -> bool:
         """Load a file once no other load runs; return False if it was in force already.
@@ -424,7 +433,7 @@ class PolicyManager:
             self._present = self._present or was  # `check_present` reports if they are gone.
             if not (by_hand and self._present):
                 self._failure = _Failure(str(file), error, source)
-            raise RefusedError(f"policy not loaded: {error}")
+            raise RefusedError(self._with_hint(f"policy not loaded: {error}"))
         self.foreign, self.foreign_drops = report.foreign, report.foreign_drops
         self._failure = None
         self.drift = ""
@@ -481,8 +490,8 @@ class PolicyManager:
         return self._paths.staged / f"{source}.tried"
 
     def _source_hash(self, file: Path) -> str:
-        """Return a hash of a policy's files, cluster.yaml and the compiler's source code."""
-        return hash_of_files(file, self.config_file, seed=_compiler_hash())
+        """Return a hash of a policy's files, the running cluster.yaml and the compiler."""
+        return hash_of_files(file, self._running_file, seed=_compiler_hash())
 
 
 def hash_of_files(policy: Path, *more: Path, seed: bytes = b"") -> str:

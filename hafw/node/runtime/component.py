@@ -77,6 +77,10 @@ class LeasedPolled(msgspec.Struct, frozen=True):
     """None if hafw-leased did not answer."""
 
 
+class ReloadRequested(msgspec.Struct, frozen=True):
+    """The event that hafwd has received SIGHUP."""
+
+
 class StopRequested(msgspec.Struct, frozen=True):
     """The event that hafwd begins to shut down."""
 
@@ -90,6 +94,7 @@ NodeEvent = (
     | PolicyChecked
     | ChecksChanged
     | LeasedPolled
+    | ReloadRequested
     | StopRequested
 )
 Publish = Callable[[NodeEvent], None]

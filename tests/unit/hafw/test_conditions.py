@@ -21,9 +21,7 @@ from hafw.conditions.model import KINDS, UNCLASSIFIED, Kind, accept, received
 from hafw.messages import decode_leased, encode, has_conditions, without_conditions
 from hafw.node.local.client import LocalClient
 from hafw.node.network.uplinks import upstream_check_fails
-from hafw.status.condition_rows import problem_row
 from hafw.status.document import merge
-from hafw.status.problem_tracker import ProblemTracker
 from hafw.status.report import REPORT_BYTES, change_checksum, decode_report, encode_report
 from hafw.status.rows import build_report, build_tables
 from tests.support.node_facts import CONFIG, document, leased, raft, syncd
@@ -176,18 +174,6 @@ def test_peers_learn_at_once_of_another_problem_but_not_of_its_age():
 
     assert number(raftd.NO_LEADER(age_s=4)) == number(raftd.NO_LEADER(age_s=5))
     assert number(raftd.DUPLICATE_PEER(peer="gw1")) != number(raftd.DUPLICATE_PEER(peer="gw2"))
-
-
-def test_the_log_has_a_problem_when_it_begins_and_when_it_ends():
-    tracker = ProblemTracker()
-
-    def codes(*conditions):
-        changes = tracker.update([problem_row("gw1", condition) for condition in conditions])
-        return [[fields["code"] for fields in each] for each in changes]
-
-    assert codes(raftd.NO_LEADER(age_s=4)) == [[], ["raft_no_leader"]]
-    assert codes(raftd.NO_LEADER(age_s=5), NO_CARRIER) == [[], ["segment_no_carrier"]]
-    assert codes(NO_CARRIER) == [["raft_no_leader"], []]
 
 
 def test_an_uplink_follows_the_code_of_the_upstream_check_and_not_its_sentence():

@@ -90,6 +90,30 @@ class Cluster(Running):
     def signal(self, node, daemon, number=signal.SIGKILL):
         os.kill(self.lab.pids(node)[daemon], number)
 
+    def restart_hafwds(self):
+        """Replace the hafwd of each gateway, so that it reads cluster.yaml. The daemons stay."""
+        old = {node: self.lab.pids(node)["hafwd"] for node in self.gateways}
+        for pid in old.values():
+            os.kill(pid, signal.SIGKILL)
+        wait_for(
+            "new hafwds",
+            lambda: all(self.lab.pids(n).get("hafwd") not in (None, old[n]) for n in old),
+        )
+        self.whole()
+
+    @contextmanager
+    def with_a_spare_device(self):
+        """Run the gateways with a device `spare`, which is not in the file that a boot reads."""
+        config = self.lab.config_file
+        text = config.read_text()
+        config.write_text(text + "devices: {spare: {device: spare0}}\n")
+        try:
+            self.restart_hafwds()
+        finally:
+            config.write_text(text)
+        yield
+        self.restart_hafwds()
+
     def whole(self):
         self.lab.heal_all()
         for node in self.lab.config.nodes:
@@ -358,54 +382,65 @@ class TestWithAWitness:
         wait_for("it follows", lambda: cluster.has(other) == "forced", 40)
 
     @long
-    def test_a_generation_that_no_longer_fits_the_cluster_gives_way_to_an_edit_only(self, cluster):
-        node, config = cluster.backup(), cluster.lab.config_file
+    def test_a_device_of_an_edit_that_is_not_running_is_refused(self, cluster):
+        config, file = cluster.lab.config_file, cluster.file("early")
         text = config.read_text()
-        cluster.current_files()
+        file.write_text(file.read_text().replace("[lan]", "[lan]\n  more: [spare]"))
+
+        def warned():
+            problems = cluster.type("gw1", "status --json", None)["problems"]
+            return {row["scope"] for row in problems if row["code"] == "cluster_file_edited"}
+
         config.write_text(text + "devices: {spare: {device: spare0}}\n")
-        cluster.configured.write_text(policy("former").replace("[lan]", "[lan]\n  more: [spare]"))
         try:
-            cluster.type("gw1", "policy apply")
+            wait_for("all nodes warn", lambda: warned() == set(cluster.lab.config.nodes))
+            assert "spare" in cluster.type("gw1", f"policy apply {file} --force", 1)
         finally:
             config.write_text(text)
-        assert "which a boot loads, does not fit" in cluster.type(node, f"check {config}", 1)
-        cluster.lab.power_off(node)
-        cluster.lab.start(node)
-        wait_for(
-            "a failure", lambda: "cannot be loaded" in cluster.type(node, "policy show", None)
-        )
-        [row] = cluster.type(node, "policy show --json", 1)
-        assert (row["state"], row["cluster_generation"]) == ("failed", None)
-        assert cluster.has(node) == "", "no older policy, which may be more open"
-        cluster.configured.write_text(policy("mended"))
-        wait_for("hafw-leased", lambda: "leased" in cluster.lab.pids(node))
-        assert cluster.has(node) == "mended"
-        wait_for("it says so", lambda: "kept" in cluster.type(node, "policy show", None))
-        cluster.type(node, "policy apply")
-        assert cluster.all_have("mended")
+        wait_for("no node warns", lambda: not warned())
+
+    @long
+    def test_a_generation_that_no_longer_fits_the_cluster_gives_way_to_an_edit_only(self, cluster):
+        node, config = cluster.backup(), cluster.lab.config_file
+        cluster.current_files()
+        with cluster.with_a_spare_device():
+            former = policy("former").replace("[lan]", "[lan]\n  more: [spare]")
+            cluster.configured.write_text(former)
+            cluster.type("gw1", "policy apply")
+            assert "which a boot loads, does not fit" in cluster.type(node, f"check {config}", 1)
+            cluster.lab.power_off(node)
+            cluster.lab.start(node)
+            wait_for(
+                "a failure", lambda: "cannot be loaded" in cluster.type(node, "policy show", None)
+            )
+            [row] = cluster.type(node, "policy show --json", 1)
+            assert (row["state"], row["cluster_generation"]) == ("failed", None)
+            assert cluster.has(node) == "", "no older policy, which may be more open"
+            cluster.configured.write_text(policy("mended"))
+            wait_for("hafw-leased", lambda: "leased" in cluster.lab.pids(node))
+            assert cluster.has(node) == "mended"
+            wait_for("it says so", lambda: "kept" in cluster.type(node, "policy show", None))
+            cluster.type(node, "policy apply")
+            assert cluster.all_have("mended")
 
     @long
     def test_a_boot_does_not_fall_back_to_a_file_that_is_older_than_the_generation(self, cluster):
-        node, config = cluster.backup(), cluster.lab.config_file
-        text = config.read_text()
+        node = cluster.backup()
         cluster.current_files()
-        cluster.configured.write_text(policy("older"))  # An edited file follows no generation.
-        config.write_text(text + "devices: {spare: {device: spare0}}\n")
-        newer = cluster.file("newer")
-        newer.write_text(newer.read_text().replace("[lan]", "[lan]\n  more: [spare]"))
-        try:
+        with cluster.with_a_spare_device():
+            cluster.configured.write_text(policy("older"))  # An edited file follows no generation.
+            newer = cluster.file("newer")
+            newer.write_text(newer.read_text().replace("[lan]", "[lan]\n  more: [spare]"))
             cluster.type("gw1", f"policy apply {newer}")
-        finally:
-            config.write_text(text)
-        cluster.lab.power_off(node)
-        cluster.lab.start(node)
-        wait_for(
-            "a failure", lambda: "cannot be loaded" in cluster.type(node, "policy show", None)
-        )
-        time.sleep(5)  # A load of the file would begin at once, and take about a second.
-        assert cluster.has(node) == ""
-        cluster.type(cluster.active(), f"policy apply {cluster.file('fitting')}")
-        wait_for("a policy that fits", lambda: cluster.all_have("fitting"))
+            cluster.lab.power_off(node)
+            cluster.lab.start(node)
+            wait_for(
+                "a failure", lambda: "cannot be loaded" in cluster.type(node, "policy show", None)
+            )
+            time.sleep(5)  # A load of the file would begin at once, and take about a second.
+            assert cluster.has(node) == ""
+            cluster.type(cluster.active(), f"policy apply {cluster.file('fitting')}")
+            wait_for("a policy that fits", lambda: cluster.all_have("fitting"))
         cluster.current_files()
 
     @long

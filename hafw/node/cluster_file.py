@@ -1,0 +1,102 @@
+"""Keep the cluster.yaml that hafwd runs, and warn when the file on the disk differs. Shell."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from pathlib import Path
+
+import structlog
+
+from hafw.conditions import Condition, hafwd
+from hafw.config.load import parse_cluster, read_cluster_text
+from hafw.config.model import ClusterConfig
+from hafw.errors import ConfigError
+from hafw.node.runtime.component import ON_TICK, NextPass, NodeEvent, Reconciler, ReloadRequested
+
+
+def compare_with_file(running: ClusterConfig, text: str, file: Path) -> Condition | None:
+    """Return a warning unless the file has the meaning of `running`, which was read as `text`.
+
+    Neither a value nor an error is quoted, because other nodes and the log must not get a secret.
+    """
+    try:
+        found = read_cluster_text(file)
+        if found == text:
+            return None
+        edited = parse_cluster(file, found).model_dump(mode="json", by_alias=True)
+    except ConfigError:
+        return hafwd.CLUSTER_FILE_INVALID(file=str(file))
+    before = running.model_dump(mode="json", by_alias=True)
+    keys = [key for key in before | edited if before.get(key) != edited.get(key)]
+    return hafwd.CLUSTER_FILE_EDITED(file=str(file), what=", ".join(keys)) if keys else None
+
+
+class ClusterFile(Reconciler):
+    """The component that compares cluster.yaml on the disk with the one that hafwd has read.
+
+    While the file stays as it is, this costs one stat(2) per tick.
+    """
+
+    def __init__(
+        self, config: ClusterConfig, file: Path, text: str, log: structlog.stdlib.BoundLogger
+    ) -> None:
+        super().__init__()
+        self._config, self._file, self._text, self._log = config, file, text, log
+        self._seen: object = None
+        self._compared: object = None
+        self._condition: Condition | None = None
+        self._copy = os.memfd_create("cluster.yaml")
+        os.write(self._copy, text.encode())
+        self.running = Path(f"/proc/{os.readlink('/proc/self')}/fd/{self._copy}")
+        """A file with the text that hafwd runs, for workers. A full or cleaned /run cannot harm
+        it.
+        """
+
+    async def run(self) -> None:
+        """Run the reconcile loop, unless the configuration came through a pipe."""
+        if not self._file.is_fifo():
+            await super().run()
+
+    async def reconcile(self) -> NextPass:
+        """Compare the file if it has changed, or for SIGHUP."""
+        stamp, before = self._stamp(), self._seen
+        self._seen = stamp
+        # An editor may be halfway through the file, so a new warning waits for one quiet tick.
+        if self.woken or (stamp != self._compared and (stamp == before or self._condition)):
+            self._compared = stamp
+            self._condition = await asyncio.to_thread(
+                compare_with_file, self._config, self._text, self._file
+            )
+            if self.woken and self._condition:
+                message = (
+                    f"a reload does not apply {self._file}: the edit needs a restart of hafwd, "
+                    "on one node at a time; check the file first with hafwctl check"
+                )
+                self._log.warning("restart_needed", code=self._condition.code, message=message)
+        return ON_TICK
+
+    def on_event(self, event: NodeEvent) -> None:
+        """Compare the file at once when an operator asks for a reload."""
+        if isinstance(event, ReloadRequested):
+            self.wake()
+
+    def conditions(self) -> list[Condition]:
+        """Return a warning if the file on the disk is not what hafwd runs."""
+        return [self._condition] if self._condition else []
+
+    def is_edited(self) -> bool:
+        """Return True if the file on the disk is valid, but not what hafwd runs."""
+        return self._condition is not None and self._condition.kind is hafwd.CLUSTER_FILE_EDITED
+
+    def close(self) -> None:
+        """Release the copy of the file."""
+        os.close(self._copy)
+
+    def _stamp(self) -> object:
+        """Return a value that changes whenever the file is written, replaced or removed."""
+        try:
+            found = os.stat(self._file)
+        except OSError as error:
+            return error.errno
+        return found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns

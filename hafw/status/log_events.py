@@ -1,0 +1,294 @@
+"""Decide which moves and conditions hafwd logs, at which level and in which words. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from cluster.raft.state import MoveRecord, decode_state
+from hafw.conditions import Severity, status
+from hafw.conditions.fields import FIELD_TYPES, FieldType
+from hafw.config.model import ClusterConfig
+from hafw.human import format_epoch
+from hafw.messages import GroupLeaseStatus, LeasedStatus, RaftStatus
+from hafw.node.membership.raft_relay import takeover_reason
+from hafw.status.condition_rows import condition_of, headline
+from hafw.status.model import ProblemRow
+
+REASON_WAIT_S = 2.5
+"""How long a move waits for Raft's history to say that it was planned."""
+ROUTINE_S = 10.0
+"""How long a condition may last unlogged if it is part of a start, a move or a policy load."""
+FLAPS, STABLE_S = 3, 60.0
+"""A condition flaps once it has appeared `FLAPS` times without being absent for `STABLE_S`."""
+_ROUTINE = (status.NOT_SYNCED, status.POLICY_LOADING, status.VOTE_PENDING)
+
+Level = Literal["info", "warning", "error"]
+
+
+class LogEvent(NamedTuple):
+    """One line for hafwd's log. `facts` has the sentence in ``message``."""
+
+    level: Level
+    event: str
+    facts: dict[str, object]
+
+
+# ---- conditions --------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class _Episode:
+    """A condition from its first appearance until it has been absent for `STABLE_S`."""
+
+    row: ProblemRow
+    since: float
+    absent_since: float | None = None
+    appearances: int = 1
+    logged: bool = False
+    """True if the log has the condition's beginning, but not its end."""
+
+
+class ConditionLog:
+    """The tracker that logs when a node's problems begin and end.
+
+    The end of a condition that flaps is logged only once the condition has stayed away. The last
+    line about a condition therefore never says that it is over while it keeps returning.
+    """
+
+    def __init__(self, *, now: float) -> None:
+        self._started_at = now
+        self._episodes: dict[tuple[str, ...], _Episode] = {}
+
+    def update(self, problems: list[ProblemRow], *, now: float) -> list[LogEvent]:
+        """Return the lines that are due, given all current problems. Call it on every tick."""
+        present = {(row["scope"], *condition_of(row).identity): row for row in problems}
+        events = []
+        for key, episode in list(self._episodes.items()):
+            if key not in present:
+                if episode.absent_since is None:
+                    episode.absent_since = now
+                is_over = now - episode.absent_since >= STABLE_S
+                if episode.logged and (is_over or episode.appearances < FLAPS):
+                    episode.logged = False
+                    events.append(_cleared(episode))
+                if is_over:
+                    del self._episodes[key]
+        for key, row in present.items():
+            episode = self._episodes.setdefault(key, _Episode(row, now))
+            if episode.absent_since is not None:
+                episode.since, episode.absent_since = now, None
+                episode.appearances += 1
+            if not episode.logged and self._is_due(episode, now):
+                episode.row, episode.logged = row, True
+                events.append(_raised(episode))
+        return events
+
+    def _is_due(self, episode: _Episode, now: float) -> bool:
+        """Return True if a present condition is not just a step of a routine operation."""
+        is_routine = condition_of(episode.row).kind in _ROUTINE
+        if is_routine and now - episode.since < ROUTINE_S:
+            return False
+        return now - self._started_at >= ROUTINE_S
+
+
+def _condition_facts(row: ProblemRow) -> dict[str, object]:
+    """Return the facts of both lines about a condition. The rate limit is per ``subject``."""
+    condition = condition_of(row)
+    names = [
+        " ".join(map(str, value)) if isinstance(value, list) else str(value)
+        for name, value in condition.fields.items()
+        if value and FIELD_TYPES[name] not in (FieldType.TEXT, FieldType.MEASURE, FieldType.FLAG)
+    ]
+    return {
+        "code": condition.code,
+        "scope": row["scope"],
+        "subject": " ".join((row["scope"], *names)),
+        "severity": row["severity"],
+        "text": headline(condition),
+    }
+
+
+def _raised(episode: _Episode) -> LogEvent:
+    """Return the line for the beginning of a condition, with its remedy."""
+    row, facts = episode.row, _condition_facts(episode.row)
+    is_failure = row["severity"] == Severity.FAILURE
+    message = f"{'problem' if is_failure else 'warning'}: {row['scope']}: {facts['text']}"
+    if episode.appearances >= FLAPS:
+        message += f" (it comes and goes; its end is logged after {STABLE_S:g} s without it)"
+    if row["do"]:
+        message += f" -> {row['do']}"
+    level: Level = "error" if is_failure else "warning"
+    return LogEvent(level, "condition_raised", facts | {"message": message})
+
+
+def _cleared(episode: _Episode) -> LogEvent:
+    """Return the line for the end of a condition."""
+    facts = _condition_facts(episode.row)
+    message = f"cleared: {episode.row['scope']}: {facts['text']}"
+    if episode.appearances >= FLAPS:
+        message += f" (it appeared {episode.appearances} times)"
+    return LogEvent("info", "condition_cleared", facts | {"message": message})
+
+
+# ---- moves -------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class _Logged:
+    """What the log last said about a group, and a change that waits for its reason."""
+
+    holder_id: int
+    epoch: int
+    lost: bool = False
+    """True if the log says that this node has lost the group to no known successor."""
+    waiting: GroupLeaseStatus | None = None
+    waiting_since: float = 0.0
+
+
+class MoveLog:
+    """The tracker that logs who is ACTIVE for each group, and why that has changed.
+
+    It follows hafw-leased, because a failover needs no Raft. Raft's history only adds reasons, and
+    moves that began and ended between two polls. Epochs before the first poll are never logged.
+    """
+
+    def __init__(self, config: ClusterConfig, node: str) -> None:
+        self._config, self._own_id = config, config.nodes[node].id
+        self._names = {group.index: name for name, group in config.groups.items()}
+        self._logged: dict[int, _Logged] = {}
+
+    def update(
+        self, leased: LeasedStatus, raft: RaftStatus | None, *, now: float
+    ) -> list[LogEvent]:
+        """Return the lines that are due, given the daemons' answers to a poll."""
+        events: list[LogEvent] = []
+        for group in leased.groups:
+            if group.group not in self._names:
+                continue
+            if logged := self._logged.get(group.group):
+                events += self._follow(logged, group, leased, raft, now)
+            elif group.holder_id:
+                self._logged[group.group] = _Logged(group.holder_id, group.epoch)
+                events.append(self._holder(group))
+        return events
+
+    def _follow(
+        self,
+        logged: _Logged,
+        group: GroupLeaseStatus,
+        leased: LeasedStatus,
+        raft: RaftStatus | None,
+        now: float,
+    ) -> Iterator[LogEvent]:
+        """Yield the lines about one group, and update `logged`."""
+        waiting = logged.waiting
+        if waiting and (waiting.holder_id, waiting.epoch) != (group.holder_id, group.epoch):
+            logged.waiting = None
+            if waiting.holder_id:  # The group has moved on, so the reason can wait no longer.
+                yield from self._moves(logged, waiting, leased, self._history(group, raft))
+        if group.holder_id:
+            changed = logged.lost or (group.holder_id, group.epoch) != (
+                logged.holder_id, logged.epoch,
+            )  # fmt: skip
+        else:
+            changed = logged.holder_id == self._own_id and not logged.lost
+        if not changed:
+            return
+        if logged.waiting is None:
+            logged.waiting, logged.waiting_since = group, now
+        is_due = now - logged.waiting_since >= REASON_WAIT_S
+        if group.holder_id:
+            history = self._history(group, raft)
+            is_planned = any(move.planned and move.epoch == group.epoch for move in history)
+            is_silent = any(p.node_id == logged.holder_id and not p.alive for p in leased.peers)
+            if is_due or is_planned or is_silent or logged.lost:
+                logged.waiting = None
+                yield from self._moves(logged, group, leased, history)
+        elif is_due:
+            logged.waiting, logged.lost = None, True
+            yield self._loss(group, leased)
+
+    def _history(self, group: GroupLeaseStatus, raft: RaftStatus | None) -> list[MoveRecord]:
+        """Return the moves of a group that Raft has recorded, oldest first."""
+        moves = decode_state(raft.state).history if raft else ()
+        return [move for move in moves if move.group == self._names[group.group]]
+
+    def _moves(
+        self,
+        logged: _Logged,
+        group: GroupLeaseStatus,
+        leased: LeasedStatus,
+        history: Sequence[MoveRecord],
+    ) -> Iterator[LogEvent]:
+        """Yield a line for each change of the holder from `logged` to `group`."""
+        records = {at.epoch: at for at in history if logged.epoch < at.epoch <= group.epoch}
+        holders = {epoch: move.to_id for epoch, move in records.items()}
+        for epoch, holder_id in sorted((holders | {group.epoch: group.holder_id}).items()):
+            if holder_id != logged.holder_id:
+                yield self._move(
+                    group, leased, logged.holder_id, holder_id, epoch, records.get(epoch)
+                )
+                logged.lost = False
+            logged.holder_id, logged.epoch = holder_id, epoch
+        if logged.lost:
+            logged.lost = False
+            yield self._holder(group)
+
+    def _move(
+        self,
+        group: GroupLeaseStatus,
+        leased: LeasedStatus,
+        from_id: int,
+        to_id: int,
+        epoch: int,
+        record: MoveRecord | None,
+    ) -> LogEvent:
+        """Return the line for a move. A failover is a warning on the two gateways involved."""
+        name = self._names[group.group]
+        old, new = self._config.node_name(from_id), self._config.node_name(to_id)
+        planned = record is not None and record.planned
+        if record is not None and (planned or record.from_id == from_id):
+            why = record.why
+        elif from_id == self._own_id:
+            why = f"{old} has released or lost its lease"
+        else:
+            why = takeover_reason(self._config, leased, from_id)
+        if not planned and (fault := self._fault(group, leased, from_id)):
+            why += f"; {old} reports: {fault}"
+        kind = "switchover" if planned else "failover"
+        message = f"group {name}: {kind} from {old} to {new}: {why}"
+        facts = {"group": name, "from": old, "to": new, "planned": planned, "why": why}
+        if planned:  # Only failovers share a rate limit.
+            facts["subject"] = format_epoch(epoch)
+        is_warning = not planned and self._own_id in (from_id, to_id)
+        return LogEvent(
+            "warning" if is_warning else "info",
+            "group_moved",
+            {**facts, "epoch": format_epoch(epoch), "message": message},
+        )
+
+    def _fault(self, group: GroupLeaseStatus, leased: LeasedStatus, node_id: int) -> str:
+        """Return the fault for which a reachable node cannot hold the group, if it has one."""
+        if not any((at.group, at.node_id) == (group.group, node_id) and at.cost
+                   for at in leased.candidates):  # fmt: skip
+            return ""
+        if node_id == self._own_id:
+            return group.reason
+        peers = (peer for peer in leased.peers if peer.node_id == node_id and peer.alive)
+        return next((peer.reasons.get(group.group, "") for peer in peers), "")
+
+    def _holder(self, group: GroupLeaseStatus) -> LogEvent:
+        """Return the line that names a group's holder, when there is no move to report."""
+        name, holder = self._names[group.group], self._config.node_name(group.holder_id)
+        message = f"group {name}: {holder} is ACTIVE"
+        return LogEvent("info", "holder_learnt", {"group": name, "to": holder, "message": message})
+
+    def _loss(self, group: GroupLeaseStatus, leased: LeasedStatus) -> LogEvent:
+        """Return the line for a group that this node has lost, and that has no known holder."""
+        name, own = self._names[group.group], self._config.node_name(self._own_id)
+        message = f"group {name}: {own} is no longer ACTIVE, and knows of no successor"
+        if silent := [self._config.node_name(p.node_id) for p in leased.peers if not p.alive]:
+            message += f": no heartbeat from {' and '.join(silent)}"
+        return LogEvent("error", "group_lost", {"group": name, "from": own, "message": message})
