@@ -10,13 +10,13 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 LAYERS = """
-hafw._compat hafw.api
+hafw._compat hafw.api hafw.web.server
 hafw.cli.live hafw.cli.policy
 hafw.cli.doctor hafw.cli.traffic
 hafw.cli
 hafw.cli.bench hafw.report.scheduled
 hafw.lab.balance hafw.lab.bench hafw.node
-hafw.cli.show hafw.doctor hafw.lab.drills hafw.metrics
+hafw.cli.show hafw.doctor hafw.lab.drills hafw.metrics hafw.web
 hafw.setup hafw.status
 hafw.check hafw.lab.checkers hafw.node.policy hafw.policy.trace
 hafw.checks hafw.lab hafw.migrate.firewall hafw.policy.loader sync

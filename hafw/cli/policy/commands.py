@@ -36,7 +36,7 @@ from hafw.node.local import api
 from hafw.paths import NodePaths
 from hafw.policy.sources import unpack
 from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.generations import Decision, Generation, content_hash
+from hafw.policy.store.generations import Decision, content_hash
 
 APPLY_S_MAX = 130.0
 """hafwd gives the policy worker 120 s."""
@@ -197,7 +197,7 @@ def history(node: str | None, config_file: Path | None, fmt: str) -> None:
     rows = [
         {
             "generation": one.number,
-            "state": _state(head, one),
+            "state": head.state_of(one),
             "when": datetime.fromtimestamp(one.at_s, UTC).isoformat(timespec="seconds"),
             "by": one.by,
             "hash": one.hash[:12] if fmt == "pretty" else one.hash,
@@ -443,15 +443,6 @@ def _warn_of_lockout(scope: Scope, file: Path | None = None) -> None:
             f"this policy lets no new ssh login from {first_few(clients)} reach {paths.node}; "
             f"open sessions go on. If that is not intended, {remedy}{then}"
         )
-
-
-def _state(head: Decision, one: Generation) -> str:
-    """Return a generation's state for the history: undone, on trial, in force or replaced."""
-    if one.undone:
-        return f"undone: {one.undone}"
-    if one.confirm_s:
-        return "on trial"
-    return "in force" if one == head.generation_of(head.pack) else "replaced"
 
 
 def _policy_texts(paths: NodePaths, which: str | None) -> dict[str, str]:

@@ -30,11 +30,11 @@ from hafw.policy.schema.addresses import AddressList, list_of, union_of
 from hafw.policy.schema.list_files import read_entries, read_list
 from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.kernel_sets import BLOCKED, never_blocked, now_ms, read_lists
+from hafw.policy.store.list_names import Sets, entries_with_timeouts, sets_by_list, span_texts
 from hafw.policy.store.spans import (
     DELETED,
     FOREVER,
     Lists,
-    Span,
     active_spans,
     range_of,
     replacement,
@@ -46,8 +46,6 @@ from hafw.status.gather import node_namespace
 FILE_BYTES_MAX = 64 << 20
 WIDE_RANGE_SIZE = {4: 1 << 30, 6: 1 << 125}
 """The size from which an entry counts as a large part of the Internet: a /2, or 2000::/3."""
-Sets = dict[int, str]
-"""The names of a list's nftables sets, by IP version."""
 
 
 @click.group("set")
@@ -142,7 +140,7 @@ def list_(
     now, stored = now_ms(), read_lists(PolicyStore(paths))
     lists = {set_name: active_spans(spans, now) for set_name, spans in stored.items()}
     in_use = _live_set_names(paths)
-    known = _sets_by_list([*in_use, *(set_name for set_name in lists if lists[set_name])])
+    known = sets_by_list([*in_use, *(set_name for set_name in lists if lists[set_name])])
     rows: list[dict[str, Any]] = []
     if name is None:
         for each, sets in known.items():
@@ -152,8 +150,7 @@ def list_(
         asked = _read(entries or ("0.0.0.0/0", "::/0"), None)
         for family, set_name in _sets_of(name, known).items():
             spans = within(lists.get(set_name, []), spans_of(asked.of(family), family, (1, 1)))
-            for entry, (_, _, (_, until)) in zip(_span_texts(spans, family), spans, strict=True):
-                left_s = None if until == FOREVER else (until - now + 999) // 1000
+            for entry, left_s in entries_with_timeouts(spans, family, now):
                 rows.append({"entry": entry, "left_s": left_s})
     click.echo(render(rows, fmt, columns=("entry", "left_s") if name else None), nl=False)
 
@@ -184,7 +181,7 @@ def _change(
     if not given.count and not replaces:
         warn(f"{file or 'the command line'} has no entries: did a download fail?")
     before = read_lists(PolicyStore(paths)) if until == DELETED else {}
-    sets, now = _sets_of(name, _sets_by_list([*_live_set_names(paths), *before])), now_ms()
+    sets, now = _sets_of(name, sets_by_list([*_live_set_names(paths), *before])), now_ms()
     for family in (family for family in (4, 6) if given.of(family) and family not in sets):
         raise RefusedError(f"{name} takes no IPv{family}: blocked{family} does")
     if except_local:
@@ -197,9 +194,7 @@ def _change(
         if until != DELETED and (
             own := within(never_blocked(scope.config(), sets[family]), spans)
         ):
-            warn(
-                f"the nodes' own addresses are not blocked: {first_few(_span_texts(own, family))}"
-            )
+            warn(f"the nodes' own addresses are not blocked: {first_few(span_texts(own, family))}")
     count = given.count
     if until == DELETED and not any(
         within(active_spans(before.get(set_name, []), now), spans)
@@ -318,13 +313,6 @@ def _live_set_names(paths: NodePaths) -> list[str]:
     return list(ask_gateway(paths, api.LiveSets(), "hafwctl status")["sets"])
 
 
-def _sets_by_list(set_names: Sequence[str]) -> dict[str, Sets]:
-    """Group nftables set names by live list and IP version, and add blocked4 and blocked6."""
-    names = {name[len("live_") : -len("_4")] for name in set_names if name not in BLOCKED.values()}
-    built_in = {f"blocked{family}": {family: name} for family, name in BLOCKED.items()}
-    return built_in | {name: {f: f"live_{name}_{f}" for f in (4, 6)} for name in sorted(names)}
-
-
 def _sets_of(name: str, known: dict[str, Sets]) -> Sets:
     """Return the nftables sets of a live list. Raises RefusedError if the list is unknown."""
     known = {"blocked": BLOCKED} | known
@@ -334,12 +322,6 @@ def _sets_of(name: str, known: dict[str, Sets]) -> Sets:
             f"this to policy.yaml: addresses: {{{name}: {{live: true}}}}"
         )
     return known[name]
-
-
-def _span_texts(spans: list[Span], family: int) -> list[str]:
-    """Format spans as addresses, networks or ranges."""
-    ranges = tuple(map(range_of, spans))
-    return (AddressList(ipv4=ranges) if family == 4 else AddressList(ipv6=ranges)).texts()
 
 
 def must_stay_reachable(scope: Scope) -> list[OwnNetwork]:

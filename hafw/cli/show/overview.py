@@ -31,17 +31,17 @@ def render_overview(document: StatusDocument, *, width: int, now: datetime) -> s
     """Render the overview of a status document, wrapped to `width`."""
     lines = paragraph(first_line(document), width)
     for title, failures in (("PROBLEMS", True), ("WARNINGS", False)):
-        found = root_causes(_holders_first(document), failures=failures)
+        found = root_causes(holders_first(document), failures=failures)
         if found:
             lines += ["", title, *_problem_lines(found, width)]
-    table = [_node_row(document, node, now) for node in _nodes(document)]
+    table = node_rows(document, now)
     lines += ["", *columns(HEADS, table, width, drop=("lag", "policy", "last move", "synced"))]
     if shares := newest_shares(document):
         lines += ["", *share_lines(shares, width)]
     if not document["nodes"]:
         lines += ["", *paragraph(_source_sentence(document), width)]
     elif not any(row.get("code") in HOLDER_MISSING for row in document["problems"]):
-        lines += ["", *paragraph(_survival_sentence(document), width)]
+        lines += ["", *paragraph(survival_sentence(document), width)]
     lines += [
         f"When {node} may carry groups again: hafwctl node online {node}"
         for node, state in _offline_nodes(document)
@@ -108,7 +108,7 @@ def _unfit_holders(document: StatusDocument) -> list[str]:
     )
 
 
-def _holders_first(document: StatusDocument) -> list[ProblemRow]:
+def holders_first(document: StatusDocument) -> list[ProblemRow]:
     """Return the problems, starting with those that keep an ACTIVE node from forwarding."""
     held = _unfit_holders(document)
     return sorted(
@@ -213,6 +213,11 @@ def _join_some(names: list[str]) -> str:
 # ---- nodes -------------------------------------------------------------------------------------
 
 
+def node_rows(document: StatusDocument, now: datetime) -> list[list[str]]:
+    """Return the cells of each node's row in the overview, in the order of `HEADS`."""
+    return [_node_row(document, node, now) for node in _nodes(document)]
+
+
 def _nodes(document: StatusDocument) -> list[str]:
     """Return the sorted names of all nodes that appear in the document."""
     asked = [row["node"] for row in document["nodes"]]
@@ -312,7 +317,7 @@ def _source_sentence(document: StatusDocument) -> str:
     )
 
 
-def _survival_sentence(document: StatusDocument) -> str:
+def survival_sentence(document: StatusDocument) -> str:
     """Return the sentence that says which single losses the cluster would not survive.
 
     The view of each group's ACTIVE node is used if that node was asked.

@@ -52,6 +52,11 @@ class LiveLists:
         self.error = ""
         self.entries = self.blocked = 0
 
+    @property
+    def spans(self) -> Lists:
+        """All lists, with deleted and expired spans. A change replaces the whole value."""
+        return self._lists
+
     def encoded(self) -> bytes:
         """Return all lists as msgpack, for another gateway to merge."""
         return msgspec.msgpack.encode(self._lists)

@@ -77,6 +77,14 @@ class Decision(msgspec.Struct, frozen=True):
         """True if the newest generation still awaits confirmation."""
         return bool(self.last.confirm_s) and not self.last.undone
 
+    def state_of(self, one: Generation) -> str:
+        """Return a generation's state for the history: undone, on trial, in force or replaced."""
+        if one.undone:
+            return f"undone: {one.undone}"
+        if one.confirm_s:
+            return "on trial"
+        return "in force" if one == self.generation_of(self.pack) else "replaced"
+
     def generation_of(self, pack: str) -> Generation | None:
         """Return the newest generation with this pack, preferring one that was not undone, or
         None.

@@ -1,0 +1,203 @@
+"""The messages between hafw-webd and hafwd. Pure types.
+
+These types are a security boundary: hafw-webd may be compromised, and hafwd accepts nothing else
+from it. No request may carry a path, a policy or a command, and every field has a bound. The
+OpenAPI document takes its parameters and bodies from the same types.
+
+On the socket, a message is its length in four bytes and then msgpack.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from hafw.errors import HafwError
+
+DAEMON = "webd"
+CALL_BYTES_MAX = 2 << 20
+LENGTH_BYTES = 4
+ENTRIES_MAX = 10_000
+NAME_PATTERN = r"^[a-z][a-z0-9-]{0,31}$"
+TOKEN_PATTERN = r"[A-Za-z0-9._~+/=-]{32,128}"
+
+Scope = Literal["read", "write"]
+Document = Literal["status", "topology", "history", "traffic", "rules", "lists", "revisions"]
+ErrorCode = Literal[
+    "invalid", "unauthorized", "forbidden", "not_found", "not_allowed", "refused", "too_large",
+    "rate_limited", "internal", "unavailable",
+]  # fmt: skip
+
+Name = Annotated[str, Meta(pattern=NAME_PATTERN, max_length=32)]
+Addresses = Annotated[str, Meta(pattern=r"^[0-9a-fA-F:.][0-9a-fA-F:./-]{1,90}$", max_length=91)]
+"""An address, a network or a range."""
+DryRun = Annotated[bool, Meta(description="Make all checks, and change nothing.")]
+
+
+class ApiError(HafwError):
+    """The reason why a request of the HTTP API has failed, with a stable code."""
+
+    def __init__(self, code: ErrorCode, text: str) -> None:
+        super().__init__(text)
+        self.code: ErrorCode = code
+
+
+class _Strict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The base class of everything that hafwd decodes."""
+
+
+# ---- the bodies of POST requests ---------------------------------------------------------------
+
+
+class ListChange(_Strict, frozen=True):
+    """A change of a live list on all gateways."""
+
+    action: Literal["add", "remove", "replace"]
+    entries: Annotated[
+        list[Addresses],
+        Meta(min_length=1, max_length=ENTRIES_MAX, description="Addresses, networks or ranges."),
+    ]
+    timeout_s: Annotated[
+        Annotated[int, Meta(ge=1, le=365 * 86400)] | None,
+        Meta(description="With `add` and `replace`, remove the entries after this time."),
+    ] = None
+    except_local: Annotated[
+        bool, Meta(description="With `add` and `replace`, leave out the cluster's own networks.")
+    ] = False
+    dry_run: DryRun = False
+
+
+class Switchover(_Strict, frozen=True):
+    """A planned move of a group to another gateway."""
+
+    to: Name
+    dry_run: DryRun = False
+
+
+class StateChange(_Strict, frozen=True):
+    """A change of a node's state as a member of the cluster."""
+
+    why: Annotated[
+        str, Meta(max_length=100, description="A reason, recorded with the state and the moves.")
+    ] = ""
+    dry_run: DryRun = False
+
+
+# ---- requests ----------------------------------------------------------------------------------
+
+
+class _Request(_Strict, frozen=True, tag=True):
+    """The base class of requests, which tags each with its class name."""
+
+
+class Metrics(_Request, frozen=True):
+    """A request for the metrics in Prometheus's text format."""
+
+
+class Health(_Request, frozen=True):
+    """A request for whether this node works."""
+
+
+class Active(_Request, frozen=True):
+    """A request for whether this node is ACTIVE for a group, or for any."""
+
+    group: Name | None = None
+
+
+class Authorize(_Request, frozen=True):
+    """A request to check the token only, before hafw-webd spends anything on a client."""
+
+    scope: Scope
+
+
+class Read(_Request, frozen=True):
+    """A request for one of the documents that have no parameters."""
+
+    what: Document
+
+
+class ReadList(_Request, frozen=True):
+    """A request for the first entries of a live list."""
+
+    name: Name
+    limit: Annotated[int, Meta(ge=1, le=ENTRIES_MAX)] = 1000
+
+
+class FindFlows(_Request, frozen=True):
+    """A request for the first flows that have the protocol, and all networks and ports."""
+
+    protocol: Annotated[str, Meta(pattern=r"^[a-z0-9]*$", max_length=8)] = ""
+    networks: Annotated[tuple[Addresses, ...], Meta(max_length=4)] = ()
+    ports: Annotated[tuple[Annotated[int, Meta(ge=0, le=65535)], ...], Meta(max_length=4)] = ()
+    limit: Annotated[int, Meta(ge=1, le=1000)] = 100
+
+
+class ChangeList(_Request, frozen=True):
+    """A request to change a live list."""
+
+    name: Name
+    body: ListChange
+
+
+class MoveGroup(_Request, frozen=True):
+    """A request to switch a group over."""
+
+    name: Name
+    body: Switchover
+
+
+class DrainNode(_Request, frozen=True):
+    """A request to drain a node."""
+
+    name: Name
+    body: StateChange
+
+
+class SetNodeOnline(_Request, frozen=True):
+    """A request to let a node carry groups again."""
+
+    name: Name
+    body: StateChange
+
+
+PublicRequest = Metrics | Health | Active
+ReadRequest = Read | ReadList | FindFlows
+WriteRequest = ChangeList | MoveGroup | DrainNode | SetNodeOnline
+Request = PublicRequest | Authorize | ReadRequest | WriteRequest
+OPERATIONS = {
+    ChangeList: "change_list", MoveGroup: "switchover", DrainNode: "drain",
+    SetNodeOnline: "online",
+}  # fmt: skip
+"""The name of each change in the audit log, as in the OpenAPI document."""
+
+
+class Caller(_Strict, frozen=True):
+    """The HTTP client on whose behalf hafw-webd asks. The token is empty if it has sent none."""
+
+    address: Annotated[str, Meta(pattern=r"^[0-9a-f:.]*$", max_length=45)]
+    token: Annotated[str, Meta(max_length=128)] = ""
+
+
+class Call(_Strict, frozen=True):
+    """A message to hafwd. Its `Reply` has the same number, and may overtake earlier ones."""
+
+    number: Annotated[int, Meta(ge=0)]
+    caller: Caller
+    request: Request
+
+
+class Reply(msgspec.Struct, frozen=True):
+    """hafwd's answer to a `Call`: the body of the HTTP response, or an error."""
+
+    number: int
+    body: bytes = b""
+    code: ErrorCode | None = None
+    error: str = ""
+
+
+def frame(message: Call | Reply) -> bytes:
+    """Encode a message for the socket."""
+    content = msgspec.msgpack.encode(message)
+    return len(content).to_bytes(LENGTH_BYTES) + content

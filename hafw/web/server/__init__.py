@@ -1,0 +1,1 @@
+"""The daemon hafw-webd. No other process imports this package, or Tornado."""

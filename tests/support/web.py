@@ -1,0 +1,165 @@
+"""Run the applications of hafw-webd on loopback, in a thread, against a stand-in for hafwd."""
+
+import asyncio
+import json
+import socket
+import threading
+from contextlib import closing, contextmanager, suppress
+from http.client import HTTPConnection, HTTPMessage
+from typing import NamedTuple
+
+import msgspec
+
+from hafw.web import contract
+from hafw.web.contract import ApiError
+from hafw.web.server.app import api_application, metrics_application
+from hafw.web.server.listener import HttpPort
+from tests.support.node_facts import document, facts
+
+READ_TOKEN, WRITE_TOKEN = "r" * 40, "w" * 40
+SEGMENTS = ["lan", "wan"]
+
+
+def default_answers():
+    """Return what a healthy gw1 answers, by the name of each document."""
+    counts = {"packets": 12, "bytes": 3400}
+    traffic = {"received_bytes": 900, "received_packets": 9, "sent_bytes": 800, "sent_packets": 8}
+    ends = {"src": "192.0.2.10", "sport": 40112, "dst": "198.51.100.10", "dport": 443}
+    flow = {"group": "main", "owner": "gw1", "protocol": "tcp", "state": "ESTABLISHED", "zone": 0}
+    when = "2026-01-02T03:04:05+00:00"
+    return {
+        "status": document({"gw1": facts("gw1", active=True)}),
+        "topology": {
+            "nodes": [
+                {"node": "gw1", "role": "gateway", "links": ["sync0"], "segments": SEGMENTS},
+                {"node": "gw2", "role": "gateway", "links": ["sync0"], "segments": SEGMENTS},
+                {"node": "wit", "role": "witness", "links": ["sync0"], "segments": []},
+            ],
+            "groups": [{"group": "main", "holder": None, "segments": SEGMENTS}],
+        },
+        "history": {"moves": [{
+            "when": when, "group": "main", "from": "gw2", "to": "gw1", "epoch": "1.2",
+            "planned": False, "why": "gw2 went silent",
+        }]},
+        "traffic": {
+            "node": "gw1", "time_s": 1.5, "conntrack": {"count": 12, "max": 262144},
+            "segments": [{"segment": name, **traffic} for name in SEGMENTS],
+        },
+        "rules": {
+            "node": "gw1", "age_s": 0.4, "left_out": 0,
+            "rules": [{"section": "rules", "rule": "web", **counts}],
+            "counters": [{"table": "hafw_policy", "counter": "invalid", **counts}],
+        },
+        "flows": {
+            "node": "gw1", "truncated": False,
+            "flows": [flow | ends | {f"nat_{key}": value for key, value in ends.items()}],
+        },
+        "lists": {"lists": [{"list": "blocked4", "entries": 1, "in_use": True}]},
+        "entries": {
+            "list": "blocked4", "truncated": False,
+            "entries": [{"entry": "203.0.113.0/24", "left_s": None}],
+        },
+        "revisions": {"revisions": [{
+            "generation": 1, "state": "in force", "when": when, "by": "root@gw1",
+            "hash": "c0ffee" * 8, "rules": 31, "file": "/etc/hafw/policy.yaml",
+        }]},
+        "health": {"node": "gw1", "ok": True},
+        "active": {"node": "gw1", "ok": True},
+    }  # fmt: skip
+
+
+class FakeBackend:
+    """A stand-in for hafwd. An entry of `answers` may be an ApiError, which is then raised."""
+
+    def __init__(self):
+        self.answers = default_answers()
+        self.tokens = {READ_TOKEN: "read", WRITE_TOKEN: "write"}
+        self.requests = []
+
+    async def call(self, caller, request):
+        # hafwd ends a hafw-webd that sends anything invalid.
+        call = msgspec.msgpack.encode(contract.Call(0, caller, request))
+        msgspec.msgpack.decode(call, type=contract.Call)
+        if not isinstance(request, contract.PublicRequest) and caller.token not in self.tokens:
+            raise ApiError("unauthorized", "the token is missing or unknown")
+        if isinstance(request, contract.Authorize):
+            if request.scope == "write" != self.tokens[caller.token]:
+                raise ApiError("forbidden", "the token may only read")
+            return b""
+        self.requests.append(request)
+        if isinstance(request, contract.Metrics):
+            return b"hafw_fit 1\n"
+        if isinstance(request, contract.WriteRequest):
+            answer = {"changed": True, "dry_run": request.body.dry_run, "warnings": []}
+        elif isinstance(request, contract.Read):
+            answer = self.answers[request.what]
+        else:
+            names = {contract.ReadList: "entries", contract.FindFlows: "flows"}
+            answer = self.answers[names.get(type(request), type(request).__name__.lower())]
+        if isinstance(answer, ApiError):
+            raise answer
+        return msgspec.json.encode(answer)
+
+
+class Response(NamedTuple):
+    status: int
+    headers: HTTPMessage
+    body: bytes
+
+    @property
+    def json(self):
+        return json.loads(self.body)
+
+
+def fetch(connection, path, token=None, body=None, method=None):
+    """Make one request and close the connection. With a body, the default method is POST."""
+    headers = {"Authorization": f"Bearer {token}"} if token else {}
+    content = body if body is None or isinstance(body, bytes) else json.dumps(body)
+    with closing(connection):
+        connection.request(method or ("GET" if body is None else "POST"), path, content, headers)
+        response = connection.getresponse()
+        return Response(response.status, response.headers, response.read())
+
+
+class Server(NamedTuple):
+    port: int
+
+    @property
+    def url(self):
+        return f"http://127.0.0.1:{self.port}"
+
+    def connect(self):
+        return HTTPConnection("127.0.0.1", self.port, timeout=60)
+
+    def fetch(self, *arguments, **more):
+        return fetch(self.connect(), *arguments, **more)
+
+
+@contextmanager
+def serving(backend, *, is_api=True, **options):
+    """Serve the API, or only the metrics, without TLS. `options` go to `api_application`."""
+    application = api_application(backend, **options) if is_api else metrics_application(backend)
+
+    async def serve():
+        with suppress(asyncio.CancelledError):
+            started.set()
+            await HttpPort(application, is_api=is_api).run([listener])
+
+    def run():
+        with runner:
+            runner.run(asyncio.wait([task]))
+
+    started = threading.Event()
+    runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        loop = runner.get_loop()
+        task = loop.create_task(serve())
+        thread = threading.Thread(target=run)
+        thread.start()
+        started.wait()
+        try:
+            yield Server(listener.getsockname()[1])
+        finally:
+            loop.call_soon_threadsafe(task.cancel)
+            thread.join()
