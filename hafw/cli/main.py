@@ -28,6 +28,7 @@ _COMMANDS: dict[str, tuple[str, str]] = {
     "status": ("hafw.cli.status:status", "Show the cluster's health, problems and remedies."),
     "top": ("hafw.cli.live.commands:top", "Show live rates and the busiest hosts and flows."),
     "watch": ("hafw.cli.live.commands:watch", "Follow events: moves, links and problems."),
+    "log": ("hafw.cli.live.log:log", "Follow refused and logged packets, with their rules."),
     "metrics": (
         "hafw.cli.live.commands:metrics",
         "Print Prometheus metrics, alerts or a dashboard.",

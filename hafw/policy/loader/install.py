@@ -32,7 +32,7 @@ from hafw.errors import KernelError, StateError
 from hafw.instance import claim_instance, write_atomically
 from hafw.kernel.nft.batch import delete_tables_batch, make_batch, send_batch
 from hafw.kernel.nft.event_masks import with_listable_masks
-from hafw.kernel.nft.libnftables import Nftables
+from hafw.kernel.nft.libnftables import Nftables, NftError
 from hafw.kernel.nft.queue import write_queues
 from hafw.kernel.nft.synproxy_anchor import keep_synproxy_hook
 from hafw.kernel.nft.tables import file_tables
@@ -44,6 +44,7 @@ from hafw.policy.compiler.handoff_hints import (
     classifier_specs,
     min_handoff_packets,
 )
+from hafw.policy.compiler.log_points import with_log_points
 from hafw.policy.compiler.names import FORMER_TABLES, KEPT_TABLES, POLICY_TABLE, REPLACED_TABLES
 from hafw.policy.lint.handoff import handoff_blockers
 from hafw.policy.lint.warnings import policy_warnings
@@ -90,22 +91,32 @@ class PreparedPolicy(msgspec.Struct, frozen=True):
 
 
 def prepare(
-    cluster: ClusterConfig, node: str, file: Path, *, merged: bool = True
+    cluster: ClusterConfig, node: str, file: Path, *, merged: bool = True, logged: bool = True
 ) -> PreparedPolicy:
-    """Read, compile and dry-run a policy without changing the node's ruleset. Raises HafwError."""
+    """Read, compile and dry-run a policy without changing the node's ruleset. Raises HafwError.
+
+    With `logged`, the ruleset gets the log points for `hafwctl log`, if the kernel takes them.
+    """
     gc.disable()  # Millions of objects, none of them garbage.
     try:
-        return _prepare(cluster, node, file, merged=merged)
+        if logged:
+            with suppress(NftError):  # A kernel without NFLOG must still get its firewall.
+                return _prepare(cluster, node, file, merged=merged, logged=True)
+        return _prepare(cluster, node, file, merged=merged, logged=False)
     finally:
         gc.enable()
 
 
-def _prepare(cluster: ClusterConfig, node: str, file: Path, *, merged: bool) -> PreparedPolicy:
+def _prepare(
+    cluster: ClusterConfig, node: str, file: Path, *, merged: bool, logged: bool
+) -> PreparedPolicy:
     """Do the work of `prepare`: read, compile and dry-run a policy, and build its transaction."""
     source, policy = read_policy(file, cluster, sources := Sources(file))
     if policy.asked and find_spec("netfilterqueue") is None:
         raise StateError("`ask` needs NetfilterQueue: pip install -r requirements-classifier.txt")
     document = with_listable_masks(compile_policy(policy, cluster, node, merged=merged))
+    if logged:
+        document = with_log_points(document)
     short, keys = strip_large_sets(document)
     wanted = restore_large_sets(DryRun(source, policy, cluster, node).run(short), keys)
     batch = make_batch(wanted, replaced=REPLACED_TABLES, kept=KEPT_TABLES, removed=FORMER_TABLES)

@@ -121,7 +121,8 @@ def _flow_tester(
 ) -> Iterator[_FlowTester]:
     """Create a sandbox of the gateway with a policy loaded, and yield a tester for flows in it."""
     with gateway_sandbox(cluster, node, network) as twin:
-        yield _FlowTester(twin, DeterministicRuleset(prepare(cluster, node, policy).batch), lists)
+        batch = prepare(cluster, node, policy, logged=False).batch
+        yield _FlowTester(twin, DeterministicRuleset(batch), lists)
 
 
 class _FlowTester:

@@ -96,7 +96,8 @@ def trace_packet(
         hook = f'ingress device "{twin.carrier(way)}"'
         begin = f"netdev {TABLE} {{ {chain(hook, FIRST, 'meta nftrace set 1')} }}"
     twin.watch("", f"table {begin}")
-    twin.load(without_queues(prepare(twin.cluster, twin.node, policy, merged=False).batch), lists)
+    prepared = prepare(twin.cluster, twin.node, policy, merged=False, logged=False)
+    twin.load(without_queues(prepared.batch), lists)
     document, read = read_policy(policy)
     with Nftables() as nft:
         places = RuleLocations(

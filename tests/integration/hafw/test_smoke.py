@@ -8,14 +8,17 @@ import json
 import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
+from hafw.lab.files import lab_directory
 from tests.support.api_page import examples
 from tests.support.commands import hafwctl, well
 from tests.support.running import Running, run, wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.smoke]
+HAFWCTL = Path(sys.executable).with_name("hafwctl")
 SERVERS = ("198.51.100.10", "2001:db8:2::10")
 
 
@@ -57,10 +60,27 @@ def test_an_applied_policy_filters_on_both_gateways(shared_lab, tmp_path):
     rule = "  - {from: lan, to: wan, services: [ping], action: drop}\n"
     file = tmp_path / "policy.yaml"
     assert answered() == [True, True]
+    log = lab_directory() / f"{(backup := cluster.backup())}.hafwd.log"
+    known = log.read_text().count("\n")
     file.write_text(original.replace("rules:\n", f"rules:\n{rule}"))
     well("policy", "apply", file)
     assert answered() == [False, False]
-    well("group", "move", "main", cluster.backup(), "--yes", "--wait", "20")
-    assert answered() == [False, False]
+    well("group", "move", "main", backup, "--yes", "--wait", "20")
+    command = [HAFWCTL, "log", "--node", backup, "--json", "--rule", "rules.0", "--count", "2"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as watching:
+        try:
+            assert watching.stderr is not None
+            watching.stderr.readline()  # It says when it listens.
+            assert answered() == [False, False]
+            refused, _ = watching.communicate(timeout=60)
+        finally:
+            watching.kill()
+    assert {json.loads(line)["dst"] for line in refused.splitlines()} == set(SERVERS)
+
+    def logged():
+        lines = log.read_text().split("\n")[known:-1]
+        return {json.loads(line)["event"] for line in lines if line.startswith("{")}
+
+    wait_for("hafwd logs both", lambda: logged() >= {"generation_learnt", "group_moved"})
     well("policy", "rollback")
     assert answered() == [True, True]

@@ -1,0 +1,206 @@
+"""The command `hafwctl log`."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import sys
+import textwrap
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass
+from datetime import datetime
+from ipaddress import ip_address
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import click
+import msgspec
+
+from hafw.accounting.flows import PROTOCOL_NAMES
+from hafw.cli.live.commands import NICE
+from hafw.cli.live.packet_reader import PacketEvent, PacketReader
+from hafw.cli.scope import find_scope, require_root, scope_options
+from hafw.cli.show.render import format_option, render, terminal_width
+from hafw.cli.traffic.filters import parse_network
+from hafw.cli.traffic.flow_query import parse_port, parse_protocol
+from hafw.config.cpus import off_the_lease_cpu
+from hafw.config.model import ClusterConfig
+from hafw.errors import RefusedError, StateError
+from hafw.paths import NodePaths
+from hafw.untrusted import one_line
+from sync.conntrack.selection import Network
+
+LOST_S = 1.0
+"""The time between two warnings about packets that were not shown."""
+_INDENT = " " * len("00:00:00 ")
+
+
+@dataclass(frozen=True, slots=True)
+class PacketFilter:
+    """The filter options. A packet must match each kind that is given, in any of its values."""
+
+    actions: Sequence[str] = ()
+    rules: Sequence[str] = ()
+    protocols: Sequence[tuple[int, ...]] = ()
+    hosts: Sequence[Network] = ()
+    sources: Sequence[Network] = ()
+    destinations: Sequence[Network] = ()
+    ports: Sequence[int] = ()
+    interfaces: Sequence[str] = ()
+    family: str | None = None
+
+    def matches(self, event: PacketEvent, places: Mapping[str, str]) -> bool:
+        """Return True if a packet is to be shown. `places` is the result of `place_names`."""
+        devices = [device for device in (event.in_device, event.out_device) if device]
+        comment = (event.comment or "").casefold()
+        tests = (
+            [action == event.action for action in self.actions],
+            [rule == event.rule or rule.casefold() in comment for rule in self.rules],
+            [PROTOCOL_NAMES[n] == event.protocol for named in self.protocols for n in named],
+            [_contains(net, event.src) or _contains(net, event.dst) for net in self.hosts],
+            [_contains(net, event.src) for net in self.sources],
+            [_contains(net, event.dst) for net in self.destinations],
+            [port in (event.sport, event.dport) for port in self.ports],
+            [name in (*devices, *map(places.get, devices)) for name in self.interfaces],
+        )
+        family = "ipv6" if ":" in (event.src or "") else "ipv4"
+        return self.family in (None, family) and all(any(test) for test in tests if test)
+
+
+def _contains(network: Network, address: str | None) -> bool:
+    """Return True if an address is known and lies in a network."""
+    return address is not None and ip_address(address) in network
+
+
+def place_names(config: ClusterConfig, node: str) -> dict[str, str]:
+    """Map a gateway's interfaces, also the virtual MAC ones, to their names in cluster.yaml."""
+    own = config.nodes[node]
+    places = {device.on(node): name for name, device in config.devices.items()}
+    places |= {link.device: name for name, link in own.links.items()}
+    places |= {port.device: name for name, port in own.segments.items()}
+    return places | {
+        group.device(name): name for group in config.groups.values() for name in own.segments
+    }
+
+
+def describe_packet(event: PacketEvent, places: Mapping[str, str]) -> str:
+    """Describe a packet for people: action, protocol, endpoints, interfaces and rule."""
+
+    def endpoint(address: str | None, port: int | None) -> str:
+        if address is None or port is None:
+            return address or "?"
+        return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+
+    protocol = event.protocol or "?"
+    if event.icmp_type is not None:
+        protocol += f" {event.icmp_type}/{event.icmp_code}"
+    elif event.tcp_flags not in (None, ["syn"]):
+        protocol += f" {','.join(event.tcp_flags or ['none'])}"
+    ends = f"{endpoint(event.src, event.sport)} > {endpoint(event.dst, event.dport)}"
+    came, goes = (places.get(name or "", name) for name in (event.in_device, event.out_device))
+    way = f"{came or 'self'}>{goes}" if goes else came or "self"
+    rule = ": ".join(filter(None, (event.rule, event.comment))) or "?"
+    return one_line(f"{event.action} {protocol} {ends} {way} {rule}")
+
+
+def format_packet(
+    event: PacketEvent, places: Mapping[str, str], fmt: str, now: datetime, *, with_node: bool
+) -> str:
+    """Format one packet in the chosen output format. Only a terminal gets wrapped lines."""
+    if fmt == "pretty":
+        node = f"{event.node} " if with_node else ""
+        line = f"{now:%H:%M:%S} {node}{describe_packet(event, places)}"
+        if not sys.stdout.isatty():
+            return line
+        width = max(terminal_width(), 2 * len(_INDENT))
+        return textwrap.fill(line, width, subsequent_indent=_INDENT, break_on_hyphens=False)
+    row = {"time": now.isoformat(timespec="milliseconds"), **msgspec.structs.asdict(event)}
+    return json.dumps(row) if fmt == "json" else render([row], "tsv").split("\n")[1]
+
+
+def _filter_option(names: str, kind: Any, metavar: str, text: str) -> Callable[..., Any]:
+    """Return a filter option that may be repeated."""
+    return click.option(*names.split(), type=kind, metavar=metavar, multiple=True, help=text)
+
+
+@click.command()
+@_filter_option(
+    "--action actions", click.Choice(("drop", "reject", "log")), "drop|reject|log",
+    "What was done with the packet.",
+)  # fmt: skip
+@_filter_option("--rule rules", str, "TEXT", "A rule such as rules.3, or a part of its comment.")
+@_filter_option("-p --proto protocols", parse_protocol, "NAME", "tcp, udp, icmp, or a number.")
+@_filter_option("--host hosts", parse_network, "NET", "Source or destination: ADDRESS[/BITS].")
+@_filter_option("-s --src sources", parse_network, "NET", "Source.")
+@_filter_option("-d --dst destinations", parse_network, "NET", "Destination, after DNAT.")
+@_filter_option("--port ports", parse_port, "PORT", "Source or destination port.")
+@_filter_option("-i --interface interfaces", str, "NAME", "Segment or interface, in or out.")
+@click.option(
+    "-f", "--family", type=click.Choice(("ipv4", "ipv6")), help="Address family.  [default: both]"
+)
+@click.option("-c", "--count", type=click.IntRange(1, 10**9), metavar="N", help="Stop after N.")
+@scope_options
+@format_option
+def log(
+    count: int | None, node: str | None, config_file: Path | None, fmt: str, **filters: Any
+) -> None:
+    """Print the packets that this gateway refuses or logs, with the rule, until Ctrl-C.
+
+    A packet must match all filters. Repeat a filter to allow several values. JSON has one object
+    per line. For failovers and problems, see `hafwctl watch` or `journalctl -u hafwd`.
+    """
+    require_root()
+    scope, wanted = find_scope(node, config_file), PacketFilter(**filters)
+    config = scope.config()
+    if unknown := [name for name in scope.nodes if name not in config.nodes]:
+        raise RefusedError(f"no node is named {unknown[0]}; there are {', '.join(config.nodes)}")
+    gateways = [name for name in scope.nodes if config.nodes[name].role == "gateway"]
+    if not gateways:
+        raise RefusedError("a witness has no policy: run hafwctl log on the ACTIVE gateway")
+    places = {name: place_names(config, name) for name in gateways}
+    with suppress(OSError):
+        os.nice(NICE)
+    with off_the_lease_cpu(config.cpus), ExitStack() as opened, suppress(KeyboardInterrupt):
+        readers = _open_readers(gateways, opened)
+        if fmt == "tsv":
+            click.echo("\t".join(("time", *PacketEvent.__struct_fields__)))
+        click.echo(f"listening on {', '.join(reader.node for reader in readers)}", err=True)
+        shown = (one for one in _read_packets(readers) if wanted.matches(one, places[one.node]))
+        for event in islice(shown, count):
+            now = datetime.now().astimezone()
+            line = format_packet(event, places[event.node], fmt, now, with_node=len(gateways) > 1)
+            sys.stdout.write(line + "\n")
+        sys.stdout.flush()
+
+
+def _open_readers(gateways: list[str], opened: ExitStack) -> list[PacketReader]:
+    """Subscribe to the gateways' log points. In a lab, some gateways may be unavailable."""
+    readers, errors = [], []
+    for name in gateways:
+        try:
+            if not NodePaths(name).run.exists():
+                raise StateError(f"{name} does not run on this machine: run hafwctl log there")
+            readers.append(opened.enter_context(closing(PacketReader(name))))
+        except StateError as error:
+            errors.append(str(error))
+    if not readers:
+        raise StateError("\n".join(errors))
+    for text in errors:
+        click.echo(f"hafwctl: warning: {text}", err=True)
+    return readers
+
+
+def _read_packets(readers: list[PacketReader]) -> Iterator[PacketEvent]:
+    """Yield packets as they arrive, and warn of those that the kernel could not deliver."""
+    warn_at = 0.0
+    while True:
+        sys.stdout.flush()
+        for reader in select.select(readers, [], [], LOST_S)[0]:
+            yield from reader.read()
+        if time.monotonic() >= warn_at and (lost := sum(one.take_lost() for one in readers)):
+            warn_at = time.monotonic() + LOST_S
+            click.echo(f"hafwctl: warning: {lost} packets came too fast to be read", err=True)

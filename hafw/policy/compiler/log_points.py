@@ -1,0 +1,149 @@
+"""Make a compiled ruleset report the packets that it refuses or logs, for `hafwctl log`. Pure.
+
+A *log point* is a ``log`` statement for the NFLOG group `GROUP`, whose prefix names the action and
+the rule. It follows all matches of its rule, so a packet that is merely accepted never reaches
+one. Without a reader the kernel returns from it at once (nfnetlink_log.c: nfulnl_log_packet).
+
+The elements of a verdict map share one log point for each action. Its prefix describes the map's
+key, so that the reader can look the rule up (ADR 0038).
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator
+from ipaddress import ip_address, ip_network
+from typing import Any, NamedTuple
+
+from hafw.policy.compiler.expressions import (
+    LOG_PREFIX_BYTES_MAX,
+    Expression,
+    goto,
+    truncate_utf8,
+)
+
+GROUP = 0x6866
+"""The NFLOG group of all log points: 26726, or "hf" in ASCII."""
+
+_BY_CHAIN_POLICY = ("forward_refused", "input_refused")
+"""The counters of the last rules of chains, after which the chain's policy drops the packet."""
+_DOLLAR = "\N{FULLWIDTH DOLLAR SIGN}"
+"""Stands for ``$`` in a prefix, which nft would take for a variable when it loads a listing."""
+_PREFIX = re.compile(r"(drop|reject|log) ([\w.]+)(?:: ?(.*)|((?: [sd]addr/\d+| dport)+))?")
+
+
+class LogPoint(NamedTuple):
+    """What a log point says about a packet."""
+
+    action: str
+    """``drop``, ``reject`` or ``log``."""
+    rule: str
+    """A rule's path in policy.yaml, the counter of a built-in rule, or a verdict map's name."""
+    comment: str = ""
+    key_fields: tuple[str, ...] = ()
+    """The parts of a verdict map's key, such as ``saddr/24`` and ``dport``."""
+
+    def map_key(self, src: str, dst: str, dport: int) -> bytes:
+        """Return the key under which the verdict map has found a packet."""
+        key = b""
+        for field in self.key_fields:
+            name, _, length = field.partition("/")
+            if name == "dport":
+                key += dport.to_bytes(2) + bytes(2)  # Each part fills whole 32-bit registers.
+            else:
+                network = ip_network(f"{src if name == 'saddr' else dst}/{length}", strict=False)
+                key += network.network_address.packed
+        return key
+
+
+def parse_prefix(prefix: str) -> LogPoint:
+    """Return the log point with this prefix. Another prefix is from a user's rule for `GROUP`."""
+    if (found := _PREFIX.fullmatch(prefix)) is None:
+        return LogPoint("log", "", prefix)
+    comment = (found[3] or "").replace(_DOLLAR, "$")
+    return LogPoint(found[1], found[2], comment, tuple((found[4] or "").split()))
+
+
+def with_log_points(document: dict[str, Any]) -> dict[str, Any]:
+    """Return a copy of a compiled ruleset that has log points, and gives the same verdicts."""
+    commands = document["nftables"]
+    rules = [command["add"]["rule"] for command in commands if "rule" in command.get("add", {})]
+    lookups = {
+        vmap["data"]: vmap["key"]
+        for rule in rules
+        if (vmap := rule["expr"][-1].get("vmap")) and isinstance(vmap["data"], str)
+    }
+    refusals_left = Counter(rule["chain"] for rule in rules if _refusal(rule["expr"][-1]))
+    result = []
+    for command in commands:
+        added = command.get("add", {})
+        if "rule" in added:
+            rule = added["rule"]
+            expressions = _with_log_point(rule, refusals_left[rule["chain"]] > 0)
+            result.append({"add": {"rule": {**rule, "expr": expressions}}})
+            refusals_left[rule["chain"]] -= bool(_refusal(rule["expr"][-1]))
+        elif (made := added.get("map")) and made["name"].startswith("rules_map_"):
+            key = lookups.get(f"@{made['name']}")
+            result += _map_with_log_points(made, key) if key else [command]
+        else:
+            result.append(command)
+    return {"nftables": result}
+
+
+def _refusal(statement: Expression) -> str:
+    """Return ``drop`` or ``reject`` if a statement is that verdict, or else an empty string."""
+    return "drop" if "drop" in statement else "reject" if "reject" in statement else ""
+
+
+def _log(prefix: str) -> Expression:
+    """Return the statement of a log point."""
+    prefix = truncate_utf8(prefix.replace("$", _DOLLAR), LOG_PREFIX_BYTES_MAX)
+    return {"log": {"prefix": prefix, "group": GROUP}}
+
+
+def _with_log_point(rule: dict[str, Any], refusal_follows: bool) -> list[Expression]:
+    """Return the expressions of an nft rule, with a log point if it refuses or logs a packet.
+
+    A drop with neither a policy rule nor a named counter concerns hafw's own packets.
+    """
+    expressions: list[Expression] = rule["expr"]
+    *before, last = expressions
+    name = comment if (comment := rule.get("comment", "")).startswith("rules.") else ""
+    if action := _refusal(last):
+        counter = before[-1].get("counter") if before else None
+        name = name or (counter if isinstance(counter, str) else "")
+        return [*before, _log(f"{action} {name}"), last] if name else expressions
+    if not before and last.get("counter") in _BY_CHAIN_POLICY:
+        return [last, _log(f"drop {last['counter']}")]
+    if name and "log" in last and not refusal_follows:
+        # A rule's `log` has its own chain and no match, so this only precedes the rate limit.
+        return [_log(f"log {name}"), *expressions]
+    return expressions
+
+
+def _map_with_log_points(made: dict[str, Any], key: Expression) -> Iterator[Expression]:
+    """Yield the commands for a verdict map whose refusing elements go to a log point first."""
+    table = {"family": made["family"], "table": made["table"]}
+    verdicts: dict[str, Expression] = {}
+    elements = []
+    for element, verdict in made["elem"]:
+        action = "reject" if verdict == goto("rules_reject") else _refusal(verdict)
+        if action:
+            verdicts[action] = verdict
+        elements.append([element, goto(f"{made['name']}_{action}") if action else verdict])
+    fields = " ".join(map(_key_field, key.get("concat", [key])))
+    for action, verdict in verdicts.items():
+        chain, point = f"{made['name']}_{action}", _log(f"{action} {made['name']} {fields}")
+        yield {"add": {"chain": {**table, "name": chain}}}
+        yield {"add": {"rule": {**table, "chain": chain, "expr": [point, verdict]}}}
+    yield {"add": {"map": {**made, "elem": elements}}}
+
+
+def _key_field(part: Expression) -> str:
+    """Describe one part of a verdict map's key, for `LogPoint.key_fields`."""
+    if "&" in part:
+        address, mask = part["&"]
+        return f"{address['payload']['field']}/{int(ip_address(mask)).bit_count()}"
+    protocol, field = part["payload"]["protocol"], part["payload"]["field"]
+    return "dport" if field == "dport" else f"{field}/{32 if protocol == 'ip' else 128}"
