@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -10,7 +11,8 @@ import click
 
 from hafw.cli.main import EXIT_REFUSED
 from hafw.cli.scope import find_scope, require_root, scope_options
-from hafw.cli.show.render import format_option, render, render_tables
+from hafw.cli.show.layout import paragraph
+from hafw.cli.show.render import format_option, render, render_tables, terminal_width
 from hafw.human import format_duration_s
 
 if TYPE_CHECKING:
@@ -168,30 +170,41 @@ def _fault_row(fault: Fault) -> dict[str, Any]:
 def _pretty(document: Document) -> str:
     """Format the timers document for a terminal."""
     parts = [
-        f"cluster {document['cluster']}: profile {document['profile']}, heartbeat "
-        f"{document['heartbeat_ms']} ms, lease {document['lease_ms']} ms; round trip "
-        f"{_format_ms(document['round_trip_ms'])} ({document['round_trip_source']}), loop delay "
-        f"{_format_ms(document['loop_ms'])}\n"
-        f"voters ({document['voters_from']}): {_voters(document['voters'])}\n",
+        _line(
+            "",
+            f"cluster {document['cluster']}: profile {document['profile']}, heartbeat "
+            f"{document['heartbeat_ms']} ms, lease {document['lease_ms']} ms; round trip "
+            f"{_format_ms(document['round_trip_ms'])} ({document['round_trip_source']}), loop "
+            f"delay {_format_ms(document['loop_ms'])}",
+        )
+        + _line("", f"voters ({document['voters_from']}): {_voters(document['voters'])}"),
         render(document["relations"], "pretty", title="relations"),
         render(document["profiles"], "pretty", title="profiles"),
     ]
     if document["round_trips"]:
         parts.append(render(document["round_trips"], "pretty", title="round trips, last minute"))
-    lines = ["NOBODY FORWARDS FOR AT MOST\n"]
+    lines, indent = ["NOBODY FORWARDS FOR AT MOST\n"], " " * 11
     for row in document["worst_cases"]:
+        worst = "no end" if row["until"] else _format_ms(row["worst_ms"])
+        lines.append(_line(f"{worst:>9}  ", row["fault"]))
         if row["until"]:
-            lines.append(f"{'no end':>9}  {row['fault']}\n{'':11}until {row['until']}\n")
+            lines.append(_line(indent, f"until {row['until']}"))
             continue
-        lines.append(f"{_format_ms(row['worst_ms']):>9}  {row['fault']}\n")
         for place, term in enumerate(row["sum"]):
-            lines.append(
-                f"{'':11}{'+' if place else '='} {_format_ms(term['ms'])}  {term['why']}\n"
-            )
+            first = f"{indent}{'+' if place else '='} "
+            lines.append(_line(first, f"{_format_ms(term['ms'])}  {term['why']}"))
         at_best = f"at best {_format_ms(row['least_ms'])}; " if row["sum"] else ""
-        lines.append(f"{'':11}({at_best}{row['note']})\n")
+        lines.append(_line(indent, f"({at_best}{row['note']})"))
     parts.append("".join(lines))
     return "\n".join(parts)
+
+
+def _line(first: str, text: str) -> str:
+    """Return a line that starts with `first`. For a terminal it is wrapped and indented."""
+    if not sys.stdout.isatty():
+        return f"{first}{text}\n"
+    lines = paragraph(text, terminal_width(), first=first, rest=" " * len(first))
+    return "".join(f"{line}\n" for line in lines)
 
 
 def _voters(rows: Rows) -> str:

@@ -7,7 +7,8 @@ import pytest
 
 from hafw.cli.show.render import render, render_tables
 from hafw.cli.status import _sections
-from tests.support.node_facts import document, healthy
+from hafw.cli.timers import _pretty, timers_document
+from tests.support.node_facts import CONFIG, document, healthy
 
 ROWS = [
     {"node": "gw1", "up": True, "rtt": 0.25, "vips": ["a", "b"], "reason": None},
@@ -84,3 +85,9 @@ def test_every_table_of_the_status_fits_80_columns(on_terminal):
     status = document(healthy())
     for title, rows in [*_sections(status), ("policy show", status["policy"])]:
         assert all(len(line) <= 80 for line in on_terminal(rows)), title
+
+
+def test_the_timers_fit_80_columns(on_terminal):
+    on_terminal(ROWS)
+    text = click.unstyle(_pretty(timers_document(CONFIG, document(healthy()))))
+    assert max(map(len, text.splitlines())) <= 80
