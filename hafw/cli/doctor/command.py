@@ -13,7 +13,7 @@ from hafw.cli.doctor.text import as_text
 from hafw.cli.main import EXIT_REFUSED, EXIT_UNKNOWN
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options
 from hafw.cli.show.causes import find_causes
-from hafw.cli.show.outcome import attempting, dry_run_option, outcome, print_error
+from hafw.cli.show.outcome import attempting, dry_run_option, only_reading, outcome, print_error
 from hafw.cli.show.render import format_option, render_tables, terminal_width
 from hafw.cli.status import collect
 from hafw.conditions.model import FAILURE
@@ -68,6 +68,8 @@ def doctor(
     if not (checks := select_checks(only, skip)):
         raise click.UsageError("--skip leaves nothing to check")
     now = outcome()
+    if not fix:
+        only_reading()
     try:
         require_root()
         scope = find_scope(node, config_file)
@@ -76,7 +78,7 @@ def doctor(
     except HafwError as error:
         print_error(str(error), EXIT_UNKNOWN)
         ctx.exit(EXIT_UNKNOWN)
-    fixable = fix and now.dry_run and any(row["safe"] for row in document["findings"])
+    fixable = now.dry_run and any(row["safe"] for row in document["findings"])
     now.note(bool(fixable) or any(not row["error"] for row in document["fixes"]))
     if fmt == "pretty":
         in_lab = netns.path_of(f"hafw-{scope.nodes[0]}").exists()
