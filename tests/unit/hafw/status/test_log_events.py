@@ -131,6 +131,8 @@ class Moves:
 def test_a_start_replays_no_history_even_if_raft_catches_up_later():
     moves, old = Moves("gw2"), [record(-2, "gw2", "gw1"), record(-1, "gw1", "gw2")]
     assert moves.at(1, "gw1", 0, *old) == moves.at(100, "gw1", 0, *old) == []
+    new = record(1, "gw1", "gw2", planned=True)
+    assert moves.at(101, "gw2", 1, *old, new) == [("info", "group_moved", "gw2")]
 
 
 @pytest.mark.parametrize(("node", "level"), [("gw2", "warning"), ("wit", "info")])
