@@ -12,7 +12,7 @@ UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help install debian bpf drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test rows-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
+.PHONY: help api-fuzz install debian bpf drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test rows-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -160,6 +160,15 @@ test-all: install $(VENV)/.programs ## everything, long simulations and fuzzing 
 	$(BIN)/pytest -m "not long and not timed and not alone" --tx "2*$(WORLD)" $(WORLDS)
 	$(BIN)/pytest -m "not long and timed" --tx "$(WORLD)" $(WORLDS)
 	$(BIN)/pytest -m "long or alone" tests/fuzz tests/integration
+
+# Schemathesis has an environment of its own, which nothing else needs.
+build/schemathesis/.installed: | debian
+	$(PYTHON) -m venv --clear $(@D)
+	$(@D)/bin/pip install --quiet --disable-pip-version-check schemathesis==4.32.5
+	@touch $@
+
+api-fuzz: install build/schemathesis/.installed ## requests generated from the OpenAPI document, on loopback (EXAMPLES=100)
+	$(BIN)/python -m tests.fuzz.http_api build/schemathesis/bin/st --max-examples $(or $(EXAMPLES),100)
 
 check: install ## format, lint, types
 	$(BIN)/ruff format --check .

@@ -63,6 +63,7 @@ _COMMANDS: dict[str, tuple[str, str]] = {
     ),
     "sync": ("hafw.cli.sync:sync", "Show, verify or repeat the replication of flows."),
     "key": ("hafw.cli.key:key", "Create, copy, show and rotate a node's keys."),
+    "api": ("hafw.cli.api:api", "Manage the HTTP API: tokens, certificate and audit log."),
     "lab": ("hafw.cli.lab:lab", "Run a test cluster in network namespaces."),
     "drill": ("hafw.cli.drill:drill", "Inject faults in the lab and measure their effect."),
 }

@@ -291,4 +291,8 @@ WG_MISSING = Kind(
 )
 METRICS_FAILED = Kind("metrics_failed", WARNING, "metrics: {error}")
 DEFAULT_METRICS_FAILED = Kind("default_metrics_failed", NOTE, METRICS_FAILED.text)
+API_FAILED = Kind("api_failed", WARNING, "HTTP API: {error}")
+WEBD_CRASHED = Kind(
+    "webd_crashed", WARNING, "hafw-webd, which serves the metrics and the API, was down: {reason}"
+)
 """The metrics endpoint has failed, but cluster.yaml does not ask for metrics."""

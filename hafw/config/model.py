@@ -25,6 +25,7 @@ from itertools import combinations
 from typing import Annotated, Literal, Self
 
 from hafw.config.accounting import AccountingConfig
+from hafw.config.api import ApiConfig
 from hafw.config.checks import CHECKS_MAX, CheckConfig
 from hafw.config.fields import (
     Address,
@@ -70,6 +71,7 @@ CONSTRAINTS = (
     "Any two nodes share a link.",
     "`sync.segments` names segments of the gateways, each once.",
     "`self_test.skip` names segments of the gateways, and its two ports have no other use.",
+    "`api.port` differs from `metrics.port`, `sync.snapshot_port` and `raft.port`.",
     "A group's candidates are gateways with all of its segments, each listed once.",
     "A group's `weights` name its candidates, and not all are 0.",
     "A gateway has an IPv4 address of its own where its group has an IPv4 VIP.",
@@ -107,6 +109,7 @@ def cluster_problems(cluster: ClusterConfig) -> list[Violation]:
         *_link_problems(cluster),
         *_sync_segment_problems(cluster),
         *_self_test_problems(cluster),
+        *_api_problems(cluster),
         *_group_problems(cluster),
         *_vip_problems(cluster),
         *_proxy_problems(cluster),
@@ -137,30 +140,52 @@ def _metrics_port_is_taken(cluster: ClusterConfig) -> bool:
 
 def listen_addresses(cluster: ClusterConfig, name: str) -> list[str]:
     """Return the addresses of a node's metrics endpoint, or none if its port has another use."""
-    node, listen = cluster.nodes[name], cluster.metrics.listen
+    if _metrics_port_is_taken(cluster):
+        return []
+    return addresses_at(cluster, name, cluster.metrics.listen)
+
+
+def addresses_at(cluster: ClusterConfig, name: str, listen: tuple[str, ...]) -> list[str]:
+    """Return the addresses on a node for which a key `listen` stands."""
+    node = cluster.nodes[name]
     found = [ip_address(place) for place in listen if _is_address(place)]
     found += [a.ip for at, port in node.segments.items() if at in listen for a in port.addresses]
     found += [link.address.ip for at, link in node.links.items() if at in listen]
     whole = {one.version for one in found if one.is_unspecified}
     found = [one for one in found if one.is_unspecified or one.version not in whole]
-    return [] if _metrics_port_is_taken(cluster) else sorted(set(map(str, found)))
+    return sorted(set(map(str, found)))
+
+
+def _listen_problems(
+    cluster: ClusterConfig, section: str, listen: tuple[str, ...]
+) -> Iterator[Violation]:
+    """Yield an error for each entry of a section's `listen` that is no address or known name."""
+    places = sorted(
+        {at for node in cluster.nodes.values() for at in (*node.segments, *node.links)}
+    )
+    for number, place in enumerate(listen):
+        if place not in places and not _is_address(place):
+            yield Violation(
+                f"{section}.listen.{number}",
+                f"must be an address without a port (that is {section}.port), or one of "
+                f"{', '.join(places)}",
+            )
+
+
+def _api_problems(cluster: ClusterConfig) -> Iterator[Violation]:
+    """Yield the errors in the section `api`."""
+    yield from _listen_problems(cluster, "api", cluster.api.listen)
+    taken = {cluster.sync.snapshot_port: "sync.snapshot_port", cluster.raft.port: "raft.port"}
+    if cluster.metrics.listen:
+        taken[cluster.metrics.port] = "metrics.port"
+    if cluster.api.enabled and cluster.api.port in taken:
+        yield Violation("api.port", f"{cluster.api.port} is already {taken[cluster.api.port]}")
 
 
 def metrics_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield the errors in the section `metrics`."""
     metrics = cluster.metrics
-    places = sorted(
-        {at for node in cluster.nodes.values() for at in (*node.segments, *node.links)}
-    )
-    for number, place in enumerate(metrics.listen):
-        if place not in places and not _is_address(place):
-            yield (
-                Violation(
-                    f"metrics.listen.{number}",
-                    f"must be an address without a port (that is "
-                    f"metrics.port), or one of {', '.join(places)}",
-                )
-            )
+    yield from _listen_problems(cluster, "metrics", metrics.listen)
     if metrics.listen and metrics != MetricsConfig() and _metrics_port_is_taken(cluster):
         yield Violation(
             "metrics.port", f"{metrics.port} is already sync.snapshot_port or raft.port"
@@ -1288,6 +1313,9 @@ class ClusterConfig(Model):
         MetricsConfig(),
         description="Metrics for Prometheus and Graphite.",
         exclude_if=MetricsConfig().__eq__,
+    )
+    api: ApiConfig = Field(
+        ApiConfig(), description="The HTTP API and the web page.", exclude_if=ApiConfig().__eq__
     )
     accounting: AccountingConfig | None = Field(
         None, description="Records of flows and logged packets.", exclude_if=operator.not_

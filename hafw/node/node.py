@@ -82,6 +82,8 @@ from hafw.node.runtime.component import (
 )
 from hafw.node.runtime.repair_log import RepairLog
 from hafw.node.self_test import SelfTestDaemon
+from hafw.node.web import WebDaemon
+from hafw.node.web_requests import WebGuard, WebOperations
 from hafw.paths import NodePaths
 from hafw.status.weights import WeightTracker
 
@@ -177,7 +179,7 @@ class Node:
                 weights, tunnels.memory, publish, log,
             )
         )  # fmt: skip
-        metrics = add(MetricsExporter(config, name, status.recent_facts, log))
+        metrics = self._add_metrics_and_web(generations)
         self.api_handler = ApiHandler(
             config, name, status, daemons, generations, reporter, drills, metrics, publish
         )
@@ -187,6 +189,16 @@ class Node:
         add(LogCopier(paths, children.names))
         add(ServiceStatus(notifier, status.summary))
         add(repairs)
+
+    def _add_metrics_and_web(self, generations: GenerationManager) -> MetricsExporter:
+        """Add the components that collect the metrics and that run hafw-webd."""
+        config, paths, status, log = self._config, self._paths, self.status, self._log
+        add = self.components.add
+        metrics = add(MetricsExporter(config, self._name, status.recent_facts, log))
+        operations = WebOperations(config, paths, status, generations, metrics, self._arguments)
+        guard = WebGuard(paths, operations, log, enabled=config.api.enabled)
+        add(WebDaemon(config, paths, guard.answer, log))
+        return metrics
 
     async def run(self) -> None:
         """Run all components until `stop` is called, then stop them in order.

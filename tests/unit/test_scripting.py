@@ -15,6 +15,7 @@ from hafw.cli.show.outcome import note_format
 from hafw.node.local import raft as raft_client
 
 READS = {
+    "api audit", "api certificate", "api token list",
     "check", "cluster groups", "cluster history", "cluster members", "conntrack count",
     "conntrack events", "conntrack get", "conntrack list", "drill list", "drill schedule list",
     "explain", "flows", "key show", "policy check", "policy diff", "policy history", "set list",
@@ -24,6 +25,7 @@ READS = {
 }  # fmt: skip
 """The commands that change nothing. They take `format_option` or `json_option`."""
 CHANGES = {
+    "api token add", "api token revoke",
     "cluster token", "cluster voters", "conntrack delete", "conntrack flush", "doctor",
     "drill schedule add", "drill schedule cancel", "group force-active", "group move",
     "group order", "group preempt", "group weights", "key init", "key rotate abort",

@@ -18,6 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import msgspec
+import tornado.platform.asyncio  # noqa: F401  # Tornado would import it after root is given up.
 from tornado.web import Application
 
 from hafw.errors import HafwError

@@ -3,6 +3,8 @@
 import os
 import signal
 import socket
+from contextlib import suppress
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -16,6 +18,7 @@ from hafw.privileges import NOBODY_ID, Capability
 from tests.support.own_lab import own_lab
 from tests.support.running import Running
 from tests.support.waiting import wait_20s
+from tests.support.web import fetch
 
 pytestmark = pytest.mark.integration
 KEPT = {
@@ -70,6 +73,25 @@ def test_every_thread_has_only_what_the_daemon_needs(lab, node, daemon):
         assert status["CapPrm"] == status["CapEff"] == status["CapBnd"] == wanted
         assert status["CapInh"] == status["CapAmb"] == ["0" * 16]
         assert status["NoNewPrivs"] == ["1"]
+
+
+def test_the_first_scrape_starts_an_http_server_without_privileges(lab):
+    def servers():
+        found = []
+        for pid in children_of(running_pid(lab.paths("gw1"), "hafwd")):
+            with suppress(OSError):
+                found += [pid] * (b"hafw.web.server" in Path(f"/proc/{pid}/cmdline").read_bytes())
+        return found
+
+    assert servers() == []
+    with entered(namespace_of("gw1")):
+        assert b"hafw_fit{" in fetch(HTTPConnection("::1", 7414, timeout=60), "/metrics").body
+    [pid] = servers()
+    status = status_of(f"/proc/{pid}")
+    assert "0" not in status["Uid"] + status["Gid"]
+    assert status["CapPrm"] == status["CapBnd"] == ["0" * 16]
+    kinds = {name.partition(":")[0] for name in open_files(pid)}
+    assert kinds <= {"socket", "pipe", "anon_inode", "/dev/null"}
 
 
 def test_no_two_daemons_share_a_user_and_none_shares_that_of_classifiers(lab):

@@ -1,4 +1,4 @@
-"""Test metrics, `top` and `watch` against a lab that has a real Prometheus on its LAN."""
+"""Test metrics, `top`, `watch` and the HTTP API against a lab, and a real Prometheus."""
 
 import asyncio
 import json
@@ -8,13 +8,16 @@ import re
 import select
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 from contextlib import ExitStack, closing, contextmanager, suppress
-from http.client import HTTPConnection
+from functools import partial
+from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 from urllib.parse import quote
 
+import msgspec
 import pytest
 
 from hafw.kernel import sysctl
@@ -24,22 +27,25 @@ from hafw.lab.drills.faults import FaultInjector
 from hafw.metrics.catalogue import METRICS
 from hafw.metrics.endpoint import CLIENTS_MAX
 from hafw.metrics.rules import RuleCounters
-from tests.support.commands import hafwctl, well
+from hafw.web.server.routes import ROUTES
+from tests.support.commands import hafwctl, table, well
 from tests.support.own_lab import own_lab
 from tests.support.running import Running
 from tests.support.waiting import wait_20s as wait_for
+from tests.support.web import fetch
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 HAFWCTL = [sys.executable, "-c", "from hafw.cli.main import main; main()"]
 MORE = """\
     balance: syn-owner
 lease: {heartbeat_ms: 100, lease_ms: 1000}
+api: {enabled: true, listen: [127.0.0.1, lan]}
 metrics: {listen: [127.0.0.1, lan], rules_max: 60, graphite: {host: "::1", each_s: 1}}"""
 POLICY = """\
 zones: {lan: [lan], wan: [wan]}
 nat: {masquerade: [{from: lan, to: wan}]}
 services:
-  metrics: {tcp: [7414]}
+  metrics: {tcp: [7414, 7417]}
 rules:
   - {from: lan, to: self, services: [metrics], action: accept, comment: "für {us}"}
 """ + "".join(
@@ -146,10 +152,10 @@ def test_slow_and_wrong_clients_keep_no_scraper_out(lab):
         ]
         assert clients[0].recv(1) == b""
         clients[-1].send(b"\xff\n\n")
-        assert clients[-1].recv(99).startswith(b"HTTP/1.1 405")
+        assert clients[-1].recv(99).startswith(b"HTTP/1.1 400")
         clients[-2].send(b"x" * 9000)
         assert "hafw_fit{" in get()
-        assert get(path="/") == "hafw's metrics are at /metrics\n"
+        assert "hafw's metrics are at /metrics" in get(path="/")
 
 
 def test_graphite_is_missed_and_then_fed(lab):
@@ -174,6 +180,113 @@ def test_watch_tells_of_a_move_and_its_reason(lab):
         well("group", "move", "main", target, "--yes")
         said = read_until(watch.stdout.fileno(), "hafwctl group move.*\n")
     assert target in [json.loads(line).get("to") for line in said.splitlines()]
+
+
+class Api:
+    """A client of the nodes' APIs. It reaches the gateways from the LAN, over IPv4 and IPv6."""
+
+    def __init__(self, lab):
+        self.token = well("api", "token", "add", "test", "--scope", "write").strip()
+        self._context = ssl.create_default_context()
+        for node in lab.config.nodes:
+            file = lab.paths(node).etc / "api.pem"
+            wait_for("there is a certificate", file.exists)
+            self._context.load_verify_locations(file)
+
+    def ask(self, node, path, body=None):
+        """Return the response, or None if the node cannot be reached yet."""
+        host = {"gw1": "192.0.2.1", "gw2": "2001:db8:1::2", "wit": "127.0.0.1"}[node]
+        with suppress(ConnectionError), entered("hafw-wit" if node == "wit" else "hafw-client"):
+            connection = HTTPSConnection(host, 7417, timeout=60, context=self._context)
+            return fetch(connection, path, self.token, body)
+        return None
+
+    def until(self, status, node, path, body=None):
+        """Repeat a request until it has the status, and return its document."""
+        last = []
+
+        def has_status():
+            last[:] = [self.ask(node, path, body)]
+            return last[0] and last[0].status == status
+
+        wait_for(lambda: f"{path} on {node} is {status}, not {last}", has_status, 60)
+        return last[0].json
+
+
+@pytest.fixture(scope="module")
+def api(lab):
+    return Api(lab)
+
+
+def test_the_api_reads_documents_of_the_documented_types(lab, api):
+    for route in ROUTES:
+        if route.method == "GET" and route.scope and not isinstance(route.answer, str):
+            path = route.path.replace("{name}", "blocked")
+            msgspec.convert(api.until(200, "gw1", path), route.answer)
+    assert api.until(200, "wit", "/health") == {"node": "wit", "ok": True}
+    assert api.until(200, "wit", "/api/v1/traffic")["conntrack"] is None
+    assert api.until(200, "wit", "/api/v1/overview")["node"] == "wit"
+    api.until(409, "wit", "/api/v1/flows")
+    api.until(404, "gw2", "/active?group=other")
+    active = Running(lab).active()
+    with ExitStack() as stack:
+        with entered("hafw-server"):
+            stack.enter_context(socket.create_server(("198.51.100.11", 7778)))
+        with entered("hafw-client"):
+            stack.enter_context(socket.create_connection(("198.51.100.11", 7778), 20))
+        search = "/api/v1/flows?q=tcp+198.51.100.0/24+7778"
+        [flow] = wait_for("the flow", lambda: api.until(200, active, search)["flows"], 60)
+    assert (flow["src"], flow["dport"]) == ("192.0.2.10", 7778)
+
+    def is_counted():
+        rules = api.until(200, active, "/api/v1/rules")["rules"]
+        return any(row["rule"] == "other" and row["packets"] for row in rules)
+
+    wait_for("the rule has counted it", is_counted, 60)
+
+
+def test_the_api_changes_a_live_list_on_all_gateways(api):
+    path, entries = "/api/v1/lists/blocked", ["203.0.113.0/24", "2001:db8:99::/48"]
+    add = {"action": "add", "entries": entries}
+
+    def listed():
+        return [row["entry"] for row in api.until(200, "gw2", path)["entries"]]
+
+    assert api.until(200, "gw1", path, add | {"dry_run": True})["changed"] is True
+    assert listed() == []
+    api.until(200, "gw1", path, add | {"timeout_s": 3600})
+    wait_for("the other gateway has the entries", lambda: listed() == entries)
+    assert api.until(200, "gw2", f"{path}?limit=1")["truncated"] is True
+    for own in ("192.0.2.10", "198.51.100.0/24"):  # The client, and a segment.
+        api.until(409, "gw1", path, add | {"entries": [own]})
+    api.until(404, "gw1", "/api/v1/lists/other", add)
+    api.until(200, "gw2", path, add | {"action": "remove"})
+    assert listed() == []
+    events = {row["event"] for row in table("api", "audit", "--node", "gw1")}
+    assert events >= {"token_added", "requested", "done", "failed"}
+
+
+def test_the_api_switches_over_and_drains(lab, api):
+    lab.wait_ready(60)
+    old, new = Running(lab).active(), Running(lab).backup()
+    move = "/api/v1/groups/main/switchover"
+    assert api.until(200, new, move, {"to": new, "dry_run": True})["changed"] is True
+    api.until(409, new, move, {"to": "wit"})
+    assert Running(lab).active() == old
+    api.until(200, new, move, {"to": new})
+    api.until(200, new, "/active?group=main")
+    api.until(503, old, "/active")
+    assert api.until(200, new, move, {"to": new})["changed"] is False
+    lab.wait_ready(60)
+    api.until(200, "wit", f"/api/v1/nodes/{new}/drain", {"why": "a new disk"})
+    api.until(200, old, "/active")
+    api.until(409, "wit", f"/api/v1/nodes/{old}/drain", {"dry_run": True})
+    api.until(200, "wit", f"/api/v1/nodes/{new}/online", {})
+    history = partial(api.until, 200, old, "/api/v1/history")
+    wait_for("the history has the reason", lambda: "a new disk" in str(history()))
+    well("api", "token", "revoke", "test")
+    api.until(401, old, "/api/v1/status")
+    lab.wait_ready(60)
 
 
 @pytest.mark.long

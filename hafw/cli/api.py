@@ -1,0 +1,222 @@
+"""hafwctl api: the tokens, the certificate and the audit log of the HTTP API."""
+
+from __future__ import annotations
+
+import heapq
+import json
+import re
+from collections import deque
+from collections.abc import Callable
+from contextlib import ExitStack
+from datetime import UTC, datetime
+from os import environ
+from pathlib import Path
+from typing import Any
+
+import click
+
+from hafw.cli.raft import own_node
+from hafw.cli.scope import find_scope, require_root, scope_options
+from hafw.cli.show.outcome import change_options, changing, give_result, json_option
+from hafw.cli.show.render import format_option, render
+from hafw.errors import RefusedError, StateError
+from hafw.paths import NodePaths
+from hafw.web import audit as audit_log
+from hafw.web import tokens
+from hafw.web.contract import NAME_PATTERN, TOKEN_PATTERN, Scope
+from hafw.web.tokens import StoredToken
+
+
+@click.group()
+def api() -> None:
+    """Manage the HTTP API, which `api` in cluster.yaml turns on."""
+
+
+@api.group()
+def token() -> None:
+    """Manage this node's tokens. Each node has its own, and changes apply at once."""
+
+
+@token.command()
+@click.argument("name")
+@click.option(
+    "--scope",
+    "access",
+    type=click.Choice(["read", "write"]),
+    default="read",
+    show_default=True,
+    help="What the token allows. `write` includes `read`.",
+)
+@click.option(
+    "--from",
+    "given",
+    type=click.Path(dir_okay=False, allow_dash=True),
+    help="Use the token in this file, such as another node's; - is standard input.",
+)
+@scope_options
+@change_options
+def add(
+    name: str, access: Scope, given: str | None, node: str | None, config_file: Path | None
+) -> None:
+    """Create a token and print it. Only its hash is stored, so it cannot be shown again.
+
+    If NAME exists with this scope, nothing changes and no token is printed.
+    """
+    if not re.fullmatch(NAME_PATTERN, name):
+        raise click.UsageError("NAME has up to 32 of a-z, 0-9 and -, and starts with a letter")
+    secret = tokens.new_secret()
+    if given is not None:
+        with click.open_file(given, errors="replace") as file:
+            secret = file.read(1024).strip()
+    if not re.fullmatch(TOKEN_PATTERN, secret):
+        raise click.UsageError("a token has 32 to 128 letters, digits or characters of ._~+/=-")
+    now = datetime.now(UTC).isoformat(timespec="seconds")
+    new = StoredToken(name, access, tokens.hash_secret(secret), now)
+    nodes = _local_nodes(node, config_file)
+
+    def with_token(stored: list[StoredToken]) -> list[StoredToken]:
+        """Return a node's tokens with the new one. Raises RefusedError."""
+        for old in stored:
+            is_same = old.sha256 == new.sha256
+            if (old.name, old.scope) == (name, access) and (is_same or not given):
+                return stored
+            if old.name == name or is_same:
+                raise RefusedError(
+                    f"the token {old.name} exists with another name, scope or value; to replace "
+                    f"it, first run: hafwctl api token revoke {old.name}"
+                )
+        if len(stored) >= tokens.TOKENS_MAX:
+            raise RefusedError(f"a node has at most {tokens.TOKENS_MAX} tokens")
+        return [*stored, new]
+
+    give_result(name=name, scope=access)
+    changed = _change_tokens(nodes, with_token, "token_added", token=name, scope=access)
+    if changed and not given:
+        give_result(secret, token=secret)
+    text = f"was added on {', '.join(changed)}" if changed else "exists already"
+    click.echo(f"the token {name} {text}", err=True)
+
+
+@token.command()
+@click.argument("name")
+@scope_options
+@change_options
+def revoke(name: str, node: str | None, config_file: Path | None) -> None:
+    """Remove a token, which also ends its event streams. It is no error if there is none."""
+    give_result(name=name)
+    changed = _change_tokens(
+        _local_nodes(node, config_file),
+        lambda stored: [one for one in stored if one.name != name],
+        "token_revoked",
+        token=name,
+    )
+    text = f"the token {name} was revoked on {', '.join(changed)}"
+    click.echo(text if changed else f"there is no token {name}", err=True)
+
+
+@token.command("list")
+@scope_options
+@format_option
+def list_(node: str | None, config_file: Path | None, fmt: str) -> None:
+    """List the names and scopes of the tokens."""
+    rows = [
+        {"node": paths.node, "name": one.name, "scope": one.scope, "created": one.created}
+        for paths in _local_nodes(node, config_file)
+        for one in tokens.read_tokens(paths)
+    ]
+    click.echo(render(rows, fmt, columns=("node", "name", "scope", "created")), nl=False)
+
+
+@api.command()
+@scope_options
+@json_option
+def certificate(node: str | None, config_file: Path | None) -> None:
+    """Print this node's TLS certificate, for clients to trust. The key is not printed."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives.hashes import SHA256
+    from cryptography.hazmat.primitives.serialization import Encoding
+
+    from hafw.web.certificate import certificate_file
+
+    require_root()
+    file = certificate_file(NodePaths(own_node(find_scope(node, config_file))))
+    if not file.exists():
+        raise StateError(f"there is no {file}: hafwd creates it if cluster.yaml has api.enabled")
+    try:
+        found = x509.load_pem_x509_certificate(file.read_bytes())
+    except ValueError:
+        raise StateError(f"{file} has no certificate: remove the file to get a new one") from None
+    pem, digest = found.public_bytes(Encoding.PEM).decode(), found.fingerprint(SHA256())
+    sha256, expires = digest.hex(":").upper(), found.not_valid_after_utc.isoformat()
+    give_result(pem.rstrip(), certificate=pem, sha256=sha256, expires=expires, file=str(file))
+    click.echo(f"SHA-256 fingerprint {sha256}\nvalid until {expires}", err=True)
+
+
+@api.command()
+@click.option(
+    "--limit",
+    type=click.IntRange(1, 10**6),
+    default=50,
+    show_default=True,
+    metavar="N",
+    help="Show the last N records.",
+)
+@scope_options
+@format_option
+def audit(limit: int, node: str | None, config_file: Path | None, fmt: str) -> None:
+    """Show this node's audit log: changes, denied requests, and added or revoked tokens."""
+    logs = map(audit_log.read_records, _local_nodes(node, config_file))
+    records = list(deque(heapq.merge(*logs, key=lambda record: record["time"]), limit))
+    if fmt == "json":
+        click.echo(render(records, fmt), nl=False)
+        return
+    columns = ("time", "node", "event", "token", "client")
+    rows = [
+        {key: record.pop(key, None) for key in columns} | {"details": _details(record)}
+        for record in records
+    ]
+    click.echo(render(rows, fmt, columns=(*columns, "details")), nl=False)
+
+
+def _details(facts: dict[str, Any]) -> str:
+    """Format the facts of a record as ``key=JSON``, so that a client's text stays inert."""
+    return " ".join(
+        f"{key}={json.dumps(value)}" for key, value in facts.items() if value or key == "changed"
+    )
+
+
+def _local_nodes(node: str | None, config_file: Path | None) -> list[NodePaths]:
+    """Return the paths of this machine's node, or of all nodes of a lab. Raises StateError."""
+    from hafw.status.client import require_local
+
+    require_root()
+    scope = find_scope(node, config_file)
+    for name in scope.nodes:
+        require_local(name)
+        if not NodePaths(name).etc.is_dir():
+            raise StateError(f"{name} is not a node of this machine: it has no keys here")
+    return [NodePaths(name) for name in scope.nodes]
+
+
+def _change_tokens(
+    nodes: list[NodePaths],
+    change: Callable[[list[StoredToken]], list[StoredToken]],
+    event: str,
+    **facts: str,
+) -> list[str]:
+    """Change each node's tokens, record that, and return the nodes whose tokens have changed."""
+    with ExitStack() as locks:
+        wanted = {}
+        for paths in nodes:
+            locks.enter_context(audit_log.locked_directory(paths.etc))
+            stored = tokens.read_tokens(paths)
+            if (after := change(stored)) != stored:
+                wanted[paths] = after
+        with changing(lambda: bool(wanted)):
+            for paths, after in wanted.items():
+                tokens.write_tokens(paths, after)
+                try:
+                    audit_log.record(paths, event, **facts, user=environ.get("SUDO_USER", "root"))
+                except StateError as error:  # A full disk must not prevent a revocation.
+                    click.echo(f"hafwctl: warning: {error}", err=True)
+    return [paths.node for paths in wanted]
