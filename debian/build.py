@@ -163,6 +163,7 @@ def create_environment(stage: Path, wheel: Path, python: tuple[int, int]) -> Non
         file.write_text(SCRIPT.format(home=HOME, module=module, function=function))
         file.chmod(0o755)
         (stage / "usr/sbin" / script).symlink_to(f"../lib/hafw/bin/{script}")
+    shutil.rmtree(packages / "tornado/test", ignore_errors=True)  # It includes a private key.
     for library in packages.glob("*.libs/*"):
         library.chmod(0o644)
     for record in packages.glob("*.dist-info/*"):

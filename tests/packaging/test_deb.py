@@ -95,7 +95,8 @@ def test_it_runs_from_the_folder_it_is_unpacked_into(unpacked, tmp_path):
     assert codec == "native"
     assert file.startswith(str(unpacked))
     assert os.path.exists(cached)
-    assert run(python, "-c", "import hafw.classifier.queue", cwd=tmp_path).stderr == ""
+    for module in ("hafw.classifier.queue", "hafw.web.server.daemon"):
+        assert run(python, "-c", f"import {module}", cwd=tmp_path).stderr == ""
 
 
 def test_its_bytecode_is_believed(unpacked, tmp_path):

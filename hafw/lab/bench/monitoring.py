@@ -103,6 +103,15 @@ def _scrape() -> tuple[bytes, float]:
     return b"", float("inf")
 
 
+def _webd_pid(hafwd: int) -> int:
+    """Return the pid of the hafw-webd that a hafwd has started. Raises StateError."""
+    for pid in Path(f"/proc/{hafwd}/task/{hafwd}/children").read_text().split():
+        with suppress(OSError):
+            if b"hafw.web.server" in Path(f"/proc/{pid}/cmdline").read_bytes():
+                return int(pid)
+    raise StateError("hafw-webd does not run")
+
+
 def _compared(what: str, ours: _LeaseStats, floor: _LeaseStats) -> Iterator[Figure]:
     """Yield a figure for each lease loop statistic, with the same statistic of `floor` as its
     baseline.
@@ -263,6 +272,7 @@ class _MonitoringBench:
         """
         wait_for("the endpoint", lambda: b"\nhafw_rules_age_seconds" in _scrape()[0], BOUND_S)
         pids = self._lab.pids(NODE) | {"acctd": self._acctd}
+        pids["webd"] = _webd_pid(pids["hafwd"])
         spent: dict[bool, Counter[str]] = {False: Counter(), True: Counter()}
         times = []
         for scraped in (False, True) * self._rounds:
