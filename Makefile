@@ -12,7 +12,7 @@ UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help api-fuzz install debian bpf drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test rows-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
+.PHONY: help api-fuzz install debian bpf drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test rows-test browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -117,6 +117,10 @@ pppoe-test: install box ## the ACTIVE node alone dials, in one virtual machine
 rows-test: install box ## each match and target of iptables with real packets, in one virtual machine
 	tests/vm/package
 	tests/world -m pytest -s tests/vm/test_iptables_rows.py
+
+browser-test: install ## the web page in Chromium, also against a lab; screenshots in build/screenshots (CHROMIUM=)
+	$(if $(CHROMIUM),,$(MAKE) debian DEBIAN_PACKAGES="chromium fonts-dejavu-core")
+	tests/world -m pytest tests/browser
 
 # Most kernel tests wait for something, so three processes run them on two CPUs. Tests that measure time, or whose leases
 # last milliseconds, run two at a time. Each process has private namespaces (tests/world) with room for a lab of its own.

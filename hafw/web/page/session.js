@@ -1,0 +1,34 @@
+// Ask for the token, and keep it for this tab only.
+
+import { byId } from "./dom.js";
+
+const TOKEN = "hafw-token";
+const REFUSED = "hafw-refused";
+
+export const token = () => sessionStorage.getItem(TOKEN);
+
+/** Forget the token. Loading the page again also removes everything that was read with it. */
+export function signOut({ refused }) {
+  sessionStorage.removeItem(TOKEN);
+  if (refused) sessionStorage.setItem(REFUSED, "yes");
+  location.reload();
+}
+
+/** Show the form unless the tab has a token, and return once it has one. */
+export async function signIn() {
+  if (token()) return;
+  const form = byId("sign-in");
+  form.hidden = false;
+  byId("refused").hidden = !sessionStorage.getItem(REFUSED);
+  byId("token").focus();
+  await new Promise((resolve) => {
+    form.addEventListener("submit", (event) => {
+      event.preventDefault();
+      resolve();
+    });
+  });
+  sessionStorage.removeItem(REFUSED);
+  sessionStorage.setItem(TOKEN, byId("token").value.trim());
+  form.reset();
+  form.hidden = true;
+}

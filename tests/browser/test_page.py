@@ -1,0 +1,398 @@
+"""Test the web page in Chromium, served by the real application with a stand-in for hafwd.
+
+`make browser-test` runs these tests. They leave screenshots in build/screenshots/.
+"""
+
+import asyncio
+import threading
+from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from hafw.web.contract import ApiError, FindFlows, WriteRequest
+from tests.support.chromium import SCREENSHOTS, chromium, wait_until
+from tests.support.node_facts import healthy
+from tests.support.status_faults import FAULTS, Cluster
+from tests.support.web import READ_TOKEN, FakeBackend, serving
+from tests.unit.hafw.status.test_golden_status import asked_on
+
+VIEWS = {
+    "light": {},
+    "dark": {"scheme": "dark"},
+    "phone": {"width": 360, "height": 740},
+}
+MARKUP = "<img src=x onerror=alert(1)><script>alert(1)</script>&amp;\"'"
+HOSTILE = f"{MARKUP}\u202e\x1b[31m{'W' * 120}"
+HOSTILE_SHOWN = f"{MARKUP}\ufffd\ufffd[31m{'W' * 120}"
+
+
+class Backend(FakeBackend):
+    """A gw1 that knows its peers. It answers nothing while `awake` is cleared."""
+
+    def __init__(self):
+        super().__init__()
+        self.awake = threading.Event()
+        self.awake.set()
+        self.show(healthy())
+
+    def show(self, nodes):
+        self.answers["status"] = asked_on("gw1", nodes)
+
+    async def call(self, caller, request):
+        while not self.awake.is_set():
+            await asyncio.sleep(0.05)
+        return await super().call(caller, request)
+
+
+@pytest.fixture(scope="module")
+def browser(tmp_path_factory):
+    with chromium(tmp_path_factory.mktemp("chromium")) as running:
+        yield running
+
+
+@pytest.fixture
+def backend():
+    return Backend()
+
+
+@pytest.fixture
+def server_stack():
+    """Closing this stack stops the server."""
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def server(backend, server_stack):
+    return server_stack.enter_context(serving(backend))
+
+
+@pytest.fixture
+def tab(browser, server):
+    """A tab at the sign-in form. Afterwards, it must have done nothing but read from its node."""
+    with browser.tab() as tab:
+        tab.open(server.url)
+        tab.wait("#sign-in")
+        yield tab
+        assert tab.errors() == []
+        for request in (event["request"] for event in tab.events("Network.requestWillBeSent")):
+            assert (request["method"], request["url"].startswith(server.url)) == ("GET", True)
+            assert READ_TOKEN not in request["url"]
+
+
+def sign_in(tab, token=READ_TOKEN):
+    tab.type("#token", token)
+    tab.press("Enter")
+
+
+@pytest.fixture
+def page(tab, backend):
+    """A tab that shows a healthy cluster."""
+    sign_in(tab)
+    tab.wait("#banner[data-tone=good]", "healthy")
+    yield tab
+    assert not any(isinstance(request, WriteRequest) for request in backend.requests)
+
+
+def photograph(tab, name):
+    """Take a screenshot in each view, and assert that the page never scrolls sideways."""
+    for view, settings in VIEWS.items():
+        tab.emulate(**settings)
+        tab.screenshot(SCREENSHOTS / f"{name}-{view}.png")
+        assert tab.run("document.documentElement.scrollWidth <= innerWidth"), view
+    tab.emulate()
+
+
+def search(tab, words):
+    tab.type("#flow-words", words)
+    tab.press("Enter")
+
+
+def ports(tab):
+    """Return the states of the picture's ports by network, in the order of the nodes."""
+    return tab.run("""Object.fromEntries([...document.querySelectorAll(".segment, .link")].map(
+        (row) => [row.querySelector("b").textContent,
+            [...row.querySelectorAll("[data-state]")].map((at) => at.dataset.state).join(" ")]
+    ))""")
+
+
+def wait_until_equal(read, expected):
+    wait_until(lambda: read() == expected, lambda: f"{read()} is not {expected}")
+
+
+# ---- the token ---------------------------------------------------------------------------------
+
+
+def test_the_token_is_kept_for_one_tab_until_sign_out(browser, server, page):
+    page.run("document.querySelector('#dashboard').hidden = true")
+    page.call("Page.reload")
+    page.wait("#banner", "healthy")
+    assert page.run("[localStorage.length, document.cookie]") == [0, ""]
+    with browser.tab() as other:
+        other.open(server.url)
+        other.wait("#sign-in")
+    page.run("document.querySelector('#sign-out').focus()")
+    page.press("Enter")
+    page.wait("#sign-in")
+    assert page.run("sessionStorage.length") == 0
+    assert page.texts("#refused") == []
+
+
+def test_a_wrong_or_revoked_token_leads_back_to_the_form(tab, backend):
+    sign_in(tab, "x" * 40)
+    tab.wait("#refused")
+    photograph(tab, "sign-in")
+    sign_in(tab, f" {READ_TOKEN} ")
+    tab.wait("#banner", "healthy")
+    backend.tokens.clear()
+    tab.wait("#refused")
+    assert "gw1" not in tab.run("document.body.textContent")
+
+
+# ---- the verdict -------------------------------------------------------------------------------
+
+
+def test_every_fault_shows_the_verdict_and_the_remedies_of_status(page, server, backend):
+    for name, fault in FAULTS.items():
+        backend.show(fault().nodes)
+        overview = server.fetch("/api/v1/overview", READ_TOKEN).json
+        causes = overview["problems"] + overview["warnings"]
+        tone = "failure" if overview["problems"] else "warning" if causes else "good"
+        for cause in causes:
+            page.wait(".condition h2", cause["text"])
+        wait_until_equal(
+            lambda tone=tone: page.texts(f"#banner[data-tone={tone}] h1, .remedy code"),
+            [overview["verdict"], *(cause["remedy"] for cause in causes if cause["remedy"])],
+        )
+        assert page.run("document.title").startswith(overview["verdict"])
+        if name in ("nobody active", "no carrier", "timing"):
+            photograph(page, name.replace(" ", "-"))
+
+
+@pytest.mark.parametrize(
+    ("fault", "is_named"),
+    [
+        ("no carrier", True),
+        ("gate closed on the holder", False),
+        ("forwarding off on the holder", False),
+    ],
+)
+def test_the_banner_names_only_a_holder_that_forwards(page, backend, fault, is_named):
+    backend.show(FAULTS[fault]().nodes)
+    page.wait("#banner[data-tone=failure]")
+    assert ("gw1 is ACTIVE" in page.texts("#verdict p")[0]) is is_named
+
+
+def assert_unknown(page):
+    page.wait("#banner[data-tone=unknown]", "gw2")  # It names the nodes to ask instead.
+    assert "healthy" not in page.run("document.title + document.body.innerText").lower()
+    assert page.texts("#outdated")
+
+
+def test_a_page_whose_server_has_ended_does_not_say_healthy(page, server_stack):
+    server_stack.close()
+    assert_unknown(page)
+    photograph(page, "server-lost")
+
+
+def test_a_silent_server_withdraws_the_verdict_until_it_answers(page, backend):
+    backend.awake.clear()
+    try:
+        assert_unknown(page)
+    finally:
+        backend.awake.set()
+    page.wait("#banner[data-tone=good]", "healthy")
+    assert page.texts("#outdated, .outdated") == []
+
+
+def test_an_error_of_the_node_withdraws_the_verdict(page, backend):
+    backend.answers["status"] = ApiError("unavailable", "hafwd is silent")
+    assert_unknown(page)
+    page.wait("#banner", "hafwd is silent")
+
+
+def test_the_verdict_is_withdrawn_at_once_after_the_computer_has_slept(page):
+    assert (
+        page.run("""{
+            const now = Date.now;
+            Date.now = () => now() + 3600e3;
+            document.dispatchEvent(new Event("visibilitychange"));
+            document.querySelector("#banner").dataset.tone;
+        }""")
+        == "unknown"
+    )
+    page.wait("#banner[data-tone=good]")
+
+
+def test_one_failing_panel_leaves_the_verdict(page, backend):
+    history = backend.answers["history"]
+    backend.answers["history"] = ApiError("unavailable", "hafw-raftd is silent")
+    page.wait("#failovers .error", "hafw-raftd is silent")
+    assert page.texts("#banner h1") == ["healthy"]
+    backend.answers["history"] = history
+    wait_until_equal(lambda: page.texts(".error"), [])
+
+
+# ---- the picture -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("cluster", "expected"),
+    [
+        (FAULTS["no carrier"], {"lan": "up down"}),
+        (FAULTS["upstream check fails"], {"wan": "up fault"}),
+        (lambda: Cluster().isolate("gw2", "sync0"), {"sync0": "up silent up"}),
+        (lambda: Cluster().isolate("gw1", "sync0"), {"sync0": "silent unknown unknown"}),
+        (lambda: Cluster().cut("gw1", "gw2", "sync0"), {"sync0": "silent silent up"}),
+        (
+            lambda: Cluster().isolate("gw2"),
+            {"lan": "up unknown", "wan": "up unknown", "sync0": "up unknown up"},
+        ),
+    ],
+    ids=["carrier", "upstream", "peer's cable", "own cable", "one pair", "node"],
+)
+def test_the_picture_marks_the_port_at_fault(page, backend, cluster, expected):
+    fine = {"wan": "up up", "lan": "up up", "sync0": "up up up"}
+    assert ports(page) == fine
+    backend.show(cluster().nodes)
+    wait_until_equal(lambda: ports(page), fine | expected)
+
+
+def test_a_large_cluster_fits(tab, backend):
+    status, topology = backend.answers["status"], backend.answers["topology"]
+    segments = ["lan", "wan", *(f"vlan{number}" for number in range(100, 112))]
+    names = [f"gw{number}" for number in range(3, 9)]
+    for name in names:
+        topology["nodes"].insert(-1, topology["nodes"][0] | {"node": name})
+        status["reports"].append(status["reports"][1] | {"of": name})
+        status["peers"].append(status["peers"][0] | {"peer": name})
+        status["links"].append(status["links"][0] | {"peer": name})
+    for index, node in enumerate(topology["nodes"][:-1]):
+        node["segments"] = segments[:: 1 + index % 2]
+    for number in range(12):
+        group = {"group": f"tenant{number}", "holder": names[number % 3]}
+        topology["groups"].append(topology["groups"][0] | group)
+        status["groups"].append(status["groups"][0] | group | {"role": "BACKUP", "gate": "shut"})
+    for report in status["reports"]:
+        if report["role"] == "gateway":
+            report["roles"] = {
+                row["group"]: "ACTIVE" if row["holder"] == report["of"] else "BACKUP"
+                for row in status["groups"]
+            }
+    rules = backend.answers["rules"]["rules"]
+    rules[:] = [rules[0] | {"rule": f"rule {number}"} for number in range(1000)]
+    sign_in(tab)
+    tab.wait("#picture", "gw8")
+    tab.wait("#rule-list", "rule 0")
+    assert (len(tab.texts(".node")), len(ports(tab))) == (9, 15)
+    assert len(tab.texts("#groups tbody tr")) == 13
+    photograph(tab, "large")
+    tab.type("#rule-filter", "RULE 999")
+    assert tab.texts("#rule-list td.name") == ["rule 999"]
+
+
+# ---- traffic, failovers and flows --------------------------------------------------------------
+
+
+def test_rates_come_from_counters_and_a_reset_gives_none(page, backend):
+    def count(time_s, sent):
+        traffic = backend.answers["traffic"]
+        segments = [row | {"sent_bytes": sent} for row in traffic["segments"]]
+        backend.answers["traffic"] = traffic | {
+            "time_s": time_s,
+            "segments": segments,
+            "conntrack": {"count": time_s, "max": 262144},
+        }
+        report = {"at_s": time_s, "bytes": sent, "packets": sent // 1000, "entries": int(time_s)}
+        backend.answers["status"]["reports"][0]["traffic"] = report
+        page.wait("#gateways", f" {time_s} conntrack")
+        page.wait("#segments", f" {time_s} of")
+
+    def rates():
+        return page.texts("#gateways figure:first-child strong, #segments td:nth-child(3) span")
+
+    count(10, 0)  # This is less than before.
+    count(12, 0)
+    wait_until_equal(rates, ["0 bit/s"] * 3)
+    count(14, 3_000_000)
+    wait_until_equal(rates, ["12 Mbit/s"] * 3)
+    search(page, "")
+    page.wait("#flow-list", "443")
+    photograph(page, "healthy")
+    count(16, 5)
+    wait_until_equal(rates, ["\N{EN DASH}"] * 3)
+
+
+def test_the_timeline_starts_with_the_newest_move_and_stays_unfolded(page, backend):
+    [failover] = backend.answers["history"]["moves"]
+    moves = [{"from": "-"}, {}, {}, {}, {"to": "-"}, {"planned": True}, {}]
+    backend.answers["history"]["moves"] = [
+        failover | move | {"when": (datetime.now(UTC) - timedelta(hours=9 - index)).isoformat()}
+        for index, move in enumerate(moves)
+    ]
+    page.wait("#timeline summary")
+    assert page.texts("#timeline b")[:3] == ["Failover", "Switchover", "Damped"]
+    page.wait("#timeline li:first-child", "3 h ago")
+    page.run("document.querySelector('#timeline summary').focus()")
+    page.press("Enter")
+    backend.answers["history"]["moves"].append(failover | {"why": "one more"})
+    page.wait("#timeline", "one more")
+    assert page.texts("#timeline b")[-1] == "First holder"
+    assert page.run("document.activeElement.tagName") == "SUMMARY"
+
+
+def test_the_flow_search_shows_nat_ipv6_and_refusals(page, backend):
+    [flow] = backend.answers["flows"]["flows"]
+    ipv6 = {"src": "2001:db8::1", "dst": "2001:db8::2", "dport": None, "protocol": "icmpv6"}
+    ipv6 |= {f"nat_{key}": value for key, value in ipv6.items()}
+    backend.answers["flows"]["flows"] = [flow | {"nat_src": "198.51.100.254"}, flow | ipv6]
+    search(page, "192.0.2.0/24 tcp")
+    page.wait("#flow-list", "443")
+    assert page.texts("#flow-list td.address") == [
+        "192.0.2.10:40112NAT 198.51.100.254:40112",
+        "198.51.100.10:443",
+        "[2001:db8::1]:40112",
+        "2001:db8::2",
+    ]
+    [request] = [request for request in backend.requests if isinstance(request, FindFlows)]
+    assert (request.networks, request.protocol) == (("192.0.2.0/24",), "tcp")
+    backend.answers["flows"] = ApiError("refused", "a witness has no flows")
+    search(page, "udp")
+    page.wait("#flow-summary .error", "a witness has no flows")
+    assert page.texts("#flow-list td") == []
+
+
+# ---- hostile text and the keyboard -------------------------------------------------------------
+
+
+def test_text_from_rules_and_peers_stays_text(tab, backend):
+    answers = backend.answers
+    problem = {"scope": "gw2", "problem": HOSTILE, "severity": "failure", "do": HOSTILE}
+    answers["status"] |= {"healthy": False, "problems": [problem]}
+    answers["status"]["notes"] = [{"node": "gw2", "source": "hafwd", "note": HOSTILE}]
+    answers["status"]["reports"][1]["roles"] = {"main": HOSTILE}
+    answers["history"]["moves"][0]["why"] = HOSTILE
+    answers["rules"]["rules"][0]["rule"] = answers["rules"]["counters"][0]["counter"] = HOSTILE
+    answers["flows"] = ApiError("invalid", HOSTILE)
+    sign_in(tab)
+    tab.wait("#flows")
+    search(tab, "tcp")
+    for place in (".remedy", "#notes", "#picture", "#timeline", "#rule-list", "#flow-summary"):
+        tab.wait(place, HOSTILE_SHOWN)
+    tab.wait(".condition h2", MARKUP)
+    assert tab.run("document.querySelectorAll('main img, main script').length") == 0
+    photograph(tab, "hostile")
+
+
+def test_the_tab_key_reaches_every_control(page, backend):
+    backend.show(FAULTS["no carrier"]().nodes)
+    page.wait(".condition summary")
+    page.wait("#rule-list", "web")
+    controls = "a, button, input, summary, [tabindex]"
+    page.run("window.seen = new Set(); addEventListener('focusin', (at) => seen.add(at.target))")
+    page.run("document.querySelector('nav a').focus()")
+    count = len(page.texts(controls))
+    for _ in range(count - 1):
+        page.press("Tab")
+    assert page.run("seen.size") == count
