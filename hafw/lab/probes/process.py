@@ -10,7 +10,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
@@ -18,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from hafw.config.inherited import cluster_memfd
 from hafw.config.pydantic_shim import inherit_on_fd
 from hafw.errors import StateError
+from hafw.lab.timeouts import COMMAND_POLL_S, IdleTimeout
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
@@ -79,20 +79,25 @@ class LineProcess:
         return self._process.pid
 
     def ask(self, line: bytes, *, timeout_s: float) -> bytes:
-        """Send one line and return the reply. Raises StateError if the child died or timed out."""
+        """Send one line and return the reply. Raises StateError if the child died or timed out.
+
+        The timeout stretches on a busy machine, where a new child may need longer just to start.
+        """
         assert self._process.stdin is not None
         try:
             self._process.stdin.write(line + b"\n")
             self._process.stdin.flush()
         except BrokenPipeError:
             raise self._died() from None
-        deadline = time.monotonic() + timeout_s
+        patience = IdleTimeout(timeout_s)
         assert self._process.stdout is not None
         fd = self._process.stdout.fileno()
         while b"\n" not in self._buffer:
-            left_s = deadline - time.monotonic()
-            if left_s <= 0 or not select.select([fd], [], [], left_s)[0]:
-                raise StateError(f"{self.name} (pid {self.pid}) did not answer in {timeout_s:g} s")
+            while not select.select([fd], [], [], COMMAND_POLL_S)[0]:
+                if patience.is_over:
+                    raise StateError(
+                        f"{self.name} (pid {self.pid}) did not answer in {patience.waited_s:.0f} s"
+                    )
             octets = os.read(fd, 1 << 20)
             if not octets:
                 raise self._died()

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import signal
+import subprocess
 import sys
 import time
 from dataclasses import dataclass
@@ -10,6 +13,7 @@ import pytest
 
 from hafw.errors import StateError
 from hafw.lab import timeouts
+from hafw.lab.probes.process import LineProcess
 from hafw.lab.timeouts import WAIT_S_MAX, IdleTimeout, run_with_idle_timeout
 
 
@@ -70,3 +74,28 @@ def test_a_command_that_never_ends_is_an_error_that_names_it(monkeypatch):
     monkeypatch.setattr(IdleTimeout, "waited_s", 7.0)
     with pytest.raises(StateError, match=r"^sleep 1000 did not end in 7 s$"):
         run_with_idle_timeout(["sleep", "1000"], 1)
+
+
+@pytest.fixture
+def slow_child():
+    """Yield a child that echoes a line after a second."""
+    child = LineProcess(
+        lambda _host, _argv, options: subprocess.Popen(["sh", "-c", "sleep 1; cat"], **options),
+        "",
+        "slow",
+    )
+    yield child
+    child.close()
+
+
+def test_a_child_may_start_slowly_while_no_cpu_is_idle(slow_child, monkeypatch):
+    monkeypatch.setattr(timeouts, "_idle_s", lambda: 0.0)
+    assert slow_child.ask(b"ping", timeout_s=0.1) == b"ping"
+
+
+def test_a_silent_child_times_out_on_an_idle_machine(slow_child, monkeypatch):
+    monkeypatch.setattr(timeouts, "_idle_s", time.monotonic)
+    os.kill(slow_child.pid, signal.SIGSTOP)
+    with pytest.raises(StateError, match="did not answer"):
+        slow_child.ask(b"ping", timeout_s=0.1)
+    os.kill(slow_child.pid, signal.SIGKILL)
