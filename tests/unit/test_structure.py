@@ -29,7 +29,7 @@ cluster.gate hafw.classifier hafw.kernel.nft hafw.migrate.keepalived hafw.node.l
 cluster.raft hafw.kernel
 cluster.lease hafw.lab.probes hafw.node.runtime hafw.policy.schema
 hafw.attraction sync.flows sync.peers
-hafw.config sync.wire
+hafw.config hafw.lab.timeouts sync.wire
 hafw
 cluster hafw.conditions hafw.migrate sync.native
 """
