@@ -12,7 +12,7 @@ UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help api-fuzz install debian bpf drill drill-all drill-balance compose-drill box vm-test roles-test pppoe-test rows-test browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
+.PHONY: help api-fuzz install debian bpf drill drill-all drill-balance compose-drill box vm-test ansible-test roles-test pppoe-test rows-test browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -109,6 +109,17 @@ $(VENV)/.programs: $(VENV)/.installed Makefile
 
 roles-test: install $(VENV)/.programs ## systemd, FRR, strongSwan and others follow the ACTIVE node through faults
 	tests/world -m pytest -x tests/integration/hafw/roles/test_role_programs.py tests/integration/hafw/roles/test_dhcp_wan.py
+
+# Ansible has an environment of its own, like Sphinx.
+ANSIBLE_VENV := build/ansible-venv
+$(ANSIBLE_VENV)/.installed: requirements-ansible.txt | debian
+	$(PYTHON) -m venv --clear $(ANSIBLE_VENV)
+	$(ANSIBLE_VENV)/bin/pip install --quiet --disable-pip-version-check --require-hashes --only-binary :all: -r requirements-ansible.txt
+	@touch $@
+
+ansible-test: install deb $(ANSIBLE_VENV)/.installed ## the role of examples/ansible builds a cluster from the package, under systemd
+	$(MAKE) debian DEBIAN_PACKAGES="systemd python3-apt"
+	tests/world -m pytest tests/ansible
 
 pppoe-test: install box ## the ACTIVE node alone dials, in one virtual machine
 	tests/vm/package
@@ -236,6 +247,8 @@ requirements: ## export the pinned requirements again (needs uv)
 	grep -A1 '^netfilterqueue==' requirements.txt >requirements-classifier.txt
 	printf '%s\n' myst-parser sphinx | uv pip compile --universal --generate-hashes --no-header --no-annotate --no-emit-index-url \
 	  --no-strip-extras --python-version 3.11 - -o requirements-docs.txt
+	echo ansible-core | uv pip compile --universal --generate-hashes --no-header --no-annotate --no-emit-index-url \
+	  --no-strip-extras --python-version 3.11 - -o requirements-ansible.txt
 
 wheel: install ## dist/hafw-*.whl
 	$(BIN)/pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist .

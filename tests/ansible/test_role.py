@@ -1,0 +1,98 @@
+"""Test the Ansible role with the Debian package, on three lab hosts that systemd has booted.
+
+Run with `make ansible-test`. Ansible uses its local connection, with a shell that enters the host.
+"""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.booted_lab import NOTHING_ENABLED, booted_lab
+from tests.support.own_lab import FOLDER
+from tests.support.paths import ROOT
+
+pytestmark = [pytest.mark.integration, pytest.mark.long]
+PLAYBOOK = ROOT / "build/ansible-venv/bin/ansible-playbook"
+NODES = ("gw1", "gw2", "wit")
+QUICK_APT = "rm -rf /var/lib/apt/lists/*_* /var/lib/man-db/auto-update\n"
+LISTS = {"blocked": ["100.64.0.0/24", "2001:db8:bad::/48"], "banned": ["100.64.1.1"]}
+
+
+def connection(host, folder):
+    """Return the variables with which the local connection reaches a booted host."""
+    shell, temporary = folder / f"{host.name}.sh", Path(f"/run/ansible-{host.name}")
+    shell.write_text(
+        f"#!/bin/sh\nexec nsenter --target {host.pid} -m -n -p -u "
+        'env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8 /bin/sh "$@"\n'
+    )
+    shell.chmod(0o755)
+    # The connection writes files outside of that shell, so both must find this directory.
+    host.run(f"mkdir {temporary}")
+    temporary.symlink_to(f"/proc/{host.pid}/root{temporary}")
+    return {
+        "ansible_connection": "local", "ansible_shell_executable": str(shell),
+        "ansible_remote_tmp": str(temporary), "ansible_python_interpreter": "/usr/bin/python3",
+    }  # fmt: skip
+
+
+def play(folder, lists, *options):
+    """Run the example's playbook, and return how many tasks changed something on each node."""
+    variables = json.dumps({"hafw_lists": lists})
+    settings = {"ANSIBLE_HOME": str(folder), "ANSIBLE_PIPELINING": "1", "LC_ALL": "C.UTF-8"}
+    done = subprocess.run(
+        [PLAYBOOK, "-i", "hosts.json", "site.yaml", "-e", variables, *options],
+        cwd=folder, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False,
+        env=os.environ | settings,
+    )  # fmt: skip
+    with (folder / "ansible.log").open("a") as log:
+        log.write(done.stdout + done.stderr)
+    assert done.returncode == 0, done.stdout + done.stderr
+    changed = dict(re.findall(r"(?m)^(\w+) +: ok=\d+ +changed=(\d+)", done.stdout))
+    return [int(changed[name]) for name in NODES]
+
+
+def test_the_role_builds_a_cluster_and_then_changes_only_what_differs(tmp_path):
+    folder = shutil.copytree(ROOT / "examples/ansible", tmp_path / "ansible")
+    package = max(ROOT.glob("dist/hafw_*.deb"), key=os.path.getmtime)
+    shutil.copy(package, folder / "hafw.deb")
+    timers = "lease: {heartbeat_ms: 100, lease_ms: 1000}\n"
+    (folder / "cluster.yaml").write_text((FOLDER / "cluster.yaml").read_text() + timers)
+    policy = (FOLDER / "policy.yaml").read_text() + "addresses:\n  banned: {live: true}\n"
+    (folder / "policy.yaml").write_text(policy)
+    (folder / "keys").mkdir()
+    for name in ("lease", "raft", "sync"):
+        (folder / f"keys/{name}.key").write_bytes(os.urandom(32))
+
+    with booted_lab(tmp_path) as site:
+        gw1, gw2, wit = hosts = [site.hosts[name] for name in NODES]
+        for host in hosts:
+            host.prepare(QUICK_APT + NOTHING_ENABLED)
+            host.boot()
+        inventory = {"hafw": {"hosts": {host.name: connection(host, folder) for host in hosts}}}
+        (folder / "hosts.json").write_text(json.dumps(inventory))
+
+        assert play(folder, LISTS, "--check") == [1, 1, 1]
+        assert all(play(folder, LISTS))
+        site.wait_healthy()
+        assert wit.run("ls /etc/hafw/wit").split() == ["lease.key", "raft.key"]
+        wit.run("test ! -e /etc/hafw/policy.yaml")
+        listed = json.loads(gw2.run("hafwctl set list blocked --json"))
+        assert [row["entry"] for row in listed] == LISTS["blocked"]
+        [report] = json.loads(gw1.tried("hafwctl status --node gw2 --json").stdout)["reports"]
+        assert (report["node"], report["of"]) == ("gw1", "gw2")
+
+        assert play(folder, LISTS) == [0, 0, 0]
+
+        rule = "rules:\n  - {from: any, source: banned, action: drop, comment: by-ansible}\n"
+        (folder / "policy.yaml").write_text(policy.replace("rules:\n", rule))
+        assert play(folder, LISTS | {"blocked": []}) == [3, 1, 0]
+        gw2.run("nft list table inet hafw_policy | grep by-ansible")
+        assert json.loads(gw2.run("hafwctl set list blocked --json")) == []
+
+        assert play(folder, LISTS, "--check") == [1, 0, 0]
+        assert json.loads(gw2.run("hafwctl set list blocked --json")) == []
