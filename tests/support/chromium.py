@@ -132,6 +132,7 @@ class Tab:
 
     def screenshot(self, file, height=None):
         """Write a PNG file of the whole page, or of its top."""
+        self.run("scrollTo(0, 0); new Promise(requestAnimationFrame)")
         size = self.call("Page.getLayoutMetrics")["cssContentSize"]
         clip = size | {"height": height or size["height"], "scale": 1}
         image = self.call("Page.captureScreenshot", clip=clip, captureBeyondViewport=True)
