@@ -427,7 +427,7 @@ class WebOperations:
         await asyncio.to_thread(_check_entries, change.entries, client if blocks else "")
         words = ["set", "del" if change.action == "remove" else change.action, name, "--from=-"]
         if change.action != "remove":
-            words += [f"--timeout={change.timeout_s}s"] if change.timeout_s else []
+            words += [f"--timeout={change.timeout_s:.0f}s"] if change.timeout_s else []
             words += ["--except-local"] if change.except_local else []
         words += ["--dry-run"] if change.dry_run else []
         document, warnings = await self._hafwctl(words, "\n".join(change.entries))

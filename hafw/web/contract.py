@@ -59,8 +59,9 @@ class ListChange(_Strict, frozen=True):
         list[Addresses],
         Meta(min_length=1, max_length=ENTRIES_MAX, description="Addresses, networks or ranges."),
     ]
+    # A float, because JSON Schema counts 60.0 as a whole number and msgspec does not.
     timeout_s: Annotated[
-        Annotated[int, Meta(ge=1, le=365 * 86400)] | None,
+        Annotated[float, Meta(ge=1, le=365 * 86400, multiple_of=1)] | None,
         Meta(description="With `add` and `replace`, remove the entries after this time."),
     ] = None
     except_local: Annotated[

@@ -231,22 +231,22 @@ def test_the_api_reads_documents_of_the_documented_types(lab, api):
     active = Running(lab).active()
     with ExitStack() as stack:
         with entered("hafw-server"):
-            stack.enter_context(socket.create_server(("198.51.100.11", 7778)))
+            stack.enter_context(socket.create_server(("198.51.100.10", 7778)))
         with entered("hafw-client"):
-            stack.enter_context(socket.create_connection(("198.51.100.11", 7778), 20))
+            stack.enter_context(socket.create_connection(("198.51.100.10", 7778), 20))
         search = "/api/v1/flows?q=tcp+198.51.100.0/24+7778"
         [flow] = wait_for("the flow", lambda: api.until(200, active, search)["flows"], 60)
     assert (flow["src"], flow["dport"]) == ("192.0.2.10", 7778)
 
     def is_counted():
         rules = api.until(200, active, "/api/v1/rules")["rules"]
-        return any(row["rule"] == "other" and row["packets"] for row in rules)
+        return any(row["rule"] == "mapped" and row["packets"] for row in rules)
 
     wait_for("the rule has counted it", is_counted, 60)
 
 
 def test_the_api_changes_a_live_list_on_all_gateways(api):
-    path, entries = "/api/v1/lists/blocked", ["203.0.113.0/24", "2001:db8:99::/48"]
+    path, entries = "/api/v1/lists/blocked", ["198.18.7.0/24", "2001:db8:99::/48"]
     add = {"action": "add", "entries": entries}
 
     def listed():

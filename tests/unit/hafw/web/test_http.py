@@ -22,7 +22,7 @@ from tests.support.waiting import wait_20s as wait_for
 from tests.support.web import READ_TOKEN, WRITE_TOKEN, FakeBackend, serving
 
 BODIES = {
-    contract.ListChange: {"action": "add", "entries": ["203.0.113.7", "2001:db8:9::/48"]},
+    contract.ListChange: {"action": "add", "entries": ["203.0.113.7", "::9"], "timeout_s": 60.0},
     contract.Switchover: {"to": "gw2"},
     contract.StateChange: {},
     None: None,
