@@ -40,6 +40,8 @@ TEST_SETTINGS = {
 }
 """Timers that hold on a busy machine, and flap damping that ends within a step."""
 HEADER = "# features:"
+SERVICE, SERVICE_DOWN = "service", "/run/service-down"
+"""The name of a check, and the file that makes it fail on a gateway."""
 
 
 @dataclass
@@ -198,6 +200,8 @@ key(None, "sync.port", 7421)
 key(None, "sync.snapshot_port", 7422)
 key(None, "sync.multicast", "239.192.74.12")
 key(None, "raft.port", 7423)
+key(None, "groups.main.vrid", 77)
+key(None, "groups.main.index", 3)
 
 # ---- cluster.yaml -------------------------------------------------------------------------------
 
@@ -258,9 +262,46 @@ def optional_segments(files):
     files.main["optional_segments"] = [at for at in ("guest", "wan2") if at in files.main["vips"]]
 
 
+@feature("edit", chance=0.4, unreleased=True)
+def self_test(files):
+    files.cluster["self_test"] = {"enabled": True}
+
+
+@feature("edit", chance=0.35, unreleased=True)
+def checks(files):
+    """Add the check that the step `fail` makes fail, and two that always pass."""
+    command = {"run": f"test ! -e {SERVICE_DOWN}"}
+    files.cluster["checks"] = {
+        SERVICE: {"command": command, "interval_ms": 300, "timeout_ms": 5000, "rise": 1},
+        "loopback": {"ping": {"addresses": ["127.0.0.1", "::1"], "quorum": 2}},
+        "tunnel": {"interface": {"device": "wg0"}},
+    }
+
+
+# Without heartbeats, only an upstream check notices a port that drops all frames.
+@feature("edit", chance=0.2, excludes=("no-upstream", "sync.segments"), unreleased=True)
+def quiet_uplinks(files):
+    files.cluster["quiet_segments"] = list(UPLINKS)
+
+
+@feature("edit", chance=0.2, unreleased=True)
+def send_from_virtual_mac(files):
+    for group in files.cluster["groups"].values():
+        group["send_from_virtual_mac"] = list(UPLINKS)
+
+
+@feature("edit", chance=0.1, unreleased=True)
+def link_local_vip(files):
+    for segment in ("lan", "dmz"):
+        files.main["vips"][segment].append("fe80::1")
+
+
+key("edit", "groups.main.preempt_after_s", 1, chance=0.15, unreleased=True)
+key("edit", "groups.main.ignore_conflicts", ["wan"], unreleased=True)
 key("edit", "groups.main.segment_weights", {"lan": 500, "dmz": 50}, unreleased=True)
 key("edit", "groups.main.addresses", [{"address": "10.0.7.1/32"}])
 key("edit", "groups.main.on_role", [{"run": "true"}])
+key("edit", "api.enabled", True, chance=0.1, unreleased=True)
 key("edit", "devices.mgmt", {"device": "mgmt*"})
 key("edit", "lease.heartbeat_ms", 150)
 key("edit", "lease.lease_ms", 800)
@@ -352,6 +393,12 @@ def redirect(files):
 def snat(files):
     entry = {"from": "lan", "to": "fibre", "services": files.service(7006), "ports": "2000-9999"}
     files.policy["nat"]["snat"] = [entry | {"address": Place("wan", VIP["main"]).address(4)}]
+
+
+@feature("apply", closes=(Path(LAN, INTERNET, 7007),), unreleased=True)
+def ports_in_rules(files):
+    files.add_rule("lan", "any", "drop", udp=7007)
+    files.add_rule("lan", "any", "drop", tcp=443, udp=443, disabled=True)
 
 
 key("apply", "log_refused", True)

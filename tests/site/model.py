@@ -4,7 +4,7 @@ from dataclasses import dataclass, replace
 from functools import cache
 from typing import NamedTuple
 
-from tests.site.features import FEATURES, files_of
+from tests.site.features import FEATURES, SERVICE, files_of
 from tests.site.paths import ALLOWED, FORBIDDEN, LINKS, UPLINK, UPLINKS, VIP, Place
 
 PROVIDER = "internet"
@@ -129,8 +129,17 @@ class State:
         }
 
     def handicap(self, gateway, group):
-        """Return the dead segments that count against a gateway as the holder of a group."""
-        return self.known_dead(gateway, group) - {*self.groups[group].get("optional_segments", ())}
+        """Return the dead segments and failing checks that count against a gateway in a group."""
+        dead = self.known_dead(gateway, group) - {*self.groups[group].get("optional_segments", ())}
+        return dead | {SERVICE} if self.has("fail", gateway, SERVICE) else dead
+
+    def is_better(self, one, other, group):
+        """Return True if `one` has only some of the faults of `other`.
+
+        A check never moves a group to a drained gateway.
+        """
+        ignored = {SERVICE} if self.has("drain", one) else set()
+        return self.handicap(one, group) - ignored < self.handicap(other, group) - ignored
 
     def linked(self, one, other):
         """Return True if two present nodes share a working link."""
@@ -179,8 +188,12 @@ class State:
 
     def holders(self, group):
         """Return the candidates that may hold a group: no other has only some of their faults."""
-        dead = {gateway: self.handicap(gateway, group) for gateway in self.candidates}
-        return [one for one in dead if not any(other < dead[one] for other in dead.values())]
+        candidates = self.candidates
+        return [
+            one
+            for one in candidates
+            if not any(self.is_better(other, one, group) for other in candidates)
+        ]
 
     def uplinks(self, holder, group):
         """Return the uplinks that a new flow may take."""

@@ -16,7 +16,7 @@ from hafw.kernel.netns import entered
 from hafw.lab.namespaces import create_namespace, kill_all_in, namespace_path
 from hafw.lab.timeouts import run_with_idle_timeout
 from hafw.lab.topology import HOST_SYSCTLS, SWITCH_SYSCTLS, remove_namespaces
-from tests.site.features import EXAMPLE, files_of
+from tests.site.features import EXAMPLE, SERVICE, SERVICE_DOWN, files_of
 from tests.site.model import PROBES, PROVIDER
 from tests.site.paths import LINKS, NETWORKS, ROUTER, UPLINKS, VIP, Place, prefixes
 from tests.support.waiting import wait_for
@@ -143,6 +143,13 @@ class Machine:
             *self.enter, "env", f"HAFW_NODE={self.name}", *command, stdin=stdin, check=check
         )
 
+    def set_file(self, name, *, exists):
+        file = Path(f"/proc/{self.pid}/root{name}")
+        if exists:
+            file.touch()
+        else:
+            file.unlink(missing_ok=True)
+
     def spawn(self, *command):
         with (self.folder / f"{Path(command[0]).name}.log").open("a") as log:
             process = subprocess.Popen(
@@ -220,6 +227,8 @@ class Network:
                 machine.power_on()
                 booted.append(machine)
             self._follow_interfaces(state, name)
+            if machine.pid is not None:
+                machine.set_file(SERVICE_DOWN, exists=state.has("fail", name, SERVICE))
         commands = []
         for (host, network), was in self._ports.items():
             is_bridged = not (state.has("mute", host, network) or state.has("isolate", host))

@@ -6,7 +6,7 @@ possible and what the model expects of it, which is pure. Only `perform` acts on
 
 from dataclasses import replace
 
-from tests.site.features import FEATURES, LISTED, changed_by, compatible
+from tests.site.features import FEATURES, LISTED, SERVICE, changed_by, compatible
 from tests.site.model import ORDERS, PROVIDER, Fault
 from tests.site.paths import LINKS, UPLINKS
 
@@ -129,6 +129,15 @@ class Remove(_Lasting):
 
     def faults(self, state):
         return _segment_ports(state)
+
+
+class Fail(_Lasting):
+    """Make a gateway's command check fail."""
+
+    weight = 2
+
+    def faults(self, state):
+        return [(gateway, SERVICE) for gateway in state.gateways if "checks" in state.features]
 
 
 class Off(_Lasting):
