@@ -105,8 +105,8 @@ segments segment
 policy
   policy_generation cluster_generation: The cluster's generation that is loaded.
 rules section rule
-  rule_packets_total packets: Packets matched by rules with this comment since the policy load.
-  rule_bytes_total bytes: Bytes matched by rules with this comment since the policy load.
+  rule_packets_total packets: Packets matched by rules with this comment since they changed.
+  rule_bytes_total bytes: Bytes matched by rules with this comment since they changed.
 named table counter
   nft_packets_total packets: Packets of the named counters of hafw's drops and of nft files.
   nft_bytes_total bytes: Bytes of the named counters of hafw's drops and of nft files.

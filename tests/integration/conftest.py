@@ -105,7 +105,7 @@ def site(tmp_path_factory):
 
 @pytest.fixture
 def afresh(site):
-    """Flush conntrack and reload the lab's policy, which resets the counters of hafw_policy."""
+    """Flush conntrack and reload the lab's policy, with the named counters at zero."""
     subprocess.run(["ip", "netns", "exec", site.gateway, "conntrack", "-F"], capture_output=True)
     result = site.apply()
     assert result.ok, result.error

@@ -18,7 +18,9 @@ from typing import Any
 
 import pytest
 
+from hafw.kernel.netlink import dump_nftables, string
 from hafw.kernel.netns import entered
+from hafw.kernel.nft.dump import INET
 from hafw.kernel.nft.libnftables import Nftables
 from hafw.policy.compiler.names import TABLES
 from hafw.policy.loader.client import apply_policy
@@ -34,6 +36,7 @@ CLIENT = {4: "192.0.2.10", 6: "2001:db8:1::10"}
 INNER = {4: "192.0.2.20", 6: "2001:db8:1::20"}
 OWN_LAN = {4: "192.0.2.1", 6: "2001:db8:1::1"}
 FAMILY = {4: socket.AF_INET, 6: socket.AF_INET6}
+NFT_MSG_GETOBJ_RESET = 21
 WAIT_S = 3.0
 SILENCE_S = 0.5
 """How long a socket must receive nothing before a packet counts as dropped."""
@@ -89,14 +92,20 @@ class Site:
             found += run("ip", "netns", "exec", self.gateway, *argv).splitlines()
         return found
 
-    def apply(self, policy=None, **options):
-        """Apply a policy with the real worker, in the gateway's namespace, as node gw1."""
+    def apply(self, policy=None, *, reset=True, **options):
+        """Apply a policy with the real worker, in the gateway's namespace, as node gw1.
+
+        With `reset`, the named counters of hafw_policy start at zero after a load.
+        """
         if isinstance(policy, str):
             file = self.run_root / "policy.yaml"
             file.write_text(policy)
             policy = file
         with entered(self.gateway):
-            return apply_policy(self.cluster, "gw1", policy, **options)
+            result = apply_policy(self.cluster, "gw1", policy, **options)
+            if reset and result.ok and not (options.get("check") or options.get("verify")):
+                list(dump_nftables(NFT_MSG_GETOBJ_RESET, INET, string(1, "hafw_policy")))
+        return result
 
     def listing(self):
         """Return hafw's tables as libnftables lists them."""

@@ -69,6 +69,27 @@ def delete_tables_batch(tables: Iterable[tuple[int, str]]) -> bytes:
     )
 
 
+def empty_table_batch(table: str, contents: TableContents, kept: Collection[str]) -> bytes:
+    """Build the messages that delete the `contents` of an inet table, except for the sets and
+    objects with the names `kept`.
+
+    The order is that of nft_flush_table (nf_tables_api.c), because nothing can be deleted while it
+    is in use. Anonymous sets go with their rules.
+    """
+    named = string(TABLE_ATTRIBUTE, table)
+    batch = [nft_request(uapi.NFT_MSG_DELRULE, named)]
+    for kind, items, naming in (
+        (uapi.NFT_MSG_DELSET, contents.named_sets, [uapi.NFTA_SET_NAME]),
+        (uapi.NFT_MSG_DELOBJ, contents.objects, [uapi.NFTA_OBJ_NAME, uapi.NFTA_OBJ_TYPE]),
+        (uapi.NFT_MSG_DELCHAIN, contents.chains, [uapi.NFTA_CHAIN_NAME]),
+    ):
+        for fields in map(attributes, items):
+            if kind == uapi.NFT_MSG_DELCHAIN or text(fields[naming[0]]) not in kept:
+                identity = netlink.pack_attributes({one: fields[one] for one in naming})
+                batch.append(nft_request(kind, named + identity))
+    return b"".join(batch)
+
+
 def _fill(
     family: int, tables: Iterable[str], contents: TableContents, kept: Collection[str] = ()
 ) -> bytes:

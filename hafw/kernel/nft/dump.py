@@ -66,16 +66,22 @@ class TableContents:
     """Further tables, by family and name. `counts` ignores them."""
 
     @property
+    def named_sets(self) -> list[bytes]:
+        """The sets that are not a part of a rule."""
+        return [one for one in self.sets if not _set_flags(one) & uapi.NFT_SET_ANONYMOUS]
+
+    @property
     def counts(self) -> dict[str, int]:
         """The numbers of chains, rules, named sets and stateful objects."""
-        named = [one for one in self.sets if not _set_flags(one) & uapi.NFT_SET_ANONYMOUS]
+        named = self.named_sets
         found = {"chain": self.chains, "rule": self.rules, "set": named, "object": self.objects}
         return {kind: len(items) for kind, items in found.items()}
 
     def digest(self) -> str:
         """Return a hash of the contents, as 16 hex digits, that traffic and time do not change.
 
-        Counters are left out, and so are the elements of dynamic sets and sets with timeouts."""
+        Counters are left out, and so are the elements of dynamic sets and sets with timeouts.
+        The order of sets and objects is ignored, because those that a load keeps come first."""
         dynamic = {_set_key(one) for one in self.sets if _is_dynamic(one)}
         elements: list[bytes] = []
         for listed in self.elements:
@@ -85,8 +91,8 @@ class TableContents:
         elements.sort()  # The kernel lists a hash table in no defined order.
         digest = hashlib.sha256()
         for part in (
-            *map(_object_without_count, self.objects),
-            *self.sets,
+            *sorted(map(object_definition, self.objects)),
+            *sorted(self.sets),
             *self.chains,
             *elements,
             *map(_without_counters, self.rules),
@@ -120,17 +126,20 @@ def read_tables(
     *,
     changing: bool = True,
     unlisted: Collection[str] = (),
+    only_maps: bool = False,
 ) -> TableContents:
     """Read the contents of those of the named tables that exist. Raises KernelError.
 
     The elements of the `unlisted` sets are skipped. Unless `changing` is set, so are the elements
-    of dynamic sets and of sets with timeouts."""
+    of dynamic sets and of sets with timeouts. With `only_maps`, so are those of plain sets."""
     tables = [name for name in tables if (family, name) in all_tables()]
     with parsing("nftables"):
         sets = list(_dump(uapi.NFT_MSG_GETSET, tables, family))
         chains = list(_dump(uapi.NFT_MSG_GETCHAIN, tables, family))
         wanted = [one for one in sets if text(one[uapi.NFTA_SET_NAME]) not in unlisted]
         wanted = [one for one in wanted if changing or not _is_dynamic(_select(one, _SET))]
+        if only_maps:
+            wanted = [one for one in wanted if _set_flags(_select(one, _SET)) & uapi.NFT_SET_MAP]
         return TableContents(
             objects=[_select(one, _OBJECT) for one in _dump(uapi.NFT_MSG_GETOBJ, tables, family)],
             sets=[_select(one, _SET) for one in sets],
@@ -199,7 +208,7 @@ def _elements_without_counters(elements: bytes) -> list[bytes]:
     return [_without_counters(element) for _, element in each_attribute(elements)]
 
 
-def _object_without_count(item: bytes) -> bytes:
+def object_definition(item: bytes) -> bytes:
     """Strip the data of a named counter or quota. Other stateful objects are returned whole."""
     fields = attributes(item)
     kind = int.from_bytes(fields[uapi.NFTA_OBJ_TYPE])

@@ -1,6 +1,6 @@
 """Compile a policy for one gateway to libnftables JSON: one transaction, two tables. Pure.
 
-Table hafw_policy is replaced as a whole. It holds anti-spoofing, the cluster's own rules,
+The document replaces table hafw_policy, which holds anti-spoofing, the cluster's own rules,
 filtering and NAT. Table hafw_state keeps its sets (`hafw.policy.compiler.state_table`).
 
 The same input gives the same document, byte for byte. An empty chain in hafw_policy named

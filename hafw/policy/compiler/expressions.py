@@ -376,6 +376,11 @@ class TableWriter:
         """Add a named counter."""
         self._objects.append({"counter": self._object(name=name)})
 
+    def limit(self, name: str, statement: Expression) -> Expression:
+        """Add a named limit for a `limit` statement, and return a statement that uses it."""
+        self._objects.append({"limit": self._object(name=name, **statement["limit"])})
+        return {"limit": name}
+
     def helper(self, name: str, of: str, protocol: str) -> None:
         """Add a `ct helper` object of type `of`, unless the table has it already."""
         built = self._object(name=name, type=of, protocol=protocol, l3proto="inet")

@@ -12,6 +12,7 @@ from hafw.config.model import ClusterConfig, GroupConfig, NodeConfig
 from hafw.config.segments import segment_paths
 from hafw.errors import RefusedError
 from hafw.policy.compiler.address_sets import AddressSets
+from hafw.policy.compiler.entry_ids import limit_names
 from hafw.policy.compiler.rule_names import RuleNumbers
 from hafw.policy.schema.model import Policy, Service
 
@@ -140,6 +141,11 @@ class GatewayView:
         if zone == "any":
             return self.segments
         return [s for s in self.policy.zones[zone] if s in self.node.segments]
+
+    @cached_property
+    def limit_names(self) -> dict[int, str]:
+        """The name for the state of each rule that has a limit, by the rule's number."""
+        return limit_names(self.policy)
 
     def service(self, name: str) -> Service:
         """Return `Policy.service` for this name, cached."""

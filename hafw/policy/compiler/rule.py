@@ -11,7 +11,8 @@ rules_N_limit   `limit`, which counts only packets that meet all other condition
 rules_N_then    per-source limits, log, jump, helper, synproxy, the verdict
 =============== ==============================================================================
 
-A chain that the rule does not need is left out.
+A chain that the rule does not need is left out. The state of its limits is in sets and objects
+that are named after the rule's content, so that a load keeps it (`hafw.policy.loader.in_place`).
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ def comment_of(number: int, rule: Rule) -> str:
 def write_rule(table: TableWriter, site: GatewayView, number: int, rule: Rule) -> None:
     """Add the nft rules and chains for one policy rule to the table."""
     comment = comment_of(number, rule)
-    shared = _add_shared_chains(table, site, rule, f"rules_{number}", comment)
+    shared = _add_shared_chains(table, site, rule, number, comment)
     marked = [ct_mark_is(site.names.mark_mask, rule.mark)] if rule.mark else []
     conditions = list(rule_matches(site, rule))
     for chain, way, only in rule_placements(site, rule):
@@ -96,7 +97,7 @@ def nft_text_conditions(number: int, rule: Rule) -> tuple[str, str, str] | None:
 
 
 def _add_shared_chains(
-    table: TableWriter, site: GatewayView, rule: Rule, name: str, comment: str
+    table: TableWriter, site: GatewayView, rule: Rule, number: int, comment: str
 ) -> Expression | None:
     """Add the chains that all nft rules of a policy rule share, and return the jump to them.
 
@@ -110,6 +111,7 @@ def _add_shared_chains(
     several = acts or has_nft_text or rule.limit or (conditions and rule.action == "reject")
     if not (several or rule.except_services or any("limit" in each for each in conditions)):
         return None
+    name, state = f"rules_{number}", site.limit_names.get(number, "")
     table.chain(chain := name)
     for _, matches in service_matches(site, rule.except_services or ()):
         table.rule(chain, *matches, RETURN, comment=comment)
@@ -120,8 +122,9 @@ def _add_shared_chains(
         table.rule(name, *conditions, jump(f"{name}_{steps[0]}"), comment=comment)
         chain, conditions = f"{name}_then", []
         if rule.limit:
-            table.rule(f"{name}_limit", _limit(rule.limit), jump(chain), comment=comment)
-    _add_actions(table, site, chain, rule, comment)
+            limit = table.limit(state, _limit(rule.limit))
+            table.rule(f"{name}_limit", limit, jump(chain), comment=comment)
+    _add_actions(table, site, chain, rule, state, comment)
     if rule.action == "reject":
         _no_reject_to_vips(table, chain, None, conditions, rule, comment)
     _add_verdict(table, site, chain, conditions, rule, comment)
@@ -137,18 +140,18 @@ def add_reject_chain(table: TableWriter, site: GatewayView, name: str) -> None:
 
 
 def _add_actions(
-    table: TableWriter, site: GatewayView, chain: str, rule: Rule, comment: str
+    table: TableWriter, site: GatewayView, chain: str, rule: Rule, state: str, comment: str
 ) -> None:
     """Add the actions that precede a rule's verdict: per-source limits, log, jump, helper,
-    synproxy.
+    synproxy. The names of the limits' sets begin with `state`.
     """
     if rate := rule.limit_per_source:
         _add_per_source_limit(
-            table, chain, "sources", _limit(rate, inv=True), rate.seconds, comment
+            table, chain, f"{state}_sources", _limit(rate, inv=True), rate.seconds, comment
         )
     if most := rule.connections_per_source:
         _add_per_source_limit(
-            table, chain, "open", {"ct count": {"val": most, "inv": True}}, None, comment
+            table, chain, f"{state}_open", {"ct count": {"val": most, "inv": True}}, None, comment
         )
     if rule.log:
         name = rule.comment or comment
@@ -214,7 +217,7 @@ def add_synproxy_ack_rules(table: TableWriter, site: GatewayView) -> None:
 def _add_per_source_limit(
     table: TableWriter,
     chain: str,
-    kind: str,
+    stem: str,
     too_many: Expression,
     kept_s: int | None,
     comment: str,
@@ -230,7 +233,7 @@ def _add_per_source_limit(
         }
         if family == 6:  # A host has a whole /64 to choose from.
             source = {"&": [source, "ffff:ffff:ffff:ffff::"]}
-        name = f"{chain}_{kind}{family}"
+        name = f"{stem}{family}"
         table.set(name, of, [], flags=["timeout"] if kept_s else [], size=SOURCES_MAX)
         counted = {
             "op": "update" if kept_s else "add",

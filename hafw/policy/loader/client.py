@@ -61,7 +61,7 @@ class RulesetRecord(msgspec.Struct, frozen=True):
     hashed: str = ""
 
 
-HASH_METHOD = "netlink 1"
+HASH_METHOD = "netlink 2"
 
 
 def ruleset_file(paths: NodePaths) -> Path:

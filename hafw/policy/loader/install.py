@@ -31,6 +31,7 @@ from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError, StateError
 from hafw.instance import claim_instance, write_atomically
 from hafw.kernel.nft.batch import delete_tables_batch, make_batch, send_batch
+from hafw.kernel.nft.dump import TableContents
 from hafw.kernel.nft.event_masks import with_listable_masks
 from hafw.kernel.nft.libnftables import Nftables, NftError
 from hafw.kernel.nft.queue import write_queues
@@ -38,6 +39,7 @@ from hafw.kernel.nft.synproxy_anchor import keep_synproxy_hook
 from hafw.kernel.nft.tables import file_tables
 from hafw.paths import NodePaths
 from hafw.policy.compiler.compile import compile_policy, document_hash, policy_hash
+from hafw.policy.compiler.entry_ids import entry_ids
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.handoff_hints import (
     classifier_queues,
@@ -57,6 +59,7 @@ from hafw.policy.loader.client import (
 )
 from hafw.policy.loader.cut_flows import cut_flows, statements
 from hafw.policy.loader.dry_run import DryRun
+from hafw.policy.loader.in_place import keeping_state, read_loaded_table, stateful_names
 from hafw.policy.loader.kernel_state import kernel_contents, loaded_marker, send_ruleset
 from hafw.policy.loader.large_sets import restore_large_sets, strip_large_sets, without_large_sets
 from hafw.policy.loader.load_record import FlowStatement, LoadedPolicy, read_loaded, write_loaded
@@ -88,6 +91,10 @@ class PreparedPolicy(msgspec.Struct, frozen=True):
     statements: dict[str, FlowStatement] = {}
     """The statements that established flows depend on, by fingerprint."""
     synproxy: bool = False
+    stateful: tuple[str, ...] = ()
+    """The names of the sets and objects whose state a load keeps."""
+    entries: dict[str, str] = {}
+    """The id of each rule, NAT rule and mark, by its path."""
 
 
 def prepare(
@@ -146,6 +153,8 @@ def _prepare(
         without_large_sets(wanted, keys).digest() if keys else "",
         statements(GatewayView(policy, cluster, node)),
         any(rule.synproxy for rule in policy.enabled_rules) or _mentions_synproxy(policy),
+        stateful_names(document),
+        entry_ids(policy),
     )
 
 
@@ -168,11 +177,7 @@ def install_prepared(
         digest = None
         try:
             send_ruleset(batch + extra)
-            digest = (found := kernel_contents(prepared.long_lists)).digest()
-            if digest == prepared.short_digest:
-                digest = prepared.digest
-            elif prepared.long_lists:
-                digest = kernel_contents().digest()
+            found, digest = _read_back(prepared)
         except KernelError:
             if not prepared.document:
                 raise
@@ -183,15 +188,54 @@ def install_prepared(
             write_queues(POLICY_TABLE, prepared.queues)
             send_batch(delete_tables_batch(file_tables()) + extra)
             batch, digest = b"", (found := kernel_contents()).digest()
-        if loaded_marker() != result.ruleset or found.counts != prepared.counts:
-            raise StateError(
-                f"the kernel has {found.counts} after the load, not {prepared.counts}"
-            )
-        if prepared.synproxy:
-            with suppress(KernelError):  # The policy is in force regardless.
-                keep_synproxy_hook()
-        _save_ruleset(paths, result, digest, batch)
+        _finish_load(paths, prepared, found, digest, batch)
     return result
+
+
+def _update_in_place(
+    cluster: ClusterConfig, paths: NodePaths, prepared: PreparedPolicy, begin: Callable[[], None]
+) -> bool:
+    """Load a prepared policy over the one in force, keeping state; return False if the table must
+    be replaced instead.
+
+    `begin` is called just before the transaction. Raises KernelError if the kernel refuses it.
+    """
+    with claim_instance(paths, "policy"):
+        # Without a record, the table may come from a saved ruleset, and its state from any time.
+        before = read_loaded(paths)
+        if before is None or (loaded := read_loaded_table()) is None:
+            return False
+        batch = keeping_state(
+            prepared.batch, loaded, prepared.stateful, old=before.entries, new=prepared.entries
+        )
+        batch += fill_messages(paths, cluster, batch)
+        begin()
+        send_ruleset(batch)
+        found, digest = _read_back(prepared)
+        if digest != prepared.digest:  # Another program may have added something meanwhile.
+            return False
+        _finish_load(paths, prepared, found, digest, prepared.batch)
+    return True
+
+
+def _read_back(prepared: PreparedPolicy) -> tuple[TableContents, str]:
+    """Return the kernel's tables after a load, and their digest. Raises KernelError."""
+    found = kernel_contents(prepared.long_lists)
+    if (digest := found.digest()) == prepared.short_digest:
+        return found, prepared.digest
+    return found, kernel_contents().digest() if prepared.long_lists else digest
+
+
+def _finish_load(
+    paths: NodePaths, prepared: PreparedPolicy, found: TableContents, digest: str, batch: bytes
+) -> None:
+    """Check the tables `found` after a load, and record them. Raises StateError."""
+    if loaded_marker() != prepared.result.ruleset or found.counts != prepared.counts:
+        raise StateError(f"the kernel has {found.counts} after the load, not {prepared.counts}")
+    if prepared.synproxy:
+        with suppress(KernelError):  # The policy is in force regardless.
+            keep_synproxy_hook()
+    _save_ruleset(paths, prepared.result, digest, batch)
 
 
 def _save_ruleset(paths: NodePaths, result: PolicyResult, kernel: str, batch: bytes) -> None:
@@ -252,12 +296,25 @@ def load_staged(
             check_classifiers(paths, prepared)
     prepared = replace(prepared, result=replace(with_cut_flows(paths, prepared), file=str(file)))
     before = read_loaded(paths)
-    lists = fill_messages(paths, cluster, prepared.batch)
-    with suppress(OSError):
-        paths.load_begun.touch()
-    if not is_awaited():
-        raise StateError("hafwd has ended, and the next one may have loaded another policy")
-    result = install_prepared(paths, prepared, lists)
+
+    def begin() -> None:
+        """Note that the kernel is about to change. Raises StateError if the caller has gone."""
+        with suppress(OSError):
+            paths.load_begun.touch()
+        if not is_awaited():
+            raise StateError("hafwd has ended, and the next one may have loaded another policy")
+
+    result, is_loaded = prepared.result, False
+    try:
+        is_loaded = _update_in_place(cluster, paths, prepared, begin)
+    except KernelError as error:
+        # Older kernels free the name of an anonymous set only when the transaction ends.
+        warning = f"limits and counters were reset, because the kernel did not keep them: {error}"
+        result = replace(result, warnings=(*result.warnings, warning))
+    if not is_loaded:
+        lists = fill_messages(paths, cluster, prepared.batch)
+        begin()
+        install_prepared(paths, prepared, lists)
     record_load(paths, before, prepared)
     try:
         write_atomically(paths.loaded_pack, prepared.pack, mode=0o600)
@@ -290,9 +347,8 @@ def record_load(paths: NodePaths, before: LoadedPolicy | None, prepared: Prepare
     """Write the load record, noting that `prepared` has replaced `before`."""
     result = prepared.result
     classifiers = tuple(map(_classifier_hash, result.classifiers or ()))
-    loaded = LoadedPolicy(
-        result.ruleset, prepared.statements, classifiers, _cut_flow_warnings(before, prepared)
-    )
+    cut = _cut_flow_warnings(before, prepared)
+    loaded = LoadedPolicy(result.ruleset, prepared.statements, classifiers, cut, prepared.entries)
     write_loaded(paths, loaded)
 
 

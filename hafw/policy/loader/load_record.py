@@ -30,13 +30,15 @@ class LoadedPolicy(msgspec.Struct, frozen=True):
     """The facts about the policy in force that the next load compares itself with.
 
     `ruleset` is the hash in its marker chain, `classifiers` has a hash of each classifier's
-    settings, and `cut_flows` has the warnings of its own load.
+    settings, and `cut_flows` has the warnings of its own load. `entries` has the id of each rule,
+    NAT rule and mark by its path.
     """
 
     ruleset: str
     statements: dict[str, FlowStatement]
     classifiers: tuple[str, ...]
     cut_flows: tuple[str, ...]
+    entries: dict[str, str] = {}
 
 
 def read_loaded(paths: NodePaths) -> LoadedPolicy | None:

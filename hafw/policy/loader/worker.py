@@ -111,7 +111,8 @@ def _verify(paths: NodePaths, started: float) -> PolicyResult:
     found = kernel_contents()
     if ruleset.hashed != HASH_METHOD:
         # An older release hashed it differently, so only the number of rules can be compared.
-        rules = read_tables((*TABLES, *FORMER_TABLES)).counts["rule"]
+        tables = read_tables((*TABLES, *FORMER_TABLES), changing=False), *found.beside.values()
+        rules = sum(len(table.rules) for table in tables)
         if rules != ruleset.rules:
             raise RefusedError(
                 f"drift: another program changed hafw's tables since {ruleset.loaded_at} "

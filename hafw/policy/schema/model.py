@@ -512,7 +512,7 @@ class Rule(Conditions):
         Annotated[int, Field(ge=1, le=65535)] | None, *LimitIfGiven
     ] = optional_field(
         "With `action: accept`: the maximum number of open flows per source address (per /64 "
-        "for IPv6). The excess is dropped. A policy load or a group move resets the count."
+        "for IPv6). The excess is dropped. Changing the rule or moving the group resets the count."
     )
     helper: Annotated[HelperName | None, *ValueIfGiven] = optional_field(
         "With `action: accept`: the conntrack helper for these flows."

@@ -22,7 +22,7 @@ rules:
 - {from: lan, to: wan, services: http, action: accept, synproxy: true}
 - {from: lan, services: ssh, action: accept, limit_per_source: 5/minute, log: true}
 - {from: lan, services: https, action: accept, connections_per_source: 5}
-- {from: lan, services: dns, action: accept, sync: delayed}
+- {from: lan, services: dns, action: accept, limit: 9/hour, sync: delayed}
 - {from: lan, services: ping, action: accept, sync: never}
 - {from: wan, action: reject}
 nat:

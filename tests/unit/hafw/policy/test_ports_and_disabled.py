@@ -64,7 +64,7 @@ def outcome(value):
         list(statements(GatewayView(policy, LAB, "gw1"))),
         classifier_queues(policy),
     ]
-    numbered = r"\b(rules|marks|notrack|nat\.\w+)[._]\d+|loaded-\w+"
+    numbered = r"\b(rules|marks|notrack|nat\.\w+)[._]\d+|loaded-\w+|limit_[0-9a-f]{16}"
     return re.sub(numbered, r"\1", json.dumps(found, indent=0)).splitlines()
 
 
