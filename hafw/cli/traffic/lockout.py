@@ -27,11 +27,11 @@ def locked_out(scope: Scope, paths: NodePaths, policy: Path) -> list[Login]:
         return []
     # These modules are slow to import.
     from hafw.cli.traffic.gateways import ClusterTables
+    from hafw.policy.reader import load_policy
     from hafw.policy.trace.changed import refused_flows
+    from hafw.policy.trace.reach import looked_up_addresses
     from hafw.policy.trace.sandbox import live_elements
 
-    with node_namespace(paths.node, paths):
-        lists = live_elements()
     table = ClusterTables(scope).table(paths.node)
     # The conntrack entry has the address and port that a translated session was first sent to.
     flows = {
@@ -39,6 +39,9 @@ def locked_out(scope: Scope, paths: NodePaths, policy: Path) -> list[Login]:
         or FlowEntry(FlowKey(0, inverse(reply)), reply, 0)
         for login, reply in zip(logins, map(_reply_tuple, logins), strict=True)
     }
+    packets = [entry.key.orig for entry in flows.values()]
+    with node_namespace(paths.node, paths):
+        lists = live_elements(lambda: looked_up_addresses(load_policy(policy), packets))
     refused = refused_flows(
         scope.config(), paths.node, flows.values(), policy, list(table.network()), lists
     )

@@ -27,8 +27,10 @@ from hafw.kernel.nft.foreign_chains import foreign_base_chains
 from hafw.paths import NodePaths
 from hafw.policy.compiler.names import TABLES
 from hafw.policy.loader.client import read_ruleset
+from hafw.policy.reader import load_policy
 from hafw.policy.trace.follow import PacketTrace, trace_packet
 from hafw.policy.trace.packets import WITH_PORTS, build
+from hafw.policy.trace.reach import looked_up_addresses
 from hafw.policy.trace.sandbox import SELF, SOME_MAC, Sandbox, gateway_sandbox, live_elements
 from hafw.status.gather import node_namespace
 from sync.conntrack.selection import ICMP
@@ -118,7 +120,8 @@ def trace(
     node = holder if holder in cluster.local else cluster.local[0]
     policy = file or _loaded_policy(NodePaths(node))
     with node_namespace(node, NodePaths(node)):
-        lists, notes = live_elements(), _caveats(cluster, node, of)
+        lists = live_elements(lambda: looked_up_addresses(load_policy(policy), [of]))
+        notes = _caveats(cluster, node, of)
     with gateway_sandbox(cluster.config, node, cluster.table(node).network()) as twin:
         way = _ingress_device(twin, of, way, group)
         journey = trace_packet(twin, policy, lists, way, packet, mac or SOME_MAC)

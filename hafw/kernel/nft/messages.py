@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import socket
 import struct
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -21,6 +22,7 @@ from hafw.kernel.netlink import (
     message,
     nfgenmsg,
     pack_attributes,
+    request,
     string,
     text,
 )
@@ -145,6 +147,22 @@ def read_elements(table: str, name: str, family: int = uapi.NFPROTO_INET) -> Ite
     """Yield the attributes of each element of a set in the kernel. Raises KernelError."""
     for _, content in dump_nftables(uapi.NFT_MSG_GETSETELEM, family, name_set(table, name)):
         yield from parse_elements(content)
+
+
+def set_contains(sock: socket.socket, table: str, name: str, key: bytes) -> bool:
+    """Return True if an inet set has a key, alone or in an interval. Raises KernelError.
+
+    This is ``nft get element``. Unlike a dump, it takes no longer for a large set.
+    """
+    listed = attribute(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, pack_element(key))
+    query = nfgenmsg(uapi.NFPROTO_INET) + name_set(table, name) + listed
+    try:
+        request(sock, NFTABLES | uapi.NFT_MSG_GETSETELEM, query)
+    except FileNotFoundError:
+        return False
+    except OSError as error:
+        raise KernelError(error.errno or errno.EIO, "asking for an element", name) from None
+    return True
 
 
 def parse_comment(user_data: bytes) -> str:

@@ -1,7 +1,7 @@
 """Keep this gateway's live lists consistent in memory, on the disk and in the kernel. Shell.
 
-A policy load fills its sets from the disk, in its own transaction. So the disk is written first,
-and whatever changes during a load is written to the kernel again after it.
+A policy load fills its new sets from the disk, in its own transaction. So the disk is written
+first, and whatever changes during a load is written to the kernel again after it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Rewrite a load so that it keeps the state of unchanged limits and counters (ADR 0037).
+"""Rewrite a load so that it keeps unchanged limits, counters and live lists (ADR 0037).
 
 A prepared transaction deletes table hafw_policy and creates it again. The rewritten one deletes
 the table's contents instead, except for the sets and objects that hold state and that the new
@@ -61,13 +61,13 @@ _Counts = dict[str, dict[_Slot, tuple[int, int]]]
 
 
 def stateful_names(document: dict[str, Any]) -> tuple[str, ...]:
-    """Return the names of the counters and limits in a compiled ruleset."""
+    """Return the names of the counters, limits and live lists in a compiled ruleset."""
     return tuple(
         made["name"]
         for command in document["nftables"]
         for kind, made in command.get("add", {}).items()
         if kind in ("counter", "limit")
-        or (kind == "set" and made["name"].startswith(LIMIT_PREFIX))
+        or (kind == "set" and made["name"].startswith((LIMIT_PREFIX, "live_")))
     )
 
 

@@ -67,7 +67,7 @@ from hafw.policy.nft_files.load import uses_nft_syntax
 from hafw.policy.reader import read_policy
 from hafw.policy.schema.model import Policy
 from hafw.policy.sources import MAGIC, Sources
-from hafw.policy.store.kernel_sets import fill_messages
+from hafw.policy.store.kernel_sets import BLOCKED, fill_messages, lists_are_long, live_sets
 
 
 class PreparedPolicy(msgspec.Struct, frozen=True):
@@ -205,10 +205,17 @@ def _update_in_place(
         before = read_loaded(paths)
         if before is None or (loaded := read_loaded_table()) is None:
             return False
+        # hafwd keeps the live sets current. Short lists are still written again, which costs
+        # little and undoes changes that were made with nft.
+        live, stateful, filled = set(live_sets()), set(prepared.stateful), set[str]()
+        if lists_are_long(paths):
+            filled = live.intersection(BLOCKED.values())
+        else:
+            stateful -= live
         batch = keeping_state(
-            prepared.batch, loaded, prepared.stateful, old=before.entries, new=prepared.entries
+            prepared.batch, loaded, stateful, old=before.entries, new=prepared.entries
         )
-        batch += fill_messages(paths, cluster, batch)
+        batch += fill_messages(paths, cluster, batch, filled)
         begin()
         send_ruleset(batch)
         found, digest = _read_back(prepared)

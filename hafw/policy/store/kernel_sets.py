@@ -7,7 +7,8 @@ timeout, and the address after its last with NFT_SET_ELEM_INTERVAL_END.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from ipaddress import ip_network
 from itertools import pairwise
 
@@ -54,6 +55,8 @@ longest lease. Each one also walks the whole set, so huge changes use larger ste
 """
 LATE_MS_MAX = 5000
 """A timeout in the kernel that differs by at most this much is not corrected."""
+SHORT_BYTES_MAX = 1 << 16
+"""Stored lists of up to this size, about 2,000 entries, are written again by every policy load."""
 _ADD, _DELETE = uapi.NFT_MSG_NEWSETELEM, uapi.NFT_MSG_DELSETELEM
 _INTERVAL_TIMEOUT = (uapi.NFT_SET_INTERVAL | uapi.NFT_SET_TIMEOUT).to_bytes(4)
 _SPANS_A_MESSAGE = 512
@@ -77,16 +80,24 @@ def read_lists(store: PolicyStore) -> Lists:
     return (store.read(LISTS, StoredLists) or StoredLists()).lists
 
 
-def fill_messages(paths: NodePaths, config: ClusterConfig, batch: bytes) -> bytes:
+def lists_are_long(paths: NodePaths) -> bool:
+    """Return True if the stored lists are too long to write them again at each policy load."""
+    with suppress(OSError):
+        return PolicyStore(paths).path(LISTS).stat().st_size > SHORT_BYTES_MAX
+    return False
+
+
+def fill_messages(
+    paths: NodePaths, config: ClusterConfig, batch: bytes, filled: Collection[str] = ()
+) -> bytes:
     """Return netlink messages that fill the live sets created by `batch` from the stored lists.
 
-    They are sent in the same transaction as the batch.
+    They are sent in the same transaction as the batch. The sets in `filled` are left alone.
     """
-    lists, now = read_lists(PolicyStore(paths)), now_ms()
-    if not lists:
-        return b""
     new_set = NFTABLES | uapi.NFT_MSG_NEWSET
     made = _live(body[NFGENMSG_BYTES:] for kind, body in messages(batch) if kind == new_set)
+    made = [name for name in made if name not in filled]
+    lists, now = read_lists(PolicyStore(paths)) if made else {}, now_ms()
     return b"".join(
         refill(name, effective_spans(config, name, lists[name], now), now)
         for name in made

@@ -12,10 +12,11 @@ from __future__ import annotations
 import errno
 import socket
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
 from ipaddress import ip_interface
-from itertools import pairwise
+from itertools import islice, pairwise
 from pathlib import Path
 
 from hafw.attraction import gated_device_groups, group_interfaces
@@ -50,7 +51,9 @@ from hafw.kernel.nft.messages import (
     nft_request,
     pack_element,
     read_elements,
+    set_contains,
 )
+from hafw.kernel.nft.tables import open_query_socket
 from hafw.kernel.rtnetlink import link_header, link_info, lookup_route, matching_prefixes
 from hafw.kernel.rules import uplink_rules
 from hafw.node.network.uplinks import loaded_uplinks, update_uplink_routes
@@ -66,6 +69,8 @@ SOME_MAC = bytes.fromhex("02005e005301")
 FAMILY = 0
 """The key under which `Sandbox.drain` puts a message's address family among its attributes."""
 WAIT_S_MAX = 10.0
+COPIED_ELEMENTS_MAX = 2048
+"""A live set with more elements is not copied whole, because a dump takes quadratic time."""
 
 _LINK, _ADDRESS = uapi.RTM_NEWLINK, uapi.RTM_NEWADDR
 _ROUTE, _RULE = uapi.RTM_NEWROUTE, uapi.RTM_NEWRULE
@@ -358,23 +363,44 @@ def ask(netlink: socket.socket, kind: int, body: bytes, flags: int = _CREATE_APP
     return 0
 
 
-def live_elements() -> list[bytes]:
+def live_elements(needed: Callable[[], Collection[bytes] | None] = lambda: None) -> list[bytes]:
     """Return netlink transactions that recreate the current elements of the live and blocked sets.
 
-    There is one per set, read in the calling thread's network namespace. Raises KernelError.
+    There is one per set, read in the calling thread's network namespace. Of a long set, only the
+    addresses that `needed` returns are copied, unless it returns None. Raises KernelError.
     """
-    found = []
+    found, needed = [], cache(needed)
     for family, content in dump_nftables(uapi.NFT_MSG_GETSET):
         fields = attributes(content)
         table, name = text(fields[uapi.NFTA_SET_TABLE]), text(fields[uapi.NFTA_SET_NAME])
         if f"{table} {name}".startswith(("hafw_policy live_", "hafw_state ")):
+            rest = read_elements(table, name, family)
+            first = list(islice(rest, COPIED_ELEMENTS_MAX + 1))
+            if len(first) > COPIED_ELEMENTS_MAX and (addresses := needed()) is not None:
+                members = _members_among(fields, addresses)
+            else:
+                members = _members([*first, *rest])
             bodies = (
                 name_set(table, name) + attribute(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, member)
-                for member in _members(read_elements(table, name, family))
+                for member in members
             )
             add, flags = uapi.NFT_MSG_NEWSETELEM, uapi.NLM_F_CREATE
             found.append(b"".join(nft_request(add, body, flags, family) for body in bodies))
     return list(filter(None, found))
+
+
+def _members_among(of_set: Attributes, addresses: Collection[bytes]) -> Iterator[bytes]:
+    """Encode one element, with its end in a set of intervals, for each address that a set has."""
+    table, name = text(of_set[uapi.NFTA_SET_TABLE]), text(of_set[uapi.NFTA_SET_NAME])
+    has_intervals = int.from_bytes(of_set.get(uapi.NFTA_SET_FLAGS, b"")) & uapi.NFT_SET_INTERVAL
+    size = int.from_bytes(of_set[uapi.NFTA_SET_KEY_LEN])
+    with open_query_socket() as sock:
+        for key in sorted(addresses):
+            if len(key) == size and set_contains(sock, table, name, key):
+                after = int.from_bytes(key) + 1
+                has_end = has_intervals and after < 1 << 8 * size
+                end = pack_element(after.to_bytes(size), INTERVAL_END) if has_end else b""
+                yield pack_element(key) + end
 
 
 def _members(elements: Iterable[Attributes]) -> Iterator[bytes]:

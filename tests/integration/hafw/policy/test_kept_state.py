@@ -3,6 +3,7 @@
 import errno
 import re
 import time
+from ipaddress import ip_address
 
 import pytest
 
@@ -14,6 +15,9 @@ from hafw.kernel.nft.tables import ruleset_generation
 from hafw.paths import NodePaths
 from hafw.policy.loader import install, worker
 from hafw.policy.loader.client import read_batch
+from hafw.policy.store import kernel_sets
+from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
+from hafw.policy.store.spans import FOREVER, spans_of
 from tests.support.policy_packets import ZONES, arrived, passing, udp
 
 pytestmark = pytest.mark.integration
@@ -28,13 +32,13 @@ def _empty(site, tmp_path, monkeypatch):
     site.nft("flush ruleset")
 
 
-def apply(site, rules, more="", transactions=1):
+def apply(site, rules, more=""):
     """Load these rules as the worker does, and require that nothing counts as drift."""
     (file := site.run_root / "policy.yaml").write_text(f"{ZONES}{more}\nrules:\n{rules}")
     with entered(site.gateway):
         before = ruleset_generation()
         result = install.load_staged(load_cluster(site.cluster), PATHS, file, None, lambda: True)
-        assert ruleset_generation() == before + transactions
+        assert ruleset_generation() == before + 1
         worker._verify(PATHS, time.monotonic())
     return result
 
@@ -153,3 +157,39 @@ def test_a_kernel_that_refuses_the_update_gets_the_whole_table(site, monkeypatch
     monkeypatch.setattr(install, "send_ruleset", refuse_once)
     assert len(apply(site, "- {udp: 1, action: accept}\n").warnings) == 1
     assert arrived(site, [1, 2]) == [1]
+
+
+def store_lists(count):
+    """Store live lists with `count` entries each, and the LAN's hosts 11 and 12."""
+    lists = {}
+    for family, net in ((4, "192.0.2."), (6, "2001:db8:1::")):
+        for name, host in (("live_feed_", 11), ("live_blocked", 12)):
+            numbers = [*range(1 << 24, (1 << 24) + 2 * count, 2), int(ip_address(f"{net}{host}"))]
+            lists[f"{name}{family}"] = spans_of([(n, n) for n in numbers], family, (1, FOREVER))
+    PolicyStore(PATHS).write(LISTS, encode_with_checksum(kernel_sets.StoredLists(lists)))
+
+
+FEED = "- {source: feed, action: drop}\n- {action: accept}\n", "addresses: {feed: {live: true}}"
+SOURCES = [(1, 10), (1, 11), (1, 12)]
+
+
+def test_long_live_lists_are_neither_read_nor_written(site, monkeypatch):
+    store_lists(1000)
+    apply(site, *FEED)
+    with monkeypatch.context() as patch:
+        patch.delattr(kernel_sets, "read_lists")
+        apply(site, OTHER + FEED[0], FEED[1])
+        assert arrived(site, SOURCES) == [(1, 10)]
+        apply(site, "- {action: accept}\n")
+        assert arrived(site, SOURCES) == [(1, 10), (1, 11)]
+    apply(site, *FEED)
+    assert arrived(site, SOURCES) == [(1, 10)]
+
+
+def test_short_live_lists_are_written_again(site):
+    store_lists(3)
+    apply(site, *FEED)
+    site.nft("flush set inet hafw_state live_blocked6")
+    site.nft("add element inet hafw_policy live_feed_4 { 192.0.2.10 }")
+    apply(site, *FEED)
+    assert arrived(site, SOURCES) == [(1, 10)]

@@ -14,6 +14,7 @@ from hafw.errors import HafwError
 from hafw.flow import FlowEntry, FlowKey, Tuple, hafw_mark, inverse
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.node.network.uplinks import LoadedUplink, update_uplink_routes
+from hafw.policy.trace import sandbox
 from hafw.policy.trace.changed import changed_flows
 from sync.conntrack.table import LocalConntrackTable
 from tests.support.policy_namespaces import CLIENT, INNER, OWN_LAN, SERVER, VIP_WAN, run, silent
@@ -182,6 +183,30 @@ def test_what_was_added_at_run_time_counts(gateway, family):
     gateway.nft(f"add element inet hafw_state blocked{family} {{ {net}40 timeout 1h }}")
     for host, words in ((32, "by rules.0"), (33, "forwarded"), (40, "is blocked")):
         assert words in traced(gateway, f"ping {net}{host} {SERVER[family]}")
+
+
+@FAMILIES
+def test_of_a_long_list_only_the_needed_entries_are_copied(gateway, family, tmp_path, monkeypatch):
+    monkeypatch.setattr(sandbox, "COPIED_ELEMENTS_MAX", 0)
+    monkeypatch.setattr(sandbox, "_members", list)  # This fails for a set that has elements.
+    net, server = CLIENT[family][:-2], SERVER[family]
+    spans = f"{net}50-{net}52 timeout 1h, {net}53, {net}55 timeout 10ms, {INNER[family]}"
+    gateway.nft(f"add element inet hafw_policy live_banned_{family} {{ {spans} }}")
+    gateway.nft(f"add element inet hafw_state blocked{family} {{ {net}60 timeout 1h }}")
+    (file := tmp_path / "next.yaml").write_text(
+        POLICY.replace("lan, source: banned", "wan, destination: banned")
+    )
+    (tmp_path / "more.nft").write_text(MORE)
+    try:
+        dropped = [
+            n for n in range(49, 56) if "rules.0" in traced(gateway, f"ping {net}{n} {server}")
+        ]
+        assert dropped == [50, 51, 52, 53]
+        assert "is blocked" in traced(gateway, f"ping {net}60 {server}")
+        assert "rules.0" in traced(gateway, f"tcp {server} {VIP_WAN[family]} 443 --policy {file}")
+    finally:
+        gateway.nft(f"flush set inet hafw_policy live_banned_{family}")
+        gateway.nft(f"flush set inet hafw_state blocked{family}")
 
 
 def test_a_file_is_tried_and_the_gateway_notices_nothing(gateway, tmp_path):
