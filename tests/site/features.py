@@ -200,7 +200,6 @@ key(None, "sync.port", 7421)
 key(None, "sync.snapshot_port", 7422)
 key(None, "sync.multicast", "239.192.74.12")
 key(None, "raft.port", 7423)
-key(None, "groups.main.vrid", 77)
 key(None, "groups.main.index", 3)
 
 # ---- cluster.yaml -------------------------------------------------------------------------------
