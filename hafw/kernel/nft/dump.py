@@ -77,11 +77,12 @@ class TableContents:
         found = {"chain": self.chains, "rule": self.rules, "set": named, "object": self.objects}
         return {kind: len(items) for kind, items in found.items()}
 
-    def digest(self) -> str:
+    def digest(self, *, ordered: bool = False) -> str:
         """Return a hash of the contents, as 16 hex digits, that traffic and time do not change.
 
         Counters are left out, and so are the elements of dynamic sets and sets with timeouts.
-        The order of sets and objects is ignored, because those that a load keeps come first."""
+        The order of sets and objects is ignored, because those that a load keeps come first. With
+        `ordered` it counts, as it did in earlier releases."""
         dynamic = {_set_key(one) for one in self.sets if _is_dynamic(one)}
         elements: list[bytes] = []
         for listed in self.elements:
@@ -89,14 +90,16 @@ class TableContents:
                 items = attributes(listed)[uapi.NFTA_SET_ELEM_LIST_ELEMENTS]
                 elements += [key + element for element in _elements_without_counters(items)]
         elements.sort()  # The kernel lists a hash table in no defined order.
+        objects = [*map(object_definition, self.objects)]
+        beside = (f"{table} {at.digest(ordered=ordered)}" for table, at in self.beside.items())
         digest = hashlib.sha256()
         for part in (
-            *sorted(map(object_definition, self.objects)),
-            *sorted(self.sets),
+            *(objects if ordered else sorted(objects)),
+            *(self.sets if ordered else sorted(self.sets)),
             *self.chains,
             *elements,
             *map(_without_counters, self.rules),
-            *sorted(f"{table} {other.digest()}".encode() for table, other in self.beside.items()),
+            *sorted(map(str.encode, beside)),
         ):
             digest.update(len(part).to_bytes(4) + part)
         return digest.hexdigest()[:16]

@@ -62,6 +62,8 @@ class RulesetRecord(msgspec.Struct, frozen=True):
 
 
 HASH_METHOD = "netlink 2"
+ORDERED_HASH_METHOD = "netlink 1"
+"""The method of earlier releases, in which the order of sets and objects counts."""
 
 
 def ruleset_file(paths: NodePaths) -> Path:

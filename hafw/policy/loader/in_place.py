@@ -60,15 +60,21 @@ _Counts = dict[str, dict[_Slot, tuple[int, int]]]
 """The bytes and packets of the counters that are not zero, by the entry's id and the slot."""
 
 
-def stateful_names(document: dict[str, Any]) -> tuple[str, ...]:
-    """Return the names of the counters, limits and live lists in a compiled ruleset."""
-    return tuple(
+def stateful_names(document: dict[str, Any], wanted: TableContents) -> tuple[str, ...]:
+    """Return the names of the counters, limits and live lists in a compiled ruleset.
+
+    A set to which an nft file adds elements in `wanted` is left out. If it were kept, those
+    elements would outlive the file.
+    """
+    prefilled = set(map(_name, wanted.elements))
+    names = (
         made["name"]
         for command in document["nftables"]
         for kind, made in command.get("add", {}).items()
         if kind in ("counter", "limit")
         or (kind == "set" and made["name"].startswith((LIMIT_PREFIX, "live_")))
     )
+    return tuple(name for name in names if name not in prefilled)
 
 
 def read_loaded_table() -> TableContents | None:
@@ -124,7 +130,10 @@ def _definition(kind: int, body: bytes) -> bytes:
 
 
 def _name(definition: bytes) -> str:
-    """Return the name of a set or an object. Their attributes have the same number."""
+    """Return the name of a set or an object, or the set of a list of elements.
+
+    These attributes all have the same number.
+    """
     return text(attributes(definition)[uapi.NFTA_SET_NAME])
 
 

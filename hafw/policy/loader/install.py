@@ -153,7 +153,7 @@ def _prepare(
         without_large_sets(wanted, keys).digest() if keys else "",
         statements(GatewayView(policy, cluster, node)),
         any(rule.synproxy for rule in policy.enabled_rules) or _mentions_synproxy(policy),
-        stateful_names(document),
+        stateful_names(document, wanted),
         entry_ids(policy),
     )
 
@@ -207,7 +207,8 @@ def _update_in_place(
             return False
         # hafwd keeps the live sets current. Short lists are still written again, which costs
         # little and undoes changes that were made with nft.
-        live, stateful, filled = set(live_sets()), set(prepared.stateful), set[str]()
+        live, filled = set(live_sets()), set[str]()
+        stateful = set(prepared.stateful).intersection(before.stateful)
         if lists_are_long(paths):
             filled = live.intersection(BLOCKED.values())
         else:
@@ -355,7 +356,9 @@ def record_load(paths: NodePaths, before: LoadedPolicy | None, prepared: Prepare
     result = prepared.result
     classifiers = tuple(map(_classifier_hash, result.classifiers or ()))
     cut = _cut_flow_warnings(before, prepared)
-    loaded = LoadedPolicy(result.ruleset, prepared.statements, classifiers, cut, prepared.entries)
+    loaded = LoadedPolicy(
+        result.ruleset, prepared.statements, classifiers, cut, prepared.entries, prepared.stateful
+    )
     write_loaded(paths, loaded)
 
 

@@ -31,7 +31,7 @@ class LoadedPolicy(msgspec.Struct, frozen=True):
 
     `ruleset` is the hash in its marker chain, `classifiers` has a hash of each classifier's
     settings, and `cut_flows` has the warnings of its own load. `entries` has the id of each rule,
-    NAT rule and mark by its path.
+    NAT rule and mark by its path, and `stateful` names the sets and objects that may be kept.
     """
 
     ruleset: str
@@ -39,6 +39,7 @@ class LoadedPolicy(msgspec.Struct, frozen=True):
     classifiers: tuple[str, ...]
     cut_flows: tuple[str, ...]
     entries: dict[str, str] = {}
+    stateful: tuple[str, ...] = ()
 
 
 def read_loaded(paths: NodePaths) -> LoadedPolicy | None:

@@ -186,6 +186,17 @@ def test_long_live_lists_are_neither_read_nor_written(site, monkeypatch):
     assert arrived(site, SOURCES) == [(1, 10)]
 
 
+def test_what_an_nft_file_adds_to_a_long_live_list_goes_with_the_file(site):
+    store_lists(1000)
+    apply(site, *FEED)
+    (site.run_root / "own.nft").write_text(
+        "add element inet hafw_policy live_feed_4 { 192.0.2.10 }\n"
+    )
+    apply(site, FEED[0], FEED[1] + "\nnft: own.nft")
+    apply(site, *FEED)
+    assert arrived(site, SOURCES) == [(1, 10)]
+
+
 def test_short_live_lists_are_written_again(site):
     store_lists(3)
     apply(site, *FEED)

@@ -352,6 +352,21 @@ def test_a_record_hashed_in_another_way_is_no_drift_and_written_anew(site):
     assert "drift: another program changed hafw's tables" in site.apply(verify=True).error
 
 
+def test_a_record_with_an_ordered_hash_still_reveals_a_change_of_no_rule(site):
+    """The release 52ede1a hashed sets and objects in the kernel's order."""
+    file = ruleset_file(NodePaths("gw1"))
+    record = json.loads(file.read_text())
+    with entered(site.gateway):
+        old = record | {"hashed": "netlink 1", "kernel": kernel_contents().digest(ordered=True)}
+    assert old["kernel"] != record["kernel"]
+    file.write_text(json.dumps(old))
+    assert site.apply(verify=True).ok
+    assert json.loads(file.read_text()) == record
+    file.write_text(json.dumps(old))
+    site.nft("add chain inet hafw_policy forward { policy accept; }")
+    assert "drift: another program changed hafw's tables" in site.apply(verify=True).error
+
+
 def test_chains_that_cannot_be_listed_are_no_failure(site, monkeypatch, capsys):
     def refuse(_ours):
         raise KernelError(errno.EPERM, "a netlink dump", "nftables chains")
