@@ -57,7 +57,11 @@ def children_of(pid):
 
 
 def open_files(pid):
-    return [os.readlink(fd) for fd in Path(f"/proc/{pid}/fd").iterdir() if fd.exists()]
+    found = []
+    for fd in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):  # It was closed meanwhile.
+            found.append(os.readlink(fd))
+    return found
 
 
 @pytest.mark.parametrize(("node", "daemon"), KEPT)

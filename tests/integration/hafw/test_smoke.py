@@ -66,7 +66,7 @@ def test_an_applied_policy_filters_on_both_gateways(shared_lab, tmp_path):
     well("policy", "apply", file)
     assert answered() == [False, False]
     well("group", "move", "main", backup, "--yes", "--wait", "20")
-    command = [HAFWCTL, "log", "--node", backup, "--json", "--rule", "rules.0", "--count", "2"]
+    command = [HAFWCTL, "log", "--json", "--rule", "rules.0", "--count", "2"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as watching:
         try:
             assert watching.stderr is not None

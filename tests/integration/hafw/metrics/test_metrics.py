@@ -155,7 +155,7 @@ def test_slow_and_wrong_clients_keep_no_scraper_out(lab):
         assert clients[-1].recv(99).startswith(b"HTTP/1.1 400")
         clients[-2].send(b"x" * 9000)
         assert "hafw_fit{" in get()
-        assert "hafw's metrics are at /metrics" in get(path="/")
+        assert json.loads(get(path="/"))["error"] == "hafw's metrics are at /metrics"
 
 
 def test_graphite_is_missed_and_then_fed(lab):

@@ -258,11 +258,10 @@ def test_anybody_but_root_is_refused(world):
     """
     program = (
         "import os, sys\n"
-        "from hafw.config import load\n"
+        "from pathlib import Path\n"
         "from hafw.node import daemon\n"
         "daemon.real_dependencies()\n"
-        "load.load_cluster = lambda file, config=load.load_cluster("
-        "__import__('pathlib').Path(sys.argv[4])): config\n"
+        "daemon._load = lambda file, loaded=daemon._load(Path(sys.argv[4])): loaded\n"
         "os.setuid(65534)\n"
         "daemon.main(sys.argv[1:])\n"
     )
