@@ -21,6 +21,7 @@ import click
 import msgspec
 
 from hafw.accounting.flows import PROTOCOL_NAMES
+from hafw.attraction import group_interfaces
 from hafw.cli.live.commands import NICE
 from hafw.cli.live.packet_reader import PacketEvent, PacketReader
 from hafw.cli.scope import find_scope, require_root, scope_options
@@ -77,14 +78,12 @@ def _contains(network: Network, address: str | None) -> bool:
 
 
 def place_names(config: ClusterConfig, node: str) -> dict[str, str]:
-    """Map a gateway's interfaces, also the virtual MAC ones, to their names in cluster.yaml."""
+    """Map a gateway's interfaces, also those of its groups, to their names in cluster.yaml."""
     own = config.nodes[node]
     places = {device.on(node): name for name, device in config.devices.items()}
     places |= {link.device: name for name, link in own.links.items()}
     places |= {port.device: name for name, port in own.segments.items()}
-    return places | {
-        group.device(name): name for group in config.groups.values() for name in own.segments
-    }
+    return places | {made.name: made.segment for made in group_interfaces(config, node)}
 
 
 def describe_packet(event: PacketEvent, places: Mapping[str, str]) -> str:

@@ -186,15 +186,20 @@ def test_long_live_lists_are_neither_read_nor_written(site, monkeypatch):
     assert arrived(site, SOURCES) == [(1, 10)]
 
 
-def test_what_an_nft_file_adds_to_a_long_live_list_goes_with_the_file(site):
+def test_what_an_nft_file_adds_to_a_live_list_goes_with_the_file(site):
+    def is_listed():
+        return "192.0.2.77" in site.nft("list set inet hafw_policy live_admins_4")
+
     store_lists(1000)
-    apply(site, *FEED)
+    rules, lists = "- {source: admins, action: accept}\n", "addresses: {admins: {live: true}}"
     (site.run_root / "own.nft").write_text(
-        "add element inet hafw_policy live_feed_4 { 192.0.2.10 }\n"
+        "add element inet hafw_policy live_admins_4 { 192.0.2.77 }\n"
     )
-    apply(site, FEED[0], FEED[1] + "\nnft: own.nft")
-    apply(site, *FEED)
-    assert arrived(site, SOURCES) == [(1, 10)]
+    apply(site, rules, lists)
+    assert apply(site, rules, f"{lists}\nnft: own.nft").warnings == ()
+    assert is_listed()
+    apply(site, rules, lists)
+    assert not is_listed()
 
 
 def test_short_live_lists_are_written_again(site):
