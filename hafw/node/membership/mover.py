@@ -13,7 +13,8 @@ changes, a group therefore moves at most once per node:
 
 - A holder that is drained or is to stop voting hands over to the best node that is online and
   synced. No hafw-leased gives the group back unless that node stops being synced.
-- Preemption is only a preference, so its target must have nothing against it.
+- Preemption is only a preference, so its target must have nothing against it. That includes lost
+  heartbeats on a segment, although they do not show which of the two gateways has the fault.
 
 If the group comes back all the same, or the target does not take it, the next attempt waits twice
 as long each time, for up to `RETURNED_S`.
@@ -74,11 +75,24 @@ def _faults(leased: LeasedStatus, group: int, member: ClusterMember) -> tuple[in
     return int(silent), silent
 
 
+def _is_silent_on(leased: LeasedStatus, member: ClusterMember, segments: set[str]) -> bool:
+    """Return True if a member's heartbeats have stopped arriving on one of the segments.
+
+    A path that has never worked does not count, because some networks isolate their ports.
+    """
+    return any(
+        path.name in segments and path.received and not path.alive
+        for peer in leased.peers
+        if peer.node_id == member.id
+        for path in peer.links
+    )
+
+
 class _Candidates(msgspec.Struct, frozen=True):
     """The candidates of one group, best first, and which of the other nodes could take it.
 
     `problems` says why a node cannot take the group. `fit` are those that can, and `well` those of
-    them that are neither damped nor worse than the holder by their faults.
+    them that are not damped, not worse than the holder by their faults, and heard on all segments.
     """
 
     members: list[ClusterMember]
@@ -160,6 +174,9 @@ class MovePlanner:
         problems = {m.name: move_target_problem(leased, group.index, m) for m in others}
         faults = {m.name: _faults(leased, group.index, m) for m in others}
         worse = {name for name, (_, is_worse) in faults.items() if is_worse}
+        own = self._config.groups[group.name]
+        required = set(own.segments) - set(own.optional_segments)
+        worse |= {m.name for m in others if _is_silent_on(leased, m, required)}
         fit = [member for member in others if not problems[member.name]]
         fit.sort(key=lambda m: (faults[m.name][0], m.id in damped))
         self._note_fit(

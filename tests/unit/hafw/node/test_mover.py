@@ -13,7 +13,7 @@ from cluster.raft.state import (
     SetVotes,
     State,
 )
-from hafw.messages import DampedStatus
+from hafw.messages import DampedStatus, LinkStatus
 from hafw.node.membership.mover import (
     BACK_SOON_S,
     REFUSED_S,
@@ -232,3 +232,20 @@ def test_a_group_that_was_away_for_a_moment_keeps_its_pause():
     assert mover.observe(holding("gw1"), state, now=back) == []
     assert mover.observe(holding("gw1"), state, now=back + 2 * first - 1) == []
     assert mover.observe(holding("gw1"), state, now=back + 2 * first) != []
+
+
+def test_there_is_no_failback_to_a_gateway_whose_port_has_stopped_passing_frames():
+    def without(path, received=7):
+        status, links = holding("gw2"), [LinkStatus(path, False, None, received)]
+        return structs.replace(
+            status, peers=[structs.replace(peer, links=links) for peer in status.peers]
+        )
+
+    state, mover = agreed(ASSIGNMENT, SetGroup("main", True, 5.0)), MovePlanner(CONFIG, "gw2")
+    assert mover.observe(without("lan"), state, now=0.0) == []
+    assert mover.observe(without("lan"), state, now=60.0) == []
+    assert mover.observe(holding("gw2"), state, now=61.0) == []
+    for status in (holding("gw2"), without("sync0"), without("lan", received=0)):
+        assert [move.target for move in mover.observe(status, state, now=66.0)] == ["gw1"]
+    drained = agreed(ASSIGNMENT, SetMemberState("gw2", "draining"))
+    assert [move.target for move in mover.observe(without("lan"), drained, now=67.0)] == ["gw1"]
