@@ -40,6 +40,10 @@ TEST_SETTINGS = {
 }
 """Timers that hold on a busy machine, and flap damping that ends within a step."""
 HEADER = "# features:"
+OTHER_VRID = 7
+MAPPED = Path(INTERNET, Place("mapped", 11), 7009, Place("dmz", 11), stream=True)
+PROXIED = Path(INTERNET, Place("wan", 60), 7010, Place("public", 60), stream=True)
+SYNPROXIED = Path(LAN, DMZ, 7008, stream=True)
 SERVICE, SERVICE_DOWN = "service", "/run/service-down"
 """The name of a check, and the file that makes it fail on a gateway."""
 
@@ -192,6 +196,16 @@ def one_uplink(files):
     del files.policy["uplinks"], files.policy["marks"]
 
 
+@feature(None, chance=0.2, unreleased=True)
+def bridge(_files):
+    """The gateways' LAN interface is a bridge, which only the network has to know."""
+
+
+@feature(None)
+def public_server(files):
+    files.add_rule("fibre", "dmz", "accept", destination=PROXIED.server.addresses)
+
+
 # A node cannot talk to a peer that uses other ports or addresses, so these are never edited.
 key(None, "name", "branch-office")
 key(None, "lease.port", 7420)
@@ -295,6 +309,15 @@ def link_local_vip(files):
         files.main["vips"][segment].append("fe80::1")
 
 
+@feature("edit", chance=0.6, needs=("public-server",), opens=(PROXIED,), unreleased=True)
+def proxy_arp(files):
+    files.main["proxy_arp"] = [
+        {"address": address, "segment": "dmz", "answer_on": "wan"}
+        for address in PROXIED.server.addresses
+    ]
+
+
+key("edit", "groups.main.vrid", OTHER_VRID)
 key("edit", "groups.main.preempt_after_s", 1, chance=0.15, unreleased=True)
 key("edit", "groups.main.ignore_conflicts", ["wan"], unreleased=True)
 key("edit", "groups.main.segment_weights", {"lan": 500, "dmz": 50}, unreleased=True)
@@ -398,6 +421,22 @@ def snat(files):
 def ports_in_rules(files):
     files.add_rule("lan", "any", "drop", udp=7007)
     files.add_rule("lan", "any", "drop", tcp=443, udp=443, disabled=True)
+
+
+@feature("apply", keeps=(SYNPROXIED,))
+def synproxy(files):
+    # The test's servers have small buffers, and so do not scale their windows.
+    services = files.policy.setdefault("services", {})
+    services["proxied"] = {"tcp": SYNPROXIED.port}
+    files.add_rule("lan", "dmz", "accept", services="proxied", synproxy={"wscale": 0})
+
+
+@feature("apply", opens=(MAPPED,))
+def netmap(files):
+    pairs = zip(MAPPED.server.addresses, MAPPED.target.addresses, strict=True)
+    for name, (inside, outside) in zip(("netmap", "nptv6"), pairs, strict=True):
+        files.policy["nat"][name] = [{"on": "wan", "inside": inside, "outside": outside}]
+    files.add_rule("fibre", "dmz", "accept", destination=MAPPED.server.addresses)
 
 
 key("apply", "log_refused", True)

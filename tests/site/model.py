@@ -40,6 +40,8 @@ class State:
     """The features of the policy that a rollback restores, if the last change was an apply."""
     behind: frozenset[str] = frozenset()
     """The gateways that were away when the policy or a live list changed."""
+    has_swallowed: bool = False
+    """True after the step `swallow`, from which a gateway recovers more slowly each time."""
     is_new: bool = True
     """True before the first step."""
 

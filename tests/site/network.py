@@ -16,7 +16,7 @@ from hafw.kernel.netns import entered
 from hafw.lab.namespaces import create_namespace, kill_all_in, namespace_path
 from hafw.lab.timeouts import run_with_idle_timeout
 from hafw.lab.topology import HOST_SYSCTLS, SWITCH_SYSCTLS, remove_namespaces
-from tests.site.features import EXAMPLE, SERVICE, SERVICE_DOWN, files_of
+from tests.site.features import EXAMPLE, OTHER_VRID, SERVICE, SERVICE_DOWN, files_of
 from tests.site.model import PROBES, PROVIDER
 from tests.site.paths import LINKS, NETWORKS, ROUTER, UPLINKS, VIP, Place, prefixes
 from tests.support.waiting import wait_for
@@ -176,6 +176,7 @@ class Network:
     def __init__(self, state, folder, programs):
         # The machines always have the interface of the optional VLAN.
         self._nodes = files_of(state.features | {"vlan"}).cluster["nodes"]
+        self._bridged = {"lan"} if "bridge" in state.features else set()
         self._has_two_groups = "two-groups" in state.features
         self.machines = {name: Machine(name, folder / name, programs) for name in self._nodes}
         self._namespaces = [namespace_of(host) for host in (SWITCH, *HOSTS)]
@@ -251,15 +252,23 @@ class Network:
         machine, switch, own = self.machines[name], [], ["link set lo up"]
         node = self._nodes[name]
         for network, interface in (node.get("segments", {}) | node["links"]).items():
+            device = interface["device"]
             is_wanted = machine.pid is not None and not state.has("remove", name, network)
             if is_wanted and (name, network) not in self._ports:
-                switch.append(self._cable(name, network, interface["device"], machine.pid))
-                addresses = interface.get("addresses") or [interface["address"]]
-                own += _interface(interface["device"], addresses)
+                port = f"{device}-port" if network in self._bridged else device
+                switch.append(self._cable(name, network, port, machine.pid))
+                if network in self._bridged:
+                    own += [
+                        f"link add {device} type bridge",
+                        f"link set {port} master {device} up",
+                    ]
+                own += _interface(device, interface.get("addresses") or [interface["address"]])
                 if network in UPLINKS:
                     own += _default_routes(Place(network, ROUTER), 1024 + UPLINKS.index(network))
             elif not is_wanted and self._ports.pop((name, network), None):
                 switch.append(f"link del {name}-{network}")
+                if network in self._bridged:
+                    own.append(f"link del {device}")
         _ip(_enter(SWITCH), switch)
         if switch and machine.pid is not None:
             _ip(machine.enter, own)
@@ -286,10 +295,13 @@ class Network:
             _enter(SWITCH), [self._cable(host, at.network, at.network, namespace) for at in places]
         )
         ends = {end for probe in PROBES for end in (probe.path.client, probe.path.server)}
-        beyond = [at for at in ends if at.host == host and at.network not in (*INSIDE, *UPLINKS)]
-        commands = _interface("lo", [address for at in beyond for address in at.addresses])
+        commands = _interface("lo", [])
         for place in places:
             commands += _interface(place.network, place.prefixed)
+        for end in ends - {*places}:
+            if end.host == host and end.number not in VIP.values():
+                is_neighbour = end.network in (*INSIDE, "public")
+                commands += _interface(end.segment if is_neighbour else "lo", end.addresses)
         _ip(_enter(host), commands + routes)
 
     def _add_internet(self):
@@ -327,6 +339,7 @@ class Network:
         machine.spawn(
             "dnsmasq", f"--conf-file={EXAMPLE / 'dnsmasq.conf'}", "--keep-in-foreground",
             "--no-resolv", "--leasefile-ro", "--pid-file=", "--log-facility=-", "--quiet-dhcp",
+            f"--interface=hv{OTHER_VRID}-lan",
         )  # fmt: skip
 
 

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hafw.lab.machine import require_machine
-from hafw.lab.timeouts import IdleTimeout
+from hafw.lab.timeouts import IdleTimeout, wait_until
 from tests.site import checker
 from tests.site.checker import BOUNDS_S, Finding
-from tests.site.features import changed_by, cluster_text, features_in, policy_texts
+from tests.site.features import SYNPROXIED, changed_by, cluster_text, features_in, policy_texts
 from tests.site.model import State
 from tests.site.network import PROGRAMS, Network
-from tests.site.paths import VIP
+from tests.site.paths import VIP, prefixes
 from tests.site.plan import Plan, states_of
 from tests.site.steps import KINDS
 from tests.site.traffic import Traffic
@@ -30,6 +30,9 @@ BUILD = ROOT / "build" / "site-test"
 START_S = 10
 """The time that a step gets in addition if it boots a machine."""
 PROGRESS_S = 8
+STATUS_PAUSE_S = 0.5
+"""The pause before `status` is asked again. It costs more CPU than the site that it describes."""
+SELF_TEST_S = 20
 STRAY_S = 0.4
 TRIAL_S = 2
 HOLD_S = 3
@@ -132,6 +135,9 @@ class Site:
         booted = self.network.follow(during) + self.network.follow(after)
         for machine in booted:
             machine.start_hafwd()
+        if booted and "synproxy" not in after.features:
+            # The manual does not promise that this gateway can take over such a connection.
+            self._traffic.reconnect(SYNPROXIED.probes)
         KINDS[step[0]].perform(self, before, *step[1:])
         permitted = before.allowed | during.allowed | after.allowed
         self.settle(after, permitted, time.monotonic(), START_S * bool(booted))
@@ -143,9 +149,9 @@ class Site:
         while True:
             seen = self._traffic.observe(since)
             since = time.monotonic() - 0.3
-            findings = checker.check_packets(state, seen, permitted) or self._check_status(
-                state, seen
-            )
+            findings = checker.check_packets(state, seen, permitted)
+            if not findings and (findings := self._check_status(state, seen)):
+                time.sleep(STATUS_PAUSE_S)
             if not findings:
                 # Packets are observed again, because the site may have changed meanwhile.
                 again = self._traffic.observe(since)
@@ -218,6 +224,31 @@ class Site:
             for host in ("lan", "dmz"):
                 self.network.route(host, number)
             time.sleep(STRAY_S)
+
+    def swallow(self):
+        """Plant a fault that no check of the gateway's own state sees, and await the failover."""
+        holder = self._traffic.observe(0).active["main"]
+
+        def change_rules(verb):
+            for network in ("dmz", "wan"):
+                selector = "from", prefixes("lan")[0], "to", prefixes(network)[0]
+                self._machines[holder].run("ip", "rule", verb, *selector, "blackhole", "pref", 1)
+
+        def is_explained():
+            codes = {row["code"] for row in self._status(holder)["problems"]}
+            return "self_test_failed" in codes
+
+        def has_moved():
+            return self._traffic.observe(0).active.get("main", holder) != holder
+
+        change_rules("add")
+        if not wait_until(SELF_TEST_S, has_moved, poll_s=0.1):
+            raise BrokenRuleError(
+                Finding("holder", f"{holder} forwards nothing, but stays ACTIVE")
+            )
+        if not wait_until(SELF_TEST_S, is_explained, poll_s=STATUS_PAUSE_S):
+            raise BrokenRuleError(Finding("true-cause", f"{holder} does not name its self-test"))
+        change_rules("del")
 
     def apply_in_place(self, node, features, switched):
         """Make one change to the policy that a gateway has in /etc/hafw, and apply it.

@@ -255,6 +255,22 @@ class Stray(Kind):
         site.stray(state)
 
 
+class Swallow(Kind):
+    """Let the ACTIVE gateway discard forwarded packets, until its self-test moves the group."""
+
+    weight = 2
+
+    def choices(self, state):
+        is_tested = "self-test" in state.features and not state.faults
+        return [()] if is_tested and not state.has_swallowed else []
+
+    def after(self, state):
+        return replace(state, has_swallowed=True)
+
+    def perform(self, site, state):
+        site.swallow()
+
+
 # ---- operations ---------------------------------------------------------------------------------
 
 

@@ -100,6 +100,12 @@ class Traffic(threading.Thread):
             for stream in self._observed.values():
                 stream.must_survive = True
 
+    def reconnect(self, probes):
+        """Replace the connections on these probes with new ones."""
+        with self._lock:
+            for probe in self._streams.keys() & probes:
+                self._abort(probe)
+
     def observe(self, since):
         """Wait for a complete round that began after `since` and after the last failover."""
         while True:
@@ -258,11 +264,7 @@ class Traffic(threading.Thread):
             oldest = self._rounds[0].sent_at if len(self._rounds) == ROUNDS_KEPT else 0.0
             is_stuck = stream.opened_at < oldest and not stream.moved_since(oldest)
             if not stream.must_survive and (is_stuck or probe not in self._wanted):
-                for end in self._streams.pop(probe).received_at:
-                    end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-                    with suppress(KeyError):
-                        self._selector.unregister(end)
-                    end.close()
+                self._abort(probe)
                 continue
             for end in stream.received_at:
                 try:
@@ -277,6 +279,13 @@ class Traffic(threading.Thread):
                 probe, socket.SOCK_STREAM, partial(self._on_data, stream)
             )
             stream.received_at[client] = 0.0
+
+    def _abort(self, probe):
+        for end in self._streams.pop(probe).received_at:
+            end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            with suppress(KeyError):
+                self._selector.unregister(end)
+            end.close()
 
     def _on_connect(self, listener):
         end, _ = listener.accept()
