@@ -11,7 +11,7 @@ from hafw.setup.plan import ClusterPlan, FoundDevice, NodePlan
 def cluster_text(plan: ClusterPlan) -> str:
     """Return the text of cluster.yaml for a plan."""
     lines = [
-        "# The same file on every node. All keys: docs/reference/cluster.md",
+        "# The same file on every node. All keys: /usr/share/doc/hafw/reference/cluster.md",
         f"name: {plan.name}",
         "nodes:",
     ]
