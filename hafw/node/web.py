@@ -35,6 +35,8 @@ from hafw.web.tokens import read_tokens
 COMMAND = (sys.executable, "-m", "hafw.web.server.daemon")
 LISTEN_AGAIN_S = 5.0
 RESTART_S = 1.0
+SILENT_S = 30.0
+"""A hafw-webd that sends neither a call nor a keepalive for this long is replaced."""
 CALLS_MAX = 32
 """The most calls that are handled at a time. Further ones wait in the socket."""
 CALL_PAUSE_S, CALL_BYTES_PER_S = 0.002, 4 << 20
@@ -260,7 +262,7 @@ class WebDaemon(Reconciler):
             await asyncio.sleep(_OUTPUT_PAUSE_S)
 
     async def _receive(self, channel: socket.socket, tasks: asyncio.TaskGroup) -> str:
-        """Answer calls until the socket closes. Return an error text if a call is malformed."""
+        """Answer calls until the socket closes. Return an error text if the daemon misbehaves."""
         reader, writer = await asyncio.open_unix_connection(sock=channel)
         room = asyncio.Semaphore(CALLS_MAX)
 
@@ -275,7 +277,11 @@ class WebDaemon(Reconciler):
 
         try:
             while True:
-                size = int.from_bytes(await reader.readexactly(LENGTH_BYTES))
+                async with asyncio.timeout(SILENT_S):
+                    size = int.from_bytes(await reader.readexactly(LENGTH_BYTES))
+                if not size:
+                    await asyncio.sleep(CALL_PAUSE_S)
+                    continue
                 if size > CALL_BYTES_MAX:
                     return "it sent a call that is too long"
                 call = msgspec.msgpack.decode(await reader.readexactly(size), type=Call)
@@ -284,6 +290,8 @@ class WebDaemon(Reconciler):
                 await asyncio.sleep(CALL_PAUSE_S + size / CALL_BYTES_PER_S)
         except (EOFError, ConnectionError):
             return ""
+        except TimeoutError:
+            return f"it did not respond for {SILENT_S:g} s"
         except (msgspec.MsgspecError, ValueError, RecursionError):
             return "it sent a malformed call"
         finally:

@@ -19,6 +19,8 @@ from hafw.errors import HafwError
 DAEMON = "webd"
 CALL_BYTES_MAX = 2 << 20
 LENGTH_BYTES = 4
+KEEPALIVE_S = 5.0
+"""How often a hafw-webd without calls sends the length 0, to show that it does not hang."""
 ENTRIES_MAX = 10_000
 NAME_PATTERN = r"^[a-z][a-z0-9-]{0,31}$"
 TOKEN_PATTERN = r"[A-Za-z0-9._~+/=-]{32,128}"

@@ -76,12 +76,18 @@ class HafwdClient:
             writer.close()
 
     async def _send(self, writer: asyncio.StreamWriter) -> None:
-        """Send the queued calls, except those that have already timed out."""
+        """Send the queued calls, except those that have timed out, and keepalives."""
         with suppress(ConnectionError):
             while True:
-                if (call := await self._unsent.get()).number in self._waiting:
-                    writer.write(contract.frame(call))
-                    await writer.drain()
+                try:
+                    async with asyncio.timeout(contract.KEEPALIVE_S):
+                        call = await self._unsent.get()
+                except TimeoutError:
+                    writer.write(bytes(contract.LENGTH_BYTES))
+                else:
+                    if call.number in self._waiting:
+                        writer.write(contract.frame(call))
+                await writer.drain()
 
 
 async def _serve(

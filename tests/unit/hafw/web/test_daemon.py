@@ -294,6 +294,24 @@ def test_without_the_api_the_first_client_starts_the_daemon_and_a_crash_is_repor
     asyncio.run(scenario())
 
 
+def test_a_daemon_that_hangs_is_replaced_and_an_idle_one_is_not(paths, monkeypatch):
+    program = f"import hafw.web.contract as c; c.KEEPALIVE_S = 0.05\n{WITHOUT_LATER_IMPORTS}"
+
+    async def scenario():
+        async with Web(paths, monkeypatch, program, api=False).running() as node:
+            assert (await node.http("/health")).status == 200
+            with monkeypatch.context() as impatient:
+                impatient.setattr(web, "SILENT_S", 2.0)
+                await asyncio.sleep(2.5)
+                assert node.codes == []
+                os.kill(node.pids[0], signal.SIGSTOP)
+                await until(lambda: node.codes == ["webd_crashed"])
+            assert (await node.http("/health")).status == 200
+            assert len(node.pids) == 2
+
+    asyncio.run(scenario())
+
+
 def test_the_api_is_served_over_tls_without_privileges(paths, monkeypatch):
     async def scenario():
         async with Web(paths, monkeypatch).running() as node:
