@@ -59,6 +59,14 @@ class Instance:
             os.close(self._name_fd)
         self._lock_fd = None
 
+    def keep_for_exec(self) -> str:
+        """Let the lock outlive an exec, and return the text that `resume_instance` needs."""
+        fds = [fd for fd in (self._lock_fd, self._name_fd) if fd is not None]
+        for fd in fds:
+            os.set_inheritable(fd, True)
+        self._lock_fd = None
+        return " ".join(map(str, fds))
+
     def in_place(self) -> bool:
         """Return True if the pid file exists and the lock file is still the one this process
         holds.
@@ -133,6 +141,14 @@ def claim_instance(paths: NodePaths, daemon: str) -> Instance:
         os.close(name_fd)
         raise
     return Instance(paths, daemon, fd, name_fd)
+
+
+def resume_instance(paths: NodePaths, daemon: str, kept: str) -> Instance:
+    """Return the lock that this process held before an exec (`Instance.keep_for_exec`)."""
+    fds = [int(fd) for fd in kept.split()]
+    for fd in fds:
+        os.set_inheritable(fd, False)
+    return Instance(paths, daemon, *fds)
 
 
 def _take_lock(paths: NodePaths, daemon: str) -> int:

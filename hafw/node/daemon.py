@@ -6,6 +6,9 @@ is forwarded without a policy.
 An error that an operator can act on is written to stderr, with exit code 1. The start is refused
 for these reasons, in this order: an invalid configuration, an unknown node name, not being root,
 packages from different directories, a missing kernel feature, a second instance.
+
+hafwd can replace itself by an exec. It keeps its pid and its lock, so systemd sees no restart.
+Signals are blocked meanwhile, and reach the new hafwd.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ import argparse
 import os
 import signal
 import sys
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
@@ -26,9 +29,14 @@ from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
+    from hafw.instance import Instance
+    from hafw.node.node import Node
+    from hafw.node.notify import Notifier
 
 
 UNSAFE_GATE = "HAFW_UNSAFE_GATE_ALWAYS_PASS"
+_KEPT_LOCK = "HAFW_HAFWD_LOCK"
+_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
 def main(argv: list[str] | None = None) -> NoReturn:
@@ -118,11 +126,10 @@ def _serve(
     parts: HafwdDependencies,
     stop_children: bool,
 ) -> None:
-    """Take hafwd's lock, install its signal handlers and run the node's event loop to its end."""
+    """Take hafwd's lock and run the node's event loop, then start a new hafwd if one is wanted."""
     import asyncio
 
     from hafw.config.cpus import plan_cpus, usable_cpus
-    from hafw.instance import claim_instance
     from hafw.logs import configure_logs
     from hafw.node.node import Node
     from hafw.node.notify import Notifier
@@ -131,7 +138,9 @@ def _serve(
 
     notifier = Notifier(os.environ)
     name = paths.node
-    with ExitStack() as last, claim_instance(paths, "hafwd") as own:
+    # The log's threads inherit the mask, so that no signal can end the process through them.
+    signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+    with ExitStack() as last, _take_lock(paths) as own:
         cpus = plan_cpus(config.cpus, usable_cpus())
         os.sched_setaffinity(0, cpus.hafwd)
         # Its threads inherit the CPUs. A blocked log must not delay the release of the lock.
@@ -143,27 +152,61 @@ def _serve(
         if unsafe:
             log.error("unsafe_gate_always_passes", variable=UNSAFE_GATE)
 
-        async def run() -> bool:
-            """Run the node until a signal stops it; return whether its children were stopped."""
+        async def run() -> Node:
+            """Run the node until it is stopped or replaced, and return it."""
             node = Node(
                 config, config_file, name, paths, parts, cpus, log,
                 unsafe_gate=unsafe, own=own, notifier=notifier, config_text=config_text,
             )  # fmt: skip
-            loop = asyncio.get_running_loop()
-            for number in (signal.SIGTERM, signal.SIGINT):
-                loop.add_signal_handler(number, node.stop, stop_children)
-            loop.add_signal_handler(signal.SIGUSR1, node.stop, False)
-
-            def reload() -> None:
-                """Reload the policy for SIGHUP, and tell systemd when that begins and ends."""
-                notifier.reloading()
-                node.reload_policy(then=notifier.ready)
-
-            loop.add_signal_handler(signal.SIGHUP, reload)
+            for number in _SIGNALS:
+                asyncio.get_running_loop().add_signal_handler(
+                    number, _on_signal, number, node, notifier, stop_children
+                )
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
             await node.run()
-            return node.stop_children
+            if node.replacement is not None:
+                signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+            return node
 
-        log.info("hafwd_stopped", children_stopped=asyncio.run(run()))
+        node = asyncio.run(run())
+        if node.replacement is None:
+            log.info("hafwd_stopped", children_stopped=node.stop_children)
+            return
+        log.info("hafwd_replaced", children_stopped=node.stop_children)
+        passed_on = notifier.variables | node.replacement | {_KEPT_LOCK: own.keep_for_exec()}
+    try:
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], os.environ | passed_on)
+    except OSError as error:
+        raise StateError(f"cannot start {sys.executable} again: {error.strerror}") from None
+
+
+def _take_lock(paths: NodePaths) -> Instance:
+    """Take hafwd's lock, or go on with that of the hafwd that this one replaces.
+
+    The children of that hafwd are still this process's, so those that have ended are reaped.
+    """
+    from hafw.instance import claim_instance, resume_instance
+
+    if not (kept := os.environ.pop(_KEPT_LOCK, "")):
+        return claim_instance(paths, "hafwd")
+    with suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
+    return resume_instance(paths, "hafwd", kept)
+
+
+def _on_signal(number: int, node: Node, notifier: Notifier, stop_children: bool) -> None:
+    """Act on a signal, or leave it pending for the hafwd that is about to replace this one."""
+    if node.replacement is not None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+        signal.raise_signal(number)
+    elif number == signal.SIGHUP:
+        notifier.reloading()
+        node.reload_policy(then=notifier.ready)
+    elif number == signal.SIGUSR2:
+        node.replace()
+    else:
+        node.stop(stop_children and number != signal.SIGUSR1)
 
 
 def check_one_installation() -> None:

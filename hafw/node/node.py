@@ -21,7 +21,7 @@ these rules.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -114,6 +114,8 @@ class Node:
         """Set once `run` has started the components."""
         self.stop_requested = asyncio.Event()
         self.stop_children = True
+        self.replacement: dict[str, str] | None = None
+        """Further environment variables for the hafwd that replaces this one, if one does."""
         self.components = Components()
         text = config_text or read_cluster_text(config_file)
         self._cluster_file = self.components.add(ClusterFile(config, config_file, text, log))
@@ -216,7 +218,7 @@ class Node:
                 }
                 self.serving.set()
                 await self.stop_requested.wait()
-                self.components.publish(StopRequested())
+                self.components.publish(StopRequested(is_replaced=self.replacement is not None))
                 for component, task in tasks.items():
                     if not component.runs_while_stopping:
                         task.cancel()
@@ -229,6 +231,14 @@ class Node:
         """Make `run` return. Without `stop_children` the child daemons keep running."""
         self.stop_children = stop_children
         self.stop_requested.set()
+
+    def replace(
+        self, *, stop_children: bool = False, environment: Mapping[str, str] | None = None
+    ) -> None:
+        """Make `run` return, and have a new hafwd start in this process. A stop goes first."""
+        if not self.stop_requested.is_set():
+            self.replacement = dict(environment or {})
+            self.stop(stop_children)
 
     def reload_policy(self, then: Callable[[], None] = lambda: None) -> None:
         """Reload the policy for SIGHUP, and call `then` once it is loaded or refused."""

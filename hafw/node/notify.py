@@ -31,9 +31,10 @@ class Notifier:
     """
 
     def __init__(self, environment: MutableMapping[str, str]) -> None:
-        address = environment.pop("NOTIFY_SOCKET", "")
-        usec = environment.pop("WATCHDOG_USEC", "")
-        pid = environment.pop("WATCHDOG_PID", "")
+        names = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
+        self.variables = {name: environment.pop(name) for name in names if name in environment}
+        """The removed variables, for a hafwd that replaces this one in the same process."""
+        address, usec, pid = (self.variables.get(name, "") for name in names)
         if not address.startswith(("/", "@")):  # Unset, or vsock, which is for virtual machines.
             address = ""
         self._address = f"\0{address[1:]}" if address.startswith("@") else address
@@ -103,6 +104,6 @@ class ServiceStatus(Reconciler):
         return ON_TICK
 
     def on_event(self, event: NodeEvent) -> None:
-        """Tell systemd when hafwd begins to shut down."""
-        if isinstance(event, StopRequested):
+        """Tell systemd when hafwd begins to shut down, unless the process goes on."""
+        if isinstance(event, StopRequested) and not event.is_replaced:
             self._notifier.stopping()

@@ -156,6 +156,9 @@ class Processes:
         """Reap a child that has ended, and pass its exit status and last error to `on_exit`."""
         process = self._running.pop(name)
         self._loop.remove_reader(process.pidfd)
+        if process.popen is None:
+            with suppress(ChildProcessError):  # It is still our child if hafwd replaced itself.
+                os.waitid(os.P_PIDFD, process.pidfd, os.WEXITED | os.WNOHANG)
         os.close(process.pidfd)
         how = "ended (it was adopted: its exit status is unknown)"
         if process.popen is not None:

@@ -100,18 +100,29 @@ def ask_hafwd(
             dealer.setsockopt(zmq.LINGER, 0)
             dealer.connect(f"ipc://{paths.hafwd_socket}")
             asked = [(Ping(), ALIVE_S)] if timeout_s > ALIVE_S else []
+            answering = None
             for question, within_s in (*asked, (request, timeout_s)):
                 dealer.send(encode_request(question))
                 until = time.monotonic() + within_s
                 while not dealer.poll(round(min(within_s, 0.5) * 1e3)):
-                    if running_pid(paths, "hafwd") != pid:
+                    is_replaced = answering not in (None, _socket_identity(paths))
+                    if is_replaced or running_pid(paths, "hafwd") != pid:
                         return Unavailable("silent", "hafwd ended before it answered")
                     if time.monotonic() >= until:
                         return Unavailable("silent", f"hafwd did not answer in {within_s:g} s")
-                answer = decode_reply(dealer.recv())
+                answer, answering = decode_reply(dealer.recv()), _socket_identity(paths)
             return answer
     finally:
         context.term()
+
+
+def _socket_identity(paths: NodePaths) -> object:
+    """Return a value that changes when hafwd replaces itself, for which it keeps its pid."""
+    try:
+        found = paths.hafwd_socket.stat()
+    except OSError as error:
+        return error.errno
+    return found.st_ino, found.st_mtime_ns
 
 
 def _is_stopped(pid: int) -> bool:

@@ -81,8 +81,15 @@ class ReloadRequested(msgspec.Struct, frozen=True):
     """The event that hafwd has received SIGHUP."""
 
 
+class ConfigTaken(msgspec.Struct, frozen=True):
+    """The event that devices, policy and daemons all follow this hafwd's cluster.yaml."""
+
+
 class StopRequested(msgspec.Struct, frozen=True):
     """The event that hafwd begins to shut down."""
+
+    is_replaced: bool = False
+    """True if a new hafwd follows in the same process."""
 
 
 NodeEvent = (
@@ -95,6 +102,7 @@ NodeEvent = (
     | ChecksChanged
     | LeasedPolled
     | ReloadRequested
+    | ConfigTaken
     | StopRequested
 )
 Publish = Callable[[NodeEvent], None]

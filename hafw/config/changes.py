@@ -1,0 +1,315 @@
+"""Compare two versions of cluster.yaml, and say how each difference takes effect. Pure.
+
+`RULES` classifies every key of the schema. A few changes depend on more than their key, such as a
+VIP that passes to another group; `compare_configs` adds those.
+
+Nodes take a new file one after the other, and one of them may never take it. A change is therefore
+refused if a node with the old file and a node with the new one could both answer for an address,
+or could not talk to each other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from enum import StrEnum
+from itertools import combinations
+from typing import Any, NamedTuple
+
+from hafw.config.balance import handoff_segments, segments_without_ipv4_handoff
+from hafw.config.fields import Model, needs_scope
+from hafw.config.model import ClusterConfig, GroupConfig
+from hafw.human import first_few
+
+
+class Effect(StrEnum):
+    """How a change takes effect, from the least to the most disruptive."""
+
+    LIVE = "live"
+    RESTART = "restart"
+    REFUSED = "refused"
+
+
+class Rule(NamedTuple):
+    """How the change of a key takes effect, and why if it is not live."""
+
+    effect: Effect
+    reason: str = ""
+
+
+class ConfigChange(NamedTuple):
+    """One difference between two files. `text` is a sentence that quotes no command or URL."""
+
+    path: str
+    text: str
+    effect: Effect
+    reason: str = ""
+
+
+_STOP_ALL = "stop hafwd on all nodes, change the file on each, and start them again"
+_LIVE = Rule(Effect.LIVE)
+_AT_START = Rule(Effect.RESTART, "the daemons read it only when they start")
+_MEMBERS = Rule(Effect.RESTART, "the daemons read the members and links only when they start")
+_APART = Rule(Effect.REFUSED, f"nodes with the old and the new value cannot talk; {_STOP_ALL}")
+_IDENTITY = Rule(Effect.REFUSED, "remove the node in one revision, and add it again in the next")
+_CANDIDATE = Rule(Effect.RESTART, "a gateway must hand the group over before it leaves the order")
+_RENAMED = Rule(Effect.RESTART, "the daemons know a running group by its name")
+_HANDOFF = Rule(
+    Effect.RESTART, "hafw-syncd must restart, and flows that it has handed off would lose packets"
+)
+_TWO_GROUPS = Rule(
+    Effect.REFUSED,
+    "two groups would use it while the nodes' files differ; remove it in one revision, and add it "
+    "in the next",
+)
+
+RULES: dict[str, Rule] = {
+    "name": _APART,
+    "quorum": Rule(Effect.REFUSED, f"the two modes do not exclude each other; {_STOP_ALL}"),
+    "nodes.*": _MEMBERS,
+    "nodes.*.id": _IDENTITY,
+    "nodes.*.role": _IDENTITY,
+    "nodes.*.links": _MEMBERS,
+    "nodes.*.segments.*": _LIVE,
+    "nodes.*.segments.*.device": Rule(Effect.RESTART, "the group's interfaces are created anew"),
+    "nodes.*.segments.*.addresses": _LIVE,
+    "nodes.*.segments.*.accept_ra": _LIVE,
+    "groups.*": _LIVE,
+    "groups.*.index": Rule(Effect.REFUSED, f"the group would have two leases; {_STOP_ALL}"),
+    "groups.*.vrid": Rule(Effect.RESTART, "the group's interfaces are created anew"),
+    "groups.*.order": _LIVE,
+    "groups.*.preempt_after_s": _LIVE,
+    "groups.*.vips": _LIVE,
+    "groups.*.own_next_hop": _LIVE,
+    "groups.*.send_from_virtual_mac": _LIVE,
+    "groups.*.proxy_arp": _LIVE,
+    "groups.*.ignore_conflicts": _LIVE,
+    "groups.*.upstream": _LIVE,
+    "groups.*.optional_segments": _LIVE,
+    "groups.*.segment_weights": _LIVE,
+    "groups.*.balance": _HANDOFF,
+    "groups.*.weights": _LIVE,
+    "groups.*.handoff_packets": _LIVE,
+    "groups.*.addresses": _LIVE,
+    "groups.*.routes": _LIVE,
+    "groups.*.systemd_target": _LIVE,
+    "groups.*.on_role": _LIVE,
+    "devices": _LIVE,
+    "checks": _LIVE,
+    "quiet_segments": _LIVE,
+    "lease.heartbeat_ms": _AT_START,
+    "lease.lease_ms": _AT_START,
+    "lease.port": _APART,
+    "lease.multicast": _AT_START,
+    "lease.announce_interval_s": _AT_START,
+    "sync.port": _APART,
+    "sync.snapshot_port": _APART,
+    "sync.multicast": _AT_START,
+    "sync.transport": _AT_START,
+    "sync.segments": _LIVE,
+    "sync.beacon_ms": _AT_START,
+    "sync.ring_datagrams": _AT_START,
+    "sync.hold_s": _AT_START,
+    "sync.refresh_s": _AT_START,
+    "sync.delay_s": _AT_START,
+    "sync.enabled": _AT_START,
+    "raft.port": _APART,
+    "cpus": _AT_START,
+    "damping": _AT_START,
+    "may_differ": _LIVE,
+    "metrics": _LIVE,
+    "api": _LIVE,
+    "accounting": _LIVE,
+    "self_test": _LIVE,
+    "policy": _LIVE,
+    "repair_policy": _LIVE,
+}
+"""The rule of each key, where ``*`` stands for a name. A rule covers all keys below it, except
+that one which ends in ``*`` covers only adding and removing the whole entry.
+"""
+_UNQUOTED = ("on_role", "command", "http")
+"""The keys whose values often hold a secret."""
+
+
+def compare_configs(old: ClusterConfig, new: ClusterConfig) -> list[ConfigChange]:
+    """Return the differences between two configurations. Only their meaning is compared."""
+    changes = [
+        ConfigChange(".".join(path), _describe(path, before, after), *rule)
+        for path, before, after in _differences((), old, new)
+        for rule in [_rule_for(path, before, after)]
+    ]
+    changes += [*_moved_between_groups(old, new), *_cut_links(old, new), *_reused_ids(old, new)]
+    if overall_effect(changes) is Effect.LIVE:
+        changes += _handoff_changes(old, new)
+    return changes
+
+
+def overall_effect(changes: Iterable[ConfigChange]) -> Effect:
+    """Return the most disruptive effect of the changes; without any it is LIVE."""
+    return max((one.effect for one in changes), key=list(Effect).index, default=Effect.LIVE)
+
+
+def rule_of(path: tuple[str, ...]) -> Rule | None:
+    """Return the rule for a key, or None if `RULES` has none."""
+    for pattern, rule in RULES.items():
+        parts = pattern.split(".")
+        covers = len(path) == len(parts) or (len(path) > len(parts) and parts[-1] != "*")
+        if covers and all(part in ("*", key) for part, key in zip(parts, path, strict=False)):
+            return rule
+    return None
+
+
+def replication_settings(config: ClusterConfig) -> object:
+    """Return a comparable value of the settings that hafw-syncd reads only when it starts."""
+    return (
+        config.name,
+        {name: (node.id, node.role, node.links) for name, node in config.nodes.items()},
+        config.sync.model_copy(update={"segments": None}),
+        config.cpus,
+        {
+            name: (group.index, group.is_balanced and _handoff_settings(config, group))
+            for name, group in config.groups.items()
+        },
+    )
+
+
+def raft_settings(config: ClusterConfig) -> object:
+    """Return a comparable value of the members and groups that hafw-raftd proposes."""
+    return (
+        {name: (node.id, node.role, node.links) for name, node in config.nodes.items()},
+        {name: (at.index, at.order, at.preempt_after_s) for name, at in config.groups.items()},
+    )
+
+
+def _handoff_settings(config: ClusterConfig, group: GroupConfig) -> object:
+    """Return a comparable value of all that `sync.handoff.settings` derives for a group."""
+    segments, groups = handoff_segments(config, group), config.groups.values()
+    return (
+        group.vrid, group.handoff_packets, config.lease.heartbeat_ms,
+        {at: any(at in of.own_next_hop for of in groups) for at in segments},
+        {
+            name: (
+                [config.nodes[name].segments[at].device for at in segments],
+                [config.nodes[name].segments[at].addresses for at in segments],
+                segments_without_ipv4_handoff(config, name, group),
+            )
+            for name in group.order
+        },
+        bool(config.may_differ.routes) or any(of.routes or of.addresses for of in groups),
+    )  # fmt: skip
+
+
+def _differences(
+    path: tuple[str, ...], old: Any, new: Any
+) -> Iterator[tuple[tuple[str, ...], Any, Any]]:
+    """Yield the path and both values of each difference. A missing value is None."""
+    if isinstance(old, Model) and isinstance(new, Model):
+        old, new = vars(old), vars(new)
+    if isinstance(old, dict) and isinstance(new, dict):
+        for key in old | new:
+            yield from _differences((*path, key), old.get(key), new.get(key))
+    elif old != new:
+        yield path, old, new
+
+
+def _rule_for(path: tuple[str, ...], old: Any, new: Any) -> Rule:
+    """Return the rule for one difference."""
+    if path[::2] == ("groups", "order") and len(path) == 3 and set(old) - set(new):
+        return _CANDIDATE
+    return rule_of(path) or _AT_START
+
+
+def _describe(path: tuple[str, ...], old: Any, new: Any) -> str:
+    """Return a sentence about one difference."""
+    key, values = ".".join(path), [old, new]
+    lists = [value for value in values if isinstance(value, list | tuple)]
+    values += [item for items in lists for item in items]
+    if path[-1] in _UNQUOTED or path[-2:-1] in [(one,) for one in _UNQUOTED]:
+        return f"{key} changes"
+    if any(isinstance(value, Model) for value in values):
+        return f"{key} {'is added' if not old else 'is removed' if not new else 'changes'}"
+    if len(lists) == 2 and set(old) != set(new):
+        parts = (
+            ("gets", [str(item) for item in new if item not in old]),
+            ("loses", [str(item) for item in old if item not in new]),
+        )
+        return f"{key} " + " and ".join(f"{verb} {first_few(of)}" for verb, of in parts if of)
+    if old is None or new is None:
+        return f"{key} is removed" if new is None else f"{key} is set to {_text(new)}"
+    return f"{key} changes from {_text(old)} to {_text(new)}"
+
+
+def _text(value: Any) -> str:
+    """Return a value in the notation of the file."""
+    if isinstance(value, list | tuple):
+        return f"[{', '.join(map(str, value))}]"
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _claims(config: ClusterConfig) -> Iterator[tuple[str, str, int]]:
+    """Yield each thing that only one lease may use, with its path and its group's index."""
+    for name, group in config.groups.items():
+        path, index = f"groups.{name}", group.index
+        yield f"VRID {group.vrid}", f"{path}.vrid", index
+        for segment, vips in group.vips.items():
+            for vip in vips:
+                what = f"{vip} on {segment}" if needs_scope(vip) else str(vip)
+                yield what, f"{path}.vips.{segment}", index
+        for host in group.proxy_arp:
+            yield str(host.address), f"{path}.proxy_arp", index
+        for active in group.addresses:
+            yield str(active.address.ip), f"{path}.addresses", index
+        for segment in group.own_next_hop:
+            yield f"own_next_hop {segment}", f"{path}.own_next_hop", index
+    for name, device in config.devices.items():
+        if device.group is not None:
+            yield f"device {name}", f"devices.{name}.group", config.groups[device.group].index
+
+
+def _moved_between_groups(old: ClusterConfig, new: ClusterConfig) -> Iterator[ConfigChange]:
+    """Yield a change for each index that gets another name, and each claim of another group."""
+    names = {group.index: name for name, group in old.groups.items()}
+    for name, group in new.groups.items():
+        if name not in old.groups and group.index in names:
+            text = f"index {group.index} passes from group {names[group.index]} to group {name}"
+            yield ConfigChange(f"groups.{name}.index", text, *_RENAMED)
+    before: dict[str, set[int]] = {}
+    for what, _, index in _claims(old):
+        before.setdefault(what, set()).add(index)
+    kept = {(what, index) for what, _, index in _claims(new)}
+    for what, path, index in _claims(new):
+        for other in sorted(before.get(what, set()) - {index}):
+            if (what, other) not in kept and path.split(".")[:2] != ["groups", names[other]]:
+                text = f"{what} passes from group {names[other]} to another group"
+                yield ConfigChange(path, text, *_TWO_GROUPS)
+
+
+def _cut_links(old: ClusterConfig, new: ClusterConfig) -> Iterator[ConfigChange]:
+    """Yield a change for two nodes that keep no link with the same addresses."""
+
+    def links(config: ClusterConfig, one: str, other: str) -> set[object]:
+        here, there = config.nodes[one].links, config.nodes[other].links
+        return {(at, here[at].address.ip, there[at].address.ip) for at in here if at in there}
+
+    reason = f"change one link per revision, or {_STOP_ALL}"
+    for one, other in combinations([name for name in old.nodes if name in new.nodes], 2):
+        if not links(old, one, other) & links(new, one, other):
+            text = f"{one} and {other} keep no link with the same addresses"
+            yield ConfigChange(f"nodes.{other}.links", text, Effect.REFUSED, reason)
+
+
+def _reused_ids(old: ClusterConfig, new: ClusterConfig) -> Iterator[ConfigChange]:
+    """Yield a change for each new node that has the id of another node of the old file."""
+    names = {node.id: name for name, node in old.nodes.items()}
+    for name, node in new.nodes.items():
+        if name not in old.nodes and node.id in names:
+            text = f"id {node.id} passes from {names[node.id]} to {name}"
+            yield ConfigChange(f"nodes.{name}.id", text, *_IDENTITY)
+
+
+def _handoff_changes(old: ClusterConfig, new: ClusterConfig) -> list[ConfigChange]:
+    """Return a change if hafw-syncd would restart while a group is balanced."""
+    balanced = [name for name, group in old.groups.items() if group.is_balanced]
+    if not balanced or replication_settings(old) == replication_settings(new):
+        return []
+    text = f"the change concerns the hand-off of the balanced group {balanced[0]}"
+    return [ConfigChange(f"groups.{balanced[0]}.balance", text, *_HANDOFF)]
