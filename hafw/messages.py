@@ -557,6 +557,27 @@ class VotersReply(Message, frozen=True):
     reason: str
 
 
+class ConfigureRequest(Message, frozen=True):
+    """A request that hafw-leased run the configuration with this digest (`cluster.leased.plan`).
+
+    It is answered at once, and the client repeats it until the reply is final. An empty digest
+    only asks what is running, and withdraws an unfinished request.
+    """
+
+    digest: Annotated[str, msgspec.Meta(max_length=64)]
+
+
+class ConfigureReply(Message, frozen=True):
+    """The reply to `ConfigureRequest`, with the digest of the configuration that is `running`.
+
+    `refusal` says why the requested one needs a restart, and `error` why it could not be read.
+    """
+
+    running: str
+    refusal: str = ""
+    error: str = ""
+
+
 # ---- status ------------------------------------------------------------------------------------
 
 
@@ -595,6 +616,8 @@ class LeasedStatus(Message, frozen=True, omit_defaults=True):
     """`alarms` as conditions, in the same order, if asked for. Older releases send none."""
     candidates: list[CandidateStatus] = []
     """The candidates of the groups in which any of them has a fault. Sent with `conditions`."""
+    config: str = ""
+    """The digest of the configuration that the daemon runs. Sent with `conditions`."""
 
 
 class SyncGroupStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -731,6 +754,8 @@ Status = TypeVar("Status", LeasedStatus, SyncdStatus, RaftStatus)
 
 def without_conditions(status: Status) -> Status:
     """Return a status that every release can read, with a counter instead of its conditions."""
+    if isinstance(status, LeasedStatus) and status.config:
+        status = msgspec.structs.replace(status, config="")
     if isinstance(status, LeasedStatus) and status.candidates:
         status = msgspec.structs.replace(status, candidates=[])
     elif not status.conditions:
@@ -808,6 +833,8 @@ LeasedMessage = (
     | Blocked
     | VotersRequest
     | VotersReply
+    | ConfigureRequest
+    | ConfigureReply
     | LeasedStatus
 )
 SyncdMessage = (

@@ -69,6 +69,11 @@ class NodePaths:
         return _joined(self.run, "leased.sock")
 
     @property
+    def leased_config(self) -> Path:
+        """The file in which a new configuration waits for hafw-leased (`cluster.leased.plan`)."""
+        return _joined(self.run, "leased.config")
+
+    @property
     def syncd_socket(self) -> Path:
         """The Unix datagram socket of hafw-syncd."""
         return _joined(self.run, "syncd.sock")

@@ -62,6 +62,16 @@ class GateWatch:
         self.unfit: tuple[tuple[int, Condition], ...] = ()
         """The group index and the reason for each device that lacks the gate's programs."""
 
+    def watch(self, devices: Sequence[tuple[int, str]]) -> None:
+        """Check these devices from now on, and forget the faults of all others."""
+        self._devices = list(devices)
+        self._device_check, self._next, self._rechecking = None, 0, False
+        self.unfit = tuple(
+            (index, why)
+            for index, why in self.unfit
+            if (index, why.fields["interface"]) in devices
+        )
+
     def poll(self, now_ns: int) -> str:
         """Collect finished checks and start those that are due, without blocking.
 
@@ -83,7 +93,9 @@ class GateWatch:
         if self._map_check is None:
             self._map_check = self._executor.submit(self._is_map_replaced)
         if self._devices and self._device_check is None:
-            self._device_check = self._executor.submit(self._is_attached, self._next)
+            self._device_check = self._executor.submit(
+                self._is_attached, *self._devices[self._next]
+            )
         return ""
 
     def _record_result(self, now_ns: int, *, ungated: bool) -> None:
@@ -104,14 +116,12 @@ class GateWatch:
         except (KernelError, OSError):  # For example ENOMEM: the next check will tell.
             return False
 
-    def _is_attached(self, position: int) -> bool:
-        """Return False if device number `position` exists and is known to lack the gate's
-        programs.
-        """
+    def _is_attached(self, group_index: int, ifname: str) -> bool:
+        """Return False if the device exists and is known to lack the gate's programs."""
         try:
-            if not index_of(self._devices[position][1]):
+            if not index_of(ifname):
                 return True  # `cluster.health.needs` reports a missing device.
-            return self._has_programs(position)
+            return self._has_programs(group_index, ifname)
         except OSError:  # For example ENOMEM: the next check will tell.
             return True
 
@@ -119,9 +129,10 @@ class GateWatch:
         """Return the id of the pinned gate map. This runs in the root helper."""
         return pinned_map_id(self._paths)
 
-    def _hooks_are_gated(self, position: int) -> bool:
-        """Return True if both hooks of device number `position` run the gate. This needs root."""
-        group_index, ifname = self._devices[position]
+    def _hooks_are_gated(self, group_index: int, ifname: str) -> bool:
+        """Return True if both hooks of a device run the gate. This runs in the root helper."""
+        if "/" in ifname:  # The name becomes part of a pin's path, and the caller is not trusted.
+            return False
         good = (gate.HookState.GATE, gate.HookState.ALWAYS_PASS)
         try:
             return all(

@@ -161,11 +161,15 @@ class InterfaceModel:
     `ForwardingRequirements`."""
 
     def __init__(self, needs: ForwardingRequirements) -> None:
-        self._needs = needs
-        self._names = {port.device for port in needs.ports} | {*needs.segments.values()}
+        self.require(needs)
         self._links: dict[int, LinkMessage] = {}
         self._addresses: dict[int, set[Address]] = {}
         self._forwarding: dict[tuple[int, int], bool] = {}
+
+    def require(self, needs: ForwardingRequirements) -> None:
+        """Check against these needs from now on. The model already has every interface."""
+        self._needs = needs
+        self._names = {port.device for port in needs.ports} | {*needs.segments.values()}
 
     def forget(self) -> None:
         """Clear the model before a new dump is applied."""

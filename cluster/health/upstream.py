@@ -79,6 +79,16 @@ class UpstreamChecks:
     def __init__(self, plans: Iterable[UpstreamPlan], now_ns: int) -> None:
         self._checks = [_Check(plan, now_ns) for plan in plans]
 
+    def replace(self, plans: Iterable[UpstreamPlan], now_ns: int) -> None:
+        """Run these checks from now on. An unchanged check keeps its state."""
+        old = {check.plan: (place, check) for place, check in enumerate(self._checks)}
+        self._checks = []
+        for place, plan in enumerate(plans):
+            was_at, check = old.get(plan) or (place, _Check(plan, now_ns))
+            if was_at != place:  # The reply to its last ping names the old place.
+                check.answered = not check.failing
+            self._checks.append(check)
+
     def due(self, now_ns: int) -> list[tuple[int, int]]:
         """Start the pings that are due, and return the plan's index and sequence number of
         each.

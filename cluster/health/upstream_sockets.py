@@ -35,6 +35,20 @@ class UpstreamSockets:
         self._replied = [0] * len(plans)
         self._id = os.getpid() & 0xFFFF
 
+    def replace(self, plans: list[UpstreamPlan], now_ns: int) -> None:
+        """Run these checks from now on. An unchanged check keeps its state and its socket."""
+        states = zip(self._sockets, self._seqs, self._replied, strict=True)
+        old = dict(zip(self._plans, states, strict=True))
+        kept = [old.pop(plan, (None, 0, 0)) for plan in plans]
+        for sock, _, _ in old.values():
+            if sock is not None:
+                sock.close()
+        self._plans = plans
+        self._watch.replace(plans, now_ns)
+        self._sockets = [sock for sock, _, _ in kept]
+        self._seqs = [seq for _, seq, _ in kept]
+        self._replied = [replied for _, _, replied in kept]
+
     def descriptors(self) -> list[int]:
         """Return the file descriptors on which replies may arrive."""
         return [at.fileno() for at in self._sockets if at is not None]

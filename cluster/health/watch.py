@@ -30,7 +30,12 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from cluster.blocking_calls import BlockingCallExecutor
-from cluster.health.needs import ForwardingRequirements, InterfaceModel, connected_networks
+from cluster.health.needs import (
+    ConnectedNetwork,
+    ForwardingRequirements,
+    InterfaceModel,
+    connected_networks,
+)
 from cluster.lease.events import OwnFaults
 from cluster.lease.fitness import FAMILIES
 from hafw.conditions import Condition
@@ -98,6 +103,18 @@ class HealthMonitor:
         self._anchor: socket.socket | None = None
         with suppress(KernelError):  # The only harm is that a flush may reset connections.
             self._anchor = create_nat_anchor()
+
+    def require(self, needs: ForwardingRequirements, networks: list[ConnectedNetwork]) -> None:
+        """Change to other needs, whose `connected_networks` are given, and update `faults`."""
+        self._machine.require(needs)
+        self._routed = [family for family in FAMILIES if family not in needs.routed_by_role]
+        self._networks, self._routes_due = networks, True
+        if self._unrouted:
+            wanted = {(network.group, network.route_missing) for network in networks}
+            self._unrouted = tuple(fault for fault in self._unrouted if fault in wanted)
+        routeless = self.faults.routeless.intersection(self._routed)
+        self.faults = replace(self.faults, routeless=routeless)
+        self._update_faults()
 
     def descriptors(self) -> list[int]:
         """Return the file descriptors that the event loop should wait on at the moment."""

@@ -99,6 +99,10 @@ class Candidacy:
         self.at_ns: int | None = None
         """When a claim will be due if nothing changes."""
 
+    def configure(self, group: GroupParams) -> None:
+        """Rank by the group's new settings. The timers keep running."""
+        self._group = group
+
     def reset(self) -> None:
         """Forget since when the group has been free, which restarts the delay by rank."""
         self._free_since_ns = None

@@ -8,6 +8,8 @@ At most one node is ACTIVE for each group (ADR 0005), for these reasons:
    its own, which it raised and stored on disk first (this module).
 4. The gate takes absolute deadlines, so an effect that is carried out late can only end early.
 5. Only the holder releases a lease, for its own epoch, and after closing its announce gate.
+6. A group that leaves cluster.yaml keeps its acceptor, so a voter that gets the group back still
+   honours its grants and promises (this module).
 
 `handle` applies one event and `tick` the passing of time. Both return effects in the order in
 which they must be carried out, and `deadline` says when to tick next.
@@ -25,6 +27,8 @@ from __future__ import annotations
 
 from typing import assert_never
 
+from msgspec.structs import replace
+
 from cluster.lease.events import (
     NS_PER_MS,
     BlockedReported,
@@ -33,6 +37,7 @@ from cluster.lease.events import (
     EraFailed,
     EraPersisted,
     Event,
+    GroupParams,
     HeavyWorkUntil,
     LeaseParams,
     LogEvent,
@@ -40,6 +45,7 @@ from cluster.lease.events import (
     OwnFaults,
     PersistEra,
     PlacementChanged,
+    Reconfigured,
     ReplyVoters,
     Rng,
     StopRequested,
@@ -67,6 +73,7 @@ from cluster.lease.wire import (
     MoveAnswer,
     Promise,
     Propose,
+    advertised_files,
 )
 from hafw.human import epoch_era
 from hafw.messages import NewEpochRequest, Placement, PositionReply, SyncBeacon
@@ -118,8 +125,11 @@ class LeaseCore:
             self.view.standing = standing
         self.groups = {group.index: GroupCore(group, self.view) for group in params.groups}
         self.view.voters_lost = record.lost
-        acceptors = [group.acceptor for group in self.groups.values()]
-        self.voters = VoterChange(record, self.view, acceptors)
+        self._removed: dict[int, GroupCore] = {}
+        """The groups that have left cluster.yaml since the start. They neither vote nor claim."""
+        self._acceptors = [group.acceptor for group in self.groups.values()]
+        """The acceptors of all groups, including the removed ones."""
+        self.voters = VoterChange(record, self.view, self._acceptors)
         self.era_error = ""
         """Why the era file could not be written, or empty."""
         self.wrong_voters_ns: int | None = None
@@ -168,9 +178,9 @@ class LeaseCore:
             case MoveRequested(token, request):
                 effects += self._asks.on_move(token, request, now_ns)
             case OwnFaults() | BlockedReported():
-                self.view.on_faults(event, now_ns)
-                for group in self.groups.values():
-                    effects += group.on_policy_state(now_ns)
+                effects += self._on_faults(event, now_ns)
+            case Reconfigured():
+                effects += self._reconfigure(event, now_ns)
             case UnreadableDatagram():
                 self.view.doubt(now_ns)
             case PlacementChanged(standing):
@@ -225,13 +235,63 @@ class LeaseCore:
         if switched:
             voters = self.view.voters
             self.view.pace.forget()
+            for acceptor in self._acceptors:
+                acceptor.in_set = False  # The grant stays, but is from an old set.
             for group in self.groups.values():
-                group.acceptor.in_set = False  # The grant stays, but is from an old set.
                 effects += group.proposer.voters_changed(now_ns)
             self.view.beat_soon = True
             members = ",".join(map(str, voters.members))
             effects.append(LogEvent("voters_changed", (("id", voters.id), ("members", members))))
         return effects
+
+    def _on_faults(self, faults: OwnFaults | BlockedReported, now_ns: int) -> list[Effect]:
+        """Take this node's faults, and announce the groups whose new VIPs are now in place."""
+        incomplete = self.view.fitness.waived
+        self.view.on_faults(faults, now_ns)
+        effects: list[Effect] = []
+        for index, group in self.groups.items():
+            effects += group.on_policy_state(now_ns)
+            if len(self.view.fitness.waived.get(index, ())) < len(incomplete.get(index, ())):
+                group.announce_again(now_ns)
+        return effects
+
+    # ---- another cluster.yaml -----------------------------------------------------------------
+
+    def _reconfigure(self, event: Reconfigured, now_ns: int) -> list[Effect]:
+        """Take the groups of a new file. The lease of a group that stays is not touched."""
+        view, wanted = self.view, {group.index: group for group in event.groups}
+        if event.files_digest != self.params.files_digest:
+            view.on_files_changed(now_ns)
+        self.params = view.params = replace(
+            self.params,
+            groups=event.groups,
+            damping=event.damping,
+            files_digest=event.files_digest,
+        )
+        effects: list[Effect] = []
+        for index in sorted(self.groups.keys() - wanted.keys()):
+            self._removed[index] = group = self.groups.pop(index)
+            effects += [*group.withdraw(now_ns), *self._asks.forget_group(index)]
+        for index, params in wanted.items():
+            if index not in self.groups:
+                self.groups[index] = self._add_group(params)
+            effects += self.groups[index].reconfigure(params, now_ns)
+        if event.faults.dead != view.fitness.faults.dead:
+            view.doubt(now_ns)
+        for index in view.fitness.reconfigure(self.params, event.faults, now_ns):
+            self.groups[index].announce_again(now_ns)
+        view.flaps.configure()
+        return effects + self._on_faults(event.faults, now_ns)
+
+    def _add_group(self, params: GroupParams) -> GroupCore:
+        """Return the state of a group that joins cluster.yaml: its earlier one, if it has one."""
+        group = self._removed.pop(params.index, None)
+        if group is None:
+            group = GroupCore(params, self.view)
+            self._acceptors.append(group.acceptor)
+        # Raft's history sorts epochs by the group's name, which may have had another index.
+        group.proposer.start_above(max(acceptor.promised for acceptor in self._acceptors))
+        return group
 
     # ---- heartbeats ---------------------------------------------------------------------------
 
@@ -252,6 +312,8 @@ class LeaseCore:
         view = self.view
         riding = view.pace.begin(now_ns, follows=self._follows())
         view.compare_routes(now_ns)
+        if view.fitness.settling.active:
+            view.settle(now_ns)
         if view.flaps.watches:
             running = {n: group.acceptor.running_for(now_ns) for n, group in self.groups.items()}
             view.flaps.check(running, now_ns)
@@ -281,6 +343,8 @@ class LeaseCore:
     def _on_beat(self, sender: int, beat: Beat, seq: int, now_ns: int) -> None:
         """Store a peer's heartbeat, and learn its era, voter sets and round trip from it."""
         view, peer = self.view, self.view.peers[sender]
+        if peer.beat is not None and advertised_files(beat) != advertised_files(peer.beat):
+            view.on_files_changed(now_ns)
         if not peer.take(beat, seq, now_ns):
             view.counters["beats_overtaken"] += 1
             return

@@ -31,6 +31,8 @@ reset reaches all nodes through Raft (`Placement.cleared`).
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import msgspec
 
 from cluster.lease.events import DampingParams
@@ -106,6 +108,10 @@ class Damping:
             return False
         record.losses = 0
         return True
+
+    def keep_only(self, nodes: Collection[int]) -> None:
+        """Forget the nodes that are no longer candidates."""
+        self._records = {node: at for node, at in self._records.items() if node in nodes}
 
     def damped(self, now_ns: int) -> dict[int, DampedState]:
         """Return the nodes that are damped now, by id."""

@@ -7,6 +7,7 @@ from typing import Protocol
 
 import msgspec
 
+from cluster.lease.settling import SETTLE_MS, Subjects, files_digest, group_subjects
 from cluster.lease.wire import AdvertisedVoters, Envelope
 from hafw.attraction import group_interfaces
 from hafw.conditions import Condition
@@ -65,6 +66,8 @@ class GroupParams(msgspec.Struct, frozen=True):
     """The (segment, weight) pairs that differ from the default. An optional segment weighs 0."""
     virtual: tuple[tuple[str, str], ...] = ()
     """The (segment, interface) pairs of the interfaces that hafwd creates for the group."""
+    subjects: Subjects = ()
+    """What this node watches for the group, to tell what a new file changes."""
 
     @property
     def label(self) -> str:
@@ -129,6 +132,9 @@ class LeaseParams(msgspec.Struct, frozen=True):
     damping: DampingParams | None = None
     node_names: tuple[tuple[int, str], ...] = ()
     """The (id, name) pairs of the nodes, for messages."""
+    files_digest: int = 0
+    """A digest of how cluster.yaml weighs faults, for heartbeats (`cluster.lease.settling`)."""
+    settle_ns: int = SETTLE_MS * NS_PER_MS
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeaseParams:
@@ -159,6 +165,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
                     virtual=tuple(
                         (at.segment, at.name) for at in created if at.group == group_name
                     ),
+                    subjects=group_subjects(config, group_name, node_name),
                 )
                 for group_name, group in config.groups.items()
             ),
@@ -168,6 +175,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
             beacon_ns=config.sync.beacon_ms * NS_PER_MS,
             announce_interval_ns=int(config.lease.announce_interval_s * 1e9),
             two_node=config.quorum == "two-node",
+            files_digest=files_digest(config),
             damping=DampingParams(
                 config.damping.losses,
                 config.damping.quiet_s * 1000 * NS_PER_MS,
@@ -301,6 +309,18 @@ class PlacementChanged(msgspec.Struct, frozen=True):
     standing: Placement
 
 
+class Reconfigured(msgspec.Struct, frozen=True):
+    """The event that this node has taken another cluster.yaml, with the same nodes and timers.
+
+    `faults` are the node's faults by the new file. The other fields are those of `LeaseParams`.
+    """
+
+    groups: tuple[GroupParams, ...]
+    damping: DampingParams | None
+    files_digest: int
+    faults: OwnFaults
+
+
 class UnreadableDatagram(msgspec.Struct, frozen=True):
     """The event that an undecodable datagram has arrived which almost certainly is a peer's.
 
@@ -323,6 +343,7 @@ Event = (
     | BlockedReported
     | PlacementChanged
     | HeavyWorkUntil
+    | Reconfigured
     | UnreadableDatagram
 )
 

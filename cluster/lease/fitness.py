@@ -20,6 +20,7 @@ from cluster.lease.events import (
     LogEvent,
     OwnFaults,
 )
+from cluster.lease.settling import Settling
 from cluster.lease.wire import REASON_CHARS_MAX
 from hafw.conditions import Condition, fitness, leased
 from hafw.conditions.model import UNCLASSIFIED, as_condition, sentences
@@ -107,6 +108,18 @@ class FaultScale:
             return WeighedFault(f"{name} {segment}", why, SEGMENT_WEIGHT)  # Never harmless.
         return WeighedFault(name, why, weight, segment)
 
+    def subjects(self, fault: WeighedFault) -> set[str]:
+        """Return the subjects whose change may explain a fault (`cluster.lease.settling`)."""
+        fields = fault.condition.fields
+        segment = fault.segment or self._segments.get(str(fields.get("interface")), "")
+        if not segment:
+            is_of_family = "ipv6" in fields
+            return {f"family {6 if fields['ipv6'] else 4}" if is_of_family else fault.name}
+        found = {f"segment {segment}"}
+        if not fault.dead:
+            found.add(f"upstream {segment}" if fault.soft else f"addresses {segment}")
+        return found
+
     def _group_weight(self, why: Condition) -> int:
         """Return the weight of a fault that affects all segments.
 
@@ -148,6 +161,48 @@ class FitnessTracker:
         self._noted = "", ""
         self._recomputed = False
         """True if the reasons were recomputed since the last call of `changes_to_log`."""
+        self.settling = Settling(params.settle_ns)
+        self.waived: dict[int, list[str]] = {}
+        """The identities of the faults that do not count yet, for each group that has any."""
+
+    def reconfigure(self, params: LeaseParams, faults: OwnFaults, now_ns: int) -> list[int]:
+        """Weigh `faults` by a new file. Return the groups that have new or changed subjects."""
+        old, self.groups = self.groups, {group.index: group for group in params.groups}
+        self._scales = {group.index: FaultScale(group) for group in params.groups}
+        changed = self.settling.begin_probation(
+            {index: group.subjects for index, group in old.items()},
+            {index: group.subjects for index, group in self.groups.items()},
+            now_ns,
+        )
+        # hafwd's report and the comparison of routes are renewed only later.
+        self._reported = tuple(
+            fault
+            for fault in self._reported
+            if fault.group in self.groups
+            and (not fault.segment or fault.segment in dict(self.groups[fault.group].segments))
+        )
+        self._outdone = {
+            (index, family): beats
+            for (index, family), beats in self._outdone.items()
+            if index in self.groups and family in self.groups[index].families
+        }
+        self.take(faults)
+        return changed
+
+    def excuse(self, groups: Collection[int], now_ns: int) -> None:
+        """Excuse the present faults in these groups, because some node has changed its file."""
+        faults = {at: [one.identity for one in self.weighed.get(at, ())] for at in groups}
+        self.settling.excuse(faults, now_ns)
+
+    def is_excused(self, group: int) -> bool:
+        """Return True if a change of cluster.yaml may explain all faults in the group."""
+        excused = self.settling.excused.get(group)
+        return excused is not None and all(at.identity in excused for at in self.weighed[group])
+
+    def settle(self, *, agreed: bool, now_ns: int) -> None:
+        """Advance the probation of new subjects, and count their faults once it has ended."""
+        if self.settling.advance(self.waived, agreed=agreed, now_ns=now_ns):
+            self._recompute()
 
     def take(self, faults: OwnFaults | BlockedReported) -> None:
         """Replace the known local faults or blocked groups, and recompute the reasons."""
@@ -205,10 +260,10 @@ class FitnessTracker:
         """Recompute each group's faults, their cost and their descriptions."""
         shared, self._shared = self._shared, {}
         self.weighed, self.burdens, self.optional = {}, {}, []
-        self._reasons, self._summaries = {}, {}
+        self._reasons, self._summaries, self.waived = {}, {}, {}
         self._recomputed = True
         for index in self.groups:
-            found = self._faults_of(index)
+            found = self._without_waived(index, self._faults_of(index))
             self.optional += [fault for fault in found if not fault.weight]
             if faults := [fault for fault in found if fault.weight]:
                 self.weighed[index], self.burdens[index] = faults, burden_of(faults)
@@ -216,6 +271,18 @@ class FitnessTracker:
                 self._reasons[index] = [fault.condition for fault in faults if not fault.soft]
                 self._summaries[index] = _summarize(faults, self._shared[index])
         self._unmarked = set(self.weighed)
+
+    def _without_waived(self, index: int, faults: list[WeighedFault]) -> list[WeighedFault]:
+        """Return a group's faults that are not on probation, and note the others in `waived`."""
+        if not (probation := self.settling.probation.get(index)):
+            return faults
+        counted = []
+        for fault in faults:
+            if probation.isdisjoint(self._scales[index].subjects(fault)):
+                counted.append(fault)
+            else:
+                self.waived.setdefault(index, []).append(fault.identity)
+        return counted
 
     def _faults_of(self, index: int) -> list[WeighedFault]:
         """Return the faults of one group, the most serious first."""

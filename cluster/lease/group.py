@@ -24,7 +24,7 @@ import msgspec
 from cluster.lease.acceptor import Acceptor
 from cluster.lease.candidacy import Candidacy
 from cluster.lease.events import NS_PER_MS, Announce, Effect, GroupParams, LogEvent, SetGate
-from cluster.lease.handover import HandOver, HandOverTarget
+from cluster.lease.handover import NODE_STOPS, HandOver, HandOverTarget
 from cluster.lease.proposer import Claim, Proposer
 from cluster.lease.role import Role
 from cluster.lease.view import NodeView
@@ -285,9 +285,14 @@ class GroupCore:
         held = self.proposer.held
         if held is None or not held.opened or self.gate_ns or self.handover.gate_frozen:
             return []
-        self._announces.stop()
-        self._announces.start(now_ns)  # The closed gate may have dropped them all.
+        self.announce_again(now_ns)  # The closed gate may have dropped them all.
         return self.store_gate(held.deadline_ns)
+
+    def announce_again(self, now_ns: int) -> None:
+        """Start a new burst of announcements if this node is ACTIVE."""
+        if self.active:
+            self._announces.stop()
+            self._announces.start(now_ns)
 
     def store_gate(self, deadline_ns: int) -> list[Effect]:
         """Return the effect that sets both gate deadlines. Without a policy they are 0."""
@@ -337,9 +342,26 @@ class GroupCore:
         effects += self.handover.cancel("the lease ended during the move")
         return [*effects, *self.role.report(now_ns), LogEvent(event, facts)]
 
-    def stop(self, now_ns: int) -> list[Effect]:
+    def reconfigure(self, params: GroupParams, now_ns: int) -> list[Effect]:
+        """Take new settings. A node that is no longer a candidate gives its lease up."""
+        effects = [] if self._own in params.order else self.withdraw(now_ns)
+        self.params = params
+        self._candidacy.configure(params)
+        return effects
+
+    def withdraw(self, now_ns: int) -> list[Effect]:
+        """Stop being a candidate, and close the gate. The acceptor keeps what it has granted."""
+        if self._own not in self.params.order:
+            return []
+        self._candidacy = Candidacy(self.params, self._view, self.acceptor)
+        self.gate_ns = 0
+        # The gate may be open without a lease: after a move, or from the previous process.
+        closed = SetGate(self.params.index, 0, 0)
+        return [closed, *self.stop(now_ns, "cluster.yaml took the group from its holder")]
+
+    def stop(self, now_ns: int, reason: str = NODE_STOPS) -> list[Effect]:
         """Stop cleanly: close the gate and release the lease, so that a peer claims at once."""
-        effects = self.handover.stop()
+        effects = self.handover.stop(reason)
         held = self.proposer.held
         if held is not None:
             effects += self._close_gate("lease_given_up", now_ns)

@@ -105,6 +105,7 @@ of the lease must suffice for the target to open (`hafw.status.worst_case`).
 SYNCD_SILENT_MS = 3000
 """A holder whose hafw-syncd has been silent for this long gives the group to a synced peer."""
 WAIT_MS_MAX = 600_000
+NODE_STOPS = "the node stops"
 NOT_HELD = "this node does not hold the group"
 """The only refusal that a forwarding node acts on: it looks for the holder again. These
 words are therefore part of the protocol, and must not change.
@@ -307,13 +308,13 @@ class HandOver:
             return []
         return self._end(move, moved=False, released=False, epoch=0, reason=reason)
 
-    def stop(self) -> list[Effect]:
-        """End any move because the node is stopping, and answer its requester."""
+    def stop(self, reason: str = NODE_STOPS) -> list[Effect]:
+        """End any move because the node leaves the group, and answer its requester."""
         move = self._move
         if move is None:
             return []
         released = move.step is HandOverPhase.RELEASED
-        return self._end(move, moved=False, released=released, epoch=0, reason="the node stops")
+        return self._end(move, moved=False, released=released, epoch=0, reason=reason)
 
     def _wait_sync(self, move: _Move, now_ns: int) -> list[Effect]:
         """Once the target is synced, close the announce gate and ask for the stream position.
@@ -436,7 +437,7 @@ class HandOver:
             if not faults:
                 self._tolerated = ()
             return []
-        if view.all_share(index):
+        if view.all_share(index) or view.fitness.is_excused(index):
             self._worse_since_ns, self._tolerated = None, faults
             return []
         comparison, own = view.comparison(index, now_ns), view.params.node_id

@@ -113,6 +113,18 @@ class MoveRouter:
             effects += self._to_holder(wanted, now_ns)
         return effects
 
+    def forget_group(self, index: int) -> list[Effect]:
+        """Refuse the pending requests for a group that has left cluster.yaml."""
+        tokens = [at.token for at in self._waiting if at.request.group == index]
+        self._waiting = [at for at in self._waiting if at.request.group != index]
+        for number, ask in list(self._asks.items()):
+            if ask.message.group == index:
+                tokens.append(self._asks.pop(number).wanted.token)
+        if index in self._forced:
+            tokens.append(self._forced.pop(index)[0])
+        reason = "the group was removed from cluster.yaml"
+        return [effect for token in tokens for effect in self._refuse(token, reason)]
+
     def on_ask(self, sender: int, ask: ForwardedMove, now_ns: int) -> list[Effect]:
         """Handle a move request or dry run that another node forwarded to this one."""
         group = self._groups.get(ask.group)

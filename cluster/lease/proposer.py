@@ -182,6 +182,10 @@ class Proposer:
             del claim.requests[next(iter(claim.requests))]
         return Propose(self._group, claim.epoch, request, lease_ns, claim.opened)
 
+    def start_above(self, epoch: int) -> None:
+        """Make all later claims use epochs above `epoch`."""
+        self._floor = max(self._floor, epoch)
+
     def era_raised(self, now_ns: int) -> None:
         """Allow an immediate retry of a claim that was refused because our era was too low."""
         if self._awaits_era:

@@ -31,6 +31,7 @@ from cluster.lease.wire import (
     GroupBeat,
     Message,
     advertised_burdens,
+    advertised_files,
     advertised_routes,
     burden_echo,
     routes_echo,
@@ -513,6 +514,16 @@ class NodeView:
                 if group in peer.burdens and peer.burdens[group][0] == burden:
                     fitness.mark_shared(group)
 
+    def on_files_changed(self, now_ns: int) -> None:
+        """Excuse the faults that peers may share. Call this before their new burdens are known."""
+        groups = {group for peer in self.peers.values() for group in peer.burdens}
+        self.fitness.excuse(groups, now_ns)
+
+    def settle(self, now_ns: int) -> None:
+        """Advance the settling after a change of cluster.yaml, once per heartbeat."""
+        digests = {advertised_files(peer.beat) for peer in self.alive_peers(now_ns) if peer.beat}
+        self.fitness.settle(agreed=digests <= {0, self.params.files_digest}, now_ns=now_ns)
+
     def sound(self, node: int, group: int, now_ns: int) -> bool:
         """Return True if `node` is reachable and all its upstream checks for the group pass."""
         if node == self.params.node_id:
@@ -566,7 +577,7 @@ class NodeView:
             if peer.beat is not None
         ]
         if self.params.gateway:
-            echoes.append(routes_echo(self.fitness.routes))
+            echoes.append(routes_echo(self.fitness.routes, self.params.files_digest))
             if self.fitness.burdens and self._has_room_for_burdens():
                 echoes += [
                     burden_echo(group, burden, synced=self._own_synced(group, now_ns))
@@ -596,15 +607,23 @@ class FlapWatch:
 
     def __init__(self, view: NodeView) -> None:
         self._view = view
-        params = view.params
-        self._own = params.node_id
-        self._groups = {
-            group.index: (group.order, Damping(params.damping))
-            for group in params.groups
-            if params.damping is not None and params.node_id in group.order
-        }
+        self._own = view.params.node_id
+        self._params = view.params.damping
+        self._groups: dict[int, tuple[tuple[int, ...], Damping]] = {}
         self._cleared: dict[int, int] = {}
         self._checked_ns = self._listening_ns = 0
+        self.configure()
+
+    def configure(self) -> None:
+        """Watch the view's groups. Losses are kept unless the settings of damping have changed."""
+        params = self._view.params
+        kept = self._groups if params.damping == self._params else {}
+        self._params, self._groups = params.damping, {}
+        for group in params.groups:
+            if params.damping is not None and self._own in group.order:
+                damping = kept[group.index][1] if group.index in kept else Damping(params.damping)
+                damping.keep_only(group.order)
+                self._groups[group.index] = group.order, damping
 
     @property
     def watches(self) -> bool:
@@ -668,8 +687,11 @@ class FlapWatch:
 
     def _is_lightest(self, node: int, group: int, now_ns: int) -> bool:
         """Return True if no candidate is better off than the node, so its faults are no loss."""
+        fitness = self._view.fitness
         if self._view.all_share(group):
             return True
+        if group in fitness.waived or fitness.settling.excused.get(group):
+            return True  # The nodes may weigh the same fault by different files.
         comparison = self._view.comparison(group, now_ns)
         return comparison is not None and comparison.is_lightest(node)
 

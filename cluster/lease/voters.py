@@ -159,7 +159,8 @@ def switch_would_cost_lease(
     ready = {peer.node_id for peer in tellers if _can_switch(peer, least)}
     if view.era_durable and view.era >= max(least, granted_era(acceptors) + 1):
         ready.add(view.params.node_id)
-    holders = {_holder(view, acceptor, now_ns) for acceptor in acceptors}
+    configured = view.fitness.groups  # A removed group keeps its acceptor, but has no holder.
+    holders = {_holder(view, at, now_ns) for at in acceptors if at.group in configured}
     if 0 in holders:
         return False
     return not (holders <= ready and len(ready.intersection(voters.members)) >= voters.majority)

@@ -114,12 +114,21 @@ class Beat(LeaseMessageBase, frozen=True, tag="b"):
     next: AdvertisedVoters | None
 
 
-def routes_echo(families: Collection[int]) -> tuple[int, int, int]:
+def routes_echo(families: Collection[int], files_digest: int = 0) -> tuple[int, int, int]:
     """Encode the address families (4, 6) that have a default route as a `Beat.echoes` entry.
 
-    Older releases ignore the entry, because they only look for their own node id.
+    The entry also names the sender's cluster.yaml (`cluster.lease.settling`). Older releases
+    ignore that number, or the whole entry.
     """
-    return 0, _ROUTES.index(frozenset(families)), 0
+    return 0, _ROUTES.index(frozenset(families)), files_digest
+
+
+def advertised_files(beat: Beat) -> int:
+    """Return the digest of the sender's cluster.yaml, or 0 for a witness or an older release."""
+    for node, _, digest in beat.echoes:
+        if node == 0:
+            return digest
+    return 0
 
 
 def advertised_routes(beat: Beat) -> frozenset[int]:

@@ -33,8 +33,6 @@ from cluster.blocking_calls import BlockingCallExecutor
 from cluster.gate.attachment import attached
 from cluster.gate.deadlines import GateWriter
 from cluster.gate.watch import GateWatch
-from cluster.health.needs import ForwardingRequirements
-from cluster.health.upstream import plan_checks
 from cluster.health.upstream_sockets import UpstreamSockets
 from cluster.health.watch import HealthMonitor
 from cluster.lease.core import LeaseCore
@@ -50,9 +48,11 @@ from cluster.lease.events import (
     LogEvent,
     MoveRequested,
     NotifySyncd,
+    OwnFaults,
     PersistEra,
     PersistVoters,
     PlacementChanged,
+    Reconfigured,
     ReplyMove,
     ReplyVoters,
     RequestPosition,
@@ -66,9 +66,9 @@ from cluster.lease.events import (
 from cluster.lease.group import BATCH_GAP_NS, GroupCore
 from cluster.lease.wire import VERSION, Codec, DatagramError, derive_key
 from cluster.leased.disk_writer import DiskWriter
-from cluster.leased.heartbeat_paths import plan_paths
 from cluster.leased.meters import ClockRate, DelayMeter, FirstCopy, LinkMeter
 from cluster.leased.placement_file import read_placement
+from cluster.leased.plan import LeasedPlan, PlanLoader
 from cluster.leased.realtime import (
     GcSchedule,
     RealtimeSetup,
@@ -81,7 +81,7 @@ from cluster.leased.role_publisher import RolePublisher
 from cluster.leased.sockets import AnnouncementSender, DuplicateCache, LinkSockets
 from cluster.leased.status import GateFacts, leased_status, readable_log_fields
 from cluster.refusals import LEASED_REFUSALS, RefusalLogLimiter
-from hafw.attraction import group_interfaces, node_methods
+from hafw.attraction import group_interfaces
 from hafw.conditions import Condition
 from hafw.conditions.leased import HEARTBEAT_VERSION_DIFFERS
 from hafw.conditions.model import accept
@@ -97,6 +97,8 @@ from hafw.local_socket import LocalSocket
 from hafw.logs import configure_logs
 from hafw.messages import (
     Blocked,
+    ConfigureReply,
+    ConfigureRequest,
     Fitness,
     HeavyWork,
     LeasedMessage,
@@ -131,6 +133,16 @@ tables exist.
 """
 
 
+_Health = tuple[OwnFaults, tuple[tuple[int, Condition], ...], frozenset[tuple[int, str]]]
+"""The findings of the health monitor, the gate watch and the upstream checks."""
+
+
+def _own_faults(health: _Health) -> OwnFaults:
+    """Combine the findings about this node into one event for the core."""
+    faults, ungated, unanswered = health
+    return replace(faults, unanswered=unanswered, unfit=(*faults.unfit, *ungated))
+
+
 def now_boottime_ns() -> int:
     """Return CLOCK_BOOTTIME, the clock of all lease deadlines."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
@@ -154,7 +166,7 @@ def awaits_syncd(groups: Iterable[GroupCore]) -> bool:
 def local_event(message: LeasedMessage, sender: str, now_ns: int) -> Event | None:
     """Convert a local message to an event of the core, with `sender` as the reply address.
 
-    Return None for status requests, and for replies, which nobody sends to hafw-leased.
+    Return None for what the shell answers, and for replies, which nobody sends to hafw-leased.
     """
     match message:
         case SyncBeacon() | PositionReply() | NewEpochRequest():
@@ -175,7 +187,9 @@ def local_event(message: LeasedMessage, sender: str, now_ns: int) -> Event | Non
             return HeavyWorkUntil(now_ns + int(for_s * 1000) * NS_PER_MS)
         case VotersRequest(number, members):
             return VoterChangeRequested(sender, VoterSet(id=number, members=tuple(members)))
-        case StatusRequest() | MoveReply() | VotersReply() | LeasedStatus():
+        case StatusRequest() | ConfigureRequest():
+            return None
+        case MoveReply() | VotersReply() | ConfigureReply() | LeasedStatus():
             return None
         case _:
             assert_never(message)
@@ -189,6 +203,7 @@ class Leased:
     ) -> None:
         """Open the key, gate, state files and sockets. Raises HafwError if the node cannot run."""
         self._config = config
+        """The configuration at the start. Only its nodes and timers are sure to be current."""
         self._paths = NodePaths(node_name)
         self._log = log
         self._cpu = lease_cpu(config.cpus, usable_cpus())
@@ -197,25 +212,18 @@ class Leased:
         key = derive_key(read_key(self._paths.lease_key), cluster_id=config.cluster_id)
         self._codec = Codec(key, cluster_id=config.cluster_id, node_id=node.id)
         self._executor = BlockingCallExecutor()
+        self._loader = PlanLoader(config, node_name, self._executor)
+        plan = self._loader.plan
+        self._group_names = {group.index: group.name for group in plan.groups}
         self._gate: GateWriter | None = None
         self._gate_watch: GateWatch | None = None
         self._machine: HealthMonitor | None = None
         if node.role == "gateway":
             self._gate = self._open_gate(node_name)
-            followed = [group.index for group in config.followed_groups(node_name).values()]
-            self._roles = RolePublisher(self._gate, self._paths, followed)
-            devices = [(at.group_index, at.name) for at in group_interfaces(config, node_name)]
-            self._gate_watch = GateWatch(self._paths, self._gate, devices, self._executor)
-            self._machine = HealthMonitor(
-                ForwardingRequirements.from_config(config, node_name), self._executor
-            )
-        methods = node_methods(config, node_name)
-        frames = {name: method.announcements(node) for name, method in methods.items()}
-        self._announcers = {
-            group.index: AnnouncementSender(frames.get(name, {}))
-            for name, group in config.groups.items()
-        }
-        self._balanced = {g.index: g for g in config.groups.values() if g.is_balanced}
+            self._roles = RolePublisher(self._gate, self._paths, plan.followed)
+            self._gate_watch = GateWatch(self._paths, self._gate, plan.devices, self._executor)
+            self._machine = HealthMonitor(plan.needs, self._executor)
+        self._announcers = {index: AnnouncementSender(of) for index, of in plan.frames.items()}
         self._has_syncd = node.role == "gateway"
         self._wake_in, self._wake_out = socket.socketpair()
         self._wake_in.setblocking(False)
@@ -224,24 +232,22 @@ class Leased:
         self._core = self._make_core(node_name)
         counters = self._core.view.counters
         self._links = LinkSockets(
-            plan_paths(config, node_name),
+            plan.paths,
             multicast=str(config.lease.multicast),
             port=config.lease.port,
             counters=counters,
             errands=self._executor,
         )
-        self._upstream = UpstreamSockets(plan_checks(config, node_name), now_boottime_ns())
-        self._seen: tuple[object, ...] = ()
+        self._upstream = UpstreamSockets(plan.checks, now_boottime_ns())
+        self._seen: _Health | None = None
         self._local = LocalSocket(
             self._paths.leased_socket, decode_leased, counters, self._paths.syncd_socket
         )
         self._syncd = str(self._paths.syncd_socket)
         # A gateway's beacons may wait for its heartbeat only where that is no slower than they.
         self._local_waits = self._has_syncd and config.lease.heartbeat_ms <= config.sync.beacon_ms
-        paths = self._links.plans()
-        self._link_meter = LinkMeter(
-            ((path.name, path.peers) for path in paths), {path.name: path.turns for path in paths}
-        )
+        self._link_meter = LinkMeter([])
+        self._measure_paths()
         self._delay = DelayMeter()
         self._recent = DuplicateCache()
         self._refusals = RefusalLogLimiter(LEASED_REFUSALS)
@@ -281,6 +287,45 @@ class Leased:
             standing=read_placement(self._paths.standing),
             record=disk.record,
         )
+
+    def _measure_paths(self) -> None:
+        """Have the link meter measure the heartbeat paths that are in use."""
+        paths = self._links.plans()
+        self._link_meter.measure(
+            ((path.name, path.peers) for path in paths), {path.name: path.turns for path in paths}
+        )
+
+    def _take_plan(self, old: LeasedPlan) -> None:
+        """Change every part from the plan `old` to the loader's, and tell the core last."""
+        plan, begun_ns = self._loader.plan, now_boottime_ns()
+        self._group_names |= {group.index: group.name for group in plan.groups}
+        self._links.use(plan.paths)
+        self._links.check(begun_ns)
+        self._measure_paths()
+        self._upstream.replace(plan.checks, begun_ns)
+        announcers, self._announcers = self._announcers, {}
+        for index, frames in plan.frames.items():
+            is_same = frames == old.frames.get(index)
+            self._announcers[index] = (
+                announcers.pop(index) if is_same else AnnouncementSender(frames)
+            )
+        for announcer in announcers.values():
+            self._executor.submit(announcer.close)  # Each socket waits for an RCU grace period.
+        faults = OwnFaults()
+        if self._machine is not None and self._gate_watch is not None:
+            self._roles.follow(plan.followed)
+            self._gate_watch.watch(plan.devices)
+            self._machine.require(plan.needs, plan.networks)
+            self._seen = (
+                self._machine.faults,
+                self._gate_watch.unfit,
+                self._upstream.turn(begun_ns),
+            )
+            faults = _own_faults(self._seen)
+        event = Reconfigured(plan.groups, plan.damping, plan.files_digest, faults)
+        self._execute(self._core.handle(event, now_ns=now_boottime_ns()))
+        took_ms = round((now_boottime_ns() - begun_ns) / NS_PER_MS, 2)
+        self._log_event("reconfigured", config=self._loader.digest, took_ms=took_ms)
 
     # ---- the loop -----------------------------------------------------------------------------
 
@@ -364,6 +409,8 @@ class Leased:
             self._clock_rate.observe(*read_clocks())
         for announcer in announcing[:1]:  # One batch per iteration, for any number of groups.
             announcer.send_batch()
+        if (old := self._loader.poll()) is not None:
+            self._take_plan(old)
         return "" if self._gate_watch is None else self._gate_watch.poll(now_ns)
 
     def _receive_datagrams(self, ready: Iterable[int]) -> None:
@@ -410,10 +457,12 @@ class Leased:
                 self._execute(self._core.handle(event, now_ns=now_ns))
             elif isinstance(message, StatusRequest):
                 clients.append((sender, message.conditions))
+            elif isinstance(message, ConfigureRequest):
+                self._local.send(encode(self._loader.on_request(message.digest)), sender)
             else:
                 self._core.view.counters["local_unexpected"] += 1
         if clients:  # Build the status once, so that a flood of requests cannot stall the loop.
-            status = self._status(now_boottime_ns())
+            status = replace(self._status(now_boottime_ns()), config=self._loader.digest)
             replies = {True: encode(status), False: encode(without_conditions(status))}
             for client, with_conditions in clients:
                 self._local.send(replies[with_conditions], client)
@@ -438,23 +487,23 @@ class Leased:
         self._machine.poll(ready, now_ns)
         seen = self._machine.faults, self._gate_watch.unfit, unanswered
         if seen != self._seen:
-            self._seen, (faults, bare, _) = seen, seen
-            faults = replace(faults, unanswered=unanswered, unfit=(*faults.unfit, *bare))
-            self._execute(self._core.handle(faults, now_ns=now_ns))
-            for group in self._balanced:
+            self._seen = seen
+            self._execute(self._core.handle(_own_faults(seen), now_ns=now_ns))
+            for group in self._loader.plan.balanced:
                 self._send_fitness(group)
 
     def _send_fitness(self, group: int) -> None:
         """Tell hafw-syncd whether this node can forward a balanced group, and for which peers."""
-        if group in self._balanced:
+        if balanced := self._loader.plan.balanced.get(group):
             view, director = self._core.view, self._core.groups[group].role.holder
             why_not = view.own_handicap(director, group, now_boottime_ns())
-            balanced = self._balanced[group]
-            # Silence on a segment without carrier here says nothing about the peer.
-            live = [name for name in balanced.vips if name not in view.fitness.faults.dead]
+            segments, candidates = balanced
+            # Silence says nothing about the peer on a segment that is new or has no carrier here.
+            dead, new = view.fitness.faults.dead, view.fitness.settling.probation.get(group, ())
+            live = [at for at in segments if at not in dead and f"segment {at}" not in new]
             unheard = {
                 peer: segment
-                for peer in (self._config.nodes[name].id for name in balanced.order)
+                for peer in candidates
                 if (segment := self._link_meter.unheard(peer, live))
             }
             self._local.send(encode(Fitness(group, why_not, unheard)), self._syncd)
@@ -498,6 +547,8 @@ class Leased:
 
     def _log_event(self, event: str, **facts: object) -> None:
         """Log an event, with ids translated to names. Write errors are only counted."""
+        if isinstance(index := facts.get("group"), int):
+            facts["group"] = self._group_names.get(index, index)
         try:
             self._log.info(event, **readable_log_fields(self._config, facts))
         except OSError:

@@ -226,12 +226,22 @@ class LinkMeter:
         self, paths: Iterable[tuple[str, Iterable[int]]], turns: Mapping[str, int] | None = None
     ) -> None:
         """Set up (path name, peer ids) pairs. `turns` names the paths used in round robin."""
-        turns = turns or {}
         self._counts: dict[int, int] = {}
-        self._paths = {
-            (peer, name): _PathStats(turns.get(name, 1)) for name, peers in paths for peer in peers
-        }
-        self._fastest = {peer: SlidingHistogram() for peer, _ in self._paths}
+        self._paths: dict[tuple[int, str], _PathStats] = {}
+        self._fastest: dict[int, SlidingHistogram] = {}
+        self.measure(paths, turns or {})
+
+    def measure(
+        self, paths: Iterable[tuple[str, Iterable[int]]], turns: Mapping[str, int]
+    ) -> None:
+        """Measure these paths from now on. A path that stays keeps its statistics."""
+        old, self._paths = self._paths, {}
+        for name, peers in paths:
+            for peer in peers:
+                stats = self._paths[peer, name] = old.get((peer, name)) or _PathStats(1)
+                stats.turns = turns.get(name, 1)
+                if peer not in self._fastest:
+                    self._fastest[peer] = SlidingHistogram()
 
     def first(self, copy: FirstCopy, path: str) -> None:
         """Record the arrival of the first copy of a datagram."""

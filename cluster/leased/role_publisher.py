@@ -35,6 +35,10 @@ class RolePublisher:
         self._woken = dict.fromkeys(followed, 0)
         self._wake_roled = AsRoot(self._send_wakeup)
 
+    def follow(self, followed: Collection[int]) -> None:
+        """Wake hafw-roled for these groups too. It may still follow the earlier ones."""
+        self._woken = dict.fromkeys(followed, 0) | self._woken
+
     def store(self, role: RoleChange) -> None:
         """Store the group's term and epoch in the page, and wake hafw-roled if the term
         changed.

@@ -54,12 +54,16 @@ class _PathSocket:
     ) -> None:
         self._executor = errands
         self._joined: Future[bool] | None = None
-        self.plan = plan
         self._multicast = multicast
         self._port = port
         self.socket: socket.socket | None = None
         self._ifindex = 0
-        self._everybody = [(multicast, port), *((at, port) for at in plan.peers.values())]
+        self.use(plan)
+
+    def use(self, plan: PathPlan) -> None:
+        """Take the name and the peers of a plan for this socket's device."""
+        self.plan, port = plan, self._port
+        self._everybody = [(self._multicast, port), *((at, port) for at in plan.peers.values())]
         self._one = {node: [(at, port)] for node, at in plan.peers.items()}
 
     def check(self, counters: Counter[str]) -> None:
@@ -155,9 +159,19 @@ class LinkSockets:
         errands: BlockingCallExecutor | None = None,
     ) -> None:
         self._counters = counters
-        self._paths = [
-            _PathSocket(plan, multicast, port, errands or BlockingCallExecutor()) for plan in plans
-        ]
+        self._address, self._executor = (multicast, port), errands or BlockingCallExecutor()
+        self._paths: list[_PathSocket] = []
+        self.use(plans)
+
+    def use(self, plans: list[PathPlan]) -> None:
+        """Use these paths from the next `check` on. A device that stays keeps its socket."""
+        old, self._paths = {path.plan.device: path for path in self._paths}, []
+        for plan in plans:
+            path = old.pop(plan.device, None) or _PathSocket(plan, *self._address, self._executor)
+            path.use(plan)
+            self._paths.append(path)
+        for path in old.values():
+            path.close()
         self._turns = PathRotation(plans)
         self._check_ns = 0
         self._by_fd: dict[int, _PathSocket] = {}

@@ -27,7 +27,12 @@ def inherited_cluster() -> ClusterConfig:
     """Return the configuration that the parent passed down. The shared offset is not moved."""
     fd = inherited_fd()
     assert fd is not None, "this process was started without a cluster configuration"
-    made: ClusterConfig = json.loads(os.pread(fd, os.fstat(fd).st_size, 0), object_hook=_decode)
+    return decode_cluster(os.pread(fd, os.fstat(fd).st_size, 0))
+
+
+def decode_cluster(encoded: bytes) -> ClusterConfig:
+    """Decode the result of `encode_cluster`, which must come from a trusted process."""
+    made: ClusterConfig = json.loads(encoded, object_hook=_decode)
     return made
 
 
@@ -41,6 +46,11 @@ def cluster_memfd(config: ClusterConfig) -> int:
 def encode_cluster(config: ClusterConfig) -> bytes:
     """Encode the configuration as JSON for a child process."""
     return json.dumps(config, default=_encode).encode()
+
+
+def encode_part(part: object) -> bytes:
+    """Encode any part of a configuration for comparison, whatever the order of its keys."""
+    return json.dumps(part, default=_encode, sort_keys=True).encode()
 
 
 def _encode(value: Any) -> dict[str, Any]:
@@ -58,7 +68,10 @@ def _decode(found: dict[str, Any]) -> Any:
         return found
     if "text" in found:
         return getattr(ipaddress, kind)(found["text"])
-    return next(model for model in _models(Model) if model.__name__ == kind)(**found)
+    for model in _models(Model):
+        if model.__name__ == kind:
+            return model(**found)
+    raise ValueError(f"this release has no model {kind}")
 
 
 def _models(base: type[Model]) -> Iterator[type]:

@@ -1,0 +1,125 @@
+"""Keep a change of cluster.yaml from looking like a fault. Pure.
+
+The nodes take a new file one after another, and each sets up its interfaces afterwards. Their
+burdens (`cluster.lease.burden`) cannot be compared meanwhile: a node has no fault in a segment
+that it does not know, and weighs a fault by its own file. Two rules prevent a move:
+
+1. *New things are on probation.* A fault of a segment, VIP, check or address family that is new or
+   changed does not count until `LeaseParams.settle_ns` after this node has taken the file, and
+   after it last heard a gateway with another one. Heartbeats carry a digest for that.
+2. *Old faults are excused.* When this node or a peer changes its file, the faults that this node
+   has in a group in which a peer has faults too start no move for `settle_ns`. Neither do the
+   faults whose probation has just ended, because the peer's ends up to a heartbeat later.
+
+Any other fault, such as a pulled cable on an unchanged segment, moves the group as fast as ever.
+Mutual exclusion depends on neither rule. In two-node mode, a segment on probation is like an
+optional one: its carrier is not required for continuing alone.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Mapping
+
+from hafw.config.inherited import encode_part
+from hafw.config.model import ClusterConfig
+
+Subjects = tuple[tuple[str, int], ...]
+"""The things that can have faults in a group, each with a checksum of its configuration."""
+
+SETTLE_MS = 10_000
+PROBATION_MARGIN = 10
+"""A fault whose probation ends is excused for `settle_ns` divided by this."""
+
+
+def group_subjects(config: ClusterConfig, group_name: str, node_name: str) -> Subjects:
+    """Return what a node watches for a group. It is nothing unless the node is a candidate."""
+    group, ports = config.groups[group_name], config.nodes[node_name].segments
+    if node_name not in group.order:
+        return ()
+    parts: dict[str, object] = {f"family {family}": None for family in group.families}
+    for name in group.segments:
+        parts[f"segment {name}"] = ports[name].device, name in group.optional_segments
+        parts[f"addresses {name}"] = (
+            group.vrid,
+            [at.packed.hex() for at in (*group.vips.get(name, ()), *group.proxied_on(name))],
+            ports[name].addresses,
+            name in group.own_next_hop,
+        )
+    parts |= {f"upstream {name}": check for name, check in group.upstream.items()}
+    for name, check in config.checks_of(node_name).items():
+        if group_name in (check.groups or config.groups):
+            parts[f"check:{name}"] = check
+    return tuple(sorted((name, zlib.crc32(encode_part(part))) for name, part in parts.items()))
+
+
+def files_digest(config: ClusterConfig) -> int:
+    """Return a digest, never 0, of all that decides which faults count and what they weigh."""
+    parts = {
+        group.index: (
+            group.segment_weights,
+            {node: group_subjects(config, name, node) for node in group.order},
+        )
+        for name, group in config.groups.items()
+    }
+    return zlib.crc32(encode_part(parts)) or 1
+
+
+class Settling:
+    """The subjects that are on probation on one node, and the faults that are excused."""
+
+    def __init__(self, settle_ns: int) -> None:
+        self._settle_ns = settle_ns
+        self.probation: dict[int, set[str]] = {}
+        """The new or changed subjects, by group index."""
+        self.excused: dict[int, set[str]] = {}
+        """The identities of the faults that start no move, by group index."""
+        self.active = False
+        """True from a change of any node's file until burdens can be compared again."""
+        self._probation_until_ns = self._excused_until_ns = 0
+
+    def begin_probation(
+        self, old: Mapping[int, Subjects], new: Mapping[int, Subjects], now_ns: int
+    ) -> list[int]:
+        """Put the subjects that `new` adds or changes on probation, and return their groups.
+
+        A group that is new here is compared with all old ones, so that a known dead segment
+        counts at once.
+        """
+        changed = []
+        for index, subjects in new.items():
+            known = old.get(index) or [subject for of in old.values() for subject in of]
+            if fresh := set(subjects).difference(known):
+                self.probation.setdefault(index, set()).update(name for name, _ in fresh)
+                self._probation_until_ns = now_ns + self._settle_ns
+                self.active = True
+                changed.append(index)
+        return changed
+
+    def excuse(self, faults: Mapping[int, Iterable[str]], now_ns: int) -> None:
+        """Excuse these faults, by group and identity, because some node has changed its file."""
+        self._excuse(faults, now_ns + self._settle_ns)
+
+    def advance(self, waived: Mapping[int, Iterable[str]], *, agreed: bool, now_ns: int) -> bool:
+        """End what is over, once per heartbeat. Return True if the probation has just ended.
+
+        `waived` has the faults that do not count because of the probation. `agreed` is True if
+        all reachable gateways run this node's file.
+        """
+        if not agreed:
+            self._probation_until_ns = now_ns + self._settle_ns
+        if now_ns >= self._excused_until_ns:
+            self.excused = {}
+            self.active = bool(self.probation)
+        if not self.probation or now_ns < self._probation_until_ns:
+            return False
+        self.probation = {}
+        self._excuse(waived, now_ns + self._settle_ns // PROBATION_MARGIN)
+        return True
+
+    def _excuse(self, faults: Mapping[int, Iterable[str]], until_ns: int) -> None:
+        """Add to the excused faults, and keep all of them excused until `until_ns` at least."""
+        for index, identities in faults.items():
+            self.excused.setdefault(index, set()).update(identities)
+        self._excused_until_ns = max(self._excused_until_ns, until_ns)
+        self.active = True

@@ -1,0 +1,168 @@
+"""Derive what hafw-leased needs from cluster.yaml, at its start and for a new file. Shell.
+
+Decoding a large configuration and building its announcements takes longer than a lease, so the
+lease loop does neither. hafwd writes the new configuration to `NodePaths.leased_config` and sends
+its digest. The root helper, which is another process, reads the file and returns a `LeasedPlan`.
+Only root can write that file, whereas hafw-syncd too can send to the daemon's socket.
+"""
+
+from __future__ import annotations
+
+import os
+from concurrent.futures import Future
+
+import msgspec
+
+from cluster.blocking_calls import BlockingCallExecutor
+from cluster.health.needs import ConnectedNetwork, ForwardingRequirements, connected_networks
+from cluster.health.upstream import UpstreamPlan, plan_checks
+from cluster.lease.events import DampingParams, GroupParams, LeaseParams
+from cluster.leased.heartbeat_paths import PathPlan, plan_paths
+from hafw.attraction import group_interfaces, node_methods
+from hafw.config.inherited import decode_cluster
+from hafw.config.lease_changes import (
+    cluster_digest,
+    fixed_settings,
+    group_resources,
+    moved_between_groups,
+)
+from hafw.config.model import ClusterConfig
+from hafw.errors import StateError
+from hafw.messages import ConfigureReply
+from hafw.paths import NodePaths
+from hafw.root_helper import AsRoot, Descriptor
+
+
+class LeasedPlan(msgspec.Struct, frozen=True):
+    """All that one node's hafw-leased takes from a configuration and may change while it runs.
+
+    `fixed` and `resources` decide whether it can change to another plan
+    (`hafw.config.lease_changes`). Groups are named by their index.
+    """
+
+    fixed: dict[str, bytes]
+    resources: dict[str, int]
+    groups: tuple[GroupParams, ...]
+    damping: DampingParams | None
+    files_digest: int
+    paths: list[PathPlan]
+    checks: list[UpstreamPlan]
+    needs: ForwardingRequirements
+    networks: list[ConnectedNetwork]
+    devices: list[tuple[int, str]]
+    """The group and the name of each interface that must have the gate."""
+    frames: dict[int, dict[str, list[bytes]]]
+    """Each group's announcements, by interface."""
+    followed: list[int]
+    """The groups whose role hafw-roled follows."""
+    balanced: dict[int, tuple[list[str], list[int]]]
+    """The segments with VIPs and the candidates' ids of each active-active group."""
+
+    @classmethod
+    def from_config(cls, config: ClusterConfig, node_name: str) -> LeasedPlan:
+        """Derive one node's plan from cluster.yaml."""
+        node, params = config.nodes[node_name], LeaseParams.from_config(config, node_name)
+        methods = node_methods(config, node_name)
+        needs = ForwardingRequirements.from_config(config, node_name)
+        return cls(
+            fixed=fixed_settings(config),
+            resources=group_resources(config),
+            groups=params.groups,
+            damping=params.damping,
+            files_digest=params.files_digest,
+            paths=plan_paths(config, node_name),
+            checks=plan_checks(config, node_name),
+            needs=needs,
+            networks=connected_networks(needs.ports),
+            devices=[(at.group_index, at.name) for at in group_interfaces(config, node_name)],
+            frames={
+                group.index: methods[name].announcements(node) if name in methods else {}
+                for name, group in config.groups.items()
+            },
+            followed=[group.index for group in config.followed_groups(node_name).values()],
+            balanced={
+                group.index: (list(group.vips), [config.nodes[name].id for name in group.order])
+                for group in config.groups.values()
+                if group.is_balanced
+            },
+        )
+
+    def refusal(self, new: LeasedPlan) -> str:
+        """Return why a daemon with this plan can take `new` only by a restart, or ""."""
+        if keys := [key for key, value in self.fixed.items() if new.fixed[key] != value]:
+            return f"a running hafw-leased cannot change {', '.join(keys)}"
+        if moved := moved_between_groups(self.resources, new.resources):
+            return f"{moved[0]} would pass from one group to another, which have separate leases"
+        return ""
+
+
+class PlanLoader:
+    """The source of a daemon's plans, which answers `ConfigureRequest` without ever waiting.
+
+    The client repeats its request until the reply is final. Only the latest request counts, so a
+    plan that a replaced hafwd asked for is never taken after its successor has had an answer.
+    """
+
+    def __init__(
+        self, config: ClusterConfig, node_name: str, executor: BlockingCallExecutor
+    ) -> None:
+        self.plan = LeasedPlan.from_config(config, node_name)
+        self.digest = self._wanted = cluster_digest(config)
+        """The digest of the configuration that `plan` comes from."""
+        self._node_name, self._executor = node_name, executor
+        self._file = NodePaths(node_name).leased_config
+        self._decoder = msgspec.msgpack.Decoder(LeasedPlan)
+        self._derive = AsRoot(self._derive_plan)
+        self._loading: tuple[str, Future[LeasedPlan | str]] | None = None
+        self._rejection: ConfigureReply | None = None
+
+    def on_request(self, digest: str) -> ConfigureReply:
+        """Start loading the configuration with this digest if necessary, and return the reply."""
+        rejection, self._rejection = self._rejection, None
+        if rejection is not None and digest == self._wanted:
+            return rejection
+        self._wanted = digest
+        if digest not in ("", self.digest) and self._loading is None:
+            self._loading = digest, self._executor.submit(self._load, digest)
+        return ConfigureReply(self.digest)
+
+    def poll(self) -> LeasedPlan | None:
+        """Switch to a plan that has been loaded, and return the previous one. Else return None."""
+        if self._loading is None or not self._loading[1].done():
+            return None
+        (digest, loaded), self._loading = self._loading, None
+        if digest != self._wanted:
+            return None
+        if isinstance(plan := loaded.result(), str):
+            self._rejection = ConfigureReply(self.digest, error=plan)
+            return None
+        if refusal := self.plan.refusal(plan):
+            self._rejection = ConfigureReply(self.digest, refusal=refusal)
+            return None
+        old, self.plan, self.digest = self.plan, plan, digest
+        return old
+
+    def _load(self, digest: str) -> LeasedPlan | str:
+        """Return the plan from the root helper, or the error. This runs beside the lease loop."""
+        try:
+            with open(self._derive(digest), "rb") as file:
+                return self._decoder.decode(file.read())
+        except (StateError, OSError) as error:
+            return str(error)
+
+    def _derive_plan(self, digest: str) -> Descriptor:
+        """Return a memfd with the plan of the waiting configuration. This runs in the helper."""
+        try:
+            config = decode_cluster(self._file.read_bytes())
+            if cluster_digest(config) != digest:
+                raise StateError(f"{self._file} is not the configuration that was asked for")
+            encoded = msgspec.msgpack.encode(LeasedPlan.from_config(config, self._node_name))
+        except OSError as error:
+            raise StateError(f"cannot read {self._file}: {error.strerror}") from None
+        except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
+            # An exception would end the helper, and with it the daemon and its leases.
+            raise StateError(f"cannot use {self._file}: {type(error).__name__}") from None
+        with open(os.memfd_create("plan"), "wb") as file:
+            file.write(encoded)
+            file.seek(0)
+            return Descriptor(os.dup(file.fileno()))

@@ -1,0 +1,97 @@
+"""Give a running hafw-leased another configuration (`cluster.leased.plan`). Shell."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from typing import Literal
+
+import msgspec
+
+from hafw.config.inherited import encode_cluster
+from hafw.config.lease_changes import cluster_digest
+from hafw.config.model import ClusterConfig
+from hafw.errors import StateError
+from hafw.instance import write_atomically
+from hafw.messages import ConfigureReply, ConfigureRequest, LeasedStatus, decode_leased, encode
+from hafw.node.local.client import ASK_S, LocalClient, Unavailable, _Question
+from hafw.paths import NodePaths
+
+CONFIGURE_S = 20.0
+"""How long hafw-leased may take. It needs milliseconds, unless the kernel's RTNL lock is held."""
+REPEAT_S = 0.01
+
+
+class Configured(msgspec.Struct, frozen=True):
+    """The result of `configure_leased`.
+
+    - ``running``: hafw-leased runs the configuration.
+    - ``refused``: it keeps the old one, and can take this one only by a restart.
+    - ``older``: it is of a release that takes a configuration only at its start.
+    - ``down``: it is not running.
+    - ``failed``: it is not known to run the configuration, and another attempt may succeed.
+    """
+
+    outcome: Literal["running", "refused", "older", "down", "failed"]
+    reason: str = ""
+
+
+def configure_leased(
+    paths: NodePaths, config: ClusterConfig, timeout_s: float = CONFIGURE_S
+) -> Configured:
+    """Have a node's hafw-leased run `config`, and wait for the result. This is idempotent.
+
+    Call it before any interface or VIP of the old configuration is removed, and set up those of
+    the new one within `cluster.lease.settling.SETTLE_MS`. Calls must not overlap.
+    """
+    client = _Client(paths)
+    try:
+        return client.configure(config, time.monotonic() + timeout_s)
+    except StateError as error:
+        return Configured("failed", str(error))
+    finally:
+        with suppress(OSError):
+            paths.leased_config.unlink()
+
+
+class _Client(LocalClient):
+    """A client that repeats a `ConfigureRequest` until the reply is final."""
+
+    def configure(self, config: ClusterConfig, deadline: float) -> Configured:
+        """Return the result of `configure_leased`. Raises StateError if /run is unwritable."""
+        digest, is_written, dropped = cluster_digest(config), False, None
+        reason = "hafw-leased did not take the configuration in time"
+        while time.monotonic() < deadline:
+            # The first request only asks, so that a full /run does no harm if nothing changes.
+            reply = self._request(digest if is_written else "")
+            if isinstance(reply, Unavailable):
+                if reply.state == "down":
+                    return Configured("down", reply.reason)
+                # An older release drops the request, and counts it as malformed.
+                before, dropped, reason = dropped, self._dropped(), reply.reason
+                if before is not None and dropped is not None and dropped > before:
+                    return Configured("older", "hafw-leased is of an earlier release")
+            elif reply.running == digest:
+                return Configured("running")
+            elif not is_written:
+                write_atomically(self._paths.leased_config, encode_cluster(config), mode=0o600)
+                is_written = True
+            elif reply.refusal:
+                return Configured("refused", reply.refusal)
+            elif reply.error:
+                return Configured("failed", reply.error)
+            time.sleep(REPEAT_S)
+        return Configured("failed", reason)
+
+    def _request(self, digest: str) -> ConfigureReply | Unavailable:
+        """Send one `ConfigureRequest`, and return the reply."""
+        request, to = encode(ConfigureRequest(digest)), self._paths.leased_socket
+        question = _Question("hafw-leased", to, request, decode_leased, ConfigureReply)
+        return self._ask(question, ASK_S)
+
+    def _dropped(self) -> int | None:
+        """Return how many local messages hafw-leased could not decode, or None if it is silent."""
+        status = self.ask_leased()
+        if not isinstance(status, LeasedStatus):
+            return None
+        return status.counters.get("local_malformed", 0)
