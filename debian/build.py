@@ -47,7 +47,7 @@ Architecture: {architecture}
 Maintainer: {maintainer}
 Installed-Size: {size}
 Depends: {depends}
-Recommends: procps
+Recommends: ca-certificates, procps
 Suggests: wireguard-tools
 Section: net
 Priority: optional

@@ -27,6 +27,7 @@ ACCOUNTS = {
     "probed": ("hafw-probed", 65524),
     "checks": ("hafw-checks", 65525),
     "webd": ("hafw-webd", 65526),
+    "lists": ("hafw-lists", 65527),
 }
 """Each daemon's user, and the id that it takes if that user does not exist. Debian reserves the
 ids 65000 to 65533, and systemd leaves 65520 to 65533 unused."""

@@ -22,7 +22,8 @@ from hafw.paths import NodePaths
 from hafw.policy.store.generations import PolicyLedger, content_hash
 
 LEDGER, LISTS, BASES = "ledger", "lists", "bases"
-_CHANGING = (LEDGER, LISTS, BASES)
+SOURCES = "sources"
+_CHANGING = (LEDGER, LISTS, BASES, SOURCES)
 UNUSED_S = 600.0
 """An unreferenced file is kept this long, because it may belong to a change in progress."""
 Stored = TypeVar("Stored")
