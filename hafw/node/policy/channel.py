@@ -1,4 +1,4 @@
-"""Encrypted requests between the gateways' hafwd processes, on TCP `raft.port` of the links.
+"""Encrypted requests from a gateway's hafwd to another node's, on TCP `raft.port` of the links.
 Shell.
 
 ::
@@ -11,6 +11,12 @@ Request and answer are each an encrypted length (4 + 16 bytes) and the encrypted
 with the nonces 0 to 3. Key and proof are derived from sync.key, which no witness has, raft.key,
 the cluster, the server's id and both random values. So a recording cannot be replayed, and no more
 than 64 bytes are read from a client that lacks a key.
+
+If the server is a witness, lease.key takes the place of sync.key. No unprivileged daemon has both
+of those keys. A witness only answers, because every gateway demands sync.key from its clients.
+
+A request that begins with a *topic* between two zero bytes goes to that topic's handler, and the
+answer repeats the topic. All other requests are about the policy, and only gateways take them.
 """
 
 from __future__ import annotations
@@ -26,7 +32,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from hafw.config.model import ClusterConfig
-from hafw.errors import HafwError, PeerError
+from hafw.errors import HafwError, PeerError, RefusedError
 from hafw.keyring import read_key, read_keyring
 from hafw.paths import NodePaths
 
@@ -42,20 +48,20 @@ smaller MTU than the interfaces drops larger packets silently, and hafwd does no
 _IP_FREEBIND = 15
 _DEAD_MS = 5000
 _BROKEN = (OSError, EOFError, InvalidTag, HafwError)
+Handler = Callable[[bytes], Awaitable[bytes]]
 
 
 class PolicyChannel:
-    """A gateway's server and client for authenticated requests to and from other gateways.
+    """A node's server for authenticated requests from gateways, and a gateway's client.
 
-    `answer` handles each incoming request. The keys are read for every connection, so a rotation
-    needs no notification.
+    `answer` handles each incoming request without a topic. The keys are read for every connection,
+    so a rotation needs no notification.
     """
 
-    def __init__(
-        self, config: ClusterConfig, paths: NodePaths, answer: Callable[[bytes], Awaitable[bytes]]
-    ) -> None:
+    def __init__(self, config: ClusterConfig, paths: NodePaths, answer: Handler) -> None:
         self._config, self._paths, self._answer = config, paths, answer
         self._links = config.nodes[paths.node].links
+        self._topics: dict[bytes, Handler] = {}
         self._good_link: dict[str, str] = {}
         self._servers: dict[str, asyncio.Server] = {}
         self._authenticated = self.refused = 0
@@ -67,7 +73,29 @@ class PolicyChannel:
     @property
     def has_keys(self) -> bool:
         """True if both key files that the channel needs exist."""
-        return self._paths.sync_key.exists() and self._paths.raft_key.exists()
+        paths = self._paths
+        first = paths.lease_key if self._is_witness(paths.node) else paths.sync_key
+        return first.exists() and paths.raft_key.exists()
+
+    def serve(self, topic: str, handler: Handler) -> None:
+        """Pass the requests on a topic to `handler`. If it raises HafwError, there is no
+        answer.
+        """
+        self._topics[_prefix(topic)] = handler
+
+    async def ask_about(
+        self, name: str, topic: str, request: bytes, timeout_s: float
+    ) -> bytes | None:
+        """Send a request on a topic to any node, as `ask` does.
+
+        Raises RefusedError if the node's release does not know the topic. A witness of a release
+        without topics does not listen, so the result is None.
+        """
+        prefix = _prefix(topic)
+        answer = await self.ask(name, prefix + request, timeout_s)
+        if answer is not None and not answer.startswith(prefix):
+            raise RefusedError(f"{name} runs an earlier release of hafw: upgrade it first")
+        return None if answer is None else answer.removeprefix(prefix)
 
     async def listen(self) -> None:
         """Start listening on every link that has no listener yet; store a failure in `error`."""
@@ -87,7 +115,7 @@ class PolicyChannel:
             server.close()
 
     async def ask(self, name: str, request: bytes, timeout_s: float) -> bytes | None:
-        """Send a request to a gateway and return its answer, or None if none comes in time.
+        """Send a request to a node and return its answer, or None if none comes in time.
 
         If a link fails the next one is tried, so the request may arrive twice.
         """
@@ -103,7 +131,7 @@ class PolicyChannel:
         return None
 
     async def _ask_over(self, link: str, name: str, request: bytes) -> bytes:
-        """Send a request to a gateway over one link, and return the decrypted answer."""
+        """Send a request to a node over one link, and return the decrypted answer."""
         async with asyncio.timeout(CONNECT_S):
             reader, writer = await asyncio.open_connection(
                 str(self._config.nodes[name].links[link].address.ip),
@@ -115,8 +143,7 @@ class PolicyChannel:
             async with asyncio.timeout(GREET_S):
                 greeting = await reader.readexactly(len(GREETING) + 32)
             own = os.urandom(32)
-            key = read_keyring(self._paths.sync_key).sealing.key
-            proof, cipher = self._derive(key, name, greeting + own)
+            proof, cipher = self._derive(self._keys(name)[0], name, greeting + own)
             writer.write(own + proof + _seal(cipher, 0, request))
             return await _read(reader, cipher, 2)
 
@@ -127,7 +154,7 @@ class PolicyChannel:
             self._authenticated += 1
             try:
                 async with asyncio.timeout(SERVE_S):
-                    answer = await self._answer(await _read(reader, cipher, 0))
+                    answer = await self._dispatch(await _read(reader, cipher, 0))
                     writer.write(_seal(cipher, 2, answer))
                     await writer.drain()
             finally:
@@ -136,6 +163,13 @@ class PolicyChannel:
             self.refused += 1
         finally:
             writer.close()
+
+    async def _dispatch(self, request: bytes) -> bytes:
+        """Return the answer of the handler that is responsible for a request."""
+        for prefix, handler in self._topics.items():
+            if request.startswith(prefix):
+                return prefix + await handler(request.removeprefix(prefix))
+        return b"" if self._is_witness(self._paths.node) else await self._answer(request)
 
     async def _admit(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> AESGCM:
         """Authenticate a new connection. Idle connections cannot keep a gateway out."""
@@ -158,18 +192,34 @@ class PolicyChannel:
         greeting = GREETING + os.urandom(32)
         writer.write(greeting)
         reply = await reader.readexactly(64)
-        for key in read_keyring(self._paths.sync_key).keys:
-            proof, cipher = self._derive(key.key, self._paths.node, greeting + reply[:32])
+        for key in self._keys(self._paths.node):
+            proof, cipher = self._derive(key, self._paths.node, greeting + reply[:32])
             if hmac.compare_digest(proof, reply[32:]):
                 return cipher
         raise PeerError("another key")
 
-    def _derive(self, sync_key: bytes, server: str, randoms: bytes) -> tuple[bytes, AESGCM]:
+    def _is_witness(self, name: str) -> bool:
+        """Return True if the node with this name is a witness."""
+        return self._config.nodes[name].role == "witness"
+
+    def _keys(self, server: str) -> list[bytes]:
+        """Return the keys that `server` accepts beside raft.key, the one for requests first."""
+        if self._is_witness(server):
+            return [read_key(self._paths.lease_key)]
+        ring = read_keyring(self._paths.sync_key)
+        return [key.key for key in (ring.sealing, ring.other) if key]
+
+    def _derive(self, key: bytes, server: str, randoms: bytes) -> tuple[bytes, AESGCM]:
         """Derive the client's proof and the cipher of one connection from the keys and randoms."""
         label = f"hafw policy {self._config.cluster_id} {self._config.nodes[server].id}\0"
-        keys = sync_key + read_key(self._paths.raft_key)
+        keys = key + read_key(self._paths.raft_key)
         both = hmac.digest(keys, label.encode() + randoms, "sha512")
         return both[:32], AESGCM(both[32:])
+
+
+def _prefix(topic: str) -> bytes:
+    """Return the bytes with which the messages on a topic begin."""
+    return f"\0{topic}\0".encode()
 
 
 def _seal(cipher: AESGCM, nonce: int, text: bytes) -> bytes:

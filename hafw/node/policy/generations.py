@@ -90,9 +90,8 @@ class GenerationManager(Component):
 
     It is the `Machine` of a `GenerationFollower`. `decide` is called when a policy may have come
     into force. `hold` is called with the groups that this gateway must not carry, and the reasons.
+    On a witness, the component only keeps the channel open.
     """
-
-    gateway_only = True
 
     def __init__(
         self,
@@ -365,6 +364,9 @@ class GenerationManager(Component):
         cancelled.
         """
         try:
+            while self.paths.node not in self.names:
+                await self.channel.listen()
+                await asyncio.sleep(ROUND_S)
             if self.gateway.head.step:
                 await self.gateway.note()
             await self.channel.listen()

@@ -7,6 +7,7 @@ deltas and beacons      UDP `sync.port`     between gateways: links (set `links4
 snapshots               TCP                 as deltas
 Raft                    UDP `raft.port`     links: set `peers4`, to a link's address
 policies, live lists    TCP `raft.port`     between gateways: links
+requests to a witness   TCP `raft.port`     links; only the witness's replies come in
 ====================== =================== ================================================
 
 Any host on a segment can spoof a peer's address. From a segment, only authenticated protocols are
@@ -74,9 +75,16 @@ def incoming_cluster_matches(site: GatewayView) -> list[MatchList]:
 
 
 def _policy_exchange_matches(site: GatewayView) -> tuple[MatchList, MatchList]:
-    """Return the conditions for incoming requests and replies on hafwd's policy exchange port."""
-    way, port = _link_matches(site), site.cluster.raft.port
-    return [*way, payload("tcp", "dport", port)], [*way, payload("tcp", "sport", port), syn("!=")]
+    """Return the conditions for incoming requests and replies on hafwd's policy exchange port.
+
+    Requests come from gateways only, and replies from a witness too.
+    """
+    (from_gateway, to_us), port = _link_matches(site), site.cluster.raft.port
+    on_link = iifname(one_of(sorted(link.device for link in site.node.links.values())))
+    return (
+        [from_gateway, to_us, payload("tcp", "dport", port)],
+        [on_link, peer(4, "in"), to_us, payload("tcp", "sport", port), syn("!=")],
+    )
 
 
 def _datagram_matches(site: GatewayView) -> list[MatchList]:
@@ -135,7 +143,7 @@ def outgoing_cluster_matches(site: GatewayView) -> list[MatchList]:
         [payload("ip", "daddr", str(lease.multicast)), heartbeat],
         [payload("ip", "daddr", str(sync.multicast)), delta],
         [peer(4, "out"), raft],
-        [peer(4, "out", "links"), payload("tcp", "dport", site.cluster.raft.port)],
+        [peer(4, "out"), payload("tcp", "dport", site.cluster.raft.port)],
         [peer(4, "out", "links"), payload("tcp", "sport", site.cluster.raft.port)],
     ]
     for family, of in ((4, "links"), (4, "segments"), (6, "segments")):
