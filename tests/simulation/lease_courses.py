@@ -100,6 +100,22 @@ class Courses(VoterFaults):
 
         world.at(world.now + LEASE_NS, cut)
 
+    def _voters_regroup(self):
+        """Mute a holder with a long lease, while its voters remove the group and add it again."""
+        world, holder = self.world, self._holder()
+        if holder is None:
+            return
+        world.heavy(holder, 4 * LEASE_NS)
+
+        def regroup():
+            if not self.mended:
+                self._unheard(holder, 3 * LEASE_NS)
+                for node in world.nodes.values():
+                    if node is not holder:
+                        self._remove(node, GROUP, None, MS)
+
+        world.at(world.now + HEARTBEAT_NS, regroup)
+
     def _as_it_asks(self, action):
         """Call `action` on the holder while it waits for the replies to a renewal."""
         holder = self._holder()

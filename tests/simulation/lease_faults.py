@@ -5,6 +5,8 @@ from __future__ import annotations
 from functools import partial
 from random import Random
 
+from msgspec.structs import replace
+
 from cluster.lease.fitness import FAMILIES
 from cluster.lease.proposer import ClaimPhase
 from hafw.messages import Placement
@@ -15,6 +17,7 @@ from tests.simulation.lease_node import (
     RESTART_WAIT_NS,
     SEGMENTS,
     UPSTREAM_NS,
+    File,
 )
 from tests.simulation.lease_world import World
 
@@ -276,6 +279,51 @@ class Faults:
                 out = [n for n in gateways if self.rng.random() < 0.2]
                 orders = dict.fromkeys(self.world.lanes, order)
                 self.world.stand(node, Placement(orders, last, out))
+
+    def _reconfigure(self):
+        """Give most nodes another order, other weights and a new segment, each at its own time.
+
+        The other nodes keep their file for good.
+        """
+        world, rng = self.world, self.rng
+        order = tuple(rng.sample(world.gateways, len(world.gateways)))
+        weights, digest = (("wan", rng.choice((50, 200))),), rng.randrange(2, 1 << 32)
+
+        def take(node):
+            groups = world.first_file(node).groups
+            if node.gateway:
+                new = {"segments": (*SEGMENTS, ("dmz", "dmz0")), "subjects": (("segment dmz", 0),)}
+                groups = [replace(group, weights=weights, **new) for group in groups]
+            world.reconfigure(node, File(tuple(replace(at, order=order) for at in groups), digest))
+
+        for node in world.nodes.values():
+            if rng.random() < 0.8:
+                self._later(2 * LEASE_NS, partial(take, node))
+
+    def _regroup(self):
+        """Remove a group, or one of its candidates, on most nodes, and soon add it again."""
+        index = self._group()
+        candidate = self.rng.choice((None, None, self._holder_or_any(index).id))
+        within_ns = self.rng.choice((MS, LEASE_NS))
+        for node in self.world.nodes.values():
+            if self.rng.random() < 0.8:
+                self._later(within_ns, partial(self._remove, node, index, candidate, within_ns))
+
+    def _remove(self, node, index, candidate, within_ns):
+        """Remove a group's candidate, or with None the group, from one node's file for a while."""
+        world, first = self.world, self.world.first_file(node)
+
+        def take(file):
+            world.disturb(*world.nodes)  # Any holder may lose its candidacy or its majority.
+            world.reconfigure(node, file)
+
+        groups = [group for group in first.groups if group.index != index]
+        if candidate is not None:
+            order = tuple(at for at in world.lanes[index].order if at != candidate)
+            groups += [replace(at, order=order) for at in first.groups if at.index == index]
+        if not self.mended:
+            take(File(tuple(groups), digest=2))
+            self._later(within_ns, lambda: take(first))
 
     def _new_epoch(self):
         group = self._group()

@@ -61,6 +61,8 @@ FOCUS: dict[str, tuple[str, ...]] = {
     "open_without_a_policy": ("cannot_forward",),
     "unfit_ignored": ("cannot_forward",),
     "release_untold": ("carrier_as_it_opens", "slow_network", "cut_one_way", "move"),
+    "removed_group_forgotten": ("regroup", "reconfigure", "new_epoch"),
+    "removed_gate_left_open": ("regroup", "move"),
     "release_while_open": ("slow_disk_and_restart", "new_epoch", "new_epoch", "new_epoch"),
 }
 """For each mistake, the faults that expose it sooner than the full mix. Correct code must pass the
@@ -72,6 +74,7 @@ COURSES = {
     "epoch_unchecked": "renewals_come_late",
     "era_told_early": "era_forgotten",
     "given_to_anybody": "no_upstream_anywhere",
+    "grant_ends_with_its_group": "voters_regroup",
     "lease_from_receipt": "answers_late",
     "loss_of_voters_unnoticed": "two_sets_on_and_lost",
     "next_voters_replaced": "rival_comes_late",
@@ -319,6 +322,26 @@ def _store_always(self, deadline_ns):
     return [SetGate(self.params.index, deadline_ns, deadline_ns)]
 
 
+_ADD_GROUP = LeaseCore._add_group
+_WITHDRAW = GroupCore.withdraw
+
+
+def _add_afresh(self, params):
+    if (removed := self._removed.pop(params.index, None)) is not None:
+        self._acceptors.remove(removed.acceptor)
+    return _ADD_GROUP(self, params)
+
+
+def _add_without_grant(self, params):
+    group = _ADD_GROUP(self, params)
+    group.acceptor.until_ns = 0
+    return group
+
+
+def _withdraw_open(self, now_ns):
+    return [effect for effect in _WITHDRAW(self, now_ns) if not isinstance(effect, SetGate)]
+
+
 MISTAKES: dict[str, str] = {
     "no_restart_wait": "a restarted voter votes at once",
     "lease_from_receipt": "the lease counts from when the grant came, not from the request",
@@ -361,6 +384,9 @@ MISTAKES: dict[str, str] = {
     "long_accept_kept": "the accept that a long lease opened outlasts a usual one in a move",
     "opening_unproven": "a release whose epoch nobody heard ACTIVE is no reason to wait",
     "release_untold": "voters do not tell of a release that its target may not have heard",
+    "removed_group_forgotten": "a group that is added again starts with a new acceptor",
+    "grant_ends_with_its_group": "a voter's grant ends when the group leaves its file",
+    "removed_gate_left_open": "a holder releases a removed group without closing its gate",
 }
 
 
@@ -414,6 +440,9 @@ def planted(mistake, world=None):
         "unfit_ignored": (FaultScale, "found", _weighs_nothing),
         "opening_unproven": (HandOverTarget, "_is_latest", _heard_active),
         "release_untold": (GroupCore, "_learn", lambda _self, _promise: None),
+        "removed_group_forgotten": (LeaseCore, "_add_group", _add_afresh),
+        "grant_ends_with_its_group": (LeaseCore, "_add_group", _add_without_grant),
+        "removed_gate_left_open": (GroupCore, "withdraw", _withdraw_open),
     }
     with ExitStack() as stack:
         if mistake in patches:

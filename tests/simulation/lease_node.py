@@ -6,7 +6,7 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from cluster.lease.core import LeaseCore
-from cluster.lease.events import Effect, Event, OwnFaults, VoterRecord
+from cluster.lease.events import Effect, Event, GroupParams, OwnFaults, VoterRecord
 from cluster.lease.wire import Codec
 from hafw.messages import Position
 
@@ -21,6 +21,7 @@ LEASE_NS_MAX = 100 * MS
 RESTART_WAIT_NS = 120 * MS
 BEACON_NS = 50 * MS
 UPSTREAM_NS = 3 * HEARTBEAT_NS
+SETTLE_NS = 4 * LEASE_NS
 DRIFT_PPM = 10_000
 CALM_NS = 8 * LEASE_NS + RESTART_WAIT_NS
 """After this long without a fault, the liveness checks apply in full."""
@@ -101,6 +102,14 @@ class Owed:
     process: int
 
 
+@dataclass(frozen=True, slots=True)
+class File:
+    """What one node's lease core takes from cluster.yaml and may change while it runs."""
+
+    groups: tuple[GroupParams, ...]
+    digest: int
+
+
 class Node:
     """A simulated machine. Its clock, disk and gates outlive its lease process."""
 
@@ -117,6 +126,7 @@ class Node:
         "disk_slow_until",
         "disturbed_at",
         "due",
+        "file",
         "gates",
         "gateway",
         "given",
@@ -162,6 +172,8 @@ class Node:
         """The additional time that a write of the voters file takes."""
         self.disk_hangs = False
         self.gates = {group: Gate() for group in groups}
+        self.file: File | None = None
+        """The node's cluster.yaml, or None for the one that the cluster began with."""
         self.core: LeaseCore | None = None
         self.codec: Codec | None = None
         """The codec for datagrams, or None to pass the objects unencoded."""

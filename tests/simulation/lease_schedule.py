@@ -84,9 +84,11 @@ KINDS = (
 """Kinds of faults: methods of `Schedule`. Each schedule draws four."""
 GROUPS_SHARE = 0.1
 HEAVY_SHARE = 0.1
+FILES_SHARE = 0.1
 WIRE_SHARE = 0.1
-"""The shares of schedules with two groups, with heavy work, and with sealed datagrams. Heavy work
-uses a separate random generator, so that it does not change the other schedules.
+"""The shares of schedules with two groups, with heavy work, with changes of cluster.yaml, and with
+sealed datagrams. Heavy work and changes use separate random generators, so that they do not change
+the other schedules.
 """
 DAMPING = DampingParams(losses=2, quiet_ns=2 * LEASE_NS, quiet_ns_max=8 * LEASE_NS)
 """Damping for half of the schedules, short enough to take effect within one."""
@@ -136,6 +138,8 @@ class Schedule(Courses):
         )[0]
         if Random(f"heavy {seed}").random() < HEAVY_SHARE:
             self.kinds.append(self._heavy)
+        if Random(f"files {seed}").random() < FILES_SHARE:
+            self.kinds += [self._reconfigure, self._regroup]
         if focus in FOCUS:
             self.kinds = [getattr(self, f"_{kind}") for kind in FOCUS[focus]]
             self.faulty_ns, self.gap_ns = FOCUS_PACE.get(

@@ -18,6 +18,7 @@ from cluster.lease.events import (
     MoveRequested,
     OwnFaults,
     PlacementChanged,
+    Reconfigured,
     StopRequested,
     SyncdMessageReceived,
     VoterChangeRequested,
@@ -35,7 +36,9 @@ from tests.simulation.lease_node import (
     MS,
     RESTART_WAIT_NS,
     SEGMENTS,
+    SETTLE_NS,
     UPSTREAM_NS,
+    File,
 )
 
 
@@ -72,18 +75,15 @@ class World(Engine):
             node.disk_era = era
         if self.forget_era:
             era, durable, node.disk_era = 1, True, 0
-        segments = self.segments if node.gateway else ()
+        file = node.file or self.first_file(node)
         params = LeaseParams(
             node_id=node.id,
             gateway=node.gateway,
             voters=self.founders,
             nodes=self.everybody,
-            groups=tuple(
-                GroupParams(
-                    lane.index, lane.order, segments, UPSTREAM_NS, FAMILIES, weights=self.weights
-                )
-                for lane in self.lanes.values()
-            ),
+            groups=file.groups,
+            files_digest=file.digest,
+            settle_ns=SETTLE_NS,
             heartbeat_ns=self.heartbeat_ns,
             lease_ns=node.lease_ns,
             restart_wait_ns=RESTART_WAIT_NS,
@@ -108,6 +108,23 @@ class World(Engine):
             self.say(f"node {node.id} starts, era {era}, {record_text(record)}")
         self._beacon(node, node.process)
         self.pump(node)
+
+    def first_file(self, node):
+        """Return the cluster.yaml that the node has until it is reconfigured."""
+        segments = self.segments if node.gateway else ()
+        groups = (
+            GroupParams(at.index, at.order, segments, UPSTREAM_NS, FAMILIES, weights=self.weights)
+            for at in self.lanes.values()
+        )
+        return File(tuple(groups), digest=1)
+
+    def reconfigure(self, node, file):
+        """Give the node another cluster.yaml. This is no excuse for losing a lease."""
+        node.file = file
+        node.owed.clear()  # It may have ignored the release, for a group that it did not have.
+        self.say(f"node {node.id} takes file {file.digest}: {[g.order for g in file.groups]}")
+        event = Reconfigured(file.groups, self.damping, file.digest, node.faults)
+        self._event(node, node.process, event)
 
     def power_cut(self, node):
         self.kill(node)
@@ -217,7 +234,7 @@ class World(Engine):
 
     def ask_epoch(self, node, index=GROUP):
         """Request a higher epoch on the holder, as a restarted syncd does."""
-        group = node.core.groups[index] if node.core is not None else None
+        group = node.core.groups.get(index) if node.core is not None else None
         if group is not None and group.proposer.held is not None:
             request = NewEpochRequest(
                 group=index, held_epoch=group.proposer.held.epoch, reason="no registry"

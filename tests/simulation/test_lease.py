@@ -25,6 +25,7 @@ CAUGHT_AT = {
     "no_restart_wait": 4,
     "opening_unproven": 33,
     "relative_deadline": 3,
+    "removed_group_forgotten": 4,
     "release_of_any_epoch": 1,
     "release_untold": 3,
     "release_while_open": 1,
