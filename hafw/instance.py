@@ -145,6 +145,7 @@ def claim_instance(paths: NodePaths, daemon: str) -> Instance:
 
 def resume_instance(paths: NodePaths, daemon: str, kept: str) -> Instance:
     """Return the lock that this process held before an exec (`Instance.keep_for_exec`)."""
+    ensure_run_directory(paths)
     fds = [int(fd) for fd in kept.split()]
     for fd in fds:
         os.set_inheritable(fd, False)

@@ -413,6 +413,10 @@ class PositionRequest(Message, frozen=True):
 # ---- hafwd or hafwctl -> leased, syncd ---------------------------------------------------------
 
 
+class ConfigOffered(Message, frozen=True):
+    """The news for hafw-syncd that hafwd has left it a configuration (`hafw.config.running`)."""
+
+
 class StatusRequest(Message, frozen=True, omit_defaults=True):
     """A request for a daemon's status, answered with `LeasedStatus` or `SyncdStatus`.
 
@@ -850,6 +854,7 @@ SyncdMessage = (
     | Weights
     | FlowRequest
     | FlowReply
+    | ConfigOffered
 )
 
 _leased_decoder = msgspec.msgpack.Decoder(LeasedMessage)

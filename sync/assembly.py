@@ -16,6 +16,7 @@ import zmq
 from hafw.conditions import Condition, syncd
 from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.config.model import ClusterConfig
+from hafw.config.running import ConfigOffers
 from hafw.errors import KernelError, StateError
 from hafw.flow import GROUP_MASK, GROUP_SHIFT
 from hafw.keyring import Keyring, decode_keyring, read_key_file
@@ -100,6 +101,7 @@ class SyncdParts:
         node = config.nodes[node_name]
         self._key_file = paths.sync_key
         self._read_keys = AsRoot(self._read_key_file)
+        self.offers = ConfigOffers(paths, "syncd")
         self._lease_cpu = lease_cpu(config.cpus, usable_cpus())
         numbers = sorted(group.index for group in config.groups.values())
         self.bus = LocalBus(paths)
@@ -304,6 +306,12 @@ class SyncdParts:
             or (state.holder_id and not (state.holder_id == sender_id and wants(group)))
             for group, state in self.roles.states.items()
         )
+
+    def use_segments(self, config: ClusterConfig, node_name: str) -> None:
+        """Change the segments that stand in for the links to those of another configuration."""
+        self.transport.use_segments(config, node_name)
+        self.reach.paths.use_segments(self.transport.segments)
+        self.reach.detour.use_segments(self.transport.segments)
 
     def _read_key_file(self) -> bytes:
         """Read the contents of the replication key file."""

@@ -31,6 +31,7 @@ from hafw.config.model import ClusterConfig
 from hafw.human import format_epoch
 from hafw.keyring import Keyring
 from hafw.messages import (
+    ConfigOffered,
     Fitness,
     FlowReply,
     FlowRequest,
@@ -93,7 +94,7 @@ class Syncd:
         log: structlog.stdlib.BoundLogger,
         before_threads: Callable[[], None] = lambda: None,
     ) -> None:
-        self._config = config
+        self._config, self._node_name = config, node_name
         self._log = log
         self._node_id = config.nodes[node_name].id
         self._names = {group.index: name for name, group in config.groups.items()}
@@ -114,7 +115,7 @@ class Syncd:
         self._server = parts.server
         self._conflicts = ConflictListener(config, node_name)
         self._reporter = SyncStatusBuilder(config, self._node_id, parts)
-        self._stopping = self._reloading = False
+        self._stopping = self._reloading = self._has_offer = False
         self._key_problem = ""
         self._counters: Counter[str] = Counter()
         self._server_problems: list[Condition] = []
@@ -261,6 +262,21 @@ class Syncd:
             ring = self._parts.ring
             self._log.info("keys_loaded", seals=ring.seals, opens=sorted(ring.by_id))
 
+    def _take_offer(self) -> None:
+        """Take the VIPs and segments of the configuration that hafwd offers.
+
+        hafwd restarts this daemon for any other setting that it uses. Sockets may be closed here,
+        so this runs at the end of a turn.
+        """
+        self._has_offer = False
+        if (config := self._parts.offers.take()) is None:
+            return
+        self._parts.use_segments(config, self._node_name)
+        old, self._conflicts = self._conflicts, ConflictListener(config, self._node_name)
+        self._conflicts.counters.update(old.counters)
+        old.close()
+        self._log.info("config_taken")
+
     # -- leased and hafwd
 
     def _on_local(self, message: SyncdMessage, sender: str) -> None:
@@ -283,6 +299,8 @@ class Syncd:
             case StatusRequest(conditions):
                 status = self._status()
                 self._bus.answer(status if conditions else without_conditions(status), sender)
+            case ConfigOffered():
+                self._has_offer, self._second_at = True, 0.0
             case VerifyRequest():
                 self._parts.verifier.ask(sender)
             case ResyncRequest():
@@ -495,6 +513,8 @@ class Syncd:
         if now < self._second_at:
             return
         self._second_at = now + 1.0
+        if self._has_offer:
+            self._take_offer()
         self._transport.refresh(now=now)
         self._server_problems = self._server.listen()
         held = {number: at.epoch for number, at in self._roles.states.items() if at.active}

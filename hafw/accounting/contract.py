@@ -8,7 +8,7 @@ from zlib import crc32
 import msgspec
 
 from hafw.conditions import Condition
-from hafw.config.inherited import encode_cluster
+from hafw.config.inherited import encode_part
 from hafw.config.model import ClusterConfig
 from hafw.kernel.sysctl import Sysctl
 from hafw.paths import NodePaths
@@ -34,10 +34,13 @@ def log_key(group: int, prefix: str) -> int:
 
 
 def config_id(config: ClusterConfig) -> int:
-    """Return a checksum of the configuration, which shows whether the daemon has the current
-    one.
+    """Return a checksum of the settings that hafw-acctd uses. Each restart leaves a gap in the
+    records, so other changes of cluster.yaml must not count.
     """
-    return crc32(encode_cluster(config))
+    nodes = {name: node.id for name, node in config.nodes.items()}
+    groups = sorted(group.index for group in config.groups.values())
+    used = {"accounting": config.accounting, "nodes": nodes, "groups": groups}
+    return crc32(encode_part(used | {"sync": config.sync.enabled}))
 
 
 class AcctdReport(msgspec.Struct):

@@ -274,6 +274,12 @@ CLUSTER_FILE_EDITED = Kind(
     "on {node}: `hafwctl check /etc/hafw/cluster.yaml`; then drain and restart the nodes one at a "
     "time, or undo the edit",
 )
+CLUSTER_FILE_NOT_TAKEN = Kind(
+    "cluster_file_not_taken",
+    WARNING,
+    "the node runs only a part of its new cluster.yaml, and waits for {what}",
+    "repair that, or drain {node} and restart its hafwd",
+)
 CLUSTER_FILE_INVALID = Kind(
     "cluster_file_invalid",
     WARNING,

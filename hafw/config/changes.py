@@ -16,7 +16,8 @@ from itertools import combinations
 from typing import Any, NamedTuple
 
 from hafw.config.balance import handoff_segments, segments_without_ipv4_handoff
-from hafw.config.fields import Model, needs_scope
+from hafw.config.fields import Model
+from hafw.config.lease_changes import group_resources, moved_between_groups
 from hafw.config.model import ClusterConfig, GroupConfig
 from hafw.human import first_few
 
@@ -245,42 +246,20 @@ def _text(value: Any) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def _claims(config: ClusterConfig) -> Iterator[tuple[str, str, int]]:
-    """Yield each thing that only one lease may use, with its path and its group's index."""
-    for name, group in config.groups.items():
-        path, index = f"groups.{name}", group.index
-        yield f"VRID {group.vrid}", f"{path}.vrid", index
-        for segment, vips in group.vips.items():
-            for vip in vips:
-                what = f"{vip} on {segment}" if needs_scope(vip) else str(vip)
-                yield what, f"{path}.vips.{segment}", index
-        for host in group.proxy_arp:
-            yield str(host.address), f"{path}.proxy_arp", index
-        for active in group.addresses:
-            yield str(active.address.ip), f"{path}.addresses", index
-        for segment in group.own_next_hop:
-            yield f"own_next_hop {segment}", f"{path}.own_next_hop", index
-    for name, device in config.devices.items():
-        if device.group is not None:
-            yield f"device {name}", f"devices.{name}.group", config.groups[device.group].index
-
-
 def _moved_between_groups(old: ClusterConfig, new: ClusterConfig) -> Iterator[ConfigChange]:
-    """Yield a change for each index that gets another name, and each claim of another group."""
+    """Yield a change for each index that gets another name, and whatever changes its group."""
     names = {group.index: name for name, group in old.groups.items()}
     for name, group in new.groups.items():
         if name not in old.groups and group.index in names:
             text = f"index {group.index} passes from group {names[group.index]} to group {name}"
             yield ConfigChange(f"groups.{name}.index", text, *_RENAMED)
-    before: dict[str, set[int]] = {}
-    for what, _, index in _claims(old):
-        before.setdefault(what, set()).add(index)
-    kept = {(what, index) for what, _, index in _claims(new)}
-    for what, path, index in _claims(new):
-        for other in sorted(before.get(what, set()) - {index}):
-            if (what, other) not in kept and path.split(".")[:2] != ["groups", names[other]]:
-                text = f"{what} passes from group {names[other]} to another group"
-                yield ConfigChange(path, text, *_TWO_GROUPS)
+    new_names = {group.index: name for name, group in new.groups.items()}
+    before, after = group_resources(old), group_resources(new)
+    for what in moved_between_groups(before, after):
+        giver, taker = names[before[what]], new_names[after[what]]
+        if giver != taker:  # Otherwise the group's index changes, which has its own rule.
+            text = f"{what} passes from group {giver} to group {taker}"
+            yield ConfigChange(f"groups.{taker}", text, *_TWO_GROUPS)
 
 
 def _cut_links(old: ClusterConfig, new: ClusterConfig) -> Iterator[ConfigChange]:

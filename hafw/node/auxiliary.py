@@ -6,6 +6,7 @@ counters. Like the main daemons, these outlive hafwd and are adopted by the next
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -241,16 +242,22 @@ class RoleDaemon(Reconciler):
     """The component that runs hafw-roled if addresses, routes or commands follow the node's roles.
 
     If hafw-roled hangs, the kernel kills it. `arguments` are ``--node`` and ``--config`` with
-    their values.
+    their values. The node's first hafw-roled waits for `settled`, because its commands and routes
+    may need new VIPs.
     """
 
     gateway_only = True
 
     def __init__(
-        self, config: ClusterConfig, paths: NodePaths, children: Children, arguments: Sequence[str]
+        self,
+        config: ClusterConfig,
+        paths: NodePaths,
+        children: Children,
+        arguments: Sequence[str],
+        settled: asyncio.Event | None = None,
     ) -> None:
         super().__init__()
-        self._paths, self._children = paths, children
+        self._paths, self._children, self._settled = paths, children, settled
         self._wanted = bool(config.followed_groups(paths.node))
         self._is_first_pass = True
         command = [sys.executable, "-m", "hafw.roles.daemon", *arguments]
@@ -260,6 +267,8 @@ class RoleDaemon(Reconciler):
         """Have the supervisor run hafw-roled, if only to undo what an earlier cluster.yaml
         left."""
         if self._wanted:
+            if self._settled is not None and not record_file(self._paths).exists():
+                await self._settled.wait()
             self._children.want(ROLED)
             return WHEN_WOKEN
         if not record_file(self._paths).exists():

@@ -54,13 +54,17 @@ class Children(Reconciler):
         cpus: CpuPlan,
         commands: Mapping[str, Sequence[str]],
         log: structlog.stdlib.BoundLogger,
+        *,
+        reaps_adopted: bool = False,
     ) -> None:
         super().__init__()
         self._log = log
         self._main = tuple(commands)
         self._commands = dict(commands)
         self._supervisor = Supervisor(self._main)
-        self._processes = Processes(paths, self._commands, cpus, self._on_exit, config)
+        self._processes = Processes(
+            paths, self._commands, cpus, self._on_exit, config, reaps_adopted=reaps_adopted
+        )
         self._exit_callbacks: dict[str, Callable[[], None]] = {}
         self._events: deque[Event] = deque()
         self._signalled: set[str] = set()

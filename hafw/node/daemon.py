@@ -204,7 +204,7 @@ def _on_signal(number: int, node: Node, notifier: Notifier, stop_children: bool)
         notifier.reloading()
         node.reload_policy(then=notifier.ready)
     elif number == signal.SIGUSR2:
-        node.replace()
+        node.switch_config()
     else:
         node.stop(stop_children and number != signal.SIGUSR1)
 

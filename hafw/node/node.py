@@ -32,7 +32,9 @@ from cluster.health.upstream import plan_checks
 from hafw.config.cpus import CpuPlan
 from hafw.config.load import read_cluster_text
 from hafw.config.model import ClusterConfig
+from hafw.errors import ConfigError, HafwError
 from hafw.instance import Instance
+from hafw.kernel.device_list import read_devices
 from hafw.kernel.nft.tables import OWN_TABLES
 from hafw.metrics.exporter import MetricsExporter
 from hafw.node.api_handler import ApiHandler
@@ -43,12 +45,13 @@ from hafw.node.cluster_file import ClusterFile
 from hafw.node.dependencies import HafwdDependencies
 from hafw.node.drill_scheduler import DrillScheduler
 from hafw.node.kernel_events import KernelEvents
+from hafw.node.local.configure import configure_leased
 from hafw.node.local.faults import FaultReporter
 from hafw.node.local.server import ApiServer
 from hafw.node.log_copier import LogCopier
 from hafw.node.membership.raft_relay import RaftRelay
 from hafw.node.network.bridge_netfilter import BridgeNetfilter
-from hafw.node.network.devices import DeviceReconciler, DeviceSetup, devices_used
+from hafw.node.network.devices import DeviceReconciler, DeviceSetup, Faults, devices_used
 from hafw.node.network.foreign_chains import ForeignChainMonitor
 from hafw.node.network.forwarding import ForwardingSwitch
 from hafw.node.network.group_devices import GroupDevices
@@ -82,10 +85,12 @@ from hafw.node.runtime.component import (
 )
 from hafw.node.runtime.repair_log import RepairLog
 from hafw.node.self_test import SelfTestDaemon
+from hafw.node.switch import LEASED_S_MAX, ConfigSwitch, SwitchServices
 from hafw.node.web import WebDaemon
 from hafw.node.web_requests import WebGuard, WebOperations
 from hafw.paths import NodePaths
 from hafw.status.weights import WeightTracker
+from sync.conntrack.table import delete_group
 
 
 class Node:
@@ -134,8 +139,11 @@ class Node:
         policy, setup = self._policy_manager(), self._device_setup(unsafe_gate=unsafe_gate)
         weights, repairs = WeightTracker(config, paths.weights), RepairLog()
 
-        self._children = children = add(Children(config, paths, cpus, self._commands(), log))
+        self._children = children = add(
+            Children(config, paths, cpus, self._commands(), log, reaps_adopted=True)
+        )
         daemons = add(DaemonClients(config, paths))
+        self.switch = switch = add(self._config_switch(setup, policy, daemons))
         add(KernelSubscription(publish))
         add(DeviceReconciler(setup, watch_devices, repairs, publish, unsafe_gate=unsafe_gate))
         faults = add(FaultReporter(config, name, daemons.client))
@@ -161,13 +169,14 @@ class Node:
             PolicyReconciler(
                 policy, forwarding, repairs, policy_checked, log,
                 repair_tables=config.repair_policy, reload_by=generations.reload,
+                may_load=switch.may_load,
             )
         )  # fmt: skip
         add(Readiness(config, name, setup, policy, generations, forwarding, children, log))
         add(LeaseLoopScheduling(cpus.lease, repairs, log))
-        add(RoleDaemon(config, paths, children, arguments))
+        add(RoleDaemon(config, paths, children, arguments, switch.settled))
         add(AccountingDaemon(config, paths, children, arguments))
-        add(SelfTestDaemon(config, paths, children, faults, arguments))
+        add(SelfTestDaemon(config, paths, children, faults, arguments, switch.settled))
         add(ClassifierDaemon(paths, children, policy.classifiers, log))
         drills = add(DrillScheduler(config, paths, cpus.hafwd, arguments, log))
         reporter = add(ReportExchange(config, config_file, name, daemons.raft))
@@ -240,6 +249,15 @@ class Node:
             self.replacement = dict(environment or {})
             self.stop(stop_children)
 
+    def switch_config(self) -> None:
+        """Switch to the current cluster.yaml for SIGUSR2, or log why that is not possible."""
+        try:
+            self.switch.request()
+        except ConfigError:  # Its text may quote a secret.
+            self._log.error("config_switch_refused", reason="the file is missing or invalid")
+        except HafwError as error:
+            self._log.error("config_switch_refused", reason=str(error))
+
     def reload_policy(self, then: Callable[[], None] = lambda: None) -> None:
         """Reload the policy for SIGHUP, and call `then` once it is loaded or refused."""
         self.components.publish(ReloadRequested())
@@ -270,10 +288,34 @@ class Node:
 
     def _device_setup(self, *, unsafe_gate: bool) -> DeviceSetup:
         """Build the object that checks the node's devices and runs the set-up worker."""
-        check = partial(self._parts.check_node, self._config, self._name, unsafe_gate)
+
+        def check(config: ClusterConfig) -> Faults:
+            """Return the faults of the node's devices under a configuration."""
+            return self._parts.check_node(config, self._name, unsafe_gate)
+
         command = [*self._parts.setup, *self._arguments]
         command += ["--gate-always-pass"] if unsafe_gate else []
-        return DeviceSetup(check, command, self._cpus.all, self._log, self._config)
+        config = self._config
+        return DeviceSetup(
+            partial(check, config), command, self._cpus.all, self._log, config, check
+        )
+
+    def _config_switch(
+        self, setup: DeviceSetup, policy: PolicyManager, daemons: DaemonClients
+    ) -> ConfigSwitch:
+        """Build the component that brings a running node to this hafwd's cluster.yaml."""
+        services = SwitchServices(
+            configure_leased=partial(configure_leased, self._paths, timeout_s=LEASED_S_MAX),
+            wake_syncd=daemons.client.tell_config_offered,
+            end_flows=delete_group,
+            missing_features=self._parts.missing_features,
+            read_devices=read_devices,
+            replace_hafwd=self.replace,
+        )
+        return ConfigSwitch(
+            self._config, self._config_file, self._paths, setup, policy, self._children,
+            services, self.components.publish, self._log,
+        )  # fmt: skip
 
     def _set_forwarding(self, on: bool) -> list[str]:
         """Switch forwarding on or off; return the sysctls that had to be changed."""

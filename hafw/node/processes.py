@@ -21,6 +21,7 @@ from hafw.config.cpus import CpuPlan
 from hafw.config.inherited import cluster_memfd
 from hafw.config.model import ClusterConfig
 from hafw.config.pydantic_shim import INHERIT_ON_STDIN
+from hafw.config.running import record_config
 from hafw.errors import HafwError
 from hafw.instance import running_pid
 from hafw.node.runtime.worker import set_oom_score, temporary_affinity
@@ -39,6 +40,8 @@ _OOM_SCORES = {
 """The oom_score_adj of each child, and a fallback in the same order for a hafwd that may not lower
 scores. Without syncd a node still holds its groups, and nothing waits for raftd.
 """
+_RECORDED = ("syncd", "raftd", "roled")
+"""The children whose configuration a later hafwd must know (`hafw.node.switch`)."""
 LEASED_NICE = -10
 """The nice value of hafw-leased until it is real-time. A restarted voter must not vote for the
 wait M from then on, so at boot it goes before the other children.
@@ -57,7 +60,8 @@ class _Process(msgspec.Struct):
 class Processes:
     """The operating system processes of hafwd's children. Create it inside a running event loop.
 
-    `on_exit(name, how)` is called from that loop when a child ends.
+    `on_exit(name, how)` is called from that loop when a child ends. With `reaps_adopted`, an
+    adopted process is reaped if it is a child of this one, as it is after hafwd replaced itself.
     """
 
     def __init__(
@@ -67,13 +71,16 @@ class Processes:
         cpus: CpuPlan,
         on_exit: Callable[[str, str], None],
         cluster: ClusterConfig | None = None,
+        *,
+        reaps_adopted: bool = False,
     ) -> None:
-        self._paths = paths
+        self._paths, self._reaps_adopted = paths, reaps_adopted
         self._commands = commands
         self._cpus = cpus
         self._on_exit = on_exit
         self._loop = asyncio.get_running_loop()
         self._running: dict[str, _Process] = {}
+        self._cluster = cluster
         self._cluster_fd = cluster_memfd(cluster) if cluster else os.open(os.devnull, os.O_RDONLY)
 
     def start(self, name: str) -> ChildStarted | StartFailed:
@@ -122,6 +129,8 @@ class Processes:
         # raftd may not remove its old socket. If that stayed, the new socket of a slowly starting
         # daemon would look as if somebody had replaced it (`hafw.node.run_directory`).
         (self._paths.run / f"{name}.sock").unlink(missing_ok=True)
+        if self._cluster and name in _RECORDED:
+            record_config(self._paths, name, self._cluster)
         log = self._log_file(name)
         offset = self._log_size(name)
         fd = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
@@ -156,8 +165,8 @@ class Processes:
         """Reap a child that has ended, and pass its exit status and last error to `on_exit`."""
         process = self._running.pop(name)
         self._loop.remove_reader(process.pidfd)
-        if process.popen is None:
-            with suppress(ChildProcessError):  # It is still our child if hafwd replaced itself.
+        if process.popen is None and self._reaps_adopted:
+            with suppress(ChildProcessError):
                 os.waitid(os.P_PIDFD, process.pidfd, os.WEXITED | os.WNOHANG)
         os.close(process.pidfd)
         how = "ended (it was adopted: its exit status is unknown)"

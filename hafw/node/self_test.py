@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 
-from hafw.accounting.contract import config_id
 from hafw.conditions import Condition, fitness, self_test
 from hafw.conditions.catalogue import FROM_PROBED
 from hafw.conditions.model import accept
@@ -20,7 +20,7 @@ from hafw.node.local.faults import FaultReporter
 from hafw.node.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, Reconciler
 from hafw.node.supervisor import AuxiliaryTimers
 from hafw.paths import NodePaths
-from hafw.selftest.contract import DAEMON, REPORT_FILE, ProbedReport, read_report
+from hafw.selftest.contract import DAEMON, REPORT_FILE, ProbedReport, probed_config_id, read_report
 
 TIMERS = AuxiliaryTimers(backoff_s_max=2.0, kill_after_s=1.0, give_up_after_s=2.0)
 SILENT_S = 60.0
@@ -31,7 +31,8 @@ class SelfTestDaemon(Reconciler):
     """The component that runs hafw-probed if cluster.yaml enables `self_test`.
 
     It passes the daemon's resignations on to hafw-leased. `arguments` are ``--node`` and
-    ``--config`` with their values.
+    ``--config`` with their values. No hafw-probed runs until `settled` is set, because its probes
+    would fail on interfaces that are just coming or going.
     """
 
     gateway_only = True
@@ -43,8 +44,10 @@ class SelfTestDaemon(Reconciler):
         children: Children,
         faults: FaultReporter,
         arguments: Sequence[str],
+        settled: asyncio.Event | None = None,
     ) -> None:
         super().__init__()
+        self._settled = settled
         self._config, self._paths, self._children = config, paths, children
         self._faults = faults.source("self_test")
         self._wanted = config.self_test.enabled and config.nodes[paths.node].role == "gateway"
@@ -55,12 +58,17 @@ class SelfTestDaemon(Reconciler):
     async def run(self) -> None:
         """Start or adopt hafw-probed, end one with an earlier cluster.yaml, and read reports."""
         running = running_pid(self._paths, DAEMON) is not None
-        if self._wanted or running:
-            self._children.want(DAEMON, once=not self._wanted)
+        is_held = self._settled is not None and not self._settled.is_set()
+        is_due = self._wanted and not is_held
+        if is_due or running:
+            self._children.want(DAEMON, once=not is_due)
         if not running:
             self._remove_report()
-        elif read_report(self._paths).config != config_id(self._config):
+        elif is_held or read_report(self._paths).config != probed_config_id(self._config):
             self._children.restart(DAEMON)
+        if self._wanted and self._settled is not None and is_held:
+            await self._settled.wait()
+            self._children.want(DAEMON)
         await super().run()
 
     async def reconcile(self) -> NextPass:

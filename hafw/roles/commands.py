@@ -137,6 +137,8 @@ class CommandRunner:
         self._whens: list[str] = [command.when for command in commands]
         self._is_target = commands is TARGET
         self._again_at = 0.0
+        self._next: list[RoleCommand] | None = None
+        """The list that replaces the current one once that is done."""
         self.runs: list[RunningCommand] = []
         """The commands started for the current role. Their background processes end with that
         role.
@@ -156,6 +158,16 @@ class CommandRunner:
     def until(self) -> float:
         """The time at which the running command times out; infinity if none runs."""
         return self.runs[-1].until if self._sequence.running else float("inf")
+
+    def replace(self, commands: list[RoleCommand]) -> None:
+        """Go on with another list. Of its commands, only the new ones run for the current role."""
+        self._next = None if commands == self._commands else commands
+
+    def close(self) -> None:
+        """Kill the background processes of the commands, and forget the failures."""
+        self._kill(0)
+        for key in [key for key in self._failures if f"{key}.".startswith(f"{self.path}.")]:
+            del self._failures[key]
 
     def fence(self) -> int:
         """Kill the commands of an ACTIVE term that has ended, and return the current term."""
@@ -188,6 +200,8 @@ class CommandRunner:
             self._kill(0)
             sequence.begun = 0
         while True:
+            if self._next is not None and sequence.is_done(len(self._commands)):
+                self._begin_next(self._next)
             before = sequence.term
             place = sequence.begin(term, self._whens)
             if sequence.term != before:
@@ -195,6 +209,25 @@ class CommandRunner:
             if place is None:
                 return
             self._start(self._commands[place])
+
+    def _begin_next(self, commands: list[RoleCommand]) -> None:
+        """Change to another list, and skip its commands that have run for the current role."""
+        sequence, failures = self._sequence, self._failures
+        done = {
+            (old.run, old.user): failures.pop(f"{self.path}.{place}", None)
+            for place, old in enumerate(self._commands)
+            if old.when in ("both", sequence.role.lower())
+        }
+        for place in range(len(self._commands)):
+            failures.pop(f"{self.path}.{place}", None)
+        sequence.begun, sequence.skipped = 0, []
+        for place, new in enumerate(commands):
+            if (new.run, new.user) in done:
+                sequence.skipped.append(place)
+                if failure := done[new.run, new.user]:
+                    failures[f"{self.path}.{place}"] = failure
+        self._commands, self._next = commands, None
+        self._whens = [command.when for command in commands]
 
     def _is_due_again(self, term: int) -> bool:
         """Return True if the command for the systemd target should be repeated now."""

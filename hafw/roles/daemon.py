@@ -24,6 +24,7 @@ from cluster.gate.deadlines import GateReader
 from cluster.leased.role_publisher import wake_socket
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
+from hafw.config.running import ConfigOffers
 from hafw.errors import HafwError, StateError
 from hafw.instance import Instance, claim_instance, write_atomically
 from hafw.local_socket import bind_local
@@ -60,35 +61,55 @@ class Roled:
         self._wake = bind_local(wake_socket(paths), socket.SOCK_DGRAM)
         self._stopping = False
         self._record, self._saved = read_record(paths), b""
-        groups = config.followed_groups(paths.node)
-        self._record.indexes = {name: group.index for name, group in groups.items()}
+        self._offers = ConfigOffers(paths, DAEMON)
         self._terms: dict[str, int] = {}
-        self._routes = {name: routes.group_routes(config, paths.node, name) for name in groups}
-        # Even without a record, a BACKUP must not keep routes that an earlier process left.
-        self._record.placed += [one for of in self._routes.values() for one in of.values()]
-        self._update_routes(repairing=True)
+        self._routes: dict[str, dict[str, routes.GroupAddress | routes.GroupRoute]] = {}
         self._lists: list[CommandRunner] = []
-        for name, group in groups.items():
-            environment = {"HAFW_NODE": paths.node, "HAFW_GROUP": name}
-            lists = {"systemd_target": TARGET} if group.systemd_target else {}
-            for key, commands in (lists | {"on_role": group.on_role}).items():
-                path, term_and_epoch = f"groups.{name}.{key}", partial(self._term_and_epoch, name)
-                self._lists.append(
-                    CommandRunner(
-                        path,
-                        commands,
-                        environment,
-                        term_and_epoch,
-                        self._record,
-                        self._settle,
-                        log,
-                    )
-                )
+        self._configured: set[str] = set()
+        """The paths of the lists in cluster.yaml. Any other list ends as on a BACKUP."""
+        self._follow(config)
         # hafwd may have read another cluster.yaml since.
         known = tuple(commands.path for commands in self._lists)
         for kept in (self._record.sequences, self._record.failures):
             for key in [key for key in kept if not key.startswith(known)]:
                 del kept[key]
+
+    def _follow(self, config: ClusterConfig) -> None:
+        """Follow a configuration from now on, and leave alone what it has not changed."""
+        node, record = self._paths.node, self._record
+        groups = config.followed_groups(node)
+        record.indexes = {name: group.index for name, group in groups.items()}
+        self._routes = {name: routes.group_routes(config, node, name) for name in groups}
+        # Even without a record, a BACKUP must not keep routes that an earlier process left.
+        record.placed += [one for of in self._routes.values() for one in of.values()]
+        self._update_routes(repairing=True)
+        lists = {
+            f"groups.{name}.{key}": (name, commands)
+            for name, group in groups.items()
+            for key, commands in (
+                ("systemd_target", TARGET if group.systemd_target else []),
+                ("on_role", group.on_role),
+            )
+            if commands
+        }
+        self._configured = set(lists)
+        running = {runner.path: runner for runner in self._lists}
+        for path, (name, commands) in lists.items():
+            if path in running:
+                running[path].replace(commands)
+                continue
+            environment = {"HAFW_NODE": node, "HAFW_GROUP": name}
+            look = partial(self._term_and_epoch, name, path)
+            self._lists.append(
+                CommandRunner(path, commands, environment, look, record, self._settle, self._log)
+            )
+
+    def _drop_ended_lists(self) -> None:
+        """Forget the lists that cluster.yaml no longer has, once they have run for BACKUP."""
+        for runner in [at for at in self._lists if at.path not in self._configured and at.is_done]:
+            runner.close()
+            self._lists.remove(runner)
+            del self._record.sequences[runner.path]
 
     def run(self, own: Instance) -> None:
         """Follow the roles until SIGTERM, and then until everything is as on a BACKUP."""
@@ -105,9 +126,13 @@ class Roled:
             if repairing := time.monotonic() >= repair_at:
                 repair_at = time.monotonic() + REPAIR_S
                 self._restore_files(own)
+                if not last and (config := self._offers.take()):
+                    self._log.info("config_taken")
+                    self._follow(config)
             self._update_routes(repairing)
             for commands in self._lists:
                 commands.turn()
+            self._drop_ended_lists()
             self._save()
             if last and all(commands.is_done for commands in self._lists):
                 break
@@ -143,10 +168,12 @@ class Roled:
         """Return a group's current ACTIVE term by the gate; 0 on a BACKUP or while stopping."""
         return 0 if self._stopping or self._gate is None else self._gate.term(index)
 
-    def _term_and_epoch(self, name: str) -> tuple[int, int]:
+    def _term_and_epoch(self, name: str, path: str) -> tuple[int, int]:
         """Return a group's term and epoch for its commands; (0, 0) until a new term has its
-        routes.
+        routes, and for a list that is no longer configured.
         """
+        if path not in self._configured:
+            return 0, 0
         index = self._record.indexes[name]
         term, epoch = self._term(index), 0 if self._gate is None else self._gate.epoch(index)
         return (term, epoch) if term in (0, self._terms[name]) else (0, 0)

@@ -22,13 +22,14 @@ class CommandSequence(msgspec.Struct):
     """The progress through one list of role commands.
 
     `term` and `epoch` are those that the commands run for, and `begun` counts the commands started
-    or skipped.
+    or skipped. `skipped` has the indexes of those that ran for this role before the list changed.
     """
 
     term: int
     epoch: int
     begun: int = 0
     running: bool = False
+    skipped: list[int] = []
 
     @property
     def role(self) -> str:
@@ -47,7 +48,7 @@ class CommandSequence(msgspec.Struct):
             return False
         # If the node is ACTIVE again already, the newest epoch belongs to the next term.
         self.epoch = self.epoch if term else max(self.epoch, epoch)
-        self.term, self.begun, self.running = 0, 0, False
+        self.term, self.begun, self.running, self.skipped = 0, 0, False, []
         return True
 
     def begin(self, term: int, whens: list[str]) -> int | None:
@@ -59,11 +60,12 @@ class CommandSequence(msgspec.Struct):
         while not self.running:
             if self.begun < len(whens):
                 self.begun += 1
-                if whens[self.begun - 1] in ("both", self.role.lower()):
+                is_for_role = whens[self.begun - 1] in ("both", self.role.lower())
+                if is_for_role and self.begun - 1 not in self.skipped:
                     self.running = True
                     return self.begun - 1
             elif term and not self.term:
-                self.term, self.epoch, self.begun = term, term, 0
+                self.term, self.epoch, self.begun, self.skipped = term, term, 0, []
             else:
                 break
         return None

@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from zlib import crc32
 
 import msgspec
 
 from hafw.conditions import Condition
+from hafw.config.inherited import encode_cluster
+from hafw.config.model import ClusterConfig
 from hafw.paths import NodePaths
 
 DAEMON, REPORT_FILE = "probed", "probed.report"
 TICKET_S = 5
 """How long the ruleset keeps a ticket that no probe has used."""
+
+
+def probed_config_id(config: ClusterConfig) -> int:
+    """Return a checksum that shows whether hafw-probed has the current configuration."""
+    return crc32(encode_cluster(config))
 
 
 class ProbedReport(msgspec.Struct):

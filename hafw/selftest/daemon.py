@@ -18,7 +18,6 @@ from typing import assert_never
 import msgspec
 
 from cluster.gate.deadlines import GateReader
-from hafw.accounting.contract import config_id
 from hafw.conditions.model import NOTE, sentences
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
@@ -31,7 +30,7 @@ from hafw.logs import configure_logs
 from hafw.paths import NodePaths
 from hafw.privileges import Capability, drop_privileges, user_of
 from hafw.root_helper import AsRoot, start_helper
-from hafw.selftest.contract import DAEMON, REPORT_FILE, ProbedReport
+from hafw.selftest.contract import DAEMON, REPORT_FILE, ProbedReport, probed_config_id
 from hafw.selftest.core import (
     AdmitTickets,
     Effect,
@@ -68,7 +67,7 @@ class Probed:
         self._codec = MessageCodec(key, cluster_id=cluster.cluster_id, node=node)
         self._core = SelfTest(cluster, node, _draw_ticket)
         self._sockets = ProbeSockets(cluster, node)
-        self._report = ProbedReport(os.getpid(), config_id(cluster))
+        self._report = ProbedReport(os.getpid(), probed_config_id(cluster))
         self._refused = 0
         self._logged: tuple[list[str], list[str]] = [], []
         # Mapping the gate's BPF map requires write access, so only the root helper does it.

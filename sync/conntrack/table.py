@@ -9,13 +9,14 @@ from __future__ import annotations
 import errno
 import struct
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from itertools import islice
 from typing import Annotated
 
 import msgspec
 
 from hafw.errors import KernelError
-from hafw.flow import SENTINELS, FlowEntry, FlowKey
+from hafw.flow import GROUP_MASK, GROUP_SHIFT, SENTINELS, FlowEntry, FlowKey, mark_group
 from hafw.kernel import uapi
 from hafw.kernel.netlink import attribute, dump, message, nfgenmsg
 from hafw.kernel.rtnetlink import DUMP_REQUESTS
@@ -127,3 +128,11 @@ class LocalConntrackTable:
             while chunk:
                 yield chunk
                 chunk = b"".join(islice(found, _MESSAGES_PER_CHUNK))
+
+
+def delete_group(index: int) -> None:
+    """Delete the entries of a group that no longer exists. Raises KernelError."""
+    with closing(RequestSocket()) as requests:
+        for entries in requests.dump(index << GROUP_SHIFT, GROUP_MASK):
+            keys = [entry.key for entry in entries if mark_group(entry.mark) == index]
+            requests.execute([build_delete(key) for key in keys])

@@ -110,6 +110,14 @@ class Detour:
         """The peers to probe on all segments now, because they may be dead or cut off."""
         self.counters: Counter[str] = Counter()
 
+    def use_segments(self, segments: Mapping[int, Sequence[str]]) -> None:
+        """Change the segments shared with the same peers. A detour over one that stays goes on."""
+        for peer_id, peer in self._peers.items():
+            names = self._order[peer_id] = list(segments[peer_id])
+            peer.segments = {name: way for name, way in peer.segments.items() if name in names}
+            peer.heard = peer.heard.intersection(names)
+            peer.over = peer.over if peer.over in names else ""
+
     # -- authenticated input
 
     def on_beacon(self, peer_id: int, way: str | None, *, deaf: bool | None) -> None:

@@ -105,6 +105,14 @@ class PeerPaths:
         self._named_at: dict[int, float] = {}
         """When each peer last reported any path."""
 
+    def use_segments(self, segments: Mapping[int, Iterable[str]]) -> None:
+        """Change the segments shared with each peer, and keep what is known of other paths."""
+        links = self._ways.keys() - self._segments
+        self._segments = {(peer, name) for peer, names in segments.items() for name in names}
+        wanted = sorted(links | self._segments)
+        self._ways = {where: self._ways.get(where) or _PathState() for where in wanted}
+        self.probed = True
+
     # -- input
 
     def on_multicast(self, peer_id: int, link: str, *, now: float) -> None:

@@ -31,7 +31,7 @@ from hafw.conditions import Condition, syncd
 from hafw.config.model import ClusterConfig
 from hafw.config.segments import segment_paths
 from hafw.socket_filter import attach_filter
-from sync.peers.detour import segment_name
+from sync.peers.detour import is_segment, segment_name
 from sync.peers.link_state import ArrivalPath
 from sync.peers.peer_filter import peer_filter
 
@@ -94,14 +94,6 @@ class Transport:
             )
             for name, link in sorted(node.links.items())
         ]  # fmt: skip
-        for way in segment_paths(config, node_name):
-            name = segment_name(way.segment)
-            of = {peer: str(at) for peer, at in way.peers.items() if peer in self._peers}
-            for peer, address in of.items():
-                self._peers[peer][name] = address
-            self._links.append(
-                _Link(name, way.device, str(way.own), peers=tuple(of.values()), segment=True)
-            )
         self._away: dict[int, str] = {}
         self.unicast_only = config.sync.transport == "unicast"
         self._by_unicast: frozenset[tuple[int, str]] = frozenset()
@@ -112,6 +104,29 @@ class Transport:
         """A counter that changes whenever a socket is opened or closed."""
         self._destination_callback: Callable[[list[tuple[int, bytes, int]]], None] | None = None
         self._destinations: list[tuple[_Link, str]] = []
+        self.use_segments(config, node_name)
+
+    def use_segments(self, config: ClusterConfig, node_name: str) -> None:
+        """Take the segments of a configuration. Those that have not changed keep their sockets.
+
+        New ones are opened by the next `refresh`.
+        """
+        old = {(at.name, at.device, at.address, at.peers): at for at in self._links if at.segment}
+        self._links = [link for link in self._links if not link.segment]
+        for peer, known in self._peers.items():
+            self._peers[peer] = {name: at for name, at in known.items() if not is_segment(name)}
+        for way in segment_paths(config, node_name):
+            name = segment_name(way.segment)
+            of = {peer: str(at) for peer, at in way.peers.items() if peer in self._peers}
+            for peer, address in of.items():
+                self._peers[peer][name] = address
+            new = _Link(name, way.device, str(way.own), peers=tuple(of.values()), segment=True)
+            self._links.append(old.pop((name, new.device, new.address, new.peers), new))
+        for link in old.values():
+            self._close_link(link)
+            self.generation += 1
+        self._away = {peer: at for peer, at in self._away.items() if at in self._peers[peer]}
+        self._update_destinations()
 
     @property
     def peer_ids(self) -> list[int]:

@@ -27,6 +27,7 @@ from hafw.instance import process_state, running_pid
 from hafw.messages import (
     DATAGRAM_BYTES_MAX,
     Blocked,
+    ConfigOffered,
     Fault,
     FlowReply,
     FlowRequest,
@@ -199,7 +200,13 @@ class LocalClient:
         """Send hafw-syncd the gateways' shares of a balanced group; return False if that fails."""
         return self._tell(weights, self._paths.syncd_socket)
 
-    def _tell(self, message: Placement | HeavyWork | Blocked | Weights, to: Path) -> bool:
+    def tell_config_offered(self) -> bool:
+        """Tell hafw-syncd to take the offered configuration; return False if that fails."""
+        return self._tell(ConfigOffered(), self._paths.syncd_socket)
+
+    def _tell(
+        self, message: Placement | HeavyWork | Blocked | Weights | ConfigOffered, to: Path
+    ) -> bool:
         """Send a daemon a message that gets no answer; return False if it cannot be sent."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as telling:
             try:

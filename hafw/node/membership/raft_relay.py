@@ -115,7 +115,7 @@ def newly_damped(
     """Return Raft commands for the nodes damped since `before`, in the groups held here."""
     known = {(at.group, at.node_id): at.losses for at in before}
     names = {group.index: name for name, group in config.groups.items()}
-    held = {group.group for group in leased.groups if group.active}
+    held = {group.group for group in leased.groups if group.active} & names.keys()
     at_s = round(time.time() if now_s is None else now_s, 3)
     return [
         RecordDamped(DampedNode(names[at.group], at.node_id, at.losses, at_s, at.why[:120]))

@@ -6,6 +6,7 @@ import asyncio
 import socket
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import structlog
 
@@ -40,6 +41,8 @@ REST_S_MIN = 0.2
 FAILURES_MAX = 3
 """After this many failed repairs in a row the node counts as unprepared, so another takes over."""
 
+Faults = tuple[list[str], Sequence[Condition | str]]
+
 
 def devices_used(config: ClusterConfig, node_name: str) -> list[str]:
     """Return the interfaces that this node forwards between.
@@ -59,17 +62,22 @@ class DeviceSetup:
     """The state of a node's devices, with the means to check and repair them.
 
     `check` returns the faults that the worker `command` can repair, and the other faults.
+    `check_for` does so for another configuration than `cluster`, which `set_up_for` needs.
     """
 
     def __init__(
         self,
-        check: Callable[[], tuple[list[str], Sequence[Condition | str]]],
+        check: Callable[[], Faults],
         command: Sequence[str],
         cpus: frozenset[int],
         log: structlog.stdlib.BoundLogger,
         cluster: ClusterConfig | None = None,
+        check_for: Callable[[ClusterConfig], Faults] | None = None,
     ) -> None:
-        self._check = check
+        self._check, self._check_for = check, check_for
+        self._lock, self._is_held = asyncio.Lock(), False
+        self._is_changing = False
+        """True until the devices have been set up for the configuration of `set_up_for`."""
         self._command = command
         self._cpus = cpus
         self._log = log
@@ -84,12 +92,33 @@ class DeviceSetup:
         self.setups = 0
         self.repairs = 0
 
+    def hold(self) -> None:
+        """Leave the devices, which an earlier hafwd has set up, alone until `set_up_for`."""
+        self._is_held = self.prepared = True
+
+    async def set_up_for(self, cluster: ClusterConfig) -> bool:
+        """Bring the devices to another configuration, and keep them so from now on.
+
+        Return False if that has to be tried again.
+        """
+        assert self._check_for is not None
+        async with self._lock:
+            self._cluster, self._check = cluster, partial(self._check_for, cluster)
+            self._is_held, self._is_changing = False, True
+            await self._check_and_repair()
+            return not self._failed_in_row
+
     async def check_and_repair(self) -> str:
         """Check the devices, and run the set-up worker if they have faults.
 
         Return the faults that were repaired. The result is empty for the first set-up, or if the
         repair failed.
         """
+        async with self._lock:
+            return "" if self._is_held else await self._check_and_repair()
+
+    async def _check_and_repair(self) -> str:
+        """Do the work of `check_and_repair`, while no other set-up runs."""
         problems, others = await self._find_problems()
         if others != self.interface_faults:
             self._log.warning("interfaces_changed", problems=[str(one) for one in others])
@@ -112,7 +141,7 @@ class DeviceSetup:
             elif self._failed_in_row >= FAILURES_MAX:
                 self.prepared = False
             return ""
-        repaired = self.prepared
+        repaired = self.prepared and not self._is_changing
         self._mark_prepared()
         if not repaired:
             self._log.info("node_prepared")
@@ -124,6 +153,7 @@ class DeviceSetup:
     def _mark_prepared(self) -> None:
         """Record that the devices are ready, and clear the error."""
         self.prepared, self._failed_in_row, self.error = True, 0, ""
+        self._is_changing = False
 
     async def _find_problems(self) -> tuple[list[str], list[Condition]]:
         """Run `check` in a thread. An error of the check counts as a fault to repair."""

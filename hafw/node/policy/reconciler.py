@@ -16,6 +16,7 @@ fallback.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import time
 from collections.abc import Awaitable, Callable
@@ -52,7 +53,7 @@ class PolicyReconciler(Reconciler):
     """The component that loads the policy at start and on SIGHUP, and undoes foreign changes.
 
     `decide` is called whenever a policy may have come into force or gone. `reload_by` chooses the
-    file that SIGHUP loads; the default is the configured one.
+    file that SIGHUP loads; the default is the configured one. The first load waits for `may_load`.
     """
 
     gateway_only = True
@@ -67,8 +68,10 @@ class PolicyReconciler(Reconciler):
         *,
         repair_tables: bool = True,
         reload_by: Callable[[Load], Awaitable[object]] | None = None,
+        may_load: asyncio.Event | None = None,
     ) -> None:
         super().__init__()
+        self._may_load = may_load
         self._policy, self._forwarding, self._repair_log = policy, forwarding, mended
         self._decide = decide
         self._log = log
@@ -134,6 +137,8 @@ class PolicyReconciler(Reconciler):
         """Bring a policy into force when hafwd starts, unless the kernel has the current one."""
         if not self._policy.in_force and await self._restore():  # Removed while no hafwd ran.
             self._announce_checked()
+        if self._may_load is not None:
+            await self._may_load.wait()
         if not self._policy.up_to_date():
             await self._load(self._policy.wanted_file)
         # A policy that an earlier hafwd loaded is verified at once, which finds foreign chains.

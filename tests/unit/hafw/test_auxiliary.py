@@ -20,6 +20,7 @@ from hafw.node.auxiliary import AccountingDaemon
 from hafw.node.children import Children
 from hafw.node.supervisor import ChildState
 from hafw.paths import NodePaths
+from tests.support.config_edits import DMZ, SECOND, edited
 
 CONFIG = load_cluster(default_config_file())
 CPUS = plan_cpus(CpuConfig(), usable_cpus())
@@ -84,3 +85,10 @@ def test_the_released_class_adopts_a_current_one_and_stops_it(acctd, monkeypatch
 
     asyncio.run(run())
     assert acctd.wait(10) == -signal.SIGTERM
+
+
+def test_only_what_it_uses_makes_it_outdated():
+    on = {"accounting": {"folder": "/var/log/flows"}}
+    assert config_id(edited(on)) == config_id(edited(on, DMZ))
+    for edit in ({"accounting.files": 3}, {"groups.second": SECOND}):
+        assert config_id(edited(on)) != config_id(edited(on, edit))

@@ -331,3 +331,15 @@ def test_ends_that_use_different_segments_are_ready_for_each_other_on_both():
         assert two[number].asked_over == {WAN}
     two.run(BACK_S + 1)
     assert two[1].asked_over == two[2].asked_over == set()
+
+
+def test_a_detour_outlasts_a_change_of_the_segments_unless_its_own_goes():
+    two = Two()
+    two.run(10)
+    two.run(2, no_links)
+    two[1].use_segments({2: [segment_name("dmz"), LAN, WAN]})
+    assert two.over() == LAN
+    two[1].use_segments({2: [WAN]})
+    assert LAN not in (two.over(), *two[1].asked_over)
+    two.run(1, no_links)
+    assert two.over() == WAN

@@ -8,6 +8,7 @@ import pytest
 from hafw.config.load import load_cluster
 from sync.peers.detour import segment_name
 from sync.peers.transport import Transport
+from tests.support.config_edits import DMZ, edited
 from tests.support.paths import ROOT
 
 CONFIG = load_cluster(ROOT / "hafw/lab/cluster.yaml")
@@ -25,6 +26,9 @@ class Wire:
         assert address[1] == CONFIG.sync.port
         self.went.append(self.name)
         return len(datagram)
+
+    def close(self):
+        self.went.append(f"closed {self.name}")
 
 
 class Ways:
@@ -97,3 +101,17 @@ def test_a_peer_that_no_segment_reaches_is_still_asked_over_all(ways):
     assert ways.unicast() == links[:1]
     assert ways.asked() == ways.to_all() == links
     assert ways.everywhere() == {*links, LAN, WAN}
+
+
+def test_other_segments_keep_their_sockets_when_one_comes_or_goes(ways):
+    transport, links = ways.transport, ways.transport.shared[PEER]
+    transport.set_detours({PEER: WAN})
+    transport.use_segments(edited(DMZ), "gw1")
+    assert transport.segments[PEER] == [segment_name("dmz"), LAN, WAN]
+    assert (ways.went, transport.generation) == ([], 0)
+    assert ways.to_all() == [*links, WAN]
+    ways.went.clear()
+    transport.use_segments(edited({"quiet_segments": ["wan"]}), "gw1")
+    assert ways.went == [f"closed {WAN}"]
+    assert transport.generation
+    assert ways.to_all() == ways.asked() == links

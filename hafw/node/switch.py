@@ -1,0 +1,391 @@
+"""Bring a running node from one cluster.yaml to another (ADR 0040). Shell.
+
+hafwd replaces itself and reads the new file. The new hafwd finds a record of the configuration
+that was last in force, and takes these steps::
+
+    1. remove the group interfaces that go, and add the new VIPs to those that stay
+    2. load the policy
+    3. create the new group interfaces
+    4. hafw-syncd, then hafw-leased, take the configuration
+    5. remove the VIPs that go
+    6. hafw-roled and hafw-raftd take the configuration, and hafw-probed starts again
+
+So no interface is up that the policy in force does not know, and no NAT rule names a missing VIP.
+hafw-leased must not miss an interface that it watches, so it comes first if step 1 removes one,
+or if an earlier switch did not finish.
+Every step can be repeated, and the record changes last: after a kill, the next hafwd starts over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import pwd
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from ipaddress import ip_interface
+from pathlib import Path
+from typing import NamedTuple
+
+import structlog
+
+from cluster.gate.device_plan import is_own_device
+from hafw.attraction import group_interfaces
+from hafw.conditions import Condition, hafwd
+from hafw.config.changes import (
+    Effect,
+    compare_configs,
+    overall_effect,
+    raft_settings,
+    replication_settings,
+)
+from hafw.config.cpus import plan_cpus, usable_cpus
+from hafw.config.fields import Address
+from hafw.config.load import load_cluster
+from hafw.config.model import ClusterConfig
+from hafw.config.on_role_file import write_access_problem
+from hafw.config.running import offer_config, record_config, recorded_config, withdraw_offer
+from hafw.errors import KernelError, RefusedError, StateError
+from hafw.instance import running_pid
+from hafw.kernel.device_list import DeviceState
+from hafw.node.children import Children
+from hafw.node.local.configure import Configured
+from hafw.node.network.devices import DeviceSetup
+from hafw.node.network.interfaces import interface_conditions, require_free_names
+from hafw.node.policy.manager import PolicyManager
+from hafw.node.runtime.component import TICK_S, Component, ConfigTaken, DevicesChecked, Publish
+from hafw.paths import NodePaths
+
+POLL_S = 0.05
+LEASED_S_MAX = 5.0
+"""The time limit of one attempt to give hafw-leased the configuration."""
+START_S_MAX = 10.0
+"""How long a restarted daemon is waited for. The supervisor reports one that does not start."""
+OVERDUE_S = 30.0
+_MARKER = "switching"
+"""A file in the run directory that exists from the first step of a switch to the last."""
+
+
+class SwitchServices(NamedTuple):
+    """The functions by which a switch reaches the kernel, the daemons and its own process."""
+
+    configure_leased: Callable[[ClusterConfig], Configured]
+    """Blocks until hafw-leased has answered."""
+    wake_syncd: Callable[[], object]
+    """Tells hafw-syncd that there is an offer."""
+    end_flows: Callable[[int], None]
+    """Deletes the conntrack entries of the group with this index. It blocks."""
+    missing_features: Callable[[ClusterConfig, str], list[str]]
+    read_devices: Callable[[], list[DeviceState]]
+    replace_hafwd: Callable[[], None]
+
+
+def present_vips(devices: Iterable[DeviceState]) -> dict[str, list[Address]]:
+    """Return the VIPs that each group interface has now, by the interface's name. Pure."""
+    return {
+        device.name: [
+            at.ip
+            for at in (ip_interface(address.text) for address in device.addresses)
+            if at.network.num_addresses == 1
+        ]
+        for device in devices
+        if is_own_device(device)
+    }
+
+
+def with_present_vips(
+    config: ClusterConfig, present: Mapping[str, list[Address]], *, new_interfaces: bool
+) -> ClusterConfig:
+    """Return a configuration in which the group interfaces that stay keep their VIPs too. Pure.
+
+    Without `new_interfaces`, the interfaces that do not exist yet are left out. The result is not
+    valid, and is only good for setting up devices.
+    """
+    groups = {}
+    for name, group in config.groups.items():
+        vips = {
+            segment: list(dict.fromkeys((*vips, *present.get(group.device(segment), ()))))
+            for segment, vips in group.vips.items()
+            if new_interfaces or group.device(segment) in present
+        }
+        groups[name] = group.model_copy(update={"vips": vips})
+    return config.model_copy(update={"groups": groups})
+
+
+def new_interface_problems(
+    old: ClusterConfig, new: ClusterConfig, node: str, devices: list[DeviceState]
+) -> list[str]:
+    """Return the faults of the system's interfaces that only `new` would bring about. Pure."""
+    known = interface_conditions(old.nodes[node], devices)
+    found = [
+        str(fault)
+        for fault in interface_conditions(new.nodes[node], devices)
+        if fault not in known and fault.fields["segment"] not in new.optional_segments
+    ]
+    try:
+        require_free_names(node, group_interfaces(new, node), devices)
+    except StateError as error:
+        found.append(str(error))
+    return found
+
+
+def _users(config: ClusterConfig, node: str) -> set[str]:
+    """Return the users that run the node's `on_role` commands and checks."""
+    commands = [at for group in config.followed_groups(node).values() for at in group.on_role]
+    checks = [check.command for check in config.checks_of(node).values() if check.command]
+    return {at.user for at in commands} | {at.user for at in checks}
+
+
+class ConfigSwitch(Component):
+    """The component that brings what hafwd has adopted to hafwd's own configuration."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        config_file: Path,
+        paths: NodePaths,
+        devices: DeviceSetup,
+        policy: PolicyManager,
+        children: Children,
+        services: SwitchServices,
+        publish: Publish,
+        log: structlog.stdlib.BoundLogger,
+    ) -> None:
+        self._config, self._file, self._paths = config, config_file, paths
+        self._devices, self._policy, self._children = devices, policy, children
+        self._services, self._publish, self._log = services, publish, log
+        self._is_gateway = config.nodes[paths.node].role == "gateway"
+        self._marker = paths.run / _MARKER
+        is_adopted = running_pid(paths, "leased") is not None
+        old = recorded_config(paths, "hafwd") if is_adopted else None
+        if old is None or paths.node not in old.nodes:
+            record_config(paths, "hafwd", old := config)
+        self._old = old
+        self._is_resumed = is_adopted and self._marker.exists()
+        self._is_switch = self._is_resumed or old != config
+        self.may_load = asyncio.Event()
+        """Set once the policy may be loaded."""
+        self.settled = asyncio.Event()
+        """Set once the interfaces and VIPs are final, or at once if there is no switch."""
+        if self._is_switch:
+            devices.hold()
+        else:
+            self.may_load.set()
+            self.settled.set()
+        self.waiting_for = "the start of hafwd"
+        """The step that is not complete; empty once the configuration is taken."""
+        self._begun, self._is_refused = time.monotonic(), False
+
+    @property
+    def taken(self) -> bool:
+        """True once devices, policy and daemons all follow this hafwd's configuration."""
+        return not self.waiting_for
+
+    def conditions(self) -> list[Condition]:
+        """Return a warning if a switch needs a restart, or takes too long."""
+        is_overdue = self._is_switch and time.monotonic() - self._begun >= OVERDUE_S
+        if self.taken or not (is_overdue or self._is_refused):
+            return []
+        return [hafwd.CLUSTER_FILE_NOT_TAKEN(what=self.waiting_for)]
+
+    # ---- in the old hafwd ----------------------------------------------------------------------
+
+    async def problems(self, new: ClusterConfig) -> list[str]:
+        """Return why this node could not run another configuration. Raises KernelError."""
+        if self._paths.node not in new.nodes:
+            return []
+        return await asyncio.to_thread(lambda: list(self._find_problems(new)))
+
+    def _find_problems(self, new: ClusterConfig) -> Iterator[str]:
+        """Yield the result of `problems`. This blocks."""
+        old, node, services = self._config, self._paths.node, self._services
+        yield from services.missing_features(new, node)
+        yield from new_interface_problems(old, new, node, services.read_devices())
+        for user in sorted(_users(new, node) - _users(old, node)):
+            try:
+                pwd.getpwnam(user)
+            except (KeyError, ValueError):
+                yield f"there is no user {user} to run a command"
+        try:
+            plan_cpus(new.cpus, usable_cpus())
+        except StateError as error:
+            yield str(error)
+        changes = compare_configs(old, new)
+        is_live = changes and overall_effect(changes) is Effect.LIVE
+        if is_live and self.taken and services.configure_leased(old).outcome == "older":
+            yield "its daemons are of a release that cannot change live: hafwctl cluster restart"
+
+    def request(self) -> None:
+        """Have hafwd replace itself if its file has changed, and every change can be made live.
+
+        Raises RefusedError or ConfigError, and then nothing has changed.
+        """
+        new = load_cluster(self._file)
+        if self._is_gateway and (problem := write_access_problem(self._file, new)):
+            raise RefusedError(problem)
+        changes = compare_configs(self._config, new)
+        for change in changes:
+            if change.effect is not Effect.LIVE:
+                raise RefusedError(f"{change.text}, which cannot be done live: {change.reason}")
+        if lacking := self._services.missing_features(new, self._paths.node):
+            raise RefusedError("; ".join(lacking))  # The new hafwd would not start.
+        if changes:
+            self._log.info("config_switch_begun", keys=[one.path for one in changes][:20])
+            self._services.replace_hafwd()
+
+    # ---- in the new hafwd ----------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Take the steps of the switch. Without one, only wait for devices and policy."""
+        for daemon in ("syncd", "roled"):
+            withdraw_offer(self._paths, daemon)
+        earlier = (*self._old.groups.values(), *self._config_of("syncd").groups.values())
+        if self._is_switch:
+            await self._switch_data_path()
+        else:
+            await self._update_syncd()
+        await self._update_roled()
+        if raft_settings(self._config_of("raftd")) != raft_settings(self._config):
+            await self._restart("raftd")
+        await self._until("the interfaces", lambda: self._devices.prepared, TICK_S / 4)
+        await self._until_policy_is_loaded()
+        if self._is_switch:
+            await self._end_removed_groups({group.index for group in earlier})
+            record_config(self._paths, "hafwd", self._config)
+            seconds = round(time.monotonic() - self._begun, 1)
+            self._log.info("config_taken", message=f"{self._file} is in use", seconds=seconds)
+        with suppress(OSError):
+            self._marker.unlink()
+        self.waiting_for = ""
+        self._publish(ConfigTaken())
+
+    async def _switch_data_path(self) -> None:
+        """Take steps 1 to 5."""
+        new = self._config
+        with suppress(OSError):
+            self._marker.touch()
+        # The kernel is asked, because an unfinished switch may have left any mixture of files.
+        present = await self._read_vips()
+        removes = present.keys() - {at.name for at in group_interfaces(new, self._paths.node)}
+        is_live = overall_effect(compare_configs(self._old, new)) is Effect.LIVE
+        if removes or self._is_resumed or not is_live:
+            # One attempt only: until step 1, nobody repairs the devices or loads the policy.
+            await asyncio.to_thread(self._services.configure_leased, new)
+        first = with_present_vips(new, present, new_interfaces=False)
+        await self._set_up(first, then=self.may_load.set)
+        await self._until_policy_is_loaded()
+        await self._set_up(with_present_vips(new, present, new_interfaces=True))
+        if is_live:
+            await self._update_syncd()
+        else:
+            await self._set_up(new, then=self.settled.set)  # hafw-leased may refuse for good.
+        await self._update_leased()
+        await self._set_up(new, then=self.settled.set)
+        await self._update_syncd()
+
+    async def _read_vips(self) -> dict[str, list[Address]]:
+        """Return the VIPs of the group interfaces, as soon as the kernel answers."""
+        self.waiting_for = "the interfaces"
+        while True:
+            with suppress(KernelError):
+                return present_vips(await asyncio.to_thread(self._services.read_devices))
+            await asyncio.sleep(TICK_S)
+
+    async def _set_up(
+        self, config: ClusterConfig, then: Callable[[], None] = lambda: None
+    ) -> None:
+        """Bring the devices to a configuration. `then` is also called if that keeps failing."""
+        self.waiting_for = "the interfaces"
+        while True:
+            is_done = await self._devices.set_up_for(config)
+            self._publish(DevicesChecked())
+            if is_done or not self._devices.prepared:
+                then()
+            if is_done:
+                return
+            await asyncio.sleep(TICK_S)
+
+    async def _until_policy_is_loaded(self) -> None:
+        """Wait until the kernel has a policy that was compiled for this configuration."""
+        policy, checked = self._policy, None
+
+        def is_loaded() -> bool:
+            """Compare the policy's files, but only after a load."""
+            nonlocal checked
+            if not policy.decided or policy.loading or checked == (state := policy.loads):
+                return False
+            checked = state
+            return policy.up_to_date()
+
+        if self._is_gateway:
+            await self._until("the policy", is_loaded, POLL_S if self._is_switch else TICK_S / 4)
+
+    async def _update_leased(self) -> None:
+        """Repeat the configuration to hafw-leased until it runs that, if only after a restart."""
+        self.waiting_for = "hafw-leased"
+        while True:
+            answer = await asyncio.to_thread(self._services.configure_leased, self._config)
+            self._is_refused = answer.outcome in ("refused", "older")
+            # One that is starting may have the old configuration; a later one gets this hafwd's.
+            is_gone = answer.outcome == "down" and running_pid(self._paths, "leased") is None
+            if answer.outcome == "running" or is_gone:
+                return
+            if self._is_refused:
+                self.waiting_for = f"a restart ({answer.reason or 'hafw-leased is too old'})"
+            await asyncio.sleep(TICK_S)
+
+    async def _update_syncd(self) -> None:
+        """Have hafw-syncd take the configuration, by a restart if groups have come or gone."""
+        if replication_settings(self._config_of("syncd")) != replication_settings(self._config):
+            await self._restart("syncd")
+        else:
+            await self._offer("syncd", self._services.wake_syncd)
+
+    async def _update_roled(self) -> None:
+        """Have hafw-roled take the configuration, unless it is about to stop."""
+        if self._config.followed_groups(self._paths.node):
+            await self._offer("roled", lambda: None)
+
+    async def _end_removed_groups(self, earlier: set[int]) -> None:
+        """Delete the flows of removed groups, or a later group with the index would get them."""
+        kept = {group.index for group in self._config.groups.values()}
+        for index in sorted(earlier - kept) if self._is_gateway else ():
+            try:
+                await asyncio.to_thread(self._services.end_flows, index)
+            except KernelError as error:  # They time out by themselves.
+                self._log.warning("group_flows_not_ended", error=str(error))
+
+    def _config_of(self, daemon: str) -> ClusterConfig:
+        """Return the configuration that a daemon runs, or will run when it starts."""
+        if running_pid(self._paths, daemon) is None:
+            return self._config
+        return recorded_config(self._paths, daemon) or self._old
+
+    async def _offer(self, daemon: str, wake: Callable[[], object]) -> None:
+        """Offer a running daemon the configuration, until it has taken it or has ended."""
+        pause_s = POLL_S
+        while self._config_of(daemon) != self._config:
+            self.waiting_for = f"hafw-{daemon}"
+            with suppress(StateError):
+                offer_config(self._paths, daemon, self._config)
+                wake()
+            await asyncio.sleep(pause_s)
+            pause_s = min(1.5 * pause_s, TICK_S)
+        withdraw_offer(self._paths, daemon)
+
+    async def _restart(self, daemon: str) -> None:
+        """Restart a daemon, which then gets this hafwd's configuration, and wait for it."""
+        paths, what = self._paths, f"hafw-{daemon}"
+        pid = running_pid(paths, daemon)
+        self._children.restart(daemon)
+        await self._until(what, lambda: pid is None or running_pid(paths, daemon) != pid)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(START_S_MAX):
+                await self._until(what, lambda: running_pid(paths, daemon) is not None)
+
+    async def _until(self, what: str, is_done: Callable[[], bool], poll_s: float = POLL_S) -> None:
+        """Poll until a step is complete, and only once a second if that takes long."""
+        self.waiting_for = what
+        while not is_done():
+            is_overdue = time.monotonic() - self._begun >= OVERDUE_S
+            await asyncio.sleep(TICK_S if is_overdue else poll_s)
