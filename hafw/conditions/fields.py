@@ -34,8 +34,9 @@ _PATTERNS = {
     FieldType.FOREIGN_CHAIN: rf"(?:ip6?|inet|bridge) (?!hafw){_WORD} {_WORD}",
 }
 _NAMES = {
-    FieldType.NAME: "check classifier counter daemon device digest group link links mode node "
-    "observer other other_digest peer peers program protocol role segment state stored_by sysctl",
+    FieldType.NAME: "check classifier counter daemon device digest group link links list mode "
+    "node observer other other_digest peer peers program protocol role segment state stored_by "
+    "sysctl",
     FieldType.INTERFACE: "interface interfaces",
     FieldType.ADDRESS: "address mac network router",
     FieldType.FOREIGN_CHAIN: "chain",

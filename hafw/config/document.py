@@ -156,6 +156,8 @@ def locate(document: Document, path: Path_, message: str, hint: str | None) -> C
     mark = document.mark(path)
     exact = document.marks.get(path)
     text = None if exact is None or isinstance(message, KeyMessage) else exact.text
+    if text is not None and "://" in text:  # A URL may have a password or a token.
+        text = None
     if text is not None and len(text) > 60:
         text = text[:57] + "..."
     dotted = ".".join(str(part) for part in path)

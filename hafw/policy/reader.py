@@ -15,7 +15,7 @@ from hafw.config.document import (
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError, ConfigProblem
 from hafw.policy.compiler.nat_coverage import cluster_conflicts
-from hafw.policy.schema.addresses import AddressList
+from hafw.policy.schema.addresses import AddressList, union_of
 from hafw.policy.schema.list_files import read_list
 from hafw.policy.schema.model import Classifier, Policy
 from hafw.policy.schema.nft_text import NftText
@@ -61,7 +61,7 @@ def _list_files(document: Document) -> dict[str, str]:
     }
 
 
-def _read_list(sources: Sources, file: str, *, live: bool) -> AddressList:
+def _read_list(sources: Sources, file: str, declared: AddressList) -> AddressList:
     """Read an address list file, attaching warnings about doubtful lines. Raises ConfigError."""
     read, shown = read_list(sources.text(file, fallback="latin-1")), sources.shown(file)
     if read.problems:
@@ -75,7 +75,8 @@ def _read_list(sources: Sources, file: str, *, live: bool) -> AddressList:
         warnings.append(f"{shown} has more such lines")
     if not read.addresses.count:
         warnings.append(f"{shown} has no entries: did a download fail?")
-    return replace(read.addresses, live=live, file=shown, warnings=tuple(warnings))
+    both = union_of([read.addresses, declared]) if declared.count else read.addresses
+    return replace(declared, ipv4=both.ipv4, ipv6=both.ipv6, file=shown, warnings=tuple(warnings))
 
 
 def _read_code(sources: Sources, classifier: Classifier) -> Classifier:
@@ -121,8 +122,7 @@ def validate_policy(
         policy = policy.model_copy(update={"classifiers": coded})
     if files:
         read = {
-            name: _read_list(sources, file, live=name in policy.live_lists)
-            for name, file in files.items()
+            name: _read_list(sources, file, policy.addresses[name]) for name, file in files.items()
         }
         policy = policy.model_copy(update={"addresses": policy.addresses | read})
     if cluster is not None and (found := cluster_conflicts(policy, cluster)):

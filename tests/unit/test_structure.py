@@ -19,7 +19,7 @@ hafw.lab.balance hafw.lab.bench hafw.node
 hafw.cli.show hafw.doctor hafw.lab.drills hafw.metrics hafw.web
 hafw.setup hafw.status
 hafw.check hafw.lab.checkers hafw.node.policy hafw.policy.trace
-hafw.checks hafw.lab hafw.migrate.firewall hafw.policy.loader sync
+hafw.checks hafw.lab hafw.migrate.firewall hafw.policy.fetch hafw.policy.loader sync
 hafw.node.membership hafw.node.network hafw.policy
 hafw.policy.lint hafw.policy.nft_files hafw.roles sync.handoff
 cluster.leased hafw.policy.compiler sync.groups

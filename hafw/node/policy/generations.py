@@ -26,6 +26,7 @@ from hafw.node.local.client import Unavailable
 from hafw.node.local.raft import RaftClient
 from hafw.node.policy.channel import PolicyChannel
 from hafw.node.policy.gateway import GenerationFollower
+from hafw.node.policy.list_refresh import REFRESH_S_MAX, ListRefresher
 from hafw.node.policy.live_lists import LiveLists
 from hafw.node.policy.manager import PolicyManager, hash_of_files
 from hafw.node.policy.policy_files import PolicyFiles
@@ -49,6 +50,7 @@ from hafw.policy.store.generations import (
     GetPack,
     OfferDecision,
     PolicyAnswer,
+    RefreshList,
     Request,
     ShareLists,
     TryPack,
@@ -110,6 +112,13 @@ class GenerationManager(Component):
         self.store = PolicyStore(paths)
         self.channel = PolicyChannel(config, paths, self._serve)
         self.lists = LiveLists(config, self.store, policy)
+        self.refresher = ListRefresher(
+            paths.node, self.store, self.lists, lambda: policy.list_sources, self._active_first,
+            self.ask, log,
+        )  # fmt: skip
+        self._reach: tuple[object, ...] = ()
+        """The loads and roles that decide which servers this gateway reaches."""
+        self._is_boot = not policy.in_force
         self.files = PolicyFiles(paths, policy.config_file, policy.configured)
         ledger = self.store.ledger()
         self._logged = ledger.head
@@ -147,6 +156,11 @@ class GenerationManager(Component):
         """Return the names of the other nodes whose heartbeats arrive."""
         peers = self._leased.peers if self._leased else []
         return [self.config.node_name(peer.node_id) for peer in peers if peer.alive]
+
+    def _active_first(self) -> list[str]:
+        """Return the gateways, beginning with those that hold a group and so have its routes."""
+        holders = {group.holder_id for group in self._leased.groups} if self._leased else ()
+        return sorted(self.names, key=lambda name: self.config.nodes[name].id not in holders)
 
     async def sleep(self, seconds: float) -> None:
         """Wait for some seconds on the real clock."""
@@ -252,6 +266,8 @@ class GenerationManager(Component):
         within_s = {AnnounceDecision: TELL_S, TryPack: LOAD_S_MAX + SEND_S}.get(
             type(request), SEND_S
         )
+        if isinstance(request, RefreshList) and request.fetch != "no":
+            within_s = REFRESH_S_MAX
         encoded = await self.channel.ask(name, msgspec.msgpack.encode(request), within_s)
         with suppress(ValueError):
             answer = msgspec.msgpack.decode(encoded or b"", type=PolicyAnswer)
@@ -278,6 +294,8 @@ class GenerationManager(Component):
                 return PolicyAnswer(
                     self.lists.error, content=self.lists.encoded() if fetch else b""
                 )
+            case RefreshList():
+                return await self.refresher.answer(request)
             case OfferDecision(decision):
                 self._offered = decision.id
         try:
@@ -302,6 +320,9 @@ class GenerationManager(Component):
     ) -> None:
         """Store hafw-leased's latest status, and adopt the generation that Raft has agreed on."""
         self._leased = leased
+        if leased and (reach := (self.policy.loads, *self._active_first())) != self._reach:
+            self._reach = reach
+            self.refresher.retry_now()
         if not isinstance(raft, Unavailable):
             state = decode_state(raft.state)
             self._raft_step = state.policy_generation
@@ -373,12 +394,14 @@ class GenerationManager(Component):
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._asking.run())
                 group.create_task(self._flushing.run())
+                group.create_task(ReconcileLoop(self._keep_lists).run())
+                group.create_task(self.refresher.run(lambda: self.started))
                 await self._following.run()
         finally:
             self.channel.close()
 
     async def _follow_head(self) -> NextPass:
-        """Load the generation that should be in force, and update the live lists in the kernel."""
+        """Load the generation that should be in force."""
         gateway = self.gateway
         if self.policy.decided:
             await gateway.follow()
@@ -390,7 +413,8 @@ class GenerationManager(Component):
                 await self._fall_back()
             if self._flush_due(gateway.head):
                 self._flushing.wake()
-            await self.lists.refresh()
+            if self._is_boot and not self.started:  # Do not forward with outdated lists.
+                await self.lists.refresh()
             if not self.started and self._asked and (error or not gateway.behind):
                 self.started = True
                 self._decide()
@@ -398,6 +422,12 @@ class GenerationManager(Component):
                     await self._update_files()
         poll_s = TICK_S if self.started else START_POLL_S
         return NextPass(poll_s=min(gateway.trial_left_s or poll_s, poll_s), on_tick=True)
+
+    async def _keep_lists(self) -> NextPass:
+        """Update the live lists in the kernel. Long ones take long, so no load waits for this."""
+        if self.started:
+            await self.lists.refresh()
+        return ON_TICK
 
     async def _fall_back(self) -> None:
         """Load the configured file at a boot that cannot load the generation, but only if the file
@@ -500,7 +530,8 @@ class GenerationManager(Component):
         self._answers = {name: old for name, old in before.items() if name not in names} | answers
         self._withhold_groups()
         for name, answer in answers.items():
-            if answer.lists != self.lists.hash:
+            # A change that is being made reaches the others without sending all lists.
+            if answer.lists != self.lists.hash and not (self._asked and self.lists.is_changing):
                 theirs = await self._ask(name, ShareLists(self.lists.encoded(), fetch=True))
                 if theirs and theirs.content:
                     await self.lists.merge(theirs.content)
@@ -579,6 +610,7 @@ class GenerationManager(Component):
             found.append(hafwd.POLICY_CHANNEL_FAILED(error=self.channel.error))
         if self.lists.error:
             found.append(hafwd.LIVE_LISTS_REFUSED(error=self.lists.error))
+        found += self.refresher.conditions()
         if (left_s := self.gateway.trial_left_s) is not None:
             found.append(hafwd.POLICY_ON_TRIAL(generation=head.last.number, left_s=left_s))
         if self._raft_step > head.step and self.now() - self._known_at > ROUND_S:

@@ -20,10 +20,20 @@ from hafw.node.policy.manager import PolicyManager
 from hafw.policy.store import kernel_sets
 from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
 from hafw.policy.store.kernel_sets import StoredLists, now_ms
-from hafw.policy.store.spans import DELETED, Lists, active_spans, merged, stamped_update
+from hafw.policy.store.spans import (
+    DELETED,
+    Lists,
+    Span,
+    active_spans,
+    is_whole,
+    merged,
+    stamped_update,
+)
 
 SPANS_MAX = 1_000_000
 """The most address ranges in all lists together, including remembered deletions."""
+RESERVED_SPANS = 100_000
+"""The part of `SPANS_MAX` that refreshed lists leave free for `hafwctl set`."""
 HEAVY_SPANS = 1024
 """Changing longer lists is heavy work (`hafw.node.policy.long_lease`), even by one address,
 because the kernel walks the whole set.
@@ -56,6 +66,20 @@ class LiveLists:
     def spans(self) -> Lists:
         """All lists, with deleted and expired spans. A change replaces the whole value."""
         return self._lists
+
+    @property
+    def is_changing(self) -> bool:
+        """True while a change is merged or written."""
+        return self._lock.locked()
+
+    def require_room(self, contents: Lists) -> None:
+        """Raise RefusedError if the lists would be too large with these sets replaced."""
+        most, after = SPANS_MAX - RESERVED_SPANS, self._lists | contents
+        if sum(map(len, after.values())) > max(most, sum(map(len, self._lists.values()))):
+            raise RefusedError(
+                f"the live lists would have more than {most:,} entries; those of refreshed lists "
+                "count twice"
+            )
 
     def encoded(self) -> bytes:
         """Return all lists as msgpack, for another gateway to merge."""
@@ -133,7 +157,8 @@ class LiveLists:
         """
         policy = self._policy
         loading, loads = policy.loading, policy.loads
-        heavy = sum(map(len, (*self._lists.values(), *(old or {}).values()))) > HEAVY_SPANS
+        both = (*self._lists.items(), *(old or {}).items())
+        heavy = sum(len(spans) for name, spans in both if self._differs(old, name)) > HEAVY_SPANS
         try:
             batches = await asyncio.to_thread(list, self._batches(old, refill_all=refill_all))
             async with policy.own_change(heavy=heavy):
@@ -141,6 +166,9 @@ class LiveLists:
                     await asyncio.to_thread(send_batch, batch)
             self._stale, self.error = loading or loads != policy.loads, ""
         except KernelError as error:
+            if old is None and not refill_all and (policy.loading or loads != policy.loads):
+                self._stale = True  # A load has disturbed the comparison; `refresh` repeats it.
+                return
             self._stale, self.error = True, f"the kernel refuses the live lists: {error}"
             if not refill_all:  # An entry has just expired, or somebody has changed the set.
                 await self._write(None, refill_all=old is None)
@@ -150,19 +178,37 @@ class LiveLists:
         """Yield the nftables transactions that bring the kernel's sets up to date; see
         `_write`.
         """
+        together, room = b"", kernel_sets.ATOMIC_SPANS_MAX
         for name in kernel_sets.live_sets():
-            if old is None or old.get(name) != self._lists.get(name):
+            if self._differs(old, name):
                 now = now_ms()
                 before, after = (
-                    kernel_sets.effective_spans(self._config, name, lists.get(name, []), now)
-                    for lists in (old or {}, self._lists)
+                    self._in_kernel(one, name, now) for one in (old or {}, self._lists)
                 )
                 if refill_all:
                     yield kernel_sets.refill(name, after, now)
                     continue
                 if old is None:
                     before = kernel_sets.read_set(name, after, now)
-                yield from kernel_sets.transactions(name, before, after, now)
+                is_refresh = is_whole(self._lists.get(name, []))
+                if is_refresh and (count := len({*before} ^ {*after})) <= room:
+                    room -= count  # Both IP versions of the list change at the same moment.
+                    together += b"" if before else kernel_sets.refill(name, [], now)
+                    together += kernel_sets.difference(name, before, after, now)
+                else:
+                    yield from kernel_sets.transactions(name, before, after, now)
+        if together:
+            yield together
+
+    def _differs(self, old: Lists | None, name: str) -> bool:
+        """Return True if a set has changed since `old`, or if that is not known."""
+        return old is None or old.get(name) != self._lists.get(name)
+
+    def _in_kernel(self, lists: Lists, name: str, now: int) -> list[Span]:
+        """Return the spans that a set should hold, without the time of their update. An entry
+        that is only listed again then needs no change."""
+        spans = kernel_sets.effective_spans(self._config, name, lists.get(name, []), now)
+        return [(start, end, (0, until)) for start, end, (_, until) in spans]
 
 
 def _hash(lists: Lists, content: bytes) -> str:

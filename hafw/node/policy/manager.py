@@ -37,6 +37,7 @@ from hafw.paths import NodePaths
 from hafw.policy.loader.client import LOAD_S_MAX, PolicyResult, parse_result, read_batch
 from hafw.policy.loader.kernel_state import send_ruleset
 from hafw.policy.schema.addresses import referenced_files
+from hafw.policy.schema.list_sources import ListSource
 from hafw.policy.sources import MAGIC
 from hafw.policy.store.kernel_sets import fill_messages
 
@@ -67,6 +68,7 @@ class PolicyRecord(msgspec.Struct, frozen=True):
     least_packets: int | msgspec.UnsetType = msgspec.UNSET
     classifiers: tuple[ClassifierSpec, ...] | msgspec.UnsetType = msgspec.UNSET
     flows_stay: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
+    list_sources: dict[str, ListSource] | msgspec.UnsetType = msgspec.UNSET
 
 
 @cache
@@ -179,6 +181,11 @@ class PolicyManager:
     def flows_stay(self) -> dict[str, str]:
         """The balanced groups whose flows the loaded policy keeps on the director, and why."""
         return (self.record.flows_stay or {}) if self.record else {}
+
+    @property
+    def list_sources(self) -> dict[str, ListSource]:
+        """The sources of the loaded policy's refreshed lists, by the name of the list."""
+        return (self.record.list_sources or {}) if self.record else {}
 
     def classifiers(self) -> tuple[ClassifierSpec, ...] | None:
         """Return the classifiers of the loaded policy; None if it is not known what is loaded."""
@@ -450,6 +457,7 @@ class PolicyManager:
                 least_packets=report.least_packets,
                 flows_stay=report.flows_stay,
                 classifiers=report.classifiers,
+                list_sources=report.list_sources,
             )
         )
         self._paths.load_begun.unlink(missing_ok=True)

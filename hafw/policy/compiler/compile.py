@@ -72,6 +72,8 @@ def policy_hash(policy: Policy) -> str:
         content["classifiers"][name]["code"] = classifier.code
     if policy.live_lists:
         content["live"] = sorted(policy.live_lists)
+    if policy.list_sources:
+        content["sources"] = msgspec.to_builtins(policy.list_sources)
     if policy.nft:
         content["nft"] = [line.text for line in policy.nft_text.lines]
     return _hash(content)

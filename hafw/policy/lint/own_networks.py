@@ -7,18 +7,26 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from operator import itemgetter
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from hafw.config.model import ClusterConfig
 from hafw.human import first_few
+from hafw.kernel.routes import KernelRoute
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.schema.addresses import AddressList, Entry, list_of, union_of
 from hafw.policy.schema.conditions import enabled
+from hafw.policy.schema.list_sources import ListSource
 from hafw.policy.schema.model import Policy, Rule
 
 Network = IPv4Network | IPv6Network
+UNSPECIFIED = (ip_network("0.0.0.0"), ip_network("::"))
+"""The sources of DHCP and of duplicate address detection."""
+WIDE_RANGE_SIZE = {4: 1 << 30, 6: 1 << 125}
+"""The size from which an entry counts as a large part of the Internet: a /2, or 2000::/3."""
 
 
 class OwnNetwork(NamedTuple):
@@ -55,6 +63,42 @@ def own_networks(cluster: ClusterConfig) -> list[OwnNetwork]:
         routers += [own_host(u.address, "upstream check", s) for s, u in group.upstream.items()]
         routers += [own_host(route.via, "next hop") for route in group.routes if route.via]
     return list(dict.fromkeys([*networks, *routers, *nodes]))
+
+
+def _with_uplinks(policy: Policy, cluster: ClusterConfig) -> list[OwnNetwork]:
+    """List the networks of cluster.yaml, and the routers of the policy's uplinks."""
+    return own_networks(cluster) + [
+        own_host(router, f"router of uplink {name}", uplink.segment)
+        for name, uplink in policy.uplinks.items()
+        for router in uplink.via or ()
+    ]
+
+
+def routed_networks(routes: Iterable[KernelRoute]) -> Iterator[OwnNetwork]:
+    """Yield the next hops, and the private networks that lie behind a router or a tunnel."""
+    for route in (route for route in routes if not route.kind):
+        if not route.on_link:
+            yield from (own_host(ip_address(via), "next hop") for via in route.via if via)
+        network = ip_network(route.to)
+        if network.prefixlen >= 7 and not network.is_global:  # fc00::/7 is the widest of them.
+            yield OwnNetwork(network, "routed network")
+
+
+def guarded_sources(policy: Policy, cluster: ClusterConfig) -> dict[str, ListSource]:
+    """Return the sources of the refreshed lists, with the networks that each must leave out."""
+    local = tuple(sorted({str(one.network) for one in _with_uplinks(policy, cluster)}))
+    return {
+        name: replace(source, local=local) if source.url and source.except_local else source
+        for name, source in policy.list_sources.items()
+    }
+
+
+def too_wide(addresses: AddressList) -> int | None:
+    """Return the IP version of an entry that is a large part of the Internet, if there is one."""
+    for family, size in WIDE_RANGE_SIZE.items():
+        if any(last - first >= size - 1 for first, last in addresses.of(family)):
+            return family
+    return None
 
 
 def _overlap(addresses: AddressList, network: Network) -> int:
@@ -99,12 +143,7 @@ def list_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
         return
     for listed in files.values():
         yield from listed.warnings
-    own = own_networks(cluster)
-    own += [
-        own_host(router, f"router of uplink {name}", uplink.segment)
-        for name, uplink in policy.uplinks.items()
-        for router in uplink.via or ()
-    ]
+    own = _with_uplinks(policy, cluster)
     local = list_of(one.network for one in own)
     feeds = {n: f for n, f in files.items() if cut_off(own, f) and f.without(local).count}
     site = GatewayView(policy, cluster, next(iter(cluster.groups.values())).order[0])

@@ -11,6 +11,7 @@ from hafw.policy.compiler.nat_coverage import reply_path_warnings
 from hafw.policy.lint.blocked_forwards import blocked_port_forwards
 from hafw.policy.lint.cross_group import cross_group_warnings
 from hafw.policy.lint.handoff import handoff_warnings
+from hafw.policy.lint.list_fetches import blocked_fetches
 from hafw.policy.lint.nft_files import file_warnings
 from hafw.policy.lint.own_networks import list_warnings
 from hafw.policy.lint.shadowed import shadowed_rules
@@ -24,6 +25,7 @@ def policy_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
     """Run all lint checks on a valid policy and return the first `WARNINGS_MAX` warnings."""
     found = chain(
         list_warnings(policy, cluster),
+        blocked_fetches(policy),
         blocked_port_forwards(policy, cluster),
         file_warnings(policy, cluster),
         handoff_warnings(policy, cluster),

@@ -17,6 +17,7 @@ import msgspec
 from hafw.classifier.protocol import ClassifierSpec
 from hafw.instance import write_atomically
 from hafw.paths import NodePaths
+from hafw.policy.schema.list_sources import ListSource
 
 LOAD_S_MAX = 120.0
 
@@ -43,6 +44,7 @@ class PolicyResult(msgspec.Struct, frozen=True):
     least_packets: int | msgspec.UnsetType = msgspec.UNSET
     classifiers: tuple[ClassifierSpec, ...] | msgspec.UnsetType = msgspec.UNSET
     flows_stay: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
+    list_sources: dict[str, ListSource] | msgspec.UnsetType = msgspec.UNSET
 
 
 class RulesetRecord(msgspec.Struct, frozen=True):

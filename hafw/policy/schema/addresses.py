@@ -10,7 +10,7 @@ import re
 import socket
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, summarize_address_range
 from itertools import groupby
@@ -20,6 +20,14 @@ from pydantic import PlainSerializer, PlainValidator, WithJsonSchema
 
 from hafw.config.fields import NAME_PATTERN, parse_network
 from hafw.errors import ConstraintError, Violation
+from hafw.policy.schema.list_sources import (
+    KEEP_S,
+    SECONDS,
+    SOURCE_KEYS,
+    ListSource,
+    host_name,
+    parse_source,
+)
 
 RESERVED_LIST_NAMES = ("any", "all")
 """Reserved list names, because people write them to mean every address."""
@@ -42,11 +50,13 @@ class AddressList:
     ipv4: tuple[Range, ...] = ()
     ipv6: tuple[Range, ...] = ()
     live: bool = False
-    """True if `hafwctl set` can add to the list at run time."""
+    """True if the list gets entries at run time, from `hafwctl set` or from its `source`."""
     file: str = field(default="", compare=False)
     """The list file that it was read from, if any."""
     warnings: tuple[str, ...] = field(default=(), compare=False)
     """Warnings about doubtful lines in that file."""
+    source: ListSource | None = None
+    """The URL or the host names from which hafwd refreshes the list."""
 
     @property
     def count(self) -> int:
@@ -220,7 +230,7 @@ def referenced_files(text: bytes) -> list[str]:
 
     The result may have extra names, which is harmless when watching for changes.
     """
-    pattern = rb"""\bfile["']?\s*:\s*(?:"([^"\n]+)"|'([^'\n]+)'|([^\s,}#"']+))"""
+    pattern = rb"""\bfile["']?\s*:(?!//)\s*(?:"([^"\n]+)"|'([^'\n]+)'|([^\s,}#"']+))"""
     named = [b"".join(found) for found in re.findall(pattern, text)]
     for listed in re.findall(rb"""(?m)^nft:(.*(?:\n[ #-].*)*)""", text)[-1:]:
         named += re.findall(rb"""[^][\s,"'{}]{2,}""", listed)[:100]
@@ -233,21 +243,52 @@ def _parse_list(value: Any) -> AddressList:
         return value
     if isinstance(value, dict) and value.keys() == {"live"} and isinstance(value["live"], bool):
         return AddressList(live=value["live"])
+    if isinstance(value, dict) and value.keys() & SOURCE_KEYS:
+        entries = value.get("hosts", [])
+        fixed, hosts = _parse_entries(
+            entries if isinstance(entries, list) else [entries], "hosts."
+        )
+        return replace(fixed, live=True, source=parse_source(value, hosts))
     if value is None or isinstance(value, dict):
-        raise ValueError("must be a list of addresses, or {file: NAME}, {live: true} or both")
+        raise ValueError(
+            "must be a list of addresses, or {file: NAME}, {live: true} or both, or {url: URL}"
+        )
+    fixed, hosts = (
+        _parse_entries(value, "") if isinstance(value, list) else _parse_entries([value], None)
+    )
+    if hosts and not isinstance(value, list):  # It may be the name of a file.
+        raise ValueError(f"write [{value}] for a host name, or {{file: {value}}} for a file")
+    source = parse_source({"hosts": value}, hosts) if hosts else None
+    return replace(fixed, live=bool(source), source=source)
+
+
+def _parse_entries(entries: list[Any], path: str | None) -> tuple[AddressList, list[str]]:
+    """Return the addresses and the host names among the entries of a list. Raises ValueError.
+
+    An error is reported at `path` and the entry's position, or without `path` at the list itself.
+    """
     ranges: dict[int, list[Range]] = {4: [], 6: []}
-    problems = []
-    for place, entry in enumerate(value if isinstance(value, list) else [value]):
+    problems, hosts = [], []
+    for place, entry in enumerate(entries):
         try:
             family, ends = parse_range(entry if isinstance(entry, str) else "")
             ranges[family].append(ends)
         except ValueError as error:
-            problems.append(Violation(str(place) if isinstance(value, list) else "", str(error)))
+            if name := host_name(entry):
+                hosts.append(name)
+                continue
+            problems.append(Violation("" if path is None else f"{path}{place}", str(error)))
             if len(problems) == PROBLEMS_MAX:
                 break
     if problems:
         raise ConstraintError(*problems)
-    return from_ranges(ranges)
+    return from_ranges(ranges), hosts
+
+
+def _seconds_schema(key: str, description: str) -> dict[str, Any]:
+    """Return the JSON Schema of a key that is a time."""
+    least, most = SECONDS[key]
+    return {"type": "integer", "minimum": least, "maximum": most, "description": description}
 
 
 NamedAddresses = Annotated[
@@ -261,9 +302,10 @@ NamedAddresses = Annotated[
                 {"type": "array", "items": {"type": "string", "format": "network"}},
                 {
                     "title": "AddressFile",
-                    "description": "Addresses in a separate file: one address, network or range "
-                    "(192.0.2.10-192.0.2.19) per line. Further columns are ignored, and `#` "
-                    "and `;` begin a comment.",
+                    "description": "A list whose entries come from a file, from `hafwctl set`, "
+                    "from a URL or from DNS ([address lists](address-lists.md)). A file has one "
+                    "address, network or range (192.0.2.10-192.0.2.19) per line. Further columns "
+                    "are ignored, and `#` and `;` begin a comment.",
                     "type": "object",
                     "properties": {
                         "file": {
@@ -274,6 +316,34 @@ NamedAddresses = Annotated[
                             "type": "boolean",
                             "default": False,
                             "description": "Allow `hafwctl set` to add to the list at run time.",
+                        },
+                        "url": {
+                            "type": "string",
+                            "description": "Refresh the list from this `https://`, `http://` or "
+                            "`file:///` URL.",
+                        },
+                        "hosts": {
+                            "type": "array",
+                            "items": {"type": "string"},
+                            "description": "Host names and addresses. A plain list takes host "
+                            "names too, with the default times.",
+                        },
+                        "refresh_s": _seconds_schema(
+                            "refresh_s",
+                            "The time between two refreshes: by default 3600 for a download, and "
+                            "60 for a file or host names.",
+                        ),
+                        "keep_s": _seconds_schema(
+                            "keep_s",
+                            "With `hosts`: how long an address stays after DNS has stopped giving "
+                            "it.",
+                        )
+                        | {"default": KEEP_S},
+                        "except_local": {
+                            "type": "boolean",
+                            "default": True,
+                            "description": "With `url`: leave out the site's own networks, and "
+                            "refuse content that has a large part of all addresses in one entry.",
                         },
                     },
                     "minProperties": 1,
@@ -295,6 +365,11 @@ def _entry(text: str) -> Entry | list[Entry]:
     """Parse text as a list name, a network, or a range (returned as networks)."""
     if _NAME.match(text) and text not in RESERVED_LIST_NAMES:
         return text  # Whether the list exists is checked later, with the whole policy.
+    if host_name(text):
+        raise ValueError(
+            "must be an IPv4 or IPv6 address or network; put a host name into a list under "
+            "addresses"
+        )
     family, (first, last) = parse_range(text)
     if "-" in text:
         kind: Any = IPv4Address if family == 4 else IPv6Address

@@ -49,6 +49,7 @@ from hafw.policy.schema.fields import (
 )
 from hafw.policy.schema.helpers import HELPER_PROTOCOLS as HELPER_PROTOCOLS
 from hafw.policy.schema.helpers import HelperName
+from hafw.policy.schema.list_sources import SOURCES_MAX, ListSource
 from hafw.policy.schema.marks import (
     Mark,
     Uplink,
@@ -151,6 +152,10 @@ def _list_problems(policy: Policy) -> Iterator[Violation]:
     for name in policy.addresses:
         if name in RESERVED_LIST_NAMES:
             yield Violation(f"addresses.{name}", "this name is reserved; choose another")
+    if len(policy.list_sources) > SOURCES_MAX:
+        yield Violation("addresses", f"at most {SOURCES_MAX} lists can have a URL or host names")
+    for name in policy.list_sources.keys() & {"blocked", "blocked4", "blocked6"}:
+        yield Violation(f"addresses.{name}", "is the name of a built-in list; choose another")
     for path, entries in conditions(policy, disabled_too=True):
         for entry in entries:
             if isinstance(entry, str) and entry not in policy.addresses:
@@ -553,7 +558,7 @@ class Policy(Model):
     )
     addresses: dict[Name, NamedAddresses] = Field(
         default={},
-        description="Named lists of addresses, networks and ranges, of any length, usable "
+        description="Named lists of addresses, networks, ranges and host names, usable "
         "wherever addresses are. An empty list matches nothing.",
         exclude_if=operator.not_,
     )
@@ -638,8 +643,13 @@ class Policy(Model):
 
     @property
     def live_lists(self) -> list[str]:
-        """The names of the address lists that `hafwctl set` can add to."""
+        """The names of the address lists that get entries at run time."""
         return [name for name, addresses in self.addresses.items() if addresses.live]
+
+    @property
+    def list_sources(self) -> dict[str, ListSource]:
+        """The source of each live list that hafwd refreshes, by the name of the list."""
+        return {name: one.source for name, one in self.addresses.items() if one.source}
 
     @property
     def asked(self) -> dict[str, Classifier]:

@@ -7,12 +7,13 @@ different releases understand each other.
 from __future__ import annotations
 
 import hashlib
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec.structs import replace
 
 from hafw.errors import RefusedError
+from hafw.policy.store.refreshes import RefreshRecord
 
 HISTORY_MAX = 20
 PackName = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{64})?\Z")]
@@ -175,7 +176,20 @@ class ShareLists(_Request, frozen=True):
     fetch: bool = False
 
 
-Request = AnnounceDecision | TryPack | OfferDecision | GetPack | ShareLists
+class RefreshList(_Request, frozen=True):
+    """A request to learn the sender's record of a refreshed list, and perhaps to fetch the list.
+
+    `source` is the key of the list's source: the receiver takes the URL from its own policy. The
+    answer's `content` is a `hafw.policy.store.refreshes.RefreshAnswer`.
+    """
+
+    name: str
+    source: str
+    record: RefreshRecord
+    fetch: Literal["no", "if due", "now", "dry run"]
+
+
+Request = AnnounceDecision | TryPack | OfferDecision | GetPack | ShareLists | RefreshList
 
 
 class CompileSummary(msgspec.Struct, frozen=True):

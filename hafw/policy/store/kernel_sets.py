@@ -53,6 +53,8 @@ STEP_SPANS, STEPS_MAX = 1024, 64
 page per element for notifications (nf_tables_setelem_notify), so 100,000 spans at once outlast the
 longest lease. Each one also walks the whole set, so huge changes use larger steps.
 """
+ATOMIC_SPANS_MAX = 20_000
+"""A refresh of a list that adds and removes up to this many spans is a single transaction."""
 LATE_MS_MAX = 5000
 """A timeout in the kernel that differs by at most this much is not corrected."""
 SHORT_BYTES_MAX = 1 << 16

@@ -3,6 +3,9 @@
 For each address the newest update wins. Merging is therefore commutative and idempotent, and needs
 no quorum. Deleted and expired entries are remembered for `REMEMBER_S`, so that a gateway that was
 offline cannot bring them back.
+
+A list that is refreshed from a URL or from DNS is replaced by one update of all addresses
+(`whole_content`). Two contents therefore never mix, and old entries leave no deletions behind.
 """
 
 from __future__ import annotations
@@ -36,6 +39,29 @@ def spans_of(ranges: Iterable[tuple[int, int]], family: int, word: UpdateStamp) 
     ]
 
 
+def whole_content(ranges: Iterable[tuple[int, int]], family: int, at_ms: int) -> list[Span]:
+    """Return the update that lists these sorted, disjoint ranges and deletes all other
+    addresses."""
+    listed, deleted = (at_ms, FOREVER), (at_ms, DELETED)
+    found: list[Span] = []
+    reached = bytes(4 if family == 4 else 16)
+    for start, end, _ in spans_of(ranges, family, listed):
+        if start > reached:
+            found.append((reached, start, deleted))
+        elif found:  # Adjacent ranges are joined, as `_combined` joins them.
+            start = found.pop()[0]
+        found.append((start, end, listed))
+        reached = end
+    return found if reached == BEYOND else [*found, (reached, BEYOND, deleted)]
+
+
+def is_whole(spans: list[Span]) -> bool:
+    """Return True if the spans are one update of all addresses, as from `whole_content`."""
+    if not spans or any(spans[0][0]) or spans[-1][1] != BEYOND:
+        return False
+    return all(one[1] == two[0] and one[2][0] == two[2][0] for one, two in pairwise(spans))
+
+
 def range_of(span: Span) -> tuple[int, int]:
     """Return the first and last address of a span as integers."""
     start, end, _ = span
@@ -47,10 +73,21 @@ def merged(spans: list[Span], others: list[Span], now_ms: int) -> list[Span]:
     """Merge two lists, taking the newest update for each address and forgetting long expired
     spans.
     """
-    low, high = _window(spans, others)
-    whole = spans[:low] + _combined(spans[low:high], others, max) + spans[high:]
+    # Combining long lists takes seconds, and gateways mostly send each other what both have.
+    if spans == others or (others and _supersedes(spans, others)):
+        whole = spans
+    elif _supersedes(others, spans):
+        whole = others
+    else:
+        low, high = _window(spans, others)
+        whole = spans[:low] + _combined(spans[low:high], others, max) + spans[high:]
     forgotten = now_ms - REMEMBER_S * 1000
     return [span for span in whole if span[2][1] > forgotten or span[2][0] > forgotten]
+
+
+def _supersedes(spans: list[Span], others: list[Span]) -> bool:
+    """Return True if `spans` is an update of all addresses that is newer than all `others`."""
+    return is_whole(spans) and all(other[2][0] < spans[0][2][0] for other in others)
 
 
 def stamped_update(spans: list[Span], wanted: list[Span]) -> list[Span]:

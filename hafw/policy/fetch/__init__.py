@@ -1,0 +1,1 @@
+"""The unprivileged worker that downloads address lists and resolves their host names."""
