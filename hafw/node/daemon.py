@@ -35,7 +35,8 @@ if TYPE_CHECKING:
 
 
 UNSAFE_GATE = "HAFW_UNSAFE_GATE_ALWAYS_PASS"
-_KEPT_LOCK = "HAFW_HAFWD_LOCK"
+_KEPT_LOCK, _KEPT_NAME = "HAFW_HAFWD_LOCK", "HAFW_HAFWD_NAME"
+_PROCESS_NAME = Path("/proc/self/comm")
 _SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
@@ -174,6 +175,8 @@ def _serve(
             return
         log.info("hafwd_replaced", children_stopped=node.stop_children)
         passed_on = notifier.variables | node.replacement | {_KEPT_LOCK: own.keep_for_exec()}
+    with suppress(OSError):  # The exec would name the process after Python.
+        passed_on[_KEPT_NAME] = _PROCESS_NAME.read_text().strip()
     try:
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], os.environ | passed_on)
     except OSError as error:
@@ -189,6 +192,8 @@ def _take_lock(paths: NodePaths) -> Instance:
 
     if not (kept := os.environ.pop(_KEPT_LOCK, "")):
         return claim_instance(paths, "hafwd")
+    with suppress(OSError, KeyError):
+        _PROCESS_NAME.write_text(os.environ.pop(_KEPT_NAME))
     with suppress(ChildProcessError):
         while os.waitpid(-1, os.WNOHANG)[0]:
             pass

@@ -12,7 +12,8 @@ that was last in force, and takes these steps::
 
 So no interface is up that the policy in force does not know, and no NAT rule names a missing VIP.
 hafw-leased must not miss an interface that it watches, so it comes first if step 1 removes one,
-or if an earlier switch did not finish.
+or if an earlier switch did not finish. It also comes first if the checks change, so that it knows
+their faults to be new.
 Every step can be repeated, and the record changes last: after a kill, the next hafwd starts over.
 """
 
@@ -268,7 +269,7 @@ class ConfigSwitch(Component):
         present = await self._read_vips()
         removes = present.keys() - {at.name for at in group_interfaces(new, self._paths.node)}
         is_live = overall_effect(compare_configs(self._old, new)) is Effect.LIVE
-        if removes or self._is_resumed or not is_live:
+        if removes or self._is_resumed or not is_live or self._old.checks != new.checks:
             # One attempt only: until step 1, nobody repairs the devices or loads the policy.
             await asyncio.to_thread(self._services.configure_leased, new)
         first = with_present_vips(new, present, new_interfaces=False)

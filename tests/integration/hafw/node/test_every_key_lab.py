@@ -1,0 +1,93 @@
+"""Change each key of cluster.yaml three times in a row by `hafwctl config apply`, under traffic.
+
+The flows are translated and tracked strictly, so they end if their entries are lost. Each series
+has its own lab, and can be run alone with ``-k``.
+"""
+
+import json
+import sys
+
+import pytest
+
+from tests.support.changing_lab import DMZ_HOST, changing_lab
+from tests.support.commands import well
+from tests.support.config_series import LIVE_SERIES, REFUSED_EDITS, RESTART_SERIES, configs_of
+from tests.support.probed_lab import on
+from tests.support.waiting import wait_for
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.long,
+    pytest.mark.alone,
+    pytest.mark.timeout(900),
+    pytest.mark.usefixtures("lab_alone"),
+]
+KINDS = ("snat udp", "snat icmp", "snat tcp-echo", "dnat tcp-echo")
+HAFWCTL = (sys.executable, "-c", "from hafw.cli.main import main; main()")
+
+
+def apply(cluster, config, directory, node):
+    """Apply a configuration on a gateway, and return the exit code and the output."""
+    cluster.write(config, directory)
+    words = ("config", "apply", directory, "--yes", "--json")
+    return cluster.run(node, *HAFWCTL, *words, timeout_s=400)
+
+
+def apply_well(cluster, config, directory, number):
+    code, output = apply(cluster, config, directory, cluster.gateways[number % 2])
+    assert code == 0, output
+    cluster.config = config
+    cluster.check_kernels()
+    cluster.check_flows()
+
+
+def check_effects(cluster, config):
+    """Assert that the ACTIVE gateway does what the configuration says."""
+    holder, group = cluster.active(), config.groups["main"]
+    if "dmz" in group.vips:
+        cluster.pings(*DMZ_HOST)
+    cluster.pings(*(vip for of in config.groups.values() for vip in of.vips["lan"]))
+    routes = json.loads(on(holder, "ip -json route show table all proto 104") or "[]")
+    assert {at["dst"] for at in routes} == {str(route.to) for route in group.routes}
+    ports = {config.metrics.port, *([config.api.port] if config.api.enabled else [])}
+    wait_for("the ports", lambda: all(f":{at} " in on(holder, "ss -ltn") for at in ports))
+    for daemon, wanted in (("acctd", config.accounting), ("probed", config.self_test.enabled)):
+        wait_for(daemon, lambda d=daemon, w=wanted: bool(cluster.pids(d)[holder, d]) == bool(w))
+
+
+@pytest.fixture
+def edits(tmp_path):
+    (tmp_path / "edits").mkdir()
+    return tmp_path / "edits"
+
+
+@pytest.mark.parametrize("series", LIVE_SERIES)
+def test_live_changes_lose_no_packet(tmp_path, edits, series):
+    with changing_lab(tmp_path, KINDS) as cluster:
+        before, holder = cluster.undisturbed(), cluster.active()
+        for number, config in enumerate(configs_of(LIVE_SERIES[series])[1:]):
+            apply_well(cluster, config, edits, number)
+            check_effects(cluster, config)
+            assert cluster.undisturbed() == before
+        assert cluster.commands_run().count(f"always {holder} ACTIVE") == 1
+        cluster.check_healthy()
+        well("group", "move", "main", cluster.backup(), "--yes", "--wait", "20")
+        cluster.check_flows()
+        cluster.check_no_packet_was_lost()
+
+
+@pytest.mark.parametrize("series", RESTART_SERIES)
+def test_rolling_restarts_lose_no_connection(tmp_path, edits, series):
+    with changing_lab(tmp_path, KINDS) as cluster:
+        for number, config in enumerate(configs_of(RESTART_SERIES[series])[1:]):
+            apply_well(cluster, config, edits, number)
+        cluster.check_healthy()
+
+
+def test_refused_changes_change_nothing(tmp_path, edits):
+    with changing_lab(tmp_path, KINDS) as cluster:
+        before, text = cluster.undisturbed(), cluster.lab.config_file.read_text()
+        for config in configs_of(REFUSED_EDITS)[1:]:
+            assert apply(cluster, config, edits, "gw1")[0] == 1
+        assert (cluster.undisturbed(), cluster.lab.config_file.read_text()) == (before, text)
+        cluster.check_no_packet_was_lost()
