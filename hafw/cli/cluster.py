@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from hafw.cli.raft import ask_raft, print_alarms, propose
+from hafw.cli.restart import restart
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.outcome import change_options, give_result
 from hafw.cli.show.render import format_option, render
@@ -20,9 +21,10 @@ TOKEN_MINUTES_MAX = 7 * 24 * 60
 
 @click.group()
 def cluster() -> None:
-    """Show members, voters and the history of moves, and create join tokens."""
+    """Show members, voters and the history of moves, restart all nodes, create join tokens."""
 
 
+cluster.add_command(restart)
 cluster.add_command(voters)
 
 

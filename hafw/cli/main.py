@@ -49,8 +49,10 @@ _COMMANDS: dict[str, tuple[str, str]] = {
     ),
     "timers": ("hafw.cli.timers:timers", "Show the worst-case outage after each fault."),
     "group": ("hafw.cli.group:group", "Manage groups: move, force, order, preempt, weights."),
-    "cluster": ("hafw.cli.cluster:cluster", "Show members, voters and moves; create join tokens."),
-    "node": ("hafw.cli.node:node", "Manage a node: drain, maintenance, online, leave, join."),
+    "cluster": ("hafw.cli.cluster:cluster", "Show members, voters and moves; restart all nodes."),
+    "node": ("hafw.cli.node:node", "Manage a node: drain, maintenance, online, add, replace."),
+    "backup": ("hafw.cli.backup:backup", "Save the configuration and live lists in one file."),
+    "restore": ("hafw.cli.backup:restore", "Build a cluster on bare machines from a backup."),
     "policy": (
         "hafw.cli.policy:policy",
         "Manage the policy: check, diff, apply, confirm, import.",

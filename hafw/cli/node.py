@@ -1,4 +1,4 @@
-"""hafwctl node: drain a node, put it in maintenance or online, and have it leave or join."""
+"""hafwctl node: drain a node, put it in maintenance or online, add, replace or remove it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,15 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 
 from hafw.cli.raft import ProposalRefusedError, ask_raft, own_node, propose
-from hafw.cli.scope import Scope, find_scope, require_root, scope_options, wait_option
+from hafw.cli.scope import (
+    Scope,
+    find_scope,
+    require_root,
+    running_gateway,
+    scope_options,
+    wait_option,
+)
+from hafw.cli.setup_command import handing_options
 from hafw.cli.show.outcome import change_options, confirm, outcome
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.paths import NodePaths
@@ -26,6 +34,8 @@ POLL_S = 0.1
 FLOWS_POLL_S = 0.5
 PROGRESS_INTERVAL_S = 5.0
 WHY_CHARS_MAX = 100
+NEWCOMER_S = 180.0
+"""How long a new gateway may take to fetch the policy and all flows."""
 
 
 @click.group()
@@ -134,14 +144,7 @@ def online(
     if not wait_s:
         click.echo(f"{member.name} is online", err=True)
         return
-    while missing := _why_not_ready(scope, member, state):
-        if time.monotonic() > deadline:
-            raise RefusedError(
-                f"{member.name} is online, but after {wait_s:g} s not ready: {missing}"
-            )
-        time.sleep(POLL_S)
-    able = "votes" if member.role == "witness" else "could take over"
-    click.echo(f"{member.name} is online and {able}", err=True)
+    _wait_ready(scope, member, state, deadline, wait_s)
 
 
 @node.command()
@@ -231,7 +234,99 @@ def leave(
         wait_for_change(scope, voting, add=False, wait_s=wait_s)
 
 
+@node.command()
+@click.argument("name", metavar="NODE")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@handing_options
+@scope_options
+@change_options
+def replace(
+    name: str, yes: bool, by_hand: bool, minutes: int, node: str | None, config_file: Path | None
+) -> None:
+    """Put a new machine in the place of NODE, a gateway or witness that is dead.
+
+    Run the command on a gateway that works. It removes NODE from the voters, shows a command for
+    the new machine, and then makes that machine a voter and puts it online. The new machine needs
+    the old one's interface names and addresses. If the command is interrupted, run it again.
+    """
+    require_root()
+    from hafw.cli.members import Newcomer, running_config
+
+    scope = _gateway_scope(node, config_file, name)
+    config = running_config(scope)
+    if name not in config.nodes:
+        raise RefusedError(
+            f"there is no node {name}; the nodes are {', '.join(config.nodes)}. For a further "
+            "one: hafwctl node add"
+        )
+    newcomer = Newcomer(scope, config, name)
+    if newcomer.works():
+        click.echo(f"{name} runs and votes; to replace its machine, switch that off", err=True)
+    else:
+        click.echo(f"Make sure that the old machine of {name} cannot start again.", err=True)
+        confirm(f"Replace {name}?", yes=yes)
+        newcomer.bring_in(by_hand=by_hand, minutes=minutes)
+    _wait_for_newcomer(scope, name)
+
+
+@node.command()
+@click.argument("name", metavar="NODE")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@handing_options
+@scope_options
+@change_options
+def add(
+    name: str, yes: bool, by_hand: bool, minutes: int, node: str | None, config_file: Path | None
+) -> None:
+    """Add the gateway or witness NODE, which you have written into this gateway's cluster.yaml.
+
+    The command applies the edit, which restarts the nodes one at a time. It then shows a command
+    for the new machine, and makes that machine a voter. If the command is interrupted, run it
+    again.
+    """
+    require_root()
+    from hafw.cli.members import Newcomer, apply_new_node
+
+    scope = _gateway_scope(node, config_file, name)
+    newcomer = Newcomer(scope, apply_new_node(scope, name, yes=yes), name)
+    if not newcomer.works():
+        newcomer.bring_in(by_hand=by_hand, minutes=minutes)
+    _wait_for_newcomer(scope, name)
+
+
 # ---- parts ----------------------------------------------------------------------------------
+
+
+def _gateway_scope(node: str | None, config_file: Path | None, newcomer: str) -> Scope:
+    """Return the scope of one running gateway other than `newcomer`. Raises HafwError."""
+    scope = find_scope(node, config_file)
+    others = [name for name in scope.nodes if name != newcomer]
+    if not others:
+        raise RefusedError(f"this machine is {newcomer}: run the command on another gateway")
+    return Scope([running_gateway(Scope(others, scope.config_file)).node], scope.config_file)
+
+
+def _wait_for_newcomer(scope: Scope, name: str) -> None:
+    """Wait until a new machine is ready, unless an operator keeps it out of service."""
+    member, state = _member(scope, name, NEWCOMER_S)
+    if member.state == "online":
+        _wait_ready(scope, member, state, time.monotonic() + NEWCOMER_S, NEWCOMER_S)
+    else:
+        click.echo(f"{name} is not online: hafwctl node online {name}", err=True)
+
+
+def _wait_ready(
+    scope: Scope, member: ClusterMember, state: State, deadline: float, wait_s: float
+) -> None:
+    """Wait until an online member could take over, or votes. Raises RefusedError on timeout."""
+    while missing := _why_not_ready(scope, member, state):
+        if time.monotonic() > deadline:
+            raise RefusedError(
+                f"{member.name} is online, but after {wait_s:g} s not ready: {missing}"
+            )
+        time.sleep(POLL_S)
+    able = "votes" if member.role == "witness" else "could take over"
+    click.echo(f"{member.name} is online and {able}", err=True)
 
 
 def _member(scope: Scope, name: str | None, within_s: float = 0.0) -> tuple[ClusterMember, State]:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from hafw.errors import StateError
+from hafw.errors import RefusedError, StateError
 from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
@@ -104,6 +104,22 @@ def find_scope(node: str | None, config_file: Path | None) -> Scope:
             "journalctl -u hafwd. Otherwise name a node with --node"
         )
     raise StateError(f"this machine has the nodes {', '.join(found)}: name one with --node")
+
+
+def running_gateway(scope: Scope) -> NodePaths:
+    """Return the paths of the first gateway in the scope whose hafwd runs. Raises HafwError.
+
+    Only a gateway has sync.key. cluster.yaml is not read, because it may be half edited.
+    """
+    from hafw.instance import running_pid
+
+    gateways = [paths for paths in map(NodePaths, scope.nodes) if paths.sync_key.exists()]
+    if not gateways:
+        raise RefusedError(f"{', '.join(scope.nodes)} has no sync.key: run this on a gateway")
+    for paths in gateways:
+        if running_pid(paths, "hafwd") is not None:
+            return paths
+    raise StateError(f"hafwd is not running for {gateways[0].node}")
 
 
 def _config_of(node: str, lab_file: Path) -> Path:

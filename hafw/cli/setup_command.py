@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from hafw.cli.scope import require_root
+from hafw.cli.show.outcome import outcome
 from hafw.errors import ConfigError, RefusedError, StateError
 from hafw.paths import NodePaths
 
@@ -29,6 +31,38 @@ HEALTHY_S = 600.0
 def say(text: str) -> None:
     """Print a progress message to stderr."""
     click.echo(text, err=True)
+
+
+def invite(name: str, token: str) -> None:
+    """Print the join command for one node. With --json, stdout is kept for the document."""
+    say(f"On {name}:")
+    click.echo(f"hafwctl setup join {token}", err=outcome().json)
+    sys.stdout.flush()
+
+
+def print_pack_commands(config: ClusterConfig, names: list[str]) -> None:
+    """Print the commands that copy the files of some nodes over ssh."""
+    say("Run these here, in another terminal, where ssh reaches the nodes:")
+    for name in names:
+        address = next(iter(config.nodes[name].links.values())).address.ip
+        line = f"hafwctl setup pack {name} | ssh root@{address} hafwctl setup join -"
+        click.echo(line, err=outcome().json)
+
+
+def handing_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add ``--by-hand`` and ``--valid`` to a command that gives other nodes their files."""
+    command = click.option(
+        "--valid",
+        "minutes",
+        type=click.IntRange(1, 24 * 60),
+        default=60,
+        show_default=True,
+        metavar="MINUTES",
+        help="How long to wait for the other nodes.",
+    )(command)
+    return click.option(
+        "--by-hand", is_flag=True, help="Show how to copy the files over ssh, without a token."
+    )(command)
 
 
 _NO_START = click.option(
@@ -82,18 +116,7 @@ _NO_START = click.option(
 @click.option("--yes", is_flag=True, help="Accept the proposals without asking.")
 @click.option("--force", is_flag=True, help="Replace existing files.")
 @_NO_START
-@click.option(
-    "--by-hand", is_flag=True, help="Show how to copy the files over ssh, without a token."
-)
-@click.option(
-    "--valid",
-    "minutes",
-    type=click.IntRange(1, 24 * 60),
-    default=60,
-    show_default=True,
-    metavar="MINUTES",
-    help="How long to wait for the other nodes.",
-)
+@handing_options
 @click.pass_context
 def setup(
     ctx: click.Context, /, yes: bool, force: bool, no_start: bool, by_hand: bool, minutes: int,
@@ -114,13 +137,13 @@ def setup(
 
     given = SetupFlags(**flags)
     if (config_directory() / CLUSTER).exists() and not given.any and not force:
-        files = _existing_files(given.node, yes=yes)
-        _check_ssh(files.policy, read_machine(), refuse=False)
+        files = existing_files(given.node, yes=yes)
+        check_ssh(files.policy, read_machine(), refuse=False)
     else:
         plan = plan_from_flags(read_machine(), given, Prompter(by_terminal=not yes))
         plan = replace(plan, vrid=_choose_vrid(plan, given.vrid, force=force))
         files = _write(plan, yes=yes, force=force)
-    files = _distribute(files, by_hand=by_hand, minutes=minutes)
+    files = distribute(files, by_hand=by_hand, minutes=minutes)
     if not no_start:
         _start(ctx, files.node, ask=not yes)
     if files.policy:
@@ -206,7 +229,7 @@ def _write(plan: Any, *, yes: bool, force: bool) -> NodeFiles:
     return files
 
 
-def _existing_files(name: str | None, *, for_others: bool = False, yes: bool = False) -> NodeFiles:
+def existing_files(name: str | None, *, for_others: bool = False, yes: bool = False) -> NodeFiles:
     """Load this node's existing files to resume a setup, and propose a policy if there is none.
 
     With `for_others`, the policy and the keys must exist already. Raises HafwError.
@@ -246,7 +269,7 @@ def _existing_files(name: str | None, *, for_others: bool = False, yes: bool = F
     return replace(node_files.own_files(node, cluster, policy, role), named=named)
 
 
-def _check_ssh(policy: str, machine: MachineInventory, *, refuse: bool) -> None:
+def check_ssh(policy: str, machine: MachineInventory, *, refuse: bool) -> None:
     """Warn if the policy closes a port of sshd.
 
     With `refuse`, raises RefusedError if somebody is logged in and no port would stay open.
@@ -285,7 +308,7 @@ def _first_policy(config: ClusterConfig, node: str, *, yes: bool) -> str:
     return policy
 
 
-def _distribute(files: NodeFiles, *, by_hand: bool, minutes: int) -> NodeFiles:
+def distribute(files: NodeFiles, *, by_hand: bool, minutes: int) -> NodeFiles:
     """Install the files here and serve them to the other nodes, or print how to copy them.
 
     Returns this node's files, which may have been adapted to the others. Raises HafwError.
@@ -298,10 +321,7 @@ def _distribute(files: NodeFiles, *, by_hand: bool, minutes: int) -> NodeFiles:
     others = [name for name in config.nodes if name != files.node]
     install_files(files)
     if by_hand:
-        say("Run these here, in another terminal, where ssh reaches the nodes:")
-        for name in others:
-            address = next(iter(config.nodes[name].links.values())).address.ip
-            click.echo(f"hafwctl setup pack {name} | ssh root@{address} hafwctl setup join -")
+        print_pack_commands(config, others)
     elif running_pid(NodePaths(files.node), "hafwd") is not None:
         say("hafwd runs here. For a node that has no files yet: hafwctl setup --by-hand")
     elif config.nodes[files.node].role == "witness":
@@ -331,12 +351,6 @@ def _serve_files(files: NodeFiles, others: list[str], minutes: int) -> NodeFiles
     """
     from hafw.setup.join_server import JoinServer
 
-    def invite(name: str, token: str) -> None:
-        """Print the join command for one node."""
-        say(f"On {name}:")
-        click.echo(f"hafwctl setup join {token}")
-        sys.stdout.flush()
-
     say(
         "On each other node run `hafwctl setup join`, and paste the line for that node when it "
         "asks.\nThe line also works as a command, but then the token shows in ps and in the "
@@ -344,8 +358,8 @@ def _serve_files(files: NodeFiles, others: list[str], minutes: int) -> NodeFiles
     )
     handing = JoinServer(files, others, good_for_s=60.0 * minutes, say=say, invite=invite)
     again = (
-        "This node's files are written. To continue, run hafwctl setup again, or hafwctl setup "
-        "--by-hand if there is no network"
+        "This node's files are written. To continue, run this command again, with --by-hand if "
+        "there is no network"
     )
     try:
         asyncio.run(handing.run())
@@ -363,9 +377,9 @@ def _serve_files(files: NodeFiles, others: list[str], minutes: int) -> NodeFiles
 def join(given: str | None, force: bool, no_start: bool) -> None:
     """Fetch this node's files from the first node, and start hafwd.
 
-    TOKEN is shown by hafwctl setup on the first node, and is valid once, for one node. If it is
-    omitted, it is read from standard input, which keeps it out of the process list. With "-", the
-    output of hafwctl setup pack is read from standard input instead.
+    TOKEN is shown on a gateway by hafwctl setup, restore, node add or node replace, and is valid
+    once, for one node. If it is omitted, it is read from standard input, which keeps it out of the
+    process list. With "-", the output of hafwctl setup pack is read from standard input instead.
     """
     if given not in (None, "-"):
         _hide_argument(str(given))
@@ -387,7 +401,7 @@ def join(given: str | None, force: bool, no_start: bool) -> None:
             node_files.refuse_if_hafwd_runs(texts.node)
         for warning in node_files.check_texts(texts.cluster, texts.policy, texts.named).warnings:
             say(f"warning: {warning}")
-        _check_ssh(texts.policy, machine, refuse=not force)
+        check_ssh(texts.policy, machine, refuse=not force)
 
     place = partial(node_files.install_files, with_named=True)
     if given == "-":
@@ -441,5 +455,5 @@ def pack(name: str) -> None:
 
     if sys.stdout.isatty():
         raise click.UsageError("these are keys: pipe them to ssh, or into a file on a memory disk")
-    sys.stdout.buffer.write(packed(name, _existing_files(None, for_others=True)))
+    sys.stdout.buffer.write(packed(name, existing_files(None, for_others=True)))
     sys.stdout.flush()

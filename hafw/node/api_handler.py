@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar, assert_never
 
@@ -19,6 +20,7 @@ from hafw.node.own_status import DaemonClients, StatusCollector
 from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.requests import change_lists, change_policy
 from hafw.node.reporter import ReportExchange
+from hafw.node.restart.manager import RestartManager
 from hafw.node.runtime.component import PolicyChecked, Publish
 from hafw.policy.store.kernel_sets import live_sets
 from hafw.status.rows import build_tables
@@ -41,7 +43,10 @@ class ApiHandler:
         drills: DrillScheduler,
         metrics: MetricsExporter,
         publish: Publish,
+        restarts: RestartManager,
+        cluster_text: Callable[[], str],
     ) -> None:
+        self._restarts, self._cluster_text = restarts, cluster_text
         self._config, self._node, self._status, self._daemons = config, node, status, daemons
         self._generations, self._reporter, self._drills = generations, reporter, drills
         self._metrics, self._publish = metrics, publish
@@ -55,6 +60,14 @@ class ApiHandler:
                 return {"node": self._node, "pid": os.getpid()}
             case api.Status():
                 return dict(build_tables(config, await status.full_facts()))
+            case api.RunningFile():
+                return {"text": self._cluster_text()}
+            case api.RestartNodes(nodes, step_s, dry_run):
+                roll = await self._restarts.start(
+                    nodes or config.nodes, why="requested with hafwctl", dry_run=dry_run,
+                    step_s=step_s,
+                )  # fmt: skip
+                return {"nodes": list(roll.pending)}
             case api.Metrics():
                 return {"page": await self._metrics.page()}
             case api.PolicyShow():

@@ -21,6 +21,7 @@ these rules.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
@@ -70,6 +71,8 @@ from hafw.node.policy.reconciler import PolicyReconciler
 from hafw.node.poller import DaemonPoller
 from hafw.node.readiness import Readiness
 from hafw.node.reporter import ReportExchange
+from hafw.node.restart.manager import RestartManager
+from hafw.node.restart.state import StateReader
 from hafw.node.run_directory import RunDirectory
 from hafw.node.runtime.component import (
     Component,
@@ -190,16 +193,42 @@ class Node:
                 weights, tunnels.memory, publish, log,
             )
         )  # fmt: skip
-        metrics = self._add_metrics_and_web(generations)
-        self.api_handler = ApiHandler(
-            config, name, status, daemons, generations, reporter, drills, metrics, publish
-        )
-        api = add(ApiServer(paths, self.api_handler.handle))
+        api = self._add_api(daemons, generations, reporter, drills)
         if own is not None:
             add(RunDirectory(config, config_file, paths, own, children, api, loader, repairs, log))
         add(LogCopier(paths, children.names))
         add(ServiceStatus(notifier, status.summary))
         add(repairs)
+
+    def _add_api(
+        self,
+        daemons: DaemonClients,
+        generations: GenerationManager,
+        reporter: ReportExchange,
+        drills: DrillScheduler,
+    ) -> ApiServer:
+        """Add the components that carry out the requests of hafwctl and of HTTP clients."""
+        restarts = self._add_restarts(generations, daemons)
+        metrics = self._add_metrics_and_web(generations)
+        self.api_handler = ApiHandler(
+            self._config, self._name, self.status, daemons, generations, reporter, drills, metrics,
+            self.components.publish, restarts,
+            lambda: self._cluster_file.running.read_bytes().decode(),
+        )  # fmt: skip
+        return self.components.add(ApiServer(self._paths, self.api_handler.handle))
+
+    def _add_restarts(
+        self, generations: GenerationManager, daemons: DaemonClients
+    ) -> RestartManager:
+        """Add the component that leads rolling restarts, and restarts this node for them."""
+        state = StateReader(self._config, self._config_file, self._name, self.status.full_facts)
+        return self.components.add(
+            RestartManager(
+                self._config, self._paths, generations.channel, daemons.raft, state.read,
+                lambda variables: self.replace(stop_children=True, environment=variables),
+                os.environ, self._log,
+            )
+        )  # fmt: skip
 
     def _add_metrics_and_web(self, generations: GenerationManager) -> MetricsExporter:
         """Add the components that collect the metrics and that run hafw-webd."""

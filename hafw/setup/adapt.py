@@ -30,12 +30,16 @@ def read_cluster(text: str) -> ClusterConfig:
     return validate(parse_document("cluster.yaml", text), ClusterConfig)
 
 
-def adapt_cluster(text: str, node: str, devices: Sequence[FoundDevice]) -> tuple[str, list[str]]:
+def adapt_cluster(
+    text: str, node: str, devices: Sequence[FoundDevice], configured: Sequence[FoundDevice] = ()
+) -> tuple[str, list[str]]:
     """Return cluster.yaml with a node's real devices and addresses, and a line for each change.
 
-    Raises RefusedError if the node is not on all of its networks.
+    Nothing changes for a device that is `configured` as the file says. Raises RefusedError if the
+    node is not on all of its networks.
     """
     changes = []
+    present = {found.device: set(found.addresses) for found in configured}
     config = read_cluster(text).nodes[node]
     wanted = [
         (
@@ -50,6 +54,8 @@ def adapt_cluster(text: str, node: str, devices: Sequence[FoundDevice]) -> tuple
         for name, link in config.links.items()
     ]
     for path, line, name, expected in wanted:
+        if present.get(expected.device, set()).issuperset(expected.addresses):
+            continue
         there = _locate(node, name, expected, devices)
         if there == expected:
             continue

@@ -22,13 +22,20 @@ _STATIC_HOST_MAX = 1 << 16
 
 def read_machine() -> MachineInventory:
     """Inspect this machine's devices, default route and ssh logins. Raises KernelError."""
-    devices = usable_devices(read_devices())
+    states = list(read_devices())
+    devices = usable_devices(states)
+    configured = tuple(
+        FoundDevice(state.name, tuple(ip_interface(at.text) for at in state.addresses))
+        for state in states
+    )
     wan, routers = default_route(_lines("/proc/net/route"))
     connection = ssh_connection()
     ports = sshd_ports(connection)
     ssh = ssh_clients(connection, read_logins(*ports))
     known = wan if any(found.device == wan for found in devices) else None
-    return MachineInventory(devices, known, frozenset(routers), ssh, ports[0], ports[1:])
+    return MachineInventory(
+        devices, known, frozenset(routers), ssh, ports[0], ports[1:], configured
+    )
 
 
 def _lines(file: str) -> list[str]:

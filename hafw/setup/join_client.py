@@ -6,12 +6,14 @@ Nothing is sent until the first node has presented the certificate that the toke
 from __future__ import annotations
 
 import binascii
+import os
+import select
 import socket
 import ssl
 import sys
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack, suppress
 
 import msgspec
 
@@ -19,7 +21,7 @@ from hafw.errors import HafwError, PeerError, RefusedError, StateError
 from hafw.node.membership.keys import KEY_NAMES
 from hafw.setup.adapt import adapt_cluster, read_cluster
 from hafw.setup.node_files import NodeFiles, files_for
-from hafw.setup.plan import MachineInventory
+from hafw.setup.plan import FoundDevice, MachineInventory
 from hafw.setup.tls import client_context
 from hafw.setup.token import SetupToken, fingerprint_of
 from hafw.setup.wire import (
@@ -42,6 +44,8 @@ from hafw.setup.wire import (
 CONNECT_S = 5.0
 ANSWER_S = 30.0
 KEEPALIVE_S = 30
+LISTEN_S = 30.0
+"""How long a node waits for a running gateway, which tries to connect about once a second."""
 
 
 def fetch(
@@ -57,13 +61,13 @@ def fetch(
     `before` may refuse the files by raising, in which case no key is sent. `place` installs them,
     and the first node is then told so. Raises HafwError.
     """
-    with _connect(token) as stream:
-        devices = [JoinDevice(f.device, [str(at) for at in f.addresses]) for f in machine.devices]
-        clients = [str(client) for client in machine.ssh]
+    hello = JoinHello(
+        token.secret.hex(), _described(machine.devices), [str(client) for client in machine.ssh],
+        [*machine.ssh_ports], _described(machine.configured),
+    )  # fmt: skip
+    with _accept(token) if token.listens else _connect(token) as stream:
         try:
-            stream.sendall(
-                encode(JoinHello(token.secret.hex(), devices, clients, [*machine.ssh_ports]))
-            )
+            stream.sendall(encode(hello))
             texts = _wait_for_texts(stream, say)
             try:
                 before(texts)
@@ -86,6 +90,63 @@ def fetch(
     return files
 
 
+def _described(devices: Iterable[FoundDevice]) -> list[JoinDevice]:
+    """Convert devices to their form in a message."""
+    return [JoinDevice(found.device, [str(at) for at in found.addresses]) for found in devices]
+
+
+def _secure(plain: socket.socket, token: SetupToken, address: object) -> ssl.SSLSocket:
+    """Start TLS as the client, and verify the certificate. Raises OSError or RefusedError."""
+    with plain:  # The TLS socket takes the descriptor over.
+        # While this node waits for the others, only keepalives reveal that the first node is down.
+        plain.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_S)
+        plain.settimeout(CONNECT_S)
+        stream = client_context().wrap_socket(plain)
+    if fingerprint_of(stream.getpeercert(binary_form=True) or b"") == token.fingerprint:
+        return stream
+    stream.close()
+    command = "the command" if token.listens else "hafwctl setup"
+    raise RefusedError(
+        f"the host at {address} did not create this token, so nothing was sent to it. If "
+        f"{command} was restarted on the first node, use the command that it shows now. "
+        "Otherwise the connection is being intercepted"
+    )
+
+
+def _accept(token: SetupToken) -> ssl.SSLSocket:
+    """Wait on the token's addresses for the gateway that made it, and verify its certificate.
+
+    Raises StateError or RefusedError.
+    """
+    with ExitStack() as closing:
+        listeners, reasons = [], []
+        for address in token.addresses:
+            try:
+                listener = socket.create_server((str(address), token.port))
+            except OSError as error:
+                reasons.append(f"{address}: {os.strerror(error.errno or 0)}")
+            else:
+                listener.setblocking(False)
+                listeners.append(closing.enter_context(listener))
+        if not listeners:
+            raise RefusedError(
+                f"cannot listen on TCP port {token.port} ({'; '.join(reasons)}). Give this "
+                "machine the node's addresses, or use the command for another node"
+            )
+        deadline = time.monotonic() + LISTEN_S
+        while (left_s := deadline - time.monotonic()) > 0:
+            for listener in select.select(listeners, [], [], left_s)[0]:
+                with suppress(OSError):
+                    plain, (peer, _) = listener.accept()
+                    return _secure(plain, token, peer)
+    raise StateError(
+        "the gateway that made this token does not connect. Does its command still run, do the "
+        f"links have a carrier, does a firewall here or there close TCP port {token.port}? "
+        "Without a network: hafwctl setup pack --help"
+    )
+
+
 def _connect(token: SetupToken) -> ssl.SSLSocket:
     """Open a TLS connection to the token's first reachable address, and verify the certificate.
 
@@ -95,26 +156,9 @@ def _connect(token: SetupToken) -> ssl.SSLSocket:
     for address in token.addresses:
         try:
             plain = socket.create_connection((str(address), token.port), CONNECT_S)
+            return _secure(plain, token, address)
         except OSError as error:
             reasons.append(f"{address}: {error.strerror or error}")
-            continue
-        # While this node waits for the others, only keepalives reveal that the first node is down.
-        plain.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_S)
-        try:
-            stream = client_context().wrap_socket(plain)
-        except OSError as error:
-            plain.close()
-            reasons.append(f"{address}: {error.strerror or error}")
-            continue
-        if fingerprint_of(stream.getpeercert(binary_form=True) or b"") == token.fingerprint:
-            return stream
-        stream.close()
-        raise RefusedError(
-            f"the host at {address} did not create this token, so nothing was sent to it. If "
-            "hafwctl setup was restarted on the first node, use the command that it shows now. "
-            "Otherwise the connection is being intercepted"
-        )
     if token.good_until < time.time():
         minutes = (time.time() - token.good_until) / 60
         raise RefusedError(
@@ -202,7 +246,9 @@ def unpack(machine: MachineInventory) -> NodeFiles:
         bundle = msgspec.json.decode(content, type=SetupBundle)
     if bundle is None or bundle.hafw_setup != 1:
         raise RefusedError("the input is not from hafwctl setup pack, or is incomplete")
-    fitted, changes = adapt_cluster(bundle.cluster, bundle.node, machine.devices)
+    fitted, changes = adapt_cluster(
+        bundle.cluster, bundle.node, machine.devices, machine.configured
+    )
     if fitted != bundle.cluster:
         raise RefusedError(
             f"{'; '.join(changes)}: change that in cluster.yaml on the first node, and pack again"

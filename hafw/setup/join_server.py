@@ -3,6 +3,9 @@
 It listens only on the node's links, and only while `hafwctl setup` waits. cluster.yaml is adapted
 to each node that connects, so no node gets a file until all have connected. A client without a
 valid secret learns nothing, and each secret yields the keys once.
+
+A gateway of a running cluster does not listen, because its policy drops such connections. It
+connects to the joining node, and then speaks the same protocol, still as the TLS server.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import asyncio
 import hmac
 import re
 import secrets
+import socket
 import ssl
 import time
 from collections import Counter
@@ -18,7 +22,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from ipaddress import ip_address, ip_interface
+from ipaddress import IPv4Address, ip_address, ip_interface
+from itertools import cycle
 
 from hafw.errors import HafwError, PeerError, RefusedError, StateError
 from hafw.setup.adapt import adapt_cluster, allow_ssh, read_cluster
@@ -54,6 +59,8 @@ ANSWER_S = 15.0
 CHECK_S = 120.0
 """The additional time for a node to receive and check the files that a policy names."""
 CLOSE_S = 1.0
+DIAL_S = 1.0
+"""The timeout of a running gateway's attempt to connect, and the pause before the next."""
 UNAUTHENTICATED_MAX = 16
 """The limit on unauthenticated connections. Further ones are closed before the TLS handshake."""
 UNAUTHENTICATED_PER_ADDRESS_MAX = 8
@@ -76,7 +83,8 @@ class JoinServer:
     """The TLS server that gives each joining node its configuration and keys during setup.
 
     `files` are the first node's own, and may change until all nodes have connected. `say` prints a
-    line for the operator, and `invite` shows a node's name and token.
+    line for the operator, and `invite` shows a node's name and token. If the cluster is
+    `running`, the files are final and stay as they are here, and only one node can join.
     """
 
     def __init__(
@@ -87,8 +95,10 @@ class JoinServer:
         good_for_s: float,
         say: Callable[[str], None],
         invite: Callable[[str, str], None],
+        running: bool = False,
     ) -> None:
         self.files = files
+        self._running = running
         self._nodes = [JoiningNode(name, _new_secret()) for name in nodes]
         self._good_for_s = good_for_s
         self._good_until = int(time.time() + good_for_s)
@@ -112,7 +122,11 @@ class JoinServer:
         """
         context, self._fingerprint = server_context()
         links = read_cluster(self.files.cluster).nodes[self.files.node].links.values()
-        server = await self._listen([str(link.address.ip) for link in links], context)
+        stop: Callable[[], object]
+        if self._running:
+            stop = asyncio.create_task(self._dial(context)).cancel
+        else:
+            stop = (await self._listen([str(link.address.ip) for link in links], context)).close
         for joiner in self._nodes:
             self._invite(joiner.name, self._token(joiner))
         try:
@@ -123,7 +137,7 @@ class JoinServer:
             late = ", ".join(joiner.name for joiner in self._nodes if not joiner.done)
             raise RefusedError(f"{late} did not join in time") from None
         finally:
-            server.close()
+            stop()
         with suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_S):
                 while self._connections:
@@ -139,13 +153,40 @@ class JoinServer:
             where = f"{', '.join(addresses)}, port {PORT}"
             raise StateError(f"cannot listen on {where}: {error.strerror or error}") from None
 
-    def _token(self, joiner: JoiningNode) -> str:
-        """Return a node's setup token, with this node's addresses on the links that both share."""
+    async def _dial(self, context: ssl.SSLContext) -> None:
+        """Keep connecting to the joining node over each link in turn, and serve it."""
+        (joiner,) = self._nodes
+        loop = asyncio.get_running_loop()
+        for own, other in cycle(self._shared_links(joiner)):
+            if not self._connections:
+                with socket.socket() as plain, suppress(OSError):
+                    plain.setblocking(False)
+                    plain.bind((str(own), 0))
+                    async with asyncio.timeout(DIAL_S):
+                        await loop.sock_connect(plain, (str(other), PORT))
+                    # With a callback the streams take the server's side in TLS.
+                    await loop.connect_accepted_socket(
+                        lambda: asyncio.StreamReaderProtocol(
+                            asyncio.StreamReader(), partial(self._serve, context)
+                        ),
+                        plain.dup(),
+                    )
+            await asyncio.sleep(DIAL_S)
+
+    def _shared_links(self, joiner: JoiningNode) -> list[tuple[IPv4Address, IPv4Address]]:
+        """Return this node's and a joining node's address on each link that both have."""
         nodes = read_cluster(self.files.cluster).nodes
-        own, others = nodes[self.files.node].links, nodes[joiner.name].links
-        common = tuple(link.address.ip for name, link in own.items() if name in others)
+        own, other = nodes[self.files.node].links, nodes[joiner.name].links
+        return [(own[name].address.ip, other[name].address.ip) for name in own if name in other]
+
+    def _token(self, joiner: JoiningNode) -> str:
+        """Return a node's setup token, with the addresses of the side that listens."""
+        listens = self._running
+        addresses = tuple(other if listens else own for own, other in self._shared_links(joiner))
         return encode_token(
-            SetupToken(common, PORT, self._fingerprint, joiner.secret, self._good_until)
+            SetupToken(
+                addresses, PORT, self._fingerprint, joiner.secret, self._good_until, listens
+            )
         )
 
     def _notify(self) -> None:
@@ -233,9 +274,10 @@ class JoinServer:
                 f"{joiner.name} is joining already, from another terminal or machine"
             )
         try:
-            devices = [
-                FoundDevice(d.name, tuple(map(ip_interface, d.addresses))) for d in hello.devices
-            ]
+            devices, configured = (
+                [FoundDevice(d.name, tuple(map(ip_interface, d.addresses))) for d in described]
+                for described in (hello.devices, hello.configured)
+            )
             clients = list(map(ip_address, hello.ssh))
         except ValueError:
             raise PeerError("no addresses") from None
@@ -246,7 +288,7 @@ class JoinServer:
         ):
             raise PeerError("an address with a scope")
         devices = [found for found in devices if _DEVICE_NAME.fullmatch(found.device)]
-        self._adapt_files(joiner.name, devices, clients, hello.ssh_ports)
+        self._adapt_files(joiner.name, devices, configured, clients, hello.ssh_ports)
         joiner.here = True
         self._say(f"{joiner.name} is here ({where})")
         self._notify()
@@ -256,6 +298,7 @@ class JoinServer:
         self,
         node: str,
         devices: Sequence[FoundDevice],
+        configured: Sequence[FoundDevice],
         clients: Sequence[Address],
         ports: Sequence[int],
     ) -> None:
@@ -264,7 +307,14 @@ class JoinServer:
         Raises RefusedError if that is impossible.
         """
         try:
-            cluster, changes = adapt_cluster(self.files.cluster, node, devices)
+            cluster, changes = adapt_cluster(self.files.cluster, node, devices, configured)
+            if self._running and changes:
+                raise RefusedError(
+                    f"{'; '.join(changes)}, but the cluster's cluster.yaml says otherwise. Give "
+                    "this machine the interface names and addresses of that file, and try again"
+                )
+            if self._running:
+                return
             is_gateway = read_cluster(cluster).nodes[node].role == "gateway"
             policy = (
                 allow_ssh(self.files.policy, clients, ports) if is_gateway else self.files.policy
@@ -319,7 +369,8 @@ class JoinServer:
         Raises HafwError, OSError, EOFError or TimeoutError.
         """
         self._handed_out = True
-        install_files(self.files)
+        if not self._running:
+            install_files(self.files)
         files = files_for(joiner.name, self.files)
         keys = files.keys
         writer.write(

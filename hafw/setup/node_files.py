@@ -92,7 +92,7 @@ def check_texts(cluster: str, policy: str, named: IncludedFiles = None) -> Check
             f"{POLICY} names {name}, and setup writes nothing outside of {config_directory()}: "
             "copy it to each gateway by hand"
             for name in named
-            if not (is_pattern(name) or _install_path(name))
+            if not (is_pattern(name) or install_path(name))
         ]
     return report
 
@@ -103,7 +103,7 @@ def read_included_files() -> dict[str, str]:
     return dict(named)
 
 
-def _install_path(name: str) -> Path | None:
+def install_path(name: str) -> Path | None:
     """Return the path for a file that the policy names, if it is in the configuration directory.
 
     Other paths and patterns give None, because another node must not choose where root writes.
@@ -115,7 +115,7 @@ def _install_path(name: str) -> Path | None:
 
 def _outdated_files(named: IncludedFiles) -> dict[Path, str]:
     """Return the files named by the policy that are missing or different here, by their paths."""
-    found = {path: text for name, text in (named or {}).items() if (path := _install_path(name))}
+    found = {path: text for name, text in (named or {}).items() if (path := install_path(name))}
     for path in list(found):
         with suppress(ConfigError):
             if read_text(path, fallback="latin-1") == found[path]:

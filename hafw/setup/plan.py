@@ -52,6 +52,8 @@ class MachineInventory:
 
     `wan` is the device of the default route, and `routers` are the default routers. `ssh` holds
     the addresses of the logged-in clients. sshd listens on `ssh_port` and on `more_ssh_ports`.
+    `configured` has all devices with all their addresses, including tunnels, which setup does not
+    propose but a cluster.yaml may name.
     """
 
     devices: tuple[FoundDevice, ...]
@@ -60,6 +62,7 @@ class MachineInventory:
     ssh: tuple[Address, ...] = ()
     ssh_port: int = 22
     more_ssh_ports: tuple[int, ...] = ()
+    configured: tuple[FoundDevice, ...] = ()
 
     @property
     def ssh_ports(self) -> tuple[int, ...]:

@@ -3,6 +3,9 @@
 The token is the base64url encoding of: version (1 byte), expiry (4, Unix seconds), port (2),
 fingerprint of the first node's certificate (16), secret (16), the first node's addresses (4 each)
 and a checksum (3). Whoever has the token can get the cluster's keys, once.
+
+A gateway that runs a policy accepts no connection from a joining node, so it connects to that node
+instead. Its token has another version, and the addresses on which the joining node listens.
 """
 
 from __future__ import annotations
@@ -17,8 +20,8 @@ from ipaddress import IPv4Address
 from hafw.errors import RefusedError
 
 _HEAD = struct.Struct(">BIH16s16s")
-_VERSION = 0x84
-"""This value keeps a token from beginning with a dash."""
+_VERSION, _VERSION_LISTENS = 0x84, 0x85
+"""These values keep a token from beginning with a dash."""
 _CHECK_BYTES = 3
 SECRET_BYTES = 16
 JOIN_TOKEN_CHARS = 22
@@ -36,6 +39,8 @@ class SetupToken:
     fingerprint: bytes
     secret: bytes
     good_until: int
+    listens: bool = False
+    """True if `addresses` are the joining node's own, on which it waits for the first node."""
 
 
 def fingerprint_of(certificate: bytes) -> bytes:
@@ -45,8 +50,9 @@ def fingerprint_of(certificate: bytes) -> bytes:
 
 def encode_token(token: SetupToken) -> str:
     """Encode a setup token as base64url text with a checksum."""
+    version = _VERSION_LISTENS if token.listens else _VERSION
     body = _HEAD.pack(
-        _VERSION, token.good_until, token.port, token.fingerprint, token.secret
+        version, token.good_until, token.port, token.fingerprint, token.secret
     ) + b"".join(address.packed for address in token.addresses)
     return urlsafe_b64encode(body + _checksum(body)).decode().rstrip("=")
 
@@ -65,14 +71,18 @@ def decode_token(text: str) -> SetupToken:
         content = b""
     body, check = content[:-_CHECK_BYTES], content[-_CHECK_BYTES:]
     addresses = body[_HEAD.size :]
-    if _checksum(body) != check or not addresses or len(addresses) % 4 or body[0] != _VERSION:
+    is_whole = _checksum(body) == check and addresses and not len(addresses) % 4
+    if not is_whole or body[0] not in (_VERSION, _VERSION_LISTENS):
         raise RefusedError(
             "this is not a token, or it is incomplete: copy the whole line that hafwctl setup "
             "shows on the first node"
         )
-    _, good_until, port, fingerprint, secret = _HEAD.unpack_from(body)
+    version, good_until, port, fingerprint, secret = _HEAD.unpack_from(body)
     parts = [addresses[at : at + 4] for at in range(0, len(addresses), 4)]
-    return SetupToken(tuple(map(IPv4Address, parts)), port, fingerprint, secret, good_until)
+    listens = version == _VERSION_LISTENS
+    return SetupToken(
+        tuple(map(IPv4Address, parts)), port, fingerprint, secret, good_until, listens
+    )
 
 
 def _checksum(body: bytes) -> bytes:

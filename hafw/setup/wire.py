@@ -43,6 +43,8 @@ class JoinHello(msgspec.Struct, frozen=True, tag="Hello"):
     devices: list[JoinDevice]
     ssh: list[str] = []
     ssh_ports: list[Annotated[int, msgspec.Meta(ge=1, le=65535)]] = []
+    configured: list[JoinDevice] = []
+    """All devices with all their addresses, including those that setup would not propose."""
 
 
 class JoinWaiting(msgspec.Struct, frozen=True, tag="Waiting"):

@@ -20,8 +20,8 @@ READS = {
     "conntrack events", "conntrack get", "conntrack list", "drill list", "drill schedule list",
     "explain", "flows", "key show", "policy check", "policy diff", "policy history", "set list",
     "status", "sync status", "sync verify", "timers", "trace", "watch", "log",
-    # The importers write only the files that the operator names, and no daemon reads them.
-    "import", "policy import",
+    # These write only the files that the operator names, and no daemon reads them.
+    "import", "policy import", "backup",
 }  # fmt: skip
 """The commands that change nothing. They take `format_option` or `json_option`."""
 CHANGES = {
@@ -32,7 +32,7 @@ CHANGES = {
     "key rotate accept", "key rotate begin", "key rotate finish", "key rotate switch",
     "node drain", "node join", "node leave", "node maintenance", "node online", "node undamp",
     "policy apply", "policy confirm", "policy rollback", "policy show", "set add", "set del",
-    "set replace", "sync resync",
+    "set replace", "sync resync", "cluster restart", "node add", "node replace", "restore",
 }  # fmt: skip
 """The commands that can change something. They use `hafw.cli.show.outcome.changing`."""
 EXEMPT = {

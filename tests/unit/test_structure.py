@@ -16,6 +16,7 @@ hafw.cli.doctor hafw.cli.traffic
 hafw.cli
 hafw.cli.bench hafw.report.scheduled
 hafw.lab.balance hafw.lab.bench hafw.node
+hafw.node.restart
 hafw.cli.show hafw.doctor hafw.lab.drills hafw.metrics hafw.web
 hafw.setup hafw.status
 hafw.check hafw.lab.checkers hafw.node.policy hafw.policy.trace

@@ -111,8 +111,25 @@ class DrillsChanged(_Request, frozen=True):
     ended: bytes = b""
 
 
+class RunningFile(_Request, frozen=True):
+    """A request for the cluster.yaml that hafwd runs. The result has its ``text``."""
+
+
+class RestartNodes(_Request, frozen=True):
+    """A request to begin a rolling restart of some nodes, or of all if none is named.
+
+    The result has the ``nodes`` in their order. `step_s` limits the time for each step.
+    """
+
+    nodes: tuple[str, ...]
+    step_s: float
+    dry_run: bool = False
+
+
 Request = (
     Ping
+    | RunningFile
+    | RestartNodes
     | Status
     | Metrics
     | PolicyShow

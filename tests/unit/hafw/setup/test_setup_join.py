@@ -94,14 +94,15 @@ def _etc(tmp_path, monkeypatch):
 class First:
     """The first node of a cluster, which serves files to joining nodes from its own thread."""
 
-    def __init__(self, *nodes, good_for_s=20.0, files=None):
+    def __init__(self, *nodes, good_for_s=20.0, files=None, running=False):
         self.said: list[str] = []
         self.tokens: dict[str, SetupToken] = {}
         self.error: HafwError | None = None
         files = files or own_files("gw1", CLUSTER, POLICY, "gateway")
         self.handing = JoinServer(
-            files, nodes, good_for_s=good_for_s, say=self.said.append, invite=self._invite
-        )
+            files, nodes, good_for_s=good_for_s, say=self.said.append, invite=self._invite,
+            running=running,
+        )  # fmt: skip
         self.thread = threading.Thread(target=self._run)
 
     def _invite(self, name, token):
@@ -321,7 +322,7 @@ nft: own.nft
         (own / name).write_text(text, "utf-16")
     monkeypatch.setattr(setup_command, "require_root", lambda: None)
     monkeypatch.setattr(discovery, "read_machine", lambda: GW2)
-    with first("gw2", files=setup_command._existing_files("gw1")) as one:
+    with first("gw2", files=setup_command.existing_files("gw1")) as one:
         assert named.items() <= join(one.tokens["gw2"], GW2).named.items()
     packed = CliRunner().invoke(setup_command.pack, ["gw2"]).stdout_bytes
     monkeypatch.setenv("HAFW_ETC_ROOT", str(other))
@@ -336,3 +337,24 @@ nft: own.nft
     assert "c.py would change" in str(joined().exception)
     assert (joined("--force").exit_code, joined().exit_code) == (0, 0)
     assert len({policy_hash(load_policy(at / "policy.yaml")) for at in (own, other)}) == 1
+
+
+def test_a_running_gateway_connects_to_the_node_and_changes_no_file(tmp_path):
+    """The policy of a running gateway would drop a connection from the joining node."""
+    devices = {"eth1": "192.0.2.2/24", "eth2": "127.99.0.2/24"}
+    found = tuple(FoundDevice(name, (ip_interface(at),)) for name, at in devices.items())
+    same = replace(GW2, devices=found)
+    with first("gw2", running=True, good_for_s=60) as one:
+        token = one.tokens["gw2"]
+        assert (token.listens, token.addresses) == (True, (IPv4Address("127.99.0.2"),))
+        for wrong, here in (
+            (replace(token, fingerprint=bytes(16)), same),
+            (replace(token, secret=bytes(16)), same),
+            (token, GW2),
+        ):
+            with pytest.raises(RefusedError):
+                join(wrong, here)
+        got = join(token, same)
+    assert one.error is None
+    assert (got.cluster, got.policy, got.keys) == (CLUSTER, POLICY, one.handing.files.keys)
+    assert not (tmp_path / "etc").exists()

@@ -137,7 +137,7 @@ def test_the_witness_gets_no_policy_no_code_and_no_commands(tmp_path, monkeypatc
     monkeypatch.setenv("HAFW_ETC_ROOT", str(tmp_path / "witness"))
     assert run_join(monkeypatch, WIT, "-", given=packed).exit_code == 0
     assert [file.name for file in (tmp_path / "witness").glob("*.*")] == ["cluster.yaml"]
-    assert setup_command._existing_files("wit").policy == ""
+    assert setup_command.existing_files("wit").policy == ""
 
 
 def test_a_witness_without_the_commands_does_not_differ():

@@ -1,0 +1,304 @@
+"""hafwctl backup and restore: save a cluster in one file, and build it again from that file."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import stat
+import sys
+import time
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from hafw.cli.raft import ask_raft, propose
+from hafw.cli.restart import ask_own_hafwd
+from hafw.cli.scope import Scope, find_scope, require_root, running_gateway, scope_options
+from hafw.cli.setup_command import (
+    HEALTHY_S,
+    check_ssh,
+    distribute,
+    existing_files,
+    handing_options,
+    say,
+)
+from hafw.cli.show.outcome import change_options, changing, give_result, json_option, outcome
+from hafw.errors import RefusedError, StateError
+from hafw.paths import NodePaths
+
+if TYPE_CHECKING:
+    from hafw.setup.backup_file import ApiFile, Backup
+    from hafw.setup.node_files import NodeFiles
+    from hafw.setup.plan import MachineInventory
+
+POLL_S = 0.5
+
+
+@click.command()
+@click.argument("file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path))
+@click.option(
+    "--keys",
+    is_flag=True,
+    help="Include the cluster's keys, and this gateway's API tokens and certificate.",
+)
+@scope_options
+@json_option
+def backup(file: Path, keys: bool, node: str | None, config_file: Path | None) -> None:
+    """Save the configuration and policy in force, the live lists and the groups' settings.
+
+    Run the command on a gateway. FILE is readable by its owner only, and replaces an earlier
+    backup, but no other file. With "-", the backup goes to standard output.
+    """
+    require_root()
+    from hafw.durable import fsync_directory
+    from hafw.instance import write_atomically
+    from hafw.setup.backup_file import decode_backup, encode_backup
+
+    to_stdout = str(file) == "-"
+    if to_stdout and (sys.stdout.isatty() or outcome().json):
+        raise click.UsageError("standard output must be a pipe or a file, and cannot be --json")
+    if not to_stdout:
+        _require_replaceable(file)
+    saved = _collect(running_gateway(find_scope(node, config_file)), keys=keys)
+    content = encode_backup(saved)
+    decode_backup(content, "the new backup")
+    if to_stdout:
+        sys.stdout.buffer.write(content)
+        sys.stdout.flush()
+    else:
+        write_atomically(file, content, mode=0o600)
+        fsync_directory(file.parent)
+    give_result(file=str(file), bytes=len(content))
+    _describe(saved)
+    if keys:
+        say("Keep the backup secret: whoever has the keys can take over the cluster.")
+
+
+def _require_replaceable(file: Path) -> None:
+    """Raise RefusedError if the file exists and is anything but a backup."""
+    from hafw.setup.backup_file import looks_like_backup
+
+    if not os.path.lexists(file):
+        return
+    if stat.S_ISREG(file.lstat().st_mode):
+        with file.open("rb") as stream:
+            start = stream.read(4096)
+        if not start or looks_like_backup(start):
+            return
+    raise RefusedError(f"{file} exists and is not a backup; nothing was changed")
+
+
+def files_in_force(paths: NodePaths) -> NodeFiles:
+    """Return the cluster.yaml, policy and keys with which a gateway runs. Raises HafwError."""
+    from hafw.keyring import read_key_file
+    from hafw.node.local import api
+    from hafw.node.membership.keys import KEY_NAMES
+    from hafw.policy.sources import unpack
+    from hafw.policy.store.files import PolicyStore
+    from hafw.setup.node_files import NodeFiles
+
+    head = PolicyStore(paths).ledger().head
+    cluster = ask_own_hafwd(paths, api.RunningFile())["text"]
+    if not paths.loaded_pack.exists():
+        raise StateError(f"no policy is in force on {paths.node}: use another gateway")
+    (_, policy), *named = unpack(paths.loaded_pack.read_bytes()).items()
+    if head.on_trial or head != PolicyStore(paths).ledger().head:
+        raise RefusedError(
+            "a change is being applied or awaits its confirmation: confirm it or roll it back, "
+            "and try again; nothing was changed"
+        )
+    keys = {name: read_key_file(paths.etc / name) for name in KEY_NAMES["gateway"]}
+    return NodeFiles(paths.node, cluster, policy, keys, dict(named))
+
+
+def _collect(paths: NodePaths, *, keys: bool) -> Backup:
+    """Read everything that a backup has from a running gateway. Raises HafwError."""
+    from typing import get_args
+
+    from cluster.raft.state import decode_state
+    from hafw.node.local.raft import LEADER_S
+    from hafw.policy.store.files import PolicyStore
+    from hafw.policy.store.kernel_sets import now_ms, read_lists
+    from hafw.setup.backup_file import VERSION, ApiFile, Backup, saved_groups, saved_lists
+    from hafw.version import running_version
+
+    files, store = files_in_force(paths), PolicyStore(paths)
+    _, raft = ask_raft(Scope([paths.node], Path()), within_s=LEADER_S)
+    state, lists = decode_state(raft.state), read_lists(store)
+    if store.damaged:
+        raise StateError(f"the live lists of {paths.node} are damaged: use another gateway")
+    if not state.members:
+        raise StateError(f"{paths.node} does not know the groups' settings: see hafwctl status")
+    if raft.read_only:
+        say("warning: there is no Raft leader, so the groups' settings may be out of date")
+    api: dict[ApiFile, bytes] = {
+        name: (paths.etc / name).read_bytes()
+        for name in get_args(ApiFile)
+        if keys and (paths.etc / name).exists()
+    }
+    return Backup(
+        VERSION, running_version(), datetime.now(UTC).isoformat(timespec="seconds"), paths.node,
+        files.cluster, files.policy, files.named, saved_lists(lists, now_ms()),
+        saved_groups(state), files.keys if keys else {}, api,
+    )  # fmt: skip
+
+
+def _describe(saved: Backup) -> None:
+    """Say what a backup has, and put that into the command's JSON document."""
+    from hafw.setup.adapt import read_cluster
+
+    name, entries = read_cluster(saved.cluster).name, sum(map(len, saved.lists.values()))
+    give_result(
+        cluster=name, created=saved.created, made_on=saved.node, keys=bool(saved.keys),
+        live_entries=entries, groups=sorted(saved.groups),
+    )  # fmt: skip
+    say(f"backup of cluster {name}, made on {saved.node} at {saved.created}")
+    say(
+        f"entries in live lists: {entries}; groups with settings: "
+        f"{', '.join(saved.groups) or 'none'}; keys: {'yes' if saved.keys else 'no'}"
+    )
+
+
+@click.command()
+@click.argument("file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path))
+@click.option(
+    "--node", envvar="HAFW_NODE", help="This gateway's name.  [default: found by its addresses]"
+)
+@click.option(
+    "--cluster",
+    "cluster_file",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Use this cluster.yaml instead of the backup's, for example with other interface names.",
+)
+@click.option(
+    "--unpack",
+    "directory",
+    type=click.Path(path_type=Path),
+    metavar="DIRECTORY",
+    help="Only write cluster.yaml and the policy's files into this empty directory.",
+)
+@click.option("--force", is_flag=True, help="Replace existing files.")
+@handing_options
+@change_options
+def restore(
+    file: Path, node: str | None, cluster_file: Path | None, directory: Path | None,
+    force: bool, by_hand: bool, minutes: int,
+) -> None:  # fmt: skip
+    """Build a cluster on bare machines from a backup. With "-", FILE is standard input.
+
+    Run the command on the machine that is to be one of the gateways. Like setup, it shows a
+    command for each other node, waits for the nodes and starts hafwd. If the backup has no keys,
+    the cluster gets new ones. If the command is interrupted, run it again.
+    """
+    from hafw.config.load import read_cluster_text
+    from hafw.setup import restore as steps
+    from hafw.setup.adapt import read_cluster
+    from hafw.setup.backup_file import decode_backup
+    from hafw.setup.discovery import read_machine
+
+    content, cluster = _read(file), read_cluster_text(cluster_file) if cluster_file else None
+    saved = decode_backup(content, "the input" if str(file) == "-" else str(file), cluster)
+    _describe(saved)
+    if directory is not None:
+        unpacked = steps.unpacked_files(saved, directory)
+        give_result(files=list(map(str, unpacked)))
+        with changing():
+            steps.write_unpacked(unpacked)
+        give_result(*unpacked)
+        return
+    require_root()
+    machine = read_machine()
+    node = steps.find_gateway(read_cluster(saved.cluster), node, machine)
+    digest = hashlib.sha256(content + saved.cluster.encode()).hexdigest()
+    if steps.is_begun(node, digest):
+        say(f"continuing the restore on {node}")
+        with changing():
+            files = existing_files(node, for_others=True)
+    else:
+        files = _install(saved, node, machine, digest, force=force)
+    distribute(files, by_hand=by_hand, minutes=minutes)
+    _start(saved, node)
+
+
+def _read(file: Path) -> bytes:
+    """Read a backup's file, but not much more than a backup can have. Raises OSError."""
+    from hafw.setup.backup_file import BYTES_MAX
+
+    if str(file) == "-":
+        return sys.stdin.buffer.read(BYTES_MAX + 1)
+    if stat.S_IFMT(file.stat().st_mode) not in (stat.S_IFREG, stat.S_IFIFO):
+        raise RefusedError(f"{file} is not a file")
+    with file.open("rb") as stream:
+        return stream.read(BYTES_MAX + 1)
+
+
+def _install(
+    saved: Backup, node: str, machine: MachineInventory, digest: str, *, force: bool
+) -> NodeFiles:
+    """Check the backup against this machine, and install it. Raises HafwError."""
+    from hafw.setup import node_files
+    from hafw.setup.restore import install_backup, require_bare, restored_files
+
+    require_bare(node)
+    files, changes = restored_files(saved, node, machine)
+    tokens = _token_names(saved.api)
+    if not force:
+        prints = node_files.key_fingerprints(files.keys)
+        node_files.refuse_to_overwrite(node, files.cluster, files.policy, prints, files.named)
+    for warning in node_files.check_texts(files.cluster, files.policy, files.named).warnings:
+        say(f"warning: {warning}")
+    check_ssh(files.policy, machine, refuse=not force)
+    for change in changes:
+        say(change)
+    if tokens and node == saved.node:
+        say(f"these API tokens are valid again, even if they were revoked since: {tokens}")
+    elif saved.api and node != saved.node:
+        say(f"the API tokens and the certificate are left out, because they are {saved.node}'s")
+    with changing():
+        for path in install_backup(saved, files, digest):
+            say(f"written: {path}")
+    return files
+
+
+def _token_names(api: dict[ApiFile, bytes]) -> str:
+    """Return the names of a backup's API tokens. Raises RefusedError if they are damaged."""
+    import msgspec
+
+    from hafw.untrusted import one_line
+    from hafw.web.tokens import StoredToken
+
+    try:
+        tokens = msgspec.json.decode(api.get("api-tokens.json", b"[]"), type=list[StoredToken])
+    except (ValueError, msgspec.MsgspecError, RecursionError):
+        raise RefusedError("the API tokens in the backup are damaged") from None
+    return one_line(", ".join(token.name for token in tokens))
+
+
+def _start(saved: Backup, node: str) -> None:
+    """Start hafwd, restore the groups' settings, and wait for a healthy cluster."""
+    from cluster.raft.state import decode_state
+    from hafw.cli.setup_start import print_warnings, start_hafwd, wait_until_healthy
+    from hafw.setup.backup_file import group_commands
+    from hafw.setup.restore import mark_complete
+
+    start_hafwd(node, say)
+    deadline = time.monotonic() + HEALTHY_S
+    while saved.groups:
+        left_s = deadline - time.monotonic()
+        _, raft = ask_raft(Scope([node], Path()), within_s=left_s)
+        if not raft.read_only and decode_state(raft.state).members:
+            break
+        if left_s <= 0:
+            raise RefusedError(
+                "there is no Raft leader, so the groups' settings are not restored yet. Start "
+                "the other nodes, and run this command again"
+            )
+        time.sleep(POLL_S)
+    for command in group_commands(saved):
+        propose(node, command)
+    mark_complete(node)
+    say("the backup is restored")
+    wait_until_healthy(node, HEALTHY_S, say)
+    print_warnings(node, say)

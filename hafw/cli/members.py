@@ -1,0 +1,223 @@
+"""The steps of `hafwctl node replace` and `node add`, which bring a new machine into the cluster.
+
+Each step is chosen by the state of the cluster alone, so both commands can be run again after an
+interruption, on any gateway.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Literal
+
+from cluster.raft.state import (
+    AddToken,
+    ClusterMember,
+    Join,
+    SetMemberState,
+    SetVotes,
+    decode_state,
+    hash_token,
+)
+from cluster.raft.state_machine import find_member
+from hafw.cli.backup import files_in_force
+from hafw.cli.raft import ask_raft, propose
+from hafw.cli.restart import ask_own_hafwd, follow_roll, read_roll
+from hafw.cli.scope import Scope
+from hafw.cli.setup_command import invite, print_pack_commands, say
+from hafw.cli.show.outcome import changing
+from hafw.cli.voters import ask_leased, wait_for_change
+from hafw.config.model import ClusterConfig
+from hafw.errors import RefusedError
+from hafw.messages import PeerStatus
+from hafw.node.local import api
+from hafw.node.membership.voters import change_problem
+from hafw.paths import NodePaths
+from hafw.setup.adapt import read_cluster
+from hafw.setup.join_server import JoinServer
+from hafw.setup.node_files import POLICY
+from hafw.status.gather import node_namespace
+
+POLL_S = 0.2
+VOTE_S = 10.0
+"""How long a voter that has just started may take to vote. After that it has lost its state."""
+CHANGE_S = 60.0
+"""The limit for each wait for Raft or for the voter set."""
+
+
+def running_config(scope: Scope) -> ClusterConfig:
+    """Return the cluster.yaml that the scope's only gateway runs. Raises HafwError."""
+    return read_cluster(ask_own_hafwd(NodePaths(scope.nodes[0]), api.RunningFile())["text"])
+
+
+def apply_new_node(scope: Scope, name: str, *, yes: bool) -> ClusterConfig:  # noqa: ARG001
+    """Have all running nodes take a cluster.yaml with the new node; return that configuration.
+
+    Raises HafwError.
+    """
+    paths = NodePaths(scope.nodes[0])
+    if (roll := read_roll(paths)) and roll.state == "running":
+        with changing():
+            follow_roll(paths)
+    running = running_config(scope)
+    if name in running.nodes:
+        return running
+    if running.quorum == "two-node":
+        raise RefusedError(
+            "a third node ends `quorum: two-node`, and the two gateways must not differ in that. "
+            f"Stop hafwd on both, add {name} to cluster.yaml and remove that line on both, and "
+            "start hafwd. Then run this command again; nothing was changed"
+        )
+    if name not in scope.config().nodes:
+        raise RefusedError(
+            f"{scope.config_file} has no node {name}. Add it under `nodes` with an unused id, add "
+            "a gateway to the `order` of its groups too, and run this command again"
+        )
+    raise RefusedError("restart all nodes with the new cluster.yaml first")
+    return running_config(scope)
+
+
+class Newcomer:
+    """A node of cluster.yaml whose machine is new, as the local gateway in `scope` sees it."""
+
+    def __init__(self, scope: Scope, config: ClusterConfig, name: str) -> None:
+        self._scope, self._config, self.name = scope, config, name
+        (self._gateway,) = scope.nodes
+        self._id = config.nodes[name].id
+        self._has_fixed_voters = config.quorum == "two-node"
+
+    def works(self) -> bool:
+        """Return True if the node runs and votes. A change under way is awaited first."""
+        _wait(lambda: ask_leased(self._scope)[1].voters_next is None, CHANGE_S)
+        _wait(lambda: not (self._runs() and self._is_voter()) or self._votes(), VOTE_S)
+        member = self._member()
+        return self._votes() and member is not None and member.votes != "no"
+
+    def bring_in(self, *, by_hand: bool, minutes: int) -> None:
+        """Give the machine its files, and make it an online voter. Raises HafwError."""
+        if self._has_fixed_voters:  # Raft has no leader until both gateways run.
+            self._hand_over_files(by_hand=by_hand, minutes=minutes)
+            self._set_online()
+            return
+        if not self._runs():
+            files_in_force(NodePaths(self._gateway))  # A refusal should come before any change.
+        if self._is_voter():  # A new machine has forgotten the votes of the old one.
+            self._change_vote("no")
+        self._hand_over_files(by_hand=by_hand, minutes=minutes)
+        # The vote comes last, because a node that votes is taken to be complete.
+        self._set_online()
+        self._change_vote("yes")
+
+    def _peer(self) -> PeerStatus | None:
+        """Return what the node's heartbeats say, or None if none arrive."""
+        peers = ask_leased(self._scope)[1].peers
+        return next((peer for peer in peers if peer.node_id == self._id and peer.alive), None)
+
+    def _runs(self) -> bool:
+        """Return True if the node's heartbeats arrive."""
+        return self._peer() is not None
+
+    def _votes(self) -> bool:
+        """Return True if the node is a voter, and its heartbeats say that it votes."""
+        peer = self._peer()
+        return peer is not None and peer.votes and self._is_voter()
+
+    def _is_voter(self) -> bool:
+        """Return True if the node is in the voter set in force."""
+        voters = ask_leased(self._scope)[1].voters
+        return voters is not None and self._id in voters.members
+
+    def _member(self) -> ClusterMember | None:
+        """Return Raft's record of the node, or None if it has none."""
+        return find_member(decode_state(ask_raft(self._scope)[1].state), self.name)
+
+    def _await_member(self) -> ClusterMember:
+        """Return Raft's record of the node, once it can be changed. Raises RefusedError."""
+        if ask_raft(self._scope, within_s=CHANGE_S)[1].read_only:
+            raise RefusedError(
+                "there is no Raft leader, which requires a majority of the members: see hafwctl "
+                "status, and run this command again"
+            )
+        _wait(lambda: self._member() is not None, CHANGE_S)
+        if (member := self._member()) is None:
+            raise RefusedError(
+                f"the Raft leader's cluster.yaml has no node {self.name}: see hafwctl status"
+            )
+        return member
+
+    def _change_vote(self, votes: Literal["yes", "no"]) -> None:
+        """Add the node to the voters or remove it, unless that is done. Raises HafwError."""
+        member, add = self._await_member(), votes == "yes"
+
+        def problem() -> str:
+            """Return why the change cannot be requested now, or ""."""
+            leased = ask_leased(self._scope)[1]
+            is_done = leased.voters_next is None and self._is_voter() is add
+            return "" if is_done else change_problem(leased, member, add=add)
+
+        if not _wait(lambda: not problem(), CHANGE_S if add else VOTE_S):
+            raise RefusedError(
+                f"{self.name} cannot be {'added to' if add else 'removed from'} the voters: "
+                f"{problem()}. Repair that, and run this command again"
+            )
+        propose(self._gateway, SetVotes(self.name, votes))
+        wait_for_change(self._scope, member, add=add, wait_s=CHANGE_S)
+
+    def _set_online(self) -> None:
+        """End a drain or maintenance of the old machine, or its absence after `node leave`."""
+        state, now = self._await_member().state, round(time.time())
+        if state == "left":
+            token = hash_token(secrets.token_urlsafe(16))
+            propose(self._gateway, AddToken(token, now + CHANGE_S, now))
+            propose(self._gateway, Join(self.name, token, now))
+        elif state != "online":
+            propose(self._gateway, SetMemberState(self.name, "online", at_s=now))
+
+    def _hand_over_files(self, *, by_hand: bool, minutes: int) -> None:
+        """Give the machine its files and keys, and wait for its heartbeats. Raises HafwError."""
+        if self._runs():
+            return
+        paths, deadline = NodePaths(self._gateway), time.monotonic() + 60 * minutes
+        files = files_in_force(paths)
+        if (policy := read_cluster(files.cluster).policy) != POLICY:
+            files = replace(files, named={**files.named, policy: files.policy})
+        with changing():
+            if by_hand:
+                print_pack_commands(self._config, [self.name])
+            else:
+                say("On the new machine run `hafwctl setup join`, and paste this line.")
+                server = JoinServer(
+                    files, [self.name], good_for_s=60.0 * minutes, say=say, invite=invite,
+                    running=True,
+                )  # fmt: skip
+                with node_namespace(self._gateway, paths):
+                    asyncio.run(self._serve(server))
+        say(f"waiting for heartbeats from {self.name}")
+        if not _wait(self._runs, max(deadline - time.monotonic(), CHANGE_S)):
+            raise RefusedError(
+                f"no heartbeat arrives from {self.name}: see journalctl -u hafwd there, and run "
+                "this command again"
+            )
+
+    async def _serve(self, server: JoinServer) -> None:
+        """Run the server until the node has its files, or runs with those of an earlier try."""
+        serving = asyncio.create_task(server.run())
+        while not serving.done():
+            if await asyncio.to_thread(self._runs):
+                serving.cancel()
+                return
+            await asyncio.wait([serving], timeout=POLL_S)
+        serving.result()
+
+
+def _wait(condition: Callable[[], bool], within_s: float) -> bool:
+    """Wait until the condition holds; return False if it does not in time."""
+    deadline = time.monotonic() + within_s
+    while not condition():
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(POLL_S)
+    return True

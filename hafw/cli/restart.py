@@ -1,0 +1,135 @@
+"""hafwctl cluster restart: have a gateway's hafwd restart the nodes one at a time."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from hafw.cli.scope import find_scope, require_root, running_gateway, scope_options
+from hafw.cli.show.outcome import (
+    UnknownOutcomeError,
+    change_options,
+    changing,
+    confirm,
+    give_result,
+)
+from hafw.errors import RefusedError, StateError
+from hafw.paths import NodePaths
+
+if TYPE_CHECKING:
+    from hafw.node.local.api import Request
+    from hafw.node.restart.roll import Roll
+
+POLL_S = 0.3
+ANSWER_S = 30.0
+REPORT_AFTER_S = 10.0
+"""What a step waits for is printed only once the step has lasted this long."""
+_STEPS = {
+    "drain": "draining {}",
+    "restart": "restarting {}",
+    "ready": "waiting until {} is ready",
+}
+
+
+@click.command()
+@click.argument("names", metavar="[NODE]...", nargs=-1)
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option(
+    "--wait",
+    "step_s",
+    type=click.FloatRange(1, 3600),
+    default=180.0,
+    show_default=True,
+    metavar="SECONDS",
+    help="Stop if one step, such as a drain or the start of a node, takes longer.",
+)
+@scope_options
+@change_options
+def restart(
+    names: tuple[str, ...], yes: bool, step_s: float, node: str | None, config_file: Path | None
+) -> None:
+    """Restart all daemons of each NODE, by default of all nodes, without losing a connection.
+
+    One node at a time is drained, restarted, awaited and put online again. The restart stops at
+    the first failure. Run the command on a gateway. Its hafwd does the work, so the restart goes
+    on if the command is interrupted. Run the command again to follow it.
+    """
+    require_root()
+    from hafw.node.local import api
+
+    paths = running_gateway(find_scope(node, config_file))
+    roll = read_roll(paths)
+    if roll and roll.state == "running" and set(names) <= {*roll.pending, *roll.done}:
+        click.echo(f"a rolling restart is under way: {roll.why}", err=True)
+        with changing(lambda: False):
+            follow_roll(paths)
+        return
+    order = ask_own_hafwd(paths, api.RestartNodes(names, step_s, dry_run=True))["nodes"]
+    give_result(nodes=order)
+    click.echo(f"to be restarted, in this order: {', '.join(order)}", err=True)
+    confirm("Restart?", yes=yes)
+    with changing():
+        ask_own_hafwd(paths, api.RestartNodes(names, step_s))
+    follow_roll(paths)
+
+
+def ask_own_hafwd(paths: NodePaths, request: Request) -> dict[str, Any]:
+    """Send a request to a local hafwd and return the result. Raises RefusedError or StateError."""
+    from hafw.errors import PeerError
+    from hafw.node.local.client import Unavailable, ask_hafwd
+
+    try:
+        reply = ask_hafwd(paths, request, ANSWER_S)
+    except PeerError as error:
+        raise StateError(f"{paths.node}: {error}") from None
+    if isinstance(reply, Unavailable):
+        raise StateError(f"{paths.node}: {reply.reason}")
+    if not reply.ok:
+        raise RefusedError(reply.error)
+    return reply.result
+
+
+def read_roll(paths: NodePaths) -> Roll | None:
+    """Return the newest rolling restart that a local gateway has led since its boot, or None."""
+    from hafw.node.restart.roll_file import read_roll_file
+
+    return read_roll_file(paths)
+
+
+def follow_roll(paths: NodePaths) -> None:
+    """Print the progress of a local gateway's rolling restart, until that has ended.
+
+    Raises RefusedError if it fails, and StateError if hafwd does not continue it.
+    """
+    from hafw.node.restart.roll_file import boot_seconds
+
+    printed: set[str] = set()
+    try:
+        while roll := read_roll(paths):
+            lines = [f"{name} has restarted and is ready" for name in roll.done]
+            if roll.state == "running":
+                late_s = boot_seconds() - roll.deadline
+                if late_s > ANSWER_S:
+                    raise StateError(
+                        f"hafwd on {paths.node} does not continue the rolling restart at "
+                        f"{roll.pending[0]}: see hafwctl status, and journalctl -u hafwd"
+                    )
+                lines.append(_STEPS.get(roll.step, "").format(roll.pending[0]))
+                if roll.waiting and late_s + roll.step_s > REPORT_AFTER_S:
+                    lines.append(f"waiting: {roll.waiting}")
+            for line in (line for line in lines if line and line not in printed):
+                click.echo(line, err=True)
+            printed.update(lines)
+            give_result(restarted=list(roll.done))
+            if roll.error:
+                raise UnknownOutcomeError(roll.error)
+            if roll.state == "done":
+                return
+            time.sleep(POLL_S)
+    except KeyboardInterrupt:
+        click.echo("the restart goes on; to follow it: hafwctl cluster restart", err=True)
+        raise
+    raise StateError(f"{paths.node} has no record of a rolling restart: see hafwctl status")

@@ -1,0 +1,134 @@
+"""Find out what a rolling restart must know about this node."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from hafw.cli.show.shares import flows_left
+from hafw.conditions import raftd
+from hafw.conditions.model import FAILURE
+from hafw.config.changes import Effect, compare_configs
+from hafw.config.load import parse_cluster, read_cluster_text
+from hafw.config.model import ClusterConfig
+from hafw.config.on_role_file import write_access_problem
+from hafw.errors import ConfigError
+from hafw.node.restart.roll import NodeState
+from hafw.status.condition_rows import condition_of
+from hafw.status.document import merge
+from hafw.status.facts import NodeFacts
+from hafw.status.model import StatusDocument
+from hafw.status.rows import build_tables
+
+
+class StateReader:
+    """The reader of this node's `NodeState`, from its status and from the cluster.yaml on disk."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        config_file: Path,
+        node: str,
+        facts: Callable[[], Awaitable[NodeFacts]],
+    ) -> None:
+        self._config, self._file, self._node = config, config_file, node
+        self._facts = facts
+        self._parsed: tuple[str, ClusterConfig] | None = None
+
+    async def read(self) -> NodeState:
+        """Return the node's present state."""
+        config, cannot_start = self._config, await asyncio.to_thread(self._why_cannot_start)
+        status = merge(config.name, [build_tables(config, await self._facts())], alone=True)
+        return replace(node_state(config, self._node, status), cannot_start=cannot_start)
+
+    def _why_cannot_start(self) -> str:
+        """Return why this node must not start with its file, or "". No value is quoted."""
+        try:
+            text = read_cluster_text(self._file)
+            if self._parsed is None or self._parsed[0] != text:
+                self._parsed = text, parse_cluster(self._file, text)
+        except ConfigError:
+            return f"its file is invalid; there: hafwctl check {self._file}"
+        config = self._parsed[1]
+        if self._node not in config.nodes:
+            return f"its {self._file} has no such node"
+        for change in compare_configs(self._config, config) if config != self._config else ():
+            if change.effect is Effect.REFUSED:
+                return f"its {self._file} changes {change.path}, but {change.reason}"
+        is_gateway = config.nodes[self._node].role == "gateway"
+        return write_access_problem(self._file, config) if is_gateway else ""
+
+
+def node_state(config: ClusterConfig, node: str, status: StatusDocument) -> NodeState:
+    """Describe a node by its status, which must not count the problems that others report."""
+    held = [row["group"] for row in status["groups"] if row["role"] == "ACTIVE"]
+    return NodeState(
+        groups=len(held),
+        needed=_why_needed(config, node, status),
+        not_drained=f"it holds {', '.join(held)}" if held else _why_not_drained(node, status),
+        not_ready=_why_not_ready(node, status),
+        failures=_failures(status),
+    )
+
+
+def _voters(status: StatusDocument) -> list[str]:
+    """Return the voters in force; none if hafw-leased does not answer."""
+    return [name for row in status["lease"] for name in row["voters"] or ()]
+
+
+def _why_needed(config: ClusterConfig, node: str, status: StatusDocument) -> str:
+    """Return why no group could be held without this node's vote, or ""."""
+    voters = _voters(status)
+    if node not in voters or not any(row["may_vote"] for row in status["lease"]):
+        return ""
+    voting = {row["peer"] for row in status["peers"] if row["alive"] and row["votes"]}
+    others = len(voting.intersection(voters))
+    needed = 1 if config.quorum == "two-node" else len(voters) // 2 + 1
+    if others >= needed:
+        return ""
+    return f"without it {others} of the {len(voters)} voters would vote, and {needed} must"
+
+
+def _why_not_drained(node: str, status: StatusDocument) -> str:
+    """Return why a node that holds no group may still be needed for traffic, or ""."""
+    rows = [row for row in status["groups"] if row["role"] == "BACKUP"]
+    if lost := [row["group"] for row in rows if row["holder"] == "-"]:
+        return f"no gateway holds {', '.join(lost)}"
+    return flows_left(status, node) if rows else ""
+
+
+def _why_not_ready(node: str, status: StatusDocument) -> str:
+    """Return why the node could not stand in for another one now, or ""."""
+    for row in status["daemons"]:
+        if row["state"] not in ("up", "off"):
+            reason = f": {row['reason']}" if row["reason"] else ""
+            return f"its {row['daemon']} is {row['state']}{reason}"
+    for lease in status["lease"]:
+        if not lease["voters_id"] or (node in _voters(status) and not lease["may_vote"]):
+            return "it does not vote"
+    for sync in status["sync"]:
+        if not sync["synced"]:
+            return f"it is not synced for group {sync['group']}: {sync['reason']}"
+    if any(raft["read_only"] or raft["recovering"] for raft in status["raft"]):
+        return "it has not caught up with a Raft leader"
+    return ""
+
+
+def _failures(status: StatusDocument) -> dict[str, str]:
+    """Return the node's failures, except those that a change of cluster.yaml brings with it.
+
+    The nodes' files differ until the last one has restarted, and a new node starts only then.
+    """
+    outsiders = {row["peer"] for row in status["peers"]}.difference(_voters(status))
+    found = {}
+    for row in status["problems"]:
+        condition = condition_of(row)
+        expected = condition.kind is raftd.CONFIG_DIFFERS or (
+            str(condition.fields.get("peer")) in outsiders
+        )
+        if row["severity"] == FAILURE and not expected:
+            found[" ".join(condition.identity)] = row["problem"]
+    return found

@@ -1,0 +1,165 @@
+"""Test `hafwctl node replace` and `node add` against a fake cluster, with interruptions."""
+
+import json
+from contextlib import nullcontext
+from itertools import count
+
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from cluster.raft.state import Leave, SetMemberState, SetVotes, encode
+from cluster.raft.state_machine import apply, find_member
+from hafw.cli import members
+from hafw.cli import node as node_commands
+from hafw.cli.main import cli
+from hafw.errors import RefusedError
+from hafw.messages import ProposeReply
+from hafw.node.local.client import LocalClient
+from hafw.node.local.raft import RaftClient
+from hafw.paths import NodePaths
+from hafw.setup.node_files import NodeFiles
+from tests.support.node_facts import FOUNDED, IDS, ROOT, acting, agreed, raft
+
+LAB = ROOT / "hafw/lab/cluster.yaml"
+WITH_WITNESS = LAB.read_text()
+WITHOUT_WITNESS = WITH_WITNESS.partition("  wit:")[0] + "".join(
+    WITH_WITNESS.partition("groups:")[1:]
+)
+TWO_NODE = WITHOUT_WITNESS + "quorum: two-node\n"
+
+
+class Cluster:
+    """The daemons of gw1, in a cluster where the machine of one node is dead."""
+
+    def __init__(self, monkeypatch, name):
+        self.name, self.id = name, IDS[name]
+        self.text, self.state, self.voters = WITH_WITNESS, FOUNDED, {1, 2, 9}
+        self.silent = {self.id}
+        self.forgot = False
+        """True if a new machine runs as a voter, and therefore does not vote."""
+        self.steps: list[object] = []
+        self.interrupt_after = 0
+        cluster = self
+
+        class Server:
+            def __init__(self, files, nodes, *, invite, running, **_):
+                assert (nodes, running, files.cluster) == ([name], True, cluster.text)
+                invite(name, "TOKEN")
+
+            async def run(self):
+                cluster.silent.discard(cluster.id)
+                cluster.forgot = cluster.id in cluster.voters and cluster.text != TWO_NODE
+                cluster.step("files")
+
+        for owner, attribute, fake in (
+            (LocalClient, "ask_leased", lambda *_: self.leased()),
+            (RaftClient, "status", lambda *_: self.raft()),
+            (RaftClient, "agree", lambda _, command: self.agree(command)),
+            (node_commands, "require_root", lambda: None),
+            (node_commands, "running_gateway", lambda _: NodePaths("gw1")),
+            (members, "ask_own_hafwd", lambda *_: {"text": self.text}),
+            (members, "files_in_force", lambda _: NodeFiles("gw1", self.text, "", {})),
+            (members, "node_namespace", lambda *_: nullcontext()),
+            (members, "read_roll", lambda _: None),
+            (members, "JoinServer", Server),
+            (members, "VOTE_S", 0.0),
+        ):
+            monkeypatch.setattr(owner, attribute, fake)
+
+    def step(self, what):
+        self.steps.append(what)
+        if len(self.steps) == self.interrupt_after:
+            raise RefusedError("interrupted")
+
+    def leased(self):
+        status = acting(*self.voters, silent=self.silent)
+        peers = [replace(at, votes=at.votes and not (self.forgot and at.node_id == self.id))
+                 for at in status.peers]  # fmt: skip
+        return replace(status, peers=peers)
+
+    def raft(self):
+        alone = self.text == TWO_NODE and bool(self.silent)
+        return replace(raft("gw1"), state=encode(self.state), read_only=alone)
+
+    def agree(self, command):
+        assert not self.raft().read_only
+        self.state, refusal = apply(self.state, command)
+        if self.member().votes == "no":
+            self.voters, self.forgot = self.voters - {self.id}, False
+        elif self.member().votes == "yes" and self.id not in self.silent:
+            self.voters |= {self.id}
+        self.step(command)
+        return ProposeReply(not refusal, refusal)
+
+    def member(self):
+        return find_member(self.state, self.name)
+
+    def run(self, verb, *words, name=None):
+        where = ["--node", "gw1", "--config", str(LAB), "--yes", "--json"]
+        done = CliRunner().invoke(cli, ["node", verb, name or self.name, *where, *words])
+        document = json.loads(done.stdout)
+        return done.exit_code, document["changed"]
+
+    def is_whole(self):
+        voting = self.id in self.voters and not (self.forgot or self.silent)
+        return voting and self.member().state == "online"
+
+
+@pytest.mark.parametrize("name", ["gw2", "wit"])
+def test_the_dead_node_stops_voting_before_the_new_one_starts(monkeypatch, name):
+    cluster = Cluster(monkeypatch, name)
+    assert (cluster.run("replace", "--dry-run"), cluster.steps) == ((0, True), [])
+    assert cluster.run("replace") == (0, True)
+    assert cluster.steps == [SetVotes(name, "no"), "files", SetVotes(name, "yes")]
+    assert (cluster.run("replace"), len(cluster.steps)) == ((0, False), 3)
+
+
+@pytest.mark.parametrize("before", [SetMemberState("gw2", "maintenance"), Leave("gw2")])
+def test_it_can_be_typed_again_after_every_step(monkeypatch, before):
+    for steps in count(1):
+        cluster = Cluster(monkeypatch, "gw2")
+        cluster.state, cluster.interrupt_after = agreed(FOUNDED, before), steps
+        if cluster.run("replace")[0] == 0:
+            break
+        assert cluster.run("replace")[0] == 0
+        assert (cluster.is_whole(), cluster.steps.count("files")) == (True, 1)
+    assert steps > 4
+
+
+def test_a_machine_that_was_reinstalled_as_a_voter_is_removed_and_added(monkeypatch):
+    cluster = Cluster(monkeypatch, "gw2")
+    cluster.silent, cluster.forgot = set(), True
+    assert cluster.run("replace") == (0, True)
+    assert cluster.steps == [SetVotes("gw2", "no"), SetVotes("gw2", "yes")]
+
+
+def test_a_running_node_stays_in_maintenance(monkeypatch):
+    cluster = Cluster(monkeypatch, "gw2")
+    cluster.silent, cluster.state = set(), agreed(FOUNDED, SetMemberState("gw2", "maintenance"))
+    assert (cluster.run("replace"), cluster.steps) == ((0, False), [])
+
+
+def test_two_nodes_keep_their_voters_and_need_no_raft_meanwhile(monkeypatch):
+    cluster = Cluster(monkeypatch, "gw2")
+    cluster.text, cluster.voters = TWO_NODE, {1, 2}
+    cluster.state = agreed(FOUNDED, SetMemberState("gw2", "draining"))
+    assert cluster.run("replace") == (0, True)
+    assert (cluster.steps[0], len(cluster.steps), cluster.is_whole()) == ("files", 2, True)
+
+
+def test_without_a_majority_and_for_other_names_nothing_is_changed(monkeypatch):
+    cluster = Cluster(monkeypatch, "gw2")
+    cluster.silent = {2, 9}
+    for verb, name in (("replace", "gw2"), ("replace", "gw1"), ("replace", "x"), ("add", "x")):
+        assert (cluster.run(verb, name=name), cluster.steps) == ((1, False), [])
+
+
+def test_two_nodes_get_their_witness_only_after_both_have_left_that_mode(monkeypatch):
+    cluster = Cluster(monkeypatch, "wit")
+    cluster.text, cluster.voters = TWO_NODE, {1, 2}
+    assert (cluster.run("add"), cluster.steps) == ((1, False), [])
+    cluster.text, cluster.state = WITH_WITNESS, agreed(FOUNDED, SetVotes("wit", "no"))
+    assert cluster.run("add") == (0, True)
+    assert cluster.steps == ["files", SetVotes("wit", "yes")]
+    assert cluster.run("add") == (0, False)
