@@ -23,9 +23,13 @@ from pathlib import Path
 from cluster.raft.state import State
 from cluster.raft.state import encode as encode_assignment
 from hafw.conditions.hafwd import INTERFACE_DOWN
+from hafw.config.running import ConfigOffers
 from hafw.errors import HafwError
 from hafw.instance import claim_instance
 from hafw.messages import (
+    ConfigOffered,
+    ConfigureReply,
+    ConfigureRequest,
     LeasedStatus,
     LoopDelay,
     MoveReply,
@@ -139,10 +143,15 @@ def daemon(role, paths):
             datagram, sender = bound.recvfrom(65536)
             # A client that asked while this process was stopped may be gone.
             with suppress(FileNotFoundError, ConnectionRefusedError):
+                if role == "syncd" and datagram == encode(ConfigOffered()):
+                    ConfigOffers(paths, role).take()
+                    continue
                 if isinstance(decode_leased(datagram), StatusRequest):
                     answer = leased_status() if role == "leased" else syncd_status()
                     bound.sendto(encode(answer), sender)
-                elif isinstance(request := decode_leased(datagram), MoveRequest):
+                elif isinstance(request := decode_leased(datagram), ConfigureRequest):
+                    bound.sendto(encode(ConfigureReply(request.digest)), sender)
+                elif isinstance(request, MoveRequest):
                     with (STUBS / "moves").open("a") as moves:
                         moves.write("dry run\n" if request.dry_run else "move\n")
                     reason = "" if request.dry_run else "gw2 is not synced"
