@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import encodings.idna  # noqa: F401  # Sockets load it late, when the files may be unreadable.
 import os
-import re
 import resource
 import signal
 import sys
@@ -20,6 +19,7 @@ from hafw.errors import HafwError
 from hafw.policy.fetch.resolve import resolve, system_lookup
 from hafw.policy.store.refreshes import FETCH_S_MAX, FetchResult, FetchTask
 from hafw.privileges import drop_privileges, user_of
+from hafw.untrusted import one_line
 
 MEMORY_BYTES_MAX = 1 << 30
 NICENESS = 10
@@ -46,7 +46,7 @@ def main() -> NoReturn:
     try:
         result = _fetch(msgspec.msgpack.decode(sys.stdin.buffer.read(), type=FetchTask))
     except HafwError as error:
-        result = FetchResult(re.sub("[^ -~]", "?", str(error))[:300])
+        result = FetchResult(one_line(str(error), 300).encode("ascii", "replace").decode())
     except Exception as error:  # noqa: BLE001  # Its text or traceback could have the URL.
         result = FetchResult(f"the worker has failed with {type(error).__name__}")
     sys.stdout.buffer.write(msgspec.msgpack.encode(result))
