@@ -104,7 +104,9 @@ def test_weights_and_vips_change_while_flows_are_handed_off(tmp_path):
             cluster.switch(edited(START, BALANCED, vips, weights))
             cluster.pings(f"192.0.2.24{number}")
             if share:
-                wait_for("the owner has flows", lambda: cluster.syncd(owner).balance[0].carried, 40)
+                wait_for(
+                    "the owner has flows", lambda: cluster.syncd(owner).balance[0].carried, 40
+                )
         assert (cluster.undisturbed(), cluster.pids("syncd")) == (before, replicating)
         cluster.check_flows()
         cluster.check_no_packet_was_lost()
