@@ -21,7 +21,8 @@ Only hafwd starts them. If hafwd dies they keep running, and the next hafwd adop
 SIGNALS = """\
 SIGTERM stops all daemons: leases are handed over first. SIGHUP loads the policy file again.
 SIGUSR1 stops hafwd alone. SIGUSR2 makes this node alone take its current cluster.yaml, if all
-changes can be made live; hafwctl config apply is the way to change a whole cluster."""
+changes can be made live, and only until the first hafwctl config apply, which is the way to change
+a whole cluster."""
 FILES = """\
 /etc/hafw/cluster.yaml  the cluster; /usr/share/doc/hafw/reference has every key
 /etc/hafw/policy.yaml   its policy

@@ -53,6 +53,10 @@ _COMMANDS: dict[str, tuple[str, str]] = {
     "node": ("hafw.cli.node:node", "Manage a node: drain, maintenance, online, add, replace."),
     "backup": ("hafw.cli.backup:backup", "Save the configuration and live lists in one file."),
     "restore": ("hafw.cli.backup:restore", "Build a cluster on bare machines from a backup."),
+    "config": (
+        "hafw.cli.policy.config:config",
+        "Change cluster.yaml and the policy on all nodes.",
+    ),
     "policy": (
         "hafw.cli.policy:policy",
         "Manage the policy: check, diff, apply, confirm, import.",

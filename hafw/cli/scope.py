@@ -36,10 +36,15 @@ class Scope:
     config_file: Path
 
     def config(self) -> ClusterConfig:
-        """Load cluster.yaml. Raises ConfigError."""
-        from hafw.config.load import load_cluster
+        """Load cluster.yaml, or the revision that runs in its place. Raises ConfigError."""
+        from hafw.config.load import load_cluster, parse_cluster
 
-        return load_cluster(self.config_file)
+        paths = NodePaths(self.nodes[0]) if self.nodes else None
+        if paths is None or not os.path.exists(paths.generations):
+            return load_cluster(self.config_file)
+        from hafw.policy.store.cluster_text import current_text
+
+        return parse_cluster(self.config_file, current_text(paths, self.config_file))
 
     def cluster_name(self) -> str:
         """Return the cluster name that hafwd recorded, or else the one in cluster.yaml.

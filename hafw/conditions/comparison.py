@@ -58,7 +58,7 @@ CLUSTER_FILE_DIFFERS = Kind(
     "cluster_file_differs",
     WARNING,
     "{peer} runs with a different cluster.yaml than {other}",
-    "copy the right one to both, and restart hafwd on {peer}",
+    "on a gateway with the right one: `hafwctl config apply`",
 )
 POLICIES_DIFFER = Kind(
     "policies_differ",

@@ -189,6 +189,21 @@ POLICY_ON_TRIAL = Kind(
     "generation {generation} of the policy is on trial: undone in {left_s:.0f} s",
     "`hafwctl policy confirm`, or `hafwctl policy rollback`",
 )
+REVISION_ON_TRIAL = Kind(
+    "revision_on_trial",
+    WARNING,
+    "revision {generation} of cluster.yaml and the policy is on trial: undone in {left_s:.0f} s",
+    "`hafwctl config confirm`, or `hafwctl config rollback`",
+)
+REVISION_NEEDS_RESTART = Kind(
+    "revision_needs_restart",
+    WARNING,
+    "the node has stored a revision that it takes when its daemons restart",
+    "if no restart is under way: `hafwctl cluster restart`, or `hafwctl config rollback`",
+)
+REVISION_NOT_TAKEN = Kind(
+    "revision_not_taken", WARNING, "the witness cannot take the revision: {error}"
+)
 POLICY_DRIFTED = Kind("policy_drifted", FAILURE, "policy: {text}")
 """The tables in the kernel differ from the policy that was loaded."""
 POLICY_CHANNEL_FAILED = Kind("policy_channel_failed", FAILURE, "{error}")
@@ -270,9 +285,9 @@ PLACEMENT_NOT_SAVED = Kind(
 CLUSTER_FILE_EDITED = Kind(
     "cluster_file_edited",
     WARNING,
-    "{file} has changes that are not in use (in {what}): hafwd reads it only when it starts",
-    "on {node}: `hafwctl check /etc/hafw/cluster.yaml`; then drain and restart the nodes one at a "
-    "time, or undo the edit",
+    "{file} has changes that are not in use (in {what})",
+    "on a gateway with the edit: `hafwctl config diff`, then `hafwctl config apply`; or undo the "
+    "edit on {node}",
 )
 CLUSTER_FILE_NOT_TAKEN = Kind(
     "cluster_file_not_taken",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar, assert_never
 
@@ -17,10 +16,12 @@ from hafw.node.group_move import move_group
 from hafw.node.local import api
 from hafw.node.local.client import Unavailable
 from hafw.node.own_status import DaemonClients, StatusCollector
+from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.requests import change_lists, change_policy
 from hafw.node.reporter import ReportExchange
 from hafw.node.restart.manager import RestartManager
+from hafw.node.revision.leader import RevisionLeader
 from hafw.node.runtime.component import PolicyChecked, Publish
 from hafw.policy.store.kernel_sets import live_sets
 from hafw.status.rows import build_tables
@@ -44,9 +45,10 @@ class ApiHandler:
         metrics: MetricsExporter,
         publish: Publish,
         restarts: RestartManager,
-        cluster_text: Callable[[], str],
+        cluster: ClusterFollower,
+        revisions: RevisionLeader,
     ) -> None:
-        self._restarts, self._cluster_text = restarts, cluster_text
+        self._restarts, self._cluster, self._revisions = restarts, cluster, revisions
         self._config, self._node, self._status, self._daemons = config, node, status, daemons
         self._generations, self._reporter, self._drills = generations, reporter, drills
         self._metrics, self._publish = metrics, publish
@@ -61,7 +63,7 @@ class ApiHandler:
             case api.Status():
                 return dict(build_tables(config, await status.full_facts()))
             case api.RunningFile():
-                return {"text": self._cluster_text()}
+                return {"text": self._cluster.record.text}
             case api.RestartNodes(nodes, step_s, dry_run):
                 roll = await self._restarts.start(
                     nodes or config.nodes, why="requested with hafwctl", dry_run=dry_run,
@@ -79,7 +81,11 @@ class ApiHandler:
             case api.PolicyChange():
                 self._require_gateway()
                 await self._reporter.receive()
-                return await change_policy(self._generations, request, self._has_generations)
+                async with self._cluster.answering():
+                    return await change_policy(self._generations, request, self._has_generations)
+            case api.ConfigRequest():
+                self._require_gateway()
+                return await self._revisions.handle(request)
             case api.SetChange():
                 self._require_gateway()
                 return await change_lists(self._generations, request)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Callable
 from pathlib import Path
 
 import structlog
@@ -11,11 +12,14 @@ import structlog
 from hafw.conditions import Condition, hafwd
 from hafw.config.load import parse_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
+from hafw.config.on_role_file import without_commands
 from hafw.errors import ConfigError
 from hafw.node.runtime.component import ON_TICK, NextPass, NodeEvent, Reconciler, ReloadRequested
 
 
-def compare_with_file(running: ClusterConfig, text: str, file: Path) -> Condition | None:
+def compare_with_file(
+    running: ClusterConfig, text: str, file: Path, *, is_witness: bool = False
+) -> Condition | None:
     """Return a warning unless the file has the meaning of `running`, which was read as `text`.
 
     Neither a value nor an error is quoted, because other nodes and the log must not get a secret.
@@ -24,10 +28,13 @@ def compare_with_file(running: ClusterConfig, text: str, file: Path) -> Conditio
         found = read_cluster_text(file)
         if found == text:
             return None
-        edited = parse_cluster(file, found).model_dump(mode="json", by_alias=True)
+        both = running, parse_cluster(file, found)
     except ConfigError:
         return hafwd.CLUSTER_FILE_INVALID(file=str(file))
-    before = running.model_dump(mode="json", by_alias=True)
+    before, edited = (
+        (without_commands(one) if is_witness else one).model_dump(mode="json", by_alias=True)
+        for one in both
+    )
     keys = [key for key in before | edited if before.get(key) != edited.get(key)]
     return hafwd.CLUSTER_FILE_EDITED(file=str(file), what=", ".join(keys)) if keys else None
 
@@ -35,13 +42,22 @@ def compare_with_file(running: ClusterConfig, text: str, file: Path) -> Conditio
 class ClusterFile(Reconciler):
     """The component that compares cluster.yaml on the disk with the one that hafwd has read.
 
-    While the file stays as it is, this costs one stat(2) per tick.
+    While the file stays as it is, this costs one stat(2) per tick. While `is_on_trial` returns
+    True, the file is expected to differ.
     """
 
     def __init__(
-        self, config: ClusterConfig, file: Path, text: str, log: structlog.stdlib.BoundLogger
+        self,
+        config: ClusterConfig,
+        file: Path,
+        text: str,
+        log: structlog.stdlib.BoundLogger,
+        *,
+        is_witness: bool = False,
+        is_on_trial: Callable[[], bool] = bool,
     ) -> None:
         super().__init__()
+        self._is_witness, self._is_on_trial = is_witness, is_on_trial
         self._config, self._file, self._text, self._log = config, file, text, log
         self._seen: object = None
         self._compared: object = None
@@ -60,19 +76,23 @@ class ClusterFile(Reconciler):
 
     async def reconcile(self) -> NextPass:
         """Compare the file if it has changed, or for SIGHUP."""
+        if self._is_on_trial():
+            self._seen = self._compared = self._condition = None
+            return ON_TICK
         stamp, before = self._stamp(), self._seen
         self._seen = stamp
         # An editor may be halfway through the file, so a new warning waits for one quiet tick.
         if self.woken or (stamp != self._compared and (stamp == before or self._condition)):
             self._compared = stamp
             self._condition = await asyncio.to_thread(
-                compare_with_file, self._config, self._text, self._file
+                compare_with_file,
+                self._config,
+                self._text,
+                self._file,
+                is_witness=self._is_witness,
             )
             if self.woken and self._condition:
-                message = (
-                    f"a reload does not apply {self._file}: the edit needs a restart of hafwd, "
-                    "on one node at a time; check the file first with hafwctl check"
-                )
+                message = f"a reload does not apply {self._file}; run: hafwctl config apply"
                 self._log.warning("restart_needed", code=self._condition.code, message=message)
         return ON_TICK
 

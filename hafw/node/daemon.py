@@ -78,7 +78,7 @@ def run_hafwd(arguments: argparse.Namespace, parts: HafwdDependencies) -> None:
         disable_unfiltered_forwarding(name, parts)
     config_file: Path = arguments.config.absolute()
     try:
-        config, text = _load(config_file)
+        config, text = _load(config_file, paths)
     except HafwError:
         if by_keys == "unknown":
             disable_unfiltered_forwarding(name, parts)
@@ -108,14 +108,15 @@ def _require_trusted(config_file: Path, config: ClusterConfig) -> None:
         raise StateError(problem)
 
 
-def _load(config_file: Path) -> tuple[ClusterConfig, str]:
-    """Load cluster.yaml, and return it with its text.
+def _load(config_file: Path, paths: NodePaths) -> tuple[ClusterConfig, str]:
+    """Load cluster.yaml or the revision that takes its place, and return it with its text.
 
     The loader is imported late, so that forwarding is switched off first.
     """
-    from hafw.config.load import parse_cluster, read_cluster_text
+    from hafw.config.load import parse_cluster
+    from hafw.policy.store.cluster_text import starting_text
 
-    text = read_cluster_text(config_file)
+    text = starting_text(paths, config_file)
     return parse_cluster(config_file, text), text
 
 

@@ -65,6 +65,7 @@ from hafw.node.network.uplinks import UplinkRouting
 from hafw.node.network.upstream_checks import FallbackUpstreamChecks
 from hafw.node.notify import Notifier, ServiceStatus
 from hafw.node.own_status import DaemonClients, StatusCollector
+from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.manager import PolicyManager
 from hafw.node.policy.reconciler import PolicyReconciler
@@ -73,6 +74,8 @@ from hafw.node.readiness import Readiness
 from hafw.node.reporter import ReportExchange
 from hafw.node.restart.manager import RestartManager
 from hafw.node.restart.state import StateReader
+from hafw.node.revision.leader import RevisionLeader
+from hafw.node.revision.witness import WitnessFollower
 from hafw.node.run_directory import RunDirectory
 from hafw.node.runtime.component import (
     Component,
@@ -125,8 +128,13 @@ class Node:
         self.replacement: dict[str, str] | None = None
         """Further environment variables for the hafwd that replaces this one, if one does."""
         self.components = Components()
-        text = config_text or read_cluster_text(config_file)
-        self._cluster_file = self.components.add(ClusterFile(config, config_file, text, log))
+        self._text = config_text or read_cluster_text(config_file)
+        self._cluster_file = self.components.add(
+            ClusterFile(
+                config, config_file, self._text, log, is_witness=not self._is_gateway,
+                is_on_trial=lambda: self._cluster.record.on_trial,
+            )
+        )  # fmt: skip
         self._add_components(own, notifier or Notifier({}), unsafe_gate=unsafe_gate)
 
     def _add_components(
@@ -163,9 +171,7 @@ class Node:
         add(BridgeNetfilter(config.nodes[name], paths.run, repairs, log))
         add(RoutingRuleMonitor(config, name))
         relay = add(RaftRelay(config, name, daemons.client, daemons.raft, log))
-        generations = add(
-            GenerationManager(config, paths, policy, policy_checked, chains.withhold, log)
-        )
+        generations = self._add_generations(policy, policy_checked, chains)
         tunnels = add(TunnelTakeover(config, name, paths, log))
         forwarding = add(ForwardingSwitch(self._set_forwarding, repairs, log))
         self._loader = loader = add(
@@ -209,13 +215,34 @@ class Node:
     ) -> ApiServer:
         """Add the components that carry out the requests of hafwctl and of HTTP clients."""
         restarts = self._add_restarts(generations, daemons)
+        revisions = RevisionLeader(generations, self._cluster, restarts, self._log)
+        self.components.add(revisions)
         metrics = self._add_metrics_and_web(generations)
         self.api_handler = ApiHandler(
             self._config, self._name, self.status, daemons, generations, reporter, drills, metrics,
-            self.components.publish, restarts,
-            lambda: self._cluster_file.running.read_bytes().decode(),
+            self.components.publish, restarts, self._cluster, revisions,
         )  # fmt: skip
         return self.components.add(ApiServer(self._paths, self.api_handler.handle))
+
+    def _add_generations(
+        self,
+        policy: PolicyManager,
+        policy_checked: Callable[[], None],
+        chains: ForeignChainMonitor,
+    ) -> GenerationManager:
+        """Add the components that keep this node on the cluster's policy and cluster.yaml."""
+        config, paths, log, add = self._config, self._paths, self._log, self.components.add
+        restart = partial(self.replace, stop_children=True)
+        cluster = ClusterFollower(
+            config, self._config_file, self._text, paths, self.switch, restart, log
+        )
+        self._cluster: ClusterFollower = cluster
+        generations = add(
+            GenerationManager(config, paths, policy, policy_checked, chains.withhold, log, cluster)
+        )
+        if not self._is_gateway:
+            add(WitnessFollower(cluster, generations.channel))
+        return generations
 
     def _add_restarts(
         self, generations: GenerationManager, daemons: DaemonClients

@@ -42,7 +42,7 @@ from hafw.config.changes import (
 )
 from hafw.config.cpus import plan_cpus, usable_cpus
 from hafw.config.fields import Address
-from hafw.config.load import load_cluster
+from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import write_access_problem
 from hafw.config.running import offer_config, record_config, recorded_config, withdraw_offer
@@ -56,6 +56,7 @@ from hafw.node.network.interfaces import interface_conditions, require_free_name
 from hafw.node.policy.manager import PolicyManager
 from hafw.node.runtime.component import TICK_S, Component, ConfigTaken, DevicesChecked, Publish
 from hafw.paths import NodePaths
+from hafw.policy.store.cluster_text import starting_text
 
 POLL_S = 0.05
 LEASED_S_MAX = 5.0
@@ -221,7 +222,7 @@ class ConfigSwitch(Component):
 
         Raises RefusedError or ConfigError, and then nothing has changed.
         """
-        new = load_cluster(self._file)
+        new = parse_cluster(self._file, starting_text(self._paths, self._file))
         if self._is_gateway and (problem := write_access_problem(self._file, new)):
             raise RefusedError(problem)
         changes = compare_configs(self._config, new)

@@ -15,6 +15,7 @@ from hafw.cli.show.outcome import note_format
 from hafw.node.local import raft as raft_client
 
 READS = {
+    "config diff", "config history",
     "api audit", "api certificate", "api token list",
     "check", "cluster groups", "cluster history", "cluster members", "conntrack count",
     "conntrack events", "conntrack get", "conntrack list", "drill list", "drill schedule list",
@@ -25,6 +26,7 @@ READS = {
 }  # fmt: skip
 """The commands that change nothing. They take `format_option` or `json_option`."""
 CHANGES = {
+    "config apply", "config confirm", "config edit", "config rollback", "config show",
     "api token add", "api token revoke",
     "cluster token", "cluster voters", "conntrack delete", "conntrack flush", "doctor",
     "drill schedule add", "drill schedule cancel", "group force-active", "group move",

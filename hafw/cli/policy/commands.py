@@ -94,7 +94,7 @@ def check(
     rows = [{"node": name, **facts} for name, facts in result["done"].items()]
     _show([{key: row[key] for key in row if key != "generation"} for row in rows], fmt)
     click.echo(f"Fine on {', '.join(result['done'])}. Nothing was changed.", err=True)
-    _warn_of_lockout(scope, file)
+    warn_of_lockout(scope, file)
 
 
 @policy.command()
@@ -150,7 +150,7 @@ def apply(
         _show(rows, fmt)
         if not local:
             warn(f"the gateways cannot share it yet ({result['alone']}): apply it on each")
-        _warn_of_lockout(scope, file if outcome().dry_run else None)
+        warn_of_lockout(scope, file if outcome().dry_run else None)
 
 
 @policy.command()
@@ -391,6 +391,11 @@ def _report_change(scope: Scope, result: dict[str, Any], fmt: str, *, flush: boo
     """
     head = msgspec.convert(result["head"], Decision)
     loaded = head.generation_of(head.pack) or head.last
+    if head.last.undone and head.last.cluster_back and not outcome().dry_run:
+        from hafw.cli.revision import wait_until_taken
+
+        warn("the trial has changed cluster.yaml too, which is rolled back with it")
+        wait_until_taken(local_gateway(scope), head, result["done"])
     rows = [
         {"node": name, **{key: facts[key] for key in ("hash", "generation", "rules")}}
         | {"file": loaded.file, **facts, "cluster_generation": loaded.number}
@@ -412,21 +417,22 @@ def _report_change(scope: Scope, result: dict[str, Any], fmt: str, *, flush: boo
         words += f" It is undone in {left_s:.0f} s, unless: hafwctl policy confirm"
     click.echo(words, err=True)
     if left_s is None:  # A trial is undone automatically, so it cannot lock anybody out.
-        _warn_of_lockout(scope, store.path(loaded.pack) if dry_run else None)
+        warn_of_lockout(scope, store.path(loaded.pack) if dry_run else None)
     replaced, ended = head.last.pack if head.last.undone else loaded.back, 0
     if flush and replaced:
         from hafw.cli.traffic.policy_flush import flush_changed
 
         old, new = store.path(replaced), store.path(loaded.pack)
+        former = store.path(head.replaced_cluster) if head.replaced_cluster else None
         with attempting():
-            ended = flush_changed(scope, old, new, dry_run=dry_run)
+            ended = flush_changed(scope, old, new, dry_run=dry_run, old_cluster=former)
         outcome().note(ended > 0)
     if fmt == "json":  # It comes last, because flows that were ended are a change too.
         changed = result["done"] if ended else result["changed"]
         print_rows([row | {"changed": row["node"] in changed} for row in rows], fmt)
 
 
-def _warn_of_lockout(scope: Scope, file: Path | None = None) -> None:
+def warn_of_lockout(scope: Scope, file: Path | None = None) -> None:
     """Warn if `file`, or else the policy in force, would refuse a new login of an ssh client."""
     from hafw.cli.traffic.lockout import locked_out
 

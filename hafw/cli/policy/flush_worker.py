@@ -20,10 +20,16 @@ from hafw.errors import HafwError
 @click.option("--config", required=True, type=Path)
 @click.argument("trial", type=Path)
 @click.argument("restored", type=Path)
-def main(node: str, config: Path, trial: Path, restored: Path) -> None:
-    """End the flows that the policy RESTORED treats differently from TRIAL, and print how many."""
+@click.argument("trial_cluster", type=Path, required=False)
+def main(node: str, config: Path, trial: Path, restored: Path, trial_cluster: Path | None) -> None:
+    """End the flows that the policy RESTORED treats differently from TRIAL, and print how many.
+
+    TRIAL_CLUSTER is the cluster.yaml of the trial, if that had its own.
+    """
     try:
-        click.echo(flush_changed(Scope([node], config), trial, restored))
+        click.echo(
+            flush_changed(Scope([node], config), trial, restored, old_cluster=trial_cluster)
+        )
     except HafwError as error:
         click.echo(f"hafw: error: {error}", err=True)
         raise SystemExit(1) from None

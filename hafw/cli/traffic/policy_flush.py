@@ -10,6 +10,7 @@ import click
 from hafw.cli.scope import Scope
 from hafw.cli.traffic.gateways import ClusterTables, end_flows
 from hafw.cli.traffic.rows import format_flow_count
+from hafw.config.load import load_cluster
 from hafw.flow import FlowEntry
 from hafw.paths import NodePaths
 from hafw.policy.trace.changed import changed_flows
@@ -18,15 +19,18 @@ from hafw.status.gather import node_namespace
 from sync.conntrack.selection import Filter
 
 
-def flush_changed(scope: Scope, old: Path, new: Path, *, dry_run: bool = False) -> int:
+def flush_changed(
+    scope: Scope, old: Path, new: Path, *, dry_run: bool = False, old_cluster: Path | None = None
+) -> int:
     """End the flows that the policy `new` treats differently from `old`, and return how many.
 
     Each gateway's flows are evaluated with its own devices and routes. A summary is printed to
-    stderr. Raises HafwError.
+    stderr. `old_cluster` is the cluster.yaml of `old`, if that had another. Raises HafwError.
     """
     cluster = ClusterTables(scope)
     with node_namespace(cluster.local[0], NodePaths(cluster.local[0])):
         lists = live_elements()
+    before = load_cluster(old_cluster) if old_cluster else None
     unclear: dict[str, int] = {}
 
     def choose(cluster: ClusterTables, node: str) -> list[FlowEntry]:
@@ -36,7 +40,7 @@ def flush_changed(scope: Scope, old: Path, new: Path, *, dry_run: bool = False) 
             return []
         changed, unclear[node] = changed_flows(
             cluster.config, node, chain([first], flows), old=old, new=new, network=network,
-            lists=lists,
+            lists=lists, old_cluster=before,
         )  # fmt: skip
         return changed
 

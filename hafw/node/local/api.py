@@ -63,6 +63,27 @@ class PolicyChange(_Request, frozen=True, omit_defaults=True):
     """Make all checks and return the result that the change would have, but decide nothing."""
 
 
+class ConfigRequest(_Request, frozen=True, omit_defaults=True):
+    """A request about a revision of the whole configuration. Most fields are `PolicyChange`'s.
+
+    `show` returns the ``number``, the ``text`` of cluster.yaml and the policy's ``pack``. The
+    other verbs return a `hafw.node.revision.result.RevisionResult`, and do not wait for the nodes.
+    """
+
+    verb: Literal["apply", "confirm", "rollback", "progress", "show"]
+    user: str = "root"
+    file: str = ""
+    number: int | None = None
+    confirm_s: float = 0.0
+    without: tuple[str, ...] = ()
+    force: bool = False
+    dry_run: bool = False
+    may_restart: bool = False
+    """Decide even if nodes must restart. Otherwise such a revision is only planned."""
+    nodes: tuple[str, ...] = ()
+    """The nodes whose progress is wanted."""
+
+
 class SetChange(_Request, frozen=True):
     """A request to change live lists on all gateways. The entries are in `file`, as they may be
     many.
@@ -135,6 +156,7 @@ Request = (
     | PolicyShow
     | PolicyApply
     | PolicyChange
+    | ConfigRequest
     | SetChange
     | LiveSets
     | Move

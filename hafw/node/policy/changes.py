@@ -6,7 +6,7 @@ gateway that leads a change may die at any step, and holds no lock that would ha
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
@@ -21,6 +21,7 @@ from hafw.policy.store.generations import (
     OfferDecision,
     PolicyAnswer,
     TryPack,
+    TryRevision,
 )
 
 GATHER_S = 6.0
@@ -45,9 +46,9 @@ class CannotDecideError(RefusedError):
                 "is it down, of an earlier release, or has it other keys? To let it follow "
                 f"later: --without {' --without '.join(silent)}"
             )
-        super().__init__(
-            f"{self.why} {UNCHANGED}: {do}. Here alone: hafwctl policy apply --local FILE"
-        )
+        self.for_all = f"{self.why} {UNCHANGED}: {do}"
+        """The message for a change that no gateway can make alone."""
+        super().__init__(f"{self.for_all}. Here alone: hafwctl policy apply --local FILE")
 
 
 @dataclass
@@ -73,6 +74,8 @@ class GenerationChange:
     _present: list[str] = field(default_factory=list)
     _step: int = 0
     _alone: bool = False
+    command: str = "policy"
+    """The command of hafwctl that messages suggest."""
 
     async def check(self, pack: str) -> dict[str, CompileSummary]:
         """Have every reachable gateway compile and test a pack, without loading it."""
@@ -91,39 +94,57 @@ class GenerationChange:
         `check_base` is given the newest head that any gateway knows, and raises RefusedError to
         keep that head.
         """
-        head = await self._gather()
-        if head.on_trial:
-            raise RefusedError(
-                f"generation {head.last.number} of {head.last.by} is on trial {UNCHANGED}; first: "
-                "hafwctl policy confirm, or hafwctl policy rollback"
-            )
+        head = await self.begin()
         if check_base:
             await check_base(head)
-        back = own.pack if own else head.pack
-        if wanted.confirm_s and not back:
-            raise RefusedError(f"no policy is in force here to go back to {UNCHANGED}")
         tried = await self._ask_all(TryPack(wanted.pack))
-        history = head.history if head.step else ()
-        same = wanted.pack == head.last.pack and not (head.last.undone or wanted.confirm_s)
-        if same:
-            self.unchanged = {name for name in tried if tried[name].hash == self._hashes[name]}
-        else:
-            number = head.last.number + 1 if head.step else 0
-            if own and back not in (head.pack, wanted.pack):
-                history += (replace(own, number=number, back=head.pack),)
-                number += 1
-            facts = next(iter(tried.values()))
-            made = replace(wanted, back=back, hash=facts.hash, rules=facts.rules)
-            history += (replace(made, number=max(number, 1), at_s=self.at_s),)
+        history = self.extend(head, wanted, own, tried)
         if self.dry_run:
             self.planned = Decision(self._step, self.id, history)
             return tried
-        decided = await self._decide(history)
-        loaded = await self._wait_until_loaded(decided, may_undo=bool(back) and not same)
+        decided = await self.decide(history)
+        may_undo = history != head.history and bool(history[-1].back)
+        loaded = await self._wait_until_loaded(decided, may_undo=may_undo)
         return {
             name: replace(tried[name], generation=facts.generation)
             for name, facts in loaded.items()
         }
+
+    async def begin(self) -> Decision:
+        """Find the gateways that take part, and return the head that a new generation follows."""
+        head = await self._gather()
+        if head.on_trial:
+            raise RefusedError(
+                f"generation {head.last.number} of {head.last.by} is on trial {UNCHANGED}; first: "
+                f"hafwctl {self.command} confirm, or hafwctl {self.command} rollback"
+            )
+        return head
+
+    def extend(
+        self,
+        head: Decision,
+        wanted: Generation,
+        own: Generation | None,
+        tried: Mapping[str, CompileSummary],
+    ) -> tuple[Generation, ...]:
+        """Return the head's history with a tested generation, unless that is in force already."""
+        back = own.pack if own else head.pack
+        if wanted.confirm_s and not back:
+            raise RefusedError(f"no policy is in force here to go back to {UNCHANGED}")
+        history = head.history if head.step else ()
+        is_new = head.last.undone or wanted.confirm_s or wanted.cluster_back
+        if wanted.pack == head.last.pack and not is_new:
+            self.unchanged = {name for name in tried if tried[name].hash == self._hashes[name]}
+            return history
+        number = head.last.number + 1 if head.step else 0
+        if own and back != head.pack and (back != wanted.pack or wanted.cluster_back):
+            history += (replace(own, number=number, back=head.pack),)
+            number += 1
+        if not wanted.cluster_back:
+            wanted = replace(wanted, cluster=head.cluster, cluster_id=head.cluster_id)
+        facts = next(iter(tried.values()))
+        made = replace(wanted, back=back, hash=facts.hash, rules=facts.rules)
+        return (*history, replace(made, number=max(number, 1), at_s=self.at_s))
 
     async def confirm(self) -> dict[str, CompileSummary]:
         """Make the generation that is on trial permanent."""
@@ -132,24 +153,26 @@ class GenerationChange:
         if last.undone:
             raise RefusedError(
                 f"generation {last.number} was undone: {last.undone}. To have it again: "
-                f"hafwctl policy rollback {last.number}"
+                f"hafwctl {'config' if last.cluster_back else self.command} rollback {last.number}"
             )
         if not head.on_trial:
             raise RefusedError("no generation waits for a confirmation")
         history = (*head.history[:-1], replace(last, confirm_s=0.0))
         if self.dry_run:
             return self._plan(replace(head, history=history))
-        return await self._wait_until_loaded(await self._decide(history), may_undo=False)
+        return await self._wait_until_loaded(await self.decide(history), may_undo=False)
 
     async def undo(self, why: str, *, keep_flows: bool = False) -> dict[str, CompileSummary]:
         """End the trial now, and wait until the previous policy is loaded. This needs no
         quorum.
+
+        There is no waiting if cluster.yaml goes back too, because that replaces this hafwd.
         """
         undone = self.gateway.head.undo(why, keep_flows=keep_flows)
         if not self.dry_run:
             await self.gateway.learn(undone)
         self._present = list(await self.gateway.exchange(self.names))
-        if self.dry_run:
+        if self.dry_run or undone.last.cluster_back:
             return self._plan(undone)
         return await self._wait_until_loaded(undone, may_undo=False)
 
@@ -188,14 +211,20 @@ class GenerationChange:
         return gateway.head
 
     async def _ask_all(self, request: TryPack | OfferDecision) -> dict[str, CompileSummary]:
+        """Send a request as `ask_present` does, and return the facts of the answers."""
+        return {name: answer.facts for name, answer in (await self.ask_present(request)).items()}
+
+    async def ask_present(
+        self, request: TryPack | TryRevision | OfferDecision
+    ) -> dict[str, PolicyAnswer]:
         """Send a request to all participating gateways. Raises RefusedError unless all succeed."""
         answers = await self.gateway.machine.ask(self._present, request)
         lost = PolicyAnswer("its hafwd stopped answering; try again")
         if errors := _errors({name: answers.get(name, lost) for name in self._present}):
             raise RefusedError(f"{errors} {UNCHANGED}")
-        return {name: answer.facts for name, answer in answers.items()}
+        return answers
 
-    async def _decide(self, history: tuple[Generation, ...]) -> Decision:
+    async def decide(self, history: tuple[Generation, ...]) -> Decision:
         """Offer a new history to the gateways and have Raft choose it; return the decision."""
         gateway, machine = self.gateway, self.gateway.machine
         decision = Decision(self._step, self.id, history[-HISTORY_MAX:])
@@ -207,7 +236,7 @@ class GenerationChange:
             if machine.now() >= until:
                 raise StateError(
                     "it is not known whether Raft has agreed: all gateways will load it, or none. "
-                    "See: hafwctl policy history"
+                    f"See: hafwctl {self.command} history"
                 )
             await machine.propose(decision.step, decision.id)
             if agreed := await machine.agreed():
@@ -217,7 +246,7 @@ class GenerationChange:
         head = gateway.head
         if head.id == decision.id:
             return decision
-        if (head.pack, head.on_trial) == (decision.pack, decision.on_trial):
+        if len({(one.pack, one.cluster, one.on_trial) for one in (head, decision)}) == 1:
             return head  # The same file, on several gateways at once.
         raise _overtaken(head)
 
@@ -250,11 +279,16 @@ class GenerationChange:
 
 
 def _errors(answers: dict[str, PolicyAnswer]) -> str:
-    """Join the errors in the answers, each once, with the gateways that reported it."""
+    """Join the errors in the gateways' answers."""
+    return join_errors({name: answer.error for name, answer in answers.items()})
+
+
+def join_errors(errors: Mapping[str, str]) -> str:
+    """Join the errors of several nodes, each once, with the nodes that reported it."""
     names: dict[str, list[str]] = {}
-    for name, answer in answers.items():
-        if answer.error:
-            names.setdefault(answer.error, []).append(name)
+    for name, error in errors.items():
+        if error:
+            names.setdefault(error, []).append(name)
     return "\n".join(f"{', '.join(who)}: {error}" for error, who in names.items())
 
 

@@ -43,6 +43,10 @@ TRIAL_STEP_S = 0.4
 """A trial is not extended by less, because each extension is written to the disk."""
 
 
+class RestartNeededError(StateError):
+    """A revision is stored, and the node takes it when all its daemons start again."""
+
+
 class GatewayHost(Protocol):
     """The clock, network, disk and policy loader that a `GenerationFollower` uses: hafwd, or a
     simulation."""
@@ -77,7 +81,10 @@ class GatewayHost(Protocol):
         """Compile and test a policy pack without loading it. Raises HafwError."""
 
     async def load(self, pack: str) -> None:
-        """Load a policy pack completely or not at all. Raises HafwError."""
+        """Take the head's cluster.yaml, and load a policy pack completely or not at all.
+
+        Raises HafwError.
+        """
 
 
 class GenerationFollower:
@@ -91,6 +98,7 @@ class GenerationFollower:
         self.error = ""
         """Why the head could not be loaded; empty if it could."""
         self._retry_at, self._retry_s = 0.0, RETRY_S
+        self._restart_for = ""
         if booted:
             if self.head.on_trial:  # The trial's remaining time is lost.
                 undone = self.head.undo("a gateway booted before it was confirmed")
@@ -107,6 +115,11 @@ class GenerationFollower:
     def behind(self) -> bool:
         """True if the cluster has decided on a policy that this gateway has not loaded yet."""
         return self.head.step > 0 and self.ledger.followed != self.head.rank
+
+    @property
+    def awaits_restart(self) -> bool:
+        """True if the gateway is behind only because the head needs a restart of its daemons."""
+        return self._restart_for == self.head.rank
 
     @property
     def trial_left_s(self) -> float | None:
@@ -127,7 +140,7 @@ class GenerationFollower:
                 await self.machine.fetch(pack)
                 return PolicyAnswer(facts=await self.machine.try_pack(pack))
             case OfferDecision(decision):
-                for pack in filter(None, (decision.last.pack, decision.last.back)):
+                for pack in decision.last.packs:
                     await self.machine.fetch(pack, durably=True)
                 offers = (*self.ledger.offers, decision)[-OFFERS_MAX:]
                 self.ledger = replace(self.ledger, offers=offers)
@@ -137,6 +150,9 @@ class GenerationFollower:
     async def learn(self, head: Decision) -> None:
         """Adopt a decision as the new head if it outranks the current one."""
         if head.rank > self.head.rank:
+            if (head.step, head.id) == (self.head.step, self.head.id):
+                # An earlier release that undoes a trial has dropped the fields of cluster.yaml.
+                head = self.head.undo(head.last.undone, keep_flows=head.last.keeps_flows)
             self.error, self._retry_at, self._retry_s = "", 0.0, RETRY_S
             await self.note(
                 head=head,
@@ -176,13 +192,16 @@ class GenerationFollower:
         """Load the head's policy if it is not in force and no back-off runs. Not reentrant."""
         await self.end_trial_if_due()
         head = self.head
-        if not self.behind or self.machine.now() < self._retry_at:
+        if not self.behind or self.awaits_restart or self.machine.now() < self._retry_at:
             return
         try:
             if head.on_trial:  # A rollback must not depend on another gateway.
-                await self.machine.fetch(head.last.back)
+                for pack in head.last.packs:
+                    await self.machine.fetch(pack)
             await self.machine.fetch(head.pack)
             await self.machine.load(head.pack)
+        except RestartNeededError:
+            self.error, self._restart_for = "", head.rank
         except HafwError as error:
             if head == self.head:
                 self.error, self._retry_at = str(error), self.machine.now() + self._retry_s

@@ -19,12 +19,14 @@ import structlog
 
 from cluster.raft.state import SetPolicy, decode_state
 from hafw.conditions import Condition, fitness, hafwd
+from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.messages import LeasedStatus, PolicyFacts, RaftStatus
 from hafw.node.local.client import Unavailable
 from hafw.node.local.raft import RaftClient
 from hafw.node.policy.channel import PolicyChannel
+from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.gateway import GenerationFollower
 from hafw.node.policy.list_refresh import REFRESH_S_MAX, ListRefresher
 from hafw.node.policy.live_lists import LiveLists
@@ -54,6 +56,7 @@ from hafw.policy.store.generations import (
     Request,
     ShareLists,
     TryPack,
+    TryRevision,
     content_hash,
 )
 from hafw.untrusted import one_line
@@ -74,14 +77,15 @@ FLUSH_TRIES, FLUSH_RETRY_S = 6, 5.0
 def describe_decision(before: Decision, head: Decision) -> str:
     """Say what has happened to the cluster's policy between two decisions, for the log."""
     last = head.last
-    name = f"policy generation {last.number}"
+    name = f"{'revision' if last.cluster_back else 'policy generation'} {last.number}"
     if last.undone:
         return f"{name} was undone: {last.undone}"
     if before.step and (before.last.number, before.last.pack) == (last.number, last.pack):
         return f"{name} was {'confirmed' if before.on_trial else 'applied again'}"
-    source = f"from {last.file}"
+    source = f"from {last.cluster_file if last.cluster_back else last.file}"
     if last.is_rollback:
         earlier = [one.number for one in head.history[:-1] if one.pack == last.pack]
+        earlier = [] if last.cluster_back else earlier
         source = "as a rollback" + (f" to generation {earlier[-1]}" if earlier else "")
     trial = f"; it is undone unless confirmed within {last.confirm_s:g} s" if head.on_trial else ""
     return f"{name} was applied by {last.by} {source}{trial}"
@@ -92,7 +96,8 @@ class GenerationManager(Component):
 
     It is the `Machine` of a `GenerationFollower`. `decide` is called when a policy may have come
     into force. `hold` is called with the groups that this gateway must not carry, and the reasons.
-    On a witness, the component only keeps the channel open.
+    `cluster` takes the cluster.yaml that a generation names. On a witness, the component only
+    keeps the channel open.
     """
 
     def __init__(
@@ -103,8 +108,9 @@ class GenerationManager(Component):
         decide: Callable[[], None],
         hold: Callable[[dict[int, Condition]], None],
         log: structlog.stdlib.BoundLogger,
+        cluster: ClusterFollower | None = None,
     ) -> None:
-        self.config, self.paths, self.policy = config, paths, policy
+        self.config, self.paths, self.policy, self._cluster = config, paths, policy, cluster
         self._decide, self._withhold, self._log = decide, hold, log
         self.names = [name for name, node in config.nodes.items() if node.role == "gateway"]
         self._peers = [name for name in self.names if name != paths.node]
@@ -124,14 +130,15 @@ class GenerationManager(Component):
         self._logged = ledger.head
         """The newest decision that the log has, from this hafwd or an earlier one."""
         self.gateway = GenerationFollower(self, ledger, booted=policy.record is None)
-        own = self.has_local_policy or self.gateway.ledger.own_file
-        if self.gateway.behind or (self.gateway.head.step and not own):
-            policy.begin_with(self.store.path(self.gateway.head.pack))
+        self._choose_first_policy()
         self._leased: LeasedStatus | None = None
         self._raft_step = 0
         self._answers: dict[str, PolicyAnswer] = {}
         """The latest answer of each gateway that answers."""
-        self._offered = ""
+        head = self.gateway.head
+        is_switching = policy.in_force and head.last.cluster_back and not self._lacks_cluster
+        self._offered = head.id if is_switching else ""
+        """The id of the last decision that this gateway has taken part in."""
         self._no_error_at = self._known_at = self.now()
         self._ledger_lock, self._files_lock = asyncio.Lock(), asyncio.Lock()
         self._files_error = self._fallback_tried = self._flush_failed = ""
@@ -145,6 +152,22 @@ class GenerationManager(Component):
         self._devices_checked = self._asked = False
         self.started = False
         """True once the other gateways were asked, and their generation is loaded or failed."""
+
+    def _choose_first_policy(self) -> None:
+        """Tell the policy manager what to load first, unless that is the configured file."""
+        gateway, policy = self.gateway, self.policy
+        if self._lacks_cluster and policy.in_force:
+            return  # The head's policy is loaded after the switch.
+        own = self.has_local_policy or gateway.ledger.own_file
+        if gateway.behind or (gateway.head.step and not own):
+            policy.begin_with(self.store.path(gateway.head.pack))
+        elif not gateway.head.step and self._cluster and self._cluster.needs_former_policy:
+            policy.begin_with(self._cluster.former_policy)
+
+    @property
+    def _lacks_cluster(self) -> bool:
+        """True if the head names a cluster.yaml that this gateway has not taken."""
+        return self._cluster is not None and self._cluster.lacks(self.gateway.head.cluster_id)
 
     # ---- the machine -------------------------------------------------------------------------
 
@@ -230,11 +253,72 @@ class GenerationManager(Component):
 
     async def try_pack(self, pack: str) -> CompileSummary:
         """Compile and test a stored policy pack without loading it. Raises RefusedError."""
-        tried = await self.policy.prepare(self.store.path(pack))
+        if self._lacks_cluster:
+            raise RefusedError(
+                f"it has not taken the cluster.yaml of revision {self.gateway.head.in_force} yet: "
+                "see hafwctl status"
+            )
+        return await self._try(pack, None)
+
+    async def _try(self, pack: str, cluster: Path | None) -> CompileSummary:
+        """Compile and test a stored policy pack, for the running cluster.yaml or another one."""
+        tried = await self.policy.prepare(self.store.path(pack), cluster)
         return CompileSummary(tried.hash, 0, tried.rules, tried.seconds, tried.warnings)
 
+    async def cluster_text(self, name: str) -> str:
+        """Return a revision's cluster.yaml, from another gateway if need be. Raises StateError."""
+        await self.fetch(name)
+        content = await asyncio.to_thread(self.store.pack, name)
+        with suppress(UnicodeDecodeError):
+            if content:
+                return content.decode()
+        raise StateError("the cluster.yaml of this revision is damaged")
+
+    async def _try_revision(self, request: TryRevision) -> PolicyAnswer:
+        """Test whether this gateway could take a cluster.yaml and a policy. Raises HafwError."""
+        if self._cluster is None:
+            raise RefusedError("it takes no revisions")
+        text = await self.cluster_text(request.cluster)
+        state = await self._cluster.check(text, on_trial=request.on_trial)
+        await self.fetch(request.pack)
+        facts = await self._try(request.pack, self.store.path(request.cluster))
+        return PolicyAnswer(facts=facts, cluster=state)
+
+    async def _take_cluster(self, cluster: ClusterFollower) -> None:
+        """Take the head's cluster.yaml, which may replace this hafwd. Raises HafwError."""
+        head, text = self.gateway.head, cluster.record.text
+        if cluster.lacks(head.cluster_id):
+            await self.gateway.note()  # The next hafwd must find the head.
+            was_away = head.id != self._offered and cluster.record.next_id != head.cluster_id
+            if not (was_away and await self._is_overruled(cluster, head)):
+                text = await self.cluster_text(head.cluster)
+                if was_away and not head.last.undone:
+                    await self._check_late(cluster, head, text)
+        await cluster.take(head.cluster_id, text, on_trial=head.cluster_on_trial)
+
+    async def _is_overruled(self, cluster: ClusterFollower, head: Decision) -> bool:
+        """Return True if a gateway that has taken the head runs this one's configuration.
+
+        The files were then edited by hand after the revision, for example to add this gateway.
+        """
+        answers = await self.ask(self._peers, AnnounceDecision(head))
+        states = [answer.cluster for answer in answers.values()]
+        return any(one.id == head.cluster_id and cluster.runs_like(one) for one in states)
+
+    async def _check_late(self, cluster: ClusterFollower, head: Decision, text: str) -> None:
+        """Test a revision that was decided without this gateway. Raises HafwError."""
+        config = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), text)
+        if obstacles := await cluster.obstacles(config):
+            raise RefusedError("; ".join(obstacles))
+        await self.fetch(head.pack)
+        await self._try(head.pack, self.store.path(head.cluster))
+
     async def load(self, pack: str) -> None:
-        """Load a stored policy pack, and update the configured files if it is the head's."""
+        """Take the head's cluster.yaml, load a stored policy pack, and update the configured files
+        if it is the head's.
+        """
+        if self._cluster and self.gateway.head.cluster_id:
+            await self._take_cluster(self._cluster)
         loaded = await self.policy.ensure(self.store.path(pack))
         if loaded:
             self._log.info("generation_loaded", number=self.facts().cluster_generation)
@@ -263,9 +347,8 @@ class GenerationManager(Component):
         """
         if name == self.paths.node:
             return await self._answer(request)
-        within_s = {AnnounceDecision: TELL_S, TryPack: LOAD_S_MAX + SEND_S}.get(
-            type(request), SEND_S
-        )
+        within_s = TELL_S if isinstance(request, AnnounceDecision) else SEND_S
+        within_s += LOAD_S_MAX if isinstance(request, TryPack | TryRevision) else 0.0
         if isinstance(request, RefreshList) and request.fetch != "no":
             within_s = REFRESH_S_MAX
         encoded = await self.channel.ask(name, msgspec.msgpack.encode(request), within_s)
@@ -299,12 +382,16 @@ class GenerationManager(Component):
             case OfferDecision(decision):
                 self._offered = decision.id
         try:
+            if isinstance(request, TryRevision):
+                return await self._try_revision(request)
             answer = await self.gateway.answer(request)
         except HafwError as error:
             return PolicyAnswer(str(error))
         if isinstance(request, AnnounceDecision) and (record := self.policy.record):
             facts = CompileSummary(record.hash, record.generation, record.rules, record.seconds)
             answer = msgspec.structs.replace(answer, facts=facts)
+        if isinstance(request, AnnounceDecision) and self._cluster:
+            answer = msgspec.structs.replace(answer, cluster=self._cluster.state())
         return msgspec.structs.replace(answer, lists=self.lists.hash)
 
     # ---- from hafwd --------------------------------------------------------------------------
@@ -343,7 +430,8 @@ class GenerationManager(Component):
                 self._refused_reload = ledger.head.rank
                 self._log.error("stale_policy_file_not_loaded", file=str(file))
             if self._refused_reload or not edited:
-                file = self.store.path(ledger.head.pack)
+                waits = self._lacks_cluster and self.policy.in_force
+                file = self.policy.wanted_file if waits else self.store.path(ledger.head.pack)
         if await load(file):
             await self.record_local_load()
 
@@ -370,6 +458,8 @@ class GenerationManager(Component):
         """Record that an operator has loaded a local policy, which stays until the next
         generation.
         """
+        if self._cluster:
+            self._cluster.forget_former_policy()
         if self.has_local_policy:
             message = f"policy {self.policy.wanted_file} was loaded on this gateway only"
             self._log.info("policy_loaded_locally", message=message)
@@ -388,6 +478,8 @@ class GenerationManager(Component):
             while self.paths.node not in self.names:
                 await self.channel.listen()
                 await asyncio.sleep(ROUND_S)
+            if self._cluster:
+                self._cluster.update_file()
             if self.gateway.head.step:
                 await self.gateway.note()
             await self.channel.listen()
@@ -415,7 +507,8 @@ class GenerationManager(Component):
                 self._flushing.wake()
             if self._is_boot and not self.started:  # Do not forward with outdated lists.
                 await self.lists.refresh()
-            if not self.started and self._asked and (error or not gateway.behind):
+            is_settled = error or gateway.awaits_restart or not gateway.behind
+            if not self.started and self._asked and is_settled:
                 self.started = True
                 self._decide()
                 if gateway.head.step and not (gateway.behind or self.has_local_policy):
@@ -468,7 +561,8 @@ class GenerationManager(Component):
                 break
             with suppress(StateError):
                 await self.fetch(head.last.pack)
-            packs = (str(self.store.path(pack)) for pack in (head.last.pack, head.pack))
+            names = filter(None, (head.last.pack, head.pack, head.replaced_cluster))
+            packs = (str(self.store.path(name)) for name in names)
             result = await self.policy.run_module("hafw.cli.policy.flush_worker", *packs)
             if not result.error:
                 flows = result.stdout.decode().strip()
@@ -568,7 +662,7 @@ class GenerationManager(Component):
         """Return the names of all packs that the ledger's history and offers refer to."""
         ledger = self.gateway.ledger
         known = (*ledger.head.history, *(offer.last for offer in ledger.offers))
-        return {pack for one in known for pack in (one.pack, one.back) if pack}
+        return {pack for one in known for pack in one.packs}
 
     async def _maintain_store(self) -> None:
         """Delete unused packs from the store, and restore a missing ledger and missing packs."""
@@ -576,6 +670,8 @@ class GenerationManager(Component):
         await asyncio.to_thread(self.store.tidy, self._packs() | ({base.pack} if base else set()))
         if not self.gateway.head.step:
             return
+        if self._cluster:
+            self._cluster.update_file()
         if not self.store.path(LEDGER).exists():
             await self.gateway.note()
         for pack in sorted(self._packs()):  # Any gateway may be the last one with the history.
@@ -612,7 +708,10 @@ class GenerationManager(Component):
             found.append(hafwd.LIVE_LISTS_REFUSED(error=self.lists.error))
         found += self.refresher.conditions()
         if (left_s := self.gateway.trial_left_s) is not None:
-            found.append(hafwd.POLICY_ON_TRIAL(generation=head.last.number, left_s=left_s))
+            kind = hafwd.REVISION_ON_TRIAL if head.cluster_on_trial else hafwd.POLICY_ON_TRIAL
+            found.append(kind(generation=head.last.number, left_s=left_s))
+        if self.gateway.awaits_restart:
+            found.append(hafwd.REVISION_NEEDS_RESTART())
         if self._raft_step > head.step and self.now() - self._known_at > ROUND_S:
             found.append(hafwd.POLICY_GENERATION_LOST())
         if self._refused_reload == head.rank:

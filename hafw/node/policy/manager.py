@@ -289,22 +289,24 @@ class PolicyManager:
         finally:
             self._load_lock.release()
 
-    async def prepare(self, file: Path) -> PolicyResult:
+    async def prepare(self, file: Path, cluster: Path | None = None) -> PolicyResult:
         """Compile a file and have the kernel test it, so that loading it later is quick.
 
-        Raises RefusedError.
+        `cluster` is a cluster.yaml to use instead of the running one. Raises RefusedError.
         """
         async with self._prepare_lock:
+            source = hash_of_files(file, cluster or self._running_file, seed=_compiler_hash())
+            other = [f"--config={cluster}"] if cluster else []
             result = await self._run_worker(
-                file, "--check", f"--staged={self._staged_file(self._source_hash(file))}"
+                file, "--check", f"--staged={self._staged_file(source)}", *other
             )
-        return self._require_ok(result)
+        return self._require_ok(result, with_hint=cluster is None)
 
     async def pack(self, file: Path) -> str:
         """Store a policy with all files that it names; return the pack's name. Raises
         RefusedError.
         """
-        return self._require_ok(await self._run_worker(file, "--pack")).hash
+        return self._require_ok(await self._run_worker(file, "--pack"), with_hint=False).hash
 
     async def run_module(self, module: str, *arguments: str) -> WorkerResult:
         """Run a Python module that compiles policies, with a long lease as for a load."""
@@ -316,17 +318,18 @@ class PolicyManager:
                 cpus=self._cpus,
             )
 
-    def _require_ok(self, result: WorkerResult) -> PolicyResult:
+    def _require_ok(self, result: WorkerResult, *, with_hint: bool) -> PolicyResult:
         """Return the worker's report, or count a failure and raise RefusedError if it failed."""
         report = parse_result(result.stdout)
         if report is None or not report.ok:
             self.failures += 1
-            raise RefusedError(self._with_hint(report.error if report else result.error))
+            error = report.error if report else result.error
+            raise RefusedError(self._with_hint(error) if with_hint else error)
         return report
 
     def _with_hint(self, error: str) -> str:
         """Add to a policy's error that an edit of cluster.yaml does not count yet, if so."""
-        hint = f"hafwd uses {self.config_file} as it was at its start; the edit needs a restart"
+        hint = f"the edit of {self.config_file} is not in use; to apply both: hafwctl config apply"
         return f"{error}\n{hint}" if self._is_edited() else error
 
     async def ensure(self, file: Path) -> bool:

@@ -184,7 +184,10 @@ class PolicyFiles:
         if (base := self.base(self.configured, head)) is None:
             if not self.configured.exists():
                 return {}
-            same = (old for old in self._history(head) if _read(self.configured, old) == old)
+            # The edit of an undone revision stays, because that of cluster.yaml does.
+            edits = [self._texts(g.pack) for g in head.history if g.undone and g.cluster_back]
+            known = (old for old in self._history(head) if old not in edits)
+            same = (old for old in known if _read(self.configured, old) == old)
             return _digests(next(same, {})) or None
         in_history = any(base.pack in (one.pack, one.back) for one in head.history)
         if not in_history and base.number >= head.history[0].number:

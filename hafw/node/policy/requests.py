@@ -101,21 +101,8 @@ async def _carry_out(
 
     async def check_base(newest: Decision) -> None:
         """Refuse, or warn, if the file would revert changes of a newer generation."""
-        with suppress(StateError):
-            if newest.step:
-                await keeper.fetch(newest.pack)
-        found = await asyncio.to_thread(keeper.files.reverted, Path(file), newest, pack)
-        if found is None:
-            return
-        changes = f"changes of generation {found.generation.number} by {found.generation.by}"
-        if found.refuse and request.verb == "apply" and not request.force:
-            raise RefusedError(
-                f"{file} is based on an older generation and would revert {changes} {UNCHANGED}. "
-                f"To compare: hafwctl policy diff {file}. To get the current files, save your "
-                f"edit, then: hafwctl policy show --to {Path(file).parent}. To apply it all the "
-                "same: --force"
-            )
-        warnings.append(f"{file} reverts {changes}")
+        refuse = request.verb == "apply" and not request.force
+        warnings.extend(await check_policy_base(keeper, newest, file, pack, refuse=refuse))
 
     if request.verb == "check":
         tried = await change.check(pack)
@@ -126,8 +113,32 @@ async def _carry_out(
         0, pack, file=file, by=by, confirm_s=request.confirm_s, is_rollback=is_rollback
     )
     return await change.apply(
-        wanted, await _local_generation(keeper), None if is_rollback else check_base
+        wanted, await local_generation(keeper), None if is_rollback else check_base
     )
+
+
+async def check_policy_base(
+    keeper: GenerationManager, head: Decision, file: str, pack: str, *, refuse: bool
+) -> list[str]:
+    """Return a warning if a policy file would revert changes of a newer generation.
+
+    With `refuse`, raise RefusedError instead if the file is known to be based on an older one.
+    """
+    with suppress(StateError):
+        if head.step:
+            await keeper.fetch(head.pack)
+    found = await asyncio.to_thread(keeper.files.reverted, Path(file), head, pack)
+    if found is None:
+        return []
+    changes = f"changes of generation {found.generation.number} by {found.generation.by}"
+    if found.refuse and refuse:
+        raise RefusedError(
+            f"{file} is based on an older generation and would revert {changes} {UNCHANGED}. "
+            f"To compare: hafwctl policy diff {file}. To get the current files, save your "
+            f"edit, then: hafwctl policy show --to {Path(file).parent}. To apply it all the "
+            "same: --force"
+        )
+    return [f"{file} reverts {changes}"]
 
 
 def _rollback_target(head: Decision, number: int | None, *, has_local_policy: bool) -> Generation:
@@ -143,7 +154,7 @@ def _rollback_target(head: Decision, number: int | None, *, has_local_policy: bo
     return found
 
 
-async def _local_generation(keeper: GenerationManager) -> Generation | None:
+async def local_generation(keeper: GenerationManager) -> Generation | None:
     """Store the policy that is in force on this gateway alone as a generation; None if none is."""
     if keeper.has_local_policy and (record := keeper.policy.record):
         with suppress(OSError):

@@ -23,7 +23,8 @@ from hafw.policy.store.generations import PolicyLedger, content_hash
 
 LEDGER, LISTS, BASES = "ledger", "lists", "bases"
 SOURCES = "sources"
-_CHANGING = (LEDGER, LISTS, BASES, SOURCES)
+CLUSTER = "cluster"
+_CHANGING = (LEDGER, LISTS, BASES, SOURCES, CLUSTER)
 UNUSED_S = 600.0
 """An unreferenced file is kept this long, because it may belong to a change in progress."""
 Stored = TypeVar("Stored")

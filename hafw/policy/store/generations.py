@@ -16,6 +16,8 @@ from hafw.errors import RefusedError
 from hafw.policy.store.refreshes import RefreshRecord
 
 HISTORY_MAX = 20
+UNDONE = " undone"
+"""The ending of a `Decision.cluster_id` that stands for the text before an undone revision."""
 PackName = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{64})?\Z")]
 
 
@@ -25,7 +27,7 @@ def content_hash(content: bytes) -> str:
 
 
 class Generation(msgspec.Struct, frozen=True):
-    """One numbered version of the cluster's policy.
+    """One numbered version of the cluster's policy, and of its cluster.yaml.
 
     `back` is the pack that was in force before. With `confirm_s` the generation is on trial.
     Unless it is confirmed in that time, `undone` gets the reason and `back` is in force again.
@@ -45,6 +47,20 @@ class Generation(msgspec.Struct, frozen=True):
     """True if an operator ended the trial, so the gateways keep the flows that it accepted."""
     is_rollback: bool = False
     """True if this repeats an earlier generation, without reading `file` again."""
+    cluster: PackName = ""
+    """The name of the stored cluster.yaml; empty until `hafwctl config apply` has changed it."""
+    cluster_id: str = ""
+    """The id of the decision that brought `cluster`. A node takes the text once for each id, so
+    that a later policy does not revert an edit that was made by hand.
+    """
+    cluster_back: PackName = ""
+    """The cluster.yaml that was in force before. It is empty if `cluster` is only inherited."""
+    cluster_file: str = ""
+
+    @property
+    def packs(self) -> list[str]:
+        """The names of all stored files that are needed to load this generation or to undo it."""
+        return [name for name in (self.pack, self.back, self.cluster, self.cluster_back) if name]
 
 
 class Decision(msgspec.Struct, frozen=True):
@@ -77,6 +93,40 @@ class Decision(msgspec.Struct, frozen=True):
     def on_trial(self) -> bool:
         """True if the newest generation still awaits confirmation."""
         return bool(self.last.confirm_s) and not self.last.undone
+
+    @property
+    def in_force(self) -> int:
+        """The number of the generation that should be in force."""
+        return (self.generation_of(self.pack) or self.last).number
+
+    @property
+    def cluster(self) -> str:
+        """The name of the cluster.yaml that should be in force, or "" for each node's own."""
+        return (self.last.undone and self.last.cluster_back) or self.last.cluster
+
+    @property
+    def cluster_id(self) -> str:
+        """The id under which nodes take `cluster`."""
+        last = self.last
+        return last.cluster_id + (UNDONE if last.undone and last.cluster_back else "")
+
+    @property
+    def cluster_on_trial(self) -> bool:
+        """True if `cluster` still awaits confirmation."""
+        return self.on_trial and bool(self.last.cluster_back)
+
+    @property
+    def replaced_cluster(self) -> str:
+        """The name of the cluster.yaml that the last change has replaced, or "" if none."""
+        last = self.last
+        return last.cluster_back and (last.cluster if last.undone else last.cluster_back)
+
+    def cluster_during(self, number: int) -> str:
+        """Return the name of a generation's cluster.yaml, or "" if no change has followed."""
+        for one in self.history:
+            if one.cluster_back and one.number >= number:
+                return one.cluster if one.number == number else one.cluster_back
+        return ""
 
     def state_of(self, one: Generation) -> str:
         """Return a generation's state for the history: undone, on trial, in force or replaced."""
@@ -131,6 +181,10 @@ class PolicyLedger(msgspec.Struct, frozen=True):
     version: int = 1
     flushed: str = ""
     """The rank of the last undone trial whose flows this gateway has ended."""
+    leads: str = ""
+    """The id of a revision that this gateway has offered, and must watch until it is taken."""
+    led_nodes: tuple[str, ...] = ()
+    """The nodes that have checked that revision."""
 
 
 class _Request(msgspec.Struct, frozen=True, tag=True):
@@ -151,6 +205,16 @@ class TryPack(_Request, frozen=True, tag="Try"):
     """A request to compile a pack and dry-run it against the kernel. The answer has `facts`."""
 
     pack: PackName
+
+
+class TryRevision(_Request, frozen=True):
+    """A request to test a stored cluster.yaml, and a pack with it. The answer has `facts` and
+    `cluster`.
+    """
+
+    pack: PackName
+    cluster: PackName
+    on_trial: bool = False
 
 
 class OfferDecision(_Request, frozen=True, tag="Offer"):
@@ -189,7 +253,9 @@ class RefreshList(_Request, frozen=True):
     fetch: Literal["no", "if due", "now", "dry run"]
 
 
-Request = AnnounceDecision | TryPack | OfferDecision | GetPack | ShareLists | RefreshList
+Request = (
+    AnnounceDecision | TryPack | TryRevision | OfferDecision | GetPack | ShareLists | RefreshList
+)
 
 
 class CompileSummary(msgspec.Struct, frozen=True):
@@ -202,6 +268,20 @@ class CompileSummary(msgspec.Struct, frozen=True):
     rules: int = 0
     seconds: float = 0.0
     warnings: tuple[str, ...] = ()
+
+
+class ClusterState(msgspec.Struct, frozen=True, omit_defaults=True):
+    """How far a node is with the cluster.yaml of a revision, or what taking one would need."""
+
+    id: str = ""
+    meaning: str = ""
+    """A hash of the configuration that the node runs, once it has taken `id`."""
+    waiting: str = ""
+    """What does not follow that configuration yet; empty if everything does."""
+    restart: bool = False
+    """True if the node takes the text only when all its daemons restart."""
+    differs: bool = False
+    """After a test: True unless the node has this text already."""
 
 
 class PolicyAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -217,3 +297,4 @@ class PolicyAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     facts: CompileSummary = CompileSummary()
     lists: str = ""
     content: bytes = b""
+    cluster: ClusterState = ClusterState()

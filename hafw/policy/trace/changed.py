@@ -73,12 +73,12 @@ class _FlowTest:
 
 def changed_flows(
     cluster: ClusterConfig, node: str, flows: Iterable[FlowEntry], *, old: Path, new: Path,
-    network: list[bytes], lists: list[bytes],
+    network: list[bytes], lists: list[bytes], old_cluster: ClusterConfig | None = None,
 ) -> ChangedFlows:  # fmt: skip
     """Return the flows that the new policy would refuse or translate differently than the old one.
 
     A flow expected by a helper follows its master. `network` and `lists` are copied into the
-    sandbox. Raises HafwError.
+    sandbox. `old_cluster` is the old policy's, if that had another. Raises HafwError.
     """
     related: dict[FlowKey, list[FlowEntry]] = {}
 
@@ -94,7 +94,7 @@ def changed_flows(
         suspects = [case for case in tester.test(masters()) if not case.fits]
     changed = []
     if certain := [case for case in suspects if case.certain]:
-        with _flow_tester(cluster, node, old, network, lists) as tester:
+        with _flow_tester(cluster, node, old, network, lists, old_cluster) as tester:
             pairs = zip(tester.test(case.entry for case in certain), certain, strict=True)
             changed = [now.entry for was, now in pairs if was.fits or was.seen - now.seen]
     unclear = len(suspects) - len(changed)
@@ -117,11 +117,12 @@ def refused_flows(
 
 @contextmanager
 def _flow_tester(
-    cluster: ClusterConfig, node: str, policy: Path, network: list[bytes], lists: list[bytes]
-) -> Iterator[_FlowTester]:
+    cluster: ClusterConfig, node: str, policy: Path, network: list[bytes], lists: list[bytes],
+    written_for: ClusterConfig | None = None,
+) -> Iterator[_FlowTester]:  # fmt: skip
     """Create a sandbox of the gateway with a policy loaded, and yield a tester for flows in it."""
     with gateway_sandbox(cluster, node, network) as twin:
-        batch = prepare(cluster, node, policy, logged=False).batch
+        batch = prepare(written_for or cluster, node, policy, logged=False).batch
         yield _FlowTester(twin, DeterministicRuleset(batch), lists)
 
 

@@ -1,0 +1,171 @@
+"""Ask a gateway's hafwd for a revision, print its plan, and wait until all nodes have taken it.
+
+hafwd replaces itself while it takes a revision, so hafwctl polls, and tolerates missing answers.
+The revision goes on if hafwctl ends.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Mapping
+from os import environ
+from pathlib import Path
+from typing import Any
+
+import click
+import msgspec
+
+from hafw.cli.restart import follow_roll, read_roll
+from hafw.cli.scope import Scope, require_root, running_gateway
+from hafw.cli.show.outcome import UnknownOutcomeError, attempting, confirm, give_result, outcome
+from hafw.errors import RefusedError, StateError
+from hafw.node.local.api import ConfigRequest
+from hafw.node.local.client import Unavailable, ask_hafwd
+from hafw.node.revision.result import RevisionResult
+from hafw.paths import NodePaths
+from hafw.policy.store.generations import Decision
+
+ANSWER_S_MAX = 480.0
+"""Longer than hafwd allows for all steps up to a decision."""
+PROGRESS_S = 20.0
+SILENT_S_MAX = 60.0
+"""How long the local hafwd may stay away."""
+TAKEN_S_MAX = 300.0
+"""Longer than hafwd waits for the nodes to take a revision, and then to undo it."""
+POLL_S = 0.2
+REPORT_AFTER_S = 10.0
+
+
+def apply_revision(
+    scope: Scope, file: Path | None = None, *, yes: bool, **how: Any
+) -> RevisionResult:
+    """Apply a cluster.yaml, by default the gateway's own, with its policy. Raises HafwError."""
+    file = file or scope.config_file
+    # The policy is relative to the name that hafwd uses, so a symbolic link is not resolved.
+    file = (file / scope.config_file.name if file.is_dir() else file).absolute()
+    return change_revision(scope, "apply", yes=yes, file=str(file), **how)
+
+
+def change_revision(scope: Scope, verb: Any, *, yes: bool, **how: Any) -> RevisionResult:
+    """Apply, confirm or roll back a revision, and report on it. Raises HafwError."""
+    require_root()
+    paths, now = running_gateway(scope), outcome()
+    given = {key: value for key, value in how.items() if value is not None}
+    request = ConfigRequest(
+        verb, environ.get("SUDO_USER", "root"), dry_run=bool(now.dry_run), may_restart=yes, **given
+    )
+    result = _request(paths, request)
+    print_changes(result.changes)
+    for warning in result.warnings:
+        click.echo(f"hafwctl: warning: {warning}", err=True)
+    if result.restart:
+        click.echo(f"To be restarted, one at a time: {', '.join(result.restart)}", err=True)
+    if result.changed and not (result.decided or now.dry_run):
+        confirm("Apply?", yes=False)
+        result = _request(paths, msgspec.structs.replace(request, may_restart=True))
+    now.note(result.changed)
+    give_result(
+        revision=result.head.in_force, confirm_left_s=None, changes=result.changes,
+        restart=result.restart, nodes={}, warnings=result.warnings,
+    )  # fmt: skip
+    if not result.decided:
+        if not result.changed:
+            click.echo(f"Revision {result.head.in_force} is in force already.", err=True)
+        return result
+    taken = wait_until_taken(paths, result.head, result.nodes)
+    nodes = dict.fromkeys(scope.config().nodes, "away")
+    nodes |= {name: node.state for name, node in taken.nodes.items()}
+    give_result(confirm_left_s=taken.confirm_left_s, nodes=nodes)
+    for name in (name for name in nodes if nodes[name] == "away"):
+        click.echo(f"hafwctl: warning: {name} takes the revision when it is back", err=True)
+    present = ", ".join(name for name in nodes if nodes[name] == "taken")
+    words = f"Revision {taken.head.in_force} is in force on {present}."
+    if taken.confirm_left_s is not None:
+        words += f" It is undone in {taken.confirm_left_s:.0f} s, unless: hafwctl config confirm"
+    click.echo(words, err=True)
+    return msgspec.structs.replace(taken, changed=True, decided=True)
+
+
+def print_changes(changes: Iterable[Mapping[str, str]]) -> None:
+    """Print the changes of cluster.yaml, each with the way in which it takes effect."""
+    for change in changes:
+        reason = f" ({change['reason']})" if change["reason"] else ""
+        give_result(f"{change['effect']:<8} {change['text']}{reason}")
+
+
+def ask_about_config(paths: NodePaths, request: ConfigRequest) -> dict[str, Any]:
+    """Send a request to a gateway's hafwd and return the result. Raises HafwError."""
+    reply = ask_hafwd(paths, request, ANSWER_S_MAX)
+    if isinstance(reply, Unavailable):
+        if reply.state == "down":
+            raise RefusedError(f"{paths.node}: {reply.reason} (nothing was changed)")
+        raise StateError(f"{paths.node}: {reply.reason} (see: hafwctl config history)")
+    if not reply.ok:
+        raise RefusedError(reply.error)
+    return reply.result
+
+
+def _request(paths: NodePaths, request: ConfigRequest) -> RevisionResult:
+    """Send a request that may lead to a decision."""
+    with attempting():
+        return msgspec.convert(ask_about_config(paths, request), RevisionResult)
+
+
+def wait_until_taken(paths: NodePaths, decision: Decision, nodes: Iterable[str]) -> RevisionResult:
+    """Wait until these nodes have taken a decision, with any restart. Raises HafwError."""
+    found = _wait_until_settled(paths, decision, tuple(nodes))
+    head, last = found.head, found.head.last
+    if (roll := read_roll(paths)) and roll.key == head.rank:
+        follow_roll(paths)
+        found = _wait_until_settled(paths, decision, tuple(nodes))
+    open_ = {n: at for n, at in found.nodes.items() if at.state not in ("taken", "away")}
+    where = "; ".join(
+        f"{name}: {node.detail or 'it needs a restart'}" for name, node in open_.items()
+    )
+    if last.undone and not decision.last.undone:
+        state = (
+            f"not back yet: {where}" if where else f"revision {head.in_force} is in force again"
+        )
+        raise UnknownOutcomeError(f"revision {last.number} was undone: {last.undone} ({state})")
+    if found.error:
+        raise StateError(
+            f"revision {head.in_force} is stored, but its restart has not begun: {found.error}. "
+            "Later, run: hafwctl cluster restart"
+        )
+    if open_:
+        raise StateError(f"agreed, but not in force on {where}; see hafwctl status")
+    return found
+
+
+def _wait_until_settled(
+    paths: NodePaths, decision: Decision, nodes: tuple[str, ...]
+) -> RevisionResult:
+    """Poll until no node is still taking a decision, or the time is up. Raises HafwError."""
+    begun = answered = time.monotonic()
+    printed: set[str] = set()
+    while True:
+        reply, now = (
+            ask_hafwd(paths, ConfigRequest("progress", nodes=nodes), PROGRESS_S),
+            time.monotonic(),
+        )
+        if not isinstance(reply, Unavailable) and reply.ok:
+            found, answered = msgspec.convert(reply.result, RevisionResult), now
+            last = found.head.last
+            if last.number != decision.last.number:
+                raise UnknownOutcomeError(
+                    f"revision {last.number} of {last.by} came next; see: hafwctl config history"
+                )
+            waiting = [
+                f"{n}: {at.detail}" for n, at in found.nodes.items() if at.state == "taking"
+            ]
+            if not (waiting or found.leading) or now - begun > TAKEN_S_MAX:
+                return found
+            for line in sorted(set(waiting) - printed) if now - begun > REPORT_AFTER_S else ():
+                click.echo(f"waiting for {line}", err=True)
+                printed.add(line)
+        elif now - answered > SILENT_S_MAX:
+            raise StateError(
+                f"revision {decision.last.number} is agreed, but hafwd on {paths.node} does not "
+                "answer: see journalctl -u hafwd, and hafwctl status on another gateway"
+            )
+        time.sleep(POLL_S)

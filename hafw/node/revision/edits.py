@@ -1,0 +1,74 @@
+"""Tell whether an edit of cluster.yaml would revert a revision that it does not know. Shell.
+
+The node's own file is based on the text in the node's record. A working copy is based on the last
+revision that was applied from it, or on the one that `hafwctl config edit` or `show --to` noted
+beside it.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from hafw.errors import RefusedError
+from hafw.node.policy.changes import UNCHANGED
+from hafw.node.policy.cluster_follower import ClusterFollower
+from hafw.node.policy.policy_files import MAIN, reverts
+from hafw.paths import NodePaths
+from hafw.policy.store.files import PolicyStore
+from hafw.policy.store.generations import Decision
+
+
+def base_note(copy: Path) -> Path:
+    """Return the file beside a working copy that has the number and the text of its base."""
+    return copy.with_name(f".{copy.name}.base")
+
+
+def check_base(
+    cluster: ClusterFollower, paths: NodePaths, head: Decision, file: Path, *,
+    edit: str, in_force: str, force: bool,
+) -> list[str]:  # fmt: skip
+    """Raise RefusedError if an edit reverts a later change; return warnings if it only may."""
+    store = PolicyStore(paths)
+    changes = [one for one in head.history if one.cluster_back and not one.undone]
+    newest = changes[-1] if changes else None
+    what = f"revision {newest.number} by {newest.by}" if newest else "a newer revision"
+
+    def lacks_changes_since(base: str) -> bool:
+        """Return True if the edit lacks any change that leads from `base` to the text in force."""
+        return bool(base) and reverts({MAIN: base}, {MAIN: in_force}, {MAIN: edit})
+
+    is_own = file == cluster.file.resolve()
+    base = cluster.record.base if is_own else _base_of_copy(store, paths.node, head, file)
+    if lacks_changes_since(base):
+        if force or (edit == base and not is_own):  # A copy that is applied again as it was.
+            return [f"{file} reverts changes of {what}"]
+        raise RefusedError(
+            f"{file} is based on an older revision and would revert changes of {what} "
+            f"{UNCHANGED}. To compare: hafwctl config diff {file}. To get the current files, save "
+            f"your edit, then: hafwctl config show --to {file.parent}. To apply it all the same: "
+            "--force"
+        )
+    # An old copy may have been saved over the file. That looks like any other edit.
+    elsewhere = newest and not newest.is_rollback and not newest.by.endswith(f"@{paths.node}")
+    if newest and elsewhere and lacks_changes_since(_text(store, newest.cluster_back)):
+        return [f"{file} reverts changes of {what}"]
+    return []
+
+
+def _base_of_copy(store: PolicyStore, node: str, head: Decision, copy: Path) -> str:
+    """Return the text that a working copy is based on, or "" if that is not known."""
+    number, base = -1, ""
+    with suppress(OSError, ValueError):
+        first, _, text = base_note(copy).read_bytes().decode().partition("\n")
+        number, base = int(first), text
+    for one in head.history:
+        applied = not (one.undone or one.is_rollback) and one.by.endswith(f"@{node}")
+        if applied and one.number > number and one.cluster_file == str(copy):
+            base = _text(store, one.cluster)
+    return base
+
+
+def _text(store: PolicyStore, name: str) -> str:
+    """Return a stored cluster.yaml, or "" if it is missing."""
+    return (store.pack(name) or b"").decode()

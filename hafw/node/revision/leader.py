@@ -1,0 +1,387 @@
+"""Carry out `hafwctl config` on the gateway that got the command, and keep witnesses up to date.
+Shell.
+
+A request ends with the decision, because taking the revision replaces this very hafwd. The ledger
+names the decision that the gateway leads, so whichever hafwd runs afterwards watches the nodes. It
+undoes the revision if one of them fails, and starts the rolling restart if they need one. hafwctl
+only asks for the progress.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+from uuid import uuid4
+
+import msgspec
+import structlog
+from msgspec.structs import replace
+
+from hafw.config.changes import Effect, compare_configs
+from hafw.config.load import parse_cluster, read_cluster_text
+from hafw.config.model import ClusterConfig
+from hafw.config.on_role_file import write_access_problem
+from hafw.errors import ConfigError, HafwError, RefusedError, StateError
+from hafw.node.local.api import ConfigRequest
+from hafw.node.policy.changes import (
+    GATHER_S,
+    LOADED_S,
+    UNCHANGED,
+    CannotDecideError,
+    GenerationChange,
+    join_errors,
+)
+from hafw.node.policy.cluster_follower import ClusterFollower
+from hafw.node.policy.generations import ROUND_S, GenerationManager
+from hafw.node.policy.requests import check_policy_base, local_generation
+from hafw.node.revision.edits import check_base
+from hafw.node.revision.result import NodeProgress, RevisionResult
+from hafw.node.revision.witness import WitnessAnswer, WitnessClient
+from hafw.node.runtime.component import ON_TICK, NextPass, Reconciler
+from hafw.policy.store.generations import Decision, Generation, PolicyAnswer, TryRevision
+from hafw.policy.store.kernel_sets import now_ms
+
+POLL_S = 0.2
+AWAY_S = 5.0
+"""A node is not waited for once neither answers nor heartbeats have come for this long."""
+
+
+class Restarts(Protocol):
+    """The means to restart nodes one at a time: `hafw.node.restart.manager.RestartManager`."""
+
+    async def start(
+        self, nodes: Collection[str], *, why: str, key: str = "", dry_run: bool = False
+    ) -> object:
+        """Check and begin a rolling restart, once for each `key`. Raises HafwError."""
+
+
+class _Candidate(NamedTuple):
+    """The policy and the cluster.yaml that an operator wants as the next revision."""
+
+    generation: Generation
+    text: str
+    config: ClusterConfig
+
+
+class RevisionLeader(Reconciler):
+    """The component that leads the revisions that are typed on this gateway."""
+
+    gateway_only = True
+
+    def __init__(
+        self,
+        keeper: GenerationManager,
+        cluster: ClusterFollower,
+        restarts: Restarts,
+        log: structlog.stdlib.BoundLogger,
+    ) -> None:
+        super().__init__()
+        self._keeper, self._cluster, self._restarts, self._log = keeper, cluster, restarts, log
+        self._gateway, self._node = keeper.gateway, keeper.paths.node
+        self._witnesses = [name for name in keeper.config.nodes if name not in keeper.names]
+        self._client = WitnessClient(cluster, keeper.channel)
+        self._last_sign = dict.fromkeys(keeper.config.nodes, keeper.now())
+        self._watched, self._deadline = "", 0.0
+        """The rank of the decision that is being watched, and when that ends."""
+        self._restart_error = "", ""
+        """The rank of a decision whose rolling restart could not begin, and the reason."""
+        self._told, self._tell_at = "", 0.0
+        self._busy = asyncio.Lock()
+
+    # ---- requests ------------------------------------------------------------------------------
+
+    async def handle(self, request: ConfigRequest) -> dict[str, Any]:
+        """Carry out a request of hafwctl, and return its result. Raises HafwError."""
+        if request.verb == "show":
+            return await self._show(request.number)
+        if request.verb == "progress":
+            result = await self._progress(request.nodes)
+        else:
+            others = [name for name in self._keeper.config.nodes if name != self._node]
+            if unknown := sorted(set(request.without) - set(others)):
+                raise RefusedError(
+                    f"--without {unknown[0]}: the other nodes are {', '.join(others)}"
+                )
+            if self._busy.locked():
+                raise RefusedError(f"another revision is being checked right now {UNCHANGED}")
+            async with self._busy, self._cluster.answering():
+                try:
+                    result = await self._change(request)
+                except CannotDecideError as error:
+                    raise RefusedError(error.for_all) from None
+        document: dict[str, Any] = msgspec.to_builtins(result)
+        return document
+
+    async def _show(self, number: int | None) -> dict[str, Any]:
+        """Return the cluster.yaml and the policy pack of a revision, or of the one in force."""
+        self._cluster.update_file()
+        head = self._gateway.head
+        if number is None:
+            return {"number": head.in_force, "text": self._cluster.record.text, "pack": ""}
+        pack = head.numbered(number).pack
+        await self._keeper.fetch(pack)
+        return {"number": number, "text": await self._text_of(head, number), "pack": pack}
+
+    async def _change(self, request: ConfigRequest) -> RevisionResult:
+        """Apply, confirm or roll back a revision, up to the decision."""
+        keeper, head = self._keeper, self._gateway.head
+        if not keeper.channel.has_keys:
+            raise RefusedError(f"sync.key or raft.key is missing {UNCHANGED}")
+        change = GenerationChange(
+            self._gateway, [name for name in keeper.names if name not in request.without],
+            uuid4().hex, now_ms() / 1e3, keeper.config.quorum == "two-node", request.dry_run,
+            command="config",
+        )  # fmt: skip
+        if request.verb == "confirm":
+            done = await change.confirm()
+        elif request.verb == "rollback" and head.on_trial and request.number is None:
+            by = f"{request.user}@{self._node}"
+            done = await change.undo(f"rolled back by {by}", keep_flows=True)
+        elif request.dry_run:
+            return await self._revise(change, request)
+        else:
+            with self._cluster.deciding(is_first=not head.step) as withdraw:
+                result = await self._revise(change, request)
+                if not result.decided:
+                    withdraw()
+            return result
+        names = [*done, *(name for name in self._witnesses if name not in request.without)]
+        return RevisionResult(
+            change.planned or self._gateway.head, changed=True, decided=not request.dry_run,
+            nodes=dict.fromkeys(names, NodeProgress("taking")),
+        )  # fmt: skip
+
+    async def _revise(self, change: GenerationChange, request: ConfigRequest) -> RevisionResult:
+        """Have all nodes check a new revision, and then decide on it if that is wanted."""
+        keeper, warnings = self._keeper, list[str]()
+        head = await change.begin()
+        in_force = await self._text_of(head, None)
+        if request.verb == "rollback":
+            wanted = await self._earlier(head, request.number)
+        else:
+            wanted = await self._edited(head, request, in_force, warnings)
+        old = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), in_force)
+        changes = compare_configs(old, wanted.config)
+        if refused := [f"{c.text}: {c.reason}" for c in changes if c.effect is Effect.REFUSED]:
+            raise RefusedError("\n".join(refused) + f" {UNCHANGED}")
+        if request.confirm_s and self._cluster.lacks(head.cluster_id):
+            raise RefusedError(f"{self._node} has not taken the last revision yet {UNCHANGED}")
+        pack, back = (keeper.store.stage(text.encode()) for text in (wanted.text, in_force))
+        new = replace(
+            wanted.generation, by=f"{request.user}@{self._node}", confirm_s=request.confirm_s
+        )
+        answers = await change.ask_present(TryRevision(new.pack, pack, bool(new.confirm_s)))
+        states = {name: answer.cluster for name, answer in answers.items()}
+        states |= {n: a.cluster for n, a in (await self._ask_witnesses(wanted, request)).items()}
+        if in_force != wanted.text or any(state.differs for state in states.values()):
+            new = replace(new, cluster=pack, cluster_back=back, cluster_id=change.id)
+        restart = [name for name, state in states.items() if state.restart]
+        if restart and request.verb == "apply":  # A rollback may be the way out of a failure.
+            await self._check_restart(restart, states, wanted.config)
+        tried = {name: answer.facts for name, answer in answers.items()}
+        history = change.extend(head, new, await local_generation(keeper), tried)
+        warnings += dict.fromkeys(text for facts in tried.values() for text in facts.warnings)
+        result = RevisionResult(
+            Decision(head.step + 1, change.id, history),
+            changed=change.unchanged != set(tried),
+            changes=[one._asdict() for one in changes],
+            restart=restart,
+            nodes=dict.fromkeys(states, NodeProgress("taking")),
+            warnings=warnings,
+        )
+        if request.dry_run or not result.changed or (restart and not request.may_restart):
+            return result
+        is_new = history != head.history  # Otherwise there is nothing to undo.
+        await self._gateway.note(leads=change.id if is_new else "", led_nodes=tuple(states))
+        decided = await change.decide(history)
+        self.wake()
+        return replace(result, head=decided, decided=True)
+
+    async def _edited(
+        self, head: Decision, request: ConfigRequest, in_force: str, warnings: list[str]
+    ) -> _Candidate:
+        """Read the operator's files, and refuse them if they are based on an older revision."""
+        keeper, file = self._keeper, Path(request.file)
+        try:
+            text = await asyncio.to_thread(read_cluster_text, file)
+            config = await asyncio.to_thread(parse_cluster, file, text)
+            if problem := write_access_problem(file, config):
+                raise RefusedError(problem)
+            policy = (file.parent / config.policy).resolve()
+            pack = await keeper.policy.pack(policy)
+        except (ConfigError, RefusedError, OSError, ValueError, RuntimeError) as error:
+            raise RefusedError(f"{error} {UNCHANGED}") from None
+        file, force = file.resolve(), request.force
+        warnings += await asyncio.to_thread(
+            check_base, self._cluster, keeper.paths, head, file,
+            edit=text, in_force=in_force, force=force,
+        )  # fmt: skip
+        warnings += await check_policy_base(keeper, head, str(policy), pack, refuse=not force)
+        return _Candidate(
+            Generation(0, pack, file=str(policy), cluster_file=str(file)), text, config
+        )
+
+    async def _earlier(self, head: Decision, number: int | None) -> _Candidate:
+        """Return the revision with this number, or else what was in force before the last one."""
+        if number is not None:
+            pack, text = head.numbered(number).pack, await self._text_of(head, number)
+        else:
+            last = [one for one in head.history if not one.undone][-1:]
+            if not (last and last[0].back):
+                raise RefusedError("there is no earlier revision: hafwctl config history")
+            pack, back = last[0].back, last[0].cluster_back
+            text = await (self._keeper.cluster_text(back) if back else self._text_of(head, None))
+        await self._keeper.fetch(pack)
+        former = head.generation_of(pack) or head.last
+        config = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), text)
+        return _Candidate(Generation(0, pack, file=former.file, is_rollback=True), text, config)
+
+    async def _text_of(self, head: Decision, number: int | None) -> str:
+        """Return the cluster.yaml of a revision, or the one that should be in force now."""
+        name = "" if number is None else head.cluster_during(number)
+        if not name and self._cluster.lacks(head.cluster_id):
+            name = head.cluster
+        return await self._keeper.cluster_text(name) if name else self._cluster.record.text
+
+    async def _ask_witnesses(
+        self, wanted: _Candidate, request: ConfigRequest
+    ) -> dict[str, WitnessAnswer]:
+        """Have each witness that runs check its part. Raises RefusedError unless all succeed."""
+        keeper, answers = self._keeper, {}
+        until = keeper.now() + GATHER_S
+        for name in (name for name in self._witnesses if name not in request.without):
+            while True:
+                on_trial = bool(request.confirm_s)
+                if answer := await self._client.check(name, wanted.text, on_trial=on_trial):
+                    answers[name] = answer
+                if answer or name not in keeper.heard():
+                    break
+                if keeper.now() >= until:
+                    raise CannotDecideError([name])
+                await keeper.sleep(POLL_S)
+        if errors := join_errors({name: answer.error for name, answer in answers.items()}):
+            raise RefusedError(f"{errors} {UNCHANGED}")
+        return answers
+
+    async def _check_restart(
+        self, restart: list[str], present: Collection[str], new: ClusterConfig
+    ) -> None:
+        """Raise RefusedError unless these nodes could be restarted one at a time now."""
+        staying = [name for name in self._keeper.config.nodes if name in new.nodes]
+        if away := [name for name in staying if name not in present]:
+            raise RefusedError(
+                f"the revision needs a restart of every node, and {' and '.join(away)} does not "
+                f"take part {UNCHANGED}"
+            )
+        await self._restarts.start(restart, why="a revision", dry_run=True)
+
+    # ---- after the decision --------------------------------------------------------------------
+
+    async def _progress(self, names: Sequence[str]) -> RevisionResult:
+        """Return the newest decision, and how far these nodes are with it."""
+        leading = self._leads
+        head, nodes = await self._ask_nodes(names)
+        rank, error = self._restart_error
+        return RevisionResult(
+            head, nodes=nodes, leading=leading or self._leads or head != self._gateway.head,
+            confirm_left_s=self._gateway.trial_left_s, error=error if rank == head.rank else "",
+        )  # fmt: skip
+
+    @property
+    def _leads(self) -> bool:
+        """True if this gateway has made the newest decision, and has not seen it through yet."""
+        return self._gateway.ledger.leads == self._gateway.head.id != ""
+
+    async def reconcile(self) -> NextPass:
+        """Watch the revision that this gateway leads, and bring the witnesses up to date."""
+        if self._leads:
+            await self._watch()
+            return NextPass(poll_s=POLL_S)
+        head, now = self._gateway.head, self._keeper.now()
+        if head.cluster_id and (self._told != head.rank or now >= self._tell_at):
+            _, nodes = await self._ask_nodes(self._witnesses)
+            settled = all(node.state != "taking" for node in nodes.values())
+            self._told, self._tell_at = head.rank if settled else "", now + ROUND_S
+        return ON_TICK
+
+    async def _watch(self) -> None:
+        """Ask the nodes once, and undo the revision, restart them or finish, if it is time."""
+        gateway = self._gateway
+        if self._watched != gateway.head.rank:
+            self._watched, self._deadline = gateway.head.rank, self._keeper.now() + LOADED_S
+        head, nodes = await self._ask_nodes(gateway.ledger.led_nodes, restart_trial=True)
+        if head != gateway.head or head.rank != self._watched:
+            return
+        is_late = self._keeper.now() >= self._deadline
+        late = {
+            n: f"not done in time ({at.detail})" for n, at in nodes.items() if at.state == "taking"
+        }
+        errors = join_errors({n: at.detail for n, at in nodes.items() if at.state == "failed"})
+        errors = errors or (join_errors(late) if is_late else "")
+        if errors and head.last.back and not head.last.undone:
+            await gateway.learn(head.undo(errors[:300]))
+            return
+        if late and not is_late:
+            return
+        if restart := [name for name, node in nodes.items() if node.state == "restart"]:
+            try:
+                await self._restarts.start(restart, why=f"revision {head.in_force}", key=head.rank)
+            except HafwError as error:
+                if not is_late and head.last.cluster_file:  # Its checks have passed a moment ago.
+                    return
+                self._restart_error = head.rank, str(error)
+                self._log.error("revision_restart_not_begun", message=str(error))
+        if gateway.ledger.leads == head.id:
+            await gateway.note(leads="", led_nodes=())
+
+    async def _ask_nodes(
+        self, names: Sequence[str], *, restart_trial: bool = False
+    ) -> tuple[Decision, dict[str, NodeProgress]]:
+        """Tell these nodes the newest decision; return it, and how far each node is with it."""
+        keeper, head = self._keeper, self._gateway.head
+        names = [name for name in names if name in keeper.config.nodes]
+        witnesses = [name for name in names if name in self._witnesses]
+        gateways = [name for name in names if name not in witnesses]
+        answers, *told = await asyncio.gather(
+            self._gateway.exchange(gateways, restart_trial=restart_trial),
+            *(self._update_witness(name, head) for name in witnesses),
+        )
+        for one in told:
+            answers |= one
+        nodes = {}
+        for name in names:
+            if name in answers or name in keeper.heard():
+                self._last_sign[name] = keeper.now()
+            if name in answers:
+                nodes[name] = _progress_of(answers[name], head)
+            elif keeper.now() - self._last_sign[name] < AWAY_S:
+                nodes[name] = NodeProgress("taking", "its hafwd does not answer")
+            else:
+                nodes[name] = NodeProgress("away")
+        return head, nodes
+
+    async def _update_witness(self, name: str, head: Decision) -> dict[str, PolicyAnswer]:
+        """Bring a witness up to date, and return its answer as if it came from a gateway."""
+        with suppress(StateError, ConfigError):
+            if (answer := await self._client.update(name, head)) is not None:
+                done = not head.cluster_id or answer.rank >= head.rank
+                error = answer.error if done else ""
+                state = answer.cluster if done else replace(answer.cluster, restart=False)
+                return {name: PolicyAnswer(error, head, followed=done, cluster=state)}
+        return {}
+
+
+def _progress_of(answer: PolicyAnswer, head: Decision) -> NodeProgress:
+    """Return how far a node that has given this answer is with a decision."""
+    if answer.head.rank != head.rank:
+        return NodeProgress("taking", "it has another decision")
+    if answer.error:
+        return NodeProgress("failed", answer.error)
+    if answer.cluster.restart and answer.cluster.id == head.cluster_id:
+        return NodeProgress("restart")
+    if head.last.cluster_back and answer.cluster.waiting:
+        return NodeProgress("taking", f"it waits for {answer.cluster.waiting}")
+    return NodeProgress("taken") if answer.followed else NodeProgress("taking", "it loads it")

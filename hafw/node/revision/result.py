@@ -1,0 +1,36 @@
+"""What hafwd answers to `hafwctl config`. Pure types."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from hafw.policy.store.generations import Decision
+
+
+class NodeProgress(msgspec.Struct, frozen=True):
+    """How far one node is with a revision. `detail` is its error, or what it is doing."""
+
+    state: Literal["taking", "taken", "restart", "failed", "away"]
+    detail: str = ""
+
+
+class RevisionResult(msgspec.Struct, frozen=True):
+    """The plan or the decision of a change, or the progress after it."""
+
+    head: Decision
+    changed: bool = False
+    decided: bool = False
+    """False for a mere plan: in a dry run, without a change, or if a restart needs consent."""
+    changes: list[dict[str, str]] = []
+    """The `hafw.config.changes.ConfigChange` of each difference in cluster.yaml."""
+    restart: list[str] = []
+    nodes: dict[str, NodeProgress] = {}
+    """The nodes that take part."""
+    warnings: list[str] = []
+    leading: bool = False
+    """True while the gateway may still undo the revision, or start a rolling restart."""
+    confirm_left_s: float | None = None
+    error: str = ""
+    """Why the rolling restart could not begin."""

@@ -1,0 +1,385 @@
+"""Test that all nodes end with the old or all with the new revision, whatever is killed when."""
+
+from collections import Counter
+from contextlib import closing, suppress
+from itertools import count
+
+import pytest
+
+from hafw.errors import HafwError, RefusedError
+from hafw.policy.store.cluster_text import ClusterRecord
+from tests.support import revision_world
+from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, SLOWER, World
+
+THIRD = OLD.replace("198.51.100.254,", "198.51.100.254, 198.51.100.253,")
+SECRET = f"{OLD}    on_role: [{{run: echo secret}}]\n"
+BEFORE, AFTER = (OLD, OLD_POLICY), (NEW, NEW_POLICY)
+SETTLED_S = 15
+
+
+@pytest.fixture
+def world(tmp_path, monkeypatch):
+    with closing(World(tmp_path, monkeypatch)) as made:
+        yield made
+
+
+def apply(world, node, cluster, policy=None, **how):
+    node.edit(cluster, policy)
+    result = world.config(node, "apply", **how)
+    world.run(6 if how.get("confirm_s") else SETTLED_S)
+    return result
+
+
+def files(node):
+    return node.file.read_text(), node.policy_file.read_text()
+
+
+def head(world):
+    return world.gw1.process.keeper.gateway.head
+
+
+# ---- a kill at every step ----------------------------------------------------------------------
+
+
+def live(world):
+    apply(world, world.gw1, *AFTER)
+    return {BEFORE, AFTER}
+
+
+def unconfirmed(world):
+    apply(world, world.gw1, *AFTER, confirm_s=8.0)
+    world.run(SETTLED_S)
+    return {BEFORE}
+
+
+def confirmed(world):
+    apply(world, world.gw1, *AFTER, confirm_s=15.0)
+    with suppress(HafwError):
+        world.config(world.gw2 if world.gw2.process else world.gw1, "confirm")
+    world.run(20)
+    return {BEFORE, AFTER}
+
+
+def rolled(world):
+    apply(world, world.gw1, SLOWER, "# other\n")
+    world.run(SETTLED_S)
+    return {BEFORE, (SLOWER, "# other\n")}
+
+
+def kill_at_each_step(directory, monkeypatch, scenario, *, power, first=True):
+    seen = Counter()
+    # Until an apply has made its first note, the edit is one by hand, which a start takes.
+    for step in count(3 if first else 2 if power else 1):
+        with closing(World(directory / str(step), monkeypatch)) as world:
+            if not first:
+                for text in (f"{OLD}# An earlier revision.\n", OLD):
+                    world.gw2.edit(text)
+                    world.config(world.gw2, "apply")
+                    world.run(2)
+            world.steps, world.kill_at, world.power = 0, step, power
+            allowed = {BEFORE}
+            try:
+                allowed = scenario(world)
+            except RefusedError:
+                world.run(SETTLED_S)
+            if world.killed is None:
+                return seen
+            where = f"after a kill of {world.killed} at step {step}"
+            try:
+                found = world.in_force()
+            except AssertionError as error:
+                error.add_note(where)
+                raise
+            assert found in allowed, where
+            assert files(world.gw2) == found, where
+            assert world.wit.file.read_text() == found[0], where
+            seen[found] += 1
+            seen[world.killed] += 1
+    raise AssertionError
+
+
+def long(*values):
+    return pytest.param(*values, marks=pytest.mark.long)
+
+
+@pytest.mark.parametrize(
+    ("scenario", "power", "first"),
+    [
+        (live, False, False),
+        long(live, True, False),
+        long(live, False, True),
+        long(live, True, True),
+        *(long(one, power, False) for one in (unconfirmed, confirmed, rolled) for power in (0, 1)),
+    ],
+)
+def test_a_kill_at_any_step_leaves_one_revision(tmp_path, monkeypatch, scenario, power, first):
+    seen = kill_at_each_step(tmp_path, monkeypatch, scenario, power=power, first=first)
+    assert min(seen[name] for name in ("gw1", "gw2", "wit", BEFORE)) > 0
+    assert len(seen) == (4 if scenario is unconfirmed else 5)
+
+
+def test_a_start_from_the_edited_file_is_caught(tmp_path, monkeypatch):
+    monkeypatch.setattr(revision_world, "starting_text", lambda _, file: file.read_text())
+    with pytest.raises(AssertionError):
+        kill_at_each_step(tmp_path, monkeypatch, live, power=False, first=False)
+
+
+# ---- applying ----------------------------------------------------------------------------------
+
+
+def test_revisions_from_both_gateways_reach_every_node_and_file(world):
+    assert apply(world, world.gw1, *AFTER).head.in_force == 1
+    assert world.in_force() == files(world.gw2) == AFTER
+    assert not apply(world, world.gw2, None).changed
+    assert apply(world, world.gw2, THIRD, OLD_POLICY).head.in_force == 2
+    assert world.in_force() == files(world.gw1) == (THIRD, OLD_POLICY)
+    assert (world.wit.file.read_text(), world.withheld, world.rolls) == (THIRD, set(), {})
+
+
+def test_a_comment_replaces_no_hafwd(world):
+    before = [node.process for node in world.nodes.values()]
+    apply(world, world.gw1, f"{OLD}# Ask Operations first.\n")
+    assert files(world.gw2) == files(world.gw1)
+    assert [node.process for node in world.nodes.values()] == before
+
+
+def test_the_witness_gets_no_command(world):
+    apply(world, world.gw1, SECRET.replace("192.0.2.254,", "192.0.2.254, 192.0.2.253,"))
+    world.in_force()
+    stored = [file for file in world.wit.paths.lib.rglob("*") if file.is_file()]
+    assert all(b"secret" not in file.read_bytes() for file in (world.wit.file, *stored))
+    assert "secret" in world.gw2.file.read_text()
+    assert world.gw2.file.stat().st_mode & 0o007 == 0
+
+
+@pytest.mark.parametrize("text", [SECRET, OLD.replace("  wit:", "  other:"), "name: ["])
+def test_the_witness_takes_only_a_text_for_a_witness(world, text):
+    with pytest.raises(HafwError):
+        world._finish(world.wit, world.wit.process.cluster.take("x", text, on_trial=False))
+    assert world.wit.process.cluster.record == ClusterRecord(OLD, OLD)
+
+
+@pytest.mark.parametrize("name", ["gw1", "gw2", "wit"])
+def test_any_node_can_refuse(world, name):
+    world.nodes[name].problems = ["no such interface"]
+    with pytest.raises(RefusedError, match=f"^{name}: "):
+        apply(world, world.gw1, *AFTER)
+    world.run(SETTLED_S)
+    assert (world.in_force(), head(world).step) == (BEFORE, 0)
+
+
+@pytest.mark.parametrize(
+    ("cluster", "policy", "how"),
+    [
+        (OLD, NEW_POLICY, {}),
+        ("name: [", None, {}),
+        (OLD.replace("name: lab", "name: other"), None, {}),
+        (SLOWER, None, {"confirm_s": 60.0}),
+        (SLOWER, None, {"without": ("wit",)}),
+        (NEW, None, {"without": ("gw9",)}),
+    ],
+    ids=["misfit", "invalid", "never", "trial with restart", "restart without all", "no node"],
+)
+def test_what_is_refused(world, cluster, policy, how):
+    with pytest.raises(RefusedError):
+        apply(world, world.gw1, cluster, policy, **how)
+    assert (world.in_force(), head(world).step) == (BEFORE, 0)
+
+
+def test_a_dry_run_and_an_unanswered_question_change_nothing(world):
+    for how in ({"dry_run": True}, {"may_restart": False}):
+        result = apply(world, world.gw1, SLOWER, **how)
+        assert (result.changed, result.decided, result.restart) == (True, False, [*world.nodes])
+    assert (world.in_force(), head(world).step) == (BEFORE, 0)
+
+
+def test_a_gateway_that_fails_to_load_undoes_the_revision(world):
+    world.gw2.cannot_load = NEW_POLICY
+    apply(world, world.gw1, *AFTER)
+    assert head(world).last.undone.startswith("gw2: ")
+    assert world.in_force() == files(world.gw2) == BEFORE
+    assert files(world.gw1) == AFTER  # The operator's edit is kept.
+
+
+def test_a_restart_takes_cluster_and_policy_together(world):
+    world.gw2.edit(THIRD)  # This edit must not get in with the restart.
+    world.gw1.edit(SLOWER, "# other\n")
+    world.config(world.gw1, "apply")
+    world.run(4)
+    assert (world.gw2.kernel, world.gw2.process.keeper.gateway.error) == ((OLD_POLICY, OLD), "")
+    with pytest.raises(RefusedError, match=r"^gw2: "):
+        world.policy(world.gw1, "apply")
+    world.run(SETTLED_S)
+    assert (world.in_force(), len(world.rolls)) == ((SLOWER, "# other\n"), 1)
+    world.config(world.gw1, "rollback")
+    world.run(2 * SETTLED_S)
+    assert world.in_force() == files(world.gw1) == BEFORE
+
+
+# ---- edits that are based on an older revision -------------------------------------------------
+
+
+def test_a_stale_edit_is_kept_and_refused(world):
+    world.gw2.edit(THIRD)
+    apply(world, world.gw1, NEW)
+    assert (world.in_force()[0], world.gw2.file.read_text()) == (NEW, THIRD)
+    with pytest.raises(RefusedError, match="--force"):
+        apply(world, world.gw2, None)
+    world.gw2.replace(daemons=True)
+    world.run(SETTLED_S)
+    assert world.in_force()[0] == NEW
+    assert apply(world, world.gw2, None, force=True).warnings
+    assert world.in_force()[0] == THIRD
+
+
+def test_a_stale_edit_can_be_merged(world):
+    world.gw2.edit(f"{OLD}repair_policy: false\n")
+    apply(world, world.gw1, NEW)
+    assert not apply(world, world.gw2, f"{NEW}repair_policy: false\n").warnings
+
+
+def test_a_stale_working_copy_is_refused(world, tmp_path):
+    copy = tmp_path / "cluster.yaml"
+    copy.write_text(NEW)
+    copy.with_name("policy.yaml").write_text(OLD_POLICY)
+    apply(world, world.gw1, None, file=str(copy))
+    assert files(world.gw1) == (NEW, OLD_POLICY)
+    apply(world, world.gw2, f"{NEW}repair_policy: false\n")
+    copy.write_text(f"# Another comment.\n{NEW}")
+    with pytest.raises(RefusedError, match="--force"):
+        apply(world, world.gw1, None, file=str(copy))
+
+
+# ---- trials ------------------------------------------------------------------------------------
+
+
+def test_a_trial_ends_on_gateways_that_are_cut_off(world):
+    apply(world, world.gw1, *AFTER, confirm_s=10.0)
+    assert (world.in_force(), files(world.gw2)) == (AFTER, BEFORE)
+    world.gw1.is_cut = world.gw2.is_cut = True
+    world.run(SETTLED_S)
+    assert world.gw1.kernel == world.gw2.kernel == (OLD_POLICY, OLD)
+    world.gw1.is_cut = world.gw2.is_cut = False
+    world.gw1.replace(daemons=True)  # Its files still have the edit.
+    world.run(SETTLED_S)
+    assert (world.in_force(), files(world.gw1)) == (BEFORE, AFTER)
+    apply(world, world.gw1, None)
+    assert world.in_force() == files(world.gw2) == AFTER
+
+
+def test_a_gateway_that_boots_in_a_trial_never_runs_it_again(world):
+    apply(world, world.gw1, *AFTER, confirm_s=600.0)
+    world.gw1.stop(power=True)
+    world.later(0, world.gw1.start)
+    world.run(0.01)
+    assert world.gw1.process.text == OLD
+    world.run(SETTLED_S)
+    assert world.in_force() == BEFORE
+
+
+@pytest.mark.parametrize(("verb", "wanted"), [("confirm", AFTER), ("rollback", BEFORE)])
+@pytest.mark.parametrize("command", ["config", "policy"])
+def test_both_commands_end_a_trial_as_a_whole(world, command, verb, wanted):
+    apply(world, world.gw1, *AFTER, confirm_s=600.0)
+    assert getattr(world, command)(world.gw2, verb)
+    world.run(SETTLED_S)
+    assert world.in_force() == files(world.gw2) == wanted
+
+
+def test_an_earlier_release_that_undoes_a_trial_loses_no_field(world):
+    apply(world, world.gw1, *AFTER, confirm_s=600.0)
+    undone = head(world).undo("not confirmed")
+    replace = revision_world.msgspec.structs.replace
+    bare = [replace(one, cluster="", cluster_id="", cluster_back="") for one in undone.history]
+    world._finish(world.gw1, world.gw1.process.keeper.gateway.learn(replace(undone, history=bare)))
+    world.run(SETTLED_S)
+    assert world.in_force() == BEFORE
+
+
+# ---- beside the policy commands and edits by hand ----------------------------------------------
+
+
+def test_policy_commands_share_the_number_and_leave_cluster_yaml(world):
+    apply(world, world.gw1, *AFTER)
+    world.gw2.edit(policy="# second\n")
+    world.policy(world.gw2, "apply")
+    world.policy(world.gw1, "rollback", number=0)
+    assert (world.in_force(), head(world).in_force) == ((NEW, OLD_POLICY), 3)
+    world.config(world.gw1, "rollback", number=0)
+    world.run(SETTLED_S)
+    assert world.in_force() == files(world.gw1) == BEFORE
+    with pytest.raises(RefusedError):  # That policy needs the VIP.
+        world.policy(world.gw1, "rollback", number=1)
+    world.config(world.gw2, "rollback", number=2)
+    world.run(SETTLED_S)
+    assert (world.in_force(), head(world).in_force) == ((NEW, "# second\n"), 5)
+
+
+@pytest.mark.parametrize("name", ["gw2", "wit"])
+def test_a_node_that_was_off_takes_a_revision_behind_a_later_policy(world, name):
+    world.nodes[name].stop(power=True)
+    apply(world, world.gw1, *AFTER)
+    world.gw1.edit(policy=f"# again {NEW_POLICY}")
+    world.policy(world.gw1, "apply")
+    world.later(0, world.nodes[name].start)
+    world.run(SETTLED_S)
+    assert world.in_force() == files(world.gw2) == (NEW, f"# again {NEW_POLICY}")
+
+
+def test_a_gateway_that_was_off_and_cannot_run_the_revision_stays_out(world):
+    world.gw2.stop(power=True)
+    apply(world, world.gw1, *AFTER)
+    world.gw2.problems = ["no such interface"]
+    world.later(0, world.gw2.start)
+    world.run(SETTLED_S)
+    assert (world.gw2.kernel, world.withheld) == ((OLD_POLICY, OLD), {"gw2"})
+    world.gw2.problems = []
+    world.run(2 * SETTLED_S)
+    assert world.in_force() == AFTER
+
+
+def edit_by_hand(world, text):
+    for node in world.nodes.values():
+        node.edit(text)
+        node.replace(daemons=True)
+        world.run(5)
+
+
+def test_an_edit_by_hand_outlives_policies_and_is_a_base(world):
+    apply(world, world.gw1, NEW)
+    edit_by_hand(world, SLOWER)
+    world.gw2.edit(policy="# second\n")
+    world.policy(world.gw2, "apply")
+    world.run(SETTLED_S)
+    assert world.in_force() == (SLOWER, "# second\n")
+    apply(world, world.gw2, f"{NEW}lease: {{lease_ms: 500}}\n", confirm_s=8.0)
+    world.run(SETTLED_S)
+    assert world.in_force()[0] == SLOWER
+
+
+@pytest.mark.parametrize("name", ["gw2", "wit"])
+def test_a_new_machine_keeps_a_file_that_was_edited_after_the_revision(world, name):
+    apply(world, world.gw1, NEW)
+    edit_by_hand(world, SLOWER)
+    node = world.nodes[name]
+    node.stop(power=True)
+    revision_world.shutil.rmtree(node.paths.lib)
+    world.later(0, node.start)
+    world.run(SETTLED_S)
+    assert world.in_force()[0] == node.file.read_text() == SLOWER
+
+
+def test_a_refused_edit_can_be_made_by_hand(world):
+    renamed = OLD.replace("name: lab", "name: other")
+    with pytest.raises(RefusedError):
+        apply(world, world.gw1, renamed)
+    edit_by_hand(world, renamed)
+    assert world.in_force()[0] == renamed
+
+
+def test_a_crash_takes_no_edit(world):
+    apply(world, world.gw1, NEW)
+    world.gw2.edit("name: [")
+    world.gw2.replace(daemons=False)
+    world.run(5)
+    assert world.in_force()[0] == NEW

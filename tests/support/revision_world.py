@@ -1,0 +1,394 @@
+"""Two gateways and a witness that agree on revisions, in one process and on a fake clock.
+
+The components, the stores and the files are real. The network, Raft, the kernel and the processes
+are simulated. Each write to a disk, change of a kernel, request and replacement of hafwd is a
+*step*, and a test can have the process killed that is about to take the step with a given number.
+"""
+
+import asyncio
+import contextvars
+import selectors
+import shutil
+from functools import cache
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, MagicMock
+
+import msgspec
+
+from hafw.config.load import parse_cluster
+from hafw.errors import HafwError, RefusedError
+from hafw.node.local.api import ConfigRequest, PolicyChange
+from hafw.node.policy.channel import PolicyChannel
+from hafw.node.policy.cluster_follower import ClusterFollower
+from hafw.node.policy.generations import GenerationManager
+from hafw.node.policy.manager import PolicyManager
+from hafw.node.policy.requests import change_policy
+from hafw.node.revision.leader import RevisionLeader
+from hafw.node.revision.result import RevisionResult
+from hafw.node.revision.witness import WitnessFollower
+from hafw.node.runtime.component import DevicesChecked
+from hafw.node.runtime.worker import WorkerResult
+from hafw.paths import NodePaths
+from hafw.policy.loader.client import PolicyResult
+from hafw.policy.sources import Sources
+from hafw.policy.store.cluster_text import starting_text
+from hafw.policy.store.files import PolicyStore
+from hafw.policy.store.generations import content_hash
+from tests.support.own_lab import FOLDER
+
+OLD = (FOLDER / "cluster.yaml").read_text()
+NEW = OLD.replace("192.0.2.254,", "192.0.2.254, 192.0.2.253,") + "# A second VIP.\n"
+SLOWER = f"{OLD}lease: {{lease_ms: 500}}\n"
+OLD_POLICY, NEW_POLICY = "# old\n", "# needs 192.0.2.253\n"
+"""A policy loads only if cluster.yaml contains what it needs."""
+GATEWAYS = ("gw1", "gw2")
+_process = contextvars.ContextVar("process")
+_parsed = cache(lambda text: parse_cluster(Path("cluster.yaml"), text))
+
+
+class _Silent:
+    def __getattr__(self, _):
+        return lambda *_, **__: None
+
+
+class _Clock(selectors.SelectSelector):
+    """A selector that advances the time instead of waiting."""
+
+    now = 1000.0
+
+    def select(self, timeout=None):
+        self.now += timeout + 1e-6
+        return []
+
+
+class _Channel(PolicyChannel):
+    has_keys = True
+
+    async def listen(self):
+        pass
+
+    async def ask(self, name, request, _timeout_s):
+        own = _process.get()
+        world = own.node.world
+        await asyncio.sleep(0.01)
+        if any(word in request[:20] for word in (b"Try", b"Offer")):
+            world.step()
+        peer = world.nodes[name].process
+        if peer is None or peer.node.is_cut or own.node.is_cut:
+            return None
+        task = peer.spawn(peer.keeper.channel._dispatch(request))
+        await asyncio.wait([task])
+        return None if task.cancelled() else task.result()
+
+
+class _Policy(PolicyManager):
+    async def _run_worker(self, file, *options):
+        process = _process.get()
+        node = process.node
+        await asyncio.sleep(0.3)
+        sources = Sources(file)
+        text = sources.text(sources.policy)
+        given = [Path(one[9:]).read_text() for one in options if one.startswith("--config=")]
+        result = PolicyResult(ok=True, hash=content_hash(text.encode()))
+        if "--pack" in options:
+            result = PolicyResult(ok=True, hash=PolicyStore(node.paths).stage(sources.packed()))
+        elif text.partition("needs ")[2].strip() not in (*given, process.text)[0]:
+            result = PolicyResult(ok=False, error="it does not fit cluster.yaml")
+        elif "--check" not in options and text == node.cannot_load:
+            result = PolicyResult(ok=False, error="the kernel refuses it")
+        elif "--check" not in options:
+            node.paths.load_begun.touch()
+            node.world.step()
+            node.kernel = text, process.text
+            node.paths.loaded_pack.write_bytes(sources.packed())
+        return WorkerResult(msgspec.json.encode(result), "")
+
+
+class _Keeper(GenerationManager):
+    def now(self):
+        return _process.get().node.uptime_s()
+
+    def heard(self):
+        own = _process.get().node
+        others = [node for node in own.world.nodes.values() if node is not own]
+        return [node.name for node in others if node.has_daemons and not node.is_cut]
+
+    async def agreed(self):
+        own = _process.get().node
+        return None if own.is_cut else own.world.raft
+
+    async def propose(self, step, id_):
+        world = _process.get().node.world
+        world.step()
+        if step > world.raft[0]:
+            world.raft = step, id_
+        world.step()
+
+
+class Process:
+    """One hafwd. It is also the `Switch` of its `ClusterFollower`."""
+
+    def __init__(self, node):
+        self.node, self.tasks = node, set()
+        self.context = contextvars.copy_context()
+        self.context.run(_process.set, self)
+        self.context.run(self._build)
+
+    def _build(self):
+        node, paths, log = self.node, self.node.paths, _Silent()
+        self.text = starting_text(paths, node.file)
+        self.config = config = _parsed(self.text)
+        if not node.has_daemons:
+            node.daemons_run = config
+        (running := paths.run / "running.yaml").write_text(self.text)
+        self.cluster = ClusterFollower(
+            config, node.file, self.text, paths, self, lambda: node.replace(daemons=True), log
+        )
+        self.policy = _Policy(
+            paths, configured=node.policy_file, config_file=node.file, command=[],
+            cpus=frozenset(), in_kernel=lambda: node.kernel is not None, running_file=running,
+        )  # fmt: skip
+        self.keeper = keeper = _Keeper(
+            config, paths, self.policy, self._decide, self._withhold, log, self.cluster
+        )
+        if node.name in GATEWAYS:
+            self.leader = RevisionLeader(keeper, self.cluster, node.world, log)
+            parts = keeper.run, self.leader.run, self._load_first_policy, self._poll_raft
+        else:
+            parts = (WitnessFollower(self.cluster, keeper.channel).run,)
+            node.has_daemons = True
+        for part in parts:
+            self.spawn(part()).add_done_callback(node.world.ended)
+
+    def spawn(self, coroutine):
+        return asyncio.get_running_loop().create_task(coroutine, context=self.context.copy())
+
+    def _decide(self):
+        self.node.has_daemons |= self.keeper.started and self.policy.in_force
+
+    def _withhold(self, groups):
+        if groups:
+            self.node.world.withheld.add(self.node.name)
+
+    async def _load_first_policy(self):
+        self.keeper.on_event(DevicesChecked())
+        try:
+            if not self.policy.up_to_date():
+                await self.policy.load(self.policy.wanted_file)
+        except RefusedError:
+            pass
+        self.policy.decided = True
+
+    async def _poll_raft(self):
+        while True:
+            await asyncio.sleep(1)
+            if agreed := await self.keeper.agreed():
+                self.keeper._raft_step = agreed[0]
+                await self.keeper.gateway.learn_agreed(*agreed)
+
+    @property
+    def waiting_for(self):
+        is_loaded = self.node.name not in GATEWAYS or self.policy.up_to_date()
+        return "" if is_loaded else "the policy"
+
+    async def problems(self, _new):
+        return self.node.problems
+
+    def request(self):
+        self.node.world.step()
+        assert starting_text(self.node.paths, self.node.file) != self.text
+        self.node.replace(daemons=False)
+
+
+class Node:
+    """One machine, with its files, its kernel, its daemons and its hafwd."""
+
+    def __init__(self, world, name, directory):
+        self.world, self.name, self.paths = world, name, NodePaths(name)
+        self.file, self.policy_file = directory / "cluster.yaml", directory / "policy.yaml"
+        directory.mkdir()
+        self.edit(OLD, OLD_POLICY if name in GATEWAYS else None)
+        self.process = self.kernel = self.daemons_run = self.cannot_load = None
+        self.has_daemons = self.is_cut = False
+        self.problems, self.booted_at = [], world.clock.now
+
+    def edit(self, cluster=None, policy=None):
+        for file, text in ((self.file, cluster), (self.policy_file, policy)):
+            if text is not None:
+                file.write_text(text)
+
+    def uptime_s(self):
+        return self.world.clock.now - self.booted_at
+
+    def start(self):
+        if self.process is None:
+            self.paths.run.mkdir(parents=True, exist_ok=True)
+            self.world.starting = True
+            self.process = Process(self)
+            self.world.starting = False
+
+    def stop(self, *, daemons=False, power=False):
+        if self.process:
+            process, self.process = self.process, None
+            for task in list(process.tasks):
+                task.cancel()
+        if daemons or power:
+            self.has_daemons = False
+        if power:
+            self.kernel, self.booted_at = None, self.world.clock.now
+            shutil.rmtree(self.paths.run)
+
+    def replace(self, *, daemons):
+        self.stop(daemons=daemons)
+        self.world.later(1, self.start)
+
+
+class World:
+    """The cluster. It is also the gateways' `Restarts`."""
+
+    def __init__(self, directory, monkeypatch):
+        self.clock = _Clock()
+        self.loop = asyncio.SelectorEventLoop(self.clock)
+        self.loop.time = lambda: self.clock.now
+        self.loop.set_task_factory(self._make_task)
+        self.raft, self.steps, self.kill_at, self.killed = (0, ""), 0, None, None
+        self.power, self.starting = False, False
+        self.rolls, self.withheld, self.errors = {}, set(), []
+        directory.mkdir(exist_ok=True)
+        for root in ("RUN", "LIB", "ETC"):
+            monkeypatch.setenv(f"HAFW_{root}_ROOT", str(directory / root))
+        self._patch(monkeypatch)
+        self.nodes = {name: Node(self, name, directory / name) for name in (*GATEWAYS, "wit")}
+        self.gw1, self.gw2, self.wit = self.nodes.values()
+        for node in self.nodes.values():
+            self.later(0, node.start)
+        self.run(2)
+
+    def _patch(self, monkeypatch):
+        async def in_this_thread(function, *arguments, **options):
+            await asyncio.sleep(0)
+            return function(*arguments, **options)
+
+        def write(path, content, *, mode):
+            self.step()
+            path.write_bytes(content)
+            path.chmod(mode)
+
+        def running_pid(paths, _daemon):
+            return 1 if self.nodes[paths.node].has_daemons else None
+
+        def parse(file, text):
+            try:
+                return _parsed(text)
+            except HafwError:
+                return parse_cluster(file, text)
+
+        def uptime_s(_clock):
+            return _process.get().node.uptime_s()
+
+        async def nothing(*_):
+            pass
+
+        lists = SimpleNamespace(hash="", error="", entries=0, blocked=0, refresh=nothing)
+        sources = MagicMock(run=AsyncMock(), **{"conditions.return_value": []})
+        node, store = "hafw.node.policy", "hafw.policy.store"
+        clock = SimpleNamespace(CLOCK_BOOTTIME=0, clock_gettime=uptime_s)
+        flush = AsyncMock(return_value=WorkerResult(b"0", ""))
+        for targets, value in (
+            ("asyncio.to_thread", in_this_thread),
+            ("hafw.node.runtime.component.until_tick_s", lambda: 1 - self.clock.now % 1),
+            (f"{node}.generations.START_POLL_S", 0.2),
+            (f"{node}.generations.PolicyChannel", _Channel),
+            (f"{node}.generations.LiveLists", lambda *_: lists),
+            (f"{node}.generations.ListRefresher", lambda *_, **__: sources),
+            (f"{node}.manager.LocalClient {node}.generations.RaftClient", lambda _: None),
+            (f"{node}.manager._compiler_hash", bytes),
+            (f"{node}.manager.referenced_files", lambda _: []),
+            (f"{node}.manager.PolicyManager.run_module", flush),
+            (f"{store}.cluster_text.time", clock),
+            (f"{store}.cluster_text.running_pid {node}.cluster_follower.running_pid", running_pid),
+            (f"{store}.files.fsync_directory {node}.policy_files.fsync_directory", lambda _: None),
+            (f"{store}.files.write_atomically {node}.policy_files.write_atomically", write),
+            (f"{node}.manager.write_atomically {node}.cluster_follower.write_atomically", write),
+            (f"{node}.cluster_follower.parse_cluster", parse),
+            ("hafw.node.revision.leader.parse_cluster", parse),
+        ):  # fmt: skip
+            for target in targets.split():
+                monkeypatch.setattr(target, value)
+
+    def _make_task(self, loop, coroutine, context=None, **more):
+        task = asyncio.Task(coroutine, loop=loop, context=context, **more)
+        if process := (context.get(_process) if context else _process.get(None)):
+            process.tasks.add(task)
+            task.add_done_callback(process.tasks.discard)
+        return task
+
+    def ended(self, task):
+        if not task.cancelled() and task.exception():
+            self.errors.append(task.exception())
+
+    def later(self, seconds, function):
+        self.loop.call_later(seconds, function, context=contextvars.Context())
+
+    def step(self):
+        """Count a step of the current process, or end that process instead."""
+        process = _process.get()
+        if self.starting:
+            return
+        if process.node.process is process:
+            self.steps += 1
+            if self.steps != self.kill_at:
+                return
+            self.killed = process.node.name
+            process.node.stop(power=self.power)
+            self.later(3, process.node.start)
+        raise asyncio.CancelledError
+
+    async def start(self, nodes, *, why, key="", dry_run=False):
+        if not dry_run and key not in self.rolls:
+            self.rolls[key] = why
+            for place, name in enumerate(nodes):
+                self.later(1 + 5 * place, lambda n=name: self.nodes[n].replace(daemons=True))
+
+    def run(self, seconds):
+        self.loop.run_until_complete(asyncio.sleep(seconds))
+        if self.errors:
+            raise self.errors[0]
+
+    def _finish(self, node, coroutine):
+        """Run a request in a hafwd. Return its result, or None if that hafwd has ended."""
+        task = self.loop.create_task(coroutine, context=node.process.context.copy())
+        self.loop.run_until_complete(asyncio.wait([task]))
+        return None if task.cancelled() else task.result()
+
+    def config(self, node, verb, **how):
+        how = {"file": str(node.file), "may_restart": True} | how
+        result = self._finish(node, node.process.leader.handle(ConfigRequest(verb, **how)))
+        return result and msgspec.convert(result, RevisionResult)
+
+    def policy(self, node, verb, **how):
+        request = PolicyChange(verb, file=str(node.policy_file) if verb == "apply" else "", **how)
+        return self._finish(node, change_policy(node.process.keeper, request, lambda _: True))
+
+    def in_force(self):
+        """Return the one cluster.yaml and policy that all nodes run, or fail."""
+        text = self.gw1.process.cluster.record.text
+        for node in self.nodes.values():
+            assert node.has_daemons, f"{node.name} is down"
+            assert (
+                node.process.cluster._config.groups["main"].vips
+                == _parsed(text).groups["main"].vips
+            )
+            assert node.daemons_run.lease == _parsed(text).lease, f"{node.name} needs a restart"
+        kernels = {
+            (node.kernel[0], repr(_parsed(node.kernel[1]))) for node in (self.gw1, self.gw2)
+        }
+        assert kernels == {(self.gw1.kernel[0], repr(_parsed(text)))}
+        return text, self.gw1.kernel[0]
+
+    def close(self):
+        for node in self.nodes.values():
+            node.stop()
+        self.loop.run_until_complete(asyncio.sleep(0.01))
+        self.loop.close()
