@@ -90,7 +90,11 @@ class ApiHandler:
                 self._require_gateway()
                 return await change_lists(self._generations, request)
             case api.LiveSets():
-                return {"sets": await asyncio.to_thread(live_sets)}
+                sets = await asyncio.to_thread(live_sets)
+                return {"sets": sets, "sources": self._generations.refresher.rows()}
+            case api.RefreshSet(name, dry_run):
+                self._require_gateway()
+                return await self._generations.refresher.refresh_now(name, dry_run=dry_run)
             case api.Move():
                 return await move_group(config, self._node, request)
             case api.DrillsChanged(ended):

@@ -34,7 +34,8 @@ CHANGES = {
     "key rotate accept", "key rotate begin", "key rotate finish", "key rotate switch",
     "node drain", "node join", "node leave", "node maintenance", "node online", "node undamp",
     "policy apply", "policy confirm", "policy rollback", "policy show", "set add", "set del",
-    "set replace", "sync resync", "cluster restart", "node add", "node replace", "restore",
+    "set refresh", "set replace", "sync resync",
+    "cluster restart", "node add", "node replace", "restore",
 }  # fmt: skip
 """The commands that can change something. They use `hafw.cli.show.outcome.changing`."""
 EXEMPT = {

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from ipaddress import ip_address, ip_network
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Any
@@ -15,17 +14,33 @@ import msgspec
 
 from hafw.cli.policy.common import Duration, ask_gateway, gateways_of, local_gateway, warn
 from hafw.cli.scope import Scope, find_scope, scope_options
-from hafw.cli.show.outcome import UnknownOutcomeError, change_options, changing, give_result
+from hafw.cli.show.outcome import (
+    UnknownOutcomeError,
+    attempting,
+    change_options,
+    changing,
+    give_result,
+    outcome,
+)
 from hafw.cli.show.render import format_option, render
 from hafw.config.text_file import read_text, text_of
 from hafw.errors import KernelError, RefusedError
-from hafw.human import first_few
+from hafw.human import first_few, format_ago_s
 from hafw.kernel.logins import SSH_PORT, read_logins, ssh_clients
-from hafw.kernel.routes import KernelRoute, read_local_routes
+from hafw.kernel.routes import read_local_routes
 from hafw.kernel.sshd import ssh_connection, sshd_ports
 from hafw.node.local import api
 from hafw.paths import NodePaths
-from hafw.policy.lint.own_networks import OwnNetwork, cut_off, own_host, own_networks
+from hafw.policy.lint.own_networks import (
+    UNSPECIFIED,
+    OwnNetwork,
+    cut_off,
+    own_host,
+    own_networks,
+    routed_networks,
+    too_wide,
+)
+from hafw.policy.lint.own_networks import WIDE_RANGE_SIZE as WIDE_RANGE_SIZE  # A released name.
 from hafw.policy.schema.addresses import AddressList, list_of, union_of
 from hafw.policy.schema.list_files import read_entries, read_list
 from hafw.policy.store.files import PolicyStore
@@ -44,8 +59,6 @@ from hafw.policy.store.spans import (
 from hafw.status.gather import node_namespace
 
 FILE_BYTES_MAX = 64 << 20
-WIDE_RANGE_SIZE = {4: 1 << 30, 6: 1 << 125}
-"""The size from which an entry counts as a large part of the Internet: a /2, or 2000::/3."""
 
 
 @click.group("set")
@@ -54,7 +67,8 @@ def set_() -> None:
 
     NAME is a list in policy.yaml with `live: true`, or `blocked` (also blocked4 and blocked6).
     Packets from a blocked address are dropped before all rules, even in established flows. An
-    ENTRY is an address, a network or a range.
+    ENTRY is an address, a network or a range. A list with a URL or host names is changed only by
+    `refresh`.
     """
 
 
@@ -127,6 +141,38 @@ def delete(node: str | None, config_file: Path | None, **what: Any) -> None:
     _change(find_scope(node, config_file), DELETED, **what)
 
 
+@set_.command()
+@click.argument("names", nargs=-1, metavar="[NAME]...")
+@scope_options
+@change_options
+def refresh(names: Sequence[str], node: str | None, config_file: Path | None) -> None:
+    """Fetch lists from their URLs, or resolve their host names, now.
+
+    Without NAME, all such lists are refreshed. A list that cannot be fetched keeps its entries. A
+    dry run fetches too, and so tests the source.
+    """
+    paths = local_gateway(find_scope(node, config_file))
+    done, errors = list[dict[str, Any]](), list[str]()
+    if not (names := names or list(_live_sets(paths)[1])):
+        warn("the policy in force has no list with a URL or host names")
+    give_result(lists=done)
+    for name in names:
+        request = api.RefreshSet(name, dry_run=bool(outcome().dry_run))
+        with attempting():
+            result = ask_gateway(paths, request, "hafwctl set list")
+        outcome().note(result["changed"])
+        done.append({"list": name, "changed": result["changed"], "error": result["error"] or None})
+        for warning in result["warnings"]:
+            warn(f"{name}: {warning}")
+        if result["error"]:
+            errors.append(f"{name} is not refreshed: {result['error']}")
+        else:
+            what = "its source has other entries" if request.dry_run else "has new entries"
+            click.echo(f"{name}: {what if result['changed'] else 'is up to date'}", err=True)
+    if errors:
+        raise RefusedError("\n".join(errors))
+
+
 @set_.command("list")
 @click.argument("name", required=False)
 @click.argument("entries", nargs=-1, metavar="[ENTRY]...")
@@ -139,13 +185,14 @@ def list_(
     paths = local_gateway(find_scope(node, config_file))
     now, stored = now_ms(), read_lists(PolicyStore(paths))
     lists = {set_name: active_spans(spans, now) for set_name, spans in stored.items()}
-    in_use = _live_set_names(paths)
+    in_use, sources = _live_sets(paths)
     known = sets_by_list([*in_use, *(set_name for set_name in lists if lists[set_name])])
     rows: list[dict[str, Any]] = []
     if name is None:
         for each, sets in known.items():
             count = sum(len(lists.get(set_name, ())) for set_name in sets.values())
             rows.append({"list": each, "entries": count, "in_use": min(sets.values()) in in_use})
+        rows = _with_sources(rows, sources, fmt)
     else:
         asked = _read(entries or ("0.0.0.0/0", "::/0"), None)
         for family, set_name in _sets_of(name, known).items():
@@ -153,6 +200,23 @@ def list_(
             for entry, left_s in entries_with_timeouts(spans, family, now):
                 rows.append({"entry": entry, "left_s": left_s})
     click.echo(render(rows, fmt, columns=("entry", "left_s") if name else None), nl=False)
+
+
+def _with_sources(
+    rows: list[dict[str, Any]], sources: dict[str, dict[str, Any]], fmt: str
+) -> list[dict[str, Any]]:
+    """Add the source and the age of the refreshed lists to the table of all lists."""
+    none = dict.fromkeys(("source", "age_s", "by", "error"))
+    if fmt != "pretty":
+        return [row | sources.get(row["list"], none) for row in rows]
+    shown = {}
+    for name, facts in sources.items():
+        when = "never" if facts["age_s"] is None else format_ago_s(facts["age_s"])
+        shown[name] = {"source": facts["source"], "refreshed": when}
+        if facts["error"]:
+            warn(f"the last refresh of {name} has failed: {facts['error']}")
+    none = dict.fromkeys(("source", "refreshed") if sources else ())
+    return [row | shown.get(row["list"], none) for row in rows]
 
 
 def _change(
@@ -181,7 +245,13 @@ def _change(
     if not given.count and not replaces:
         warn(f"{file or 'the command line'} has no entries: did a download fail?")
     before = read_lists(PolicyStore(paths)) if until == DELETED else {}
-    sets, now = _sets_of(name, sets_by_list([*_live_set_names(paths), *before])), now_ms()
+    in_use, sources = _live_sets(paths)
+    if name in sources:
+        raise RefusedError(
+            f"{name} gets its entries from {sources[name]['source']}; to fetch them now: hafwctl "
+            f"set refresh {name}. For entries of your own, use a second list with live: true"
+        )
+    sets, now = _sets_of(name, sets_by_list([*in_use, *before])), now_ms()
     for family in (family for family in (4, 6) if given.of(family) and family not in sets):
         raise RefusedError(f"{name} takes no IPv{family}: blocked{family} does")
     if except_local:
@@ -216,8 +286,7 @@ def _change(
 def _except_local(scope: Scope, given: AddressList) -> AddressList:
     """Remove the networks that must stay reachable, and the unspecified addresses."""
     own = [one.network for one in must_stay_reachable(scope)]
-    unspecified = map(ip_network, ("0.0.0.0", "::"))  # DHCP and duplicate address detection.
-    kept = given.without(list_of([*own, *unspecified]))
+    kept = given.without(list_of([*own, *UNSPECIFIED]))
     if left_out := given.without(kept).texts():
         if not kept.count:
             raise RefusedError(
@@ -242,12 +311,11 @@ def _refuse_cutting_off(scope: Scope, given: AddressList, adds_to: NodePaths | N
             f"that would block {first_few(lost)}. To load the entries without the cluster's own "
             "networks, add --except-local; if that is intended, add --yes (nothing was changed)"
         )
-    for family in (4, 6):
-        if any(last - first >= WIDE_RANGE_SIZE[family] - 1 for first, last in given.of(family)):
-            raise RefusedError(
-                f"that blocks a large part of all IPv{family} addresses, perhaps yours; if that "
-                "is intended, add --yes (nothing was changed)"
-            )
+    if family := too_wide(given):
+        raise RefusedError(
+            f"that blocks a large part of all IPv{family} addresses, perhaps yours; if that is "
+            "intended, add --yes (nothing was changed)"
+        )
 
 
 def _replacement_changes(stored: Lists, wanted: Lists, until: int, now: int) -> Lists:
@@ -308,9 +376,10 @@ def _read(entries: Sequence[str], file: str | None) -> AddressList:
     return addresses
 
 
-def _live_set_names(paths: NodePaths) -> list[str]:
-    """Ask hafwd for the names of the live nftables sets in the loaded policy."""
-    return list(ask_gateway(paths, api.LiveSets(), "hafwctl status")["sets"])
+def _live_sets(paths: NodePaths) -> tuple[list[str], dict[str, dict[str, Any]]]:
+    """Ask hafwd for the names of the live nftables sets, and for the refreshed lists' facts."""
+    result = ask_gateway(paths, api.LiveSets(), "hafwctl status")
+    return list(result["sets"]), result.get("sources", {})
 
 
 def _sets_of(name: str, known: dict[str, Sets]) -> Sets:
@@ -341,13 +410,3 @@ def must_stay_reachable(scope: Scope) -> list[OwnNetwork]:
         found += [own_host(client, "ssh client") for client in ssh_clients(connection, logins)]
     # `blocked` never drops packets from a link-local IPv6 address.
     return [one for one in found if not (one.network.version == 6 and one.network.is_link_local)]
-
-
-def routed_networks(routes: Iterable[KernelRoute]) -> Iterator[OwnNetwork]:
-    """Yield the next hops, and the private networks that lie behind a router or a tunnel."""
-    for route in (route for route in routes if not route.kind):
-        if not route.on_link:
-            yield from (own_host(ip_address(via), "next hop") for via in route.via if via)
-        network = ip_network(route.to)
-        if network.prefixlen >= 7 and not network.is_global:  # fc00::/7 is the widest of them.
-            yield OwnNetwork(network, "routed network")

@@ -96,7 +96,18 @@ class SetChange(_Request, frozen=True):
 
 
 class LiveSets(_Request, frozen=True):
-    """A request for the names of the kernel's sets of all live lists. The result has ``sets``."""
+    """A request for the names of the kernel's sets of all live lists. The result has ``sets``,
+    and ``sources`` with the facts about each refreshed list.
+    """
+
+
+class RefreshSet(_Request, frozen=True):
+    """A request to fetch a refreshed list now. The result has ``changed``, ``error`` and
+    ``warnings``.
+    """
+
+    name: str
+    dry_run: bool = False
 
 
 class Move(_Request, frozen=True, omit_defaults=True):
@@ -159,6 +170,7 @@ Request = (
     | ConfigRequest
     | SetChange
     | LiveSets
+    | RefreshSet
     | Move
     | DrillsChanged
     | SyncVerify

@@ -10,10 +10,12 @@ from functools import reduce
 from ipaddress import ip_address, ip_network
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.batch import send_batch
+from hafw.kernel.nft.tables import ruleset_generation
 from hafw.node.policy import live_lists
 from hafw.node.policy.manager import PolicyManager
 from hafw.paths import NodePaths
@@ -28,6 +30,7 @@ from hafw.policy.store.spans import (
     range_of,
     spans_of,
     stamped_update,
+    whole_content,
 )
 
 pytestmark = pytest.mark.integration
@@ -123,6 +126,38 @@ def test_a_long_list_changes_in_short_transactions_and_a_restart_writes_what_dif
         nft(f"add table inet hafw_policy; add set inet hafw_policy {name} {{ {flags} }}")
         asyncio.run(run())
         assert in_kernel(name).keys() == {*range(18_001)} - {n for n, _ in hosts}
+
+
+def test_a_refresh_replaces_both_families_in_one_transaction(tmp_path, monkeypatch):
+    for root in ("RUN", "LIB"):
+        monkeypatch.setenv(f"HAFW_{root}_ROOT", str(tmp_path / root))
+    policy = SimpleNamespace(
+        in_force=True, loading=False, loads=0, own_change=lambda **_: nullcontext()
+    )
+    rng, now = random.Random(1), kernel_sets.now_ms()
+    pools = {4: [*range(12), 2**32 - 2, 2**32 - 1], 6: [*range(12), 2**128 - 2, 2**128 - 1]}
+
+    async def run():
+        lists = live_lists.LiveLists(None, PolicyStore(NodePaths("gw1")), policy)
+        for turn in range(40):
+            wanted = {f: sorted(rng.sample(pool, rng.randrange(14))) for f, pool in pools.items()}
+            content = {
+                f"live_x_{f}": whole_content([(n, n) for n in numbers], f, now + turn)
+                for f, numbers in wanted.items()
+            }
+            before = ruleset_generation()
+            await lists.merge(msgspec.msgpack.encode(content))
+            assert ruleset_generation() <= before + 1
+            assert {f: sorted(in_kernel(f"live_x_{f}")) for f in pools} == wanted
+
+    with empty_namespace() as space, entered(space):
+        for family in pools:
+            flags = f"type ipv{family}_addr; flags interval, timeout;"
+            nft(
+                "add table inet hafw_policy;",
+                f"add set inet hafw_policy live_x_{family} {{ {flags} }}",
+            )
+        asyncio.run(run())
 
 
 def test_nothing_is_compared_until_a_transaction_has_come(tmp_path, monkeypatch):
