@@ -26,10 +26,13 @@ from cluster.raft.state_machine import find_member
 from hafw.cli.backup import files_in_force
 from hafw.cli.raft import ask_raft, propose
 from hafw.cli.restart import ask_own_hafwd, follow_roll, read_roll
+from hafw.cli.revision import apply_revision
 from hafw.cli.scope import Scope
 from hafw.cli.setup_command import invite, print_pack_commands, say
-from hafw.cli.show.outcome import changing
+from hafw.cli.show.outcome import DryRunEnded, changing, outcome
+from hafw.cli.status import collect
 from hafw.cli.voters import ask_leased, wait_for_change
+from hafw.conditions.comparison import CLUSTER_FILE_DIFFERS
 from hafw.config.model import ClusterConfig
 from hafw.errors import RefusedError
 from hafw.messages import PeerStatus
@@ -53,7 +56,7 @@ def running_config(scope: Scope) -> ClusterConfig:
     return read_cluster(ask_own_hafwd(NodePaths(scope.nodes[0]), api.RunningFile())["text"])
 
 
-def apply_new_node(scope: Scope, name: str, *, yes: bool) -> ClusterConfig:  # noqa: ARG001
+def apply_new_node(scope: Scope, name: str, *, yes: bool) -> ClusterConfig:
     """Have all running nodes take a cluster.yaml with the new node; return that configuration.
 
     Raises HafwError.
@@ -62,9 +65,24 @@ def apply_new_node(scope: Scope, name: str, *, yes: bool) -> ClusterConfig:  # n
     if (roll := read_roll(paths)) and roll.state == "running":
         with changing():
             follow_roll(paths)
-    running = running_config(scope)
-    if name in running.nodes:
-        return running
+    if name not in (running := running_config(scope)).nodes:
+        _apply_edit(scope, running, name, yes=yes)
+
+    def files_agree() -> bool:
+        """Return True if all nodes that report run the same cluster.yaml."""
+        codes = [row.get("code") for row in collect(scope)["problems"]]
+        return CLUSTER_FILE_DIFFERS.code not in codes
+
+    if not _wait(files_agree, VOTE_S):
+        raise RefusedError(
+            "not all nodes run the same cluster.yaml: see hafwctl status, finish the restart with "
+            "hafwctl cluster restart NODE..., and run this command again"
+        )
+    return running_config(scope)
+
+
+def _apply_edit(scope: Scope, running: ClusterConfig, name: str, *, yes: bool) -> None:
+    """Apply the gateway's edited cluster.yaml, which must have the new node. Raises HafwError."""
     if running.quorum == "two-node":
         raise RefusedError(
             "a third node ends `quorum: two-node`, and the two gateways must not differ in that. "
@@ -76,8 +94,9 @@ def apply_new_node(scope: Scope, name: str, *, yes: bool) -> ClusterConfig:  # n
             f"{scope.config_file} has no node {name}. Add it under `nodes` with an unused id, add "
             "a gateway to the `order` of its groups too, and run this command again"
         )
-    raise RefusedError("restart all nodes with the new cluster.yaml first")
-    return running_config(scope)
+    apply_revision(scope, yes=yes)
+    if outcome().dry_run:
+        raise DryRunEnded
 
 
 class Newcomer:

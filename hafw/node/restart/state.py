@@ -9,19 +9,23 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from hafw.cli.show.shares import flows_left
-from hafw.conditions import raftd
+from hafw.conditions import comparison, raftd
 from hafw.conditions.model import FAILURE
+from hafw.conditions.status import PEER_UNREACHABLE
 from hafw.config.changes import Effect, compare_configs
-from hafw.config.load import parse_cluster, read_cluster_text
+from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import write_access_problem
 from hafw.errors import ConfigError
 from hafw.node.restart.roll import NodeState
+from hafw.paths import NodePaths
+from hafw.policy.store.cluster_text import starting_text
 from hafw.status.condition_rows import condition_of
 from hafw.status.document import merge
 from hafw.status.facts import NodeFacts
 from hafw.status.model import StatusDocument
 from hafw.status.rows import build_tables
+from hafw.status.verdict import newest_reports
 
 
 class StateReader:
@@ -47,7 +51,7 @@ class StateReader:
     def _why_cannot_start(self) -> str:
         """Return why this node must not start with its file, or "". No value is quoted."""
         try:
-            text = read_cluster_text(self._file)
+            text = starting_text(NodePaths(self._node), self._file, cold=True)
             if self._parsed is None or self._parsed[0] != text:
                 self._parsed = text, parse_cluster(self._file, text)
         except ConfigError:
@@ -65,6 +69,8 @@ class StateReader:
 def node_state(config: ClusterConfig, node: str, status: StatusDocument) -> NodeState:
     """Describe a node by its status, which must not count the problems that others report."""
     held = [row["group"] for row in status["groups"] if row["role"] == "ACTIVE"]
+    if any(row.get("code") == comparison.CLUSTER_FILE_DIFFERS.code for row in status["problems"]):
+        status = _without_differences(status)
     return NodeState(
         groups=len(held),
         needed=_why_needed(config, node, status),
@@ -72,6 +78,26 @@ def node_state(config: ClusterConfig, node: str, status: StatusDocument) -> Node
         not_ready=_why_not_ready(node, status),
         failures=_failures(status),
     )
+
+
+def _without_differences(status: StatusDocument) -> StatusDocument:
+    """Leave out of a status what cannot work until all nodes run the same cluster.yaml.
+
+    That is a group which some gateway does not know, and a single path to a peer, which may lack
+    that link or segment.
+    """
+    known = [row["roles"] for row in newest_reports(status) if row["role"] == "gateway"]
+    names = {row["group"] for row in status["groups"]}
+    unshared = {name for name in names if not all(name in roles for roles in known)}
+    problems = [
+        row
+        for row in status["problems"]
+        if unshared.isdisjoint((row["scope"], str(row.get("fields", {}).get("group"))))
+        if "peer" not in row.get("fields", {}) or row.get("code") == PEER_UNREACHABLE.code
+    ]
+    groups = [row for row in status["groups"] if row["group"] not in unshared]
+    sync = [row for row in status["sync"] if row["group"] not in unshared]
+    return {**status, "problems": problems, "groups": groups, "sync": sync}
 
 
 def _voters(status: StatusDocument) -> list[str]:

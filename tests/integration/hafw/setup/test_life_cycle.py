@@ -90,7 +90,15 @@ class Site:
         (etc / "policy.yaml").write_text(POLICY)
         self.build("gw1", others, "setup", "--yes")
 
+    def wait_silent(self, observer, node):
+        def is_silent():
+            peers = self.ask(observer, "status")["peers"]
+            return not any(row["alive"] for row in peers if row["peer"] == node)
+
+        wait_for(f"{node} is silent", is_silent, 30)
+
     def bring_in(self, first, verb, node):
+        self.wait_silent(first, node)
         process = self.begin(first, "node", verb, node, "--yes")
         self.join(first, node)
         self.machines[first].ends(process, 0, LONG_S)
@@ -252,10 +260,7 @@ def test_a_gateway_and_the_witness_are_replaced_under_traffic(site):
     with connections():
         site.run("gw1", "node", "maintenance", "gw2", "--yes")
         site.lose("gw2")
-        wait_for(
-            "gw2 is silent",
-            lambda: not all(row["alive"] for row in site.ask("gw1", "status")["peers"]),
-        )
+        site.wait_silent("gw1", "gw2")
         interrupted = site.begin("gw1", "node", "replace", "gw2", "--yes")
         site.machines["gw1"].says("^On gw2:")
         interrupted.kill()

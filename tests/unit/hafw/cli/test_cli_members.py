@@ -13,6 +13,7 @@ from cluster.raft.state_machine import apply, find_member
 from hafw.cli import members
 from hafw.cli import node as node_commands
 from hafw.cli.main import cli
+from hafw.cli.show.outcome import outcome
 from hafw.errors import RefusedError
 from hafw.messages import ProposeReply
 from hafw.node.local.client import LocalClient
@@ -39,6 +40,7 @@ class Cluster:
         self.forgot = False
         """True if a new machine runs as a voter, and therefore does not vote."""
         self.steps: list[object] = []
+        self.problems: list[dict[str, str]] = []
         self.interrupt_after = 0
         cluster = self
 
@@ -61,6 +63,7 @@ class Cluster:
             (members, "ask_own_hafwd", lambda *_: {"text": self.text}),
             (members, "files_in_force", lambda _: NodeFiles("gw1", self.text, "", {})),
             (members, "node_namespace", lambda *_: nullcontext()),
+            (members, "collect", lambda _: {"problems": self.problems}),
             (members, "read_roll", lambda _: None),
             (members, "JoinServer", Server),
             (members, "VOTE_S", 0.0),
@@ -155,11 +158,29 @@ def test_without_a_majority_and_for_other_names_nothing_is_changed(monkeypatch):
         assert (cluster.run(verb, name=name), cluster.steps) == ((1, False), [])
 
 
+def test_a_new_node_is_applied_once_and_then_gets_its_files(monkeypatch):
+    def apply_revision(_scope, *, yes):
+        outcome().note(True)
+        if not outcome().dry_run:
+            cluster.text = WITH_WITNESS
+            cluster.step("apply")
+
+    cluster = Cluster(monkeypatch, "wit")
+    cluster.text, cluster.voters, cluster.interrupt_after = WITHOUT_WITNESS, {1, 2}, 1
+    monkeypatch.setattr(members, "apply_revision", apply_revision)
+    assert (cluster.run("add", "--dry-run"), cluster.steps) == ((0, True), [])
+    assert [cluster.run("add")[0], cluster.run("add")[0]] == [1, 0]
+    assert cluster.steps == ["apply", "files", SetVotes("wit", "yes")]
+
+
 def test_two_nodes_get_their_witness_only_after_both_have_left_that_mode(monkeypatch):
     cluster = Cluster(monkeypatch, "wit")
     cluster.text, cluster.voters = TWO_NODE, {1, 2}
     assert (cluster.run("add"), cluster.steps) == ((1, False), [])
     cluster.text, cluster.state = WITH_WITNESS, agreed(FOUNDED, SetVotes("wit", "no"))
+    cluster.problems = [{"code": "cluster_file_differs"}]
+    assert (cluster.run("add"), cluster.steps) == ((1, False), [])
+    cluster.problems = []
     assert cluster.run("add") == (0, True)
     assert cluster.steps == ["files", SetVotes("wit", "yes")]
     assert cluster.run("add") == (0, False)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from cluster.raft.state import SetMemberState, encode
 from cluster.raft.state_machine import apply
-from hafw.conditions import raftd, syncd
+from hafw.conditions import raftd, status, syncd
 from hafw.errors import HafwError, PeerError, RefusedError
 from hafw.node.restart import manager
 from hafw.node.restart.manager import RestartManager, RestartRequest
@@ -21,6 +21,8 @@ from hafw.node.restart.roll import DRAINED_WHY, NodeState
 from hafw.node.restart.roll_file import FILE_NAME
 from hafw.node.restart.state import StateReader
 from hafw.paths import NodePaths
+from hafw.status.facts import HostFacts, PeerReportFacts
+from hafw.status.report import GroupReport, NodeReport
 from tests.support.node_facts import CONFIG, FOUNDED, IDS, ROOT, acting, agreed, facts, raft
 
 ALL = ("gw1", "gw2", "wit")
@@ -268,7 +270,10 @@ LAB = (ROOT / "hafw/lab/cluster.yaml").read_text()
 
 
 @pytest.fixture
-def state_of(tmp_path):
+def state_of(tmp_path, monkeypatch):
+    monkeypatch.setenv("HAFW_LIB_ROOT", str(tmp_path))
+    monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path))
+
     def read(*voters, silent=(), active=False, config=CONFIG, text=LAB, **changes):
         async def current():
             leased = acting(*voters, silent=silent)
@@ -308,6 +313,20 @@ def test_failures_that_a_new_node_in_the_file_causes_are_left_out(state_of):
     assert not state_of(1, 2, silent=[9], conditions=[differs]).failures
     assert state_of(1, 2, 9, silent=[9]).failures
     assert state_of(1, 2, 9, conditions=[syncd.CONNTRACK_FLUSHED(count=3)]).failures
+
+
+@pytest.mark.parametrize("peers_file", ["new", "old"])
+def test_a_link_or_group_that_the_peer_does_not_have_yet_is_no_failure(state_of, peers_file):
+    own, groups = facts("gw1"), [GroupReport("main", "ACTIVE")] * (peers_file == "new")
+    report = NodeReport("gw2", "gateway", groups=groups, cluster_hash=peers_file)
+    state = state_of(
+        1, 2, 9, host=HostFacts(cluster_hash="new"), heard=[PeerReportFacts(report, 1.0)],
+        syncd=replace(own.syncd, groups=[replace(own.syncd.groups[0], synced=False)]),
+        conditions=[status.LINK_UNREACHABLE(peer="gw2", link="sync2")],
+    )  # fmt: skip
+    assert (len(state.failures), bool(state.not_ready)) == (
+        (2, True) if peers_file == "new" else (0, False)
+    )
 
 
 @pytest.mark.parametrize(
