@@ -11,6 +11,7 @@ import secrets
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import PurePath
 from typing import Literal
 
 from cluster.raft.state import (
@@ -28,7 +29,7 @@ from hafw.cli.raft import ask_raft, propose
 from hafw.cli.restart import ask_own_hafwd, follow_roll, read_roll
 from hafw.cli.revision import apply_revision
 from hafw.cli.scope import Scope
-from hafw.cli.setup_command import invite, print_pack_commands, say
+from hafw.cli.setup_command import existing_files, invite, print_pack_commands, say
 from hafw.cli.show.outcome import DryRunEnded, changing, outcome
 from hafw.cli.status import collect
 from hafw.cli.voters import ask_leased, wait_for_change
@@ -40,8 +41,8 @@ from hafw.node.local import api
 from hafw.node.membership.voters import change_problem
 from hafw.paths import NodePaths
 from hafw.setup.adapt import read_cluster
-from hafw.setup.join_server import JoinServer
-from hafw.setup.node_files import POLICY
+from hafw.setup.join_server import PORT, JoinServer
+from hafw.setup.node_files import POLICY, NodeFiles
 from hafw.status.gather import node_namespace
 
 POLL_S = 0.2
@@ -122,7 +123,7 @@ class Newcomer:
             self._set_online()
             return
         if not self._runs():
-            files_in_force(NodePaths(self._gateway))  # A refusal should come before any change.
+            self._files(by_hand=by_hand)  # A refusal should come before any change.
         if self._is_voter():  # A new machine has forgotten the votes of the old one.
             self._change_vote("no")
         self._hand_over_files(by_hand=by_hand, minutes=minutes)
@@ -195,19 +196,38 @@ class Newcomer:
         elif state != "online":
             propose(self._gateway, SetMemberState(self.name, "online", at_s=now))
 
+    def _files(self, *, by_hand: bool) -> NodeFiles:
+        """Return the files in force, from which the node gets its own. Raises HafwError."""
+        files = files_in_force(NodePaths(self._gateway))
+        if by_hand:  # `hafwctl setup pack` reads the files on the disk.
+            found = existing_files(self._gateway, for_others=True)
+            same_policy = (found.policy, found.named) == (files.policy, files.named)
+            if not same_policy or read_cluster(found.cluster) != self._config:
+                raise RefusedError(
+                    f"--by-hand copies the files of {self._gateway}, which are not those in "
+                    "force (hafwctl config diff): apply or undo the edit, or use another gateway"
+                )
+        if self._config.policy == POLICY:
+            return files
+        # Setup checks the policy under its usual name, and hafwd reads it under the other.
+        policy = PurePath(self._config.policy)
+        beside = {str(policy.parent / name): text for name, text in files.named.items()}
+        return replace(files, named={**files.named, **beside, str(policy): files.policy})
+
     def _hand_over_files(self, *, by_hand: bool, minutes: int) -> None:
         """Give the machine its files and keys, and wait for its heartbeats. Raises HafwError."""
         if self._runs():
             return
         paths, deadline = NodePaths(self._gateway), time.monotonic() + 60 * minutes
-        files = files_in_force(paths)
-        if (policy := read_cluster(files.cluster).policy) != POLICY:
-            files = replace(files, named={**files.named, policy: files.policy})
+        files = self._files(by_hand=by_hand)
         with changing():
             if by_hand:
                 print_pack_commands(self._config, [self.name])
             else:
-                say("On the new machine run `hafwctl setup join`, and paste this line.")
+                say(
+                    "On the new machine run `hafwctl setup join`, and paste this line. If this "
+                    f"gateway may not connect to TCP port {PORT} there, use --by-hand instead."
+                )
                 server = JoinServer(
                     files, [self.name], good_for_s=60.0 * minutes, say=say, invite=invite,
                     running=True,

@@ -186,7 +186,8 @@ def install_files(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
             (path, text.encode(), 0o600) for path, text in _outdated_files(files.named).items()
         ]
     if files.policy != NO_POLICY:
-        wanted.append((directory / POLICY, files.policy.encode(), 0o644))
+        mode = 0o600 if "://" in files.policy else 0o644  # A list's URL may have a password.
+        wanted.append((directory / POLICY, files.policy.encode(), mode))
     cluster_mode = _cluster_mode(files.cluster)
     wanted.append((directory / CLUSTER, files.cluster.encode(), cluster_mode))
     new = [(path, content, mode) for path, content, mode in wanted if _read(path) != content]

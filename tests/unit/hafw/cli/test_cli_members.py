@@ -41,12 +41,14 @@ class Cluster:
         """True if a new machine runs as a voter, and therefore does not vote."""
         self.steps: list[object] = []
         self.problems: list[dict[str, str]] = []
+        self.given: NodeFiles
         self.interrupt_after = 0
         cluster = self
 
         class Server:
             def __init__(self, files, nodes, *, invite, running, **_):
                 assert (nodes, running, files.cluster) == ([name], True, cluster.text)
+                cluster.given = files
                 invite(name, "TOKEN")
 
             async def run(self):
@@ -61,7 +63,11 @@ class Cluster:
             (node_commands, "require_root", lambda: None),
             (node_commands, "running_gateway", lambda _: NodePaths("gw1")),
             (members, "ask_own_hafwd", lambda *_: {"text": self.text}),
-            (members, "files_in_force", lambda _: NodeFiles("gw1", self.text, "", {})),
+            (
+                members,
+                "files_in_force",
+                lambda _: NodeFiles("gw1", self.text, "p", {}, {"a": "b"}),
+            ),
             (members, "node_namespace", lambda *_: nullcontext()),
             (members, "collect", lambda _: {"problems": self.problems}),
             (members, "read_roll", lambda _: None),
@@ -135,6 +141,19 @@ def test_a_machine_that_was_reinstalled_as_a_voter_is_removed_and_added(monkeypa
     cluster.silent, cluster.forgot = set(), True
     assert cluster.run("replace") == (0, True)
     assert cluster.steps == [SetVotes("gw2", "no"), SetVotes("gw2", "yes")]
+
+
+def test_a_policy_in_a_subdirectory_arrives_with_its_files(monkeypatch):
+    cluster = Cluster(monkeypatch, "gw2")
+    cluster.text += "policy: rules/main.yaml\n"
+    assert cluster.run("replace") == (0, True)
+    assert cluster.given.named == {"a": "b", "rules/a": "b", "rules/main.yaml": "p"}
+
+
+def test_an_edit_that_is_not_in_force_is_not_copied_by_hand(monkeypatch):
+    cluster, edit = Cluster(monkeypatch, "gw2"), NodeFiles("gw1", WITH_WITNESS, "edit", {})
+    monkeypatch.setattr(members, "existing_files", lambda *_, **__: edit)
+    assert (cluster.run("replace", "--by-hand"), cluster.steps) == ((1, False), [])
 
 
 def test_a_running_node_stays_in_maintenance(monkeypatch):

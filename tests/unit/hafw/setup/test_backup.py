@@ -160,6 +160,12 @@ def test_an_interface_that_setup_would_not_propose_is_accepted(bare):
     assert bare.restore() == 0, bare.err
 
 
+def test_a_policy_with_a_url_is_private(bare):
+    bare.edit(policy=POLICY + "# https://user:password@example.com/feed\n")
+    assert bare.restore() == 0, bare.err
+    assert (bare.etc / "policy.yaml").stat().st_mode & 0o777 == 0o600
+
+
 def test_a_policy_with_another_name_gets_the_usual_one(bare):
     bare.edit(cluster=CLUSTER + "policy: /srv/rules.yaml\n")
     assert bare.restore() == 0, bare.err
