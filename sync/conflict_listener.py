@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import select
 import socket
+import threading
 from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
@@ -27,6 +28,7 @@ from hafw.kernel import netlink, uapi
 from hafw.kernel.device_list import index_of
 from hafw.kernel.rtnetlink import lookup_route
 from hafw.kernel.tap import bind_tap, open_tap
+from hafw.socket_filter import attach_filter
 
 TAPS_MAX, FRAMES_MAX = 4, 48
 """How many taps one poll reads, and how many frames from each. Busy taps take turns."""
@@ -52,6 +54,24 @@ class ConflictListener:
         self._errors: dict[str, str] = {}
         self._readable = select.epoll()
         self.counters: Counter[str] = Counter()
+
+    def use(self, config: ClusterConfig, node_name: str) -> None:
+        """Judge by another configuration from now on. Conflicts that last are found again.
+
+        Closing a tap takes tens of milliseconds, so taps are kept, or closed in a thread.
+        """
+        self._detector = ConflictDetector(config, node_name, is_local)
+        before, self._filters = self._filters, self._detector.filters()
+        for device, tap in list(self._taps.items()):
+            with suppress(OSError, KeyError):
+                if self._filters[device] != before[device]:
+                    attach_filter(tap, self._filters[device])
+                continue
+            self._readable.unregister(tap)
+            del self._taps[device], self._devices[tap.fileno()]
+            threading.Thread(target=tap.close, name="close-tap", daemon=True).start()
+        self._unbound = {at for at in self._filters if at in self._unbound or at not in self._taps}
+        self._errors.clear()
 
     def close(self) -> None:
         """Close the taps."""

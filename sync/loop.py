@@ -272,9 +272,7 @@ class Syncd:
         if (config := self._parts.offers.take()) is None:
             return
         self._parts.use_segments(config, self._node_name)
-        old, self._conflicts = self._conflicts, ConflictListener(config, self._node_name)
-        self._conflicts.counters.update(old.counters)
-        old.close()
+        self._conflicts.use(config, self._node_name)
         self._log.info("config_taken")
 
     # -- leased and hafwd

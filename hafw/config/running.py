@@ -18,6 +18,9 @@ from hafw.instance import write_atomically
 from hafw.paths import NodePaths
 from hafw.root_helper import AsRoot, Descriptor
 
+RECORDED = ("syncd", "raftd", "roled")
+"""The children of hafwd that have a record. hafwd has one too, of what was last in force."""
+
 
 def _record_file(paths: NodePaths, daemon: str) -> Path:
     """Return the path of the configuration that a daemon runs."""

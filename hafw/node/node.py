@@ -157,7 +157,7 @@ class Node:
         self.switch = switch = add(self._config_switch(setup, policy, daemons))
         add(KernelSubscription(publish))
         add(DeviceReconciler(setup, watch_devices, repairs, publish, unsafe_gate=unsafe_gate))
-        faults = add(FaultReporter(config, name, daemons.client))
+        faults = add(FaultReporter(config, name, daemons.client, switch.may_load.is_set))
         chains = add(
             ForeignChainMonitor(config, name, faults.source("blocked"), find_dead_ends, log)
         )
@@ -165,7 +165,7 @@ class Node:
         checks = add(CheckMonitor(config, paths, faults.source("checks"), publish, log))
         own_node = config.nodes[name]
         add(UplinkRouting(own_node, upstream.leased, repairs, log, checks.failing_uplinks))
-        add(GroupDevices(config, name, paths, log))
+        add(GroupDevices(config, name, paths, log, switch.unsettled))
         add(SegmentOptions(config, paths, log))
         add(ArpResolver(config, name))
         add(BridgeNetfilter(config.nodes[name], paths.run, repairs, log))

@@ -21,7 +21,7 @@ from hafw.config.cpus import CpuPlan
 from hafw.config.inherited import cluster_memfd
 from hafw.config.model import ClusterConfig
 from hafw.config.pydantic_shim import INHERIT_ON_STDIN
-from hafw.config.running import record_config
+from hafw.config.running import RECORDED, record_config
 from hafw.errors import HafwError
 from hafw.instance import running_pid
 from hafw.node.runtime.worker import set_oom_score, temporary_affinity
@@ -40,8 +40,6 @@ _OOM_SCORES = {
 """The oom_score_adj of each child, and a fallback in the same order for a hafwd that may not lower
 scores. Without syncd a node still holds its groups, and nothing waits for raftd.
 """
-_RECORDED = ("syncd", "raftd", "roled")
-"""The children whose configuration a later hafwd must know (`hafw.node.switch`)."""
 LEASED_NICE = -10
 """The nice value of hafw-leased until it is real-time. A restarted voter must not vote for the
 wait M from then on, so at boot it goes before the other children.
@@ -129,7 +127,7 @@ class Processes:
         # raftd may not remove its old socket. If that stayed, the new socket of a slowly starting
         # daemon would look as if somebody had replaced it (`hafw.node.run_directory`).
         (self._paths.run / f"{name}.sock").unlink(missing_ok=True)
-        if self._cluster and name in _RECORDED:
+        if self._cluster and name in RECORDED:
             record_config(self._paths, name, self._cluster)
         log = self._log_file(name)
         offset = self._log_size(name)

@@ -21,6 +21,7 @@ from hafw.node.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, Reconcile
 from hafw.node.supervisor import AuxiliaryTimers
 from hafw.paths import NodePaths
 from hafw.selftest.contract import DAEMON, REPORT_FILE, ProbedReport, probed_config_id, read_report
+from hafw.selftest.verdict import RECOVERY_S
 
 TIMERS = AuxiliaryTimers(backoff_s_max=2.0, kill_after_s=1.0, give_up_after_s=2.0)
 SILENT_S = 60.0
@@ -32,7 +33,8 @@ class SelfTestDaemon(Reconciler):
 
     It passes the daemon's resignations on to hafw-leased. `arguments` are ``--node`` and
     ``--config`` with their values. No hafw-probed runs until `settled` is set, because its probes
-    would fail on interfaces that are just coming or going.
+    would fail on interfaces that are just coming or going. The resignations of the one before
+    stay in force for the shortest time that a resignation lasts.
     """
 
     gateway_only = True
@@ -52,6 +54,10 @@ class SelfTestDaemon(Reconciler):
         self._faults = faults.source("self_test")
         self._wanted = config.self_test.enabled and config.nodes[paths.node].role == "gateway"
         self._report = ProbedReport()
+        is_held = settled is not None and not settled.is_set()
+        self._carried = read_report(paths).unfit if is_held and self._wanted else {}
+        self._carried_until = time.monotonic() + RECOVERY_S
+        self._report_resignations()
         command = [sys.executable, "-m", "hafw.selftest.daemon", *arguments]
         children.add_auxiliary(DAEMON, command, TIMERS, self._remove_report)
 
@@ -75,14 +81,19 @@ class SelfTestDaemon(Reconciler):
         """Read the daemon's report, and tell hafw-leased the groups that it has resigned from."""
         if not self._wanted:
             return WHEN_WOKEN
-        self._report, groups = read_report(self._paths), self._config.groups
-        code = fitness.SELF_TEST_FAILED.code
+        self._report = read_report(self._paths)
+        self._report_resignations()
+        return ON_TICK
+
+    def _report_resignations(self) -> None:
+        """Tell hafw-leased the groups that the self-test has resigned from."""
+        groups, code = self._config.groups, fitness.SELF_TEST_FAILED.code
+        carried = self._carried if time.monotonic() < self._carried_until else {}
         self._faults.report(
             Fault(groups[name].index, code, accept(reason, code, [code]))
-            for name, reason in self._report.unfit.items()
+            for name, reason in (carried | self._report.unfit).items()
             if name in groups
         )
-        return ON_TICK
 
     def conditions(self) -> list[Condition]:
         """Return the self-test's findings, or why hafw-probed does not report any."""

@@ -15,6 +15,8 @@ hafw-leased must not miss an interface that it watches, so it comes first if ste
 or if an earlier switch did not finish. It also comes first if the checks change, so that it knows
 their faults to be new.
 Every step can be repeated, and the record changes last: after a kill, the next hafwd starts over.
+
+If the difference needs a restart, the daemons get nothing, and a warning says so.
 """
 
 from __future__ import annotations
@@ -45,7 +47,13 @@ from hafw.config.fields import Address
 from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import write_access_problem
-from hafw.config.running import offer_config, record_config, recorded_config, withdraw_offer
+from hafw.config.running import (
+    RECORDED,
+    offer_config,
+    record_config,
+    recorded_config,
+    withdraw_offer,
+)
 from hafw.errors import KernelError, RefusedError, StateError
 from hafw.instance import running_pid
 from hafw.kernel.device_list import DeviceState
@@ -138,6 +146,18 @@ def _users(config: ClusterConfig, node: str) -> set[str]:
     return {at.user for at in commands} | {at.user for at in checks}
 
 
+def _obstacle(old: ClusterConfig, new: ClusterConfig, paths: NodePaths) -> str:
+    """Return why the running daemons cannot change from one configuration to another, or ""."""
+    changes = compare_configs(old, new)
+    for change in changes:
+        if change.effect is not Effect.LIVE:
+            return f"{change.path} cannot change live: {change.reason}"
+    for daemon in RECORDED if changes else ():
+        if running_pid(paths, daemon) is not None and recorded_config(paths, daemon) is None:
+            return f"hafw-{daemon} is of an earlier release, or its files in /run were removed"
+    return ""
+
+
 class ConfigSwitch(Component):
     """The component that brings what hafwd has adopted to hafwd's own configuration."""
 
@@ -162,9 +182,11 @@ class ConfigSwitch(Component):
         old = recorded_config(paths, "hafwd") if is_adopted else None
         if old is None or paths.node not in old.nodes:
             record_config(paths, "hafwd", old := config)
-        self._old = old
+        self.old = old
+        """The configuration that was last completely in force."""
+        self._obstacle = _obstacle(old, config, paths)
         self._is_resumed = is_adopted and self._marker.exists()
-        self._is_switch = self._is_resumed or old != config
+        self._is_switch = (self._is_resumed or old != config) and not self._obstacle
         self.may_load = asyncio.Event()
         """Set once the policy may be loaded."""
         self.settled = asyncio.Event()
@@ -182,6 +204,10 @@ class ConfigSwitch(Component):
     def taken(self) -> bool:
         """True once devices, policy and daemons all follow this hafwd's configuration."""
         return not self.waiting_for
+
+    def unsettled(self) -> ClusterConfig | None:
+        """Return the old configuration while interfaces or the policy may still follow it."""
+        return None if self.settled.is_set() else self.old
 
     def conditions(self) -> list[Condition]:
         """Return a warning if a switch needs a restart, or takes too long."""
@@ -213,9 +239,18 @@ class ConfigSwitch(Component):
         except StateError as error:
             yield str(error)
         changes = compare_configs(old, new)
-        is_live = changes and overall_effect(changes) is Effect.LIVE
-        if is_live and self.taken and services.configure_leased(old).outcome == "older":
-            yield "its daemons are of a release that cannot change live: hafwctl cluster restart"
+        if changes and overall_effect(changes) is Effect.LIVE:
+            obstacle = _obstacle(self.old, new, self._paths)
+            if not obstacle and self.taken and services.configure_leased(old).outcome == "older":
+                obstacle = "hafw-leased is of an earlier release"
+            if obstacle:
+                yield f"{obstacle}; first run hafwctl cluster restart"
+            self._restore_record()
+
+    def _restore_record(self) -> None:
+        """Write hafwd's record if it was removed, or the next hafwd would see nothing to do."""
+        if recorded_config(self._paths, "hafwd") is None:
+            record_config(self._paths, "hafwd", self.old)
 
     def request(self) -> None:
         """Have hafwd replace itself if its file has changed, and every change can be made live.
@@ -226,12 +261,14 @@ class ConfigSwitch(Component):
         if self._is_gateway and (problem := write_access_problem(self._file, new)):
             raise RefusedError(problem)
         changes = compare_configs(self._config, new)
-        for change in changes:
-            if change.effect is not Effect.LIVE:
-                raise RefusedError(f"{change.text}, which cannot be done live: {change.reason}")
+        if obstacle := _obstacle(self.old, new, self._paths):
+            raise RefusedError(obstacle)
         if lacking := self._services.missing_features(new, self._paths.node):
             raise RefusedError("; ".join(lacking))  # The new hafwd would not start.
         if changes:
+            self._restore_record()
+            if recorded_config(self._paths, "hafwd") is None:
+                raise RefusedError(f"cannot write to {self._paths.run}")
             self._log.info("config_switch_begun", keys=[one.path for one in changes][:20])
             self._services.replace_hafwd()
 
@@ -239,9 +276,12 @@ class ConfigSwitch(Component):
 
     async def run(self) -> None:
         """Take the steps of the switch. Without one, only wait for devices and policy."""
+        if self._obstacle:  # The daemons keep their configuration.
+            self.waiting_for, self._is_refused = f"a restart ({self._obstacle})", True
+            return
         for daemon in ("syncd", "roled"):
             withdraw_offer(self._paths, daemon)
-        earlier = (*self._old.groups.values(), *self._config_of("syncd").groups.values())
+        earlier = (*self.old.groups.values(), *self._config_of("syncd").groups.values())
         if self._is_switch:
             await self._switch_data_path()
         else:
@@ -254,6 +294,7 @@ class ConfigSwitch(Component):
         if self._is_switch:
             await self._end_removed_groups({group.index for group in earlier})
             record_config(self._paths, "hafwd", self._config)
+            self.old = self._config
             seconds = round(time.monotonic() - self._begun, 1)
             self._log.info("config_taken", message=f"{self._file} is in use", seconds=seconds)
         with suppress(OSError):
@@ -269,18 +310,16 @@ class ConfigSwitch(Component):
         # The kernel is asked, because an unfinished switch may have left any mixture of files.
         present = await self._read_vips()
         removes = present.keys() - {at.name for at in group_interfaces(new, self._paths.node)}
-        is_live = overall_effect(compare_configs(self._old, new)) is Effect.LIVE
-        if removes or self._is_resumed or not is_live or self._old.checks != new.checks:
-            # One attempt only: until step 1, nobody repairs the devices or loads the policy.
-            await asyncio.to_thread(self._services.configure_leased, new)
-        first = with_present_vips(new, present, new_interfaces=False)
-        await self._set_up(first, then=self.may_load.set)
-        await self._until_policy_is_loaded()
-        await self._set_up(with_present_vips(new, present, new_interfaces=True))
-        if is_live:
-            await self._update_syncd()
-        else:
-            await self._set_up(new, then=self.settled.set)  # hafw-leased may refuse for good.
+        if removes or self._is_resumed or self.old.checks != new.checks:
+            await self._update_leased()
+        if not self.settled.is_set():  # Otherwise hafw-leased has refused, and was restarted.
+            first = with_present_vips(new, present, new_interfaces=False)
+            await self._set_up(first, then=self.may_load.set)
+            await self._until_policy_is_loaded()
+            await self._set_up(with_present_vips(new, present, new_interfaces=True))
+        with suppress(TimeoutError):  # One that hangs must not hold up the VIPs.
+            async with asyncio.timeout(START_S_MAX):
+                await self._update_syncd()
         await self._update_leased()
         await self._set_up(new, then=self.settled.set)
         await self._update_syncd()
@@ -333,7 +372,10 @@ class ConfigSwitch(Component):
             if answer.outcome == "running" or is_gone:
                 return
             if self._is_refused:
-                self.waiting_for = f"a restart ({answer.reason or 'hafw-leased is too old'})"
+                if not self.settled.is_set():  # This may last, so hafwd must do its other work.
+                    await self._set_up(self._config, then=self.may_load.set)
+                    self.settled.set()
+                self.waiting_for = f"a restart ({answer.reason})"
             await asyncio.sleep(TICK_S)
 
     async def _update_syncd(self) -> None:
@@ -361,7 +403,7 @@ class ConfigSwitch(Component):
         """Return the configuration that a daemon runs, or will run when it starts."""
         if running_pid(self._paths, daemon) is None:
             return self._config
-        return recorded_config(self._paths, daemon) or self._old
+        return recorded_config(self._paths, daemon) or self.old
 
     async def _offer(self, daemon: str, wake: Callable[[], object]) -> None:
         """Offer a running daemon the configuration, until it has taken it or has ended."""

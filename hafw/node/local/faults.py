@@ -43,12 +43,19 @@ class FaultReporter(Reconciler):
     """The component that sends hafw-leased the faults of all sources in one message.
 
     From the first report on, it repeats the message on every tick. A restarted hafw-leased has
-    forgotten the faults, and one that outlived an earlier hafwd may have stale ones.
+    forgotten the faults, and one that outlived an earlier hafwd may have stale ones. Nothing is
+    sent until `is_released`, because hafw-leased may have to take another configuration first.
     """
 
-    def __init__(self, config: ClusterConfig, node_name: str, client: LocalClient) -> None:
+    def __init__(
+        self,
+        config: ClusterConfig,
+        node_name: str,
+        client: LocalClient,
+        is_released: Callable[[], bool] = lambda: True,
+    ) -> None:
         super().__init__()
-        self._client = client
+        self._client, self._is_released = client, is_released
         self._groups = {at.index for at in config.groups.values() if node_name in at.order}
         self._by_source: dict[str, list[Fault]] = {}
 
@@ -74,6 +81,8 @@ class FaultReporter(Reconciler):
 
     def _send(self) -> None:
         """Send all faults, those of whole groups first, because a group's first one is shown."""
+        if not self._is_released():
+            return
         faults = [fault for _, found in sorted(self._by_source.items()) for fault in found]
         faults.sort(key=lambda fault: bool(fault.weight or fault.segment))
         self._client.tell_faults(faults)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 from contextlib import closing
 from ipaddress import ip_interface
 
@@ -50,7 +51,11 @@ def role_fault(name: str, found: DeviceState | None, *, active: bool) -> str:
 
 
 class GroupDevices(Reconciler):
-    """The component that attaches the gate to a group's tunnels and PPP devices."""
+    """The component that attaches the gate to a group's tunnels and PPP devices.
+
+    `earlier` returns a configuration whose policy may still be in force. That policy would drop
+    the packets of its devices if the gate were detached from them.
+    """
 
     gateway_only = True
 
@@ -60,8 +65,10 @@ class GroupDevices(Reconciler):
         node_name: str,
         paths: NodePaths,
         log: structlog.stdlib.BoundLogger,
+        earlier: Callable[[], ClusterConfig | None] = lambda: None,
     ) -> None:
         super().__init__()
+        self._earlier = earlier
         self._wanted = gated_device_groups(config, node_name)
         self._named = {
             name: device.on(node_name)
@@ -130,9 +137,11 @@ class GroupDevices(Reconciler):
         """Attach the gate to the group's devices, and record which of them are missing or down."""
         if not (self._paths.bpf / "gate").exists():
             return  # The node is not prepared yet.
-        self._checked = True
+        earlier = self._earlier()
+        kept = gated_device_groups(earlier, self._paths.node) if earlier else {}
+        self._checked = not kept
         try:
-            changed = await asyncio.to_thread(mark_open, self._paths, self._wanted)
+            changed = await asyncio.to_thread(mark_open, self._paths, kept | self._wanted)
             if self._following:
                 self._role_faults = await asyncio.to_thread(self._find_role_faults)
         except (HafwError, OSError) as error:

@@ -20,6 +20,7 @@ import asyncio
 import os
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 
 import structlog
@@ -45,6 +46,8 @@ VERIFY_S = 60.0
 """How often the kernel's tables are compared with what was loaded."""
 SETTLE_S = 1.0
 """The delay from a foreign change to the comparison, because more changes may follow."""
+GUARD_S = 0.1
+"""How often the tables are looked for while the first load has to wait."""
 
 Load = Callable[[Path], Awaitable[bool]]
 
@@ -137,8 +140,11 @@ class PolicyReconciler(Reconciler):
         """Bring a policy into force when hafwd starts, unless the kernel has the current one."""
         if not self._policy.in_force and await self._restore():  # Removed while no hafwd ran.
             self._announce_checked()
-        if self._may_load is not None:
-            await self._may_load.wait()
+        while self._may_load is not None and not self._may_load.is_set() and self._policy.in_force:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._may_load.wait(), GUARD_S)
+            if not self._policy.check_present():
+                self._stop_forwarding()
         if not self._policy.up_to_date():
             await self._load(self._policy.wanted_file)
         # A policy that an earlier hafwd loaded is verified at once, which finds foreign chains.

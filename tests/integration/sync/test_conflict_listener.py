@@ -14,6 +14,7 @@ from hafw.setup import vrid
 from sync import conflict_listener
 from sync.conflict_listener import ConflictListener
 from tests.support.claim_frames import OTHER_MAC, advertisement, arp, carp, tagged, vrrp2, vrrp3
+from tests.support.config_edits import edited
 from tests.support.ct_namespaces import batch, inside, spaces
 from tests.support.waiting import wait_for
 
@@ -132,3 +133,19 @@ def test_setup_hears_advertisements_and_virtual_macs_without_root(segment, monke
     finally:
         done.set()
         sender.join()
+
+
+def test_a_tap_is_kept_for_other_vips_and_comes_back_with_its_segment(segment):
+    listener, tap = segment.listener, segment.listener._taps["lan0"]
+
+    def finds(vip):
+        listener.use(edited({"groups.main.vips.lan": [vip]}), "gw1")
+        assert segment.poll(3) == []
+        segment.send(arp(OTHER_MAC, vip))
+        return wait_for("the conflict", segment.poll) == [("vip_conflict", vip)]
+
+    assert finds("192.0.2.200")
+    assert listener._taps["lan0"] is tap
+    listener.use(edited({"groups.main.ignore_conflicts": ["lan"]}), "gw1")
+    wait_for("the tap is closed", lambda: tap.fileno() < 0)
+    assert finds("192.0.2.201")

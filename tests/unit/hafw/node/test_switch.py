@@ -248,14 +248,31 @@ def test_one_failed_set_up_does_not_stop_the_daemons(machine_with):
     assert machine.runs(CONFIGS["other vip"])
 
 
-def test_a_file_that_needs_a_restart_is_reported_and_restarts_nothing(machine_with):
+@pytest.mark.parametrize("edit", [{"lease.lease_ms": 200}, {"sync.port": 9000}, ROUTE])
+def test_a_file_that_needs_a_restart_is_reported_and_reaches_no_daemon(machine_with, edit):
     machine = machine_with(CONFIGS["plain"])
-    machine.answer = "refused"
-    new = edited({"lease.lease_ms": 200, "sync.beacon_ms": 50})
-    component = machine.start(new, lambda at: at.conditions())
+    if edit is ROUTE:
+        (PATHS.run / "syncd.config").unlink()  # An earlier release has started it.
+    component = machine.start(edited(edit), lambda at: at.conditions() and machine.steps)
     assert machine.steps == ["policy"]
     assert component.settled.is_set()
     assert not component.taken
+
+
+def test_hafwd_goes_on_beside_a_leased_that_refuses(machine_with):
+    machine = machine_with(CONFIGS["plain"])
+    machine.answer = "older"
+    component = machine.start(edited(ROUTE), lambda at: at.conditions() and at.settled.is_set())
+    assert not component.taken
+
+
+def test_no_interface_goes_until_leased_has_answered(machine_with):
+    machine = machine_with(CONFIGS["segment"])
+    machine.answer, polls = "failed", count()
+    machine.start(
+        CONFIGS["plain"], lambda at: at.waiting_for == "hafw-leased" and next(polls) > 50
+    )
+    assert machine.steps == []
 
 
 def test_hafwd_replaces_itself_only_for_a_valid_file_with_live_changes(machine_with):
@@ -272,8 +289,11 @@ def test_hafwd_replaces_itself_only_for_a_valid_file_with_live_changes(machine_w
         request(edited(DMZ, {"lease.lease_ms": 200}))
     request(CONFIGS["plain"])
     assert machine.steps == []
+    (PATHS.run / "hafwd.config").unlink()
     request(CONFIGS["segment"])
     assert machine.steps == ["exec"]
+    assert machine.start(CONFIGS["segment"]).taken
+    assert machine.runs(CONFIGS["segment"])
 
 
 def test_only_the_faults_that_a_new_file_brings_are_problems(machine_with):
