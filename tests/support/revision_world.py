@@ -40,7 +40,8 @@ from tests.support.own_lab import FOLDER
 OLD = (FOLDER / "cluster.yaml").read_text()
 NEW = OLD.replace("192.0.2.254,", "192.0.2.254, 192.0.2.253,") + "# A second VIP.\n"
 SLOWER = f"{OLD}lease: {{lease_ms: 500}}\n"
-OLD_POLICY, NEW_POLICY = "# old\n", "# needs 192.0.2.253\n"
+OLD_POLICY = "zones: {lan: [lan], wan: [wan]}\n"
+NEW_POLICY = f"{OLD_POLICY}# needs 192.0.2.253\n"
 """A policy loads only if cluster.yaml contains what it needs."""
 GATEWAYS = ("gw1", "gw2")
 _process = contextvars.ContextVar("process")

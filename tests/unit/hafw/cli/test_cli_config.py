@@ -1,0 +1,148 @@
+"""Test the commands of `hafwctl config` against simulated nodes with real files."""
+
+import json
+import sys
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+from hafw.cli.main import cli
+from hafw.cli.scope import Scope
+from hafw.errors import HafwError
+from hafw.node.local.api import Reply, decode_reply, encode
+from hafw.node.local.client import Unavailable
+from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, SLOWER, World
+
+BEFORE, AFTER = (OLD, OLD_POLICY), (NEW, NEW_POLICY)
+ALL_TAKEN = dict.fromkeys(("gw1", "gw2", "wit"), "taken")
+
+
+@pytest.fixture
+def world(tmp_path, monkeypatch):
+    def ask_hafwd(paths, request, _timeout_s):
+        node = made.nodes[paths.node]
+        try:
+            result = node.process and made._finish(node, node.process.leader.handle(request))
+        except HafwError as error:
+            return Reply(ok=False, error=str(error))
+        if result is None:
+            return Unavailable("silent", "hafwd ended before it answered")
+        return decode_reply(encode(Reply(ok=True, result=result)))
+
+    with closing(World(tmp_path, monkeypatch)) as made:
+        clock = SimpleNamespace(sleep=made.run, monotonic=lambda: made.clock.now)
+        for name, value in (
+            ("revision.ask_hafwd", ask_hafwd),
+            ("revision.time", clock),
+            ("revision.running_gateway", lambda scope: made.nodes[scope.nodes[0]].paths),
+            ("revision.read_roll", lambda _: made.rolls and SimpleNamespace(key=[*made.rolls][-1])),
+            ("revision.follow_roll", lambda _: made.run(20)),
+            ("policy.config.warn_of_lockout", lambda _: None),
+        ):  # fmt: skip
+            monkeypatch.setattr(f"hafw.cli.{name}", value)
+        monkeypatch.setattr("os.geteuid", lambda: 0)
+        yield made
+
+
+def config(node, *words, code=0, given=None):
+    where = ["--node", node.name, "--config", str(node.file), "--json"]
+    done = CliRunner().invoke(cli, ["config", *map(str, words), *where], input=given)
+    assert done.exit_code == code, (done.output, done.exception)
+    return json.loads(done.stdout)
+
+
+def test_diff_apply_history_and_rollback(world):
+    gw1, gw2 = world.gw1, world.gw2
+    assert config(gw1, "diff", "--exit-code")["differs"] is False
+    gw1.edit(*AFTER)
+    found = config(gw1, "diff", "--exit-code", code=1)
+    assert [(at["path"], at["effect"]) for at in found["changes"]] == [
+        ("groups.main.vips.lan", "live")
+    ]
+    assert {"+# A second VIP.", "+# needs 192.0.2.253"} <= {*found["diff"].splitlines()}
+    assert config(gw1, "apply", "--dry-run")["changed"]
+    assert world.in_force() == BEFORE
+    done = config(gw1, "apply")
+    assert (done["changed"], done["revision"], done["nodes"]) == (True, 1, ALL_TAKEN)
+    assert world.in_force() == AFTER
+    assert not config(gw2, "apply")["changed"]
+    assert config(gw2, "diff", 0, 1)["changes"] == found["changes"]
+    assert config(gw2, "show", 0)["cluster"] == OLD
+    assert config(gw2, "rollback")["revision"] == 2
+    assert world.in_force() == BEFORE
+    assert [(row["state"], row["changes"]) for row in config(gw1, "history")] == [
+        ("replaced", []),
+        ("replaced", ["cluster", "policy"]),
+        ("in force", ["cluster", "policy"]),
+    ]
+
+
+def test_hafwctl_works_with_the_revision_on_trial(world):
+    world.gw1.edit(*AFTER)
+    assert 55 < config(world.gw1, "apply", "--confirm", "60s")["confirm_left_s"] <= 60
+    assert world.gw2.file.read_text() == OLD
+    assert len(Scope(["gw2"], world.gw2.file).config().groups["main"].vips["lan"]) == 3
+    assert config(world.gw2, "confirm")["confirm_left_s"] is None
+    assert world.gw2.file.read_text() == world.wit.file.read_text() == NEW
+
+
+def test_a_restart_needs_consent(world):
+    world.gw1.edit(SLOWER)
+    where = ["--node", "gw1", "--config", str(world.gw1.file)]
+    assert CliRunner().invoke(cli, ["config", "apply", *where], input="n\n").exit_code == 1
+    assert (world.in_force(), world.rolls) == (BEFORE, {})
+    done = config(world.gw1, "apply", "--yes")
+    assert (done["restart"], done["nodes"]) == ([*ALL_TAKEN], ALL_TAKEN)
+    assert world.in_force()[0] == SLOWER
+
+
+def test_an_undone_revision_is_an_error_and_a_node_that_is_off_is_not(world):
+    world.gw1.edit(*AFTER)
+    world.gw2.cannot_load = NEW_POLICY
+    assert config(world.gw1, "apply", code=1)["error"]
+    assert world.in_force() == BEFORE
+    world.gw2.stop(power=True)
+    assert config(world.gw1, "apply")["nodes"] == ALL_TAKEN | {"gw2": "away"}
+
+
+def test_show_replaces_a_stale_edit(world):
+    world.gw2.edit(SLOWER)
+    world.gw1.edit(*AFTER)
+    config(world.gw1, "apply")
+    assert config(world.gw2, "apply", "--yes", code=1)["changed"] is False
+    assert config(world.gw2, "show", "--to", world.gw2.file.parent)["changed"]
+    assert not config(world.gw2, "show", "--to", world.gw2.file.parent)["changed"]
+    world.gw2.edit(NEW.replace("A second", "Another"))
+    assert config(world.gw2, "apply")["revision"] == 2
+
+
+def editor(monkeypatch, tmp_path, program):
+    script = tmp_path / "editor.py"
+    script.write_text(f"import sys\ncluster, policy = sys.argv[1:]\n{program}\n")
+    monkeypatch.setenv("VISUAL", f"{sys.executable} {script}")
+
+
+def copies(node):
+    return list(node.paths.run.glob("edit-*"))
+
+
+def test_edit_applies_a_copy(world, monkeypatch, tmp_path):
+    editor(monkeypatch, tmp_path, "")
+    assert not config(world.gw1, "edit")["changed"]
+    editor(monkeypatch, tmp_path, "sys.exit(1)")
+    assert config(world.gw1, "edit", code=1)["changed"] is False
+    editor(monkeypatch, tmp_path, f"open(cluster, 'w').write({NEW!r})")
+    assert config(world.gw1, "edit", "--yes")["nodes"] == ALL_TAKEN
+    assert (world.gw1.file.read_text(), copies(world.gw1)) == (NEW, [])
+
+
+def test_a_refused_edit_is_kept_and_knows_its_base(world, monkeypatch, tmp_path):
+    editor(monkeypatch, tmp_path, "open(cluster, 'a').write('colour: red')")
+    config(world.gw1, "edit", "--yes", code=1)
+    [copy] = copies(world.gw1)
+    world.gw2.edit(NEW)
+    config(world.gw2, "apply")
+    (copy / "cluster.yaml").write_text(f"{OLD}repair_policy: false\n")
+    assert "--force" in config(world.gw1, "apply", copy, code=1)["error"]
