@@ -152,6 +152,17 @@ def test_the_witness_gets_no_command(world):
     assert world.gw2.file.stat().st_mode & 0o007 == 0
 
 
+def test_the_witness_keeps_checks_without_secrets(world):
+    checked = f"{OLD}checks: {{dns: {{tcp: {{address: 198.51.100.10, port: 53}}}}}}\n"
+    for text in (checked, f"{checked}# A comment.\n", OLD):
+        apply(world, world.gw1, text)
+        assert (head(world).last.undone, world.wit.process.config) == (
+            "",
+            world.gw1.process.config,
+        )
+        assert not apply(world, world.gw1, None).changed
+
+
 @pytest.mark.parametrize("text", [SECRET, OLD.replace("  wit:", "  other:"), "name: ["])
 def test_the_witness_takes_only_a_text_for_a_witness(world, text):
     with pytest.raises(HafwError):
@@ -265,6 +276,15 @@ def test_a_trial_ends_on_gateways_that_are_cut_off(world):
     assert (world.in_force(), files(world.gw1)) == (BEFORE, AFTER)
     apply(world, world.gw1, None)
     assert world.in_force() == files(world.gw2) == AFTER
+
+
+def test_a_leader_that_keeps_dying_cannot_prolong_a_trial_for_ever(world):
+    world.gw2.edit(NEW)
+    world.config(world.gw2, "apply", confirm_s=5.0)
+    for _ in range(100):
+        world.gw2.replace(daemons=False)
+        world.run(1.5)
+    assert world.gw1.kernel == (OLD_POLICY, OLD)
 
 
 def test_a_gateway_that_boots_in_a_trial_never_runs_it_again(world):

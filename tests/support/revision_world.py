@@ -154,7 +154,7 @@ class Process:
             config, paths, self.policy, self._decide, self._withhold, log, self.cluster
         )
         if node.name in GATEWAYS:
-            self.leader = RevisionLeader(keeper, self.cluster, node.world, log)
+            self.leader = RevisionLeader(keeper, self.cluster, Restarts(node), log)
             parts = keeper.run, self.leader.run, self._load_first_policy, self._poll_raft
         else:
             parts = (WitnessFollower(self.cluster, keeper.channel).run,)
@@ -210,7 +210,7 @@ class Node:
         self.file, self.policy_file = directory / "cluster.yaml", directory / "policy.yaml"
         directory.mkdir()
         self.edit(OLD, OLD_POLICY if name in GATEWAYS else None)
-        self.process = self.kernel = self.daemons_run = self.cannot_load = None
+        self.process = self.kernel = self.daemons_run = self.cannot_load = self.roll = None
         self.has_daemons = self.is_cut = False
         self.problems, self.booted_at = [], world.clock.now
 
@@ -237,7 +237,7 @@ class Node:
         if daemons or power:
             self.has_daemons = False
         if power:
-            self.kernel, self.booted_at = None, self.world.clock.now
+            self.kernel, self.roll, self.booted_at = None, None, self.world.clock.now
             shutil.rmtree(self.paths.run)
 
     def replace(self, *, daemons):
@@ -245,8 +245,33 @@ class Node:
         self.world.later(1, self.start)
 
 
+class Restarts:
+    """The rolling restarts that a gateway leads. They outlive its hafwd, but not its power."""
+
+    def __init__(self, node):
+        self.node = node
+
+    @property
+    def roll(self):
+        return self.node.roll
+
+    async def start(self, nodes, *, why, key="", dry_run=False):
+        if not dry_run:
+            self.node.world.rolls[key] = why
+            self.node.roll = SimpleNamespace(key=key, state="running")
+            self.node.world.later(1, lambda roll=self.roll: self._go_on(roll, nodes))
+
+    def _go_on(self, roll, names):
+        world = self.node.world
+        if roll is self.roll and names:
+            world.nodes[names[0]].replace(daemons=True)
+            world.later(5, lambda: self._go_on(roll, names[1:]))
+        else:
+            roll.state = "done"
+
+
 class World:
-    """The cluster. It is also the gateways' `Restarts`."""
+    """The cluster, with its clock and its Raft."""
 
     def __init__(self, directory, monkeypatch):
         self.clock = _Clock()
@@ -334,8 +359,8 @@ class World:
 
     def step(self):
         """Count a step of the current process, or end that process instead."""
-        process = _process.get()
-        if self.starting:
+        process = _process.get(None)
+        if self.starting or process is None:
             return
         if process.node.process is process:
             self.steps += 1
@@ -345,12 +370,6 @@ class World:
             process.node.stop(power=self.power)
             self.later(3, process.node.start)
         raise asyncio.CancelledError
-
-    async def start(self, nodes, *, why, key="", dry_run=False):
-        if not dry_run and key not in self.rolls:
-            self.rolls[key] = why
-            for place, name in enumerate(nodes):
-                self.later(1 + 5 * place, lambda n=name: self.nodes[n].replace(daemons=True))
 
     def run(self, seconds):
         self.loop.run_until_complete(asyncio.sleep(seconds))

@@ -74,7 +74,9 @@ class ClusterFollower:
         self.file, self._paths, self._switch = file, paths, switch
         self._restart, self._log = restart, log
         self._is_witness = config.nodes[paths.node].role == "witness"
-        self._config = without_commands(config) if self._is_witness else config
+        # A witness may have been given the gateways' file, but is sent a text without commands.
+        strip = self._is_witness and has_commands(config)
+        self._config = without_commands(config) if strip else config
         self._store = PolicyStore(paths)
         self._open_requests = 0
         self._write_error = ""
@@ -252,10 +254,12 @@ class ClusterFollower:
             raise
         self.forget_former_policy()
 
-    @property
-    def needs_former_policy(self) -> bool:
-        """True if the first revision was interrupted, and a start must leave its edit alone."""
-        return bool(self.record.ignored) and self.former_policy.exists()
+    def needs_former_policy(self, policy: Path) -> bool:
+        """Return True if the first revision was interrupted, and `policy` still has its edit."""
+        with suppress(OSError):
+            is_older = policy.stat().st_mtime_ns <= self.former_policy.stat().st_mtime_ns
+            return is_older and bool(self.record.ignored)
+        return False
 
     def forget_former_policy(self) -> None:
         """Let the next start load the configured policy again, if there is no generation."""

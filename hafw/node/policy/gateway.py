@@ -167,9 +167,9 @@ class GenerationFollower:
                 await self.learn(offer)
 
     async def _restart_trial(self) -> None:
-        """Start the confirmation time of the policy on trial again from now."""
+        """Start the confirmation time of the policy on trial again, unless it is over."""
         ends = self.machine.now() + self.head.last.confirm_s
-        if self.head.on_trial and ends >= self.ledger.trial_ends + TRIAL_STEP_S:
+        if self.trial_left_s and ends >= self.ledger.trial_ends + TRIAL_STEP_S:
             await self.note(trial_ends=ends)
 
     async def exchange(

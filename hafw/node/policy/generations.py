@@ -155,14 +155,14 @@ class GenerationManager(Component):
 
     def _choose_first_policy(self) -> None:
         """Tell the policy manager what to load first, unless that is the configured file."""
-        gateway, policy = self.gateway, self.policy
+        gateway, policy, cluster = self.gateway, self.policy, self._cluster
         if self._lacks_cluster and policy.in_force:
             return  # The head's policy is loaded after the switch.
         own = self.has_local_policy or gateway.ledger.own_file
         if gateway.behind or (gateway.head.step and not own):
             policy.begin_with(self.store.path(gateway.head.pack))
-        elif not gateway.head.step and self._cluster and self._cluster.needs_former_policy:
-            policy.begin_with(self._cluster.former_policy)
+        elif not gateway.head.step and cluster and cluster.needs_former_policy(policy.configured):
+            policy.begin_with(cluster.former_policy)
 
     @property
     def _lacks_cluster(self) -> bool:

@@ -49,8 +49,24 @@ AWAY_S = 5.0
 """A node is not waited for once neither answers nor heartbeats have come for this long."""
 
 
+class RollState(Protocol):
+    """What a revision must know of a rolling restart."""
+
+    @property
+    def key(self) -> str:
+        """The rank of the decision for which it was started, or ""."""
+
+    @property
+    def state(self) -> str:
+        """Whether it is running, done or failed."""
+
+
 class Restarts(Protocol):
     """The means to restart nodes one at a time: `hafw.node.restart.manager.RestartManager`."""
+
+    @property
+    def roll(self) -> RollState | None:
+        """The newest rolling restart that this gateway has led since its boot."""
 
     async def start(
         self, nodes: Collection[str], *, why: str, key: str = "", dry_run: bool = False
@@ -195,7 +211,11 @@ class RevisionLeader(Reconciler):
         if request.dry_run or not result.changed or (restart and not request.may_restart):
             return result
         is_new = history != head.history  # Otherwise there is nothing to undo.
-        await self._gateway.note(leads=change.id if is_new else "", led_nodes=tuple(states))
+        await self._gateway.note(
+            leads=change.id if is_new else "",
+            led_nodes=tuple(states),
+            extends_until=keeper.now() + LOADED_S,
+        )
         decided = await change.decide(history)
         self.wake()
         return replace(result, head=decided, decided=True)
@@ -282,11 +302,11 @@ class RevisionLeader(Reconciler):
 
     async def _progress(self, names: Sequence[str]) -> RevisionResult:
         """Return the newest decision, and how far these nodes are with it."""
-        leading = self._leads
+        leading = self._watches
         head, nodes = await self._ask_nodes(names)
         rank, error = self._restart_error
         return RevisionResult(
-            head, nodes=nodes, leading=leading or self._leads or head != self._gateway.head,
+            head, nodes=nodes, leading=leading or self._watches or head != self._gateway.head,
             confirm_left_s=self._gateway.trial_left_s, error=error if rank == head.rank else "",
         )  # fmt: skip
 
@@ -295,11 +315,25 @@ class RevisionLeader(Reconciler):
         """True if this gateway has made the newest decision, and has not seen it through yet."""
         return self._gateway.ledger.leads == self._gateway.head.id != ""
 
+    @property
+    def _roll(self) -> RollState | None:
+        """The rolling restart for the newest decision, if this gateway has begun one."""
+        roll = self._restarts.roll
+        return roll if roll and roll.key == self._gateway.head.rank else None
+
+    @property
+    def _watches(self) -> bool:
+        """True while this gateway may still undo the newest decision or begin its restart."""
+        return self._leads and self._roll is None
+
     async def reconcile(self) -> NextPass:
         """Watch the revision that this gateway leads, and bring the witnesses up to date."""
-        if self._leads:
+        if self._watches:
             await self._watch()
             return NextPass(poll_s=POLL_S)
+        # A reboot loses the rolling restart, so the ledger keeps the revision until its end.
+        if self._leads and self._roll and self._roll.state != "running":
+            await self._gateway.note(leads="", led_nodes=())
         head, now = self._gateway.head, self._keeper.now()
         if head.cluster_id and (self._told != head.rank or now >= self._tell_at):
             _, nodes = await self._ask_nodes(self._witnesses)
@@ -312,7 +346,8 @@ class RevisionLeader(Reconciler):
         gateway = self._gateway
         if self._watched != gateway.head.rank:
             self._watched, self._deadline = gateway.head.rank, self._keeper.now() + LOADED_S
-        head, nodes = await self._ask_nodes(gateway.ledger.led_nodes, restart_trial=True)
+        extends = self._keeper.now() < gateway.ledger.extends_until  # Even if hafwd keeps dying.
+        head, nodes = await self._ask_nodes(gateway.ledger.led_nodes, restart_trial=extends)
         if head != gateway.head or head.rank != self._watched:
             return
         is_late = self._keeper.now() >= self._deadline
@@ -334,6 +369,8 @@ class RevisionLeader(Reconciler):
                     return
                 self._restart_error = head.rank, str(error)
                 self._log.error("revision_restart_not_begun", message=str(error))
+            else:
+                return
         if gateway.ledger.leads == head.id:
             await gateway.note(leads="", led_nodes=())
 

@@ -185,6 +185,8 @@ class PolicyLedger(msgspec.Struct, frozen=True):
     """The id of a revision that this gateway has offered, and must watch until it is taken."""
     led_nodes: tuple[str, ...] = ()
     """The nodes that have checked that revision."""
+    extends_until: float = 0.0
+    """Until when, in seconds of CLOCK_BOOTTIME, this gateway may restart that revision's trial."""
 
 
 class _Request(msgspec.Struct, frozen=True, tag=True):

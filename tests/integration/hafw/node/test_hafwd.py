@@ -261,7 +261,8 @@ def test_anybody_but_root_is_refused(world):
         "from pathlib import Path\n"
         "from hafw.node import daemon\n"
         "daemon.real_dependencies()\n"
-        "daemon._load = lambda file, loaded=daemon._load(Path(sys.argv[4])): loaded\n"
+        "loaded = daemon._load(Path(sys.argv[4]), daemon.NodePaths('gw1'))\n"
+        "daemon._load = lambda file, paths: loaded\n"
         "os.setuid(65534)\n"
         "daemon.main(sys.argv[1:])\n"
     )

@@ -57,7 +57,7 @@ def with_vip(text, last=253):
 
 DMZ = with_dmz(PLAIN)
 DMZ_POLICY = POLICY.replace("zones:\n", "zones:\n  dmz: [dmz]\n").replace(
-    "rules:\n", "rules:\n  - {from: dmz, to: lan, ports: 9, protocol: tcp, action: accept}\n"
+    "rules:\n", "rules:\n  - {from: dmz, to: lan, tcp: 9, action: accept}\n"
 )
 
 

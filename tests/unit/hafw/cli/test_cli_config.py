@@ -37,7 +37,7 @@ def world(tmp_path, monkeypatch):
             ("revision.ask_hafwd", ask_hafwd),
             ("revision.time", clock),
             ("revision.running_gateway", lambda scope: made.nodes[scope.nodes[0]].paths),
-            ("revision.read_roll", lambda _: made.rolls and SimpleNamespace(key=[*made.rolls][-1])),
+            ("revision.read_roll", lambda paths: made.nodes[paths.node].roll),
             ("revision.follow_roll", lambda _: made.run(20)),
             ("policy.config.warn_of_lockout", lambda _: None),
         ):  # fmt: skip
