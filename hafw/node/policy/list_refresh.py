@@ -60,7 +60,8 @@ LOADING_S = 20.0
 """How long a new source waits for a gateway that has not loaded the same policy yet."""
 STALE_INTERVALS, STALE_S_MIN = 3, 300
 """A list is stale after this many intervals without a refresh, but not before this time."""
-DOWNLOADS_MAX = 2
+DOWNLOADS_MAX, RESOLVERS_MAX = 2, 4
+"""How many workers of each kind run at a time, apart from those that an operator asks for."""
 ERROR_CHARS_MAX = 400
 
 Ask = Callable[[Collection[str], Request], Awaitable[dict[str, PolicyAnswer]]]
@@ -78,6 +79,10 @@ class _Progress:
     own_error: str = ""
     retry_at: float = 0.0
     retry_s: float = RETRY_S
+    is_compared: bool = False
+    """True once the entries were found to be those of the record."""
+    wrong_version: int | None = None
+    """The version of a record whose entries this gateway does not have."""
 
 
 def _joined(errors: Mapping[str, str]) -> str:
@@ -113,6 +118,7 @@ class ListRefresher:
         self._progress: dict[str, _Progress] = {}
         self._fetching: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._saving, self._downloads = asyncio.Lock(), asyncio.Semaphore(DOWNLOADS_MAX)
+        self._resolvers = asyncio.Semaphore(RESOLVERS_MAX)
 
     # ---- asking ------------------------------------------------------------------------------
 
@@ -128,11 +134,13 @@ class ListRefresher:
 
     def due(self) -> list[str]:
         """Return the lists for which the gateways should be asked now."""
+        sources = self.sources()
+        self._progress = {name: self._progress_of(name, one) for name, one in sources.items()}
         return [
             name
-            for name, source in self.sources().items()
-            if time.monotonic() >= self._progress_of(name, source).ask_at
-            if self._is_due(name, source)
+            for name, progress in self._progress.items()
+            if time.monotonic() >= progress.ask_at
+            if not progress.is_compared or self._is_due(name, progress.source)
         ]
 
     def retry_now(self) -> None:
@@ -146,6 +154,8 @@ class ListRefresher:
             return
         progress = self._progress_of(name, source)
         answers = await self._send(self._gateways(), name, source, "no")
+        if not progress.is_compared:
+            await self._compare(name, progress)
         is_loading = any(answer.other_source for answer in answers.values())
         if is_loading and time.monotonic() < progress.since + LOADING_S:
             return
@@ -153,6 +163,14 @@ class ListRefresher:
             _, progress.errors = await self._ask_in_turn(name, source, "if due")
             if self._is_due(name, source):
                 progress.ask_at = time.monotonic() + ASK_AGAIN_S
+
+    async def _compare(self, name: str, progress: _Progress) -> None:
+        """Make a list due if its entries are not those of its record. They may have been lost, or
+        been changed by hand while the list had no source."""
+        record = self._record(name, progress.source)
+        digest = await asyncio.to_thread(digest_of, self._live.spans, name, now_ms())
+        progress.is_compared = record.digest in ("", digest)
+        progress.wrong_version = None if progress.is_compared else record.version
 
     async def refresh_now(self, name: str, *, dry_run: bool) -> dict[str, Any]:
         """Refresh a list for an operator, and return the API's result. Raises RefusedError."""
@@ -293,7 +311,10 @@ class ListRefresher:
             for host, known in hosts.items()
             if is_forced or is_older(known.resolved_ms, source.refresh_s / 2, now_ms())
         )
-        result = await self._fetch(FetchTask(replace(source, hosts=due))) if due else FetchResult()
+        result = FetchResult()
+        if due:
+            async with nullcontext() if is_forced else self._resolvers:
+                result = await self._fetch(FetchTask(replace(source, hosts=due)))
         failed: dict[str, list[str]] = defaultdict(list)
         missing = HostAnswer((), (4, 6), result.error or client.INVALID)
         answers = {host: result.hosts.get(host, missing) for host in due}
@@ -346,8 +367,11 @@ class ListRefresher:
         return record if record and record.source == source.key else RefreshRecord()
 
     def _is_due(self, name: str, source: ListSource) -> bool:
-        """Return True if the list was not completely refreshed within its interval."""
-        return is_older(self._record(name, source).at_ms, source.refresh_s, now_ms())
+        """Return True if the list was not completely refreshed within its interval, or
+        has lost its entries."""
+        record = self._record(name, source)
+        is_wrong = record.version == self._progress_of(name, source).wrong_version
+        return is_wrong or is_older(record.at_ms, source.refresh_s, now_ms())
 
     async def _learn(self, name: str, record: RefreshRecord) -> None:
         """Adopt and store a record if it is for the list's source, and newer than the own one."""

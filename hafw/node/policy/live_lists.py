@@ -78,7 +78,8 @@ class LiveLists:
         if sum(map(len, after.values())) > max(most, sum(map(len, self._lists.values()))):
             raise RefusedError(
                 f"the live lists would have more than {most:,} entries; those of refreshed lists "
-                "count twice"
+                "count twice. To empty a list that is no longer in use: hafwctl set del NAME "
+                "0.0.0.0/0 ::/0"
             )
 
     def encoded(self) -> bytes:

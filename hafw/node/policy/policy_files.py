@@ -32,6 +32,7 @@ MAIN = ""
 """The key of the policy file itself among its texts: copies of it have different names."""
 BASES_MAX = 64
 """The working copies that were used longest ago are forgotten."""
+_URL_KEY = re.compile(r"""url["']?\s*:[\s"'>|-]*(?i:http)""")
 DIFF_LINES_MAX = 5000
 """Larger differences are not compared line by line, and count as a conflict."""
 Texts = Mapping[str, str]
@@ -270,7 +271,8 @@ def reverts(base: Texts, in_force: Texts, edit: Texts) -> bool:
 
 def write_file(file: Path, text: str, policy: Path) -> None:
     """Replace `file` atomically, keeping its owner and mode. A new file gets those of the `policy`
-    file. Raises OSError or StateError."""
+    file. Other users lose access to a text with a URL, which may have a password. Raises OSError
+    or StateError."""
     file = file.resolve()
     file.parent.mkdir(parents=True, exist_ok=True)
     before = next((one.stat() for one in (file, policy) if one.exists()), None)
@@ -278,7 +280,8 @@ def write_file(file: Path, text: str, policy: Path) -> None:
     if before is not None:
         with suppress(PermissionError):
             shutil.chown(file, before.st_uid, before.st_gid)
-    file.chmod(stat.S_IMODE(before.st_mode) if before else 0o644)
+    mode = stat.S_IMODE(before.st_mode) if before else 0o644
+    file.chmod(mode & 0o770 if _URL_KEY.search(text) else mode)
     fsync_directory(file.parent)
 
 

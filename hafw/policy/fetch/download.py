@@ -60,10 +60,11 @@ def _follow(
         with closing(_connection(url, tls)) as connection:
             target = (url.path or "/") + (f"?{url.query}" if url.query else "")
             connection.request("GET", target, headers=headers)
+            if isinstance(connection.sock, ssl.SSLSocket):  # Otherwise a cut counts as the end.
+                connection.sock.suppress_ragged_eofs = False  # type: ignore[attr-defined]
             with connection.getresponse() as response:
                 if response.status == 200:
-                    etag, modified = (_header(response, n) for n in ("ETag", "Last-Modified"))
-                    return _body(response), Validators(etag, modified)
+                    return _content(response)
                 if response.status == 304 and conditions:
                     return None
                 if response.status not in _REDIRECTS or not response.getheader("Location"):
@@ -106,12 +107,17 @@ def _header(response: HTTPResponse, name: str) -> str:
     return value if re.fullmatch(r"[ -~]{0,200}", value) else ""
 
 
-def _body(response: HTTPResponse) -> bytes:
-    """Read the whole body of a response. Raises RefusedError if it is too long or cut short."""
+def _content(response: HTTPResponse) -> tuple[bytes, Validators]:
+    """Return the body and the validators of a response. Raises RefusedError if the body is too
+    long or cut short."""
+    has_length = response.length is not None or response.chunked
     if response.getheader("Content-Encoding", "identity").lower() != "identity":
         raise RefusedError("the server has compressed the list, which hafw did not ask for")
     if (response.length or 0) > BYTES_MAX or len(body := response.read(BYTES_MAX + 1)) > BYTES_MAX:
         raise RefusedError(f"it is larger than {BYTES_MAX >> 20} MiB")
-    if response.length:  # What Content-Length has promised, and has not come.
+    # `length` is what Content-Length has promised, and has not come.
+    if response.length or not (has_length or body.rstrip(b"\0").endswith((b"\n", b"\r"))):
         raise RefusedError("the download was cut short")
-    return body
+    if not has_length:  # It may have been cut at the end of a line, so it is always read again.
+        return body, Validators()
+    return body, Validators(_header(response, "ETag"), _header(response, "Last-Modified"))

@@ -48,6 +48,7 @@ class Feed:
             self._file = _read_file(unquote(urlsplit(source.url).path), self._known)
         else:
             self._tls = ssl.create_default_context()
+            self._tls.options &= ~ssl.OP_IGNORE_UNEXPECTED_EOF
 
     def read(self) -> FetchResult:
         """Download and parse the list. Raises RefusedError if it must not replace the old one."""

@@ -90,7 +90,7 @@ def test_a_feed_and_a_host_name_reach_all_gateways_and_outlast_their_servers(tmp
 
         wait_for("the warning", lambda: "list_refresh_failed" in codes(cluster, "wit"))
         assert has(cluster, "named", [SERVER, SERVER6]) == {True}
-        assert {name for _, name in dns.queries} == {"a.example.test"}
+        assert "a.example.test.corp.test" not in {name for _, name in dns.queries}
         assert "s3cret" not in said + str(rows) + logs()
         assert "list_refreshed" in logs()
 

@@ -19,7 +19,7 @@ from hafw.policy.store.files import LISTS, SOURCES, PolicyStore
 from hafw.policy.store.generations import PolicyAnswer, Request, ShareLists
 from hafw.policy.store.list_names import span_texts
 from hafw.policy.store.refreshes import FetchResult, HostAnswer, HostRecord, Validators
-from hafw.policy.store.spans import active_spans
+from hafw.policy.store.spans import active_spans, whole_content
 
 FEED = ListSource(600, "https://me:s3cret@feeds.test/s3cret")
 NAMES = ListSource(60, hosts=("a.test", "b.test"), keep_s=300)
@@ -245,8 +245,19 @@ async def test_lost_entries_are_downloaded_whatever_the_etag(site):
     for name in site.order:
         site.nodes[name].store.path(LISTS).unlink()
         site.start(name)
-    await site.tick(600)
-    assert site.entries() == [A, SIX]
+    await site.tick(1)
+    assert (site.entries(), await site.tick(5)) == ([A, SIX], [])
+
+
+@scenario
+async def test_changes_by_hand_end_when_a_list_gets_its_source_back(site):
+    await site.tick()
+    site.sources = {name: {} for name in site.order}
+    await site.tick()
+    emptied = {SETS[4]: whole_content([], 4, int(site.now_s * 1000) + 1)}
+    await site.ask("gw1", site.order, ShareLists(msgspec.msgpack.encode(emptied)))
+    site.use(FEED)
+    assert (await site.tick(1), site.entries()) == (["gw1"], [A, SIX])
 
 
 @scenario

@@ -99,6 +99,12 @@ def test_unedited_files_follow_each_generation_and_keep_their_mode(gw2):
     assert gw2.files.is_generation(gw2.head)
 
 
+def test_other_users_cannot_read_a_url_that_is_written_back(gw2):
+    gw2.file.chmod(0o644)
+    assert gw2.gw1_applies(policy(1, more='addresses: {x: {url: "https://a:b@example.org/"}}\n'))
+    assert gw2.file.stat().st_mode & 0o777 == 0o640
+
+
 def test_a_gateway_that_was_away_for_longer_than_the_history_catches_up(gw2):
     gw2.gw1_applies(policy(1))
     for host in range(2, HISTORY_MAX + 5):

@@ -74,7 +74,8 @@ def test_a_download_is_repeated_only_if_something_has_changed(server):
 
 def test_the_date_is_a_validator_too_and_a_bad_etag_is_none(server):
     date = "Sat, 01 Jan 2000 00:00:00 GMT"
-    server.pages["/"] = OK + f"ETag: \xe9\r\nLast-Modified: {date}\r\n\r\n{LIST}".encode()
+    fields = f"ETag: \xe9\r\nLast-Modified: {date}\r\nContent-Length: {len(LIST)}"
+    server.pages["/"] = OK + f"{fields}\r\n\r\n{LIST}".encode()
     read(server.url, read(server.url).validators)
     headers = server.requests[-1][2]
     assert (headers["If-Modified-Since"], headers["If-None-Match"]) == (date, None)
@@ -91,6 +92,7 @@ def test_the_date_is_a_validator_too_and_a_bad_etag_is_none(server):
         OK + b"Transfer-Encoding: chunked\r\n\r\nb\r\n198.18.0.1\n\r\n",
         OK + b"Content-Encoding: gzip\r\n\r\n" + LIST.encode(),
         OK + b"\r\n" + b"198.18.0.1\n" * 200, OK + b"\r\n\x1f\x8b\0\0\xff",
+        OK + b"\r\n198.18.0.1\n198.18.0.4",
         redirect("/a"), redirect("file:///s3cret"), redirect("https://[s3cret"),
     ],
 )  # fmt: skip
@@ -101,6 +103,20 @@ def test_a_bad_download_is_refused_and_the_reason_quotes_nothing(server, page, m
         read(server.url.replace("//", "//me:s3cret@") + "/a?s3cret", local=("192.0.2.0/24",))
     assert "s3cret" not in str(raised.value)
     assert len(server.requests) <= 1 + download.REDIRECTS_MAX
+
+
+def test_a_body_without_a_length_has_no_validators_and_needs_a_clean_end_of_tls(
+    server, tmp_path, monkeypatch
+):
+    server.pages["/"] = OK + b'ETag: "1"\r\n\r\n' + LIST.encode()
+    assert not read(server.url).validators.etag
+    create_self_signed(file := tmp_path / "server.pem", "feeds", ["127.0.0.1"])
+    monkeypatch.setenv("SSL_CERT_FILE", str(file))
+    with serving(FeedServer(tls=server_context(file))) as secure:  # It sends no close_notify.
+        secure.pages = server.pages
+        with pytest.raises(RefusedError):
+            read(secure.url)
+        assert secure.requests
 
 
 def test_a_silent_server_is_given_up(monkeypatch):

@@ -106,8 +106,8 @@ def test_a_policy_survives_its_own_json():
         ),
         (
             "rules: [{source: example.net, action: drop}]",
-            "p.yaml:2: rules.0.source: must be an IPv4 or IPv6 address or network "
-            "(got example.net)",
+            "p.yaml:2: rules.0.source: must be an IPv4 or IPv6 address or network; put a host "
+            "name into a list under addresses (got example.net)",
         ),
         (
             "rules: [{source: 192.0.2.1, destination: '2001:db8::1', action: drop}]",
