@@ -150,7 +150,8 @@ def features_in(policy_text):
 
 def changed_by(step):
     """Return the names of the features that a kind of step switches."""
-    return frozenset(name for name, each in FEATURES.items() if each.changed_by == step)
+    kinds = ("edit", "apply") if step == "configure" else (step,)
+    return frozenset(name for name, each in FEATURES.items() if each.changed_by in kinds)
 
 
 def compatible(features):

@@ -33,6 +33,7 @@ PROGRESS_S = 8
 STATUS_PAUSE_S = 0.5
 """The pause before `status` is asked again. It costs more CPU than the site that it describes."""
 SELF_TEST_S = 20
+WRITE_BACK_S = 5
 STRAY_S = 0.4
 TRIAL_S = 2
 HOLD_S = 3
@@ -279,6 +280,23 @@ class Site:
             "the trial ends",
             lambda: all(row["confirm_left_s"] is None for row in self._status(node)["policy"]),
         )
+
+    def apply_revision(self, node, features):
+        """Apply a gateway's edited files, and require that the other gateways get them."""
+        texts = {"cluster.yaml": cluster_text(features), **policy_texts(features)}
+        _write(self._machines[node].etc, texts)
+        self.hafwctl(node, "config", "apply", "--yes")
+
+        def stale():
+            return [
+                f"{file.name} on {name}"
+                for name, machine in self._machines.items()
+                for file in map(machine.etc.joinpath, texts)
+                if name != "wit" and not (file.exists() and file.read_text() == texts[file.name])
+            ]
+
+        if not wait_until(WRITE_BACK_S, lambda: not stale(), poll_s=0.1):
+            raise BrokenRuleError(Finding("command", f"config apply left {', '.join(stale())}"))
 
     def edit_cluster(self, features, *, is_refused):
         edited, first = {"cluster.yaml": cluster_text(features)}, self._machines["gw1"]

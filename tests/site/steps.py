@@ -390,6 +390,34 @@ class Edit(Kind):
         return not compatible(features) and compatible(features - policy)
 
 
+class Configure(Kind):
+    """Edit both files on a gateway, and apply them as one revision of the cluster."""
+
+    weight = 3
+    switches = "configure"
+
+    def choices(self, state):
+        return [] if state.faults else _each(state.gateways)
+
+    def after(self, state, gateway, *names):
+        return replace(state, features=state.features ^ set(names), earlier_policy=None)
+
+    def perform(self, site, state, gateway, *names):
+        site.apply_revision(gateway, state.features ^ set(names))
+
+
+class Restart(Kind):
+    """Restart all nodes in turn, with one command."""
+
+    weight = 0.5
+
+    def choices(self, state):
+        return [] if state.faults else _each(state.gateways)
+
+    def perform(self, site, state, gateway):
+        site.hafwctl(gateway, "cluster", "restart", "--yes")
+
+
 class Upgrade(Kind):
     """Upgrade from the last release. The site starts with that release if this step is first."""
 
