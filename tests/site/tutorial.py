@@ -16,10 +16,7 @@ from tests.support.paths import ROOT
 DOCS = ROOT / "docs"
 PAGE = DOCS / "tutorial.md"
 CLUSTER, POLICY = "/etc/hafw/cluster.yaml", "/etc/hafw/policy.yaml"
-PROCEDURES = {
-    "operating/keys.md#create-and-copy-the-keys": "copy the keys",
-    "operating/operate.md#change-clusteryaml": "change the cluster",
-}
+PROCEDURES = {"operating/keys.md#create-and-copy-the-keys": "copy the keys"}
 _ITEM = re.compile(
     r"^```(?P<language>\w*)\n(?P<block>.*?)^```$"
     r"|<!-- test: (?P<action>.+?) -->|\]\((?P<link>.+?)\)",

@@ -83,8 +83,6 @@ class Reader:
                 self._type(item)
             case Action("copy the keys"):
                 self._copy_keys()
-            case Action("change the cluster"):
-                self._change_cluster()
             case Action("open the session"):
                 self._open_session()
             case Action("use the session"):
@@ -163,9 +161,6 @@ class Reader:
 
     def _systemctl(self, name, *words):
         match words:
-            case ("restart", "hafwd"):
-                self._machines[name].restart_hafwd()
-                self._await_hafwd(name)
             # Debian's package enables dnsmasq.
             case ("enable", "--now", unit) | ("restart", "dnsmasq" as unit):
                 self._units[name].append(unit)
@@ -186,10 +181,6 @@ class Reader:
             assert unit == "wg-quick@wg0"
             assert machine.spawn("wg-quick", "up", "/etc/hafw/wg0.conf").wait() == 0
 
-    def _await_hafwd(self, name):
-        ready = Path(f"/proc/{self._machines[name].pid}/root/run/hafw/{name}/hafwd.sock")
-        wait_for(f"hafwd on {name} answers", ready.exists, SETTLE_S)
-
     # ---- the procedures of the how-to pages -----------------------------------------------------
 
     def _copy_keys(self):
@@ -199,19 +190,6 @@ class Reader:
             for host, line, *_ in copy:
                 line = line.replace("gw2", name).replace("key init", f"key init{option}")
                 self._type(Command(host.replace("gw2", name), line))
-
-    def _change_cluster(self):
-        """Check and copy the file, and restart the BACKUP, the other gateway and the witness."""
-        self._type(Command("gw1", f"hafwctl check {CLUSTER}"))
-        for name in ("gw2", "wit"):
-            self._scp("gw1", CLUSTER, f"{name}:{CLUSTER}")
-        status = self._machines["gw1"].run(PROGRAMS / "hafwctl", "status", check=False).stdout
-        log.info("%s", status)
-        for name in sorted(GATEWAYS, key=lambda name: bool(re.search(f"{name} +ACTIVE", status))):
-            for command in commands_under("operating/operate.md", "Rolling restart"):
-                self._type(Command(name, command.line.replace(command.host, name)))
-        self._type(Command("wit", "systemctl restart hafwd"))
-        self._type(Command("gw1", "hafwctl status"))
 
     # ---- what the page asks for in words --------------------------------------------------------
 
