@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import tempfile
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime
 from difflib import unified_diff
 from pathlib import Path
@@ -18,7 +19,7 @@ import click
 from hafw.cli.policy.commands import warn_of_lockout
 from hafw.cli.policy.common import Duration, local_gateway, warn
 from hafw.cli.revision import apply_revision, ask_about_config, change_revision, print_changes
-from hafw.cli.scope import Scope, find_scope, scope_options
+from hafw.cli.scope import Scope, find_scope, require_root, running_gateway, scope_options
 from hafw.cli.show.outcome import (
     change_options,
     changing,
@@ -34,7 +35,7 @@ from hafw.config.changes import compare_configs
 from hafw.config.load import parse_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands
-from hafw.errors import RefusedError, StateError
+from hafw.errors import ConfigError, RefusedError, StateError
 from hafw.node.local.api import ConfigRequest
 from hafw.node.policy.policy_files import PolicyFiles, by_name, write_file
 from hafw.node.revision.edits import base_note
@@ -151,7 +152,7 @@ def edit(node: str | None, config_file: Path | None, yes: bool, **how: Any) -> N
     applied, the copy is kept until the next boot.
     """
     scope = find_scope(node, config_file)
-    paths = local_gateway(scope)
+    paths = _gateway(scope)
     old, number = _read_revision(paths, None)
     directory = Path(tempfile.mkdtemp(prefix="edit-", dir=paths.run))
     copy, is_kept = directory / scope.config_file.name, False
@@ -242,7 +243,7 @@ def show(
     if not directory:
         only_reading()
     scope = find_scope(node, config_file)
-    paths = local_gateway(scope)
+    paths = _gateway(scope)
     files, number = _read_revision(paths, revision)
     give_result(revision=number)
     if not directory:
@@ -260,10 +261,17 @@ def show(
     ask_about_config(paths, ConfigRequest("show"))  # hafwd notes that its file is current again.
 
 
+def _gateway(scope: Scope) -> NodePaths:
+    """Return the paths of the local gateway, even if its cluster.yaml is invalid."""
+    require_root()
+    return running_gateway(scope)
+
+
 def _check_logins(scope: Scope, result: RevisionResult) -> None:
     """Warn if a revision that has become permanent refuses the logins of present ssh clients."""
     if result.decided and not result.head.on_trial:
-        warn_of_lockout(scope)
+        with suppress(ConfigError):  # The gateway's own file may be half edited.
+            warn_of_lockout(scope)
 
 
 def _read_side(scope: Scope, side: str | None) -> RevisionFiles:
@@ -271,7 +279,7 @@ def _read_side(scope: Scope, side: str | None) -> RevisionFiles:
     if side is None or side.isdecimal():
         if side and int(side) > 1 << 32:
             raise RefusedError(f"there is no revision {side}: hafwctl config history")
-        return _read_revision(local_gateway(scope), None if side is None else int(side))[0]
+        return _read_revision(_gateway(scope), None if side is None else int(side))[0]
     path = Path(side)
     return _read_files(path / scope.config_file.name if path.is_dir() else path)
 
@@ -311,7 +319,7 @@ def _differences(old: RevisionFiles, new: RevisionFiles, old_name: str, new_name
 def _policy_files(scope: Scope, files: RevisionFiles) -> PolicyFiles:
     """Return the object that knows the bases of the local gateway's policy files."""
     configured = scope.config_file.parent / files.config.policy
-    return PolicyFiles(local_gateway(scope), scope.config_file, configured)
+    return PolicyFiles(_gateway(scope), scope.config_file, configured)
 
 
 def _targets(scope: Scope, directory: Path, files: RevisionFiles) -> dict[Path, str]:
@@ -336,7 +344,7 @@ def _write(
     scope: Scope, directory: Path, targets: dict[Path, str], base: RevisionFiles, number: int
 ) -> None:
     """Write files into a directory, and note that edits of them are based on a revision."""
-    paths, cluster_file = local_gateway(scope), directory / scope.config_file.name
+    paths, cluster_file = _gateway(scope), directory / scope.config_file.name
     if cluster_file.resolve() != scope.config_file.resolve():
         targets = targets | {base_note(cluster_file): f"{number}\n{base.cluster}"}
     try:
