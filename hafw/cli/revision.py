@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from os import environ
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,7 @@ import msgspec
 from hafw.cli.restart import follow_roll, read_roll
 from hafw.cli.scope import Scope, require_root, running_gateway
 from hafw.cli.show.outcome import UnknownOutcomeError, attempting, confirm, give_result, outcome
-from hafw.errors import RefusedError, StateError
+from hafw.errors import ConfigError, RefusedError, StateError
 from hafw.node.local.api import ConfigRequest
 from hafw.node.local.client import Unavailable, ask_hafwd
 from hafw.node.revision.result import RevisionResult
@@ -73,7 +74,9 @@ def change_revision(scope: Scope, verb: Any, *, yes: bool, **how: Any) -> Revisi
             click.echo(f"Revision {result.head.in_force} is in force already.", err=True)
         return result
     taken = wait_until_taken(paths, result.head, result.nodes)
-    nodes = dict.fromkeys(scope.config().nodes, "away")
+    nodes: dict[str, str] = {}
+    with suppress(ConfigError):  # The gateway's own file may be half edited.
+        nodes = dict.fromkeys(scope.config().nodes, "away")
     nodes |= {name: node.state for name, node in taken.nodes.items()}
     give_result(confirm_left_s=taken.confirm_left_s, nodes=nodes)
     for name in (name for name in nodes if nodes[name] == "away"):

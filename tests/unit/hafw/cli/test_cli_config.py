@@ -37,6 +37,7 @@ def world(tmp_path, monkeypatch):
             ("revision.ask_hafwd", ask_hafwd),
             ("revision.time", clock),
             ("revision.running_gateway", lambda scope: made.nodes[scope.nodes[0]].paths),
+            ("policy.config.running_gateway", lambda scope: made.nodes[scope.nodes[0]].paths),
             ("revision.read_roll", lambda paths: made.nodes[paths.node].roll),
             ("revision.follow_roll", lambda _: made.run(20)),
             ("policy.config.warn_of_lockout", lambda _: None),
@@ -112,6 +113,7 @@ def test_show_replaces_a_stale_edit(world):
     world.gw1.edit(*AFTER)
     config(world.gw1, "apply")
     assert config(world.gw2, "apply", "--yes", code=1)["changed"] is False
+    world.gw2.edit("name: [")
     assert config(world.gw2, "show", "--to", world.gw2.file.parent)["changed"]
     assert not config(world.gw2, "show", "--to", world.gw2.file.parent)["changed"]
     world.gw2.edit(NEW.replace("A second", "Another"))
