@@ -110,6 +110,7 @@ def test_a_feed_survives_an_apply_a_failover_a_reboot_and_closed_output_rules(tm
         )
         assert has(cluster, "feed", OLD) == {True}
         assert not {code for code in codes(cluster, backup) if code.startswith("list_")}
+        assert cluster.run(backup, "ip", "route", "add", "default", "via", "198.51.100.20")[0] == 0
         assert "by the feed" in cluster.type(backup, f"trace udp 192.0.2.10 {OLD[0]}:9", None)
 
         closed = cluster.file("closed", lists, "  - {from: self, tcp: 8000, action: reject}\n")
