@@ -278,7 +278,7 @@ class FitnessTracker:
             return faults
         counted = []
         for fault in faults:
-            if probation.isdisjoint(self._scales[index].subjects(fault)):
+            if probation.keys().isdisjoint(self._scales[index].subjects(fault)):
                 counted.append(fault)
             else:
                 self.waived.setdefault(index, []).append(fault.identity)

@@ -5,11 +5,12 @@ burdens (`cluster.lease.burden`) cannot be compared meanwhile: a node has no fau
 that it does not know, and weighs a fault by its own file. Two rules prevent a move:
 
 1. *New things are on probation.* A fault of a segment, VIP, check or address family that is new or
-   changed does not count until `LeaseParams.settle_ns` after this node has taken the file, and
-   after it last heard a gateway with another one. Heartbeats carry a digest for that.
+   changed does not count for `LeaseParams.settle_ns`. If the old file lacked it altogether, that
+   time begins only when all reachable gateways run the new file, which a digest in heartbeats
+   shows. What has merely changed carries traffic, so a stuck peer must not hide its faults.
 2. *Old faults are excused.* When this node or a peer changes its file, the faults that this node
-   has in a group in which a peer has faults too start no move for `settle_ns`. Neither do the
-   faults whose probation has just ended, because the peer's ends up to a heartbeat later.
+   has in a group in which a peer has faults too start no move until just after `settle_ns`.
+   Neither do faults whose probation has just ended, because the peer's may end a heartbeat later.
 
 Any other fault, such as a pulled cable on an unchanged segment, moves the group as fast as ever.
 Mutual exclusion depends on neither rule. In two-node mode, a segment on probation is like an
@@ -69,14 +70,16 @@ class Settling:
     """The subjects that are on probation on one node, and the faults that are excused."""
 
     def __init__(self, settle_ns: int) -> None:
-        self._settle_ns = settle_ns
-        self.probation: dict[int, set[str]] = {}
-        """The new or changed subjects, by group index."""
+        self._settle_ns, self._margin_ns = settle_ns, settle_ns // PROBATION_MARGIN
+        self.probation: dict[int, dict[str, int]] = {}
+        """When the probation of each new or changed subject ends, by group index."""
         self.excused: dict[int, set[str]] = {}
         """The identities of the faults that start no move, by group index."""
         self.active = False
         """True from a change of any node's file until burdens can be compared again."""
-        self._probation_until_ns = self._excused_until_ns = 0
+        self._unknown: set[tuple[int, str]] = set()
+        """The group and the name of each subject that some gateway may not have in its file."""
+        self._excused_until_ns = 0
 
     def begin_probation(
         self, old: Mapping[int, Subjects], new: Mapping[int, Subjects], now_ns: int
@@ -89,32 +92,39 @@ class Settling:
         changed = []
         for index, subjects in new.items():
             known = old.get(index) or [subject for of in old.values() for subject in of]
-            if fresh := set(subjects).difference(known):
-                self.probation.setdefault(index, set()).update(name for name, _ in fresh)
-                self._probation_until_ns = now_ns + self._settle_ns
+            if fresh := {name for name, _ in set(subjects).difference(known)}:
+                ends = dict.fromkeys(fresh, now_ns + self._settle_ns)
+                self.probation.setdefault(index, {}).update(ends)
+                self._unknown |= {(index, name) for name in fresh.difference(dict(known))}
                 self.active = True
                 changed.append(index)
         return changed
 
     def excuse(self, faults: Mapping[int, Iterable[str]], now_ns: int) -> None:
         """Excuse these faults, by group and identity, because some node has changed its file."""
-        self._excuse(faults, now_ns + self._settle_ns)
+        self._excuse(faults, now_ns + self._settle_ns + self._margin_ns)
 
     def advance(self, waived: Mapping[int, Iterable[str]], *, agreed: bool, now_ns: int) -> bool:
-        """End what is over, once per heartbeat. Return True if the probation has just ended.
+        """End what is over, once per heartbeat. Return True if a probation has just ended.
 
-        `waived` has the faults that do not count because of the probation. `agreed` is True if
-        all reachable gateways run this node's file.
+        `waived` has the faults that do not count because of a probation. `agreed` is True if all
+        reachable gateways run this node's file.
         """
-        if not agreed:
-            self._probation_until_ns = now_ns + self._settle_ns
+        for index, name in self._unknown:
+            self.probation[index][name] = now_ns + self._settle_ns
+        if agreed:
+            self._unknown = set()
         if now_ns >= self._excused_until_ns:
             self.excused = {}
             self.active = bool(self.probation)
-        if not self.probation or now_ns < self._probation_until_ns:
+        if all(now_ns < min(ends.values()) for ends in self.probation.values()):
             return False
-        self.probation = {}
-        self._excuse(waived, now_ns + self._settle_ns // PROBATION_MARGIN)
+        self.probation = {
+            index: left
+            for index, ends in self.probation.items()
+            if (left := {name: end_ns for name, end_ns in ends.items() if now_ns < end_ns})
+        }
+        self._excuse(waived, now_ns + self._margin_ns)
         return True
 
     def _excuse(self, faults: Mapping[int, Iterable[str]], until_ns: int) -> None:

@@ -36,12 +36,14 @@ from hafw.root_helper import AsRoot, Descriptor
 class LeasedPlan(msgspec.Struct, frozen=True):
     """All that one node's hafw-leased takes from a configuration and may change while it runs.
 
-    `fixed` and `resources` decide whether it can change to another plan
+    `fixed`, `resources` and `foundations` decide whether it can change to another plan
     (`hafw.config.lease_changes`). Groups are named by their index.
     """
 
     fixed: dict[str, bytes]
     resources: dict[str, int]
+    foundations: dict[str, str]
+    """The settings on which this node's existing group interfaces are built, by description."""
     groups: tuple[GroupParams, ...]
     damping: DampingParams | None
     files_digest: int
@@ -64,9 +66,12 @@ class LeasedPlan(msgspec.Struct, frozen=True):
         node, params = config.nodes[node_name], LeaseParams.from_config(config, node_name)
         methods = node_methods(config, node_name)
         needs = ForwardingRequirements.from_config(config, node_name)
+        interfaces = group_interfaces(config, node_name)
         return cls(
             fixed=fixed_settings(config),
             resources=group_resources(config),
+            foundations={f"the VRID of group index {at.group_index}": at.mac for at in interfaces}
+            | {f"the device of segment {at.segment}": at.parent for at in interfaces},
             groups=params.groups,
             damping=params.damping,
             files_digest=params.files_digest,
@@ -74,7 +79,7 @@ class LeasedPlan(msgspec.Struct, frozen=True):
             checks=plan_checks(config, node_name),
             needs=needs,
             networks=connected_networks(needs.ports),
-            devices=[(at.group_index, at.name) for at in group_interfaces(config, node_name)],
+            devices=[(at.group_index, at.name) for at in interfaces],
             frames={
                 group.index: methods[name].announcements(node) if name in methods else {}
                 for name, group in config.groups.items()
@@ -89,7 +94,12 @@ class LeasedPlan(msgspec.Struct, frozen=True):
 
     def refusal(self, new: LeasedPlan) -> str:
         """Return why a daemon with this plan can take `new` only by a restart, or ""."""
-        if keys := [key for key, value in self.fixed.items() if new.fixed[key] != value]:
+        keys = [key for key, value in self.fixed.items() if new.fixed[key] != value]
+        # The holder would keep its lease while its interfaces are deleted and created again.
+        keys += [
+            key for key, was in self.foundations.items() if new.foundations.get(key, was) != was
+        ]
+        if keys:
             return f"a running hafw-leased cannot change {', '.join(keys)}"
         if moved := moved_between_groups(self.resources, new.resources):
             return f"{moved[0]} would pass from one group to another, which have separate leases"

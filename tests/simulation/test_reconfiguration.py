@@ -126,6 +126,30 @@ def test_a_new_segment_that_stays_dead_on_the_holder_alone_moves_the_group_later
     assert site.holders() == [1, 2]
 
 
+def test_a_peer_that_keeps_its_file_hides_no_fault_of_a_segment_with_a_new_vip(site):
+    site.take(config(LAN, "wan: [10.0.2.254, 10.0.2.253]"), 1, gap_ns=2 * SETTLE_NS)
+    down = OwnFaults(unfit=((GROUP, fitness.VMAC_DOWN(interface="hv1-wan")),))
+    site.nodes[1].inbox.append(down)
+    site.wait(LEASE_NS)
+    assert site.holders() == [1, 2]
+
+
+@ORDERS
+@pytest.mark.parametrize("gap_ns", [LEASE_NS, SETTLE_NS // 2 + 1, 2 * SETTLE_NS])
+def test_a_shared_fault_of_a_segment_with_a_new_vip_moves_nothing(site, nodes, gap_ns):
+    down = OwnFaults(unfit=((GROUP, fitness.VMAC_DOWN(interface="hv1-wan")),))
+    for node in (2, 1):
+        site.nodes[node].inbox.append(down)
+        site.wait(LEASE_NS)
+    for node in (site.nodes[at] for at in nodes):
+        file = file_of(config(LAN, "wan: [10.0.2.254, 10.0.2.253]"), node.id)
+        faults = down if node.gateway else OwnFaults()
+        node.inbox.append(Reconfigured(file.groups, site.damping, file.digest, faults))
+        site.wait(gap_ns)
+    site.wait(2 * SETTLE_NS)
+    assert site.holders() == [1]
+
+
 @pytest.mark.parametrize("nodes", [(1,), (2,), (1, 2, 9)])
 def test_a_cable_of_an_old_segment_moves_the_group_at_once(site, nodes):
     site.unplug("dmz", 1, 2)

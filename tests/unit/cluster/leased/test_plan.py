@@ -119,6 +119,8 @@ def test_configurations_are_taken_in_turn_and_again(paths):
         [("id: 9", "id: 8")],
         [("203.0.113.9/", "203.0.113.8/")],
         [("index: 2", "index: 3")],
+        [("vrid: 2", "vrid: 3")],
+        [("device: lan0", "device: lan1")],
         [("index: 1, vrid: 1", "index: 1, vrid: 3"), ("index: 2, vrid: 2", "index: 2, vrid: 1")],
         [(', "2001:db8::fe"]', "]"), ("192.0.2.253", '192.0.2.253, "2001:db8::fe"')],
     ],
