@@ -29,7 +29,7 @@ GW3 = re.findall(r"(?s)  gw3:.*?(?=groups:)", (FOLDER / "balanced-3.yaml").read_
 FOUR = THREE.replace("  wit:", f"{GW3}  wit:").replace("[gw1, gw2]", "[gw1, gw2, gw3]")
 TWO = re.sub(r"(?s)  wit:.*?(?=groups:)", "", THREE) + "quorum: two-node\n"
 POLICY = (FOLDER / "policy.yaml").read_text()
-LONG_S = 150.0
+LONG_S = 100.0
 
 
 class Site:
