@@ -16,8 +16,8 @@ READY_S = 60.0
 class Machine:
     """A node of the lab's network with its own /etc, on which the test types commands."""
 
-    def __init__(self, name, folder):
-        self.name = name
+    def __init__(self, name, folder, **variables):
+        self.name, self.variables = name, variables
         self.etc = folder / name
         self.output = folder / f"{name}.txt"
         self.processes: list[subprocess.Popen[bytes]] = []
@@ -34,6 +34,7 @@ class Machine:
             stdin=given, stdout=output, stderr=subprocess.STDOUT,
             env={
                 **environment,
+                **self.variables,
                 "HAFW_ETC_ROOT": str(self.etc),
                 "PATH": f"{self.programs}:{environment['PATH']}",
             },

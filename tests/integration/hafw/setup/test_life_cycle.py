@@ -37,14 +37,14 @@ class Site:
 
     def __init__(self, lab, folder):
         self.lab, self.folder = lab, folder
-        self.machines = {name: Machine(name, folder) for name in lab.config.nodes}
+        self.machines = {name: Machine(name, folder, HAFW_NODE=name) for name in lab.config.nodes}
         self.notified = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         """Stands in for systemd's notification socket, for gw1."""
         self.notified.bind(str(folder / "notify"))
 
     def begin(self, node, *words):
         """Start a command on a node."""
-        return self.machines[node].hafwctl(*map(str, words), "--node", node)
+        return self.machines[node].hafwctl(*map(str, words))
 
     def run(self, node, *words, code=0):
         self.machines[node].ends(self.begin(node, *words), code, LONG_S)
@@ -53,7 +53,7 @@ class Site:
         """Return the JSON document of a command, whatever its exit code is."""
         with (file := self.folder / "answer").open("wb") as output:
             command = ["sh", "-c", '"$@" 2>/dev/null', "sh", *PROGRAM, *map(str, words)]
-            self.machines[node].start(output, *command, "--node", node, "--json").wait(LONG_S)
+            self.machines[node].start(output, *command, "--json").wait(LONG_S)
         return json.loads(file.read_text())
 
     def start_hafwd(self, node):
@@ -175,7 +175,7 @@ def connections():
             failures.append(error)
 
     with ExitStack() as stack:
-        for family, at in ((socket.AF_INET, "198.51.100.20"), (socket.AF_INET6, "2001:db8:2::20")):
+        for family, at in ((socket.AF_INET, "198.51.100.10"), (socket.AF_INET6, "2001:db8:2::10")):
             with entered(namespace_of("server")):
                 server = stack.enter_context(socket.create_server((at, 0), family=family))
             with entered(namespace_of("client")):
