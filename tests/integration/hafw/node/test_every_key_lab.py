@@ -29,7 +29,8 @@ HAFWCTL = (sys.executable, "-c", "from hafw.cli.main import main; main()")
 def apply(cluster, config, directory, node):
     """Apply a configuration on a gateway, and return the exit code and the output."""
     cluster.write(config, directory)
-    words = ("config", "apply", directory, "--yes", "--json")
+    # Without --force, the return to an earlier text would be refused as an outdated copy.
+    words = ("config", "apply", directory, "--yes", "--force", "--json")
     return cluster.run(node, *HAFWCTL, *words, timeout_s=400)
 
 

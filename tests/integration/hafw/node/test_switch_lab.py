@@ -31,6 +31,7 @@ def flows_of_second(node):
     return on(node, f"conntrack -L --mark {2 << GROUP_SHIFT}/{GROUP_MASK}").splitlines()
 
 
+@pytest.mark.long
 def test_a_segment_and_a_group_come_and_go_under_traffic(tmp_path):
     with changing_lab(tmp_path, KINDS) as cluster:
         before, holder = cluster.undisturbed(), cluster.active()
