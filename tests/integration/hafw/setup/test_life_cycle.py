@@ -7,19 +7,17 @@ import shutil
 import socket
 import subprocess
 import sys
-import threading
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 import hafw.lab
 from hafw.instance import running_pid
-from hafw.kernel.netns import entered
 from hafw.lab.lab import Lab
-from hafw.lab.namespaces import namespace_of
 from hafw.paths import NodePaths
 from tests.support.bare_machine import PROGRAM, Machine
+from tests.support.busy_connections import connections
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
@@ -155,41 +153,6 @@ def site(lab, tmp_path):
         for process in machine.processes:
             process.kill()
             process.wait()
-
-
-@contextmanager
-def connections():
-    """Keep a TCP connection of each IP version busy through the NAT, and require that it lives."""
-    ended, failures = threading.Event(), []
-
-    def talk(client, served):
-        try:
-            while True:
-                is_last = ended.wait(0.02)
-                for sender, receiver in ((client, served), (served, client)):
-                    sender.sendall(b"x")
-                    assert receiver.recv(1) == b"x"
-                if is_last:
-                    return
-        except (OSError, AssertionError) as error:
-            failures.append(error)
-
-    with ExitStack() as stack:
-        for family, at in ((socket.AF_INET, "198.51.100.10"), (socket.AF_INET6, "2001:db8:2::10")):
-            with entered(namespace_of("server")):
-                server = stack.enter_context(socket.create_server((at, 0), family=family))
-            with entered(namespace_of("client")):
-                client = socket.create_connection((at, server.getsockname()[1]), timeout=20)
-            served = stack.enter_context(server.accept()[0])
-            served.settimeout(20)
-            thread = threading.Thread(target=talk, args=(stack.enter_context(client), served))
-            thread.start()
-            stack.callback(thread.join)
-        try:
-            yield
-        finally:
-            ended.set()
-    assert failures == []
 
 
 def test_all_daemons_restart_under_traffic_also_where_the_command_was_typed(site):
