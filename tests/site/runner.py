@@ -231,13 +231,14 @@ class Site:
         holder = self._traffic.observe(0).active["main"]
 
         def change_rules(verb):
-            for network in ("dmz", "wan"):
+            for network in ("dmz", "vlan", "wan"):  # The probes from the LAN go to one of these.
                 selector = "from", prefixes("lan")[0], "to", prefixes(network)[0]
                 self._machines[holder].run("ip", "rule", verb, *selector, "blackhole", "pref", 1)
 
         def is_explained():
             codes = {row["code"] for row in self._status(holder)["problems"]}
-            return "self_test_failed" in codes
+            # The gateway recovers by itself only if it has seen the fault as a BACKUP too.
+            return {"self_test_failed", "self_test_forwarding"} <= codes
 
         def has_moved():
             return self._traffic.observe(0).active.get("main", holder) != holder
