@@ -1,0 +1,19 @@
+"""Run fixed plans of the site test. `make site-test` draws others."""
+
+import pytest
+
+from tests.site.plan import parse
+from tests.site.runner import BUILD, run
+
+pytestmark = [pytest.mark.integration, pytest.mark.system]
+PLANS = {
+    "faults": "balance routes nft-file: dead guest; cut gw1 wan; reboot gw2",
+    "changes": "bridge netmap synproxy: configure gw2 vlan vlan-zone; apply gw1 no-smtp; off gw1",
+}
+
+
+@pytest.mark.parametrize("name", PLANS)
+def test_the_reference_site_keeps_all_rules(name):
+    steps, logs = [], BUILD / name
+    failure = run(parse(PLANS[name]), logs, steps.append)
+    assert failure is None, "\n".join([*steps, f"The nodes' logs are in {logs}"])
