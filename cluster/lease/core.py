@@ -344,6 +344,7 @@ class LeaseCore:
         """Store a peer's heartbeat, and learn its era, voter sets and round trip from it."""
         view, peer = self.view, self.view.peers[sender]
         if peer.beat is not None and advertised_files(beat) != advertised_files(peer.beat):
+            peer.files_changed_ns = now_ns
             view.on_files_changed(now_ns)
         if not peer.take(beat, seq, now_ns):
             view.counters["beats_overtaken"] += 1

@@ -55,7 +55,7 @@ def group_subjects(config: ClusterConfig, group_name: str, node_name: str) -> Su
 
 
 def files_digest(config: ClusterConfig) -> int:
-    """Return a digest, never 0, of all that decides which faults count and what they weigh."""
+    """Return a digest, never 0, of the heartbeat paths, and of how faults are weighed."""
     parts = {
         group.index: (
             group.segment_weights,
@@ -63,7 +63,8 @@ def files_digest(config: ClusterConfig) -> int:
         )
         for name, group in config.groups.items()
     }
-    return zlib.crc32(encode_part(parts)) or 1
+    segments = {name: sorted(node.segments) for name, node in config.nodes.items()}
+    return zlib.crc32(encode_part((parts, segments, sorted(config.quiet_segments)))) or 1
 
 
 class Settling:

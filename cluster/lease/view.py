@@ -62,6 +62,8 @@ class PeerView(msgspec.Struct):
     groups: dict[int, GroupBeat] = msgspec.field(default_factory=dict)
     burdens: dict[int, tuple[Burden, bool]] = msgspec.field(default_factory=dict)
     """The peer's burden, and whether it is synced, for each group in which it has faults."""
+    files_changed_ns: int | None = None
+    """When the peer was last seen to take another cluster.yaml."""
 
     def saw_round_trip(self, took_ns: int, now_ns: int) -> None:
         """Record the latest round-trip time to this peer."""

@@ -288,11 +288,13 @@ class Leased:
             record=disk.record,
         )
 
-    def _measure_paths(self) -> None:
-        """Have the link meter measure the heartbeat paths that are in use."""
+    def _measure_paths(self, expected_ns: int = 0) -> None:
+        """Have the link meter measure the paths in use, and expect new ones by `expected_ns`."""
         paths = self._links.plans()
         self._link_meter.measure(
-            ((path.name, path.peers) for path in paths), {path.name: path.turns for path in paths}
+            ((path.name, path.peers) for path in paths),
+            {path.name: path.turns for path in paths},
+            expected_ns,
         )
 
     def _take_plan(self, old: LeasedPlan) -> None:
@@ -301,7 +303,7 @@ class Leased:
         self._group_names |= {group.index: group.name for group in plan.groups}
         self._links.use(plan.paths)
         self._links.check(begun_ns)
-        self._measure_paths()
+        self._measure_paths(begun_ns + self._core.params.settle_ns)
         self._upstream.replace(plan.checks, begun_ns)
         announcers, self._announcers = self._announcers, {}
         for index, frames in plan.frames.items():

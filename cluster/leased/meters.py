@@ -200,10 +200,12 @@ class _PathStats:
     """Reception statistics for one peer on one path, which carries one in `turns` datagrams."""
 
     __slots__ = (
-        "heard_ns", "number", "received", "returns_ns", "round_trips", "sample_ns", "turns",
+        "expected_ns", "heard_ns", "number", "received", "returns_ns", "round_trips", "sample_ns",
+        "turns",
     )  # fmt: skip
 
-    def __init__(self, turns: int) -> None:
+    def __init__(self, turns: int, expected_ns: int = 0) -> None:
+        self.expected_ns = expected_ns
         self.turns = turns
         self.number = 0
         self.returns_ns: deque[int] = deque(maxlen=RETURNS_MAX)
@@ -211,6 +213,17 @@ class _PathStats:
         self.heard_ns = 0
         self.received = 0
         self.round_trips = SlidingHistogram()
+
+    def is_alive(self, at_ns: int, alive_ns: int) -> bool:
+        """Return True if a datagram has arrived since `alive_ns` per turn before `at_ns`."""
+        return bool(self.heard_ns) and at_ns - self.heard_ns <= alive_ns * self.turns
+
+    def is_in_doubt(self, now_ns: int, alive_ns: int, changed_ns: int | None) -> bool:
+        """Return True if the path is silent, and the peer may just not have it in its file."""
+        if not self.heard_ns:
+            return now_ns < self.expected_ns
+        was_alive = changed_ns is not None and self.is_alive(changed_ns, alive_ns)
+        return was_alive and not self.is_alive(now_ns, alive_ns)
 
 
 class LinkMeter:
@@ -232,14 +245,21 @@ class LinkMeter:
         self.measure(paths, turns or {})
 
     def measure(
-        self, paths: Iterable[tuple[str, Iterable[int]]], turns: Mapping[str, int]
+        self,
+        paths: Iterable[tuple[str, Iterable[int]]],
+        turns: Mapping[str, int],
+        expected_ns: int = 0,
     ) -> None:
-        """Measure these paths from now on. A path that stays keeps its statistics."""
+        """Measure these paths from now on. A path that stays keeps its statistics.
+
+        A new path is left out of the status until it is heard, or else until `expected_ns`.
+        """
         old, self._paths = self._paths, {}
         for name, peers in paths:
             for peer in peers:
-                stats = self._paths[peer, name] = old.get((peer, name)) or _PathStats(1)
+                stats = old.get((peer, name)) or _PathStats(1, expected_ns)
                 stats.turns = turns.get(name, 1)
+                self._paths[peer, name] = stats
                 if peer not in self._fastest:
                     self._fastest[peer] = SlidingHistogram()
 
@@ -286,17 +306,23 @@ class LinkMeter:
         window = self._fastest.get(peer)
         return None if window is None else window.read(now_ns)
 
-    def read(self, peer: int, *, now_ns: int, alive_ns: int) -> list[LinkStatus]:
-        """Return the status of each heartbeat path to the peer."""
+    def read(
+        self, peer: int, *, now_ns: int, alive_ns: int, changed_ns: int | None = None
+    ) -> list[LinkStatus]:
+        """Return the status of each heartbeat path to the peer.
+
+        `changed_ns` is when the peer took a cluster.yaml that this node is about to take. Paths
+        that have fallen silent since are left out, because that file may have removed them.
+        """
         return [
             LinkStatus(
                 name=name,
-                alive=bool(at.heard_ns) and now_ns - at.heard_ns <= alive_ns * at.turns,
+                alive=at.is_alive(now_ns, alive_ns),
                 age_ms=(now_ns - at.heard_ns) / NS_PER_MS if at.heard_ns else None,
                 received=at.received,
                 round_trip=at.round_trips.read(now_ns),
                 returns=sum(now_ns - back_ns < RETURNS_NS for back_ns in at.returns_ns),
             )
             for (node, name), at in self._paths.items()
-            if node == peer
+            if node == peer and not at.is_in_doubt(now_ns, alive_ns, changed_ns)
         ]

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from cluster.lease.core import LeaseCore
 from cluster.lease.events import NEWCOMER, NS_PER_MS
 from cluster.lease.voters import founders_missing
+from cluster.lease.wire import advertised_files
 from cluster.leased.meters import LinkMeter
 from hafw.conditions import Condition, leased
 from hafw.conditions.model import as_condition, sentences
@@ -165,13 +166,24 @@ def _peer_status(core: LeaseCore, node: int, now_ns: int, links: LinkMeter) -> P
         synced={index: synced for index, (synced, _) in ready.items()},
         reasons={index: reason for index, (synced, reason) in ready.items() if not synced},
         rtt_ms=None if peer.rtt_ns is None else peer.rtt_ns / NS_PER_MS,
-        links=links.read(node, now_ns=now_ns, alive_ns=lease_ns),
+        links=links.read(
+            node, now_ns=now_ns, alive_ns=lease_ns, changed_ns=_ahead_since_ns(core, node, now_ns)
+        ),
         round_trip=links.read_peer(node, now_ns),
         votes=peer.beat is not None and peer.beat.votes and view.in_set(peer),
         able=peer.beat is not None and peer.beat.able,
         voters_id=0 if peer.beat is None else peer.beat.voters.id,
         upstream={index: beat.upstream for index, beat in sorted(peer.groups.items())},
     )
+
+
+def _ahead_since_ns(core: LeaseCore, node: int, now_ns: int) -> int | None:
+    """Return when a reachable peer changed to a file other than ours, if it has just done so."""
+    peer, params = core.view.peers[node], core.params
+    if peer.files_changed_ns is None or now_ns - peer.files_changed_ns >= params.settle_ns:
+        return None
+    differs = peer.beat is not None and advertised_files(peer.beat) != params.files_digest
+    return peer.files_changed_ns if differs and core.view.alive(node, now_ns) else None
 
 
 def _conditions(core: LeaseCore, now_ns: int, delay: LoopDelay) -> Iterator[Condition]:

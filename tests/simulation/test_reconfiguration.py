@@ -18,9 +18,11 @@ from cluster.lease.events import (
     Reconfigured,
     ReplyMove,
 )
+from cluster.leased.meters import FirstCopy, LinkMeter
+from cluster.leased.status import leased_status
 from hafw.conditions import checks, fitness
 from hafw.config.load import parse_cluster
-from hafw.messages import Fault, MoveRequest
+from hafw.messages import Fault, LoopDelay, MoveRequest
 from tests.simulation.lease_node import (
     GROUP,
     HEARTBEAT_NS,
@@ -220,6 +222,24 @@ def test_a_new_order_moves_nothing_but_decides_who_takes_a_free_group(site):
     site.take(config(LAN, WAN, order="gw2"), 1, gap_ns=0)
     site.take(config(LAN, WAN, order="gw2, gw1"), 1)
     assert site.holders() == [1, 2]
+
+
+def test_a_path_that_the_peer_may_have_removed_is_not_reported_for_a_while(site):
+    node, meter = site.nodes[1], LinkMeter([("lan", [2]), ("wan", [2]), ("dmz", [2])])
+    meter.first(FirstCopy(2, node.local(site.now) - 2 * LEASE_NS, None), "dmz")
+    meter.first(FirstCopy(2, node.local(site.now), None), "wan")
+
+    def silent():
+        status = leased_status(
+            node.core, now_ns=node.local(site.now), pid=1, realtime=True,
+            delay=LoopDelay(0.0, 0.0, 0.0), links=meter, gate=None,
+        )  # fmt: skip
+        return [path.name for path in status.peers[0].links if not path.alive]
+
+    site.take(config(LAN, WAN, top="quiet_segments: [wan]"), 2, gap_ns=2 * LEASE_NS)
+    assert silent() == ["lan", "dmz"]
+    site.wait(SETTLE_NS)
+    assert silent() == ["lan", "wan", "dmz"]
 
 
 def reconfigured(cluster, faults=None):

@@ -215,9 +215,14 @@ def test_an_unchanged_upstream_check_keeps_its_state_in_another_place():
     assert not checks.failing()
 
 
-def test_a_path_that_stays_keeps_its_statistics():
+def test_a_path_that_stays_keeps_its_statistics_and_a_new_one_is_awaited():
     meter = LinkMeter([("sync0", [2]), ("lan", [2])])
     meter.first(FirstCopy(2, 5, None), "sync0")
-    meter.measure([("sync0", [2]), ("dmz", [2])], {})
-    paths = meter.read(2, now_ns=6, alive_ns=10)
-    assert [(at.name, at.alive) for at in paths] == [("sync0", True), ("dmz", False)]
+    meter.measure([("sync0", [2]), ("dmz", [2]), ("wan", [2])], {}, expected_ns=8)
+    meter.first(FirstCopy(2, 6, None), "wan")
+
+    def alive(now_ns):
+        return {at.name: at.alive for at in meter.read(2, now_ns=now_ns, alive_ns=10)}
+
+    assert alive(7) == {"sync0": True, "wan": True}
+    assert alive(8) == {"sync0": True, "dmz": False, "wan": True}
