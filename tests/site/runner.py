@@ -71,7 +71,7 @@ def run(plan, logs, say=lambda _text: None):
                 done.append(step)
                 site.take_step(step, before, during, state)
                 say(f"{time.monotonic() - began:5.1f} s  {' '.join(step)}: {site.describe()}")
-            site.settle(state, state.allowed, time.monotonic() + HOLD_S)
+            site.hold(state)
         except BrokenRuleError as error:
             site.save(logs)
             return Failure(Plan(plan.features, tuple(done)), list(error.args))
@@ -142,6 +142,11 @@ class Site:
         KINDS[step[0]].perform(self, before, *step[1:])
         permitted = before.allowed | during.allowed | after.allowed
         self.settle(after, permitted, time.monotonic(), START_S * bool(booted))
+
+    def hold(self, state):
+        """Require that the site keeps working after the last step."""
+        self._traffic.begin_step(state.usable, kept=state.usable)
+        self.settle(state, state.allowed, time.monotonic() + HOLD_S)
 
     def settle(self, state, permitted, since, extra_s=0):
         """Wait until no rule is broken. Raises BrokenRuleError if one stays broken."""
