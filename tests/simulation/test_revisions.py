@@ -35,7 +35,7 @@ def files(node):
 
 
 def head(world):
-    return world.gw1.process.keeper.gateway.head
+    return world.gw1.process.manager.gateway.head
 
 
 # ---- a kill at every step ----------------------------------------------------------------------
@@ -217,7 +217,7 @@ def test_a_restart_takes_cluster_and_policy_together(world):
     world.gw1.edit(SLOWER, "# other\n")
     world.config(world.gw1, "apply")
     world.run(4)
-    assert (world.gw2.kernel, world.gw2.process.keeper.gateway.error) == ((OLD_POLICY, OLD), "")
+    assert (world.gw2.kernel, world.gw2.process.manager.gateway.error) == ((OLD_POLICY, OLD), "")
     with pytest.raises(RefusedError, match=r"^gw2: "):
         world.policy(world.gw1, "apply")
     world.run(SETTLED_S)
@@ -311,7 +311,9 @@ def test_an_earlier_release_that_undoes_a_trial_loses_no_field(world):
     undone = head(world).undo("not confirmed")
     replace = revision_world.msgspec.structs.replace
     bare = [replace(one, cluster="", cluster_id="", cluster_back="") for one in undone.history]
-    world._finish(world.gw1, world.gw1.process.keeper.gateway.learn(replace(undone, history=bare)))
+    world._finish(
+        world.gw1, world.gw1.process.manager.gateway.learn(replace(undone, history=bare))
+    )
     world.run(SETTLED_S)
     assert world.in_force() == BEFORE
 

@@ -78,7 +78,7 @@ class _Channel(PolicyChannel):
         peer = world.nodes[name].process
         if peer is None or peer.node.is_cut or own.node.is_cut:
             return None
-        task = peer.spawn(peer.keeper.channel._dispatch(request))
+        task = peer.spawn(peer.manager.channel._dispatch(request))
         await asyncio.wait([task])
         return None if task.cancelled() else task.result()
 
@@ -106,7 +106,7 @@ class _Policy(PolicyManager):
         return WorkerResult(msgspec.json.encode(result), "")
 
 
-class _Keeper(GenerationManager):
+class _Manager(GenerationManager):
     def now(self):
         return _process.get().node.uptime_s()
 
@@ -150,14 +150,14 @@ class Process:
             paths, configured=node.policy_file, config_file=node.file, command=[],
             cpus=frozenset(), in_kernel=lambda: node.kernel is not None, running_file=running,
         )  # fmt: skip
-        self.keeper = keeper = _Keeper(
+        self.manager = manager = _Manager(
             config, paths, self.policy, self._decide, self._withhold, log, self.cluster
         )
         if node.name in GATEWAYS:
-            self.leader = RevisionLeader(keeper, self.cluster, Restarts(node), log)
-            parts = keeper.run, self.leader.run, self._load_first_policy, self._poll_raft
+            self.leader = RevisionLeader(manager, self.cluster, Restarts(node), log)
+            parts = manager.run, self.leader.run, self._load_first_policy, self._poll_raft
         else:
-            parts = (WitnessFollower(self.cluster, keeper.channel).run,)
+            parts = (WitnessFollower(self.cluster, manager.channel).run,)
             node.has_daemons = True
         for part in parts:
             self.spawn(part()).add_done_callback(node.world.ended)
@@ -166,14 +166,14 @@ class Process:
         return asyncio.get_running_loop().create_task(coroutine, context=self.context.copy())
 
     def _decide(self):
-        self.node.has_daemons |= self.keeper.started and self.policy.in_force
+        self.node.has_daemons |= self.manager.started and self.policy.in_force
 
     def _withhold(self, groups):
         if groups:
             self.node.world.withheld.add(self.node.name)
 
     async def _load_first_policy(self):
-        self.keeper.on_event(DevicesChecked())
+        self.manager.on_event(DevicesChecked())
         try:
             if not self.policy.up_to_date():
                 await self.policy.load(self.policy.wanted_file)
@@ -184,9 +184,9 @@ class Process:
     async def _poll_raft(self):
         while True:
             await asyncio.sleep(1)
-            if agreed := await self.keeper.agreed():
-                self.keeper._raft_step = agreed[0]
-                await self.keeper.gateway.learn_agreed(*agreed)
+            if agreed := await self.manager.agreed():
+                self.manager._raft_step = agreed[0]
+                await self.manager.gateway.learn_agreed(*agreed)
 
     @property
     def waiting_for(self):
@@ -389,7 +389,7 @@ class World:
 
     def policy(self, node, verb, **how):
         request = PolicyChange(verb, file=str(node.policy_file) if verb == "apply" else "", **how)
-        return self._finish(node, change_policy(node.process.keeper, request, lambda _: True))
+        return self._finish(node, change_policy(node.process.manager, request, lambda _: True))
 
     def in_force(self):
         """Return the one cluster.yaml and policy that all nodes run, or fail."""

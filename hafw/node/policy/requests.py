@@ -72,7 +72,7 @@ async def change_policy(
 
 
 async def _carry_out(
-    keeper: GenerationManager,
+    manager: GenerationManager,
     change: GenerationChange,
     request: api.PolicyChange,
     warnings: list[str],
@@ -80,45 +80,45 @@ async def _carry_out(
     """Run the request's verb on the cluster; return each gateway's facts, and add to
     `warnings`.
     """
-    head, by = keeper.gateway.head, f"{request.user}@{keeper.paths.node}"
+    head, by = manager.gateway.head, f"{request.user}@{manager.paths.node}"
     if request.verb == "confirm":
         return await change.confirm()
     if request.verb == "rollback":
         if head.on_trial and request.number is None:
             undone = await change.undo(f"rolled back by {by}", keep_flows=True)
             # The end of a trial is not tried first, so its warnings come from the load.
-            loaded = await asyncio.to_thread(read_loaded, keeper.paths)
+            loaded = await asyncio.to_thread(read_loaded, manager.paths)
             if loaded and not request.dry_run:
                 warnings += loaded.cut_flows
             return undone
-        former = _rollback_target(head, request.number, has_local_policy=keeper.has_local_policy)
+        former = _rollback_target(head, request.number, has_local_policy=manager.has_local_policy)
         pack, file = former.pack, former.file
     else:
         try:
-            pack, file = await keeper.policy.pack(Path(request.file)), request.file
+            pack, file = await manager.policy.pack(Path(request.file)), request.file
         except RefusedError as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
 
     async def check_base(newest: Decision) -> None:
         """Refuse, or warn, if the file would revert changes of a newer generation."""
         refuse = request.verb == "apply" and not request.force
-        warnings.extend(await check_policy_base(keeper, newest, file, pack, refuse=refuse))
+        warnings.extend(await check_policy_base(manager, newest, file, pack, refuse=refuse))
 
     if request.verb == "check":
         tried = await change.check(pack)
-        await check_base(keeper.gateway.head)
+        await check_base(manager.gateway.head)
         return tried
     is_rollback = request.verb == "rollback"
     wanted = Generation(
         0, pack, file=file, by=by, confirm_s=request.confirm_s, is_rollback=is_rollback
     )
     return await change.apply(
-        wanted, await local_generation(keeper), None if is_rollback else check_base
+        wanted, await local_generation(manager), None if is_rollback else check_base
     )
 
 
 async def check_policy_base(
-    keeper: GenerationManager, head: Decision, file: str, pack: str, *, refuse: bool
+    manager: GenerationManager, head: Decision, file: str, pack: str, *, refuse: bool
 ) -> list[str]:
     """Return a warning if a policy file would revert changes of a newer generation.
 
@@ -126,8 +126,8 @@ async def check_policy_base(
     """
     with suppress(StateError):
         if head.step:
-            await keeper.fetch(head.pack)
-    found = await asyncio.to_thread(keeper.files.reverted, Path(file), head, pack)
+            await manager.fetch(head.pack)
+    found = await asyncio.to_thread(manager.files.reverted, Path(file), head, pack)
     if found is None:
         return []
     changes = f"changes of generation {found.generation.number} by {found.generation.by}"
@@ -154,15 +154,15 @@ def _rollback_target(head: Decision, number: int | None, *, has_local_policy: bo
     return found
 
 
-async def local_generation(keeper: GenerationManager) -> Generation | None:
+async def local_generation(manager: GenerationManager) -> Generation | None:
     """Store the policy that is in force on this gateway alone as a generation; None if none is."""
-    if keeper.has_local_policy and (record := keeper.policy.record):
+    if manager.has_local_policy and (record := manager.policy.record):
         with suppress(OSError):
             pack = await asyncio.to_thread(
-                keeper.store.stage, keeper.paths.loaded_pack.read_bytes()
+                manager.store.stage, manager.paths.loaded_pack.read_bytes()
             )
             at_s = datetime.fromisoformat(record.loaded_at).timestamp()
-            by = f"{keeper.paths.node} alone"
+            by = f"{manager.paths.node} alone"
             return Generation(0, pack, "", record.hash, record.rules, record.file, by, at_s)
     return None
 

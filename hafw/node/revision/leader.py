@@ -89,17 +89,17 @@ class RevisionLeader(Reconciler):
 
     def __init__(
         self,
-        keeper: GenerationManager,
+        manager: GenerationManager,
         cluster: ClusterFollower,
         restarts: Restarts,
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         super().__init__()
-        self._keeper, self._cluster, self._restarts, self._log = keeper, cluster, restarts, log
-        self._gateway, self._node = keeper.gateway, keeper.paths.node
-        self._witnesses = [name for name in keeper.config.nodes if name not in keeper.names]
-        self._client = WitnessClient(cluster, keeper.channel)
-        self._last_sign = dict.fromkeys(keeper.config.nodes, keeper.now())
+        self._manager, self._cluster, self._restarts, self._log = manager, cluster, restarts, log
+        self._gateway, self._node = manager.gateway, manager.paths.node
+        self._witnesses = [name for name in manager.config.nodes if name not in manager.names]
+        self._client = WitnessClient(cluster, manager.channel)
+        self._last_sign = dict.fromkeys(manager.config.nodes, manager.now())
         self._watched, self._deadline = "", 0.0
         """The rank of the decision that is being watched, and when that ends."""
         self._restart_error = "", ""
@@ -116,7 +116,7 @@ class RevisionLeader(Reconciler):
         if request.verb == "progress":
             result = await self._progress(request.nodes)
         else:
-            others = [name for name in self._keeper.config.nodes if name != self._node]
+            others = [name for name in self._manager.config.nodes if name != self._node]
             if unknown := sorted(set(request.without) - set(others)):
                 raise RefusedError(
                     f"--without {unknown[0]}: the other nodes are {', '.join(others)}"
@@ -138,17 +138,17 @@ class RevisionLeader(Reconciler):
         if number is None:
             return {"number": head.in_force, "text": self._cluster.record.text, "pack": ""}
         pack = head.numbered(number).pack
-        await self._keeper.fetch(pack)
+        await self._manager.fetch(pack)
         return {"number": number, "text": await self._text_of(head, number), "pack": pack}
 
     async def _change(self, request: ConfigRequest) -> RevisionResult:
         """Apply, confirm or roll back a revision, up to the decision."""
-        keeper, head = self._keeper, self._gateway.head
-        if not keeper.channel.has_keys:
+        manager, head = self._manager, self._gateway.head
+        if not manager.channel.has_keys:
             raise RefusedError(f"sync.key or raft.key is missing {UNCHANGED}")
         change = GenerationChange(
-            self._gateway, [name for name in keeper.names if name not in request.without],
-            uuid4().hex, now_ms() / 1e3, keeper.config.quorum == "two-node", request.dry_run,
+            self._gateway, [name for name in manager.names if name not in request.without],
+            uuid4().hex, now_ms() / 1e3, manager.config.quorum == "two-node", request.dry_run,
             command="config",
         )  # fmt: skip
         if request.verb == "confirm":
@@ -172,7 +172,7 @@ class RevisionLeader(Reconciler):
 
     async def _revise(self, change: GenerationChange, request: ConfigRequest) -> RevisionResult:
         """Have all nodes check a new revision, and then decide on it if that is wanted."""
-        keeper, warnings = self._keeper, list[str]()
+        manager, warnings = self._manager, list[str]()
         head = await change.begin()
         in_force = await self._text_of(head, None)
         if request.verb == "rollback":
@@ -185,7 +185,7 @@ class RevisionLeader(Reconciler):
             raise RefusedError("\n".join(refused) + f" {UNCHANGED}")
         if request.confirm_s and self._cluster.lacks(head.cluster_id):
             raise RefusedError(f"{self._node} has not taken the last revision yet {UNCHANGED}")
-        pack, back = (keeper.store.stage(text.encode()) for text in (wanted.text, in_force))
+        pack, back = (manager.store.stage(text.encode()) for text in (wanted.text, in_force))
         new = replace(
             wanted.generation, by=f"{request.user}@{self._node}", confirm_s=request.confirm_s
         )
@@ -198,7 +198,7 @@ class RevisionLeader(Reconciler):
         if restart and request.verb == "apply":  # A rollback may be the way out of a failure.
             await self._check_restart(restart, states, wanted.config)
         tried = {name: answer.facts for name, answer in answers.items()}
-        history = change.extend(head, new, await local_generation(keeper), tried)
+        history = change.extend(head, new, await local_generation(manager), tried)
         warnings += dict.fromkeys(text for facts in tried.values() for text in facts.warnings)
         result = RevisionResult(
             Decision(head.step + 1, change.id, history),
@@ -214,7 +214,7 @@ class RevisionLeader(Reconciler):
         await self._gateway.note(
             leads=change.id if is_new else "",
             led_nodes=tuple(states),
-            extends_until=keeper.now() + LOADED_S,
+            extends_until=manager.now() + LOADED_S,
         )
         decided = await change.decide(history)
         self.wake()
@@ -224,22 +224,22 @@ class RevisionLeader(Reconciler):
         self, head: Decision, request: ConfigRequest, in_force: str, warnings: list[str]
     ) -> _Candidate:
         """Read the operator's files, and refuse them if they are based on an older revision."""
-        keeper, file = self._keeper, Path(request.file)
+        manager, file = self._manager, Path(request.file)
         try:
             text = await asyncio.to_thread(read_cluster_text, file)
             config = await asyncio.to_thread(parse_cluster, file, text)
             if problem := write_access_problem(file, config):
                 raise RefusedError(problem)
             policy = (file.parent / config.policy).resolve()
-            pack = await keeper.policy.pack(policy)
+            pack = await manager.policy.pack(policy)
         except (ConfigError, RefusedError, OSError, ValueError, RuntimeError) as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
         file, force = file.resolve(), request.force
         warnings += await asyncio.to_thread(
-            check_base, self._cluster, keeper.paths, head, file,
+            check_base, self._cluster, manager.paths, head, file,
             edit=text, in_force=in_force, force=force,
         )  # fmt: skip
-        warnings += await check_policy_base(keeper, head, str(policy), pack, refuse=not force)
+        warnings += await check_policy_base(manager, head, str(policy), pack, refuse=not force)
         return _Candidate(
             Generation(0, pack, file=str(policy), cluster_file=str(file)), text, config
         )
@@ -253,8 +253,8 @@ class RevisionLeader(Reconciler):
             if not (last and last[0].back):
                 raise RefusedError("there is no earlier revision: hafwctl config history")
             pack, back = last[0].back, last[0].cluster_back
-            text = await (self._keeper.cluster_text(back) if back else self._text_of(head, None))
-        await self._keeper.fetch(pack)
+            text = await (self._manager.cluster_text(back) if back else self._text_of(head, None))
+        await self._manager.fetch(pack)
         former = head.generation_of(pack) or head.last
         config = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), text)
         return _Candidate(Generation(0, pack, file=former.file, is_rollback=True), text, config)
@@ -264,24 +264,24 @@ class RevisionLeader(Reconciler):
         name = "" if number is None else head.cluster_during(number)
         if not name and self._cluster.lacks(head.cluster_id):
             name = head.cluster
-        return await self._keeper.cluster_text(name) if name else self._cluster.record.text
+        return await self._manager.cluster_text(name) if name else self._cluster.record.text
 
     async def _ask_witnesses(
         self, wanted: _Candidate, request: ConfigRequest
     ) -> dict[str, WitnessAnswer]:
         """Have each witness that runs check its part. Raises RefusedError unless all succeed."""
-        keeper, answers = self._keeper, {}
-        until = keeper.now() + GATHER_S
+        manager, answers = self._manager, {}
+        until = manager.now() + GATHER_S
         for name in (name for name in self._witnesses if name not in request.without):
             while True:
                 on_trial = bool(request.confirm_s)
                 if answer := await self._client.check(name, wanted.text, on_trial=on_trial):
                     answers[name] = answer
-                if answer or name not in keeper.heard():
+                if answer or name not in manager.heard():
                     break
-                if keeper.now() >= until:
+                if manager.now() >= until:
                     raise CannotDecideError([name])
-                await keeper.sleep(POLL_S)
+                await manager.sleep(POLL_S)
         if errors := join_errors({name: answer.error for name, answer in answers.items()}):
             raise RefusedError(f"{errors} {UNCHANGED}")
         return answers
@@ -290,7 +290,7 @@ class RevisionLeader(Reconciler):
         self, restart: list[str], present: Collection[str], new: ClusterConfig
     ) -> None:
         """Raise RefusedError unless these nodes could be restarted one at a time now."""
-        staying = [name for name in self._keeper.config.nodes if name in new.nodes]
+        staying = [name for name in self._manager.config.nodes if name in new.nodes]
         if away := [name for name in staying if name not in present]:
             raise RefusedError(
                 f"the revision needs a restart of every node, and {' and '.join(away)} does not "
@@ -334,7 +334,7 @@ class RevisionLeader(Reconciler):
         # A reboot loses the rolling restart, so the ledger keeps the revision until its end.
         if self._leads and self._roll and self._roll.state != "running":
             await self._gateway.note(leads="", led_nodes=())
-        head, now = self._gateway.head, self._keeper.now()
+        head, now = self._gateway.head, self._manager.now()
         if head.cluster_id and (self._told != head.rank or now >= self._tell_at):
             _, nodes = await self._ask_nodes(self._witnesses)
             settled = all(node.state != "taking" for node in nodes.values())
@@ -345,12 +345,12 @@ class RevisionLeader(Reconciler):
         """Ask the nodes once, and undo the revision, restart them or finish, if it is time."""
         gateway = self._gateway
         if self._watched != gateway.head.rank:
-            self._watched, self._deadline = gateway.head.rank, self._keeper.now() + LOADED_S
-        extends = self._keeper.now() < gateway.ledger.extends_until  # Even if hafwd keeps dying.
+            self._watched, self._deadline = gateway.head.rank, self._manager.now() + LOADED_S
+        extends = self._manager.now() < gateway.ledger.extends_until  # Even if hafwd keeps dying.
         head, nodes = await self._ask_nodes(gateway.ledger.led_nodes, restart_trial=extends)
         if head != gateway.head or head.rank != self._watched:
             return
-        is_late = self._keeper.now() >= self._deadline
+        is_late = self._manager.now() >= self._deadline
         late = {
             n: f"not done in time ({at.detail})" for n, at in nodes.items() if at.state == "taking"
         }
@@ -378,8 +378,8 @@ class RevisionLeader(Reconciler):
         self, names: Sequence[str], *, restart_trial: bool = False
     ) -> tuple[Decision, dict[str, NodeProgress]]:
         """Tell these nodes the newest decision; return it, and how far each node is with it."""
-        keeper, head = self._keeper, self._gateway.head
-        names = [name for name in names if name in keeper.config.nodes]
+        manager, head = self._manager, self._gateway.head
+        names = [name for name in names if name in manager.config.nodes]
         witnesses = [name for name in names if name in self._witnesses]
         gateways = [name for name in names if name not in witnesses]
         answers, *told = await asyncio.gather(
@@ -390,11 +390,11 @@ class RevisionLeader(Reconciler):
             answers |= one
         nodes = {}
         for name in names:
-            if name in answers or name in keeper.heard():
-                self._last_sign[name] = keeper.now()
+            if name in answers or name in manager.heard():
+                self._last_sign[name] = manager.now()
             if name in answers:
                 nodes[name] = _progress_of(answers[name], head)
-            elif keeper.now() - self._last_sign[name] < AWAY_S:
+            elif manager.now() - self._last_sign[name] < AWAY_S:
                 nodes[name] = NodeProgress("taking", "its hafwd does not answer")
             else:
                 nodes[name] = NodeProgress("away")
