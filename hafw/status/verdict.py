@@ -182,16 +182,18 @@ def _group_conditions(name: str, tables: StatusTables) -> Iterator[Condition]:
             for row in newest_reports(tables)
             if row["of"] not in asked and row["roles"].get(name) == "ACTIVE"
         }
+    # Every switchover passes through this state. The accept deadline is not renewed, so it ends.
+    is_switching = any((row["role"], row["gate"]) == ("ACTIVE", "accept only") for row in rows)
     if len(active) > 1:
         yield comparison.SPLIT_BRAIN(peers=active, peer=active[-1])
     elif not (active or elsewhere or views) and len(asked) == 1 and rows[0]["gate"] is not None:
         yield status.HOLDER_UNKNOWN(peer=rows[0]["node"])
     elif not (active or elsewhere or views) and all(row["gate"] is None for row in rows):
         yield status.GATES_UNKNOWN()
-    elif not active and not elsewhere:
+    elif not (active or elsewhere or is_switching):
         yield _no_holder(tables)
     for row in rows:
-        if row["role"] == "ACTIVE" and row["gate"] not in ("open", None):
+        if row["role"] == "ACTIVE" and row["gate"] == "shut":
             yield status.ACTIVE_GATE_CLOSED(peer=row["node"], text=row["gate"])
     for row in rows:
         if row["gate"] == "open" and row["role"] != "ACTIVE":

@@ -219,6 +219,12 @@ def test_accept_alone_is_not_active():
     assert problems(nodes) == ["main: no node is ACTIVE: no gate is open"]
 
 
+def test_a_holder_that_is_handing_over_is_no_outage():
+    nodes = healthy()
+    nodes["gw1"] = replace(nodes["gw1"], gates={1: GateFacts(0, NOW_NS + 50_000_000, 0, 0)})
+    assert problems(nodes) == []
+
+
 def test_two_open_gates_are_the_first_thing_to_say():
     nodes = healthy()
     nodes["gw2"] = replace(
