@@ -22,6 +22,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterable, Mapping
 
+from hafw.attraction import attraction_method
 from hafw.config.inherited import encode_part
 from hafw.config.model import ClusterConfig
 
@@ -39,13 +40,14 @@ def group_subjects(config: ClusterConfig, group_name: str, node_name: str) -> Su
     if node_name not in group.order:
         return ()
     parts: dict[str, object] = {f"family {family}": None for family in group.families}
+    ingress = attraction_method(config, group_name).ingress(config.nodes[node_name])
     for name in group.segments:
         parts[f"segment {name}"] = ports[name].device, name in group.optional_segments
         parts[f"addresses {name}"] = (
-            group.vrid,
+            ingress[name].interface,
             [at.packed.hex() for at in (*group.vips.get(name, ()), *group.proxied_on(name))],
             ports[name].addresses,
-            name in group.own_next_hop,
+            ingress[name].next_hop,
         )
     parts |= {f"upstream {name}": check for name, check in group.upstream.items()}
     for name, check in config.checks_of(node_name).items():

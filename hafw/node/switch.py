@@ -104,19 +104,21 @@ def present_vips(devices: Iterable[DeviceState]) -> dict[str, list[Address]]:
 
 
 def with_present_vips(
-    config: ClusterConfig, present: Mapping[str, list[Address]], *, new_interfaces: bool
+    config: ClusterConfig, node: str, present: Mapping[str, list[Address]], *, new_interfaces: bool
 ) -> ClusterConfig:
     """Return a configuration in which the group interfaces that stay keep their VIPs too. Pure.
 
     Without `new_interfaces`, the interfaces that do not exist yet are left out. The result is not
     valid, and is only good for setting up devices.
     """
+    interfaces = group_interfaces(config, node)
+    kept = {(at.group, at.segment): present[at.name] for at in interfaces if at.name in present}
     groups = {}
     for name, group in config.groups.items():
         vips = {
-            segment: list(dict.fromkeys((*vips, *present.get(group.device(segment), ()))))
+            segment: list(dict.fromkeys((*vips, *kept.get((name, segment), ()))))
             for segment, vips in group.vips.items()
-            if new_interfaces or group.device(segment) in present
+            if new_interfaces or (name, segment) in kept
         }
         groups[name] = group.model_copy(update={"vips": vips})
     return config.model_copy(update={"groups": groups})
@@ -304,19 +306,19 @@ class ConfigSwitch(Component):
 
     async def _switch_data_path(self) -> None:
         """Take steps 1 to 5."""
-        new = self._config
+        new, node = self._config, self._paths.node
         with suppress(OSError):
             self._marker.touch()
         # The kernel is asked, because an unfinished switch may have left any mixture of files.
         present = await self._read_vips()
-        removes = present.keys() - {at.name for at in group_interfaces(new, self._paths.node)}
+        removes = present.keys() - {at.name for at in group_interfaces(new, node)}
         if removes or self._is_resumed or self.old.checks != new.checks:
             await self._update_leased()
         if not self.settled.is_set():  # Otherwise hafw-leased has refused, and was restarted.
-            first = with_present_vips(new, present, new_interfaces=False)
+            first = with_present_vips(new, node, present, new_interfaces=False)
             await self._set_up(first, then=self.may_load.set)
             await self._until_policy_is_loaded()
-            await self._set_up(with_present_vips(new, present, new_interfaces=True))
+            await self._set_up(with_present_vips(new, node, present, new_interfaces=True))
         with suppress(TimeoutError):  # One that hangs must not hold up the VIPs.
             async with asyncio.timeout(START_S_MAX):
                 await self._update_syncd()

@@ -150,6 +150,8 @@ MAY_KNOW = {
     "hafw.attraction": "chooses the method",
     "hafw.conditions.syncd": "declares the conflicts",
     "hafw.config.model": "declares and checks the keys",
+    "hafw.config.changes": "says how a change of the keys takes effect",
+    "hafw.config.lease_changes": "says which changes of the keys hafw-leased can take",
     "hafw.config.balance": "keeps flows that need the virtual MAC on the director",
     "cluster.gate.source_mac": "sends from the virtual MAC",
     "hafw.cli.setup_command": "takes the option --vrid",
