@@ -9,6 +9,8 @@ from tests.site.steps import KINDS, outcome
 
 KIND_CHANCE = 0.55
 """The probability that a seed uses a kind of step. With fewer kinds, each is repeated more."""
+RELEASED_CHANCE = 0.2
+"""The probability that a seed starts with only released features, as the step `upgrade` needs."""
 TRIES_MAX = 1000
 
 
@@ -46,8 +48,10 @@ def draw(seed, count):
     """Return the plan of a seed, with `count` steps."""
     rng = random.Random(seed)
     features: frozenset[str] = frozenset()
+    is_released = rng.random() < RELEASED_CHANCE
     for name, each in FEATURES.items():
-        if rng.random() < each.chance and compatible(features | {name}):
+        chance = 0 if is_released and each.unreleased else each.chance
+        if rng.random() < chance and compatible(features | {name}):
             features |= {name}
     weights = {name: kind.weight * (rng.random() < KIND_CHANCE) for name, kind in KINDS.items()}
     weights["undo"] = KINDS["undo"].weight
