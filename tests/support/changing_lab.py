@@ -34,8 +34,9 @@ def text_of(config):
 def _wire():
     """Add the interfaces and addresses that the edits of `config_series` name."""
     on("sw", "ip link add dmz up type bridge mcast_snooping 0")
-    name, net = "dmz0", 3
-    for host, n in (("gw1", 1), ("gw2", 2), ("server", 10)):
+    hosts = [(f"gw{n}", device, n) for n in (1, 2) for device in (0, 1)]
+    for host, device, n in (*hosts, ("server", 0, 10)):
+        name, net = f"dmz{device}", 3 + device
         on(
             "sw",
             f"ip link add {host}-{name} up master dmz type veth peer {name} netns hafw-{host}",
@@ -51,6 +52,7 @@ def _wire():
     )
     for n in (1, 2):
         on("gw2", f"ip address add 192.0.2.10{n}/24 dev lan0")
+        on("gw2", f"ip address add 203.0.113.14{n}/25 dev sync1")
 
 
 class ChangingLab(Running):

@@ -1,4 +1,4 @@
-"""Series of edits that change every live key of cluster.yaml three times in a row.
+"""Series of edits that change every key of cluster.yaml three times in a row.
 
 Each edit of a series applies to `START`, and the keys of one series change together.
 """
@@ -9,16 +9,16 @@ LOG = "/run/hafw/lab/on_role.log"
 SERVER = "198.51.100.10"
 
 
-def dmz():
-    """Return the edit that adds the segment `dmz`."""
+def dmz(number=3, device="dmz0"):
+    """Return the edit that adds the segment `dmz`, with the networks of this number."""
     edit: dict[str, object] = {
         f"nodes.gw{n}.segments.dmz": {
-            "device": "dmz0",
-            "addresses": [f"198.18.3.{n}/24", f"2001:db8:3::{n}/64"],
+            "device": device,
+            "addresses": [f"198.18.{number}.{n}/24", f"2001:db8:{number}::{n}/64"],
         }
         for n in (1, 2)
     }
-    return edit | {"groups.main.vips.dmz": ["198.18.3.254", "2001:db8:3::fe"]}
+    return edit | {"groups.main.vips.dmz": [f"198.18.{number}.254", f"2001:db8:{number}::fe"]}
 
 
 def command(name):
@@ -94,6 +94,36 @@ def _services(n):
     }
 
 
+def _timers(n):
+    return {
+        "lease": {
+            "heartbeat_ms": 100 + 10 * n,
+            "lease_ms": 1000 - 50 * n,
+            "multicast": f"224.0.0.15{n}",
+            "announce_interval_s": 5 + n,
+        },
+        "sync": {
+            "multicast": f"239.192.74.2{n}",
+            "transport": ["unicast", "auto"][n - 1],
+            "beacon_ms": 20 + 10 * n,
+            "ring_datagrams": 1024 * n,
+            "hold_s": 1000 * n,
+            "refresh_s": 100 * n,
+            "delay_s": n,
+        },
+        "cpus": [{"policy": 0}, {"policy": 0, "lease": 1}][n - 1],
+        "damping": {"losses": 3 + n},
+    }
+
+
+def _wiring(n):
+    return {
+        "groups.main.vrid": 10 + n,
+        "nodes.gw2.links.sync1.address": f"203.0.113.14{n}/25",
+        **(dmz(4, "dmz1") if n == 1 else dmz()),
+    }
+
+
 BALANCED = {"groups.main.balance": "syn-owner"}
 LIVE_SERIES = {
     "addresses": [_addresses(1), _addresses(2), {}],
@@ -102,6 +132,11 @@ LIVE_SERIES = {
     "ranking": [_ranking(1), _ranking(2), _ranking(1), {}],
     "roles": [_roles(1), _roles(2), _roles(1), {}],
     "services": [_services(1), _services(2), _services(1), {}],
+}
+RESTART_SERIES = {
+    "timers": [_timers(1), _timers(2), _timers(1)],
+    "wiring": [dmz(), _wiring(1), _wiring(2), _wiring(1)],
+    "balance": [BALANCED, {}, BALANCED],
 }
 REFUSED_EDITS = [
     {

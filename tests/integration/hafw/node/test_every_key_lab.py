@@ -1,7 +1,7 @@
-"""Change each live key of cluster.yaml three times in a row by `hafwctl config apply`.
+"""Change each key of cluster.yaml three times in a row by `hafwctl config apply`, under traffic.
 
-The flows that run meanwhile are translated and tracked strictly, so they end if their entries
-are lost. Each series has its own lab, and can be run alone with ``-k``.
+The flows are translated and tracked strictly, so they end if their entries are lost. Each series
+has its own lab, and can be run alone with ``-k``.
 """
 
 import json
@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.changing_lab import DMZ_HOST, changing_lab
 from tests.support.commands import well
-from tests.support.config_series import LIVE_SERIES, REFUSED_EDITS, configs_of
+from tests.support.config_series import LIVE_SERIES, REFUSED_EDITS, RESTART_SERIES, configs_of
 from tests.support.probed_lab import on
 from tests.support.waiting import wait_for
 
@@ -75,6 +75,14 @@ def test_live_changes_lose_no_packet(tmp_path, edits, series):
         well("group", "move", "main", cluster.backup(), "--yes", "--wait", "20")
         cluster.check_flows()
         cluster.check_no_packet_was_lost()
+
+
+@pytest.mark.parametrize("series", RESTART_SERIES)
+def test_rolling_restarts_lose_no_connection(tmp_path, edits, series):
+    with changing_lab(tmp_path, KINDS) as cluster:
+        for number, config in enumerate(configs_of(RESTART_SERIES[series])[1:]):
+            apply_well(cluster, config, edits, number)
+        cluster.check_healthy()
 
 
 def test_refused_changes_change_nothing(tmp_path, edits):

@@ -10,7 +10,7 @@ from hafw.config.changes import RULES, Effect, compare_configs, overall_effect, 
 from hafw.config.fields import Model
 from hafw.config.model import ClusterConfig
 from tests.support.config_edits import BASE, DMZ, SECOND, edited
-from tests.support.config_series import LIVE_SERIES, REFUSED_EDITS, configs_of
+from tests.support.config_series import LIVE_SERIES, REFUSED_EDITS, RESTART_SERIES, configs_of
 
 LIVE, RESTART, REFUSED = Effect
 BALANCED = {"groups.main.balance": "syn-owner"}
@@ -137,13 +137,20 @@ def test_commands_and_urls_are_never_quoted():
         assert "secret" not in str(changes)
 
 
-def test_the_series_of_the_lab_change_every_live_key_three_times():
-    counts = {key: 0 for key, rule in RULES.items() if rule.effect is LIVE}
-    for series in LIVE_SERIES.values():
-        for pair in pairwise(configs_of(series)):
-            changes = compare_configs(*pair)
-            assert overall_effect(changes) is LIVE
-            for key in counts:
-                counts[key] += any(fnmatch(f"{at.path}.", f"{key}.*") for at in changes)
-    assert [key for key, count in counts.items() if count < 3] == []
-    assert overall_effect(compare_configs(*configs_of(REFUSED_EDITS[:1]))) is REFUSED
+def test_the_series_of_the_lab_change_every_key_three_times():
+    """The lab's tests of members cover nodes and the quorum; `sync.enabled` loses connections."""
+    counts = dict.fromkeys(RULES, 0)
+    steps = [
+        (effect, pair)
+        for effect, all_series in ((LIVE, LIVE_SERIES), (RESTART, RESTART_SERIES))
+        for series in all_series.values()
+        for pair in pairwise(configs_of(series))
+    ]
+    steps += [(REFUSED, configs_of([edit])) for edit in REFUSED_EDITS]
+    for effect, pair in steps:
+        changes = compare_configs(*pair)
+        assert overall_effect(changes) in (effect, LIVE if effect is RESTART else effect)
+        for key in RULES:
+            counts[key] += any(fnmatch(f"{at.path}.", f"{key}.*") for at in changes)
+    rare = {key for key, count in counts.items() if count < 3}
+    assert rare == {"quorum", "nodes.*.role", "sync.enabled"}
