@@ -302,6 +302,7 @@ def test_a_daemon_that_hangs_is_replaced_and_an_idle_one_is_not(paths, monkeypat
             assert (await node.http("/health")).status == 200
             with monkeypatch.context() as impatient:
                 impatient.setattr(web, "SILENT_S", 2.0)
+                await node.http("/metrics")  # A call starts the next wait, with the new limit.
                 await asyncio.sleep(2.5)
                 assert node.codes == []
                 os.kill(node.pids[0], signal.SIGSTOP)
