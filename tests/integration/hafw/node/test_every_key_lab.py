@@ -82,6 +82,9 @@ def test_rolling_restarts_lose_no_connection(tmp_path, edits, series):
     with changing_lab(tmp_path, KINDS) as cluster:
         for number, config in enumerate(configs_of(RESTART_SERIES[series])[1:]):
             apply_well(cluster, config, edits, number)
+        if series == "wiring":  # The manual's last step of giving a link another address.
+            on("gw2", "ip -4 address flush dev sync1")
+            on("gw2", f"ip address add {config.nodes['gw2'].links['sync1'].address} dev sync1")
         cluster.check_healthy()
 
 
