@@ -158,8 +158,9 @@ class Traffic(threading.Thread):
             events = self._selector.select(max(0, next_tick - time.monotonic()))
             with self._lock:
                 for key, _ in events:
-                    with suppress(OSError):
-                        key.data(key.fileobj)
+                    if key.fileobj.fileno() >= 0:  # `reconnect` may have closed it since.
+                        with suppress(OSError):
+                            key.data(key.fileobj)
                 if (now := time.monotonic()) >= next_tick:
                     next_tick = now + TICK_S
                     self._sample_gates(now)
