@@ -265,9 +265,11 @@ def test_cold_start_gives_an_active_node_within_the_restart_wait_plus_three_seco
 def won_after(cut, lab):
     """Return the seconds from `cut` until a node won the lease.
 
-    The time comes from the logs, because this process may notice it late.
+    The time comes from the logs, because this process may notice it late. The gate opens before
+    the line is written.
     """
-    return min(time - cut for time in times("lease_won", lab) if time > cut).total_seconds()
+    won = wait_for("the win is logged", lambda: [t for t in times("lease_won", lab) if t > cut])
+    return (min(won) - cut).total_seconds()
 
 
 def times(event, lab):
