@@ -25,6 +25,9 @@ SYSTEM_DIRECTORIES = ("tests/fuzz/", "tests/packaging/")
 SYSTEM_MARKERS = {"alone", "online", "timed"}
 SPLIT_DIRECTORIES = ("tests/integration/", "tests/simulation/test_lease", *SYSTEM_DIRECTORIES)
 """Here single tests take long enough to be scheduled one by one; elsewhere whole files are."""
+DRILLS = "drills"
+"""The scope of all files with this marker. The probes and checkers of a drill outrank the daemons.
+Two drills leave a restarting daemon so little of two CPUs that it needs a minute to start."""
 CLUSTER_FIXTURES = {"_lab_lock", "pair"}
 CLUSTER_IMPORT = re.compile(
     r"^from tests\.support\.(\w+_lab|\w+_fixture|stub_node|syncd_\w+) import", re.MULTILINE
@@ -61,17 +64,20 @@ class Scheduling(LoadScopeScheduling):  # type: ignore[misc]
 
     In `SPLIT_DIRECTORIES`, other tests go to any free worker. Each worker is isolated by
     `tests/world`. Tests that need the machine's network go to the worker that has it, which runs
-    them first.
+    them first. All drills go to one worker, also first, because together they take longest.
     """
 
     def _split_scope(self, nodeid):
         file = nodeid.partition("::")[0]
+        if "pytest.mark.drills" in read(file):
+            return DRILLS
         shares = re.search(r'scope="module"|\b(lab_alone|bare_lab|shared_lab)\b', read(file))
         return file if shares or not file.startswith(SPLIT_DIRECTORIES) else nodeid
 
     def _assign_work_unit(self, node):
         online = [scope for scope in self.workqueue if self._needs_network(scope)]
         fitting = [scope for scope in self.workqueue if scope not in online]
+        fitting.sort(key=lambda scope: scope != DRILLS)
         if "--online" in node.gateway.spec.python:
             fitting = online or fitting
         if not fitting:
@@ -81,7 +87,7 @@ class Scheduling(LoadScopeScheduling):  # type: ignore[misc]
         super()._assign_work_unit(node)
 
     def _needs_network(self, scope):
-        return "pytest.mark.online" in read(scope.partition("::")[0])
+        return scope != DRILLS and "pytest.mark.online" in read(scope.partition("::")[0])
 
 
 def pytest_sessionstart(session):

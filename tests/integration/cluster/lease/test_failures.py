@@ -16,7 +16,12 @@ from hafw.lab.drills.catalogue import rows
 from hafw.lab.drills.run import run_with_retry
 from tests.support.running import run
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.timed,
+    pytest.mark.drills,
+    pytest.mark.timeout(600),
+]
 
 QUICK = frozenset(
     {

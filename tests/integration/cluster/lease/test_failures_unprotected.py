@@ -11,6 +11,7 @@ from tests.support.running import run
 pytestmark = [
     pytest.mark.integration,
     pytest.mark.timed,
+    pytest.mark.drills,
     pytest.mark.long,
     pytest.mark.timeout(600),
 ]

@@ -14,7 +14,7 @@ from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import call_in, namespace_of
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed]
+pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.drills]
 HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 ALL_WAIT_S = 180
 """The timeout for all drills, not counting setup."""
@@ -22,8 +22,12 @@ CLASSIC = ("power-cut", "freeze", "kill", "there-and-back")
 """The drills tested here. The others are rows of `test_failures.py`."""
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def lab(shared_lab):
+    """Return the lab without the faults that a drill leaves behind when its timeout kills it."""
+    shared_lab.up()
+    shared_lab.heal_all()
+    shared_lab.wait_ready(30)
     return shared_lab
 
 

@@ -6,7 +6,12 @@ from click.testing import CliRunner
 from hafw.cli.main import cli
 from hafw.lab.bench.dispatch import measure_dispatch, render_dispatch
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.usefixtures("lab_alone")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.timed,
+    pytest.mark.drills,
+    pytest.mark.usefixtures("lab_alone"),
+]
 
 
 def test_flows_are_shared_and_outlive_their_owner():

@@ -15,7 +15,12 @@ from hafw.lab.files import lab_directory
 from hafw.lab.namespaces import namespace_path
 from hafw.lab.timeouts import IdleTimeout
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.usefixtures("lab_alone")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.timed,
+    pytest.mark.drills,
+    pytest.mark.usefixtures("lab_alone"),
+]
 HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 WAIT_S = 600
 """On a busy machine, each step may use most of its timeout."""

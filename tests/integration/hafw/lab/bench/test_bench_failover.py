@@ -12,7 +12,7 @@ import pytest
 from hafw.lab.bench.failover import busy_loops
 from hafw.lab.lab import Lab
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed]
+pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.drills]
 HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 BENCH = [HAFWCTL, "drill", "bench-failover", "--loads", "idle"]
 WAIT_S = 90
