@@ -12,7 +12,7 @@ UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help api-fuzz install debian bpf drill drill-all drill-balance compose-drill box vm-test ansible-test roles-test pppoe-test rows-test browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
+.PHONY: help api-fuzz install debian bpf drill drill-all drill-balance compose-drill box vm-test ansible-test roles-test pppoe-test rows-test chromium browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -94,7 +94,7 @@ build/box/disk.qcow2: vagrant/box
 
 box: build/box/disk.qcow2 ## a Debian 13 for `vagrant up` with libvirt
 
-vm-test: install box ## package, systemd, ifupdown, cloud-init, reboots and IPsec in virtual machines (90 minutes without KVM)
+vm-test: install box chromium ## package, systemd, ifupdown, cloud-init, reboots, revisions, API and IPsec in virtual machines (100 minutes without KVM)
 	cd vagrant && vagrant validate --ignore-provider
 	tests/vm/package
 	tests/world -m pytest -v --maxfail=3 --durations=0 tests/vm/test_debian_13.py tests/vm/test_ipsec_balance.py
@@ -129,8 +129,10 @@ rows-test: install box ## each match and target of iptables with real packets, i
 	tests/vm/package
 	tests/world -m pytest -s tests/vm/test_iptables_rows.py
 
-browser-test: install ## the web page in Chromium, also against a lab; screenshots in build/screenshots (CHROMIUM=)
+chromium:
 	$(if $(CHROMIUM),,$(MAKE) debian DEBIAN_PACKAGES="chromium fonts-dejavu-core")
+
+browser-test: install chromium ## the web page in Chromium, also against a lab; screenshots in build/screenshots (CHROMIUM=)
 	tests/world -m pytest tests/browser
 
 # Most kernel tests wait for something, so three processes run them on two CPUs. Tests that measure time, or whose leases

@@ -80,6 +80,8 @@ ALL_MACHINES = {
     # Polling a booting machine leaves connections without a login, which sshd would punish.
     "/etc/ssh/sshd_config.d/lab.conf": "PerSourcePenalties no\n",
 }
+FIND_WEBD = "pgrep -f '[h]afw.web.server.daemon'"
+"""hafw-webd ends with its hafwd, and so has no pid file."""
 ROOTS_POWER = 1 << 1 | 1 << 7 | 1 << 19 | 1 << 21
 """CAP_DAC_OVERRIDE, CAP_SETUID, CAP_SYS_PTRACE and CAP_SYS_ADMIN."""
 
@@ -183,7 +185,8 @@ def check_cloud_init(machine):
 def check_privileges(machine, daemons):
     users = set()
     for daemon in daemons:
-        status = machine.run(f"cat /proc/$(cat /run/hafw/{machine.name}/{daemon}.pid)/status")
+        pid = FIND_WEBD if daemon == "webd" else f"cat /run/hafw/{machine.name}/{daemon}.pid"
+        status = machine.run(f"cat /proc/$({pid})/status")
         fields = dict(re.findall(r"(?m)^(\w+):\s*(.*)$", status))
         (uid,) = set(fields["Uid"].split())
         assert uid not in {"0", "65534", *users}, daemon

@@ -24,6 +24,7 @@ from hafw.lab.probes import plan
 from hafw.lab.probes.record import lost_reason, progressed
 from hafw.lab.probes.tcp import SEND_BUFFER_BYTES
 from tests.support.waiting import wait_for
+from tests.vm import administration
 from tests.vm.machines import BOOT_S, BUILD, SECOND_S, Machine, make_key, make_network
 from tests.vm.systems import (
     FORWARD_AT_BOOT,
@@ -337,6 +338,27 @@ def test_the_daemons_have_their_own_users_and_few_capabilities(machines):
 
 def test_starting_keepalived_does_not_stop_hafwd(machines):
     check_rival(machines["gw1"])
+
+
+def test_the_api_reads_and_changes_the_cluster(machines):
+    holder, other = active(machines), standby(machines)
+    administration.use_the_api(machines, holder, other)
+    wait_for(f"{other.name} is ACTIVE", lambda: active(machines) is other, 60)
+
+
+def test_the_web_page_shows_the_switchover(machines, tmp_path):
+    administration.look_at_the_page(active(machines), standby(machines), tmp_path)
+
+
+def test_one_apply_adds_a_vlan_and_loses_no_ping(machines):
+    """The new interfaces would not outlast a reboot, so this test follows the reboots."""
+    administration.add_a_vlan(machines, standby(machines))
+    wait_healthy(machines)
+
+
+def test_one_apply_restarts_all_nodes_in_turn(machines):
+    administration.change_a_timer(machines, active(machines))
+    wait_healthy(machines)
 
 
 def test_a_purge_leaves_nothing(machines):
