@@ -151,8 +151,9 @@ class GenerationChange:
         head = await self._gather()
         last = head.last
         if last.undone:
+            noun = "revision" if self.command == "config" else "generation"
             raise RefusedError(
-                f"generation {last.number} was undone: {last.undone}. To have it again: "
+                f"{noun} {last.number} was undone: {last.undone}. To have it again: "
                 f"hafwctl {'config' if last.cluster_back else self.command} rollback {last.number}"
             )
         if not head.on_trial:

@@ -118,11 +118,13 @@ async def _carry_out(
 
 
 async def check_policy_base(
-    manager: GenerationManager, head: Decision, file: str, pack: str, *, refuse: bool
-) -> list[str]:
+    manager: GenerationManager, head: Decision, file: str, pack: str, *,
+    refuse: bool, cluster_file: Path | None = None,
+) -> list[str]:  # fmt: skip
     """Return a warning if a policy file would revert changes of a newer generation.
 
     With `refuse`, raise RefusedError instead if the file is known to be based on an older one.
+    `cluster_file` is given if the policy is part of a revision, which may be outdated as a whole.
     """
     with suppress(StateError):
         if head.step:
@@ -132,10 +134,11 @@ async def check_policy_base(
         return []
     changes = f"changes of generation {found.generation.number} by {found.generation.by}"
     if found.refuse and refuse:
+        command, given = ("config", cluster_file) if cluster_file else ("policy", Path(file))
         raise RefusedError(
             f"{file} is based on an older generation and would revert {changes} {UNCHANGED}. "
-            f"To compare: hafwctl policy diff {file}. To get the current files, save your "
-            f"edit, then: hafwctl policy show --to {Path(file).parent}. To apply it all the "
+            f"To compare: hafwctl {command} diff {given}. To get the current files, save your "
+            f"edit, then: hafwctl {command} show --to {given.parent}. To apply it all the "
             "same: --force"
         )
     return [f"{file} reverts {changes}"]

@@ -16,12 +16,26 @@ from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.policy_files import MAIN, reverts
 from hafw.paths import NodePaths
 from hafw.policy.store.files import PolicyStore
-from hafw.policy.store.generations import Decision
+from hafw.policy.store.generations import Decision, Generation
 
 
 def base_note(copy: Path) -> Path:
     """Return the file beside a working copy that has the number and the text of its base."""
     return copy.with_name(f".{copy.name}.base")
+
+
+def is_applied_again(
+    paths: NodePaths, head: Decision, copy: Path, *, edit: str, pack: str, in_force: str
+) -> bool:
+    """Return True if exactly this cluster.yaml and policy were applied from `copy` before.
+
+    Whoever applies such a copy again wants to return to it, so a warning is enough.
+    """
+    store = PolicyStore(paths)
+    return any(
+        one.pack == pack and edit == (_text(store, head.cluster_during(one.number)) or in_force)
+        for one in _applied_from(copy, paths.node, head)
+    )
 
 
 def check_base(
@@ -41,7 +55,7 @@ def check_base(
     is_own = file == cluster.file.resolve()
     base = cluster.record.base if is_own else _base_of_copy(store, paths.node, head, file)
     if lacks_changes_since(base):
-        if force or (edit == base and not is_own):  # A copy that is applied again as it was.
+        if force:
             return [f"{file} reverts changes of {what}"]
         raise RefusedError(
             f"{file} is based on an older revision and would revert changes of {what} "
@@ -62,13 +76,22 @@ def _base_of_copy(store: PolicyStore, node: str, head: Decision, copy: Path) -> 
     with suppress(OSError, ValueError):
         first, _, text = base_note(copy).read_bytes().decode().partition("\n")
         number, base = int(first), text
-    for one in head.history:
-        applied = not (one.undone or one.is_rollback) and one.by.endswith(f"@{node}")
-        if applied and one.number > number and one.cluster_file == str(copy):
-            base = _text(store, one.cluster)
+    for one in _applied_from(copy, node, head):
+        if one.number > number:
+            base = _text(store, head.cluster_during(one.number))
     return base
+
+
+def _applied_from(copy: Path, node: str, head: Decision) -> list[Generation]:
+    """Return the revisions that were applied from a file on a gateway, and were not undone."""
+    return [
+        one
+        for one in head.history
+        if one.cluster_file == str(copy) and one.by.endswith(f"@{node}")
+        if not (one.undone or one.is_rollback)
+    ]
 
 
 def _text(store: PolicyStore, name: str) -> str:
     """Return a stored cluster.yaml, or "" if it is missing."""
-    return (store.pack(name) or b"").decode()
+    return ((name and store.pack(name)) or b"").decode()

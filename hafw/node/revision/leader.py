@@ -37,7 +37,7 @@ from hafw.node.policy.changes import (
 from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.generations import ROUND_S, GenerationManager
 from hafw.node.policy.requests import check_policy_base, local_generation
-from hafw.node.revision.edits import check_base
+from hafw.node.revision.edits import check_base, is_applied_again
 from hafw.node.revision.result import NodeProgress, RevisionResult
 from hafw.node.revision.witness import WitnessAnswer, WitnessClient
 from hafw.node.runtime.component import ON_TICK, NextPass, Reconciler
@@ -235,11 +235,19 @@ class RevisionLeader(Reconciler):
         except (ConfigError, RefusedError, OSError, ValueError, RuntimeError) as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
         file, force = file.resolve(), request.force
+        if not force and file != self._cluster.file.resolve():
+            force = await asyncio.to_thread(
+                is_applied_again, manager.paths, head, file,
+                edit=text, pack=pack, in_force=in_force,
+            )  # fmt: skip
         warnings += await asyncio.to_thread(
             check_base, self._cluster, manager.paths, head, file,
             edit=text, in_force=in_force, force=force,
         )  # fmt: skip
-        warnings += await check_policy_base(manager, head, str(policy), pack, refuse=not force)
+        # Without the pack, a policy that is unchanged since its base is not excused.
+        warnings += await check_policy_base(
+            manager, head, str(policy), "", refuse=not force, cluster_file=file
+        )
         return _Candidate(
             Generation(0, pack, file=str(policy), cluster_file=str(file)), text, config
         )
@@ -395,7 +403,7 @@ class RevisionLeader(Reconciler):
             if name in answers:
                 nodes[name] = _progress_of(answers[name], head)
             elif manager.now() - self._last_sign[name] < AWAY_S:
-                nodes[name] = NodeProgress("taking", "its hafwd does not answer")
+                nodes[name] = NodeProgress("taking", "its hafwd has not answered yet")
             else:
                 nodes[name] = NodeProgress("away")
         return head, nodes
@@ -421,4 +429,6 @@ def _progress_of(answer: PolicyAnswer, head: Decision) -> NodeProgress:
         return NodeProgress("restart")
     if head.last.cluster_back and answer.cluster.waiting:
         return NodeProgress("taking", f"it waits for {answer.cluster.waiting}")
-    return NodeProgress("taken") if answer.followed else NodeProgress("taking", "it loads it")
+    if not answer.followed:
+        return NodeProgress("taking", "it is loading the revision")
+    return NodeProgress("taken")
