@@ -150,8 +150,16 @@ def prepare(machine, key):
         f"mkdir -p {name.rpartition('/')[0]}; printf %s {shlex.quote(text)} >{name}"
         for name, text in files.items()
     ]
-    machine.wait_up()
-    machine.run("\n".join(["set -e", *writes, *commands, "systemctl reload ssh"]))
+    script = "\n".join(["set -e", *writes, *commands, "systemctl reload ssh", "echo prepared"])
+
+    def is_prepared():
+        """Return False if sshd has dropped the login, as it may until it has `ALL_MACHINES`."""
+        machine.wait_up()
+        said = machine.run(script, codes=(0, 255))
+        assert said.endswith("prepared\n") or "kex_exchange_identification" in said, said
+        return said.endswith("prepared\n")
+
+    wait_for(f"{machine.name} accepts a login", is_prepared, BOOT_S)
     machine.wait_up()  # sshd restarts, and so may the interface that leads to it.
 
 
