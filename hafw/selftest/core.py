@@ -452,7 +452,8 @@ class SelfTest:
             and outcome.forwards
             and all(of != group for of, _ in self._resigned_peers)
         ):
-            self._resignations[group] = Resignation(path, recovery_s(self._times_resigned[group]))
+            needed_s = recovery_s(self._times_resigned[group])
+            self._resignations[group] = Resignation(path, needed_s, now)
             self._times_resigned[group] += 1
             self.counters["resignations"] += 1
 

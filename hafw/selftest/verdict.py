@@ -10,7 +10,8 @@ An ACTIVE node *resigns*, which makes it unfit for the group, only if all of thi
 - No other gateway has resigned from the group. The fault would then not be this node's alone.
 
 The node stays unfit until it has seen the fault end, so the group cannot come back to it too
-early. As a BACKUP it can see that only if its probes failed in that role too.
+early. As a BACKUP it can see that only if its probes failed in that role too. Otherwise the fault
+has either ended at once or shows only on an ACTIVE node, and the node tries again after a hold.
 """
 
 from __future__ import annotations
@@ -36,6 +37,8 @@ REPRODUCED_ROUNDS = 3
 """The consecutive failures as a BACKUP that show that the fault is visible in that role."""
 RECOVERY_S, RECOVERY_S_MAX = 10.0, 3600.0
 """How long probes must pass before a resigned node is fit again. Each resignation doubles it."""
+HOLD_FACTOR = 12
+"""The hold as a multiple of the recovery time. It is long, because a retry may cost an outage."""
 CONDITIONS_MAX = 6
 """The most findings that are reported, because a node's report must stay small."""
 
@@ -135,6 +138,7 @@ class Resignation:
 
     path: ProbePath
     recovery_s: float
+    resigned_at: float
     reproduced: bool = False
     """True once the probes have failed on the BACKUP too."""
     passing_since: float | None = None
@@ -149,9 +153,10 @@ class Resignation:
         return path._replace(peer=self.path.peer) == self.path
 
     def is_ended_by(self, record: PathRecord, *, active: bool, now: float) -> bool:
-        """Note the latest round on the failed path. Return True if the fault is over."""
+        """Note the latest round on the failed path. Return True if the node is fit again."""
         self.reproduced |= not active and record.proven >= REPRODUCED_ROUNDS
-        if not record.passes or not (active or self.reproduced):
+        is_hold_over = now - self.resigned_at >= HOLD_FACTOR * self.recovery_s
+        if not record.passes or not (active or self.reproduced or is_hold_over):
             self.passing_since = None
             return False
         if self.passing_since is None:

@@ -242,7 +242,7 @@ class Site:
 
         def is_explained():
             codes = {row["code"] for row in self._status(holder)["problems"]}
-            # The gateway recovers by itself only if it has seen the fault as a BACKUP too.
+            # Unless the gateway has seen the fault as a BACKUP too, its recovery takes minutes.
             return {"self_test_failed", "self_test_forwarding"} <= codes
 
         def has_moved():

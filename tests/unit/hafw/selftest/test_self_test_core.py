@@ -249,6 +249,29 @@ def test_a_fault_that_only_an_active_node_has_moves_the_group_once(gateways, bro
     assert (site.moves, site.holders) == (1, {"main": "gw2"})
 
 
+def test_a_node_recovers_from_a_fault_that_ends_just_after_its_resignation(site):
+    site.faults.add(("drops", "gw1"))
+    while not site.moves:
+        site.run(0.05)
+    site.faults.clear()
+    site.run(120)
+    assert site.holders == {"main": "gw2"}
+    site.run(verdict.RECOVERY_S + 6)
+    assert (site.holders, site.cores["gw1"].unfit()) == ({"main": "gw1"}, {})
+    site.run(30)
+    assert (site.moves, site.failures("gw1")) == (2, [])
+
+
+@pytest.mark.parametrize("broken", [1, 2])
+def test_a_fault_that_only_an_active_node_has_is_retried_ever_more_rarely(site, broken):
+    site.faults |= {("drops when active", name) for name in site.names[:broken]}
+    moves = []
+    for seconds in (120, 60, 180, 120):
+        site.run(seconds)
+        moves.append(site.moves)
+    assert (moves, site.holders) == ([1, 3, 3, 5], {"main": "gw2"})
+
+
 def test_a_resigned_node_that_keeps_the_group_recovers_there(site):
     site.faults.add(("drops when active", "gw1"))
     site.move = lambda group, node: None
