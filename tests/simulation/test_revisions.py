@@ -278,6 +278,16 @@ def test_a_trial_ends_on_gateways_that_are_cut_off(world):
     assert world.in_force() == files(world.gw2) == AFTER
 
 
+def test_the_edit_of_a_first_policy_trial_outlives_the_trial(world):
+    edit = f"{OLD_POLICY}# An edit.\n"
+    world.gw1.edit(policy=edit)
+    world.policy(world.gw1, "apply", confirm_s=5.0)
+    world.run(SETTLED_S)
+    assert (world.in_force(), files(world.gw1), files(world.gw2)) == (BEFORE, (OLD, edit), BEFORE)
+    world.policy(world.gw1, "apply")
+    assert world.in_force() == files(world.gw2) == (OLD, edit)
+
+
 def test_a_leader_that_keeps_dying_cannot_prolong_a_trial_for_ever(world):
     world.gw2.edit(NEW)
     world.config(world.gw2, "apply", confirm_s=5.0)

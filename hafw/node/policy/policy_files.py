@@ -185,9 +185,9 @@ class PolicyFiles:
         if (base := self.base(self.configured, head)) is None:
             if not self.configured.exists():
                 return {}
-            # The edit of an undone revision stays, because that of cluster.yaml does.
-            edits = [self._texts(g.pack) for g in head.history if g.undone and g.cluster_back]
-            known = (old for old in self._history(head) if old not in edits)
+            # Files that equal only an undone generation are the operator's edit, which stays.
+            packs = (one.back if one.undone else one.pack for one in reversed(head.history))
+            known = filter(None, map(self._texts, dict.fromkeys(packs)))
             same = (old for old in known if _read(self.configured, old) == old)
             return _digests(next(same, {})) or None
         in_history = any(base.pack in (one.pack, one.back) for one in head.history)

@@ -157,6 +157,23 @@ def test_an_undone_edit_stays_in_its_file_and_may_be_applied_again(gw2, confirm_
     assert (gw2.file.read_text(), gw2.verdict()) == (policy(7, 1), "refused")
 
 
+@pytest.mark.parametrize("confirm_s", [60, 0], ids=["expired trial", "failed load"])
+def test_the_very_first_edit_stays_in_its_file_too(gw2, confirm_s):
+    gw2.file.write_text(policy(7))
+    gw2.decide(gw2.file, confirm_s=confirm_s, away=not confirm_s)
+    gw2.undo()
+    assert (gw2.file.read_text(), gw2.verdict()) == (policy(7), None)
+    gw2.gw1_applies(policy(1))
+    assert (gw2.file.read_text(), gw2.verdict()) == (policy(7), "refused")
+
+
+def test_files_without_an_edit_follow_although_a_trial_of_their_text_was_undone(gw2):
+    gw2.gw1_applies(policy(1), away=True)
+    gw2.gw1_applies(policy(), away=True, confirm_s=60)
+    gw2.undo()
+    assert gw2.file.read_text() == policy(1)
+
+
 def test_a_file_that_was_edited_further_during_its_trial_is_not_stale(gw2):
     gw2.file.write_text(policy(7))
     gw2.decide(gw2.file, confirm_s=60)
