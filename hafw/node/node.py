@@ -253,7 +253,7 @@ class Node:
             RestartManager(
                 self._config, self._paths, generations.channel, daemons.raft, state.read,
                 lambda variables: self.replace(stop_children=True, environment=variables),
-                os.environ, self._log,
+                os.environ, self.components.publish, self._log,
             )
         )  # fmt: skip
 

@@ -23,7 +23,15 @@ from hafw.node.network.endpoints import EndpointTable, from_holder
 from hafw.node.own_status import DaemonAnswers, DaemonClients, StatusCollector
 from hafw.node.policy.generations import GenerationManager
 from hafw.node.reporter import ReportExchange
-from hafw.node.runtime.component import ON_TICK, LeasedPolled, NextPass, Publish, Reconciler
+from hafw.node.runtime.component import (
+    ON_TICK,
+    LeasedPolled,
+    NextPass,
+    NodeEvent,
+    Publish,
+    Reconciler,
+    RestartAnnounced,
+)
 from hafw.status.gather import read_traffic
 from hafw.status.log_events import ConditionLog, MoveLog
 from hafw.status.model import ProblemRow
@@ -100,6 +108,11 @@ class DaemonPoller(Reconciler):
         self._report = NodeReport(node)
         self._built_from: object = None
         self._send_at = self._rebuild_at = 0.0
+
+    def on_event(self, event: NodeEvent) -> None:
+        """Note that a node is about to be absent for a rolling restart."""
+        if isinstance(event, RestartAnnounced):
+            self._conditions.expect_absence(event.node, now=time.monotonic())
 
     async def reconcile(self) -> NextPass:
         """Poll the daemons, and send the node's report if it has changed or is due."""

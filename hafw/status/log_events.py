@@ -9,6 +9,7 @@ from typing import Literal, NamedTuple
 from cluster.raft.state import MoveRecord, decode_state
 from hafw.conditions import Severity, status
 from hafw.conditions.fields import FIELD_TYPES, FieldType
+from hafw.conditions.leased import HELD_ALONE
 from hafw.config.model import ClusterConfig
 from hafw.human import format_epoch
 from hafw.messages import GroupLeaseStatus, LeasedStatus, RaftStatus
@@ -20,9 +21,12 @@ REASON_WAIT_S = 2.5
 """How long a move waits for Raft's history to say that it was planned."""
 ROUTINE_S = 10.0
 """How long a condition may last unlogged if it is part of a start, a move or a policy load."""
+RESTART_S = 60.0
+"""How long a peer's absence may last unlogged if a rolling restart has announced it."""
 FLAPS, STABLE_S = 3, 60.0
 """A condition flaps once it has appeared `FLAPS` times without being absent for `STABLE_S`."""
 _ROUTINE = (status.NOT_SYNCED, status.POLICY_LOADING, status.VOTE_PENDING)
+_PEER_ABSENT = (status.PEER_UNREACHABLE, status.LINK_UNREACHABLE, HELD_ALONE)
 
 Level = Literal["info", "warning", "error"]
 
@@ -44,6 +48,8 @@ class _Episode:
 
     row: ProblemRow
     since: float
+    planned: bool
+    """True if the latest appearance is the absence of a peer for a rolling restart."""
     absent_since: float | None = None
     appearances: int = 1
     logged: bool = False
@@ -60,6 +66,11 @@ class ConditionLog:
     def __init__(self, *, now: float) -> None:
         self._started_at = now
         self._episodes: dict[tuple[str, ...], _Episode] = {}
+        self._expected_until: dict[str, float] = {}
+
+    def expect_absence(self, peer: str, *, now: float) -> None:
+        """Treat an absence of `peer` that begins within `ROUTINE_S` as planned."""
+        self._expected_until[peer] = now + ROUTINE_S
 
     def update(self, problems: list[ProblemRow], *, now: float) -> list[LogEvent]:
         """Return the lines that are due, given all current problems. Call it on every tick."""
@@ -76,19 +87,28 @@ class ConditionLog:
                 if is_over:
                     del self._episodes[key]
         for key, row in present.items():
-            episode = self._episodes.setdefault(key, _Episode(row, now))
+            planned = self._is_expected(row, now)
+            episode = self._episodes.setdefault(key, _Episode(row, now, planned))
             if episode.absent_since is not None:
-                episode.since, episode.absent_since = now, None
+                episode.since, episode.absent_since, episode.planned = now, None, planned
                 episode.appearances += 1
             if not episode.logged and self._is_due(episode, now):
                 episode.row, episode.logged = row, True
                 events.append(_raised(episode))
         return events
 
+    def _is_expected(self, row: ProblemRow, now: float) -> bool:
+        """Return True if a problem is the absence of a peer whose restart was just announced."""
+        condition = condition_of(row)
+        until = self._expected_until.get(str(condition.fields.get("peer")), now)
+        return condition.kind in _PEER_ABSENT and now < until
+
     def _is_due(self, episode: _Episode, now: float) -> bool:
         """Return True if a present condition is not just a step of a routine operation."""
         is_routine = condition_of(episode.row).kind in _ROUTINE
         if is_routine and now - episode.since < ROUTINE_S:
+            return False
+        if episode.planned and now - episode.since < RESTART_S:
             return False
         return now - self._started_at >= ROUTINE_S
 

@@ -39,7 +39,7 @@ from hafw.node.restart.roll import (
     start_problem,
 )
 from hafw.node.restart.roll_file import boot_seconds, read_roll_file, write_roll_file
-from hafw.node.runtime.component import WHEN_WOKEN, NextPass, Reconciler
+from hafw.node.runtime.component import WHEN_WOKEN, NextPass, Publish, Reconciler, RestartAnnounced
 from hafw.paths import NodePaths
 from hafw.untrusted import sanitized
 
@@ -57,6 +57,8 @@ class RestartRequest(msgspec.Struct, frozen=True):
     """A request for a node's `NodeState`. With the id of a `roll`, the node also restarts."""
 
     roll: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{0,32}\Z")] = ""
+    turn: str = ""
+    """The node whose turn it is in the sender's rolling restart, if the sender leads one."""
 
 
 class RestartManager(Reconciler):
@@ -75,11 +77,13 @@ class RestartManager(Reconciler):
         describe: Callable[[], Awaitable[NodeState]],
         restart: Callable[[Mapping[str, str]], None],
         environment: Mapping[str, str],
+        publish: Publish,
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         super().__init__()
         self._config, self._paths, self._channel, self._raft = config, paths, channel, raft
         self._describe, self._restart, self._log = describe, restart, log
+        self._publish = publish
         self._restarted_for = environment.get(RESTARTED_FOR, "")
         self._starting = asyncio.Lock()
         self.roll = read_roll_file(paths)
@@ -166,7 +170,8 @@ class RestartManager(Reconciler):
     async def _view(self) -> ClusterView:
         """Ask all nodes for their states, and then hafw-raftd for the cluster's."""
         names = list(self._config.nodes)
-        states = await asyncio.gather(*(self._ask(name, RestartRequest()) for name in names))
+        request = RestartRequest(turn=self.roll.pending[0] if self.roll and self._leads else "")
+        states = await asyncio.gather(*(self._ask(name, request) for name in names))
         answers = {name: state for name, state in zip(names, states, strict=True) if state}
         return ClusterView(answers, await self._agreed())
 
@@ -202,6 +207,8 @@ class RestartManager(Reconciler):
 
     async def _answer(self, request: RestartRequest) -> NodeState:
         """Return this node's state, and begin to restart if that is asked for and still safe."""
+        if request.turn in self._config.nodes:
+            self._publish(RestartAnnounced(request.turn))
         state = sanitized(await self._describe(), TEXT_CHARS_MAX)
         is_safe = not (state.cannot_start or state.needed or state.not_drained)
         if request.roll not in ("", self._restarted_for) and is_safe:

@@ -85,6 +85,12 @@ class ConfigTaken(msgspec.Struct, frozen=True):
     """The event that devices, policy and daemons all follow this hafwd's cluster.yaml."""
 
 
+class RestartAnnounced(msgspec.Struct, frozen=True):
+    """The event that a rolling restart is dealing with a node. It repeats while that lasts."""
+
+    node: str
+
+
 class StopRequested(msgspec.Struct, frozen=True):
     """The event that hafwd begins to shut down."""
 
@@ -103,6 +109,7 @@ NodeEvent = (
     | LeasedPolled
     | ReloadRequested
     | ConfigTaken
+    | RestartAnnounced
     | StopRequested
 )
 Publish = Callable[[NodeEvent], None]

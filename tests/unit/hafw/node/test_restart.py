@@ -41,6 +41,8 @@ class Cluster:
         """Fields of a node's state, from now on."""
         self.faults_after_restart: dict[str, dict[str, Any]] = {}
         self.environments: dict[str, Any] = {name: {} for name in ALL}
+        self.announced: dict[str, str] = {}
+        """The node whose restart was last announced to each node."""
         self.handlers: dict[str, Any] = {}
         self.managers: dict[str, RestartManager] = {}
         for name in ALL:
@@ -54,10 +56,13 @@ class Cluster:
         def serve(_topic, handler):
             self.handlers[name] = handler
 
+        def publish(event):
+            self.announced[name] = event.node
+
         self.managers[name] = RestartManager(
             CONFIG, NodePaths(name), cast(Any, SimpleNamespace(serve=serve, ask_about=self.ask)),
             cast(Any, self), describe, lambda environment: self.restart(name, environment),
-            self.environments[name], structlog.get_logger(),
+            self.environments[name], publish, structlog.get_logger(),
         )  # fmt: skip
 
     def state(self, name):
@@ -142,6 +147,22 @@ def test_each_node_restarts_once_the_backup_first_also_the_third_time(cluster, l
         assert cluster.finish(leader).state == "done"
         assert cluster.restarts == [*order, "wit"]
         assert set(cluster.states().values()) == {"online"}
+
+
+def test_all_nodes_learn_whose_turn_it_is_before_that_node_restarts(cluster):
+    restart, known = cluster.restart, []
+
+    def note_and_restart(name, environment):
+        known.append(dict(cluster.announced))
+        restart(name, environment)
+
+    cluster.restart = note_and_restart
+    cluster.start(dry_run=True)
+    asyncio.run(cluster.handlers["gw2"](msgspec.msgpack.encode(RestartRequest(turn="gw9"))))
+    assert not cluster.announced
+    cluster.start()
+    cluster.finish()
+    assert known == [dict.fromkeys(ALL, name) for name in ("gw2", "gw1", "wit")]
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -7,12 +7,14 @@ from msgspec.structs import replace
 
 from cluster.raft.state import MoveRecord, encode
 from hafw.conditions import raftd, status
+from hafw.conditions.leased import HELD_ALONE
 from hafw.logs import LogRateLimiter
 from hafw.messages import CandidateStatus
 from hafw.status.condition_rows import problem_row
 from hafw.status.log_events import (
     FLAPS,
     REASON_WAIT_S,
+    RESTART_S,
     ROUTINE_S,
     STABLE_S,
     ConditionLog,
@@ -64,6 +66,35 @@ def test_the_steps_of_a_move_or_a_load_are_logged_only_if_they_last():
     assert log.at(0, unsynced, status.POLICY_LOADING(error="")) == log.at(1) == []
     assert log.at(5, unsynced) == log.at(4 + ROUTINE_S, unsynced) == []
     assert log.at(5 + ROUTINE_S, unsynced) == [("error", RAISED, "not_synced")]
+
+
+@pytest.mark.parametrize(
+    "absent",
+    [
+        UNREACHABLE,
+        status.LINK_UNREACHABLE(peer="gw2", link="sync0"),
+        HELD_ALONE(group="main", peer="gw2"),
+    ],
+    ids=lambda one: one.code,
+)
+def test_the_absence_for_a_rolling_restart_is_logged_only_if_it_lasts(absent):
+    log = Conditions()
+    log.log.expect_absence("gw2", now=0)
+    assert log.at(1, absent) == log.at(20, absent) == log.at(21) == []
+    log.log.expect_absence("gw2", now=30)
+    assert log.at(31, absent) == log.at(30 + RESTART_S, absent) == []
+    assert log.at(31 + RESTART_S, absent) == [("error", RAISED, absent.code)]
+
+
+def test_a_rolling_restart_hides_no_other_peer_or_problem_and_no_later_absence():
+    log, others = (
+        Conditions(),
+        [status.PEER_UNREACHABLE(peer="wit"), raftd.DUPLICATE_PEER(peer="gw2")],
+    )
+    log.log.expect_absence("gw2", now=0)
+    assert log.at(1, UNREACHABLE, *others) == [("error", RAISED, one.code) for one in others]
+    assert log.at(2, *others) == []
+    assert log.at(ROUTINE_S, UNREACHABLE, *others) == [("error", RAISED, "peer_unreachable")]
 
 
 def test_a_condition_that_flaps_for_a_day_leaves_a_few_lines_and_hides_no_other():
