@@ -62,6 +62,11 @@ _TWO_GROUPS = Rule(
     "two groups would use it while the nodes' files differ; remove it in one revision, and add it "
     "in the next",
 )
+_UNREPLICATED = Rule(
+    Effect.REFUSED,
+    "no group can be handed over without replication; change sync.enabled in a revision of its "
+    f"own while no group is balanced, or {_STOP_ALL}",
+)
 
 RULES: dict[str, Rule] = {
     "name": _APART,
@@ -112,7 +117,7 @@ RULES: dict[str, Rule] = {
     "sync.hold_s": _AT_START,
     "sync.refresh_s": _AT_START,
     "sync.delay_s": _AT_START,
-    "sync.enabled": _AT_START,
+    "sync.enabled": _LIVE,
     "raft.port": _APART,
     "cpus": _AT_START,
     "damping": _AT_START,
@@ -141,6 +146,9 @@ def compare_configs(old: ClusterConfig, new: ClusterConfig) -> list[ConfigChange
     changes += [*_moved_between_groups(old, new), *_cut_links(old, new), *_reused_ids(old, new)]
     if overall_effect(changes) is Effect.LIVE:
         changes += _handoff_changes(old, new)
+    if overall_effect(changes) is Effect.RESTART and not (old.sync.enabled and new.sync.enabled):
+        text = "the change needs a rolling restart, and sync.enabled is false before or after it"
+        changes.append(ConfigChange("sync.enabled", text, *_UNREPLICATED))
     return changes
 
 
@@ -287,7 +295,9 @@ def _reused_ids(old: ClusterConfig, new: ClusterConfig) -> Iterator[ConfigChange
 
 def _handoff_changes(old: ClusterConfig, new: ClusterConfig) -> list[ConfigChange]:
     """Return a change if hafw-syncd would restart while a group is balanced."""
-    balanced = [name for name, group in old.groups.items() if group.is_balanced]
+    balanced = [
+        name for name, group in old.groups.items() if group.is_balanced and old.sync.enabled
+    ]
     if not balanced or replication_settings(old) == replication_settings(new):
         return []
     text = f"the change concerns the hand-off of the balanced group {balanced[0]}"

@@ -51,6 +51,7 @@ def _wire():
         "ip route add 192.0.2.10 via 198.18.3.254;ip route add 2001:db8:1::10 via 2001:db8:3::fe",
     )
     for n in (1, 2):
+        on(f"gw{n}", "ip link add tunnel1 type veth peer tunnel2")
         on("gw2", f"ip address add 192.0.2.10{n}/24 dev lan0")
         on("gw2", f"ip address add 203.0.113.14{n}/25 dev sync1")
 
@@ -62,6 +63,11 @@ class ChangingLab(Running):
         super().__init__(lab)
         self.probes, self.config = probes, lab.config
         self.nodes = tuple(lab.config.nodes)
+
+    @property
+    def gateways(self):
+        """The gateways that the lab was built with, even if its file names more by now."""
+        return tuple(name for name in self.lab.gateways if name in self.nodes)
 
     def write(self, config, directory=None):
         """Write a cluster.yaml, and a policy that has a zone for each of its segments."""

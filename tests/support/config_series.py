@@ -6,7 +6,7 @@ Each edit of a series applies to `START`, and the keys of one series change toge
 from tests.support.config_edits import SECOND, edited
 
 LOG = "/run/hafw/lab/on_role.log"
-SERVER = "198.51.100.10"
+SERVER, SERVER6 = "198.51.100.10", "2001:db8:2::10"
 
 
 def dmz(number=3, device="dmz0"):
@@ -94,6 +94,86 @@ def _services(n):
     }
 
 
+def _role_details(n):
+    here, there = [("lan", "wan"), ("wan", "lan")][n - 1]
+    net = {"lan": "192.0.2", "wan": "198.51.100"}[there]
+    route = {"to": "10.9.0.0/16", "via": f"{net}.10", "device": there, "source": f"{net}.254"}
+    when, user = [("active", "nobody"), ("backup", "root")][n - 1]
+    tunnel = {"group": "main", "vip_port": 51820, "active_only": True} if n == 1 else {}
+    return {
+        "nodes.gw1.segments.wan.accept_ra": n == 1,
+        "groups.main.proxy_arp": [{"address": f"{net}.61", "segment": here, "answer_on": there}],
+        "groups.main.addresses": [{"address": "10.8.0.1/32", "device": here}],
+        "groups.main.routes": [route | {"metric": n, "table": 100 + n}],
+        "groups.main.on_role": [
+            command("always"),
+            {"run": "true", "when": when, "timeout_s": 20 * n, "user": user},
+        ],
+        "devices.tunnel": {"device": "tunnel1", "device_on": {f"gw{n}": "tunnel2"}, **tunnel},
+    }
+
+
+def _check_details(n):
+    own, port = ["127.0.0.1", "::1"][n - 1], 7500 + n
+    http = {"url": f"http://gateway:{port}/health", "address": own, "status": [200, 502 + n]}
+    interface = {"device": f"dmz{n - 1}", "device_on": {f"gw{n}": "lan0"}}
+    kinds = {
+        "command": {"run": f"true {n}", "user": ["root", "nobody"][n - 1]},
+        "tcp": {"address": own, "port": port},
+        "http": http | {"verify": n == 2},
+        "ping": {"addresses": [SERVER, SERVER6][:n], "quorum": n},
+        "interface": interface | {"port_of": ["lan", None][n - 1]},
+    }
+    timers = {"interval_ms": 2000 * n, "timeout_ms": 1500 * n, "fall": 3 + n, "rise": 2 + n}
+    restricted = {
+        "checks.ping.segment": "wan",
+        "checks.tcp.groups": ["main"],
+        "checks.uplink": {"ping": {"addresses": [SERVER]}, "uplink": "cable"},
+    }
+    return {
+        **{f"checks.{kind}": {kind: of, "weight": 0, **timers} for kind, of in kinds.items()},
+        "checks.command.nodes": [f"gw{n}"],
+        **(restricted if n == 1 else {}),
+        "groups.main.upstream": {
+            "wan": {"address": [SERVER, SERVER6][n - 1], "interval_ms": 500 * n, "count": 10}
+        },
+    }
+
+
+def _service_details(n):
+    own, listen = ["127.0.0.1", "::1"][n - 1], ["127.0.0.1", "::1", ["lan", "sync0"][n - 1]]
+    return {
+        "metrics": {
+            "port": 7500 + n,
+            "listen": listen,
+            "rules_max": n,
+            "graphite": {"host": own, "port": 2003 + n, "prefix": f"site{n}", "each_s": 10 + n},
+        },
+        "api": {"enabled": n == 1, "listen": listen},
+        "accounting": {
+            "folder": f"/run/hafw/lab/flows{n}",
+            "file_mb": n,
+            "flows": n == 1,
+            "ipfix": [{"address": own, "port": 4740, "biflow": False}] if n == 1 else [],
+            "networks": [f"192.0.2.0/2{n + 3}"],
+            "except_networks": [f"10.{n}.0.0/16"],
+            "protocols": [["tcp"], ["udp"]][n - 1],
+            "interim_s": 60 * n,
+            "rule_mask": [0xFF, 0][n - 1],
+            "log_groups": [n],
+        },
+        "self_test.skip": [["wan"], []][n - 1],
+        "self_test.failover": n == 2,
+        "self_test.port": 7420 + n,
+        "self_test.probe_port": 7430 + n,
+        "may_differ.sysctls": [f"net.ipv{2 + 2 * n}.neigh.default.gc_thresh3"],
+    }
+
+
+def _details(n):
+    return _role_details(n) | _check_details(n) | _service_details(n)
+
+
 def _timers(n):
     return {
         "lease": {
@@ -124,6 +204,29 @@ def _wiring(n):
     }
 
 
+def _members(n):
+    third = {"device": f"dmz{n - 1}"}
+    return {
+        "nodes.gw1.links.sync2": third | {"address": f"198.18.{2 + n}.1/24"},
+        "nodes.gw2.links.sync2": third | {"address": f"198.18.{2 + n}.2/24"},
+        "cpus": {"lease": 2 - n, "policy": n - 1},
+        "damping": {"quiet_s": 60 + n, "quiet_s_max": 3600 + n},
+    }
+
+
+def _role(node, role):
+    """Return the edit that gives a node a role, and the segments that go with it."""
+    lan = {"lan": {"device": "lan0", "addresses": ["192.0.2.9/24"]}}
+    return {f"nodes.{node}.role": role, f"nodes.{node}.segments": lan if role == "gateway" else {}}
+
+
+def _new_node(role):
+    """Return the edit that adds a node whose machine has not been installed yet."""
+    link = {"device": "sync0", "address": "203.0.113.10/25"}
+    return {"nodes.new": {"id": 10, "links": {"sync0": link}}} | _role("new", role)
+
+
+UNREPLICATED = {"sync.enabled": False}
 BALANCED = {"groups.main.balance": "syn-owner"}
 LIVE_SERIES = {
     "addresses": [_addresses(1), _addresses(2), {}],
@@ -132,11 +235,18 @@ LIVE_SERIES = {
     "ranking": [_ranking(1), _ranking(2), _ranking(1), {}],
     "roles": [_roles(1), _roles(2), _roles(1), {}],
     "services": [_services(1), _services(2), _services(1), {}],
+    "details": [_details(1), _details(2), _details(1), {}],
+    "replication": [UNREPLICATED, {}, UNREPLICATED, {}],
 }
 RESTART_SERIES = {
     "timers": [_timers(1), _timers(2), _timers(1)],
     "wiring": [dmz(), _wiring(1), _wiring(2), _wiring(1)],
     "balance": [BALANCED, {}, BALANCED],
+    "members": [
+        _members(1) | _new_node("witness"),
+        _members(2),
+        _members(1) | _new_node("gateway"),
+    ],
 }
 REFUSED_EDITS = [
     {
@@ -149,6 +259,13 @@ REFUSED_EDITS = [
         "nodes.gw2.id": 20 + n,
     }
     for n in (1, 2, 3)
+]
+REFUSED_EDITS += [
+    _role("gw1", "witness") | {"groups.main.order": ["gw2"]},
+    _role("gw2", "witness") | {"groups.main.order": ["gw1"]},
+    _role("wit", "gateway"),
+    *[{"quorum": "two-node", "nodes.wit": None}] * 3,
+    UNREPLICATED | {"lease.lease_ms": 900},
 ]
 
 

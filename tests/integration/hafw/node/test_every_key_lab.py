@@ -9,6 +9,9 @@ import sys
 
 import pytest
 
+from hafw.config.changes import Effect, compare_configs
+from hafw.config.on_role_file import without_commands
+from hafw.config.running import recorded_config
 from tests.support.changing_lab import DMZ_HOST, changing_lab
 from tests.support.commands import well
 from tests.support.config_series import LIVE_SERIES, REFUSED_EDITS, RESTART_SERIES, configs_of
@@ -38,22 +41,48 @@ def apply_well(cluster, config, directory, number):
     code, output = apply(cluster, config, directory, cluster.gateways[number % 2])
     assert code == 0, output
     cluster.config = config
+    for node in cluster.nodes:
+        taken = recorded_config(cluster.lab.paths(node), "hafwd")
+        assert taken == config or (node == "wit" and taken == without_commands(config)), node
     cluster.check_kernels()
     cluster.check_flows()
 
 
 def check_effects(cluster, config):
-    """Assert that the ACTIVE gateway does what the configuration says."""
+    """Assert that the gateways do what the configuration says."""
     holder, group = cluster.active(), config.groups["main"]
     if "dmz" in group.vips:
         cluster.pings(*DMZ_HOST)
     cluster.pings(*(vip for of in config.groups.values() for vip in of.vips["lan"]))
     routes = json.loads(on(holder, "ip -json route show table all proto 104") or "[]")
     assert {at["dst"] for at in routes} == {str(route.to) for route in group.routes}
+    for route in (route for route in group.routes if route.via):
+        wanted = f"{route.to} via {route.via} dev {route.device}0 proto 104 src {route.source}"
+        found = on(holder, f"ip route show table {route.table}")
+        assert f"{wanted} metric {route.metric}" in found
     ports = {config.metrics.port, *([config.api.port] if config.api.enabled else [])}
     wait_for("the ports", lambda: all(f":{at} " in on(holder, "ss -ltn") for at in ports))
-    for daemon, wanted in (("acctd", config.accounting), ("probed", config.self_test.enabled)):
-        wait_for(daemon, lambda d=daemon, w=wanted: bool(cluster.pids(d)[holder, d]) == bool(w))
+    daemons = {
+        "acctd": config.accounting,
+        "probed": config.self_test.enabled,
+        "syncd": config.sync.enabled,
+    }
+    expected = {(node, at) for node in cluster.gateways for at, runs in daemons.items() if runs}
+
+    def running():
+        pids = cluster.pids(*daemons)
+        return {(node, at) for node in cluster.gateways for at in daemons if pids[node, at]}
+
+    wait_for(lambda: f"{expected} run, not {running()}", lambda: running() == expected)
+
+
+def check_members(cluster, config):
+    """Assert that each gateway sends heartbeats to the configured nodes, on their links."""
+    for node in cluster.gateways:
+        peers = {config.node_name(at.node_id): at for at in cluster.leased(node).peers}
+        assert set(peers) == set(config.nodes) - {node}
+        paths = {path.name for at in peers.values() for path in at.links}
+        assert paths - set(config.nodes[node].segments) == set(config.nodes[node].links)
 
 
 @pytest.fixture
@@ -82,16 +111,23 @@ def test_rolling_restarts_lose_no_connection(tmp_path, edits, series):
     with changing_lab(tmp_path, KINDS) as cluster:
         for number, config in enumerate(configs_of(RESTART_SERIES[series])[1:]):
             apply_well(cluster, config, edits, number)
+            if series == "members":
+                check_members(cluster, config)
         if series == "wiring":  # The manual's last step of giving a link another address.
             on("gw2", "ip -4 address flush dev sync1")
             on("gw2", f"ip address add {config.nodes['gw2'].links['sync1'].address} dev sync1")
-        cluster.check_healthy()
+        if series != "members":  # Its last node is never installed, which the status reports.
+            cluster.check_healthy()
 
 
 def test_refused_changes_change_nothing(tmp_path, edits):
     with changing_lab(tmp_path, KINDS) as cluster:
         before, text = cluster.undisturbed(), cluster.lab.config_file.read_text()
         for config in configs_of(REFUSED_EDITS)[1:]:
-            assert apply(cluster, config, edits, "gw1")[0] == 1
+            code, output = apply(cluster, config, edits, "gw1")
+            assert code == 1, output
+            for change in compare_configs(cluster.config, config):
+                if change.effect is Effect.REFUSED:
+                    assert f"{change.text}: {change.reason}" in output
         assert (cluster.undisturbed(), cluster.lab.config_file.read_text()) == (before, text)
         cluster.check_no_packet_was_lost()

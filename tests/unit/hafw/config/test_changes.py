@@ -14,6 +14,8 @@ from tests.support.config_series import LIVE_SERIES, REFUSED_EDITS, RESTART_SERI
 
 LIVE, RESTART, REFUSED = Effect
 BALANCED = {"groups.main.balance": "syn-owner"}
+UNREPLICATED = {"sync.enabled": False}
+SLOWER = {"lease.lease_ms": 200}
 
 
 def keys_of(annotation, path=()):
@@ -64,11 +66,27 @@ def test_only_the_meaning_is_compared():
         ({"nodes.wit": None, "nodes.new": BASE["nodes"]["wit"]}, REFUSED, REFUSED),
         ({"nodes.gw1.segments.lan.device": "eth7"}, RESTART, RESTART),
         (BALANCED, RESTART, RESTART),
+        (UNREPLICATED, LIVE, LIVE),
     ],
 )
 def test_a_change_and_its_reversal_are_classified(edit, there, back):
     assert overall_effect(compare_configs(edited(), edited(edit))) is there
     assert overall_effect(compare_configs(edited(edit), edited())) is back
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "effect"),
+    [
+        ({}, UNREPLICATED | SLOWER, REFUSED),
+        (UNREPLICATED, SLOWER, REFUSED),
+        (UNREPLICATED, UNREPLICATED | SLOWER, REFUSED),
+        (UNREPLICATED, UNREPLICATED | DMZ, LIVE),
+        (BALANCED, BALANCED | UNREPLICATED, REFUSED),
+        (BALANCED | UNREPLICATED, BALANCED, LIVE),
+    ],
+)
+def test_a_rolling_restart_needs_replication(before, after, effect):
+    assert overall_effect(compare_configs(edited(before), edited(after))) is effect
 
 
 def test_two_nodes_must_keep_one_link():
@@ -137,20 +155,56 @@ def test_commands_and_urls_are_never_quoted():
         assert "secret" not in str(changes)
 
 
-def test_the_series_of_the_lab_change_every_key_three_times():
-    """The lab's tests of members cover nodes and the quorum; `sync.enabled` loses connections."""
-    counts = dict.fromkeys(RULES, 0)
-    steps = [
-        (effect, pair)
-        for effect, all_series in ((LIVE, LIVE_SERIES), (RESTART, RESTART_SERIES))
-        for series in all_series.values()
-        for pair in pairwise(configs_of(series))
+def leaves_of(annotation, path=()):
+    """Yield the path of every key that has a plain value, with * for a name or a list's entry."""
+    models = [
+        one
+        for one in (annotation, *typing.get_args(annotation))
+        if isinstance(one, type) and issubclass(one, Model)
     ]
-    steps += [(REFUSED, configs_of([edit])) for edit in REFUSED_EDITS]
-    for effect, pair in steps:
-        changes = compare_configs(*pair)
-        assert overall_effect(changes) in (effect, LIVE if effect is RESTART else effect)
-        for key in RULES:
-            counts[key] += any(fnmatch(f"{at.path}.", f"{key}.*") for at in changes)
-    rare = {key for key, count in counts.items() if count < 3}
-    assert rare == {"quorum", "nodes.*.role", "sync.enabled"}
+    if not models:
+        yield path
+        return
+    if typing.get_origin(annotation) in (dict, list):
+        path = (*path, "*")
+    for name, field in models[0].model_fields.items():
+        yield from leaves_of(field.annotation, (*path, name))
+
+
+def values_at(value, path):
+    """Return the set of values that a path of `leaves_of` has in a configuration."""
+    if value is None or not path:
+        return set() if value is None else {repr(value)}
+    if path[0] != "*":
+        return values_at(getattr(value, path[0]), path[1:])
+    entries = value.values() if isinstance(value, dict) else value
+    return {found for entry in entries for found in values_at(entry, path[1:])}
+
+
+def matches(path, key):
+    return len(path) == len(key) and all(map(fnmatch, path, key))
+
+
+def test_the_series_of_the_lab_change_every_key_three_times_in_a_row():
+    runs = [
+        (effects, list(pairwise(configs_of(series))))
+        for effects, all_series in (({LIVE}, LIVE_SERIES), ({LIVE, RESTART}, RESTART_SERIES))
+        for series in all_series.values()
+    ]
+    runs.append(({REFUSED}, [configs_of([edit]) for edit in REFUSED_EDITS]))
+    leaves = set(leaves_of(ClusterConfig))
+    entries = {tuple(key.split(".")) for key in RULES if key.endswith("*")}
+    missing = leaves | entries
+    for effects, steps in runs:
+        changed = []
+        for old, new in steps:
+            changes = compare_configs(old, new)
+            assert overall_effect(changes) in effects
+            paths = [at.path.split(".") for at in changes]
+            keys = {key for key in entries for path in paths if matches(path, key)}
+            changed.append(
+                keys | {at for at in leaves if values_at(old, at) != values_at(new, at)}
+            )
+        for first, second, third in zip(changed, changed[1:], changed[2:], strict=False):
+            missing -= first & second & third
+    assert missing == set()
