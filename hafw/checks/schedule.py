@@ -56,4 +56,6 @@ async def repeat(
             report(counter.state)
         await asyncio.sleep(max(REST_S, due - time.monotonic() if counter.streak else 0))
         with suppress(TimeoutError):
-            await asyncio.wait_for(changed.wait(), due - time.monotonic())
+            # Python 3.11's `wait_for` loses a cancellation that coincides with the event.
+            async with asyncio.timeout(due - time.monotonic()):
+                await changed.wait()
