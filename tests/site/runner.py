@@ -1,6 +1,5 @@
 """Run a plan on real daemons: carry out each step as an operator would, and check the result."""
 
-import fcntl
 import json
 import shutil
 import signal
@@ -58,10 +57,12 @@ class BrokenRuleError(Exception):
 def run(plan, logs, say=lambda _text: None):
     """Run a plan, and return its Failure or None. After a failure, `logs` has the nodes' files."""
     require_machine()
-    programs = _released_programs() if plan.steps[:1] == (("upgrade",),) else PROGRAMS
     state, done = State(plan.features), []
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="hafw-site-")))
+        programs = PROGRAMS
+        if plan.steps[:1] == (("upgrade",),):
+            programs = earlier_release.install(folder / "release", earlier_release.RELEASES[-1])
         site = Site(Network(state, folder, programs), stack, say)
         began = time.monotonic()
         try:
@@ -76,19 +77,6 @@ def run(plan, logs, say=lambda _text: None):
             site.save(logs)
             return Failure(Plan(plan.features, tuple(done)), list(error.args))
     return None
-
-
-def _released_programs():
-    """Return the programs of the last release, which is installed once."""
-    commit = earlier_release.RELEASES[-1]
-    BUILD.mkdir(parents=True, exist_ok=True)
-    with (BUILD / "release.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # Several seeds may run at once.
-        if not (complete := BUILD / commit / "complete").exists():
-            shutil.rmtree(complete.parent, ignore_errors=True)
-            earlier_release.install(complete.parent, commit)
-            complete.touch()
-    return complete.parent / "bin"
 
 
 def _write(folder, texts):

@@ -1,6 +1,8 @@
 """Earlier releases from the git history, and a lab whose nodes run one of them or this tree."""
 
+import fcntl
 import os
+import shutil
 import subprocess
 import sys
 import sysconfig
@@ -16,17 +18,30 @@ from hafw.lab.lab import Lab
 
 RELEASES = ("17b8730", "52ede1a")
 ROOT = Path(__file__).resolve().parents[2]
+BUILD = ROOT / "build" / "releases"
 TODAY = Path(sys.executable).parent
 READY_S = 60.0
 
 
-def install(folder, commit):
-    """Install a release into a virtual environment, and return the directory of its programs.
+def built_tree(commit):
+    """Return the built source tree of a release. All tests of a checkout share it."""
+    BUILD.mkdir(parents=True, exist_ok=True)
+    tree = BUILD / f"{commit}-{sys.implementation.cache_tag}"
+    with tree.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (complete := tree / ".complete").exists():
+            shutil.rmtree(tree, ignore_errors=True)
+            _build(tree, commit)
+            complete.touch()
+    return tree
+
+
+def _build(tree, commit):
+    """Unpack and compile a release.
 
     17b8730 runs with its Python codec. 52ede1a needs its native codec, which is built here
     without optimization to save time."""
-    tree = folder / "release"
-    tree.mkdir(parents=True)
+    tree.mkdir()
     git = ["git", "-C", ROOT, "-c", f"safe.directory={ROOT}", "archive", commit]
     archive = subprocess.run(git, capture_output=True, check=False)
     if archive.returncode:
@@ -38,6 +53,13 @@ def install(folder, commit):
     if commit != RELEASES[0]:
         build = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
         subprocess.run(build, cwd=tree, env={**os.environ, "CFLAGS": "-O0 -g0"}, check=True)
+    compiler = [sys.executable, "-m", "compileall", "-q", "-x", "/(hafw/lab|tests)/", tree]
+    subprocess.run(compiler, check=True)
+
+
+def install(folder, commit):
+    """Install a release into a virtual environment, and return the directory of its programs."""
+    tree = built_tree(commit)
     venv.create(folder, symlinks=True)
     [packages] = folder.glob("lib/python3*/site-packages")
     # The release needs the same packages as the working tree, in the same versions.
@@ -51,8 +73,6 @@ def install(folder, commit):
             f"#!{programs}/python\nimport sys\nfrom {module} import {function}\n"
             f"sys.exit({function}())\n",
         )
-    compiler = [programs / "python", "-m", "compileall", "-q", "-x", "/(hafw/lab|tests)/", tree]
-    subprocess.run(compiler, check=True)
     return programs
 
 
@@ -95,12 +115,12 @@ class MixedLab(Lab):
 
 
 @contextmanager
-def first_release_lab(folder, commit=RELEASES[0], source=None):
+def first_release_lab(folder, commit=RELEASES[0], source=None, lease_ms=None):
     """Yield a ready lab whose nodes all run the given release, and remove it afterwards."""
     lab = MixedLab(folder, commit, source)
     try:
         with mock.patch.object(sys, "executable", str(lab.first / "python")):  # It runs labd.
-            lab.up()
+            lab.up(lease_ms=lease_ms)
         lab.wait_ready(READY_S)
         yield lab
     finally:
