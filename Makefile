@@ -37,7 +37,7 @@ install: debian $(VENV)/.installed bpf $(VENV)/.bytecode $(VENV)/.codec $(UNPACK
 
 # Half of a daemon's start, where Python is told not to write it by itself (containers often do).
 $(VENV)/.bytecode: $(VENV)/.installed $(shell find hafw cluster sync -name '*.py')
-	$(BIN)/python -m compileall -q hafw cluster sync
+	$(BIN)/python -m compileall -q hafw cluster sync $(VENV)/lib/python3*/site-packages/pysyncobj
 	@touch $@
 
 # The BPF objects, in place for the editable install. The script compiles only what is outdated.
