@@ -324,18 +324,28 @@ def bench_rest(seconds: float, segments: int, json_file: Path | None) -> None:
 
 
 @benchmarks.command("bench-forward")
-@_rounds_option(30, 1000)
+@_rounds_option(50, 1000, "Number of rounds; their median counts.")
+@click.option(
+    "--workloads",
+    default="",
+    help="Comma-separated: udp, tcp, udp-100k, tcp-100k, thin, web, handshakes. [default: all]",
+)
 @JSON_OPTION
-def bench_forward(rounds: int, json_file: Path | None) -> None:
+def bench_forward(rounds: int, json_file: Path | None, workloads: str = "") -> None:
     """Measure the cost of forwarding a packet, against a plain nft ruleset.
 
-    Reports the CPU time per packet of an established flow, for IPv4 and IPv6, with 2 and with 50
-    segments. Uses private namespaces. Run nothing else meanwhile. docs/internals/measurements.md
-    explains the figures.
+    Reports the CPU time per packet for several kinds of traffic, for IPv4 and IPv6, with 2 and
+    with 50 segments. Uses private namespaces. Run nothing else meanwhile.
+    docs/internals/measurements.md explains the figures.
     """
     from hafw.lab.bench.forward import measure_forward, render_forward
+    from hafw.lab.bench.forward_traffic import WORKLOADS
+    from hafw.lab.bench.harness import parse_names
 
-    _run_benchmark(lambda say: measure_forward(rounds, say), render_forward, json_file)
+    chosen = parse_names(workloads, list(WORKLOADS), "workload") if workloads else tuple(WORKLOADS)
+    _run_benchmark(
+        lambda say: measure_forward(rounds, say, workloads=chosen), render_forward, json_file
+    )
 
 
 @benchmarks.command("bench-dispatch")

@@ -1,17 +1,18 @@
-"""bench-forward: the CPU time to forward a packet of an established flow, hafw against plain nft.
+"""bench-forward: the CPU time to forward a packet, hafw against plain nft.
 
 ::
 
     client --- lan0, hv1-lan  gateway  hv1-wan, wan0 --- server
 
-No daemon runs, because packets of established flows never reach one. As hafw, the gateway has the
+No daemon runs, so the figures leave out the replication of new flows. As hafw, the gateway has the
 lab's policy and the gates on its virtual MAC interfaces. The rules are compiled for 2 or 50
 segments; the extra interfaces do not exist, which makes no difference to a packet. With plain nft
 the gateway has no gates.
 
-The client's packets are translated to a VIP and dropped on arrival at the server. The cost of
-reaching the gateway is measured by dropping them there, and is subtracted from both results. Each
-round measures every system once on one CPU. The minimum counts, because other work can only add.
+Each system has a network of its own, and in each round all get the same short burst in turn. A
+virtual machine's speed can halve within seconds, but hardly changes within a round. The result is
+therefore the median of the rounds' ratios. One more gateway drops the packets on arrival; its time
+is the cost of sending them, and is subtracted from the others.
 """
 
 from __future__ import annotations
@@ -19,12 +20,14 @@ from __future__ import annotations
 import os
 import platform
 import socket
+import statistics
 import threading
 import time
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
-from functools import partial
+from functools import cached_property
+from ipaddress import ip_address
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +40,13 @@ from hafw.config.model import ClusterConfig
 from hafw.errors import StateError
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.libnftables import Nftables
+from hafw.lab.bench.forward_traffic import (
+    HANDSHAKE_PACKETS,
+    HANDSHAKES,
+    WORKLOADS,
+    Endpoints,
+    Packet,
+)
 from hafw.lab.bench.harness import (
     Figure,
     Progress,
@@ -45,10 +55,8 @@ from hafw.lab.bench.harness import (
     cpu_count,
     delete_namespaces,
     describe_machine,
-    each_round,
     load_average,
     load_nft,
-    ratio_figure,
     render_figures,
     run_command,
     run_in,
@@ -63,7 +71,11 @@ from hafw.policy.reader import load_policy
 SEGMENTS = (2, 50)
 FLOWS = 1000
 PACKETS = 50_000
-"""The number of packets in one measurement, which takes about a third of a second."""
+"""The number of packets that forward_packets.c sends at once, in about a third of a second."""
+BURST_PACKETS, WARM_UP_PACKETS = 2100, 300
+"""The timed packets of one round, and those before them that fill the CPU's caches."""
+ROUNDS_PER_TABLE = 50
+"""The rounds after which a workload starts again, so that its new flows fit into conntrack."""
 AIM = "<= 1.1"
 LAB_CLUSTER = Path(__file__).parents[1] / "cluster.yaml"
 _GROUP = 1
@@ -76,6 +88,7 @@ ADDRESSES = {4: ("192.0.2.10", "198.51.100.10"), 6: ("2001:db8:1::10", "2001:db8
 VIRTUAL_MAC = "00:00:5e:00:01:01"
 _VIPS = {4: ("192.0.2.254", "198.51.100.254"), 6: ("2001:db8:1::fe", "2001:db8:2::fe")}
 _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
+_DEVICES = ("lan0", "wan0")
 _PORT_MIN = 1024
 _ANSWER_S = 5.0
 _SYSCTLS = (
@@ -86,6 +99,7 @@ _SYSCTLS = (
     "net.ipv4.conf.all.arp_ignore=1",
     "net.ipv4.conf.all.arp_announce=2",
     "net.netfilter.nf_conntrack_events=1",
+    "net.netfilter.nf_conntrack_tcp_loose=0",
     "net.netfilter.nf_conntrack_udp_timeout=3600",
     "net.netfilter.nf_conntrack_udp_timeout_stream=3600",
 )
@@ -101,40 +115,89 @@ class ForwardReport(msgspec.Struct):
     figures: list[Figure]
 
 
+class MedianFigure(Figure, frozen=True):
+    """A figure whose ratio is the median of many rounds, with their first and third quartile."""
+
+    quartiles: tuple[float, float] = (0.0, 0.0)
+
+
 def measure_forward(
-    rounds: int, say: Progress, segments: Sequence[int] = SEGMENTS
+    rounds: int,
+    say: Progress,
+    segments: Sequence[int] = SEGMENTS,
+    workloads: Sequence[str] = ("udp",),
 ) -> ForwardReport:
-    """Measure the ns per forwarded packet for hafw with each number of segments, and for plain
-    nft.
+    """Measure the workloads on hafw with each number of segments, and on plain nft.
+
+    Raise StateError if a gateway does not forward every packet.
     """
     load = load_average()
-    rulesets = {f"hafw, {count} segments": gateway_rules(count) for count in segments}
-    samples: dict[tuple[str, int], list[int]] = defaultdict(list)
-    say("building a client, a gateway and a server")
-    with forwarding_testbed() as testbed:
-        testbed.establish_flows(next(iter(rulesets.values())))
-        setups: dict[str, Callable[[], None]] = {
-            "base": testbed.use_ingress_drop,
-            "plain": testbed.use_plain_nft,
-            **{system: partial(testbed.use_hafw, rules) for system, rules in rulesets.items()},
-        }
-        for number in each_round(rounds, say):
-            for system, set_up in setups.items():
-                set_up()
-                for family in (4, 6):
-                    samples[system, family].append(testbed.send(family, number % cpu_count()))
-
-    def cost(system: str, family: int) -> float:
-        return float(min(samples[system, family]) - min(samples["base", family]))
-
-    figures = [
-        ratio_figure(
-            f"IPv{family}", system, cost(system, family), "ns", cost("plain", family), aim=AIM
-        )
-        for system in rulesets
-        for family in (4, 6)
-    ]
+    systems = [f"hafw, {count} segments" for count in segments]
+    figures: list[Figure] = []
+    say("building a client, a gateway and a server for each system")
+    with ExitStack() as stack:
+        testbeds = [stack.enter_context(forwarding_testbed(n)) for n in range(2 + len(segments))]
+        testbeds[0].use_ingress_drop()
+        testbeds[1].use_plain_nft()
+        for testbed, count in zip(testbeds[2:], segments, strict=True):
+            testbed.use_hafw(gateway_rules(count))
+        ends = [_TrafficEnds(testbed, stack) for testbed in testbeds]
+        stack.callback(os.sched_setaffinity, 0, cpus := os.sched_getaffinity(0))
+        os.sched_setaffinity(0, {min(cpus)})
+        for workload in workloads:
+            for family in (4, 6):
+                say(f"{workload}, IPv{family}")
+                plain, *others = zip(*_time_rounds(ends, workload, family, rounds), strict=True)
+                for system, end in zip(("plain nft", *systems), ends[1:], strict=True):
+                    if lost := end.lost():
+                        raise StateError(
+                            f"{system} lost {lost} packets of {workload}, IPv{family}"
+                        )
+                for system, costs in zip(systems, others, strict=True):
+                    figures.append(workload_figure(workload, family, system, costs, plain))
+    figures.sort(key=lambda figure: systems.index(figure.system))
     return ForwardReport(platform.release(), cpu_count(), (load, load_average()), rounds, figures)
+
+
+def _time_rounds(
+    ends: Sequence[_TrafficEnds], workload: str, family: int, rounds: int
+) -> Iterator[list[float]]:
+    """Yield for each round how many more ns a packet took in each testbed than in the first."""
+    client, server, snat = (ip_address(at).packed for at in (*ADDRESSES[family], _VIPS[family][1]))
+    addresses = Endpoints(client, server, snat, bytes.fromhex(VIRTUAL_MAC.replace(":", "")))
+    for number in range(rounds):
+        if number % ROUNDS_PER_TABLE == 0:
+            opening, timed = WORKLOADS[workload](addresses)
+            for end in ends[1:]:
+                run_in(end.gateway, "conntrack", "--flush")
+            while packets := list(islice(opening, BURST_PACKETS)):
+                for end in ends[1:]:
+                    end.send(packets)
+        warm_up, burst = (list(islice(timed, n)) for n in (WARM_UP_PACKETS, BURST_PACKETS))
+        first, costs = number % len(ends), {}
+        for end in (*ends[first:], *ends[:first]):
+            end.send(warm_up)
+            costs[end] = end.send(burst)
+        yield [costs[end] - costs[ends[0]] for end in ends[1:]]
+
+
+def workload_figure(
+    workload: str, family: int, system: str, costs: Sequence[float], plain: Sequence[float]
+) -> MedianFigure:
+    """Return a system's figure, given its ns per packet in each round and plain nft's. Pure."""
+    ratios = [own / (other or 1.0) for own, other in zip(costs, plain, strict=True)]
+    low, ratio, high = (
+        statistics.quantiles(ratios, method="inclusive") if ratios[1:] else ratios * 3
+    )
+    value, floor = statistics.median(costs), statistics.median(plain)
+    # Scripts know the figures of the first workload by the family alone.
+    name, aim = (f"IPv{family}", AIM) if workload == "udp" else (f"IPv{family} {workload}", "")
+    unit = "ns"
+    if workload == HANDSHAKES:
+        value, floor = (1e9 / (HANDSHAKE_PACKETS * ns) for ns in (value, floor))
+        unit, low, ratio, high = "/s", 1 / high, 1 / ratio, 1 / low
+    note = f"quartiles {low:.2f}, {high:.2f}"
+    return MedianFigure(name, system, value, unit, floor, ratio, aim, note, (low, high))
 
 
 def gateway_rules(segments: int) -> dict[str, Any]:
@@ -162,9 +225,9 @@ class ForwardingTestbed:
     swapped.
     """
 
-    def __init__(self, names: Sequence[str], program: Path) -> None:
+    def __init__(self, names: Sequence[str], directory: Path) -> None:
         self.client, self.gateway, self.server = names
-        self._program = program
+        self._directory = directory
         self._paths = NodePaths(self.gateway)
         with entered(self.gateway):
             self._nft = Nftables()
@@ -176,10 +239,16 @@ class ForwardingTestbed:
     def _renew_gates(self) -> None:
         """Renew the gate deadlines until the testbed is closed, as hafw-leased would."""
         writer = gate_page.GateWriter.open(self._paths)
-        while not self._ending.wait(_RENEW_S):
+        while not self._ending.is_set():
             until = time.clock_gettime_ns(time.CLOCK_BOOTTIME) + _LEASE_NS
             writer.store(_GROUP, announce_ns=until, accept_ns=until)
+            self._ending.wait(_RENEW_S)
         writer.close()
+
+    @cached_property
+    def _program(self) -> Path:
+        """The compiled forward_packets.c."""
+        return compile_program(self._directory, "forward_packets")
 
     def establish_flows(self, ruleset: dict[str, Any]) -> None:
         """Open the UDP flows through a hafw ruleset, then make the server drop their packets."""
@@ -197,7 +266,8 @@ class ForwardingTestbed:
     def use_ingress_drop(self) -> None:
         """Make the gateway drop the packets on arrival, to measure the cost of reaching it."""
         self._clear_gateway()
-        drop_at(self.gateway, "lan0")
+        for side, device in enumerate(_DEVICES):
+            _count_and_drop(self.gateway, device, {f: at[side] for f, at in ADDRESSES.items()})
 
     def use_plain_nft(self) -> None:
         """Give the gateway the plain nft ruleset and no gates."""
@@ -232,14 +302,64 @@ class ForwardingTestbed:
 
 
 @contextmanager
-def forwarding_testbed() -> Iterator[ForwardingTestbed]:
+def forwarding_testbed(number: int = 0) -> Iterator[ForwardingTestbed]:
     """Create a client, a gateway and a server in namespaces, and remove them afterwards."""
-    names = [f"hafw-forward-{os.getpid()}-{end}" for end in ("client", "gateway", "server")]
+    prefix = f"hafw-forward-{os.getpid()}-{number}"
+    names = [f"{prefix}-{end}" for end in ("client", "gateway", "server")]
     with scratch_directory() as directory, ExitStack() as stack:
-        program = compile_program(directory, "forward_packets")
         stack.callback(delete_namespaces, names)
         build_forwarding_network(names)
-        yield stack.enter_context(closing(ForwardingTestbed(names, program)))
+        yield stack.enter_context(closing(ForwardingTestbed(names, directory)))
+
+
+class _TrafficEnds:
+    """The client and the server of a testbed, which send raw frames and count what arrives."""
+
+    def __init__(self, testbed: ForwardingTestbed, stack: ExitStack) -> None:
+        self.gateway, self._hosts = testbed.gateway, (testbed.client, testbed.server)
+        self._sent = 0
+        self._sockets = []
+        for side, (host, device) in enumerate(zip(self._hosts, _DEVICES, strict=True)):
+            raw = stack.enter_context(socket_in(host, socket.SOCK_RAW, socket.AF_PACKET))
+            raw.bind((device, 0))
+            self._sockets.append(raw)
+            # The server counts only packets that were translated.
+            sources = {family: at[1] for family, at in (_VIPS if side else ADDRESSES).items()}
+            _count_and_drop(host, device, sources)
+            link = f"lladdr 02:00:00:00:00:01 dev {device}"
+            run_ip(
+                self.gateway, *(f"neigh replace {at[side]} {link}" for at in ADDRESSES.values())
+            )
+
+    def send(self, packets: Sequence[Packet]) -> float:
+        """Send packets, and return the ns of CPU time that each took on its whole way.
+
+        On veth, the receivers process a packet within the sender's system call.
+        """
+        senders = [raw.send for raw in self._sockets]
+        self._sent += len(packets)
+        began_ns = time.thread_time_ns()
+        for side, frame in packets:
+            senders[side](frame)
+        return (time.thread_time_ns() - began_ns) / len(packets)
+
+    def lost(self) -> int:
+        """Return how many of all packets that were sent have not arrived."""
+        arrived = 0
+        for host in self._hosts:
+            listed = msgspec.json.decode(run_in(host, "nft", "--json", "list", "counters"))
+            arrived += listed["nftables"][-1]["counter"]["packets"]
+        return self._sent - arrived
+
+
+def _count_and_drop(namespace: str, device: str, sources: Mapping[int, str]) -> None:
+    """Drop all that arrives on an interface, and count TCP and UDP from each family's source."""
+    count = "meta l4proto { tcp, udp } counter name arrived drop"
+    hook = f'type filter hook ingress device "{device}" priority -500; policy drop'
+    chain = (
+        f"chain drops {{ {hook}; ip saddr {sources[4]} {count}; ip6 saddr {sources[6]} {count}; }}"
+    )
+    load_nft(namespace, f"table netdev {device} {{ counter arrived {{ }}; {chain}; }}\n")
 
 
 def time_packets(program: Path, namespace: str, path: Sequence[str], count: int, cpu: int) -> int:
@@ -265,7 +385,7 @@ def ksoftirqd(cpu: int) -> int:
 def render_forward(report: ForwardReport) -> str:
     """Format a bench-forward report as a table."""
     machine = describe_machine(report.kernel, report.cpus, report.load)
-    title = f"CPU time per forwarded packet, best of {report.rounds} rounds on {machine}"
+    title = f"CPU time per forwarded packet, median of {report.rounds} rounds on {machine}"
     return render_figures(title, report.figures, baseline="plain nft")
 
 
