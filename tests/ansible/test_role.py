@@ -81,6 +81,7 @@ def test_the_role_builds_a_cluster_and_then_changes_only_what_differs(tmp_path):
         site.wait_healthy()
         assert wit.run("ls /etc/hafw/wit").split() == ["lease.key", "raft.key"]
         wit.run("test ! -e /etc/hafw/policy.yaml")
+        assert gw2.run("stat -c %a /etc/hafw/policy.yaml").strip() == "600"
         listed = json.loads(gw2.run("hafwctl set list blocked --json"))
         assert [row["entry"] for row in listed] == LISTS["blocked"]
         [report] = json.loads(gw1.tried("hafwctl status --node gw2 --json").stdout)["reports"]

@@ -54,7 +54,8 @@
   ansible.builtin.copy:
     src: "{{ item }}"
     dest: /etc/hafw/
-    mode: "0644"
+    # The policy may have URLs with passwords. Unprivileged workers read some of the other files.
+    mode: "{{ '0600' if item is search('[.]ya?ml$') else '0644' }}"
     directory_mode: "0755"
   loop: "{{ hafw_policy_files }}"
   when: hafw_is_gateway
