@@ -10,8 +10,6 @@ import asyncio
 import secrets
 import time
 from collections.abc import Callable
-from dataclasses import replace
-from pathlib import PurePath
 from typing import Literal
 
 from cluster.raft.state import (
@@ -42,7 +40,7 @@ from hafw.node.membership.voters import change_problem
 from hafw.paths import NodePaths
 from hafw.setup.adapt import read_cluster
 from hafw.setup.join_server import PORT, JoinServer
-from hafw.setup.node_files import POLICY, NodeFiles
+from hafw.setup.node_files import NodeFiles, with_policy_at
 from hafw.status.gather import node_namespace
 
 POLL_S = 0.2
@@ -112,7 +110,7 @@ class Newcomer:
     def works(self) -> bool:
         """Return True if the node runs and votes. A change under way is awaited first."""
         _wait(lambda: ask_leased(self._scope)[1].voters_next is None, CHANGE_S)
-        _wait(lambda: not (self._runs() and self._is_voter()) or self._votes(), VOTE_S)
+        _wait(lambda: not (self._runs() and self.is_voter()) or self._votes(), VOTE_S)
         member = self._member()
         return self._votes() and member is not None and member.votes != "no"
 
@@ -124,7 +122,7 @@ class Newcomer:
             return
         if not self._runs():
             self._files(by_hand=by_hand)  # A refusal should come before any change.
-        if self._is_voter():  # A new machine has forgotten the votes of the old one.
+        if self.is_voter():  # A new machine has forgotten the votes of the old one.
             self._change_vote("no")
         self._hand_over_files(by_hand=by_hand, minutes=minutes)
         # The vote comes last, because a node that votes is taken to be complete.
@@ -143,9 +141,9 @@ class Newcomer:
     def _votes(self) -> bool:
         """Return True if the node is a voter, and its heartbeats say that it votes."""
         peer = self._peer()
-        return peer is not None and peer.votes and self._is_voter()
+        return peer is not None and peer.votes and self.is_voter()
 
-    def _is_voter(self) -> bool:
+    def is_voter(self) -> bool:
         """Return True if the node is in the voter set in force."""
         voters = ask_leased(self._scope)[1].voters
         return voters is not None and self._id in voters.members
@@ -175,7 +173,7 @@ class Newcomer:
         def problem() -> str:
             """Return why the change cannot be requested now, or ""."""
             leased = ask_leased(self._scope)[1]
-            is_done = leased.voters_next is None and self._is_voter() is add
+            is_done = leased.voters_next is None and self.is_voter() is add
             return "" if is_done else change_problem(leased, member, add=add)
 
         if not _wait(lambda: not problem(), CHANGE_S if add else VOTE_S):
@@ -198,7 +196,7 @@ class Newcomer:
 
     def _files(self, *, by_hand: bool) -> NodeFiles:
         """Return the files in force, from which the node gets its own. Raises HafwError."""
-        files = files_in_force(NodePaths(self._gateway))
+        files = with_policy_at(self._config.policy, files_in_force(NodePaths(self._gateway)))
         if by_hand:  # `hafwctl setup pack` reads the files on the disk.
             found = existing_files(self._gateway, for_others=True)
             same_policy = (found.policy, found.named) == (files.policy, files.named)
@@ -207,12 +205,7 @@ class Newcomer:
                     f"--by-hand copies the files of {self._gateway}, which are not those in "
                     "force (hafwctl config diff): apply or undo the edit, or use another gateway"
                 )
-        if self._config.policy == POLICY:
-            return files
-        # Setup checks the policy under its usual name, and hafwd reads it under the other.
-        policy = PurePath(self._config.policy)
-        beside = {str(policy.parent / name): text for name, text in files.named.items()}
-        return replace(files, named={**files.named, **beside, str(policy): files.policy})
+        return files
 
     def _hand_over_files(self, *, by_hand: bool, minutes: int) -> None:
         """Give the machine its files and keys, and wait for its heartbeats. Raises HafwError."""

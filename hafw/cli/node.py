@@ -263,8 +263,7 @@ def replace(
     if newcomer.works():
         click.echo(f"{name} runs and votes; to replace its machine, switch that off", err=True)
     else:
-        click.echo(f"Make sure that the old machine of {name} cannot start again.", err=True)
-        confirm(f"Replace {name}?", yes=yes)
+        _confirm_replacement(name, yes=yes)
         newcomer.bring_in(by_hand=by_hand, minutes=minutes)
     _wait_for_newcomer(scope, name)
 
@@ -290,11 +289,20 @@ def add(
     scope = _gateway_scope(node, config_file, name)
     newcomer = Newcomer(scope, apply_new_node(scope, name, yes=yes), name)
     if not newcomer.works():
+        if newcomer.is_voter():
+            click.echo(f"{name} is a voter already, but does not vote now.", err=True)
+            _confirm_replacement(name, yes=yes)
         newcomer.bring_in(by_hand=by_hand, minutes=minutes)
     _wait_for_newcomer(scope, name)
 
 
 # ---- parts ----------------------------------------------------------------------------------
+
+
+def _confirm_replacement(name: str, *, yes: bool) -> None:
+    """Ask before a node's old machine loses its vote."""
+    click.echo(f"Make sure that the old machine of {name} cannot start again.", err=True)
+    confirm(f"Replace {name}?", yes=yes)
 
 
 def _gateway_scope(node: str | None, config_file: Path | None, newcomer: str) -> Scope:

@@ -251,12 +251,13 @@ def existing_files(name: str | None, *, for_others: bool = False, yes: bool = Fa
             f"{', '.join(config.nodes)} this is, or --force to start over"
         )
     role = config.nodes[node].role
+    policy_name = config.policy if for_others and role == "gateway" else node_files.POLICY
     if role == "witness":
         policy, named = node_files.NO_POLICY, dict[str, str]()
     elif for_others or node_files.has_policy():
         policy, named = (
-            node_files.read_config_file(node_files.POLICY),
-            node_files.read_included_files(),
+            node_files.read_config_file(policy_name),
+            node_files.read_included_files(policy_name),
         )
     else:
         policy, named = _first_policy(config, node, yes=yes), {}
@@ -266,7 +267,8 @@ def existing_files(name: str | None, *, for_others: bool = False, yes: bool = Fa
         node_files.require_keys(node, role)
     if not for_others:
         say(f"this is {node} of {config.name}, by {where}")
-    return replace(node_files.own_files(node, cluster, policy, role), named=named)
+    files = replace(node_files.own_files(node, cluster, policy, role), named=named)
+    return node_files.with_policy_at(policy_name, files)
 
 
 def check_ssh(policy: str, machine: MachineInventory, *, refuse: bool) -> None:

@@ -90,9 +90,10 @@ def _locate(
 def _replace(text: str, node: str, old: str, new: str, path: str) -> str:
     """Replace a line in one node's block of cluster.yaml. Raises RefusedError if it is missing."""
     block = re.search(rf"(?m)^  {re.escape(node)}:.*\n(?:    .*\n|\s*\n)*", text)
-    if block is None or f"{old}\n" not in block[0]:
+    end = "\r\n" if block and f"{old}\r\n" in block[0] else "\n"
+    if block is None or old + end not in block[0]:
         raise RefusedError(f"cluster.yaml does not fit: write {new.strip()} for {path}")
-    changed = block[0].replace(f"{old}\n", f"{new}\n", 1)
+    changed = block[0].replace(old + end, new + end, 1)
     return text[: block.start()] + changed + text[block.end() :]
 
 

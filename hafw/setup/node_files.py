@@ -14,7 +14,7 @@ import signal
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from hafw.check import CheckReport, check_file
@@ -97,10 +97,22 @@ def check_texts(cluster: str, policy: str, named: IncludedFiles = None) -> Check
     return report
 
 
-def read_included_files() -> dict[str, str]:
-    """Return the texts of the files that the local policy.yaml names. Raises ConfigError."""
-    _, *named = unpack(pack(config_directory() / POLICY)).items()
+def read_included_files(policy: str = POLICY) -> dict[str, str]:
+    """Return the texts of the files that the local policy names. Raises ConfigError."""
+    _, *named = unpack(pack(config_directory() / policy)).items()
     return dict(named)
+
+
+def with_policy_at(name: str, files: NodeFiles) -> NodeFiles:
+    """Return the files with a further copy of the policy, if cluster.yaml gives it another name.
+
+    Setup checks the policy under its usual name, and hafwd reads it under the other.
+    """
+    if name == POLICY:
+        return files
+    policy = Path(name)
+    beside = {str(policy.parent / at): text for at, text in files.named.items()}
+    return replace(files, named={**files.named, **beside, str(policy): files.policy})
 
 
 def install_path(name: str) -> Path | None:
@@ -136,6 +148,9 @@ def differences(
     for name, text in ((CLUSTER, cluster), (POLICY, policy)):
         path = config_directory() / name
         there = _read(path)
+        with suppress(ConfigError):
+            if read_text(path) == text:  # It may have another encoding.
+                continue
         if there is not None and text != NO_POLICY and there != text.encode():
             old = there.decode(errors="replace").splitlines()
             lines = difflib.unified_diff(old, text.splitlines(), lineterm="", n=1)
@@ -287,8 +302,7 @@ def has_policy() -> bool:
 
 def read_config_file(name: str) -> str:
     """Return the text of a file in the configuration directory. Raises ConfigError if missing."""
-    content = _read(config_directory() / name)
-    if content is None:
-        problem = ConfigProblem("", "does not exist")
-        raise ConfigError(str(config_directory() / name), [problem])
-    return content.decode(errors="replace")
+    file = config_directory() / name
+    if _read(file) is None:
+        raise ConfigError(str(file), [ConfigProblem("", "does not exist")])
+    return read_text(file)

@@ -203,3 +203,28 @@ def test_two_nodes_get_their_witness_only_after_both_have_left_that_mode(monkeyp
     assert cluster.run("add") == (0, True)
     assert cluster.steps == ["files", SetVotes("wit", "yes")]
     assert cluster.run("add") == (0, False)
+
+
+def test_adding_a_voter_that_is_only_switched_off_asks_first(monkeypatch):
+    cluster = Cluster(monkeypatch, "gw2")
+    words = ["node", "add", "gw2", "--node", "gw1", "--config", str(LAB)]
+    assert (CliRunner().invoke(cli, words, input="n\n").exit_code, cluster.steps) == (1, [])
+
+
+@pytest.mark.parametrize(
+    ("encoding", "name"),
+    [("utf-8-sig", "policy.yaml"), ("utf-16", "policy.yaml"), ("utf-8", "firewall.yaml")],
+)
+def test_files_in_force_are_copied_by_hand_however_they_are_saved(
+    monkeypatch, tmp_path, encoding, name
+):
+    cluster, policy = Cluster(monkeypatch, "gw2"), LAB.with_name("policy.yaml").read_text()
+    cluster.text += f"policy: {name}\n"
+    monkeypatch.setenv("HAFW_ETC_ROOT", str(tmp_path))
+    monkeypatch.setattr(members, "files_in_force", lambda _: NodeFiles("gw1", "", policy, {}))
+    (keys := NodePaths("gw1").etc).mkdir(parents=True)
+    for key in ("lease", "raft", "sync"):
+        (keys / f"{key}.key").write_bytes(bytes(32))
+    (tmp_path / "cluster.yaml").write_text(cluster.text, encoding)
+    (tmp_path / name).write_text(policy, encoding)
+    assert cluster.run("replace", "--by-hand", "--dry-run") == (0, True)

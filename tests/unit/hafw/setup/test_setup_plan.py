@@ -346,8 +346,9 @@ GW2 = {
 }
 
 
-def test_cluster_yaml_fits_what_the_node_has():
-    before = cluster_text(planned())
+@pytest.mark.parametrize("line_end", ["\n", "\r\n"])
+def test_cluster_yaml_fits_what_the_node_has(line_end):
+    before = cluster_text(planned()).replace("\n", line_end)
     text, said = adapt_cluster(before, "gw2", machine(GW2).devices)
     gw2 = read_cluster(text).nodes["gw2"]
     assert {name: port.device for name, port in gw2.segments.items()} == {
