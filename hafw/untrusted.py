@@ -22,6 +22,11 @@ def one_line(text: str, chars_max: int = TEXT_CHARS_MAX) -> str:
     return text if text.isprintable() else "".join(c if c.isprintable() else " " for c in text)
 
 
+def file_line(line: str) -> str:
+    """Return a line of a file as it may be printed: like `one_line`, but whole and with tabs."""
+    return "\t".join(one_line(part, len(part)) for part in line.split("\t"))
+
+
 def sanitized(value: _Value, chars_max: int = TEXT_CHARS_MAX) -> _Value:
     """Return the value with every string in it passed through `one_line`, and every float finite.
 

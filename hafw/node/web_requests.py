@@ -353,7 +353,7 @@ class WebOperations:
         }
 
     def _revisions(self) -> model.Revisions:
-        """Return the policy's recent generations."""
+        """Return the recent revisions."""
         self._require_gateway("policy")
         head = self._generations.gateway.head
         return {
@@ -362,6 +362,7 @@ class WebOperations:
                     "generation": one.number, "state": head.state_of(one),
                     "when": datetime.fromtimestamp(one.at_s, UTC).isoformat(timespec="seconds"),
                     "by": one.by, "hash": one.hash, "rules": one.rules, "file": one.file,
+                    "changes": one.changed_files(),
                 }
                 for one in head.history
                 if one.pack

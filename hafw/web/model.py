@@ -222,7 +222,7 @@ class ListEntries(TypedDict):
 
 
 class Revision(TypedDict):
-    """A generation of the policy, as in `hafwctl policy history --json`."""
+    """A revision, as in `hafwctl policy history --json`, and which files it has changed."""
 
     generation: int
     state: str
@@ -231,9 +231,10 @@ class Revision(TypedDict):
     hash: str
     rules: int
     file: str
+    changes: list[str]
 
 
 class Revisions(TypedDict):
-    """The recent generations of the policy, oldest first."""
+    """The recent revisions of cluster.yaml and the policy, oldest first."""
 
     revisions: list[Revision]

@@ -62,6 +62,7 @@ def default_answers():
         "revisions": {"revisions": [{
             "generation": 1, "state": "in force", "when": when, "by": "root@gw1",
             "hash": "c0ffee" * 8, "rules": 31, "file": "/etc/hafw/policy.yaml",
+            "changes": ["policy"],
         }]},
         "health": {"node": "gw1", "ok": True},
         "active": {"node": "gw1", "ok": True},

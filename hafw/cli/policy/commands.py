@@ -37,6 +37,7 @@ from hafw.paths import NodePaths
 from hafw.policy.sources import unpack
 from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.generations import Decision, content_hash
+from hafw.untrusted import file_line
 
 APPLY_S_MAX = 130.0
 """hafwd gives the policy worker 120 s."""
@@ -242,7 +243,7 @@ def diff(
     if outcome().json:
         print_document(indent=2, differs=bool(lines), diff="".join(f"{at}\n" for at in lines))
     else:
-        click.echo("\n".join(lines) or "No difference.", err=not lines)
+        click.echo("\n".join(map(file_line, lines)) or "No difference.", err=not lines)
     if lines and exit_code:
         click.get_current_context().exit(1)
 
@@ -508,10 +509,18 @@ def _write(scope: Scope, directory: Path, unpacked: dict[str, str], *, in_force:
             except OSError as error:
                 raise StateError(f"cannot write {file}: {error.strerror}") from None
             give_result(file)
+    warn_of_leftovers(directory, texts)
+    # Fetching an older generation by its number counts as a deliberate edit of the current one.
+    pack = content_hash(paths.loaded_pack.read_bytes()) if in_force else head.pack
+    if main in targets:
+        files.record_fetched(main, head, pack)
+
+
+def warn_of_leftovers(directory: Path, texts: dict[str, str]) -> None:
+    """Warn of other files beside a written generation that its next apply would include."""
+
+    from hafw.policy.sources import is_pattern
+
     for pattern in filter(is_pattern, texts):
         for name in sorted(set(glob(pattern, root_dir=directory)) - set(texts)):
             warn(f"{directory / name} is not part of the generation, but {pattern} includes it")
-    # Fetching an older generation by its number counts as a deliberate edit of the current one.
-    pack = content_hash(paths.loaded_pack.read_bytes()) if in_force else head.pack
-    if head.step and main in targets and (base := head.generation_of(pack)):
-        files.record_written(main, base)

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import click
 
-from hafw.cli.policy.commands import warn_of_lockout
+from hafw.cli.policy.commands import warn_of_leftovers, warn_of_lockout
 from hafw.cli.policy.common import Duration, local_gateway, warn
 from hafw.cli.revision import apply_revision, ask_about_config, change_revision, print_changes
 from hafw.cli.scope import Scope, find_scope, require_root, running_gateway, scope_options
@@ -45,6 +45,7 @@ from hafw.policy.reader import pack
 from hafw.policy.sources import is_pattern, unpack
 from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.generations import content_hash
+from hafw.untrusted import file_line
 
 Command = Callable[..., Any]
 _number = click.argument("revision", required=False, type=click.IntRange(0, 1 << 32))
@@ -157,8 +158,12 @@ def edit(node: str | None, config_file: Path | None, yes: bool, **how: Any) -> N
     directory = Path(tempfile.mkdtemp(prefix="edit-", dir=paths.run))
     copy, is_kept = directory / scope.config_file.name, False
     try:
-        _write(scope, directory, _targets(scope, directory, old), old, number)
-        _run_editor(copy, directory / old.config.policy)
+        targets = _targets(scope, directory, old)
+        _write(scope, directory, targets, old, number)
+        try:
+            _run_editor(copy, directory / old.config.policy)
+        finally:
+            is_kept = _any_differs(targets)  # An editor may fail after it has saved.
         is_kept = True
         new = _read_files(copy)
         if text := _differences(old, new, "(in force)", "(edited)"):
@@ -210,8 +215,7 @@ def history(node: str | None, config_file: Path | None, fmt: str) -> None:
     head = PolicyStore(local_gateway(find_scope(node, config_file))).ledger().head
     rows = []
     for one in (one for one in head.history if one.pack):
-        parts = {"cluster": one.cluster_back, "policy": one.back not in ("", one.pack)}
-        changed = [name for name in parts if parts[name]]
+        changed = one.changed_files()
         rows.append(
             {
                 "revision": one.number,
@@ -251,13 +255,12 @@ def show(
         return
     targets = _targets(scope, directory, files)
     give_result(files=list(map(str, targets)))
-    with changing(
-        lambda: any(not f.is_file() or f.read_bytes() != t.encode() for f, t in targets.items())
-    ):
+    with changing(lambda: _any_differs(targets)):
         # Fetching an older revision counts as a deliberate edit of the one in force.
         base = (files, number) if revision is None else _read_revision(paths, None)
         _write(scope, directory, targets, *base)
     give_result(*targets)
+    warn_of_leftovers((directory / files.config.policy).parent, files.policy)
     ask_about_config(paths, ConfigRequest("show"))  # hafwd notes that its file is current again.
 
 
@@ -304,10 +307,10 @@ def _read_revision(paths: NodePaths, number: int | None) -> tuple[RevisionFiles,
 
 
 def _differences(old: RevisionFiles, new: RevisionFiles, old_name: str, new_name: str) -> str:
-    """Return a unified diff of all files."""
+    """Return a unified diff of all files, without characters that would control a terminal."""
     before, after = ({"cluster.yaml": one.cluster, **one.by_path()} for one in (old, new))
     return "".join(
-        f"{line}\n"
+        f"{file_line(line)}\n"
         for name in after | before
         for line in unified_diff(
             before.get(name, "").splitlines(), after.get(name, "").splitlines(),
@@ -340,6 +343,11 @@ def _targets(scope: Scope, directory: Path, files: RevisionFiles) -> dict[Path, 
     return targets | {cluster_file: files.cluster}
 
 
+def _any_differs(targets: dict[Path, str]) -> bool:
+    """Return True if any of these files is missing, or has another text."""
+    return any(not f.is_file() or f.read_bytes() != text.encode() for f, text in targets.items())
+
+
 def _write(
     scope: Scope, directory: Path, targets: dict[Path, str], base: RevisionFiles, number: int
 ) -> None:
@@ -358,8 +366,8 @@ def _write(
     except OSError as error:
         raise StateError(f"cannot write {error.filename}: {error.strerror}") from None
     head = PolicyStore(paths).ledger().head
-    if head.step and (loaded := head.generation_of(content_hash(paths.loaded_pack.read_bytes()))):
-        _policy_files(scope, base).record_written(directory / base.config.policy, loaded)
+    loaded = content_hash(paths.loaded_pack.read_bytes())
+    _policy_files(scope, base).record_fetched(directory / base.config.policy, head, loaded)
 
 
 def _run_editor(*files: Path) -> None:

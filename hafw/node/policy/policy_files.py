@@ -126,6 +126,14 @@ class PolicyFiles:
         """Note that hafw has written `file`, and that edits of it are based on `generation`."""
         self._record(file, generation, written=True)
 
+    def record_fetched(self, file: Path, head: Decision, pack: str) -> None:
+        """Note that the operator has had `file` written, and that its edits start from `pack`."""
+        if head.step:
+            if generation := head.generation_of(pack):
+                self.record_written(file, generation)
+        elif file.resolve() != self.configured.resolve():
+            self.record_written(file, Generation(0, pack))  # The first apply gives it that number.
+
     def reverted(self, file: Path, head: Decision, pack: str = "") -> Reverted | None:
         """Return what an apply of `file` would revert. `pack` is `file` if it is packed."""
         current, base = head.generation_of(head.pack), self.base(file, head)

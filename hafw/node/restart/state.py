@@ -17,9 +17,10 @@ from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import write_access_problem
 from hafw.errors import ConfigError
+from hafw.node.policy.policy_files import MAIN, reverts
 from hafw.node.restart.roll import NodeState
 from hafw.paths import NodePaths
-from hafw.policy.store.cluster_text import starting_text
+from hafw.policy.store.cluster_text import has_new_edit, read_record, starting_text
 from hafw.status.condition_rows import condition_of
 from hafw.status.document import merge
 from hafw.status.facts import NodeFacts
@@ -62,8 +63,20 @@ class StateReader:
         for change in compare_configs(self._config, config) if config != self._config else ():
             if change.effect is Effect.REFUSED:
                 return f"its {self._file} changes {change.path}, but {change.reason}"
-        is_gateway = config.nodes[self._node].role == "gateway"
-        return write_access_problem(self._file, config) if is_gateway else ""
+        if config.nodes[self._node].role != "gateway":
+            return ""
+        record = read_record(NodePaths(self._node))
+        if (
+            record
+            and text != record.next_text
+            and has_new_edit(record, self._file)
+            and reverts({MAIN: record.base}, {MAIN: record.text}, {MAIN: text})
+        ):
+            return (
+                f"its {self._file} has an edit that would revert a newer revision; "
+                "there: hafwctl config diff"
+            )
+        return write_access_problem(self._file, config)
 
 
 def node_state(config: ClusterConfig, node: str, status: StatusDocument) -> NodeState:

@@ -54,6 +54,8 @@ def check_base(
 
     is_own = file == cluster.file.resolve()
     base = cluster.record.base if is_own else _base_of_copy(store, paths.node, head, file)
+    if is_own and newest in _applied_from(file, paths.node, head):
+        base = in_force  # The record lags behind if the file was edited again during a trial.
     if lacks_changes_since(base):
         if force:
             return [f"{file} reverts changes of {what}"]

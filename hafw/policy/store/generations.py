@@ -62,6 +62,11 @@ class Generation(msgspec.Struct, frozen=True):
         """The names of all stored files that are needed to load this generation or to undo it."""
         return [name for name in (self.pack, self.back, self.cluster, self.cluster_back) if name]
 
+    def changed_files(self) -> list[str]:
+        """Return which of "cluster" and "policy" differ from what was in force before."""
+        parts = {"cluster": self.cluster_back, "policy": self.back not in ("", self.pack)}
+        return [name for name in parts if parts[name]]
+
 
 class Decision(msgspec.Struct, frozen=True):
     """The cluster's agreed history of policy generations, newest last.

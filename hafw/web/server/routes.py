@@ -173,7 +173,7 @@ ROUTES = (
         model.Flows, lambda _, query: _validated("search", lambda: _find_flows(query)), FlowSearch,
     ),
     Route(
-        "GET", "/api/v1/revisions", "revisions", "The recent generations of the policy.", "read",
+        "GET", "/api/v1/revisions", "revisions", "The recent configuration revisions.", "read",
         model.Revisions, _read("revisions"),
     ),
     Route(

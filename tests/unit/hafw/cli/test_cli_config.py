@@ -13,6 +13,7 @@ from hafw.cli.scope import Scope
 from hafw.errors import HafwError
 from hafw.node.local.api import Reply, decode_reply, encode
 from hafw.node.local.client import Unavailable
+from hafw.policy.reader import pack
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, SLOWER, World
 
 BEFORE, AFTER = (OLD, OLD_POLICY), (NEW, NEW_POLICY)
@@ -148,3 +149,42 @@ def test_a_refused_edit_is_kept_and_knows_its_base(world, monkeypatch, tmp_path)
     config(world.gw2, "apply")
     (copy / "cluster.yaml").write_text(f"{OLD}repair_policy: false\n")
     assert "--force" in config(world.gw1, "apply", copy, code=1)["error"]
+
+
+def test_an_edit_that_was_saved_outlives_an_editor_that_fails(world, monkeypatch, tmp_path):
+    editor(monkeypatch, tmp_path, f"open(cluster, 'w').write({NEW!r}); sys.exit(1)")
+    config(world.gw1, "edit", "--yes", code=1)
+    assert [(copy / "cluster.yaml").read_text() for copy in copies(world.gw1)] == [NEW]
+
+
+def test_a_copy_from_before_the_first_revision_cannot_revert_its_policy(world, tmp_path):
+    config(world.gw1, "show", "--to", copy := tmp_path / "copy")
+    world.gw1.edit(policy=f"{OLD_POLICY}# A colleague's change.\n")
+    config(world.gw1, "apply")
+    (copy / "cluster.yaml").write_text(NEW)
+    assert "--force" in config(world.gw1, "apply", copy, code=1)["error"]
+
+
+def test_a_line_can_be_edited_again_during_its_own_trial(world):
+    world.gw1.edit(NEW)
+    config(world.gw1, "apply", "--confirm", "60s")
+    world.gw1.edit(again := NEW.replace("192.0.2.253", "192.0.2.253, 192.0.2.252"))
+    config(world.gw1, "confirm")
+    config(world.gw1, "apply")
+    assert world.in_force()[0] == again
+
+
+def test_a_list_file_cannot_control_the_terminal_through_a_diff(world):
+    world.gw1.file.with_name("feed.txt").write_text("100.64.0.1\t# \x1b[2J\n")
+    world.gw1.edit(policy=f"{OLD_POLICY}addresses: {{feed: {{file: feed.txt}}}}\n")
+    assert "+100.64.0.1\t#  [2J\n" in config(world.gw1, "diff")["diff"]
+
+
+def test_show_warns_of_a_deleted_file_that_a_pattern_would_include_again(world, tmp_path):
+    (copy := tmp_path / "copy").mkdir()
+    (copy / "main.nft").write_text('include "*.rules"\n')
+    (copy / "policy.yaml").write_text(f"{OLD_POLICY}nft: [main.nft]\n")
+    world.gw1.paths.loaded_pack.write_bytes(pack(copy / "policy.yaml"))
+    (copy / "deleted.rules").touch()
+    where = ["--node", "gw1", "--config", str(world.gw1.file), "--to", str(copy)]
+    assert "deleted.rules" in CliRunner().invoke(cli, ["config", "show", *where]).stderr

@@ -21,6 +21,8 @@ from hafw.node.restart.roll import DRAINED_WHY, NodeState
 from hafw.node.restart.roll_file import FILE_NAME
 from hafw.node.restart.state import StateReader
 from hafw.paths import NodePaths
+from hafw.policy.store.cluster_text import ClusterRecord
+from hafw.policy.store.files import CLUSTER, PolicyStore, encode_with_checksum
 from hafw.status.facts import HostFacts, PeerReportFacts
 from hafw.status.report import GroupReport, NodeReport
 from tests.support.node_facts import CONFIG, FOUNDED, IDS, ROOT, acting, agreed, facts, raft
@@ -292,7 +294,7 @@ LAB = (ROOT / "hafw/lab/cluster.yaml").read_text()
 
 @pytest.fixture
 def state_of(tmp_path, monkeypatch):
-    monkeypatch.setenv("HAFW_LIB_ROOT", str(tmp_path))
+    monkeypatch.setenv("HAFW_LIB_ROOT", str(tmp_path / "lib"))
     monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path))
 
     def read(*voters, silent=(), active=False, config=CONFIG, text=LAB, **changes):
@@ -363,3 +365,14 @@ def test_a_link_or_group_that_the_peer_does_not_have_yet_is_no_failure(state_of,
 def test_a_node_is_not_restarted_into_a_file_that_it_cannot_run(state_of, text, starts):
     reason = state_of(1, 2, 9, text=text).cannot_start
     assert (not reason, "secret" in reason) == (starts, False)
+
+
+def test_a_gateway_is_not_restarted_into_an_edit_that_reverts_a_revision(
+    state_of, monkeypatch, tmp_path
+):
+    monkeypatch.setenv("HAFW_LIB_ROOT", str(tmp_path / "lib"))
+    newer = LAB.replace("192.0.2.254", "192.0.2.254, 192.0.2.253")
+    PolicyStore(NodePaths("gw1")).write(CLUSTER, encode_with_checksum(ClusterRecord(newer, LAB)))
+    assert not state_of(1, 2, 9, text=LAB).cannot_start
+    assert not state_of(1, 2, 9, text=f"# An edit.\n{newer}").cannot_start
+    assert state_of(1, 2, 9, text=f"# An edit.\n{LAB}").cannot_start
