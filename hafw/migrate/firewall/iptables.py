@@ -61,6 +61,9 @@ class _TableFraming:
         self._unframed: RuleOrigin | None = None
         self._policies: set[str] = set()
         """The chains whose policy was set outside a frame."""
+        self._declared: set[str] = set()
+        self._last_verdict: dict[str, tuple[RuleOrigin, str]] = {}
+        """Within `*filter`: the chains with a policy, and each chain's last verdict."""
 
     def check(self, origin: RuleOrigin, command: list[str], table: str) -> None:
         """Raise ConfigError if the line cannot be part of that table."""
@@ -76,6 +79,10 @@ class _TableFraming:
                 raise origin.error(f"table filter has no chain {name}: {_WHICH_TABLE}", _SAVE)
             if not self._begun:
                 self._check_unframed(origin, verb, name, rest[0])
+            elif table == "filter" and (verb[0] == ":" or verb in ("-P", "--policy")):
+                self._declared.add(name)
+            elif table == "filter" and (verdicts := {"ACCEPT", "DROP", "REJECT"} & set(rest)):
+                self._last_verdict[name] = origin, min(verdicts)
 
     def _check_unframed(self, origin: RuleOrigin, verb: str, name: str, policy: str) -> None:
         """Validate a command outside `*TABLE` ... `COMMIT`, and record the policy that it sets."""
@@ -95,8 +102,13 @@ class _TableFraming:
             raise self._begun.error("this table has no COMMIT", "is the file cut off?")
 
     def finish(self, report: ImportReport) -> None:
-        """Refuse a table without its end, and report chains that `iptables -S` did not list."""
+        """Refuse a table without its end, and report chains whose policy seems to be missing."""
         self._refuse_open_table()
+        for name, (origin, verdict) in self._last_verdict.items():
+            # Hand-written files omit the policy ACCEPT, but then a last ACCEPT would be pointless.
+            if name in HOOKS and name not in self._declared and verdict == "ACCEPT":
+                why = f"{origin.file} has no policy for {name}, so ACCEPT is assumed: {_SAVE}"
+                report.add(NO_ORIGIN, "more open", why)
         unseen = [name for name in ("INPUT", "FORWARD", "OUTPUT") if name not in self._policies]
         if self._unframed and unseen:
             why = (

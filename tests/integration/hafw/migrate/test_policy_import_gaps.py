@@ -78,6 +78,7 @@ def test_a_dump_that_is_certainly_incomplete_is_refused(text, words):
         ({"old": HEADING + filter_table() + LEGACY}, "iptables-legacy-save"),
         ({"old": filter_table(), "old.v6": LEGACY.replace("ipt", "ip6t")}, "ip6tables-legacy"),
         ({"old": "-P INPUT DROP\n-A INPUT -i eth1 -j ACCEPT\n"}, "no policy for FORWARD, OUTPUT"),
+        ({"old": filter_table().replace(":FORWARD DROP\n", "")}, "no policy for FORWARD"),
         ({"old": filter_table(), "raw": ""}, "raw has no rules"),
         (
             {"old": "table ip n { chain c { type nat hook postrouting priority 100; }; }"},
