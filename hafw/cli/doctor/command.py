@@ -122,7 +122,9 @@ def diagnose(scope: Scope, checks: set[str], *, fix: bool = False) -> Diagnosis:
             _add(diagnosis, name, result)
     if diagnosis["fixes"]:
         status = collect(scope)
-    problems = find_causes(status["problems"] + interfaces)
+    rows = status["problems"] + interfaces
+    # Most causes belong to the check `status`. Without it, they must not hide their consequences.
+    problems = find_causes(rows) if "status" in checks else rows
     reported = findings_from_status({**status, "problems": [*problems]}, scope.nodes)
     diagnosis["findings"] += [
         _row(name, found) for name, found in reported if found.check in checks
