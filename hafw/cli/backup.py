@@ -250,8 +250,8 @@ def _install(
     for warning in node_files.check_texts(files.cluster, files.policy, files.named).warnings:
         say(f"warning: {warning}")
     check_ssh(files.policy, machine, refuse=not force)
-    for change in changes:
-        say(change)
+    for line in (f"this machine is {node}", *changes):
+        say(line)
     if tokens and node == saved.node:
         say(f"these API tokens are valid again, even if they were revoked since: {tokens}")
     elif saved.api and node != saved.node:

@@ -88,7 +88,7 @@ def drain(
     scope = find_scope(node, config_file)
     member, state = _member(scope, name)
     _require_transition(state, member, "draining")
-    _confirm(scope, member, state, yes, "is being drained: it hands over")
+    _confirm(scope, member, state, yes, "will be drained: it hands over")
     _set_state(scope, member, "draining", why)
     _wait_drained(scope, member, state, wait_s)
 

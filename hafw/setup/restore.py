@@ -15,7 +15,7 @@ from pathlib import Path
 from hafw.config.model import ClusterConfig
 from hafw.durable import fsync_directory
 from hafw.errors import ConfigError, RefusedError, StateError
-from hafw.instance import write_atomically
+from hafw.instance import running_pid, write_atomically
 from hafw.paths import NodePaths
 from hafw.policy.sources import is_pattern
 from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
@@ -31,7 +31,6 @@ from hafw.setup.node_files import (
     install_files,
     install_path,
     own_files,
-    refuse_if_hafwd_runs,
 )
 from hafw.setup.plan import MachineInventory
 
@@ -64,8 +63,12 @@ def find_gateway(config: ClusterConfig, name: str | None, machine: MachineInvent
 
 def require_bare(node: str) -> None:
     """Raise RefusedError if this machine runs the node, or remembers an earlier cluster."""
-    refuse_if_hafwd_runs(node)
     paths = NodePaths(node)
+    if running_pid(paths, "hafwd") is not None:
+        raise RefusedError(
+            f"hafwd runs here as {node}, and a restore is only for a cluster that was lost. To "
+            "check the backup, use --unpack DIRECTORY; nothing was changed"
+        )
     if any(path.exists() for path in (paths.era, paths.voters, paths.raft_folder)):
         raise RefusedError(
             f"{paths.lib} has the votes of an earlier cluster. If one of its gateways works, run "

@@ -68,7 +68,7 @@ def check_base(
     # An old copy may have been saved over the file. That looks like any other edit.
     elsewhere = newest and not newest.is_rollback and not newest.by.endswith(f"@{paths.node}")
     if newest and elsewhere and lacks_changes_since(_text(store, newest.cluster_back)):
-        return [f"{file} reverts changes of {what}"]
+        return [f"{file} modifies or reverts changes of {what}"]
     return []
 
 
