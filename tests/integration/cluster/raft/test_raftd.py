@@ -101,7 +101,7 @@ def test_three_elect_agree_and_hold_no_privilege(world):
             assert int(fields[held][0], 16) == 0, held
         assert fields["NoNewPrivs"] == ["1"]
         assert {p.stat().st_uid for p in member.folder.iterdir()} == {member.must().uid}
-    again = world[leader].propose(command)
+    again = world[leader].agree(command)
     assert (again.ok, again.known) == (False, True)
 
 
@@ -381,19 +381,19 @@ def test_two_machines_with_one_id(world, tmp_path):
 
 def test_a_token_is_good_for_one_return(world):
     token, now = hash_token("of this test"), time.time()
-    assert world["gw1"].propose(Leave("gw2")) == ProposeReply(True)
-    refused = world["gw2"].propose(Join("gw2", token, now))
+    assert world["gw1"].agree(Leave("gw2")) == ProposeReply(True)
+    refused = world["gw2"].agree(Join("gw2", token, now))
     assert (refused.ok, "unknown" in refused.reason) == (False, True)
-    assert world["gw1"].propose(AddToken(token, now + 60, now)).ok
-    assert world["gw2"].propose(Join("gw2", token, now)).ok
-    assert world["gw1"].propose(Leave("gw2")).ok
-    again = world["gw2"].propose(Join("gw2", token, now))
+    assert world["gw1"].agree(AddToken(token, now + 60, now)).ok
+    assert world["gw2"].agree(Join("gw2", token, now)).ok
+    assert world["gw1"].agree(Leave("gw2")).ok
+    again = world["gw2"].agree(Join("gw2", token, now))
     assert "used already" in again.reason
     lines = [line for line in world["gw2"].log.splitlines() if "command_refused" in line]
     assert [line for line in lines if "used already" in line] == lines[-1:]
     fresh = hash_token("another")
-    assert world["gw1"].propose(AddToken(fresh, now + 60, now)).ok
-    assert world["gw1"].propose(Join("gw2", fresh, now)).ok
+    assert world["gw1"].agree(AddToken(fresh, now + 60, now)).ok
+    assert world["gw1"].agree(Join("gw2", fresh, now)).ok
 
 
 @pytest.mark.parametrize(
