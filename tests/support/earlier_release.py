@@ -115,12 +115,12 @@ class MixedLab(Lab):
 
 
 @contextmanager
-def first_release_lab(folder, commit=RELEASES[0], source=None, lease_ms=None):
+def first_release_lab(folder, commit=RELEASES[0], source=None):
     """Yield a ready lab whose nodes all run the given release, and remove it afterwards."""
     lab = MixedLab(folder, commit, source)
     try:
         with mock.patch.object(sys, "executable", str(lab.first / "python")):  # It runs labd.
-            lab.up(lease_ms=lease_ms)
+            lab.up()
         lab.wait_ready(READY_S)
         yield lab
     finally:

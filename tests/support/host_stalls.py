@@ -42,14 +42,6 @@ class StallWatch(threading.Thread):
         self.longest_s = 0.0
         self.done = threading.Event()
 
-    def __enter__(self):
-        self.start()
-        return self
-
-    def __exit__(self, *_error):
-        self.done.set()
-        self.join()
-
     def run(self):
         before, began = stolen_s(), monotonic()
         while not self.done.wait(SAMPLE_S):
@@ -64,8 +56,13 @@ def pytest_runtest_protocol(item, nextitem):
         return None
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
     for repeats_left in range(REPEATS_MAX, -1, -1):
-        with StallWatch() as watch:
+        watch = StallWatch()
+        watch.start()
+        try:
             reports = runtestprotocol(item, nextitem=nextitem, log=False)
+        finally:
+            watch.done.set()
+            watch.join()
         failed = [report for report in reports if report.failed]
         if not (repeats_left and watch.longest_s and [r.when for r in failed] == ["call"]):
             break

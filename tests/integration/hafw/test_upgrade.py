@@ -1,7 +1,5 @@
 """Test the node-by-node upgrade from each release that docs/operating/upgrade.md describes."""
 
-import warnings
-
 import msgspec
 import pytest
 
@@ -10,18 +8,10 @@ from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.steps import all_restarted
 from hafw.lab.probes.loop import now_ns
 from tests.support.earlier_release import RELEASES, TODAY, first_release_lab
-from tests.support.host_stalls import StallWatch
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.alone,
-    pytest.mark.timeout(300),
-    pytest.mark.filterwarnings("always:STALLED"),
-]
+pytestmark = [pytest.mark.integration, pytest.mark.alone, pytest.mark.timeout(300)]
 OCTETS_S = 500_000
 KINDS = frozenset({"snat udp", "snat tcp-echo", "snat tcp-idle", "snat tcp-down", "dnat tcp-echo"})
-BUSY_HOST_LEASE_MS = 1000
-"""The lease that the manual recommends for a busy machine."""
 
 
 class Operator:
@@ -57,10 +47,10 @@ class Operator:
         return before_ns
 
 
-def changed_over(folder, commit, releases, kinds=KINDS, families=(4,), lease_ms=None):
+def changed_over(folder, commit, releases, kinds=KINDS, families=(4,)):
     """Start at `commit`, take all nodes through `releases`, and return the drill's result."""
     with (
-        first_release_lab(folder, commit, lease_ms=lease_ms) as lab,
+        first_release_lab(folder, commit) as lab,
         Conductor(
             lab, print, octets_s=OCTETS_S, frames=kinds is None, kinds=kinds, families=families,
             lossless=True,
@@ -94,19 +84,10 @@ def leave_out_own_packets(judge):
 
 
 def judged(folder, *arguments):
-    """Return the reasons why the upgrade failed, after a second run if the first had no verdict.
-
-    A host that stops the CPUs for as long as the default lease tends to do so again, and no
-    software can keep that lease there. Only on such a host does the second run get a longer one.
-    """
-    with StallWatch() as watch:
-        result = changed_over(folder / "once", *arguments)
-    if result.gate.problem and not result.gate.dual_ms:  # A proven split brain is final.
-        lease_ms = BUSY_HOST_LEASE_MS if watch.longest_s else None
-        if lease_ms:
-            text = f"STALLED by the hypervisor, and repeated with a lease of {lease_ms} ms"
-            warnings.warn(text, stacklevel=1)
-        result = changed_over(folder / "again", *arguments, lease_ms=lease_ms)
+    result = changed_over(folder / "once", *arguments)
+    # Retry if the machine stalled and the leases with it, but never after a proven split brain.
+    if result.gate.problem and not result.gate.dual_ms:
+        result = changed_over(folder / "again", *arguments)
     return result.reasons
 
 
