@@ -3,6 +3,7 @@
 `make test` runs the tests without the marker `system`, and `make test-system` those with it."""
 
 import compileall
+import gc
 import os
 import re
 import signal
@@ -57,6 +58,11 @@ def is_system_test(item):
 def pytest_collection_modifyitems(items):
     for item in filter(is_system_test, items):
         item.add_marker("system")
+
+
+def pytest_collection_finish():
+    """Exempt the collected tests from garbage collection, which would pause tests for a second."""
+    gc.freeze()
 
 
 class Scheduling(LoadScopeScheduling):  # type: ignore[misc]
