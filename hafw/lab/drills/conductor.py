@@ -271,9 +271,9 @@ class Conductor:
     def _note_holder(self, step: DrillStep) -> None:
         """Store the currently ACTIVE node and its epoch as the step's outcome."""
         for node in self.observer.open_gateways():
-            epoch = self.observer.epoch(node)
-            if epoch >= step.after.epoch:
-                step.after = ActiveNode(node, epoch)
+            active = self.observer.as_active(node)
+            if active.epoch >= step.after.epoch:
+                step.after = active
 
     def _check_alive(self, spent_s: float = 0.0) -> None:
         """Wait for new traffic on every surviving flow, and mark the flows without any as lost."""

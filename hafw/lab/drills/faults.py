@@ -13,15 +13,17 @@ import signal
 import socket
 import struct
 import subprocess
+from collections import Counter
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from cluster.gate.deadlines import GateReader
 from hafw.conditions import Condition
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.flow import IPS_ASSURED, IPS_SEEN_REPLY, FlowEntry, Tuple
+from hafw.human import epoch_era
 from hafw.lab.drills.report import StrictReading
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import SWITCH, call_in, namespace_of
@@ -61,6 +63,23 @@ class ActiveNode:
 
     node: str
     epoch: int
+    counters: Counter[str] = field(default_factory=Counter, compare=False)
+    """The counters of the node's hafw-leased."""
+
+    def has_held_since(self, before: ActiveNode) -> bool:
+        """Return True if this node has held its lease without a break since `before`.
+
+        The epoch must be the same, with one exception. A voter that has restarted refuses the
+        running epoch. The holder replaces that epoch only when it first needs this vote, which can
+        be long after the restart, and its gate stays open meanwhile.
+        """
+        added = self.counters - before.counters
+        return self == before or (
+            self.node == before.node
+            and epoch_era(self.epoch) > epoch_era(before.epoch)
+            and added["reclaims"] > 0
+            and (added["takeovers"], added["leases_lost"]) == (1, 0)
+        )
 
 
 class ClusterObserver:
@@ -100,7 +119,15 @@ class ClusterObserver:
 
         if not wait_until(HOLDER_WAIT_S, one):
             raise StateError(f"group {DRILL_GROUP} is ACTIVE on {', '.join(found) or 'no node'}")
-        return ActiveNode(found[0], self.epoch(found[0]))
+        return self.as_active(found[0])
+
+    def as_active(self, node: str) -> ActiveNode:
+        """Return the epoch and the counters of a gateway whose gate is open."""
+        answer = self._leased(node)
+        if answer is None:
+            return ActiveNode(node, 0)
+        epoch = next((g.epoch for g in answer.groups if g.group == self._group.index), 0)
+        return ActiveNode(node, epoch, Counter(answer.counters))
 
     def _leased(self, node: str) -> LeasedStatus | None:
         """Return the status of a node's hafw-leased, or None if it does not answer."""
@@ -109,9 +136,7 @@ class ClusterObserver:
 
     def epoch(self, node: str) -> int:
         """Return the group's epoch according to a node's hafw-leased, or 0 if unknown."""
-        answer = self._leased(node)
-        groups = answer.groups if answer else []
-        return next((g.epoch for g in groups if g.group == self._group.index), 0)
+        return self.as_active(node).epoch
 
     def leased_conditions(self, node: str, code: str) -> list[Condition]:
         """Return the conditions with this code that a node's hafw-leased reports, if it runs."""

@@ -20,7 +20,7 @@ Takeover = Literal["must", "anew", "stays", "never"]
 - `anew`: any node, possibly the same one, becomes ACTIVE in a new epoch.
 - `stays`: the ACTIVE node stays, but may win a new epoch, as it must when its voters have
   restarted (`cluster.lease.acceptor`).
-- `never`: both the ACTIVE node and the epoch stay.
+- `never`: the ACTIVE node keeps its lease without a break (`ActiveNode.has_held_since`).
 """
 HELD_UP_T, GIVEN_UP_T, TAKEN_T = 2, 3, 4
 """The allowed outage in leases: if nothing moves, if the lease is released, and if it expires.
@@ -133,7 +133,7 @@ def _move_problems(step: DrillStep, *, taken_over: bool, given: bool) -> list[st
         return []
     if taken_over or step.after.node != step.before.node:
         return [f"the group left {step.before.node}, where it should have stayed"]
-    if step.takeover == "never" and step.after.epoch != step.before.epoch:
+    if step.takeover == "never" and not step.after.has_held_since(step.before):
         return [f"{step.before.node} lost its lease and took it again"]
     return []
 

@@ -6,6 +6,7 @@ import time
 import pytest
 
 from hafw.conditions.fitness import NO_CARRIER
+from hafw.lab.drills.faults import ClusterObserver
 from hafw.lab.probes.plan import ProbeSet, lab_addresses, plan_probes
 from hafw.lab.probes.record import lost_reason, outage_ns
 from tests.support.running import Running, boottime_ns
@@ -68,7 +69,7 @@ def test_group_leaves_a_node_without_carrier_and_its_flows_go_on(cluster):
 
 def test_holder_stays_when_no_node_has_carrier(cluster):
     cluster.heal()
-    node, epoch = cluster.active(), cluster.epoch(cluster.active())
+    node, held = cluster.active(), ClusterObserver(cluster.lab).holder()
     try:
         ip("hafw-sw", f"link set {cluster.backup()}-lan0 down")
         wait_for("the holder knows", lambda: "no carrier" in str(cluster.leased(node).peers), 0.3)
@@ -76,7 +77,7 @@ def test_holder_stays_when_no_node_has_carrier(cluster):
         wait_for("it has none", lambda: "no carrier" in str(cluster.leased(node).unfit), 0.3)
         time.sleep(1)
         assert cluster.holders() == [node]
-        assert cluster.epoch(node) == epoch
+        assert ClusterObserver(cluster.lab).holder().has_held_since(held)
     finally:
         for gateway in cluster.gateways:
             ip("hafw-sw", f"link set {gateway}-lan0 up")

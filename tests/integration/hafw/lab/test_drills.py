@@ -9,10 +9,12 @@ from typing import Any
 import pytest
 
 from hafw.errors import RefusedError
-from hafw.lab.drills.faults import ClusterObserver
-from hafw.lab.drills.run import lab_for_drills
+from hafw.human import epoch_era
+from hafw.lab.drills.faults import ClusterObserver, FaultInjector
+from hafw.lab.drills.run import lab_for_drills, run_with_retry
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import call_in, namespace_of
+from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.drills]
 HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
@@ -45,7 +47,8 @@ def read(file):
 def test_drills_pass_and_leave_the_lab_up(lab, tmp_path):
     file = tmp_path / "drills.json"
     done = hafwctl("drill", "run", *CLASSIC, "--json", str(file))
-    assert done.returncode == 0, done.stdout + done.stderr
+    reasons = [line for line in done.stdout.splitlines() if "FAILED" in line]
+    assert done.returncode == 0, "\n".join([*reasons, done.stdout, done.stderr])
     report = read(file)
     assert report["passed"]
     assert [(d["drill"], d["variant"]) for d in report["drills"]] == [
@@ -163,3 +166,15 @@ def test_what_cannot_be_done_is_said_in_a_line(lab, words, code, said):
     assert done.returncode == code
     assert said in done.stderr
     assert "Traceback" not in done.stderr
+
+
+def test_a_new_epoch_for_a_voter_that_restarted_earlier_is_not_a_lost_lease(lab):
+    """The restarted BACKUP refuses the old epoch, which matters once the witness is silent."""
+    observer = ClusterObserver(lab)
+    before = observer.holder()
+    backup = observer.others(before.node)[0]
+    FaultInjector(lab).kill(backup, "leased")
+    wait_for("the BACKUP votes again", lambda: observer.may_vote(backup), 30)
+    *_, result = run_with_retry(lab, "witness", "gone", print)
+    assert result.reasons == []
+    assert epoch_era(observer.holder().epoch) > epoch_era(before.epoch)

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from hafw.instance import running_pid
+from hafw.lab.drills.faults import ClusterObserver
 from tests.support.commands import hafwctl
 from tests.support.running import Running
 from tests.support.waiting import wait_15s as wait_for
@@ -153,7 +154,7 @@ def _hafwctl_path():
 
 def test_a_killed_hafwd_on_the_active_node_disturbs_nothing(cluster):
     active = cluster.active()
-    epoch, before = cluster.epoch(active), children(cluster, active)
+    held, before = ClusterObserver(cluster.lab).holder(), children(cluster, active)
     generation = rows(status(), "policy", node=active)[0]["generation"]
     paths = cluster.lab.paths(active)
     pid = running_pid(paths, "hafwd")
@@ -163,7 +164,7 @@ def test_a_killed_hafwd_on_the_active_node_disturbs_nothing(cluster):
     wait_for("it answers", lambda: problems(status()) == [], 20)
     assert children(cluster, active) == before
     assert cluster.active() == active
-    assert cluster.epoch(active) == epoch
+    assert ClusterObserver(cluster.lab).holder().has_held_since(held)
     row = rows(status(), "policy", node=active)[0]
     assert row["generation"] == generation, "the policy was loaded again for nothing"
     assert rows(status(), "counters", node=active, counter="devices_set_up")[0]["value"] == 0
@@ -318,7 +319,7 @@ def test_sync_verify_says_who_cannot_be_asked(cluster):
 
 
 def test_raft_may_die_on_every_node_and_no_lease_notices(cluster):
-    active, epoch = cluster.active(), cluster.epoch(cluster.active())
+    active, held = cluster.active(), ClusterObserver(cluster.lab).holder()
     nodes = tuple(cluster.lab.config.nodes)
 
     def histories():
@@ -332,7 +333,7 @@ def test_raft_may_die_on_every_node_and_no_lease_notices(cluster):
     while time.monotonic() < until:
         assert cluster.announces(active), "the gate was shut for a moment"
         time.sleep(0.001)
-    assert (cluster.active(), cluster.epoch(active)) == (active, epoch)
+    assert ClusterObserver(cluster.lab).holder().has_held_since(held)
     cluster.lab.wait_ready(20)  # This includes a Raft leader on every node.
     assert all(cluster.lab.pids(node)["raftd"] != pids[node] for node in nodes)
     # A node that knows the leader may not have applied its log yet.

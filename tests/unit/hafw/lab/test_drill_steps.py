@@ -1,7 +1,10 @@
 """Test how a drill attributes moves, delays and lost packets to each injected fault."""
 
+from collections import Counter
+
 import pytest
 
+from hafw.human import make_epoch
 from hafw.lab.checkers.overlap import DeadlineChange
 from hafw.lab.drills.faults import ActiveNode
 from hafw.lab.drills.steps import (
@@ -30,11 +33,20 @@ GW1, GW2 = ActiveNode("gw1", 7), ActiveNode("gw2", 8)
 AGAIN = ActiveNode("gw1", 9)
 
 
+def in_era(era, **counters):
+    return ActiveNode("gw1", make_epoch(era, 1, 1), Counter(counters))
+
+
 @pytest.mark.parametrize(
     ("takeover", "after", "taken_ns", "problem"),
     [
         ("never", GW1, None, ""),
         ("never", AGAIN, None, "gw1 lost its lease and took it again"),
+        ("never", in_era(1, reclaims=1, takeovers=1), None, ""),
+        ("never", in_era(0, reclaims=1, takeovers=1), None, "lost its lease"),
+        ("never", in_era(1, takeovers=1), None, "lost its lease"),
+        ("never", in_era(1, reclaims=1, takeovers=2), None, "lost its lease"),
+        ("never", in_era(1, reclaims=1, takeovers=1, leases_lost=1), None, "lost its lease"),
         ("never", GW2, None, "the group left gw1"),
         # The group moved and returned between two polls, but the checker saw the other gate open.
         ("never", GW1, 40, "the group left gw1"),
