@@ -8,7 +8,7 @@ from itertools import chain, islice
 from hafw.config.model import ClusterConfig
 from hafw.policy.compiler.hint_checks import hint_warnings
 from hafw.policy.compiler.nat_coverage import reply_path_warnings
-from hafw.policy.lint.blocked_forwards import blocked_port_forwards
+from hafw.policy.lint.blocked_forwards import blocked_port_forwards, missed_port_forwards
 from hafw.policy.lint.cross_group import cross_group_warnings
 from hafw.policy.lint.handoff import handoff_warnings
 from hafw.policy.lint.list_fetches import blocked_fetches
@@ -27,6 +27,7 @@ def policy_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
         list_warnings(policy, cluster),
         blocked_fetches(policy),
         blocked_port_forwards(policy, cluster),
+        missed_port_forwards(policy, cluster),
         file_warnings(policy, cluster),
         handoff_warnings(policy, cluster),
         reply_path_warnings(policy, cluster),

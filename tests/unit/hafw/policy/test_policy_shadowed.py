@@ -6,6 +6,7 @@ from hafw.check import check_file
 from hafw.config.document import parse_document
 from hafw.config.load import load_cluster
 from hafw.policy.lint.blocked_forwards import blocked_port_forwards
+from hafw.policy.lint.warnings import policy_warnings
 from hafw.policy.reader import validate_policy
 from tests.support.paths import ROOT
 
@@ -56,6 +57,27 @@ def test_a_last_line_that_refuses_the_rest_closes_published_ports(rule):
 )
 def test_a_rule_that_lets_some_through_is_what_the_order_is_for(rules):
     assert told(rules) == []
+
+
+@pytest.mark.parametrize(
+    ("rules", "count"),
+    [
+        ("{from: wan, tcp: 443, action: drop}", 2),
+        ("{to: lan, services: https, action: reject}", 2),
+        ("{source: 203.0.113.9, destination: 192.0.2.20, tcp: 443, action: drop}", 1),
+        ("{from: wan, tcp: [443, 8443], action: drop}", 0),
+        ("{tcp: 443, action: drop}, {tcp: 8443, action: drop}", 0),
+        ("{from: wan, udp: 443, action: drop}", 0),
+        ("{from: lan, tcp: 443, action: drop}", 0),
+        ("{from: wan, to: self, tcp: 443, action: drop}", 0),
+        ("{destination: 192.0.2.21, tcp: 443, action: drop}", 0),
+        ("{tcp: 443, action: drop, disabled: true}", 0),
+    ],
+)
+def test_a_rule_for_the_public_port_leaves_a_forward_open(rules, count):
+    text = f"{HEAD}rules: [{rules}]\nnat: {{dnat: [{DNAT}]}}"
+    found = policy_warnings(validate_policy(parse_document("p", text), LAB), LAB)
+    assert sum("rules.0 does not refuse what nat.dnat.0" in line for line in found) == count
 
 
 def test_the_first_rule_that_decides_is_named():
