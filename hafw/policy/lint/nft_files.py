@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
+from itertools import product
 
 from hafw.config.model import ClusterConfig
 from hafw.policy.compiler.gateway_view import GatewayView
@@ -47,6 +48,7 @@ def file_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
                 known.append(name)
                 yield f"{line.file}:{line.number}: cluster.yaml gives {site.name} no device {name}"
     yield from _unused_chains(policy)
+    yield from _missed_live_sets(policy)
     for segment in filter(site.virtual_devices, site.segments):
         device, virtual = site.device(segment), site.virtual_devices(segment)[0]
         defined = re.compile(rf"define\s+(\w+)\s*=(?!.*{virtual}).*\b{re.escape(device)}\b")
@@ -77,6 +79,19 @@ def _masquerades_on_a_segment(line: Line, cluster: ClusterConfig) -> bool:
     devices = {f"${name.replace('-', '_')}_out" for name in cluster.devices}
     devices |= {each.device for each in cluster.devices.values()}
     return not any({*re.findall(r'[^\s{},"]+', way)} <= devices for way in ways)
+
+
+def _missed_live_sets(policy: Policy) -> Iterator[str]:
+    """Yield a warning for each live list of which the nft files use only the fixed entries."""
+    files = policy.nft_text
+    for name, family in product(policy.live_lists, (4, 6)):
+        suffix = f"{name}_{family}"
+        found = files.find(rf"@list_{re.escape(suffix)}\b")
+        if found and f"@live_{suffix}" not in files.code:
+            yield (
+                f"{found[0].file}:{found[0].number}: @list_{suffix} has only the fixed entries of "
+                f"{name}; those from a URL, a host name or hafwctl set are in @live_{suffix}"
+            )
 
 
 def _unused_chains(policy: Policy) -> Iterator[str]:

@@ -13,6 +13,7 @@ from hafw.config.load import load_cluster
 from hafw.errors import ConfigError
 from hafw.policy.compiler.compile import compile_policy, policy_hash
 from hafw.policy.lint.list_fetches import blocked_fetches
+from hafw.policy.lint.nft_files import file_warnings
 from hafw.policy.lint.own_networks import guarded_sources
 from hafw.policy.reader import load_policy, pack, validate_policy
 from hafw.policy.schema.addresses import referenced_files
@@ -29,6 +30,24 @@ URL = "https://me:s3cret@feeds.example.org:8443/s3cret/list?key=s3cret"
 def policy(value, rules="{source: x, action: drop}"):
     text = f"{HEAD}addresses:\n  x: {value}\nrules: [{rules}]\n"
     return validate_policy(parse_document("policy.yaml", text), CLUSTER)
+
+
+@pytest.mark.parametrize(
+    ("value", "sets", "warns"),
+    [
+        (f'{{url: "{URL}"}}', ["list"], True),
+        ("[192.0.2.7, a.example.org]", ["list"], True),
+        ("[192.0.2.7, a.example.org]", ["list", "live"], False),
+        ("[192.0.2.7]", ["list"], False),
+    ],
+)
+def test_an_nft_file_that_misses_the_fetched_entries_gets_a_warning(tmp_path, value, sets, warns):
+    rules = "".join(f"ip saddr @{kind}_x_4 drop\n" for kind in sets)
+    (tmp_path / "own.nft").write_text(f"table inet hafw {{\nchain own {{\n{rules}}}\n}}\n")
+    file = tmp_path / "policy.yaml"
+    file.write_text(f"{HEAD}addresses:\n  x: {value}\nnft: [own.nft]\n")
+    found = file_warnings(load_policy(file, CLUSTER), CLUSTER)
+    assert any("own.nft:3: @list_x_4 has only the fixed" in line for line in found) == warns
 
 
 def test_names_and_addresses_share_a_list():
