@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
 from typing import Any, Protocol, assert_never
 
 import msgspec
@@ -26,7 +26,8 @@ import structlog
 from cluster.raft.state import SetMemberState, decode_state
 from cluster.raft.state_machine import apply, find_member
 from hafw.config.model import ClusterConfig
-from hafw.errors import HafwError, RefusedError, StateError
+from hafw.errors import HafwError, KernelError, RefusedError, StateError
+from hafw.kernel.routes import read_local_routes
 from hafw.logs import LogRateLimiter
 from hafw.messages import RaftStatus
 from hafw.metrics.exporter import MetricsExporter
@@ -425,6 +426,8 @@ class WebOperations:
         """Change a live list with `hafwctl set`. Return whether it changed, and the warnings."""
         sets = await asyncio.to_thread(self._sets_of, name)
         blocks = change.action != "remove" and set(sets.values()) <= set(BLOCKED.values())
+        if blocks and change.except_local:
+            blocks = not await asyncio.to_thread(_is_local, client, self._config)
         await asyncio.to_thread(_check_entries, change.entries, client if blocks else "")
         words = ["set", "del" if change.action == "remove" else change.action, name, "--from=-"]
         if change.action != "remove":
@@ -517,6 +520,20 @@ def _require_known(what: str, name: str, known: dict[str, Any]) -> None:
     """Raise ApiError unless `known` has the name."""
     if name not in known:
         raise ApiError("not_found", f"no {what} is named {name}")
+
+
+def _is_local(client: str, config: ClusterConfig) -> bool:
+    """Return True if the client is in a network that `except_local` leaves out of a list."""
+    # This loads the policy's model, which hafwd otherwise does not keep in memory.
+    from hafw.policy.lint.own_networks import own_networks, routed_networks
+
+    local = own_networks(config)
+    with suppress(KernelError):
+        local += routed_networks(read_local_routes())
+    with suppress(ValueError):
+        address = ip_address(client)
+        return any(address in one.network for one in local)
+    return False
 
 
 def _check_entries(entries: list[str], spared: str) -> None:

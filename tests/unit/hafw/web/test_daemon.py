@@ -14,13 +14,16 @@ import sys
 from contextlib import asynccontextmanager, suppress
 from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
+from types import SimpleNamespace
 from typing import get_args
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
 from structlog.testing import CapturingLogger
 
 from hafw.config.api import ApiConfig
+from hafw.config.load import load_cluster
 from hafw.config.metrics import MetricsConfig
 from hafw.errors import RefusedError
 from hafw.metrics.endpoint import open_listener
@@ -34,6 +37,7 @@ from hafw.web.certificate import certificate_file
 from hafw.web.contract import ApiError, Call, Caller
 from hafw.web.server.routes import ROUTES
 from tests.support.node_facts import CONFIG
+from tests.support.paths import ROOT
 from tests.support.web import READ_TOKEN, WRITE_TOKEN, FakeBackend, fetch
 
 WITHOUT_LATER_IMPORTS = """
@@ -209,6 +213,27 @@ def test_a_client_cannot_block_itself(entries, client, code):
     except ApiError as error:
         found = error.code
     assert found == code
+
+
+@pytest.mark.parametrize(
+    ("client", "except_local", "refused"),
+    [("192.0.2.10", True, False), ("2001:db8:1::10", True, False), ("192.0.2.10", False, True),
+     ("198.18.0.1", True, True)],
+)  # fmt: skip
+def test_a_local_client_may_load_a_feed_with_except_local(
+    client, except_local, refused, monkeypatch
+):
+    monkeypatch.setattr(web_requests, "read_local_routes", list)
+    operations = SimpleNamespace(
+        _config=load_cluster(ROOT / "hafw/lab/cluster.yaml"),
+        _sets_of=lambda _: web_requests.BLOCKED,
+        _hafwctl=AsyncMock(return_value=({"changed": True}, [])),
+    )
+    entries = ["192.0.2.0/24", "2001:db8::/32", "198.18.0.0/15"]
+    change = contract.ListChange(action="add", entries=entries, except_local=except_local)
+    with suppress(ApiError):
+        asyncio.run(web_requests.WebOperations._change_list(operations, "blocked", change, client))
+    assert operations._hafwctl.called != refused
 
 
 # ---- the process --------------------------------------------------------------------------------
