@@ -23,7 +23,7 @@ from hafw.kernel.rtnetlink import (
     parse_link,
 )
 
-_SIOCGIFFLAGS, _SIOCGIFMTU, _SIOCGIFHWADDR = 0x8913, 0x8921, 0x8927
+_SIOCGIFNAME, _SIOCGIFFLAGS, _SIOCGIFMTU, _SIOCGIFHWADDR = 0x8910, 0x8913, 0x8921, 0x8927
 _MACVLAN_MODES = {
     uapi.MACVLAN_MODE_PRIVATE: "private",
     uapi.MACVLAN_MODE_VEPA: "vepa",
@@ -88,6 +88,12 @@ def index_of(device: str) -> int:
         except OSError:
             return 0
         return sock.getsockopt(socket.SOL_SOCKET, uapi.SO_BINDTOIFINDEX)
+
+
+def interface_name(index: int, sock: socket.socket) -> str:
+    """Return the name of an interface in the network namespace of any socket. Raises OSError."""
+    name = fcntl.ioctl(sock, _SIOCGIFNAME, struct.pack("16xi20x", index)).partition(b"\0")[0]
+    return name.decode(errors="replace")
 
 
 def read_link(device: str) -> LinkMessage | None:

@@ -32,6 +32,7 @@ from hafw.config.cpus import off_the_lease_cpu
 from hafw.config.model import ClusterConfig
 from hafw.errors import RefusedError, StateError
 from hafw.paths import NodePaths
+from hafw.privileges import Capability, drop_privileges, user_of
 from hafw.untrusted import one_line
 from sync.conntrack.selection import Network
 
@@ -165,6 +166,8 @@ def log(
         os.nice(NICE)
     with off_the_lease_cpu(config.cpus), ExitStack() as opened, suppress(KeyboardInterrupt):
         readers = _open_readers(gateways, opened)
+        # The packets come from strangers, and the parser is that of hafw-acctd.
+        drop_privileges(user_of("acctd"), [Capability.NET_ADMIN])
         if fmt == "tsv":
             click.echo("\t".join(("time", *PacketEvent.__struct_fields__)))
         click.echo(f"listening on {', '.join(reader.node for reader in readers)}", err=True)

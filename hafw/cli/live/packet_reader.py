@@ -6,7 +6,6 @@ The packets come straight from the kernel, so no daemon is involved.
 from __future__ import annotations
 
 import errno
-import socket
 import time
 from contextlib import ExitStack, suppress
 
@@ -16,6 +15,7 @@ from hafw.accounting.packets import LoggedPacket, read_packet
 from hafw.accounting.sockets import NflogSocket, netfilter_socket
 from hafw.errors import KernelError, StateError
 from hafw.kernel import netlink, uapi
+from hafw.kernel.device_list import interface_name
 from hafw.kernel.nft.messages import (
     name_chain,
     name_set,
@@ -117,8 +117,8 @@ class PacketReader:
         """Return the name of the gateway's interface with this index, or else the number."""
         if index not in self._names:
             self._names[index] = str(index)
-            with suppress(OSError, StateError), node_namespace(self.node, NodePaths(self.node)):
-                self._names[index] = socket.if_indextoname(index)
+            with suppress(OSError):
+                self._names[index] = interface_name(index, self._nftables)
         return self._names[index]
 
     def _point(self, packet: LoggedPacket) -> LogPoint:

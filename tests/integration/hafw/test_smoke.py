@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from hafw.lab.files import lab_directory
+from hafw.privileges import Capability, user_of
 from tests.support.api_page import examples
 from tests.support.commands import hafwctl, well
 from tests.support.running import Running, run, wait_for
@@ -71,11 +72,15 @@ def test_an_applied_policy_filters_on_both_gateways(shared_lab, tmp_path):
         try:
             assert watching.stderr is not None
             watching.stderr.readline()  # It says when it listens.
+            status = Path(f"/proc/{watching.pid}/status").read_text()
+            assert f"Uid:\t{user_of('acctd').uid}\t" in status
+            assert f"CapPrm:\t{1 << Capability.NET_ADMIN:016x}" in status
             assert answered() == [False, False]
             refused, _ = watching.communicate(timeout=60)
         finally:
             watching.kill()
     assert {json.loads(line)["dst"] for line in refused.splitlines()} == set(SERVERS)
+    assert {json.loads(line)["out_device"] for line in refused.splitlines()} == {"wan0"}
 
     def logged():
         lines = log.read_text().split("\n")[known:-1]
