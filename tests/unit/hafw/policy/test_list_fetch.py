@@ -273,6 +273,21 @@ def test_the_worker_downloads_without_root_and_without_showing_its_url(server, m
     assert "s3cret" not in seen["cmdline"]
 
 
+def test_the_worker_resolves_names_without_root(monkeypatch):
+    code = f"""
+from hafw.policy.fetch import worker
+def lookup(name, family):
+    status = open("/proc/thread-self/status").read()
+    wanted = "Uid:\t{os.geteuid() or user_of("lists").uid}\t", "CapPrm:\t{0:016}"
+    return ["192.0.2.1"] if all(line in status for line in wanted) else []
+worker.system_lookup = lookup
+worker.main()
+"""
+    monkeypatch.setattr(client, "COMMAND", (sys.executable, "-c", code))
+    result = asyncio.run(client.fetch(FetchTask(ListSource(60, hosts=("a.example.org",)))))
+    assert result.hosts["a.example.org"].addresses == (ip_address("192.0.2.1").packed,)
+
+
 @pytest.mark.parametrize(
     ("code", "limit_s"),
     [
