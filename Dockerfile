@@ -16,7 +16,7 @@ RUN /opt/build/bin/pip wheel --no-deps --no-build-isolation --wheel-dir /wheels 
 
 FROM ${BASE}
 RUN apt-get update && apt-get install -y --no-install-recommends \
-    conntrack ethtool iproute2 iputils-ping libbpf1 libnetfilter-queue1 netbase nftables procps python3 \
+    ca-certificates conntrack ethtool iproute2 iputils-ping libbpf1 libnetfilter-queue1 netbase nftables procps python3 \
     && rm -rf /var/lib/apt/lists/*
 COPY --from=build /opt/hafw /opt/hafw
 ENV PATH=/opt/hafw/bin:$PATH PYTHONUNBUFFERED=1

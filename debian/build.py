@@ -317,6 +317,7 @@ def depends(python: tuple[int, int]) -> list[str]:
     return [
         *("adduser", "conntrack", "iproute2", "libnftables1", f"libssl3{time64}", "nftables"),
         *("ethtool", "libbpf1", "libnetfilter-queue1", "libnfnetlink0", "netbase"),
+        *("libgcc-s1", "libstdc++6"),  # For the bundled libzmq.
         f"libc6 (>= {libc})",
         # Not a range of `python3`: a release upgrade of Debian would then remove hafw. The old
         # interpreter stays installed beside the new one for as long as a package depends on it.

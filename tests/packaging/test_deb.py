@@ -59,7 +59,7 @@ def test_it_depends_on_netbase_and_does_not_block_a_newer_default_python(deb):
     filtering.
     """
     depends = field(deb, "Depends").split(", ")
-    assert {"libbpf1", "netbase"} <= set(depends)
+    assert {"libbpf1", "libstdc++6", "netbase"} <= set(depends)
     assert [one for one in depends if re.fullmatch(r"python3\.\d+", one)]
     assert not [one for one in depends if re.search(r"\((<|=)", one)]
 
