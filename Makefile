@@ -207,7 +207,7 @@ docs: $(DOCS_VENV)/.installed ## the manual as a searchable site, build/manual/i
 	rm -rf build/manual build/doctrees  # Or only the pages that changed would be checked.
 	$(DOCS_VENV)/bin/sphinx-build --quiet --fail-on-warning --conf-dir docs --doctree-dir build/doctrees . build/manual
 
-bench-failover: install ## 300 power cuts a profile, idle and starved, beside keepalived (some 45 minutes)
+bench-failover: install ## 300 power cuts a profile, idle and starved, beside keepalived (at most 45 minutes)
 	$(BIN)/hafwctl drill bench-failover --json bench-failover.json
 
 bench-sync: install ## replication beside the kernel's floor and conntrackd, 300,000 to 1,000,000 flows

@@ -545,7 +545,7 @@ class Rule(Conditions):
 
 
 class Policy(Model):
-    """The whole policy file, which is the same on every node. Traffic that no rule accepts is
+    """The whole policy file, which is the same on all gateways. Traffic that no rule accepts is
     dropped.
     """
 
