@@ -184,11 +184,13 @@ def test_ports_and_services_shadow_each_other(first, second, is_shadowed):
     assert bool(policy_warnings(policy, LAB)) == is_shadowed
 
 
-@pytest.mark.parametrize(("port", "warnings"), [(8443, 1), (443, 0)])
+@pytest.mark.parametrize(
+    ("port", "warnings"), [(8443, ["rules.0 drops"]), (443, ["rules.0 does not refuse"]), (22, [])]
+)
 def test_a_port_blocks_only_its_own_port_forward(port, warnings):
     dnat = "nat: {dnat: [{on: wan, ports: 443, to: '192.0.2.20:8443'}]}"
     policy = read(f"rules: [{{from: wan, tcp: {port}, action: drop}}]\n{dnat}")
-    assert len(policy_warnings(policy, LAB)) == warnings
+    assert [line.partition(" what ")[0] for line in policy_warnings(policy, LAB)] == warnings
 
 
 @pytest.mark.parametrize(
