@@ -49,7 +49,7 @@ def own_host(address: IPv4Address | IPv6Address, what: str, segment: str = "") -
 
 
 def own_networks(cluster: ClusterConfig) -> list[OwnNetwork]:
-    """List what cluster.yaml names: segments, links, next hops and the nodes' addresses."""
+    """List what cluster.yaml names: networks, next hops, checked hosts and the nodes."""
     networks, routers, nodes = [], [], []
     for name, node in cluster.nodes.items():
         interfaces = [
@@ -62,6 +62,15 @@ def own_networks(cluster: ClusterConfig) -> list[OwnNetwork]:
     for group in cluster.groups.values():
         routers += [own_host(u.address, "upstream check", s) for s, u in group.upstream.items()]
         routers += [own_host(route.via, "next hop") for route in group.routes if route.via]
+        networks += [
+            OwnNetwork(route.to, "routed network")
+            for route in group.routes
+            if (route.via or route.device) and _is_private(route.to)
+        ]
+    for name, check in cluster.checks.items():
+        # A public target, such as a resolver, may be on a list on purpose.
+        private = (at for at in check.targets.values() if not (at.is_global or at.is_loopback))
+        routers += [own_host(address, f"check {name}") for address in private]
     return list(dict.fromkeys([*networks, *routers, *nodes]))
 
 
@@ -79,9 +88,13 @@ def routed_networks(routes: Iterable[KernelRoute]) -> Iterator[OwnNetwork]:
     for route in (route for route in routes if not route.kind):
         if not route.on_link:
             yield from (own_host(ip_address(via), "next hop") for via in route.via if via)
-        network = ip_network(route.to)
-        if network.prefixlen >= 7 and not network.is_global:  # fc00::/7 is the widest of them.
+        if _is_private(network := ip_network(route.to)):
             yield OwnNetwork(network, "routed network")
+
+
+def _is_private(network: Network) -> bool:
+    """Return True if a network is not routed on the Internet."""
+    return network.prefixlen >= 7 and not network.is_global  # fc00::/7 is the widest of them.
 
 
 def guarded_sources(policy: Policy, cluster: ClusterConfig) -> dict[str, ListSource]:

@@ -197,3 +197,22 @@ def test_warnings_of_a_list_file(tmp_path, content, rule, words):
 def test_a_comment_may_have_any_encoding(tmp_path, encoding):
     feed = loaded(tmp_path, "198.18.0.1 # Müller…198.18.0.3\n".encode(encoding)).addresses["feed"]
     assert (ip_address("198.18.0.1") in feed, feed.count) == (True, 1)
+
+
+def test_private_routes_of_a_group_and_private_targets_of_checks_are_local(tmp_path):
+    routes = """    routes:
+      - {to: 10.50.0.0/16, device: wg0}
+      - {to: "fd00:50::/48", device: wg0}
+      - {to: 10.0.0.0/8}
+      - {to: 0.0.0.0/0, device: wg0}
+"""
+    checks = "checks: {far: {ping: {addresses: [100.64.0.1, 9.9.9.9]}}}\n"
+    text = (ROOT / "hafw/lab/cluster.yaml").read_text()
+    file = tmp_path / "cluster.yaml"
+    file.write_text(text.replace("    vips:\n", routes + "    vips:\n") + checks)
+    added = set(own_networks(load_cluster(file))) - set(own_networks(LAB))
+    assert sorted(map(str, added)) == [
+        "check far (100.64.0.1)",
+        "routed network (10.50.0.0/16)",
+        "routed network (fd00:50::/48)",
+    ]
