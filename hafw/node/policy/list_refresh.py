@@ -14,6 +14,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
+from ipaddress import ip_network
 from typing import Any, Literal
 
 import msgspec
@@ -26,6 +27,7 @@ from hafw.human import first_few
 from hafw.node.policy.live_lists import LiveLists
 from hafw.node.runtime.component import until_tick_s
 from hafw.policy.fetch import client
+from hafw.policy.schema.addresses import list_of
 from hafw.policy.schema.list_sources import ListSource
 from hafw.policy.store.files import SOURCES, PolicyStore, encode_with_checksum
 from hafw.policy.store.generations import PolicyAnswer, RefreshList, Request, ShareLists
@@ -47,7 +49,16 @@ from hafw.policy.store.refreshes import (
     unpack_ranges,
     updated_host,
 )
-from hafw.policy.store.spans import REMEMBER_S, whole_content
+from hafw.policy.store.spans import (
+    DELETED,
+    REMEMBER_S,
+    Lists,
+    active_spans,
+    spans_of,
+    stamped_update,
+    whole_content,
+    within,
+)
 from hafw.untrusted import sanitized
 
 REFRESH_S_MAX = 280.0
@@ -241,11 +252,25 @@ class ListRefresher:
             answer = await self._refresh(name, source, fetch)
         except RefusedError as error:
             answer = RefreshAnswer(error=str(error))
+            if fetch != "dry run" and self.sources().get(name) == source:
+                await self._remove_local(name, source)
         if fetch != "dry run":
             wait_s = min(progress.retry_s, source.refresh_s) if answer.error else 0.0
             progress.own_error, progress.retry_at = answer.error, time.monotonic() + wait_s
             progress.retry_s = min(2 * wait_s, RETRY_S_MAX) or RETRY_S
         return answer
+
+    async def _remove_local(self, name: str, source: ListSource) -> None:
+        """Delete the site's networks from a list's old entries, which may predate a segment."""
+        local, now = list_of(map(ip_network, source.local)), now_ms()
+        change: Lists = {}
+        for family, set_name in set_names(name).items():
+            stored = self._live.spans.get(set_name, [])
+            for span in spans_of(local.of(family), family, (now, DELETED)):
+                if active_spans(within(stored, [span]), now):
+                    change.setdefault(set_name, []).extend(stamped_update(stored, [span]))
+        if change:
+            await self._distribute(msgspec.msgpack.encode(change))
 
     async def _refresh(self, name: str, source: ListSource, fetch: str) -> RefreshAnswer:
         """Fetch a list, and give its content and then its record to all gateways.

@@ -392,3 +392,22 @@ def test_a_family_that_fails_does_not_age_and_a_name_has_a_limit():
     full = tuple((n.to_bytes(4), n) for n in range(1, refreshes.HOST_ADDRESSES_MAX + 1))
     new = refreshes.updated_host(HostRecord(1, full), answer(A), 99, 999)
     assert {*full} ^ {*new.addresses} == {full[0], (a, 0)}
+
+
+@scenario
+async def test_a_new_segment_leaves_the_list_even_while_the_download_fails(site):
+    site.feed = [A, B, SIX]
+    await site.tick()
+    site.online = set()
+    site.use(msgspec.structs.replace(FEED, local=("198.18.0.0/31", "2001:db8::/64")))
+    assert (await site.nodes["gw1"].refresher.refresh_now("x", dry_run=True))["error"]
+    assert site.entries() == [A, B, SIX]
+    assert await site.tick(1) == ["gw1", "gw2"]
+    assert site.entries() == [B]
+    site.batches.clear()
+    assert await site.tick(600) == ["gw1", "gw2"]
+    assert site.batches == []
+    site.online = {"gw1"}
+    site.use(FEED)
+    await site.tick(1)
+    assert site.entries() == [A, B, SIX]
