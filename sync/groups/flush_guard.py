@@ -8,9 +8,11 @@ TCP tracking is strict, so every connection would hang. Both commands cause the 
 A *sentinel* tells them apart: one entry per address family that matches no packet and no sensible
 filter. If the sentinel is still there when the deletions stop, they were deliberate. If it is
 gone, the table was flushed: the flows are restored from their DESTROY events, and the peers are
-not told. On a busy machine a flush may pause before it reaches the sentinel. So the sentinel is
-checked again a second later, and flows that were treated as deliberate deletions are then restored
-too.
+not told.
+
+On a busy machine a flush may pause, before or after it reaches a sentinel. So the sentinel is
+checked again a second later, and the verdict applies to the whole series of deletions from the
+same netlink port: to those that were treated as deliberate, and to those that are still to come.
 
 A DESTROY event has the tuples, status, mark, timeout and TCP state. The registry has the rare
 attributes. The window scales are lost, so the largest are used: the kernel then overestimates
@@ -22,7 +24,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 
 from hafw.errors import KernelError
 from hafw.flow import (
@@ -44,17 +46,35 @@ from sync.groups.holder_state import HeldGroupState
 from sync.groups.publisher import PublishEffect, Publisher, with_known
 
 QUIET_S = 0.03
-"""The silence after which a series of deletions is complete. A bulk delete does not pause."""
+"""The silence after which the sentinels are checked."""
 FLUSH_RECHECK_S = 1.0
 """How long a deletion that seemed deliberate may still turn out to be part of a flush."""
 WAIT_S_MAX = 2.0
 """The longest wait for deletions to stop. A flush of a million entries takes 1.2 s."""
+PAUSE_S_MAX, SERIES_S_MAX = 3.0, 30.0
+"""The longest pause within a series of deletions, and the longest series."""
 SENTINEL_S = 86_400
 """The sentinels' timeout. Every pass renews it."""
 ALARM_S = 60.0
 FLOWS_PER_SLICE = 100
 _UNKNOWN_SCALES = 0x03, 14
 """IP_CT_TCP_FLAG_WINDOW_SCALE and _SACK_PERM; TCP_MAX_WSCALE."""
+
+
+@dataclass(eq=False, slots=True)
+class _Series:
+    """The consecutive deletions from one netlink port, which may be one flush."""
+
+    first_at: float
+    last_at: float
+    flushed: set[int] = field(default_factory=set)
+    """The address families that the series is known to flush."""
+    published: list[FlowEntry] = field(default_factory=list)
+    """The entries that were treated as deliberately deleted."""
+
+    def is_over(self, now: float) -> bool:
+        """Return True if another deletion from the port would begin a new series."""
+        return now - self.last_at > PAUSE_S_MAX or now - self.first_at > SERIES_S_MAX
 
 
 class FlushGuard:
@@ -73,13 +93,15 @@ class FlushGuard:
         self._publish = say
         self._armed: set[int] = set()
         self._missed_at: dict[int, float] = {}
-        self._waiting: list[FlowEntry] = []
+        self._series: dict[int, _Series] = {}
+        self._waiting: list[tuple[FlowEntry, _Series]] = []
         self._first_at = self._last_at = 0.0
-        self._published: list[FlowEntry] = []
+        self._suspects: dict[_Series, float] = {}
+        """The series that a missing sentinel would be blamed on, each with its last check."""
         self._recheck_at = float("inf")
         """When the sentinels are checked a second time."""
-        self._classified: deque[tuple[FlowEntry, bool]] = deque()
-        """Deleted entries to process, each with True if a flush deleted it."""
+        self._classified: deque[tuple[FlowEntry, _Series]] = deque()
+        """Deleted entries to restore or to publish."""
         self._restored_count = 0
         """The number of flows restored after the last flush."""
         self._unlogged = False
@@ -129,9 +151,12 @@ class FlushGuard:
             return False
         if not self._waiting:
             self._first_at = now
-        self._last_at = now
+        series = self._series.get(event.pid)
+        if series is None or series.is_over(now):
+            series = self._series[event.pid] = _Series(now, now)
+        self._last_at = series.last_at = now
         entry = replace(with_known(event.entry, record.rich), sctp=record.rich.sctp)
-        self._waiting.append(entry)
+        self._waiting.append((entry, series))
         return True
 
     # -- work
@@ -166,23 +191,28 @@ class FlushGuard:
         elif now >= self._recheck_at:
             self._recheck_at = float("inf")
             self._classify([], now)
-            self._published = []
+        if self._series and not self._waiting:
+            self._series = {port: s for port, s in self._series.items() if not s.is_over(now)}
         for _ in range(min(FLOWS_PER_SLICE, len(self._classified))):
-            entry, by_flush = self._classified.popleft()
+            entry, series = self._classified.popleft()
             one = held.get(mark_group(entry.mark))
             if one is None:
                 continue  # The group's new holder decides about its flows.
-            if by_flush:
+            if entry.key.orig.family in series.flushed:
                 self._restore(entry, one)
             else:
-                self._publish_deletion(entry, one)
+                self._publish_deletion(entry, one, series)
 
-    def _classify(self, found: list[FlowEntry], now: float) -> None:
-        """Check the sentinels, and mark each deleted entry as flushed or deliberately deleted."""
+    def _classify(self, found: list[tuple[FlowEntry, _Series]], now: float) -> None:
+        """Check the sentinels, blame a flush on the recent series, and queue the deletions."""
         flushed = self._flushed_families(now)
+        self._suspects |= {series: now for _, series in found}
         if flushed:
-            found += [entry for entry in self._published if entry.key.orig.family in flushed]
-            self._published = []
+            for series in self._suspects:
+                series.flushed |= flushed
+                published = series.published
+                found += [(e, series) for e in published if e.key.orig.family in flushed]
+                series.published = [e for e in published if e.key.orig.family not in flushed]
             self.arm(now=now)
             self._missed_at.clear()
             if now - self._flushed_at > WAIT_S_MAX:
@@ -191,15 +221,19 @@ class FlushGuard:
             self._flushed_at, self._unlogged = now, True
         if flushed or found:
             self._recheck_at = now + FLUSH_RECHECK_S
-        self._classified += [(entry, entry.key.orig.family in flushed) for entry in found]
+        if not flushed:
+            self._suspects = {
+                series: at for series, at in self._suspects.items() if now < at + FLUSH_RECHECK_S
+            }
+        self._classified += found
 
-    def _publish_deletion(self, entry: FlowEntry, held: HeldGroupState) -> None:
+    def _publish_deletion(self, entry: FlowEntry, held: HeldGroupState, series: _Series) -> None:
         """Publish a deliberate deletion, or the new flow if packets have recreated the entry."""
         now = self._applier.look_up(entry.key)
         if now is not None:  # Its packets have created a new entry.
             self._publish(self._publisher.publish(now, held.epoch, looked_up=True))
             return
-        self._published.append(entry)
+        series.published.append(entry)
         held.liberal.on_destroyed(entry.key)
         self._publish(self._publisher.destroyed(entry.key, held.epoch))
 

@@ -9,6 +9,7 @@ from sync.codecs import make_registry
 from sync.conntrack.applier import Applier
 from sync.conntrack.operations import Pristine
 from sync.conntrack.replies import CtEvent, EventKind
+from sync.groups import flush_guard
 from sync.groups.flush_guard import FLUSH_RECHECK_S, QUIET_S, FlushGuard
 from sync.groups.holder_state import HeldGroupState
 from sync.groups.liberal import LiberalFlows
@@ -129,3 +130,47 @@ def test_a_flush_whose_last_part_had_no_flow_is_found_too(bench):
     assert not bench.there()
     bench.work(1.0 + QUIET_S + FLUSH_RECHECK_S)
     assert len(bench.there()) == 3
+
+
+def test_what_a_flush_deletes_after_the_sentinel_and_a_pause_comes_back_too(bench):
+    bench.flush_ends()
+    for now, flow in zip((1.0, 1.1, 3.9), FLOWS, strict=True):
+        bench.delete(flow, now=now)
+        bench.work(now + QUIET_S)
+    assert len(bench.there()) == 3
+    assert bench.said == []
+    bench.delete(FLOWS[0], now=4.0, pid=8)
+    bench.work(4.0 + QUIET_S)
+    assert len(bench.there()) == 2, "another program's deletion is obeyed"
+
+
+def test_a_long_pause_restores_only_what_the_flushing_program_has_deleted(bench):
+    bench.delete(FLOWS[0], now=1.0, pid=8)
+    bench.delete(FLOWS[1], now=1.0)
+    bench.work(1.0 + QUIET_S)
+    bench.work(1.0 + QUIET_S + FLUSH_RECHECK_S)
+    bench.delete(FLOWS[2], now=3.5)
+    bench.flush_ends()
+    bench.work(3.5 + QUIET_S)
+    assert bench.there() == {FLOWS[1].key, FLOWS[2].key}
+
+
+def test_deletions_that_are_still_queued_are_restored_when_the_flush_is_found(bench, monkeypatch):
+    monkeypatch.setattr(flush_guard, "FLOWS_PER_SLICE", 1)
+    bench.delete(FLOWS[0], FLOWS[1], now=1.0)
+    bench.work(1.0 + QUIET_S)
+    bench.delete(FLOWS[2], now=1.1)
+    bench.flush_ends()
+    for _ in FLOWS:
+        bench.work(1.1 + QUIET_S)
+    assert len(bench.there()) == 3
+
+
+def test_a_program_that_flushes_and_then_keeps_deleting_is_obeyed_in_the_end(bench):
+    bench.flush_ends()
+    now = 0
+    while len(bench.there()) == 3 and now < 100:
+        now += 1
+        bench.delete(FLOWS[0], now=now)
+        bench.work(now + QUIET_S)
+    assert now == 32
