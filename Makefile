@@ -153,7 +153,7 @@ $(BLOCKS): $(PASSED)/%: $(VENV)/.installed $(wildcard cluster/lease/*.py tests/s
 
 schedules: install $(BLOCKS) ## the long simulations (-j2: on two CPUs); goes on where it was interrupted
 
-test: install ## unit tests, short simulations, kernel tests and one lab (7 minutes)
+test: install ## unit tests, short simulations, kernel tests and one lab (10 minutes)
 	$(PYTEST) -m "not long and not system and not smoke" $(SPREAD) --tx "3*$(WORLD)" tests/integration tests/simulation tests/unit
 	tests/world -m pytest -m smoke tests/integration/hafw/lab/test_drills_fail.py tests/integration/hafw/test_smoke.py
 
