@@ -105,7 +105,8 @@ def token(minutes: int, node: str | None, config_file: Path | None) -> None:
     require_root()
     from cluster.raft.state import AddToken, hash_token
 
-    made, now = secrets.token_urlsafe(16), time.time()
+    # Hexadecimal, because `node join` would take a token that begins with a hyphen for an option.
+    made, now = secrets.token_hex(16), time.time()
     asked, _ = ask_raft(find_scope(node, config_file))
     propose(asked, AddToken(hash_token(made), round(now + 60 * minutes), round(now)))
     give_result(made, token=made)
