@@ -42,6 +42,7 @@ from cluster.lease.events import (
     LeaseParams,
     LogEvent,
     MoveRequested,
+    MulticastReceived,
     OwnFaults,
     PersistEra,
     PlacementChanged,
@@ -183,6 +184,8 @@ class LeaseCore:
                 effects += self._reconfigure(event, now_ns)
             case UnreadableDatagram():
                 self.view.doubt(now_ns)
+            case MulticastReceived(peers):
+                self.view.on_multicast_received(peers)
             case PlacementChanged(standing):
                 self.view.standing = standing
                 self.view.flaps.apply_resets(standing.cleared)

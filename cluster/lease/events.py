@@ -329,8 +329,15 @@ class UnreadableDatagram(msgspec.Struct, frozen=True):
     """
 
 
+class MulticastReceived(msgspec.Struct, frozen=True):
+    """The event that the multicast of exactly these peers now arrives over every path."""
+
+    peers: frozenset[int]
+
+
 Event = (
     EnvelopeReceived
+    | MulticastReceived
     | SyncdMessageReceived
     | EraPersisted
     | EraFailed
@@ -355,13 +362,15 @@ class SendEnvelope(msgspec.Struct, frozen=True):
     """The effect of signing an envelope and sending it to node `to` (0 for all).
 
     It goes over every link, and over every segment too if `everywhere` is set; otherwise the
-    segments take turns. It must leave after the core was called, because a holder's deadline
-    counts from the `now_ns` of that call.
+    segments take turns. An envelope for all nodes is sent by multicast, and by unicast to the
+    peers that are not in `multicast_only`. It must leave after the core was called, because a
+    holder's deadline counts from the `now_ns` of that call.
     """
 
     to: int
     envelope: Envelope
     everywhere: bool = True
+    multicast_only: frozenset[int] = frozenset()
 
 
 class SetGate(msgspec.Struct, frozen=True):

@@ -34,6 +34,8 @@ from cluster.lease.wire import (
     advertised_files,
     advertised_routes,
     burden_echo,
+    multicast_echo,
+    receives_multicast_of,
     routes_echo,
 )
 from hafw.config.model import VoterSet
@@ -64,6 +66,12 @@ class PeerView(msgspec.Struct):
     """The peer's burden, and whether it is synced, for each group in which it has faults."""
     files_changed_ns: int | None = None
     """When the peer was last seen to take another cluster.yaml."""
+    multicast_arrives: bool = False
+    """True if this node receives the peer's multicast over every path."""
+    unicast_until_ns: int = 0
+    """Until when the peer gets unicast copies because its acknowledgements were late."""
+    needs_unicast: bool = True
+    """True if the peer gets a unicast copy of each datagram that is sent to all nodes."""
 
     def saw_round_trip(self, took_ns: int, now_ns: int) -> None:
         """Record the latest round-trip time to this peer."""
@@ -414,7 +422,7 @@ class NodeView:
 
     def _has_room_for_burdens(self) -> bool:
         """Return True unless the cluster has too many nodes for the echoes to hold all burdens."""
-        return len(self.peers) + 1 + len(self.params.groups) <= ECHOES_MAX
+        return len(self.peers) + 2 + len(self.params.groups) <= ECHOES_MAX
 
     def _own_synced(self, group: int, now_ns: int) -> bool:
         """Return True if this node has the group's flows and the cluster's policy."""
@@ -559,25 +567,43 @@ class NodeView:
 
     # ---- sending ------------------------------------------------------------------------------
 
+    def on_multicast_received(self, peers: frozenset[int]) -> None:
+        """Store whose multicast arrives over every path, for the next heartbeat to report."""
+        for peer in self.peers.values():
+            peer.multicast_arrives = peer.node_id in peers
+
     def choose_paths(self, now_ns: int) -> None:
-        """Switch to sending over all paths if a peer has recently stopped acknowledging us.
+        """Use all paths, and unicast copies, if a peer has recently stopped acknowledging us.
 
         An acknowledgement normally arrives up to two heartbeats after the heartbeat it echoes.
+        Unicast resumes early enough to renew the lease even if all multicast stops at once.
         """
-        doubt_ns = UNACKED_BEATS * self.params.heartbeat_ns
+        beat_ns = self.params.heartbeat_ns
+        doubt_ns = UNACKED_BEATS * beat_ns
+        late_ns = min(doubt_ns, self.params.lease_ns - beat_ns) - beat_ns // 2
         search_ns = ALL_PATHS_LEASES * self.params.lease_ns
         for peer in self.peers.values():
             if peer.echoed_ns is not None and doubt_ns < now_ns - peer.echoed_ns < search_ns:
                 self._search_until_ns = now_ns + search_ns
+            if peer.echoed_ns is None or now_ns - peer.echoed_ns > late_ns:
+                peer.unicast_until_ns = now_ns + search_ns
+            peer.needs_unicast = (
+                self.pair is not None  # Two-node mode acts on silence, so it saves no copy.
+                or now_ns < peer.unicast_until_ns
+                or peer.beat is None
+                or not receives_multicast_of(self.params.node_id, peer.beat, sender=peer.node_id)
+            )
         self.everywhere = now_ns < self._search_until_ns
 
     def echoes(self, now_ns: int) -> list[tuple[int, int, int]]:
-        """Return the round-trip echoes, default routes and burdens for the next heartbeat."""
+        """Return the round trips, multicast reception, routes and burdens for a heartbeat."""
         echoes = [
             (peer.node_id, peer.beat_seq, now_ns - peer.beat_ns)
             for peer in self.peers.values()
             if peer.beat is not None
         ]
+        if heard := [peer.node_id for peer in self.peers.values() if peer.multicast_arrives]:
+            echoes.append(multicast_echo(self.params.node_id, heard))
         if self.params.gateway:
             echoes.append(routes_echo(self.fitness.routes, self.params.files_digest))
             if self.fitness.burdens and self._has_room_for_burdens():
@@ -601,6 +627,9 @@ class NodeView:
                 messages=list(messages),
             ),
             everywhere=self.everywhere,
+            multicast_only=frozenset(
+                [node for node, peer in self.peers.items() if not peer.needs_unicast]
+            ),
         )
 
 

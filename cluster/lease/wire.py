@@ -19,7 +19,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import struct
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Annotated
 
 import msgspec
@@ -100,7 +100,8 @@ class Beat(LeaseMessageBase, frozen=True, tag="b"):
 
     `voters` is the sender's current set and `next` its stored pending set. `votes` is True if its
     acceptor may vote, and `able` if it may hold groups. `echoes` measures round trips: each entry
-    is (node, seq of that node's last heartbeat, nanoseconds since it arrived). The entries for
+    is (node, seq of that node's last heartbeat, nanoseconds since it arrived). An entry for the
+    sender itself names the peers whose multicast it receives (`multicast_echo`). The entries for
     node 0 come last. The first of them carries the sender's default routes (`routes_echo`), and
     each further one its faults in one group (`burden_echo`).
     """
@@ -112,6 +113,22 @@ class Beat(LeaseMessageBase, frozen=True, tag="b"):
     echoes: Annotated[list[tuple[NodeId, U63, U63]], msgspec.Meta(max_length=ECHOES_MAX)]
     voters: AdvertisedVoters
     next: AdvertisedVoters | None
+
+
+def multicast_echo(sender: int, peers: Iterable[int]) -> tuple[int, int, int]:
+    """Encode the peers that need not send `sender` a unicast copy as a `Beat.echoes` entry.
+
+    Older releases ignore the entry and never send one, so they send and get both copies.
+    """
+    return sender, sum(1 << peer for peer in peers), 0
+
+
+def receives_multicast_of(node: int, beat: Beat, *, sender: int) -> bool:
+    """Return True if a heartbeat's sender reports that it receives the multicast of `node`."""
+    for named, peers, _ in beat.echoes:
+        if named == sender:
+            return bool(peers >> node & 1)
+    return False
 
 
 def routes_echo(families: Collection[int], files_digest: int = 0) -> tuple[int, int, int]:

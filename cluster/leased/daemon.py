@@ -47,6 +47,7 @@ from cluster.lease.events import (
     LeaseParams,
     LogEvent,
     MoveRequested,
+    MulticastReceived,
     NotifySyncd,
     OwnFaults,
     PersistEra,
@@ -66,6 +67,7 @@ from cluster.lease.events import (
 from cluster.lease.group import BATCH_GAP_NS, GroupCore
 from cluster.lease.wire import VERSION, Codec, DatagramError, derive_key
 from cluster.leased.disk_writer import DiskWriter
+from cluster.leased.heartbeat_paths import MulticastTracker
 from cluster.leased.meters import ClockRate, DelayMeter, FirstCopy, LinkMeter
 from cluster.leased.placement_file import read_placement
 from cluster.leased.plan import LeasedPlan, PlanLoader
@@ -248,6 +250,8 @@ class Leased:
         self._local_waits = self._has_syncd and config.lease.heartbeat_ms <= config.sync.beacon_ms
         self._link_meter = LinkMeter([])
         self._measure_paths()
+        self._multicast_peers: frozenset[int] = frozenset()
+        """The peers whose multicast arrives, as the core was last told."""
         self._delay = DelayMeter()
         self._recent = DuplicateCache()
         self._refusals = RefusalLogLimiter(LEASED_REFUSALS)
@@ -289,8 +293,9 @@ class Leased:
         )
 
     def _measure_paths(self, expected_ns: int = 0) -> None:
-        """Have the link meter measure the paths in use, and expect new ones by `expected_ns`."""
+        """Measure the paths in use, and expect new ones by `expected_ns`."""
         paths = self._links.plans()
+        self._multicast = MulticastTracker(paths)
         self._link_meter.measure(
             ((path.name, path.peers) for path in paths),
             {path.name: path.turns for path in paths},
@@ -418,12 +423,14 @@ class Leased:
     def _receive_datagrams(self, ready: Iterable[int]) -> None:
         """Receive and authenticate the peers' datagrams, and pass each to the core once."""
         counters, find, again = self._core.view.counters, self._recent.find, self._link_meter.again
-        datagrams = self._links.receive(ready)
+        datagrams = self._links.receive_copies(ready)
         now_ns = now_boottime_ns()
-        for datagram, path in datagrams:
+        for datagram, path, by_multicast in datagrams:
             first = find(datagram)
             if first is not None:  # Most are duplicates, which only update the path's statistics.
                 again(first, path, now_ns)
+                if by_multicast:
+                    self._multicast.on_multicast(first.sender, first.ordinal_to_all, path)
                 continue
             now_ns = now_boottime_ns()  # Read after receiving: see the module's docstring.
             try:
@@ -442,12 +449,19 @@ class Leased:
                 first = FirstCopy(sender, now_ns, self._core.view.round_trip_at(sender, now_ns))
                 self._recent.add(datagram, first)
                 self._link_meter.first(first, path)
+                if not envelope.to:
+                    first.ordinal_to_all = self._multicast.count(sender)
+                if by_multicast:
+                    self._multicast.on_multicast(sender, first.ordinal_to_all, path)
             for reason, count in self._refusals.due_for_log(counters, now_ns):
                 # The sender's id in a rejected datagram is not authenticated.
                 self._log_event(
                     "datagram_refused", reason=reason, count=count, path=path,
                     named=datagram[3] if len(datagram) > 3 else 0,
                 )  # fmt: skip
+        if (peers := self._multicast.trusted()) != self._multicast_peers:
+            self._multicast_peers = peers
+            self._execute(self._core.handle(MulticastReceived(peers), now_ns=now_boottime_ns()))
 
     def _receive_local(self) -> None:
         """Handle the pending messages from this node's other daemons and from hafwctl."""
@@ -518,8 +532,11 @@ class Leased:
         """Carry out the core's effects in order."""
         for effect in effects:
             match effect:
-                case SendEnvelope(to, envelope, everywhere):
-                    self._links.send(self._codec.seal(envelope), to, everywhere=everywhere)
+                case SendEnvelope(to, envelope, everywhere, multicast_only):
+                    datagram = self._codec.seal(envelope)
+                    self._links.send(
+                        datagram, to, everywhere=everywhere, multicast_only=multicast_only
+                    )
                 case SetGate(group, announce_ns, accept_ns):
                     if self._gate is not None:
                         self._gate.store(group, announce_ns=announce_ns, accept_ns=accept_ns)

@@ -5,6 +5,9 @@ rest of the lease. So a datagram goes over every link and over `SEGMENTS_PER_ROU
 round robin. The cost is independent of the number of segments, and each is still tested. All paths
 are used while contact with a peer is in doubt (`cluster.lease.view.NodeView.choose_paths`), and
 always in two-node mode.
+
+`MulticastTracker` finds the peers whose multicast arrives over every path. Such a peer is told so
+in each heartbeat, and then leaves out its unicast copies (ADR 0043).
 """
 
 from __future__ import annotations
@@ -17,6 +20,8 @@ import msgspec
 from hafw.config.model import ClusterConfig
 
 SEGMENTS_PER_ROUND = 2
+LOSSLESS_DATAGRAMS = 100
+"""How many of a peer's datagrams must arrive without a loss before its multicast is trusted."""
 
 
 class PathPlan(msgspec.Struct, frozen=True):
@@ -82,3 +87,59 @@ class PathRotation:
         if to not in self._of:
             self._of[to] = cycle(self._rounds)
         return next(self._of[to])
+
+
+class _PeerMulticast(msgspec.Struct):
+    """The reception of one peer's datagrams for all nodes, which are numbered as they arrive."""
+
+    turns: dict[str, int]
+    """The paths to the peer. Each carries one in this many datagrams."""
+    due: dict[str, int]
+    """The number by which each path must have delivered its next multicast copy."""
+    count: int = 0
+    last_loss: int = 0
+
+
+class MulticastTracker:
+    """A record of which peers' multicast arrives over every path without loss.
+
+    A loss shows as a datagram that only other paths have delivered. The multicast of a peer with
+    a single path is therefore never trusted. Datagrams are counted instead of time, so a late loop
+    finds no loss.
+    """
+
+    def __init__(self, plans: Sequence[PathPlan]) -> None:
+        self._peers: dict[int, _PeerMulticast] = {}
+        for plan in plans:
+            for node in plan.peers:
+                peer = self._peers.setdefault(node, _PeerMulticast({}, {}))
+                peer.turns[plan.name] = peer.due[plan.name] = plan.turns
+
+    def count(self, sender: int) -> int:
+        """Count a new datagram that `sender` sent to all nodes, and return its number."""
+        peer = self._peers.get(sender)
+        if peer is None:
+            return 0
+        peer.count += 1
+        return peer.count
+
+    def on_multicast(self, sender: int, number: int, path: str) -> None:
+        """Record that the datagram with this number has arrived over `path` by multicast."""
+        peer = self._peers.get(sender)
+        # A higher number comes from the tracker that this one has replaced.
+        if peer is None or path not in peer.due or not 0 < number <= peer.count:
+            return
+        if number > peer.due[path]:
+            peer.last_loss = peer.count
+        peer.due[path] = max(peer.due[path], number + peer.turns[path])
+
+    def trusted(self) -> frozenset[int]:
+        """Return the peers that need not send unicast copies. Read all paths before the call."""
+        found = []
+        for node, peer in self._peers.items():
+            # The copies of the last two datagrams may still be on their way.
+            if peer.count > min(peer.due.values()) + 1:
+                peer.last_loss = peer.count
+            if len(peer.due) > 1 and peer.count - peer.last_loss >= LOSSLESS_DATAGRAMS:
+                found.append(node)
+        return frozenset(found)

@@ -188,12 +188,14 @@ class FirstCopy(msgspec.Struct):
     """The arrival of a datagram's first copy: sender, time, and the round trip it measured.
 
     `number` is the datagram's ordinal among those of its sender, set by `LinkMeter.first`.
+    `ordinal_to_all` counts only the datagrams for all nodes, and is 0 for any other.
     """
 
     sender: int
     at_ns: int
     round_trip_ns: int | None
     number: int = 0
+    ordinal_to_all: int = 0
 
 
 class _PathStats:

@@ -2,8 +2,9 @@
 
 Each link and segment has its own UDP socket, bound to its device, so that the routing table cannot
 move a heartbeat to another path. A datagram for all nodes is sent by multicast (switches always
-flood 224.0.0.0/24) and by unicast to each peer (some networks drop multicast). A datagram for one
-peer is sent by unicast. `cluster.leased.heartbeat_paths` chooses the paths.
+flood 224.0.0.0/24). Some networks drop multicast, so it is also sent by unicast to each peer that
+has not confirmed the multicast (ADR 0043). A datagram for one peer is sent by unicast.
+`cluster.leased.heartbeat_paths` chooses the paths.
 
 An error on one path is counted and never ends the loop, since cables get pulled and devices get
 recreated. The socket of a recreated device is bound again within `_REBIND_NS`.
@@ -17,7 +18,7 @@ import ipaddress
 import socket
 import struct
 from collections import Counter, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import Future
 
 from cluster.blocking_calls import BlockingCallExecutor
@@ -31,6 +32,10 @@ _REBIND_NS = 200_000_000
 _DRAIN_MAX = 64
 """Datagrams read from one socket per wake-up, so that a flood cannot stall the loop."""
 _SO_BINDTODEVICE = 25
+_IP_PKTINFO = 8
+_PKTINFO_SPACE = socket.CMSG_SPACE(12)
+_DESTINATION_AT = 8
+"""The offset of `ipi_addr`, the datagram's destination address, in `struct in_pktinfo` (ip(7))."""
 _RECEIVE_BYTES = DATAGRAM_BYTES_MAX + 1
 """One byte more than allowed, so that an oversized datagram is detected."""
 RECENT_MAX = 256
@@ -38,6 +43,9 @@ RECENT_MAX = 256
 _PRIORITY = 6
 _TOS_CS6 = 0xC0
 _libc = ctypes.CDLL(None)
+
+Copy = tuple[bytes, str, bool]
+"""A received datagram, the name of its path, and whether it came by multicast."""
 
 
 def _join(opened: socket.socket, request: bytes) -> bool:
@@ -55,6 +63,7 @@ class _PathSocket:
         self._executor = errands
         self._joined: Future[bool] | None = None
         self._multicast = multicast
+        self._group = ipaddress.IPv4Address(multicast).packed
         self._port = port
         self.socket: socket.socket | None = None
         self._ifindex = 0
@@ -63,8 +72,7 @@ class _PathSocket:
     def use(self, plan: PathPlan) -> None:
         """Take the name and the peers of a plan for this socket's device."""
         self.plan, port = plan, self._port
-        self._everybody = [(self._multicast, port), *((at, port) for at in plan.peers.values())]
-        self._one = {node: [(at, port)] for node, at in plan.peers.items()}
+        self._peers = {node: (at, port) for node, at in plan.peers.items()}
 
     def check(self, counters: Counter[str]) -> None:
         """Open the socket, or reopen it if its device was recreated or the join failed."""
@@ -102,9 +110,9 @@ class _PathSocket:
             opened.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, _TOS_CS6)
             opened.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, 1)
             opened.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_LOOP, 0)
+            opened.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
             # struct ip_mreqn: group, address, ifindex.
-            group = ipaddress.IPv4Address(self._multicast).packed
-            request = struct.pack("=4s4si", group, b"\0" * 4, ifindex)
+            request = struct.pack("=4s4si", self._group, b"\0" * 4, ifindex)
             opened.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, request)
             opened.bind(("", self._port))
         except OSError:
@@ -113,31 +121,38 @@ class _PathSocket:
         self._joined = self._executor.submit(_join, opened, request)
         return opened
 
-    def send(self, datagram: bytes, to: int, counters: Counter[str]) -> None:
-        """Send to node `to`, or to the multicast group and every peer if `to` is 0."""
+    def send(
+        self, datagram: bytes, to: int, multicast_only: Collection[int], counters: Counter[str]
+    ) -> None:
+        """Send to node `to`. If that is 0, send to the group and the peers that need a copy."""
         if self.socket is None:
             return
-        give = self.socket.sendto
-        for target in self._one.get(to, ()) if to else self._everybody:
+        if to:
+            targets = [self._peers[to]] if to in self._peers else []
+        else:
+            targets = [(self._multicast, self._port)]
+            targets += [at for node, at in self._peers.items() if node not in multicast_only]
+        for target in targets:
             try:
-                give(datagram, target)
+                self.socket.sendto(datagram, target)
             except OSError:
                 counters["send_errors"] += 1
 
-    def receive(self, into: list[tuple[bytes, str]], counters: Counter[str]) -> None:
-        """Append up to `_DRAIN_MAX` waiting datagrams to `into`, each with the path's name."""
+    def receive(self, into: list[Copy], counters: Counter[str]) -> None:
+        """Append up to `_DRAIN_MAX` waiting datagrams to `into`."""
         if self.socket is None:
             return
-        take, name = self.socket.recv, self.plan.name
+        take, name = self.socket.recvmsg, self.plan.name
         for _ in range(_DRAIN_MAX):
             try:
-                datagram = take(_RECEIVE_BYTES)
+                datagram, control, _, _ = take(_RECEIVE_BYTES, _PKTINFO_SPACE)
             except BlockingIOError:
                 return
             except OSError:
                 counters["receive_errors"] += 1  # For example ENETDOWN, reported once.
                 return
-            into.append((datagram, name))
+            by_multicast = bool(control) and control[0][2][_DESTINATION_AT:] == self._group
+            into.append((datagram, name, by_multicast))
 
     def close(self) -> None:
         """Close this heartbeat path's socket in the background, since closing may block."""
@@ -205,18 +220,32 @@ class LinkSockets:
         """Return the plan of each path, which includes the peers on it."""
         return [path.plan for path in self._paths]
 
-    def send(self, datagram: bytes, to: int, *, everywhere: bool = True) -> None:
-        """Send to node `to` (0 for all), over every path or over the next in the round robin."""
+    def send(
+        self,
+        datagram: bytes,
+        to: int,
+        *,
+        everywhere: bool = True,
+        multicast_only: Collection[int] = (),
+    ) -> None:
+        """Send to node `to` (0 for all), over every path or over the next in the round robin.
+
+        The peers in `multicast_only` get no unicast copy of a datagram for all nodes.
+        """
         if everywhere:
             for path in self._paths:
-                path.send(datagram, to, self._counters)
+                path.send(datagram, to, multicast_only, self._counters)
         else:
             for place in self._turns.next(to):
-                self._paths[place].send(datagram, to, self._counters)
+                self._paths[place].send(datagram, to, multicast_only, self._counters)
 
     def receive(self, ready: Iterable[int]) -> list[tuple[bytes, str]]:
         """Read the `ready` sockets and return (datagram, path name) pairs. Ignore foreign fds."""
-        datagrams: list[tuple[bytes, str]] = []
+        return [(datagram, path) for datagram, path, _ in self.receive_copies(ready)]
+
+    def receive_copies(self, ready: Iterable[int]) -> list[Copy]:
+        """Read the `ready` sockets like `receive`, and also tell multicast from unicast."""
+        datagrams: list[Copy] = []
         for descriptor in ready:
             path = self._by_fd.get(descriptor)
             if path is not None:

@@ -46,14 +46,15 @@ def _run_leased(links: LinkSockets, heartbeat_ns: int, until_ns: int) -> int:
     """Exchange dummy heartbeats until `until_ns`, and return the number of datagrams received."""
     beat, received = bytes(HEARTBEAT_BYTES), 0
     next_ns = time.monotonic_ns()
+    peers = {node for plan in links.plans() for node in plan.peers}
     while (now_ns := time.monotonic_ns()) < until_ns:
         links.check(now_ns)
         if now_ns >= next_ns:
             next_ns += heartbeat_ns
-            links.send(beat, 0, everywhere=False)
+            links.send(beat, 0, everywhere=False, multicast_only=peers)
         wait_s = max(0, next_ns - time.monotonic_ns()) / 1e9
         ready, _, _ = select.select([*links.descriptors()], [], [], wait_s)
-        received += len(links.receive(ready))
+        received += len(links.receive_copies(ready))
     return received
 
 
