@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
+from itertools import takewhile
 
 from hafw.migrate.firewall.report import NO_ORIGIN, ImportReport, numbered_lines
 from hafw.migrate.firewall.ruleset import QUOTED, ImportedChain, ImportedTable
@@ -64,6 +65,26 @@ def report_legacy_tables(dumps: Sequence[tuple[str, str, int]], report: ImportRe
                     f"`{found[1]}-legacy-save` prints, too"
                 )
                 report.add(line, "more open", why)
+
+
+def report_missing_chains(file: str, text: str, report: ImportReport) -> None:
+    """Report the built-in filter chains that were removed from the output of iptables-save.
+
+    iptables-save lists all of them. A file without its heading may be written by hand, and such a
+    file may leave out a chain that accepts everything.
+    """
+    lines = [line.text.strip() for line in numbered_lines(file, text)]
+    if "*filter" not in lines or not any(map(_GENERATED.match, lines)):
+        return
+    table = takewhile(lambda line: line != "COMMIT", lines[lines.index("*filter") :])
+    declared = {line.split()[0] for line in table if line.startswith(":")}
+    for chain in (":INPUT", ":FORWARD"):
+        if chain not in declared:
+            why = (
+                f"table filter in {file} lacks the line {chain}, which iptables-save prints, so "
+                "ACCEPT is assumed: save the ruleset again"
+            )
+            report.add(NO_ORIGIN, "more open", why)
 
 
 def report_hidden_extensions(file: str, text: str, report: ImportReport) -> None:

@@ -192,6 +192,7 @@ def _read_tables(files: Sequence[Path], report: ImportReport) -> list[ImportedTa
             family = iptables.guess_dump_family(file.name, texts[file])
             dumps.append((str(file), texts[file], family))
             found = iptables.read_iptables(lines[file], family, sets, report)
+            completeness.report_missing_chains(str(file), texts[file], report)
         elif any(re.match(r"(add )?table\s|include\s", line.text) for line in lines[file]):
             found = read_nft(file, texts[file], report)
         elif not lines[file]:

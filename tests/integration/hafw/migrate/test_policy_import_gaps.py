@@ -79,6 +79,11 @@ def test_a_dump_that_is_certainly_incomplete_is_refused(text, words):
         ({"old": filter_table(), "old.v6": LEGACY.replace("ipt", "ip6t")}, "ip6tables-legacy"),
         ({"old": "-P INPUT DROP\n-A INPUT -i eth1 -j ACCEPT\n"}, "no policy for FORWARD, OUTPUT"),
         ({"old": filter_table().replace(":FORWARD DROP\n", "")}, "no policy for FORWARD"),
+        ({"old": HEADING + "*filter\n:INPUT DROP\nCOMMIT\n"}, "lacks the line :FORWARD"),
+        (
+            {"old": HEADING + "*mangle\n:INPUT ACCEPT\nCOMMIT\n*filter\n:FORWARD DROP\nCOMMIT\n"},
+            "lacks the line :INPUT",
+        ),
         ({"old": filter_table(), "raw": ""}, "raw has no rules"),
         (
             {"old": "table ip n { chain c { type nat hook postrouting priority 100; }; }"},
@@ -98,6 +103,7 @@ def test_files_that_may_be_incomplete_are_more_open(texts, words):
     "texts",
     [
         {"old": LISTED},
+        {"by-hand": "*filter\n:INPUT DROP\nCOMMIT\n"},
         {"old": "-P INPUT ACCEPT\n-F\n" + LISTED},
         {"filter": filter_table(), "nat": NAT},
         {"old": filter_table(), "old.v6": ""},
