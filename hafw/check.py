@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from ipaddress import IPv4Network, IPv6Network
 from pathlib import Path
 from typing import Literal
 
@@ -103,7 +104,7 @@ def _check_cluster(file: Path, document: Document) -> CheckReport:
     """Check a cluster.yaml, its permissions and the policy that it names. Raises ConfigError."""
     cluster = validate(document, ClusterConfig)
     report = CheckReport(str(file), "cluster", facts=_cluster_facts(cluster))
-    report.warnings += _cluster_warnings(cluster)
+    report.warnings += [*_cluster_warnings(cluster), *_non_host_vips(cluster)]
     report.notes += _cluster_notes(cluster)
     # This is only a warning, because the file may be a working copy that no hafwd reads.
     if problem := write_access_problem(file, cluster):
@@ -199,18 +200,40 @@ def _cluster_notes(cluster: ClusterConfig) -> list[str]:
     return notes
 
 
+def _segment_networks(cluster: ClusterConfig, segment: str) -> set[IPv4Network | IPv6Network]:
+    """Return the networks in which the gateways have addresses on a segment."""
+    return {
+        address.network
+        for node in cluster.nodes.values()
+        if segment in node.segments
+        for address in node.segments[segment].addresses
+    }
+
+
+def _non_host_vips(cluster: ClusterConfig) -> Iterator[str]:
+    """Yield warnings about IPv4 VIPs that are the first or last address of their network."""
+    for name, group in cluster.groups.items():
+        for segment, vips in group.routable_vips.items():
+            for network in sorted(_segment_networks(cluster, segment), key=str):
+                if network.version == 6 or network.num_addresses <= 2:  # RFC 3021
+                    continue
+                ends = {"network": network.network_address, "broadcast": network.broadcast_address}
+                for kind, address in ends.items():
+                    if address in vips:
+                        yield (
+                            f"group {name}: VIP {address} is the {kind} address of {network} on "
+                            f"segment {segment}, so hosts may not accept it as their router: "
+                            "choose a host address"
+                        )
+
+
 def _off_network_vips(cluster: ClusterConfig, name: str, group: GroupConfig) -> Iterator[str]:
     """Yield notes on a group's VIPs that lie outside the networks of their segment.
 
     Such a VIP is valid, because it may be routed to the segment, but it is usually a typo.
     """
     for segment, vips in group.routable_vips.items():
-        networks = {
-            address.network
-            for node in cluster.nodes.values()
-            if segment in node.segments
-            for address in node.segments[segment].addresses
-        }
+        networks = _segment_networks(cluster, segment)
         for family in (4, 6):
             outside = [
                 vip

@@ -147,6 +147,18 @@ def test_a_vip_outside_its_segment_is_noted(lab):
     ]
 
 
+@pytest.mark.parametrize(("vip", "kind"), [("192.0.2.255", "broadcast"), ("192.0.2.0", "network")])
+def test_a_vip_that_is_no_host_address_is_warned_of(lab, vip, kind):
+    file = lab / "cluster.yaml"
+    file.write_text(file.read_text().replace("lan: [192.0.2.254,", f"lan: [{vip},"))
+    report = check_file(file)
+    assert report.ok
+    assert report.warnings == [
+        f"group main: VIP {vip} is the {kind} address of 192.0.2.0/24 on segment lan, so hosts "
+        "may not accept it as their router: choose a host address"
+    ]
+
+
 def test_a_hundred_vips_take_a_line(lab):
     file = lab / "cluster.yaml"
     vips = ", ".join(f"203.0.113.{n}" for n in range(150, 250))
