@@ -85,6 +85,8 @@ HOST_PROBE_MARK = 0x4842
 """The skb mark of the probes that hafw-syncd sends with a host's address as their source. They
 must bypass conntrack.
 """
+OPEN_MARK = 0x4843
+"""The skb mark of a packet that the gate has let in on an interface that hafw did not create."""
 PROBE_ZONE = 0x4846
 """The conntrack zone ("HF") of the self-test's probes. No host's packet can match an entry."""
 SYNCD_PORT = 0x48414657

@@ -35,13 +35,13 @@ from __future__ import annotations
 import struct
 from enum import Enum
 
-from hafw.flow import HANDOVER_MARK
+from hafw.flow import HANDOVER_MARK, OPEN_MARK
 from hafw.kernel.bpf import ProgramInfo
 from hafw.kernel.bpf_loader import load_compiled
 
 GATE_HANDOVER_MARK = HANDOVER_MARK
 """The mark of a packet that came in after the announce deadline and before the accept deadline."""
-GATE_OPEN_MARK = 0x4843
+GATE_OPEN_MARK = OPEN_MARK
 """The mark of a packet that came in on an interface such as a tunnel while the gate was open."""
 MAGIC = 0x6574_6167_7766_6168
 VERSION = 1

@@ -16,7 +16,7 @@ interface, address or nexthop object. So routes are also checked after each chan
 or address, and once a second.
 
 A packet may still arrive between the loss of the tables and the closing of the gate. To keep it
-from resetting a connection, the watch keeps NAT active (`hafw.kernel.nft.nat_anchor`).
+from resetting a connection or opening one, the watch holds a table (`hafw.kernel.nft.nat_anchor`).
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ class HealthMonitor:
         self._routes_ns = self._window_ns = 0
         self._checks = 0
         self._anchor: socket.socket | None = None
-        with suppress(KernelError):  # The only harm is that a flush may reset connections.
+        with suppress(KernelError):  # The table matters only if somebody flushes the ruleset.
             self._anchor = create_nat_anchor()
 
     def require(self, needs: ForwardingRequirements, networks: list[ConnectedNetwork]) -> None:

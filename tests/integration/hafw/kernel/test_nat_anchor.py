@@ -1,6 +1,7 @@
-"""Test that a connection through DNAT survives a flush of the whole nftables ruleset."""
+"""Test that a flush of the whole nftables ruleset neither ends a connection nor lets one in."""
 
 import os
+import select
 import socket
 import subprocess
 from contextlib import closing
@@ -8,6 +9,7 @@ from contextlib import closing
 import pytest
 
 from hafw.errors import KernelError
+from hafw.flow import HANDOVER_MARK, OPEN_MARK
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.foreign_chains import foreign_base_chains
 from hafw.kernel.nft.nat_anchor import ANCHOR_TABLE, create_nat_anchor
@@ -77,6 +79,53 @@ def test_an_established_connection_outlives_a_flush(spaces, vip, inside):
             assert server.recv(3) == b"ask"
             server.send(b"answer")
             assert client.recv(6) == b"answer"
+
+
+def passes(inside):
+    """Return True if the first datagram of a new flow reaches the server."""
+    family = socket.AF_INET6 if ":" in inside else socket.AF_INET
+    with entered(SERVER):
+        server = socket.socket(family, socket.SOCK_DGRAM)
+    with entered(CLIENT):
+        client = socket.socket(family, socket.SOCK_DGRAM)
+    with server, client:
+        server.bind((inside, 0))
+        client.sendto(b"new", server.getsockname())
+        return bool(select.select([server], [], [], ANSWER_S)[0])
+
+
+def set_in_prerouting(statement):
+    chain = f"chain c {{ type filter hook prerouting priority -190; {statement}; }}"
+    run(GATEWAY, "nft -f -", read=f"flush ruleset\ntable inet other {{ {chain}; }}\n")
+
+
+@pytest.mark.parametrize("inside", ["198.51.100.2", "2001:db8:2::2"])
+def test_a_flush_lets_no_new_flow_in_through_a_groups_interface(spaces, inside):
+    mac = "00:00:5e:00:01:01"
+    run(GATEWAY, f"ip link add hv1-lan link c0 address {mac} up type macvlan")
+    run(GATEWAY, "ip addr add 192.0.2.254/32 dev hv1-lan")
+    run(GATEWAY, "sysctl -w net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.hv1-lan.rp_filter=0")
+    for router in ("192.0.2.1", "2001:db8:1::1"):
+        run(CLIENT, f"ip neighbour replace {router} lladdr {mac} dev e0")
+    with entered(GATEWAY):
+        anchor = create_nat_anchor()
+    with anchor:
+        set_in_prerouting("ct mark set 0x10410000")  # As the policy's chain first_packets does.
+        assert passes(inside)
+        run(GATEWAY, "nft flush ruleset")
+        assert not passes(inside)
+
+
+@pytest.mark.parametrize(
+    ("mark", "inside"), [(OPEN_MARK, "198.51.100.2"), (HANDOVER_MARK, "2001:db8:2::2")]
+)
+def test_a_new_flow_that_still_has_the_gates_mark_is_not_forwarded(spaces, mark, inside):
+    with entered(GATEWAY):
+        anchor = create_nat_anchor()
+    with anchor:
+        assert passes(inside)
+        set_in_prerouting(f"meta mark set {mark}")
+        assert not passes(inside)
 
 
 def test_the_table_is_ours_and_goes_with_its_socket(spaces):
