@@ -15,6 +15,8 @@ from hafw.paths import NodePaths
 DAEMON, REPORT_FILE = "probed", "probed.report"
 TICKET_S = 5
 """How long the ruleset keeps a ticket that no probe has used."""
+BACKUP_BIT = 1 << 31
+"""The bit that is set in the tickets of a BACKUP. Their probes need no open gate."""
 
 
 def probed_config_id(config: ClusterConfig) -> int:

@@ -27,6 +27,7 @@ from typing import NamedTuple, assert_never
 
 from hafw.conditions import Condition, self_test
 from hafw.config.model import ClusterConfig
+from hafw.selftest.contract import BACKUP_BIT
 from hafw.selftest.paths import FAMILIES, Ip, ProbePath, entrances, probe_address, probe_paths
 from hafw.selftest.verdict import (
     RESIGN_ROUNDS,
@@ -194,7 +195,7 @@ class _Served:
 
 
 class SelfTest:
-    """One gateway's self-test. `draw_ticket` returns a random 32-bit number other than 0."""
+    """One gateway's self-test. `draw_ticket` returns a random 31-bit number other than 0."""
 
     def __init__(self, cluster: ClusterConfig, node: str, draw_ticket: Callable[[], int]) -> None:
         self._cluster, self._node, self._draw_ticket = cluster, node, draw_ticket
@@ -291,9 +292,8 @@ class SelfTest:
             for path, record in self._records.items()
             if record.alarm is not None
         )
-        tested = [at for path, at in self._records.items() if self._entrance_key(path)]
-        passing = sum(at.passes for at in tested)
-        return [*alarms, self_test.PASSES(count=passing, limit=len(tested))]
+        passing = sum(at.passes for at in self._records.values())
+        return [*alarms, self_test.PASSES(count=passing, limit=len(self._records))]
 
     def failing_paths(self) -> int:
         """Return the number of paths with an alarm."""
@@ -308,11 +308,6 @@ class SelfTest:
     def _diagnoses(self) -> list[tuple[_Round, Diagnosis]]:
         """Return the running rounds that are diagnoses."""
         return [(at, at.invite.diagnosis) for at in self._rounds.values() if at.invite.diagnosis]
-
-    def _entrance_key(self, path: ProbePath) -> tuple[str, str, bool] | None:
-        """Return the key of the path's entrance in the node's present role, if it has one."""
-        key = path.group, path.ingress, path.group in self._terms
-        return key if key in self._entrances else None
 
     def _on_terms(self, terms: Mapping[str, int]) -> None:
         """Forget all results of the groups whose role or term has changed."""
@@ -351,13 +346,14 @@ class SelfTest:
 
     def _begin(self, path: ProbePath, now: float) -> list[Effect]:
         """Invite the path's peer to send probes, unless the path cannot be tested now."""
-        key, ports = self._entrance_key(path), self._host.ports
+        is_active, ports = path.group in self._terms, self._host.ports
         running = any(one.path == path for one in self._rounds.values())
-        if key is None or running or path.ingress not in ports or path.egress not in ports:
+        if running or path.ingress not in ports or path.egress not in ports:
             return []
-        ticket, *more = (self._draw_ticket() for _ in range(4))
+        role = 0 if is_active else BACKUP_BIT
+        ticket, *more = (self._draw_ticket() | role for _ in range(4))
         diagnosis = Diagnosis(*more) if self._records[path].suspected else None
-        interface, mac = self._entrances[key]
+        interface, mac = self._entrances[path.group, path.ingress, is_active]
         mac = mac or ports[path.ingress].mac
         invite = Invite(
             ticket, path.group, path.ingress, path.egress, 4 if path.family == 4 else 6, mac,

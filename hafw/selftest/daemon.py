@@ -30,7 +30,7 @@ from hafw.logs import configure_logs
 from hafw.paths import NodePaths
 from hafw.privileges import Capability, drop_privileges, user_of
 from hafw.root_helper import AsRoot, start_helper
-from hafw.selftest.contract import DAEMON, REPORT_FILE, ProbedReport, probed_config_id
+from hafw.selftest.contract import BACKUP_BIT, DAEMON, REPORT_FILE, ProbedReport, probed_config_id
 from hafw.selftest.core import (
     AdmitTickets,
     Effect,
@@ -54,7 +54,7 @@ CONNTRACK_FULL_SHARE = 0.95
 
 def _draw_ticket() -> int:
     """Return an unpredictable ticket."""
-    return 1 + randbelow(0xFFFFFFFF)
+    return 1 + randbelow(BACKUP_BIT - 1)
 
 
 class Probed:

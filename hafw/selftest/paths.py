@@ -5,7 +5,7 @@ from __future__ import annotations
 from ipaddress import IPv4Address, IPv6Address
 from typing import NamedTuple
 
-from hafw.attraction import gated_device_groups, node_methods
+from hafw.attraction import node_methods
 from hafw.config.model import ClusterConfig
 
 Ip = IPv4Address | IPv6Address
@@ -71,14 +71,12 @@ def probe_paths(cluster: ClusterConfig, node: str) -> list[ProbePath]:
 def entrances(cluster: ClusterConfig, node: str) -> dict[tuple[str, str, bool], Entrance]:
     """Return where probes enter a gateway, by group, segment and whether the node is ACTIVE.
 
-    A BACKUP's gate is closed, so its probes go to its own MAC. It has no entrance on a segment
-    where the gate also guards the node's own interface.
+    A BACKUP's gate is closed, so its probes go to its own MAC.
     """
-    own, guarded, found = cluster.nodes[node], gated_device_groups(cluster, node), {}
+    own, found = cluster.nodes[node], {}
     for group, method in node_methods(cluster, node).items():
         macs = {interface.name: interface.mac for interface in method.interfaces(own)}
         for segment, at in method.ingress(own).items():
             found[group, segment, True] = Entrance(at.interface, macs.get(at.interface, ""))
-            if at.own_interface not in guarded:
-                found[group, segment, False] = Entrance(at.own_interface, "")
+            found[group, segment, False] = Entrance(at.own_interface, "")
     return found

@@ -13,6 +13,7 @@ the node's own addresses is tracked first; if NAT sends it on, chain forward dro
 
 from __future__ import annotations
 
+from hafw.flow import OPEN_MARK
 from hafw.policy.compiler.expressions import (
     DROP,
     Expression,
@@ -30,12 +31,13 @@ from hafw.policy.compiler.expressions import (
     payload_set,
 )
 from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.self_test import backup_probes
 
 GATE_HANDOVER_MARK = 0x4841
 """The skb mark that the gate sets during a handover (accept is open, announce is closed). A test
 checks that the gate's own constant is equal.
 """
-GATE_OPEN_MARK = 0x4843
+GATE_OPEN_MARK = OPEN_MARK
 """The skb mark that the gate sets on a mark-only interface while its group is ACTIVE here."""
 SHUT_MARK = 0x4844
 
@@ -54,7 +56,8 @@ def add_gate_mark_rules(table: TableWriter, site: GatewayView) -> None:
     if site.marked_devices:
         table.chain("judge")
         table.rule("raw_prerouting", iifname("@judged"), jump("judge"))
-        table.rule("judge", meta("mark", GATE_HANDOVER_MARK), {"return": None})
+        for matches in ([meta("mark", GATE_HANDOVER_MARK)], *backup_probes(site)):
+            table.rule("judge", *matches, {"return": None})
         table.rule("judge", meta("mark", GATE_OPEN_MARK, "!="), meta_set("mark", SHUT_MARK))
         table.rule("judge", meta("mark", GATE_OPEN_MARK), meta_set("mark", 0))
         drop_if_gate_closed(table, site, "judge", destination_is_remote())

@@ -44,6 +44,7 @@ from hafw.policy.compiler.expressions import (
     oifname,
     one_of,
     payload,
+    payload_bits,
     payload_set,
     peer,
     set_add,
@@ -65,6 +66,18 @@ _LOAD_TICKET: Expression = {
     "mangle": {"key": _MARK, "value": {"payload": {"base": "th", "offset": 64, "len": 32}}}
 }
 """nft 1.0.6 has no set type for raw payload, so the ticket goes through the packet mark."""
+_OF_BACKUP = payload_bits("th", 64, 1, 1)
+"""The condition that a probe's ticket has `hafw.selftest.contract.BACKUP_BIT`."""
+
+
+def backup_probes(site: GatewayView) -> list[list[Expression]]:
+    """Return the conditions for probes that pass a closed gate on the node's own interfaces.
+
+    Their tickets are checked afterwards, like all others.
+    """
+    config = site.cluster.self_test
+    probe = payload("udp", "dport", config.probe_port)
+    return [[probe, *ends, _OF_BACKUP] for ends in _between_gateways() if config.enabled]
 
 
 def add_probe_raw_rules(table: TableWriter, site: GatewayView) -> None:
@@ -160,17 +173,17 @@ def add_probe_nat_rules(table: TableWriter, site: GatewayView) -> None:
     table.chain(_NAT)
     table.rule("nat_prerouting", _IS_PROBE, ACCEPT)
     table.rule("nat_postrouting", _IS_PROBE, goto(_NAT))
-    rules: dict[tuple[str, str, int], Ip | None] = {}
+    as_backup: dict[tuple[str, str, int], Ip | None] = {}
+    as_active: dict[tuple[str, str, int], Ip | None] = {}
     for group, _, ingress, egress, family in probe_paths(site.cluster, site.name):
-        way_in, way_out = site.ingress[group][ingress], site.device(egress)
-        if way_in.own_interface not in site.marked_devices:
-            own = probe_address(site.cluster, site.name, egress, family)
-            rules[way_in.own_interface, way_out, family] = own
-        rules[way_in.interface, way_out, family] = sources.get((group, ingress, egress, family))
-    for (incoming, outgoing, family), address in rules.items():
+        way_in, way_out = site.ingress[group][ingress].interface, site.device(egress)
+        as_backup["", way_out, family] = probe_address(site.cluster, site.name, egress, family)
+        as_active[way_in, way_out, family] = sources.get((group, ingress, egress, family))
+    for (incoming, outgoing, family), address in (as_backup | as_active).items():
         if address is not None:
+            origin = iifname(incoming) if incoming else _OF_BACKUP
             snat = {"snat": {"family": _PROTOCOLS[family], "addr": str(address)}}
-            table.rule(_NAT, iifname(incoming), oifname(outgoing), family_is(family), snat)
+            table.rule(_NAT, origin, oifname(outgoing), family_is(family), snat)
 
 
 def _translated_sources(site: GatewayView) -> dict[tuple[str, str, str, int], Ip]:

@@ -9,6 +9,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.system]
 PLANS = {
     "faults": "balance routes nft-file: dead guest; cut gw1 wan; reboot gw2",
     "changes": "bridge netmap synproxy: configure gw2 vlan vlan-zone; apply gw1 no-smtp; off gw1",
+    "found": "own-next-hop self-test: flush gw1; swallow",
 }
 
 

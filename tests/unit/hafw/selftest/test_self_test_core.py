@@ -47,7 +47,7 @@ class Site:
         self.cluster, self.rng = cluster or cluster_of(), random.Random(seed)
         self.names = self.cluster.groups["main"].order
         self.cores = {
-            name: SelfTest(self.cluster, name, lambda: self.rng.randrange(1, 1 << 32))
+            name: SelfTest(self.cluster, name, lambda: self.rng.randrange(1, 1 << 31))
             for name in self.names
         }
         self.now, self.moves, self.loss = 0.0, 0, 0.0

@@ -118,10 +118,10 @@ def test_a_group_with_one_segment_left_is_probed_towards_another(load, more):
     assert (ways(cluster, 4), ways(cluster, 6)) == ([("lan", "dmz")], [])
 
 
-def test_a_backup_has_no_entrance_where_the_gate_guards_its_own_interface(load):
+def test_a_backup_is_probed_even_where_the_gate_guards_its_own_interface(load):
     found = entrances(load(ENABLED, with_dmz("    own_next_hop: [dmz]\n")), "gw1")
     assert found["main", "dmz", True] == ("dmz0", "")
-    assert ("main", "dmz", False) not in found
+    assert found["main", "dmz", False] == ("dmz0", "")
     assert found["main", "lan", True] == ("hv1-lan", "00:00:5e:00:01:01")
 
 
