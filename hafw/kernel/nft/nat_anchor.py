@@ -6,23 +6,20 @@ gateway's own TCP, which resets the connection. And a new flow would pass unfilt
 count as established when the policy is back.
 
 So a process holds a table that belongs to the socket that created it (NFT_TABLE_F_OWNER): a flush
-by another process skips the table, and closing the socket deletes it. Its chains have the type
-nat, which keeps NAT active and costs nothing for established flows. They drop the first packets
-that the gate has let in and the policy has not seen:
+by another process skips the table, and closing the socket deletes it. Its chain has the type
+nat, which keeps NAT active and costs nothing for established flows. It drops the forwarded first
+packets that the gate has let in and the policy has not seen:
 
 - On a group's interface, the policy's chain first_packets would have set the ct mark.
 - On other interfaces, the policy would have removed the gate's packet mark or dropped the packet.
 
-nft lists the table as::
+nft lists the table as follows, with one more condition in each rule for unconfirmed entries::
 
     table inet hafw_nat {
         flags owner
         chain anchor {
-            type nat hook prerouting priority -189; policy accept;
-            ct mark 0x00000000 ct state new iifname "hv*" meta iifkind "macvlan" drop
-        }
-        chain marked {
             type nat hook postrouting priority -199; policy accept;
+            ct mark 0x00000000 ct zone 0 iifname "hv*" meta iifkind "macvlan" ct state new drop
             meta mark 0x00004843 ct state new drop
             meta mark 0x00004841 ct state new drop
 """
@@ -34,7 +31,7 @@ import struct
 from collections.abc import Iterator
 
 from hafw.errors import KernelError
-from hafw.flow import HANDOVER_MARK, OPEN_MARK
+from hafw.flow import HANDOVER_MARK, IPS_CONFIRMED, OPEN_MARK
 from hafw.kernel import netlink, uapi
 from hafw.kernel.netlink import attribute, be32, pack_attributes, string
 from hafw.kernel.nft.messages import (
@@ -49,7 +46,8 @@ from hafw.kernel.nft.messages import (
 ANCHOR_TABLE = "hafw_nat"
 _TABLE = string(TABLE_ATTRIBUTE, ANCHOR_TABLE)
 _CREATE = uapi.NLM_F_ACK | uapi.NLM_F_CREATE
-_AFTER_FIRST_PACKETS, _BEFORE_ALL = -189, -199
+_FIRST = -199
+"""The earliest priority that a nat chain can have."""
 _STATE_NEW = 1 << 3
 """NF_CT_STATE_BIT(IP_CT_NEW)."""
 _COMMENT = "no new flow passes while the policy is flushed"
@@ -61,7 +59,7 @@ def create_nat_anchor() -> socket.socket:
     The table exists until the socket is closed. Raises KernelError."""
     owner = netlink.open_socket(uapi.NETLINK_NETFILTER, timeout_s=1)
     try:
-        requests = _requests()
+        requests = list(_requests())
         owner.send(transaction(b"".join(requests)))
         for _ in requests:
             _, acknowledgement = next(netlink.messages(owner.recv(65536)))
@@ -74,43 +72,50 @@ def create_nat_anchor() -> socket.socket:
     return owner
 
 
-def _requests() -> list[bytes]:
-    """Build the messages that create the anchor's table, chains and rules."""
-    is_new = _equals("ct", uapi.NFT_CT_STATE, struct.pack("=I", _STATE_NEW))
-    ungrouped = _equals("ct", uapi.NFT_CT_MARK, bytes(4)) + is_new
+def _requests() -> Iterator[bytes]:
+    """Yield the messages that create the anchor's table, chain and rules."""
+    owned = be32(uapi.NFTA_TABLE_FLAGS, uapi.NFT_TABLE_F_OWNER)
+    yield nft_request(uapi.NFT_MSG_NEWTABLE, _TABLE + owned, _CREATE)
+    hook = {uapi.NFTA_HOOK_HOOKNUM: uapi.NF_INET_POST_ROUTING, uapi.NFTA_HOOK_PRIORITY: _FIRST}
+    chain = _TABLE + string(uapi.NFTA_CHAIN_NAME, "anchor") + string(uapi.NFTA_CHAIN_TYPE, "nat")
+    chain += attribute(uapi.NFTA_CHAIN_HOOK, pack_attributes(hook))
+    yield nft_request(uapi.NFT_MSG_NEWCHAIN, chain, _CREATE)
+    ungrouped = _equals("ct", uapi.NFT_CT_MARK, bytes(4))
+    ungrouped += _equals("ct", uapi.NFT_CT_ZONE, bytes(2))  # The self-test's probes have no mark.
     ungrouped += _equals("meta", uapi.NFT_META_IIFNAME, b"hv")
     ungrouped += _equals("meta", uapi.NFT_META_IIFKIND, b"macvlan".ljust(16, b"\0"))
     marked = [
-        _equals("meta", uapi.NFT_META_MARK, struct.pack("=I", mark)) + is_new
+        _equals("meta", uapi.NFT_META_MARK, struct.pack("=I", mark))
         for mark in (OPEN_MARK, HANDOVER_MARK)
     ]
-    owned = be32(uapi.NFTA_TABLE_FLAGS, uapi.NFT_TABLE_F_OWNER)
-    return [
-        nft_request(uapi.NFT_MSG_NEWTABLE, _TABLE + owned, _CREATE),
-        *_dropping_chain("anchor", uapi.NF_INET_PRE_ROUTING, _AFTER_FIRST_PACKETS, [ungrouped]),
-        *_dropping_chain("marked", uapi.NF_INET_POST_ROUTING, _BEFORE_ALL, marked),
-    ]
+    verdict = attribute(uapi.NFTA_DATA_VERDICT, be32(uapi.NFTA_VERDICT_CODE, uapi.NF_DROP))
+    drop: dict[int, bytes | int] = {
+        uapi.NFTA_IMMEDIATE_DREG: uapi.NFT_REG_VERDICT,
+        uapi.NFTA_IMMEDIATE_DATA: verdict,
+    }
+    drop_if_new = _equals("ct", uapi.NFT_CT_STATE, struct.pack("=I", _STATE_NEW))
+    # The replica of a one-way flow is `new` too, but it is confirmed.
+    drop_if_new += _equals("ct", uapi.NFT_CT_STATUS, bytes(4), struct.pack("=I", IPS_CONFIRMED))
+    drop_if_new += pack_expression("immediate", drop)
+    for conditions in (ungrouped, *marked):
+        rule = name_chain(ANCHOR_TABLE, "anchor")
+        rule += attribute(uapi.NFTA_RULE_EXPRESSIONS, conditions + drop_if_new)
+        rule += attribute(uapi.NFTA_RULE_USERDATA, pack_comment(_COMMENT))
+        yield nft_request(uapi.NFT_MSG_NEWRULE, rule, _CREATE | uapi.NLM_F_APPEND)
 
 
-def _equals(kind: str, key: int, value: bytes) -> bytes:
-    """Encode the condition that a `ct` or `meta` key begins with these bytes."""
+def _equals(kind: str, key: int, value: bytes, mask: bytes = b"") -> bytes:
+    """Encode the condition that a `ct` or `meta` key, after any mask, begins with `value`."""
     # Both expressions number their attributes alike.
     load = {uapi.NFTA_CT_DREG: uapi.NFT_REG_1, uapi.NFTA_CT_KEY: key}
     compare = {uapi.NFTA_CMP_SREG: uapi.NFT_REG_1, uapi.NFTA_CMP_OP: uapi.NFT_CMP_EQ}
     data = {uapi.NFTA_CMP_DATA: attribute(uapi.NFTA_DATA_VALUE, value)}
-    return pack_expression(kind, load) + pack_expression("cmp", {**compare, **data})
-
-
-def _dropping_chain(name: str, hook: int, priority: int, rules: list[bytes]) -> Iterator[bytes]:
-    """Yield the messages for a nat chain that drops the packets which meet one of `rules`."""
-    place = {uapi.NFTA_HOOK_HOOKNUM: hook, uapi.NFTA_HOOK_PRIORITY: priority}
-    chain = _TABLE + string(uapi.NFTA_CHAIN_NAME, name) + string(uapi.NFTA_CHAIN_TYPE, "nat")
-    chain += attribute(uapi.NFTA_CHAIN_HOOK, pack_attributes(place))
-    yield nft_request(uapi.NFT_MSG_NEWCHAIN, chain, _CREATE)
-    verdict = attribute(uapi.NFTA_DATA_VERDICT, be32(uapi.NFTA_VERDICT_CODE, uapi.NF_DROP))
-    drop = {uapi.NFTA_IMMEDIATE_DREG: uapi.NFT_REG_VERDICT, uapi.NFTA_IMMEDIATE_DATA: verdict}
-    for conditions in rules:
-        expressions = conditions + pack_expression("immediate", drop)
-        rule = name_chain(ANCHOR_TABLE, name) + attribute(uapi.NFTA_RULE_EXPRESSIONS, expressions)
-        rule += attribute(uapi.NFTA_RULE_USERDATA, pack_comment(_COMMENT))
-        yield nft_request(uapi.NFT_MSG_NEWRULE, rule, _CREATE | uapi.NLM_F_APPEND)
+    masked: dict[int, bytes | int] = {
+        uapi.NFTA_BITWISE_SREG: uapi.NFT_REG_1,
+        uapi.NFTA_BITWISE_DREG: uapi.NFT_REG_1,
+        uapi.NFTA_BITWISE_LEN: len(mask),
+        uapi.NFTA_BITWISE_MASK: attribute(uapi.NFTA_DATA_VALUE, mask),
+        uapi.NFTA_BITWISE_XOR: attribute(uapi.NFTA_DATA_VALUE, bytes(len(mask))),
+    }
+    loaded = pack_expression(kind, load) + (mask and pack_expression("bitwise", masked))
+    return loaded + pack_expression("cmp", {**compare, **data})

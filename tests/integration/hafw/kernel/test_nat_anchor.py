@@ -81,8 +81,8 @@ def test_an_established_connection_outlives_a_flush(spaces, vip, inside):
             assert client.recv(6) == b"answer"
 
 
-def passes(inside):
-    """Return True if the first datagram of a new flow reaches the server."""
+def passes(inside, *, as_replica=False):
+    """Return True if the first datagram of a flow reaches the server."""
     family = socket.AF_INET6 if ":" in inside else socket.AF_INET
     with entered(SERVER):
         server = socket.socket(family, socket.SOCK_DGRAM)
@@ -90,7 +90,12 @@ def passes(inside):
         client = socket.socket(family, socket.SOCK_DGRAM)
     with server, client:
         server.bind((inside, 0))
-        client.sendto(b"new", server.getsockname())
+        client.connect(server.getsockname())
+        if as_replica:
+            (source, sport, *_), dport = client.getsockname(), server.getsockname()[1]
+            ends = f"-s {source} -d {inside} --sport {sport} --dport {dport}"
+            run(GATEWAY, f"conntrack -I -p udp {ends} -t 60")
+        client.send(b"new")
         return bool(select.select([server], [], [], ANSWER_S)[0])
 
 
@@ -126,6 +131,7 @@ def test_a_new_flow_that_still_has_the_gates_mark_is_not_forwarded(spaces, mark,
         assert passes(inside)
         set_in_prerouting(f"meta mark set {mark}")
         assert not passes(inside)
+        assert passes(inside, as_replica=True)
 
 
 def test_the_table_is_ours_and_goes_with_its_socket(spaces):
