@@ -285,7 +285,8 @@ def test_an_uplink_whose_address_changes(own_router, family):
     for address in ("vpn.77", "vpn.78"):
         own_router.ip(
             "addr flush dev wg0",
-            f"addr add {at(address, family)}/{24 if family == 4 else 64} dev wg0",
+            # Without `nodad`, masquerade skips the address until a kernel worker has run.
+            f"addr add {at(address, family)}/{24 if family == 4 else '64 nodad'} dev wg0",
         )
         cases = f"lan.10 vpn.9 tcp 80 > vpn {address}; lan.10 far.9 tcp 80 > wan lan.10"
         expect(own_router, cases, family)
