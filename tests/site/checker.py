@@ -24,7 +24,7 @@ BOUNDS_S = {
 """The rules, and how long after a step each may be broken."""
 _OPTIONAL = {"optional_segment_fault"}
 _NO_CARRIER = {"segment_no_carrier", "interface_down"} | _OPTIONAL
-_NO_HEARTBEATS = {"link_cut", "node_link_cut"}
+_NO_HEARTBEATS = {"link_cut", "node_link_cut", "optional_link_unreachable"}
 SIGNS = {
     "cut": _NO_CARRIER | _NO_HEARTBEATS,
     "dead": _NO_CARRIER | _NO_HEARTBEATS,
@@ -168,7 +168,10 @@ def _check_cause(state, seen, failed, node, problems):
     named = {fault.network for fault in state.failures if any(_names(r, fault) for r in roots)}
     for probe in failed:
         holder = seen.active.get(state.group_of(probe))
-        if holder and named.isdisjoint(set.union(*state.routes(probe, holder).values())):
+        if not holder:
+            continue
+        segments = set.union(*state.routes(probe, holder).values())
+        if segments.isdisjoint(named | state.unnoticed(holder, state.group_of(probe))):
             yield Finding("true-cause", f"{probe} fails, and {node} names none of its segments")
 
 

@@ -130,6 +130,12 @@ class State:
             or (segment in checked and not self.works(gateway, segment))
         }
 
+    def unnoticed(self, gateway, group):
+        """Return the segments whose failure neither a check nor a peer's heartbeats can show."""
+        is_alone = self.present_gateways == [gateway]
+        muted = {at for at in self.segments if is_alone and self.has("mute", gateway, at)}
+        return muted - self.known_dead(gateway, group)
+
     def handicap(self, gateway, group):
         """Return the dead segments and failing checks that count against a gateway in a group."""
         dead = self.known_dead(gateway, group) - {*self.groups[group].get("optional_segments", ())}
@@ -190,12 +196,21 @@ class State:
 
     def holders(self, group):
         """Return the candidates that may hold a group: no other has only some of their faults."""
-        candidates = self.candidates
+        candidates = [one for one in self.candidates if not self._lacks_carrier_alone(one, group)]
         return [
             one
             for one in candidates
             if not any(self.is_better(other, one, group) for other in candidates)
         ]
+
+    def _lacks_carrier_alone(self, gateway, group):
+        """Return True if a gateway has only its own vote, and a required segment is unplugged."""
+        required = self.groups[group]["vips"].keys() - self.groups[group].get(
+            "optional_segments", ()
+        )
+        return self.present == [gateway] and not all(
+            self.has_carrier(gateway, segment) for segment in required
+        )
 
     def uplinks(self, holder, group):
         """Return the uplinks that a new flow may take."""

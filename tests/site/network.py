@@ -31,7 +31,6 @@ SITE_PREFIXES = ("10.0.0.0/16", "2001:db8::/48")
 CLIENT_SYSCTLS = {
     # Where the kernel allows it, TCP retries every second, and so resumes soon after an outage.
     "net/ipv4/tcp_rto_max_ms": 1000,
-    "net/ipv4/tcp_retries2": 255,
 }
 INIT = """
 set -e

@@ -30,6 +30,8 @@ ROUND_TICKS = 8
 ROUNDS_KEPT = 4
 WINDOW_BYTES = 16384
 """Small TCP windows, so that a replica whose windows are outdated soon stalls its connection."""
+PATIENCE_MS = 3_600_000
+"""How long a host retransmits. On a busy machine, a segment can stay dead for many minutes."""
 CHUNK = bytes(4000)
 PADDING = bytes(1200)
 FAMILY = {4: socket.AF_INET, 6: socket.AF_INET6}
@@ -189,6 +191,7 @@ class Traffic(threading.Thread):
         made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if kind == socket.SOCK_STREAM:
             made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, WINDOW_BYTES)
+            made.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, PATIENCE_MS)
         made.bind(("" if port == DHCP_PORT + 1 else place.address(family), port))
         return made
 

@@ -71,6 +71,8 @@ def status(*problems, **tables):
         (": maintenance gw2; off gw1", []),
         (": drain gw2; off gw1", ["gw2"]),
         ("two-node: off gw1", ["gw2"]),
+        ("two-node: off gw1; cut gw2 guest", []),
+        ("optional-segments two-node: off gw1; cut gw2 guest", ["gw2"]),
         ("three-gateways: off gw1; remove gw3 lan", ["gw2"]),
         ("two-groups: cut gw1 guest", ["gw1", "gw2"]),
         ("checks: fail gw1 service", ["gw2"]),
@@ -181,6 +183,20 @@ def test_status_must_name_the_cause_of_a_failed_probe(problems, broken):
     state = state_after(": dead dmz; off wit")
     assert SSH not in correct(state).answered
     assert rules(check_status(state, correct(state), status(*problems))) == broken
+
+
+@pytest.mark.parametrize(
+    ("plan", "broken"),
+    [
+        (": mute gw1 dmz; off gw2", set()),
+        (": mute gw1 wan; off gw2", {"true-cause"}),
+        (": cut gw1 dmz; off gw2", {"true-cause"}),
+        ("three-gateways: mute gw1 dmz; off gw2", {"true-cause"}),
+    ],
+)
+def test_only_a_fault_that_nothing_shows_may_go_unnamed(plan, broken):
+    state, reported = state_after(plan), status(problem("peer_unreachable", "gw1", peer="gw2"))
+    assert rules(check_status(state, correct(state), reported)) == broken
 
 
 @pytest.mark.parametrize(
