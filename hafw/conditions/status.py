@@ -146,6 +146,13 @@ LINK_UNREACHABLE = Kind(
         )
     ],
 )
+OPTIONAL_LINK_UNREACHABLE = Kind(
+    "optional_link_unreachable",
+    WARNING,
+    "no heartbeat from {peer} on segment {segment}; no group moves, because {segment} is optional",
+    "check the cables and switch ports of {segment} on {node} and {peer}",
+    follows=[Follows("optional_segment_fault", node="peer", segment="segment")],
+)
 LINK_FLAPPING = Kind(
     "link_flapping",
     WARNING,

@@ -125,7 +125,12 @@ def _with_optional_segments(found: list[_Found], tables: StatusTables) -> Iterat
         segment = segment or segments.get((scope, str(fields.get("interface"))), "")
         if segment not in optional:
             yield each
-        elif not warned & {(scope, segment), (fields.get("peer"), segment)}:
+        elif warned & {(scope, segment), (fields.get("peer"), segment)}:
+            continue
+        elif condition.kind is status.LINK_UNREACHABLE:
+            silent = status.OPTIONAL_LINK_UNREACHABLE(peer=fields["peer"], segment=segment)
+            yield _Found(scope, silent, source)
+        else:
             yield _Found(scope, warning(segment=segment, reason=condition.text), source)
 
 

@@ -1,11 +1,15 @@
 """Test what status says about faults of single segments: shared, different and optional ones."""
 
+import pytest
 from msgspec.structs import replace
 
 from cluster.lease.burden import EXTENT_BITS
+from hafw.cli.show.causes import find_causes
 from hafw.conditions import fitness
 from hafw.conditions import leased as of_leased
+from hafw.conditions.status import OPTIONAL_LINK_UNREACHABLE
 from hafw.messages import CandidateStatus, VoterSetStatus, has_conditions, without_conditions
+from hafw.status.condition_rows import problem_row
 from hafw.status.rows import build_tables
 from hafw.status.survival import survival_rows
 from hafw.status.verdict import find_problems
@@ -88,7 +92,17 @@ def problems(config, *conditions):
 def test_failures_of_an_optional_segment_are_warnings():
     unanswered = of_leased.UPSTREAM_CHECK_FAILS(group="main", segment="wan")
     assert {severity for _, severity in problems(CONFIG, unanswered)} == {"failure"}
-    assert problems(OPTIONAL, unanswered) == [("optional_segment_fault", "look")] * 2
+    codes = "optional_link_unreachable", "optional_segment_fault"
+    assert problems(OPTIONAL, unanswered) == [(code, "look") for code in codes]
+
+
+@pytest.mark.parametrize(("dead_on", "causes"), [("gw2", ["gw2"]), ("gw3", ["gw1", "gw3"])])
+def test_a_peers_dead_optional_segment_explains_its_missing_heartbeats(dead_on, causes):
+    rows = [
+        problem_row("gw1", OPTIONAL_LINK_UNREACHABLE(peer="gw2", segment="wan")),
+        problem_row(dead_on, of_leased.OPTIONAL_SEGMENT_FAULT(segment="wan", reason=WAN.text)),
+    ]
+    assert [row["scope"] for row in find_causes(rows)] == causes
 
 
 def test_a_dead_optional_segment_is_one_warning():
