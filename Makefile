@@ -162,9 +162,10 @@ test-system: install ## the other tests that CI runs: clusters, labs, packages, 
 	$(PYTEST) -m "not long and system and timed" --tx "$(WORLD)" $(WORLDS)
 	$(PYTEST) -m "not long and alone" tests/integration
 
-site-test: install ## random features, operations and faults on examples/site (SEED=, SEEDS=, STEPS=, PLAN=, SHRINK=)
+site-test: install ## random features, operations and faults on examples/site (SEED=, SEEDS=, STEPS=, PLAN=, SHRINK=, REVERT=)
 	tests/world -m tests.site.main $(if $(SEED),--seed $(SEED)) $(if $(SEEDS),--seeds $(SEEDS)) \
-	  $(if $(STEPS),--steps $(STEPS)) $(if $(PLAN),--plan '$(PLAN)') $(if $(SHRINK),--shrink $(SHRINK))
+	  $(if $(STEPS),--steps $(STEPS)) $(if $(PLAN),--plan '$(PLAN)') $(if $(SHRINK),--shrink $(SHRINK)) \
+	  $(if $(REVERT),--revert $(REVERT))
 
 site-seeds: install ## many seeds of site-test side by side, each with a log in build/site-test (SEED=, SEEDS=, JOBS=)
 	mkdir -p build/site-test

@@ -5,8 +5,10 @@ import secrets
 import shlex
 import sys
 import time
+from contextlib import nullcontext
 
 from tests.site.plan import draw, parse, shrink
+from tests.site.reverts import REVERTS, reverted
 from tests.site.runner import BUILD, run
 
 FINDINGS_SHOWN_MAX = 8
@@ -48,6 +50,7 @@ def main():
     parser.add_argument(
         "--shrink", type=int, default=20, help="the most runs to shorten a failure"
     )
+    parser.add_argument("--revert", choices=REVERTS, help="run the product without this fix")
     options = parser.parse_args()
     seeds = range(options.seed, options.seed + options.seeds)
     plans = ((f"seed-{seed}", draw(seed, options.steps)) for seed in seeds)
@@ -55,11 +58,17 @@ def main():
         chosen = [("plan", parse(options.plan))] if options.plan else plans
     except ValueError as error:
         parser.error(str(error))
-    for name, plan in chosen:
+    with reverted(options.revert) if options.revert else nullcontext():
+        return run_all(chosen, options.shrink)
+
+
+def run_all(plans, shrink_runs):
+    """Run named plans until one fails, and return the exit code."""
+    for name, plan in plans:
         say(f"{name}: {plan}")
         began = time.monotonic()
         if failure := run(plan, BUILD / name, say):
-            report(name, failure, options.shrink)
+            report(name, failure, shrink_runs)
             return 1
         say(f"{name} passed in {time.monotonic() - began:.0f} s")
     return 0

@@ -1,0 +1,60 @@
+"""Fixes that can be taken out of the product, to show that the site test finds their faults."""
+
+import subprocess
+import tempfile
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from tests.support.paths import ROOT
+
+REVERTS = {
+    "second-vip-change": (
+        "cluster/gate/own_packets.py",
+        {"_PRIORITIES = range(-398, -300)": "_PRIORITIES = range(-400, -398)"},
+    ),
+    "missing-interface": (
+        "cluster/leased/daemon.py",
+        {"if is_up(device.name) and not attached(": "if not attached("},
+    ),
+    "stray-packets": (
+        "hafw/policy/compiler/cluster_rules.py",
+        {'table.rule("forward", not_ours, iifname("@unforwarded"), jump(TO_OWN_MAC))': "pass"},
+    ),
+    "hand-off-without-routes": (
+        "sync/handoff/owner_shell.py",
+        {
+            "if offer.path and self._routing.path(": "if False and self._routing.path(",
+            "if routed is not None and self._routing.path(": "if False and self._routing.path(",
+        },
+    ),
+    "outdated-policy-files": (
+        "hafw/node/policy/policy_files.py",
+        {
+            "if head.on_trial or current is None or wanted is None:": "if True:",
+            "if not head.step or current is None or pack == head.pack:": "if True:",
+        },
+    ),
+}
+"""The source file of each fix, and the replacements that undo it."""
+
+
+def source_without(name):
+    """Return the text of a fix's file without the fix."""
+    file, replacements = REVERTS[name]
+    text = (ROOT / file).read_text()
+    for old, new in replacements.items():
+        assert text.count(old) == 1, f"{file} no longer has exactly one `{old}`"
+        text = text.replace(old, new)
+    return text
+
+
+@contextmanager
+def reverted(name):
+    """Mount a file without the fix over the source file, in the namespace of tests/world."""
+    source = ROOT / REVERTS[name][0]
+    with ExitStack() as stack:
+        copy = Path(stack.enter_context(tempfile.TemporaryDirectory()), source.name)
+        copy.write_text(source_without(name))
+        subprocess.run(["mount", "--bind", copy, source], check=True)
+        stack.callback(subprocess.run, ["umount", source], check=True)
+        yield
