@@ -25,7 +25,8 @@ def not_ready(config: ClusterConfig, *, with_sync: bool) -> list[str]:
         if not NodePaths(name).run.exists():
             missing.append(f"{name}: its hafwd has not started")
             continue
-        lease_answer = client.ask_leased(ASK_S)
+        # hafw-leased may answer only at its next heartbeat.
+        lease_answer = client.ask_leased(ASK_S + config.lease.heartbeat_ms / 1e3)
         if isinstance(lease_answer, Unavailable):
             missing.append(f"{name}: {lease_answer.reason}")
         else:
