@@ -1,0 +1,43 @@
+"""Run the self-test for an hour with the default timers, beside two busy loops for each CPU."""
+
+import os
+import time
+
+import pytest
+
+from hafw.lab.drills.faults import ClusterObserver
+from hafw.lab.drills.machine_faults import MachineFaults
+from tests.support.own_lab import own_lab
+from tests.support.probed_lab import ProbedLab
+
+OVERLOAD_S = 3600
+POLL_S = 0.5
+"""Half the interval of hafw-probed's reports, so that each one is read."""
+pytestmark = [pytest.mark.long, pytest.mark.timeout(OVERLOAD_S + 600)]
+
+
+@pytest.mark.usefixtures("_lab_lock")
+def test_an_hour_of_overload_raises_no_alarm(tmp_path):
+    with own_lab(tmp_path, "self_test: {enabled: true}") as lab:
+        cluster, observer, machine = ProbedLab(lab), ClusterObserver(lab), MachineFaults(lab)
+        cluster.settle()
+        first = {node: cluster.report(node) for node in lab.gateways}
+        holder, ends_at = observer.holder(), time.monotonic() + OVERLOAD_S
+        machine.overload_cpus()
+        try:
+            while time.monotonic() < ends_at:
+                assert not [alarm for node in first for alarm in cluster.failures(node)]
+                time.sleep(POLL_S)
+            assert machine.is_overloaded()
+        finally:
+            machine.stop_overload()
+        # A hypervisor's stall can outlast the lease, so a move alone is not the self-test's fault.
+        moved = not observer.holder().has_held_since(holder)
+        print(f"load {os.getloadavg()[2]:.1f}, the group has moved: {moved}")
+        for node, before in first.items():
+            after = cluster.report(node)
+            print(
+                node, {key: n - before.counters.get(key, 0) for key, n in after.counters.items()}
+            )
+            assert (after.pid, after.counters["resignations"]) == (before.pid, 0)
+            assert after.counters["passed"] - before.counters["passed"] > OVERLOAD_S / 2
