@@ -78,6 +78,8 @@ CHOSEN_SHIFT = 16
 NEVER_MARK = 63 << CHOSEN_SHIFT
 """The mark of a forwarded flow that is never replicated: group 0 and an unused node id."""
 
+USER_LABELS = 32
+"""With `vrf: true`, the conntrack labels from this number on belong to hafw."""
 
 HANDOVER_MARK = 0x4841
 """The skb mark ("HA") of a packet that may continue an existing flow but not start one."""
@@ -87,6 +89,8 @@ must bypass conntrack.
 """
 OPEN_MARK = 0x4843
 """The skb mark of a packet that the gate has let in on an interface that hafw did not create."""
+VRF_LOOP_MARK = 0x48450000
+"""The skb mark of a packet that a gateway sends to itself in a VRF. No policy can set it."""
 PROBE_ZONE = 0x4846
 """The conntrack zone ("HF") of the self-test's probes. No host's packet can match an entry."""
 SYNCD_PORT = 0x48414657

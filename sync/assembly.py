@@ -113,7 +113,7 @@ class SyncdParts:
         self.registry, random = native.make_registry(FlowHash(ring.flow_secret))
         hold_s = config.sync.hold_s
         self.applier = Applier(hold_s=hold_s, expectations_of=self.registry.expectations.of)
-        self.host_prober = TcpHostProber()
+        self.host_prober = TcpHostProber(in_vrfs=config.vrf)
         self.conditions = self._filter_events()
         """Startup errors that do not prevent running. The status shows them as alarms."""
         self.transport = Transport(config, node_name)

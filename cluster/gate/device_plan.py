@@ -135,6 +135,7 @@ def plan(wanted: list[GroupInterface], found: ObservedDevices) -> list[DeviceSte
     possible = [device for device in wanted if device.parent in found.parents]
     by_name = {device.name: device for device in possible}
     orphans = {device.name: device.parent for device in wanted if device.name not in by_name}
+    vrfs = {device.ifindex: device.vrf_index for device in found.devices}
     kept: dict[str, DeviceState] = {}
     down: list[DeviceStep] = []
     delete: list[DeleteDevice] = []
@@ -142,12 +143,14 @@ def plan(wanted: list[GroupInterface], found: ObservedDevices) -> list[DeviceSte
         want = by_name.get(have.name)
         reason = None
         if want is not None:
-            if device_matches(want, have, found.parents[want.parent]):
+            matches = device_matches(want, have, found.parents[want.parent])
+            if matches and have.vrf_index == vrfs.get(have.parent_ifindex, 0):
                 kept[have.name] = have
                 if have.up and have.name not in found.gated:
                     down.append(SetDown(have.name, "up without the gate on both hooks"))
                 continue
             reason = "differs from the configuration"
+            reason = f"is not in the same VRF as {want.parent}" if matches else reason
         elif is_own_device(have):
             parent = orphans.get(have.name)
             reason = f"{parent} is missing" if parent else "no longer configured"

@@ -80,6 +80,7 @@ class ForwardingRequirements(msgspec.Struct, frozen=True):
     routed_by_role: frozenset[int] = frozenset()
     """The IP versions whose default route is added with a group, or may differ in a cluster
     with an `active_only` device, so that a BACKUP does not need one."""
+    allows_vrfs: bool = False
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> ForwardingRequirements:
@@ -118,12 +119,12 @@ class ForwardingRequirements(msgspec.Struct, frozen=True):
             route.to.version
             for group in config.groups.values()
             for route in group.routes
-            if route.is_default
+            if route.is_default or (config.vrf and route.is_default_of_its_table)
         )
         if any(device.active_only for device in config.devices.values()):
             by_role |= {at.version for at in config.may_differ.routes if at.prefixlen == 0}
         families = {group.index: group.families for group in groups}
-        return cls(segments, tuple(ports), families, by_role)
+        return cls(segments, tuple(ports), families, by_role, config.vrf)
 
 
 def _addresses(texts: Iterable[str]) -> frozenset[Address]:
@@ -215,6 +216,11 @@ class InterfaceModel:
             if network.own in self._addresses.get(carrying.get(network.device, 0), ())
         ]
 
+    def vrfs(self) -> dict[str, int]:
+        """Return the index of the VRF, or 0, for each segment's interface that exists."""
+        wanted = set(self._needs.segments.values())
+        return {at.name: at.vrf_index for at in self._links.values() if at.name in wanted}
+
     # ---- what is missing ----------------------------------------------------------------------
 
     def dead(self) -> frozenset[str]:
@@ -241,7 +247,12 @@ class InterfaceModel:
         for port in self._needs.ports:
             if port.parent and port.parent not in links:
                 continue  # The segment is dead, and hafwd cannot make the group's interface.
-            found += [(port.group, why) for why in self._missing(port, links.get(port.device))]
+            link = links.get(port.device)
+            if link and port.parent and link.vrf_index != links[port.parent].vrf_index:
+                found.append((port.group, fitness.VMAC_WRONG_VRF(interface=port.device)))
+            elif link and link.vrf_index and not (port.virtual or self._needs.allows_vrfs):
+                found.append((port.group, fitness.VRF_NOT_ENABLED(interface=port.device)))
+            found += [(port.group, why) for why in self._missing(port, link)]
         return tuple(found)
 
     def _missing(self, port: RequiredInterface, link: LinkMessage | None) -> Iterator[Condition]:

@@ -188,14 +188,25 @@ class HealthMonitor:
             return
         self._checks += 1
         self._routes_due, self._routes_ns = False, now_ns + ROUTES_NS
-        routeless = frozenset(family for family in self._routed if not has_default_route(family))
+        vrfs = self._machine.vrfs()
+        used = sorted(set(vrfs.values())) or [0]
+        routeless = frozenset(
+            family
+            for family in self._routed
+            if not any(has_default_route(family, vrf) for vrf in used)
+        )
         self.faults = replace(self.faults, routeless=routeless)
         wanted = self._machine.attached(self._networks)
-        lengths = matching_prefixes([network.host for network in wanted])
+        lengths: dict[ConnectedNetwork, int | None] = {}
+        for vrf in used:
+            inside = [network for network in wanted if vrfs[network.device] == vrf]
+            lengths.update(
+                zip(inside, matching_prefixes([at.host for at in inside], vrf), strict=True)
+            )
         self._checks += len(wanted) // CHECKS_PER_WINDOW_MAX
         unrouted = tuple(
             (network.group, network.route_missing)
-            for network, length in zip(wanted, lengths, strict=True)
+            for network, length in lengths.items()
             if length is not None and length < network.own[1]
         )
         if unrouted != self._unrouted:

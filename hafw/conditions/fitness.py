@@ -64,6 +64,12 @@ LINK_LOCAL_MISSING = _reason(
     "{interface} lacks a link-local address",
     "`ip addr add {address} dev {interface}`",
 )
+VRF_NOT_ENABLED = _reason(
+    "vrf_not_enabled",
+    "{interface} is in a VRF",
+    "set `vrf: true` in cluster.yaml, or `ip link set {interface} nomaster`",
+)
+VMAC_WRONG_VRF = _reason("vmac_wrong_vrf", "{interface} is in the wrong VRF", _HAFWD_REPAIRS)
 ROUTE_MISSING = _reason(
     "route_missing",
     "no route to {network} on {interface}",

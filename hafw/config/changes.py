@@ -102,6 +102,7 @@ RULES: dict[str, Rule] = {
     "devices": _LIVE,
     "checks": _LIVE,
     "quiet_segments": _LIVE,
+    "vrf": _LIVE,
     "lease.heartbeat_ms": _AT_START,
     "lease.lease_ms": _AT_START,
     "lease.port": _APART,
@@ -174,6 +175,7 @@ def replication_settings(config: ClusterConfig) -> object:
         {name: (node.id, node.role, node.links) for name, node in config.nodes.items()},
         config.sync.model_copy(update={"segments": None}),
         config.cpus,
+        config.vrf,
         {
             name: (group.index, group.is_balanced and _handoff_settings(config, group))
             for name, group in config.groups.items()

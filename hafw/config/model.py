@@ -1297,6 +1297,11 @@ class ClusterConfig(Model):
         "provider's network.",
         exclude_if=operator.not_,
     )
+    vrf: bool = Field(
+        False,
+        description="Allow the system to put the interfaces of segments and `devices` into VRFs.",
+        exclude_if=operator.not_,
+    )
     lease: LeaseConfig = Field(LeaseConfig(), description="Heartbeats and leases.")
     sync: SyncConfig = Field(SyncConfig(), description="Replication of conntrack entries.")
     raft: RaftConfig = Field(RaftConfig(), description="Membership and assignment.")

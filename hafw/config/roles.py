@@ -52,7 +52,12 @@ class ActiveRoute(Model):
     @property
     def is_default(self) -> bool:
         """True for a default route of the main table, or one as wide as 2000::/3 or 0.0.0.0/1."""
-        return self.to.prefixlen <= 3 and self.table == 254 and bool(self.via or self.device)
+        return self.table == 254 and self.is_default_of_its_table
+
+    @property
+    def is_default_of_its_table(self) -> bool:
+        """As `is_default`, for a route of any table."""
+        return self.to.prefixlen <= 3 and bool(self.via or self.device)
 
     @model_validator(mode="after")
     def _check_constraints(self) -> Self:

@@ -10,9 +10,11 @@ import fcntl
 import socket
 import struct
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
 
+from hafw.errors import KernelError
 from hafw.kernel import uapi
 from hafw.kernel.netlink import dump, host_number, open_socket, request, string
 from hafw.kernel.rtnetlink import (
@@ -53,6 +55,9 @@ class DeviceState:
     mode: str
     parent_ifindex: int
     addresses: tuple[AddressState, ...] = ()
+    vrf_index: int = 0
+    vrf_table: int = 0
+    """The index and the routing table of the VRF that the interface is in, or 0."""
 
 
 def is_up(device: str) -> bool | None:
@@ -108,6 +113,25 @@ def read_link(device: str) -> LinkMessage | None:
         raise
 
 
+def vrf_of_address(address: str) -> str:
+    """Return the name of the VRF in which this machine has an address, or "" if there is none.
+
+    A socket must be bound to that VRF in order to use the address."""
+    with (
+        suppress(OSError),
+        socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as sock,
+    ):
+        sock.bind((address, 0))
+        return ""  # This spares most machines the list of all interfaces.
+    with suppress(OSError, KernelError):
+        for device in read_devices():
+            if device.vrf_index and any(
+                at.text.startswith(f"{address}/") for at in device.addresses
+            ):
+                return socket.if_indextoname(device.vrf_index)
+    return ""
+
+
 def _ioctl(device: str, command: int) -> bytes | None:
     """Run an ioctl on an interface and return its struct ifreq, or None if the ioctl fails."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
@@ -143,6 +167,8 @@ def parse_devices(links: Iterable[bytes], addresses: Iterable[bytes]) -> list[De
             mode=_MACVLAN_MODES.get(link.macvlan_mode, ""),
             parent_ifindex=link.parent_index,
             addresses=tuple(by_index.get(link.index, [])),
+            vrf_index=link.vrf_index,
+            vrf_table=link.vrf_table,
         )
         for link in filter(None, map(parse_link, links))
     ]

@@ -5,12 +5,13 @@ from __future__ import annotations
 import errno
 import socket
 import struct
+from contextlib import suppress
 from typing import Self
 
 from hafw.attraction.model import GroupInterface
 from hafw.errors import KernelError
 from hafw.kernel import uapi
-from hafw.kernel.device_list import DeviceState, read_devices
+from hafw.kernel.device_list import DeviceState, read_devices, read_link
 from hafw.kernel.netlink import attribute, open_socket, request, string, u32
 from hafw.kernel.rtnetlink import address_body, link_header, link_info
 
@@ -38,7 +39,7 @@ class LinkEditor:
         return read_devices()
 
     def create(self, device: GroupInterface, parent_ifindex: int) -> None:
-        """Create an interface on top of its parent, and leave it down."""
+        """Create an interface on top of its parent and in the parent's VRF, and leave it down."""
         body = (
             link_header()
             + string(uapi.IFLA_IFNAME, device.name)
@@ -46,6 +47,9 @@ class LinkEditor:
             + attribute(uapi.IFLA_ADDRESS, bytes.fromhex(device.mac.replace(":", "")))
             + link_info(device.kind, _LINK_DATA[device.kind, device.mode])
         )
+        with suppress(OSError):  # The next check of the devices would notice a wrong VRF.
+            if (parent := read_link(device.parent)) and parent.vrf_index:
+                body += u32(uapi.IFLA_MASTER, parent.vrf_index)
         action = f"the creation of a {device.kind} on {device.parent}"
         self._change(action, device.name, uapi.RTM_NEWLINK, body, _CREATE)
 

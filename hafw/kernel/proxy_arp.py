@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import socket
 import struct
+from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface
 from typing import Literal, NamedTuple
 
@@ -29,13 +30,16 @@ class ProxyObject(NamedTuple):
     kind: Literal["route", "proxy entry"]
     address: IPv4Address | IPv6Address
     ifindex: int
+    table: int = MAIN_TABLE
+    """The routing table of a host route."""
 
 
-def read_proxy_objects() -> set[ProxyObject]:
+def read_proxy_objects(vrf_tables: Iterable[int] = ()) -> set[ProxyObject]:
     """Return the host routes and proxy entries that hafw has added."""
     found = {
-        ProxyObject("route", ip_interface(route.to).ip, route.ifindex)
-        for route in own_routes(MAIN_TABLE)
+        ProxyObject("route", ip_interface(route.to).ip, route.ifindex, table)
+        for table in (MAIN_TABLE, *vrf_tables)
+        for route in own_routes(table)
     }
     query = _NDMSG.pack(socket.AF_UNSPEC, 0, 0, uapi.NTF_PROXY)
     for _, body in dump(uapi.NETLINK_ROUTE, uapi.RTM_GETNEIGH, query, "proxy entries"):
@@ -59,7 +63,7 @@ def set_proxy_object(one: ProxyObject, *, present: bool) -> None:
             kind=uapi.RTN_UNICAST,
         )
         body += attribute(uapi.RTA_DST, octets) + u32(uapi.RTA_OIF, one.ifindex)
-        body += u32(uapi.RTA_PRIORITY, METRIC)
+        body += u32(uapi.RTA_PRIORITY, METRIC) + u32(uapi.RTA_TABLE, one.table)
     else:
         add, delete = uapi.RTM_NEWNEIGH, uapi.RTM_DELNEIGH
         # The host may be a router, and its neighbours drop one that stops saying so (RFC 4861,

@@ -24,6 +24,7 @@ from hafw.kernel.netlink import (
     open_socket,
     request,
     text,
+    u32,
 )
 
 IFINFOMSG = struct.Struct("=BxHiII")
@@ -96,6 +97,13 @@ class LinkMessage(msgspec.Struct, frozen=True):
     """The bridge, bond or VRF of which the interface is a port, or 0."""
     bridge_port_state: int | None = None
     """One of BR_STATE_*, if the interface is a port of a bridge."""
+    vrf_table: int = 0
+    """The routing table of the VRF that the interface is in, or 0."""
+
+    @property
+    def vrf_index(self) -> int:
+        """The index of the VRF that the interface is in, or 0."""
+        return self.master_index if self.vrf_table else 0
 
 
 class AddressMessage(msgspec.Struct, frozen=True):
@@ -128,8 +136,9 @@ def parse_link(body: bytes, *, gone: bool = False) -> LinkMessage | None:
     info = attributes(found.get(uapi.IFLA_LINKINFO, b""))
     kind = text(info.get(uapi.IFLA_INFO_KIND, b""))
     macvlan = attributes(info.get(uapi.IFLA_INFO_DATA, b"")) if kind == "macvlan" else {}
-    is_bridged = text(info.get(uapi.IFLA_INFO_SLAVE_KIND, b"")) == "bridge"
-    port = attributes(info.get(uapi.IFLA_INFO_SLAVE_DATA, b"")) if is_bridged else {}
+    master_kind = text(info.get(uapi.IFLA_INFO_SLAVE_KIND, b""))
+    as_port = attributes(info.get(uapi.IFLA_INFO_SLAVE_DATA, b""))
+    port, in_vrf = (as_port if master_kind == of else {} for of in ("bridge", "vrf"))
     return LinkMessage(
         index=index,
         name=text(found.get(uapi.IFLA_IFNAME, b"")),
@@ -142,6 +151,7 @@ def parse_link(body: bytes, *, gone: bool = False) -> LinkMessage | None:
         parent_index=host_number(found.get(uapi.IFLA_LINK)),
         master_index=host_number(found.get(uapi.IFLA_MASTER)),
         bridge_port_state=host_number(port.get(uapi.IFLA_BRPORT_STATE)) if port else None,
+        vrf_table=host_number(in_vrf.get(uapi.IFLA_VRF_PORT_TABLE)),
     )
 
 
@@ -275,15 +285,16 @@ def lookup_route(
     return route
 
 
-def matching_prefixes(addresses: Sequence[bytes]) -> list[int | None]:
+def matching_prefixes(addresses: Sequence[bytes], vrf_index: int = 0) -> list[int | None]:
     """Return for each address the prefix length of the route that leads to it. Never blocks.
 
     -1 means that there is no route. None means that the lookup failed or the address is local."""
     lengths: list[int | None] = []
+    vrf = u32(uapi.RTA_OIF, vrf_index) if vrf_index else b""
     with open_socket(uapi.NETLINK_ROUTE, timeout_s=0) as sock:
         for address in addresses:
             try:
-                route = lookup_route(sock, address, flags=uapi.RTM_F_FIB_MATCH)
+                route = lookup_route(sock, address, vrf, flags=uapi.RTM_F_FIB_MATCH)
             except OSError as error:
                 no_route = error.errno in (errno.ENETUNREACH, errno.EHOSTUNREACH)
                 lengths.append(-1 if no_route else None)
@@ -292,9 +303,9 @@ def matching_prefixes(addresses: Sequence[bytes]) -> list[int | None]:
     return lengths
 
 
-def has_default_route(family: int) -> bool:
+def has_default_route(family: int, vrf_index: int = 0) -> bool:
     """Return True if there is a default route for the IP version 4 or 6. Never blocks."""
-    [length] = matching_prefixes([ip_interface(_UNASSIGNED[family]).packed])
+    [length] = matching_prefixes([ip_interface(_UNASSIGNED[family]).packed], vrf_index)
     return length is not None and length >= 0
 
 

@@ -23,6 +23,7 @@ from hafw.conditions import Condition, hafwd
 from hafw.config.metrics import LOOPBACK, MetricsConfig
 from hafw.config.model import ClusterConfig, addresses_at, listen_addresses
 from hafw.errors import StateError
+from hafw.kernel.device_list import vrf_of_address
 from hafw.metrics.endpoint import open_listener
 from hafw.node.auxiliary import CRASH_ALARM_S
 from hafw.node.runtime.component import NextPass, Reconciler
@@ -93,7 +94,9 @@ class WebDaemon(Reconciler):
         for place in self._places:
             if place not in self._listeners and (place[0] == "metrics" or self._checked):
                 self._listen(place)
-        poll_s = LISTEN_AGAIN_S if self._errors else None
+        if self._config.vrf:
+            await asyncio.to_thread(self._follow_vrfs)
+        poll_s = LISTEN_AGAIN_S if self._errors or self._config.vrf else None
         return NextPass(poll_s=poll_s, on_tick=self._config.api.enabled)
 
     def conditions(self) -> list[Condition]:
@@ -132,6 +135,13 @@ class WebDaemon(Reconciler):
             return
         self._errors.pop(place, None)
         self._outdated.set()
+
+    def _follow_vrfs(self) -> None:
+        """Bind each listening socket to the VRF that has its address now, or to none."""
+        for (_, address), listener in list(self._listeners.items()):
+            with suppress(OSError):  # The VRF has just been deleted.
+                vrf = vrf_of_address(address).encode()
+                listener.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, vrf)
 
     async def _check_certificate(self) -> None:
         """Create a missing certificate, and have hafw-webd load one that has changed.

@@ -151,10 +151,12 @@ class Probed:
 
     def _read_host(self, own: Instance) -> None:
         """Read the interfaces and the conntrack table's size, and restore the gate and lock."""
+        segments = self._cluster.nodes[self._paths.node].segments
+        usable = self._sockets.receive_on([port.device for port in segments.values()])
         ports = {
             segment: Port(mac, mtu_of(port.device))
-            for segment, port in self._cluster.nodes[self._paths.node].segments.items()
-            if has_carrier(port.device) and (mac := mac_of(port.device))
+            for segment, port in segments.items()
+            if port.device in usable and has_carrier(port.device) and (mac := mac_of(port.device))
         }
         # Without its rules, this node would drop returning probes and report them as lost.
         if not self._sockets.admit(_draw_ticket()):

@@ -10,10 +10,12 @@ from __future__ import annotations
 import socket
 import struct
 from collections.abc import Collection, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 
 from hafw.config.model import ClusterConfig
+from hafw.kernel import uapi
+from hafw.kernel.device_list import index_of
 from hafw.kernel.sysctl import has_ipv6
 from hafw.selftest.core import PacketTapped, SendDatagram, SendProbe, TicketReceived
 from hafw.selftest.wire import HOP_LIMIT, MESSAGE_BYTES_MAX, SMALL_BYTES, TICKET, TICKET_OFFSETS
@@ -63,15 +65,45 @@ class ProbeSockets:
         self.messages = _open(socket.AF_INET)
         self.messages.bind(("", self._config.port))
         self._sender = _open(socket.AF_PACKET)
-        self._receivers = [_open(socket.AF_INET)]
-        if has_ipv6():
-            self._receivers.append(_open(socket.AF_INET6))
-            self._receivers[1].setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        for receiver in self._receivers:
-            attach_filter(receiver, ticket_filter(()))
-            receiver.bind(("", self._config.probe_port))
         self._expected = self._tapped = frozenset[int]()
         self._tap: socket.socket | None = None
+        self._by_interface = {} if cluster.vrf else {0: self._open_receivers(0)}
+        """The sockets for returning probes, by the index of their interface or 0 for all."""
+
+    @property
+    def _receivers(self) -> list[socket.socket]:
+        """All sockets for returning probes."""
+        return [receiver for pair in self._by_interface.values() for receiver in pair]
+
+    def _open_receivers(self, ifindex: int) -> list[socket.socket]:
+        """Open the probe port in each family, on one interface or on all. Raises OSError."""
+        with ExitStack() as opened:
+            receivers = [opened.enter_context(_open(socket.AF_INET))]
+            if has_ipv6():
+                receivers.append(opened.enter_context(_open(socket.AF_INET6)))
+                receivers[1].setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            for receiver in receivers:
+                attach_filter(receiver, ticket_filter(self._expected, _UDP_HEADER_BYTES))
+                receiver.setsockopt(socket.SOL_SOCKET, uapi.SO_BINDTOIFINDEX, ifindex)
+                receiver.bind(("", self._config.probe_port))
+            opened.pop_all()
+        return receivers
+
+    def receive_on(self, interfaces: Collection[str]) -> set[str]:
+        """Receive probes on these interfaces, and return those on which that is possible.
+
+        Only a socket that is bound to its interface gets a packet in a VRF.
+        """
+        if 0 in self._by_interface:
+            return set(interfaces)
+        indexes = {index: name for name in interfaces if (index := index_of(name))}
+        for index in self._by_interface.keys() - indexes.keys():
+            for receiver in self._by_interface.pop(index):
+                receiver.close()
+        for index in indexes.keys() - self._by_interface.keys():
+            with suppress(OSError):
+                self._by_interface[index] = self._open_receivers(index)
+        return {indexes[index] for index in self._by_interface}
 
     def watch(self, expected: frozenset[int], tapped: frozenset[int]) -> None:
         """Let these tickets through the filters, and open the tap if needed. Raises OSError."""

@@ -16,7 +16,7 @@ from hafw.config.model import ClusterConfig, Comparable
 from hafw.config.on_role_file import has_commands, without_commands
 from hafw.errors import KernelError
 from hafw.kernel import sysctl
-from hafw.kernel.device_list import index_of, mac_of, mtu_of
+from hafw.kernel.device_list import index_of, mac_of, mtu_of, read_devices
 from hafw.kernel.routes import MAIN_TABLE, KernelRoute, read_routes
 from hafw.kernel.rules import RoutingRule, read_rules
 from hafw.status.facts import HostFacts
@@ -55,9 +55,11 @@ class HostReader:
         words, defaults = None, {}
         with suppress(KernelError):
             rules = read_rules()
-            tables = sorted({rule.table for rule in rules}.difference(_BUILT_IN))
+            forwarding = self._tables_of_segments()
+            tables = sorted({*forwarding, *(at.table for at in rules)}.difference(_BUILT_IN))
             routes = read_routes(tables[:TABLES_MAX])
-            defaults = {n: any(r.default and r.family == n for r in routes) for n in (4, 6)}
+            usable = {at.to for at in routes if at.table in forwarding and not at.kind}
+            defaults = {family: to in usable for family, to in _ALL.items()}
             if self._formatted[0] != (routes, rules):
                 self._formatted = (routes, rules), self.words(routes, rules)
             words = self._formatted[1]
@@ -70,6 +72,12 @@ class HostReader:
             self._release, self._cluster_hash, self._cluster_file, words, defaults, sizes, macs,
             mtus, witness_hash=self._witness_hash,
         )  # fmt: skip
+
+    def _tables_of_segments(self) -> set[int]:
+        """Return the routing tables of the VRFs that the segments are in. Raises KernelError."""
+        own = {port.device for port in self._config.nodes[self._node].segments.values()}
+        devices = read_devices() if self._config.vrf else []
+        return {at.vrf_table or MAIN_TABLE for at in devices if at.name in own} or {MAIN_TABLE}
 
     def words(self, routes: list[KernelRoute], rules: list[RoutingRule]) -> tuple[str, ...]:
         """Return the routes and rules that are compared between gateways, as text.

@@ -8,16 +8,24 @@ it.
 
 from __future__ import annotations
 
+import math
 import secrets
 import socket
 import struct
+import time
 from contextlib import suppress
+from ipaddress import IPv4Network, IPv6Network, ip_address, ip_interface
 
+from hafw.errors import KernelError
 from hafw.flow import AF_INET, HOST_PROBE_MARK, FlowEntry, Tuple
+from hafw.kernel import uapi
+from hafw.kernel.device_list import read_devices
 
 _SO_MARK = 36
 _ACK = 0x10
 _HOPS = 64
+_NETWORKS_S = 5.0
+"""How long the list of the networks in VRFs is used."""
 
 
 def build_ack_probe(of: Tuple, seq: int, ack: int) -> bytes:
@@ -37,9 +45,12 @@ class TcpHostProber:
     """Sends TCP ACK probes to the hosts of a connection, from raw sockets that bypass conntrack.
 
     The chain raw_output in `hafw.policy.compiler.cluster_rules` exempts the probes from tracking.
+    With `in_vrfs`, they are sent in the VRF whose networks have an address of the connection.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, in_vrfs: bool = False) -> None:
+        self._networks: list[tuple[IPv4Network | IPv6Network, int]] = []
+        self._read_at = 0.0 if in_vrfs else math.inf
         self._sockets: dict[int, socket.socket] = {}
         for family in (socket.AF_INET, socket.AF_INET6):
             with suppress(OSError):  # Without IPv6 or permission, no probes are sent.
@@ -57,6 +68,7 @@ class TcpHostProber:
         """Send a probe to both hosts of a connection, each with the tuple it sees behind any
         NAT.
         """
+        vrf = self._vrf_of(entry)
         for one in (entry.key.orig, entry.reply):
             # The host that sends `one` expects packets with the inverse tuple.
             inbound = Tuple(one.family, one.proto, one.dst, one.src, one.dport, one.sport)
@@ -64,4 +76,23 @@ class TcpHostProber:
             if sock is not None:
                 packet = build_ack_probe(inbound, secrets.randbits(32), secrets.randbits(32))
                 with suppress(OSError):
+                    sock.setsockopt(socket.SOL_SOCKET, uapi.SO_BINDTOIFINDEX, vrf)
                     sock.sendto(packet, (socket.inet_ntop(one.family, inbound.dst), 0))
+
+    def _vrf_of(self, entry: FlowEntry) -> int:
+        """Return the index of the VRF that a connection is routed in, or 0."""
+        if time.monotonic() >= self._read_at:
+            self._read_at = time.monotonic() + _NETWORKS_S
+            with suppress(KernelError):
+                self._networks = [
+                    (ip_interface(at.text).network, device.vrf_index)
+                    for device in read_devices()
+                    for at in device.addresses
+                    if device.vrf_index
+                ]
+        orig, reply = entry.key.orig, entry.reply
+        ends = orig.src, reply.src, orig.dst, reply.dst
+        return next(
+            (vrf for end in ends for network, vrf in self._networks if ip_address(end) in network),
+            0,
+        )

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 import secrets
+import struct
 from collections import Counter, OrderedDict, deque
 from collections.abc import Sequence
 from dataclasses import replace
@@ -30,6 +31,7 @@ from hafw.flow import (
     MARK_MASK,
     TCP_FLAG_CLOSE_INIT,
     TCP_STATES,
+    USER_LABELS,
     FlowEntry,
     FlowKey,
     Tuple,
@@ -42,7 +44,7 @@ from hafw.flow import (
 from hafw.messages import FlowReply, OwnerStatus
 from sync.conntrack.operations import SetTimeout
 from sync.conntrack.requests import build_update
-from sync.flows.registry import Flag, Record
+from sync.flows.registry import Flag, Record, Rich
 from sync.groups.close_verifier import UNANSWERED_S
 from sync.groups.table_pass import normal_timeout_s
 from sync.handoff.director import (
@@ -284,6 +286,17 @@ class DirectorShell:
         if (again := self._by_tuple.get(flow.key.orig)) is not None:
             again.since, again.heard_at = flow.since, flow.heard_at
 
+    def _is_rich(self, record: Record) -> bool:
+        """Return True if a flow has rare attributes, apart from the labels of the VRF rules.
+
+        Only the first packet of a flow sets and reads those (`hafw.policy.compiler.vrf`).
+        """
+        labels = record.rich.labels
+        if labels is None or not self._site.has_vrf_labels:
+            return record.is_rich
+        [first_word] = struct.unpack_from("L", labels)
+        return bool(first_word % (1 << USER_LABELS)) or record.rich != Rich(labels=labels)
+
     def _track(self, entry: FlowEntry, ingress: int, now: float) -> None:
         """Put a long flow into the kernel's map, and offer it unless it has to stay."""
         record, wish = self._ports.registry.get(entry.key), mark_hint(entry.mark)
@@ -299,7 +312,7 @@ class DirectorShell:
         stays = ""
         if wish == HINT_DIRECTOR or hinted_owner(wish) == self._site.node:
             stays = "its rule keeps it on the director"
-        elif record.is_rich or entry.status & IPS_EXPECTED:
+        elif self._is_rich(record) or entry.status & IPS_EXPECTED:
             stays = "flows with a helper, labels or SYNPROXY stay on the director"
         elif timeout_s < TIMEOUT_S_MIN:
             stays = f"flows with a timeout below {TIMEOUT_S_MIN} s stay on the director"

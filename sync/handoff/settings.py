@@ -50,6 +50,7 @@ class HandoffSettings:
         self.name, self.group, self.node = group_name, group.index, node.id
         self.node_name = config.node_name
         self.handoff_packets = group.handoff_packets
+        self.has_vrf_labels = config.vrf
         self.hold_s = config.sync.hold_s
         self.beat_s = config.lease.heartbeat_ms / 1e3
         self.patience_s = max(PATIENCE_S_MIN, PATIENCE_BEATS * self.beat_s)

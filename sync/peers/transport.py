@@ -425,6 +425,8 @@ def _has_address(link: _Link) -> bool:
     """
     try:
         with socket.socket(link.family, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
+            if link.segment:  # The address may be in a VRF.
+                sock.setsockopt(socket.SOL_SOCKET, _SO_BINDTODEVICE, link.device.encode() + b"\0")
             sock.bind((link.address, 0))
     except OSError as error:
         return error.errno != errno.EADDRNOTAVAIL

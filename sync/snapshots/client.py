@@ -14,6 +14,7 @@ from collections.abc import Callable
 import msgspec
 import zmq
 
+from hafw.kernel.device_list import vrf_of_address
 from hafw.keyring import Keyring
 from sync.snapshots.curve import curve_keys
 from sync.snapshots.messages import (
@@ -45,6 +46,8 @@ def connect(sock: zmq.Socket[bytes], own: str, address: str, port: int, key: byt
     sock.curve_publickey = pair.public
     sock.curve_secretkey = pair.secret
     sock.setsockopt(zmq.IPV6, is_ipv6(address))
+    if vrf := vrf_of_address(own):
+        sock.setsockopt(zmq.BINDTODEVICE, vrf.encode())
     # Bind to the local address of this path, because the peer's firewall accepts only that.
     sock.connect(f"tcp://{literal(own)}:0;{literal(address)}:{port}")
 

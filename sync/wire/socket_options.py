@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import socket
 
+from hafw.kernel.device_list import vrf_of_address
+
 BACKLOG = 100
 """The listen backlog, equal to the default of ZMQ_BACKLOG."""
 TCP_HEADERS_BYTES = 40
@@ -44,6 +46,9 @@ def listen_with_mss(endpoint: str, segment: int) -> socket.socket:
         sock.setblocking(False)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, segment)
+        sock.setsockopt(
+            socket.SOL_SOCKET, socket.SO_BINDTODEVICE, vrf_of_address(address).encode()
+        )
         sock.bind((address, int(port)))
         sock.listen(BACKLOG)
     except OSError:

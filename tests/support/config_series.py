@@ -90,6 +90,7 @@ def _services(n):
         "self_test": {"enabled": n == 2, "skip": ["wan"]},
         "may_differ": {"routes": [f"10.{n}.0.0/16"]},
         "repair_policy": n == 2,
+        "vrf": n == 1,
         "policy": f"policy{n}.yaml",
     }
 

@@ -20,6 +20,7 @@ from hafw.config.model import ClusterConfig
 from hafw.kernel import sysctl
 from hafw.kernel.device_list import DeviceState
 from hafw.kernel.proxy_arp import ProxyObject, read_proxy_objects, set_proxy_object
+from hafw.kernel.routes import MAIN_TABLE
 
 _AT_ONCE = "the kernel would delay its replies by up to 0.8 s"
 _SYSCTLS = {
@@ -64,12 +65,14 @@ def proxy_repairs(
     """
     up = {device.name: device.ifindex for device in devices if device.up}
     names = {device.ifindex: device.name for device in devices}
+    vrfs = {device.name: device.vrf_table for device in devices if device.vrf_table}
     needed = {
-        ProxyObject(one.kind, one.address, up[one.interface]): one
+        ProxyObject(one.kind, one.address, up[one.interface], table): one
         for one in wanted
         if one.interface in up
+        for table in [vrfs.get(one.interface, MAIN_TABLE) if one.kind == "route" else MAIN_TABLE]
     }
-    found = read_proxy_objects()
+    found = read_proxy_objects(set(vrfs.values()))
     configured = set(wanted)
     for stale in sorted(found, key=str):
         name = names.get(stale.ifindex)

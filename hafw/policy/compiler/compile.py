@@ -29,6 +29,7 @@ from hafw.policy.compiler.nat_coverage import cluster_conflicts
 from hafw.policy.compiler.self_test import add_probe_nat_rules
 from hafw.policy.compiler.state_table import state_table
 from hafw.policy.compiler.vip_rules import add_vip_rules
+from hafw.policy.compiler.vrf import adapt_to_vrfs
 from hafw.policy.schema.model import Policy
 
 
@@ -51,6 +52,7 @@ def compile_policy(
     add_nat_rules(table, site)
     add_mark_rules(table, site)
     add_vip_rules(table, site)
+    adapt_to_vrfs(table, site)
     rest = [
         *state_table().kept(),
         *(c for name in FORMER_TABLES for c in delete_table_commands(name)),

@@ -6,7 +6,8 @@ emits them in the order that nft needs: sets and objects, chains, then rules.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from ipaddress import (
     IPv4Address,
     IPv4Network,
@@ -419,6 +420,39 @@ class TableWriter:
         if comment:
             built["comment"] = truncate_utf8(comment, COMMENT_BYTES_MAX)
         self._rules.append({"rule": built})
+
+    def prepend(self, chain: str, *parts: Expression) -> None:
+        """Put a rule before all others of a chain."""
+        self._rules.insert(0, {"rule": self._object(chain=chain, expr=list(parts))})
+
+    def rewrite(
+        self, replace: Callable[[str, list[Expression]], Iterable[list[Expression]]]
+    ) -> None:
+        """Replace each rule with those that `replace` yields for its chain and expressions."""
+        self._rules = [
+            {"rule": {**rule, "expr": expressions}}
+            for rule in (built["rule"] for built in self._rules)
+            for expressions in replace(rule["chain"], rule["expr"])
+        ]
+
+    def hooks(self) -> dict[str, str]:
+        """Return the hook of each base chain."""
+        chains = (built["chain"] for built in self._chains)
+        return {chain["name"]: chain["hook"] for chain in chains if "hook" in chain}
+
+    def reached_from(self, *hooks: str) -> Collection[str]:
+        """Return the base chains of these hooks, and the chains that their rules jump or go to."""
+        calls: defaultdict[str, list[str]] = defaultdict(list)
+        for built in self._rules:
+            last = built["rule"]["expr"][-1]
+            if call := last.get("jump") or last.get("goto"):
+                calls[built["rule"]["chain"]].append(call["target"])
+        waiting = [chain for chain, hook in self.hooks().items() if hook in hooks]
+        found: dict[str, None] = {}
+        while waiting:
+            found[chain := waiting.pop()] = None
+            waiting += calls.pop(chain, [])
+        return found
 
     def split_long_chains(self, since: int, chains: Iterable[str]) -> None:
         """Move the rules of long chains into sub-chains of `PIECE_RULES` rules, reached by jumps.

@@ -21,6 +21,7 @@ from hafw.errors import Violation
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.hint_checks import hint_errors
 from hafw.policy.compiler.nat import LEASED_ADDRESS, SourcePart, destination_parts, source_parts
+from hafw.policy.compiler.vrf import vrf_errors
 from hafw.policy.schema.conditions import Conditions, enabled
 from hafw.policy.schema.model import (
     Dnat,
@@ -45,7 +46,7 @@ def cluster_conflicts(policy: Policy, cluster: ClusterConfig) -> list[Violation]
         *(p for path, rule in policy.nat.sources for p in _snat_errors(path, rule, sites)),
         *(p for path, rule in policy.nat.maps for p in _unserved_segments(path, rule.on, sites)),
     ]
-    found += hint_errors(policy, cluster)
+    found += [*hint_errors(policy, cluster), *vrf_errors(policy, cluster)]
     if found:
         return found
     gaps = _untranslated(policy, sites)

@@ -20,7 +20,7 @@ EXPANDED_RULES_MAX = 4
 """Maximum number of rules into which one rule is expanded."""
 
 NftObject = dict[str, Any]
-_META = {"iifname": "ifname", "oifname": "ifname", "l4proto": "inet_proto"}
+_META = {"iifname": "ifname", "sdifname": "ifname", "oifname": "ifname", "l4proto": "inet_proto"}
 _PAYLOAD = {
     ("ip", "saddr"): "ipv4_addr",
     ("ip", "daddr"): "ipv4_addr",

@@ -14,9 +14,10 @@ import socket
 import struct
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from ipaddress import ip_interface
 from itertools import islice, pairwise
+from operator import attrgetter
 from pathlib import Path
 
 from hafw.attraction import gated_device_groups, group_interfaces
@@ -54,7 +55,7 @@ from hafw.kernel.nft.messages import (
     set_contains,
 )
 from hafw.kernel.nft.tables import open_query_socket
-from hafw.kernel.rtnetlink import link_header, link_info, lookup_route, matching_prefixes
+from hafw.kernel.rtnetlink import link_header, link_info, lookup_route
 from hafw.kernel.rules import uplink_rules
 from hafw.node.network.uplinks import loaded_uplinks, update_uplink_routes
 from hafw.policy.compiler.gate_marks import GATE_OPEN_MARK
@@ -82,6 +83,8 @@ _DEVICE_SETTINGS = {
     "route_localnet": uapi.IPV4_DEVCONF_ROUTE_LOCALNET,
 }
 """The per-interface sysctls that decide whether a packet is routed."""
+_VRF_PRIORITY = 1000
+"""The priority of the kernel's own rule for VRFs (FIB_RULE_PREF in drivers/net/vrf.c)."""
 _FENCE = 0x88B5
 """The EtherType for experiments."""
 _FENCE_DEVICE = "twin-fence"
@@ -206,10 +209,34 @@ class Sandbox:
         # A dump omits priority 0. Of two attributes of one type the last one counts.
         size, priority = rtnetlink.FIB_RULE_HDR.size, u32(uapi.FRA_PRIORITY, 0)
         wanted += [(_RULE, body[:size] + priority + body[size:]) for body in said[_RULE]]
+        wanted += [(_RULE, rule) for rule in self._vrf_rules()]
         wanted += [(_ROUTE, route) for route in map(_copy_route, said[_ROUTE]) if route]
         for _ in range(2):  # A next hop is refused until the route to it is there.
             wanted = [w for w in wanted if ask(self._netlink, *w) not in (0, errno.EEXIST)]
         return len(wanted)
+
+    def _vrf_rules(self) -> Iterator[bytes]:
+        """Yield routing rules that stand in for the VRFs, which the sandbox does not have.
+
+        A VRF's table serves its interfaces, its own addresses, and the lookups of `route_to`.
+        """
+        for device in filter(attrgetter("vrf_table"), self.devices.values()):
+            local = string(uapi.FRA_IIFNAME, "lo")
+            selectors = [
+                (family, b"", selector)
+                for family in (AF_INET, AF_INET6)
+                for selector in (
+                    string(uapi.FRA_IIFNAME, device.name),
+                    local + u32(uapi.FRA_FWMARK, device.vrf_table),
+                )
+            ]
+            for own in (ip_interface(at.text).packed for at in device.addresses):
+                family = AF_INET if len(own) == 4 else AF_INET6
+                selectors.append((family, own, local + attribute(uapi.FRA_SRC, own)))
+            action = u32(uapi.FRA_PRIORITY, _VRF_PRIORITY) + u32(uapi.FRA_TABLE, device.vrf_table)
+            for family, source, selector in selectors:
+                header = family, 0, 8 * len(source), 0, uapi.FR_ACT_TO_TBL, 0
+                yield rtnetlink.FIB_RULE_HDR.pack(*header) + selector + action
 
     # -- rules
 
@@ -253,13 +280,23 @@ class Sandbox:
         route.
         """
         if address not in self._routed:
-            try:
-                self._routed[address] = self.names.get(
-                    lookup_route(self._netlink, address).ifindex
-                )
-            except OSError:
-                self._routed[address] = None
+            self._routed[address] = self._best_route(address)[0]
         return self._routed[address]
+
+    def _best_route(self, address: bytes) -> tuple[str | None, int]:
+        """Return the interface and prefix length of the most specific route to an address.
+
+        With equal lengths, the route of a segment's VRF is preferred to that of the main table.
+        """
+        segments = self.cluster.nodes[self.node].segments.values()
+        used = (self.devices.get(port.device) for port in segments)
+        best: tuple[str | None, int] = None, -1
+        for table in sorted({0, *(at.vrf_table for at in used if at)}, reverse=True):
+            with suppress(OSError):
+                look_up = partial(lookup_route, self._netlink, address, u32(uapi.RTA_MARK, table))
+                if (length := look_up(flags=uapi.RTM_F_FIB_MATCH).prefix_length) > best[1]:
+                    best = self.names.get(look_up().ifindex), length
+        return best
 
     def carrier(self, device: str) -> str:
         """Return the parent of a virtual MAC interface, or any other interface itself."""
@@ -276,7 +313,7 @@ class Sandbox:
             return [SELF]
         found = filter(None, (self.route_to(of.src), self.own.get(of.dst)))
         carriers = list(dict.fromkeys(self.carrier(name) for name in found if name != "lo"))
-        if len(carriers) > 1 and matching_prefixes([of.src]) != [0]:
+        if len(carriers) > 1 and self._best_route(of.src)[1] != 0:
             carriers.pop()
         return [way for name in carriers for way in self.ways_on(name, of, group)]
 

@@ -195,9 +195,9 @@ def some_policy(rng):
             return policy
 
 
-def compiled(policy):
+def compiled(policy, *, vrf=False):
     made = validate_policy(parse_document("policy.yaml", json.dumps(policy)), CLUSTER)
-    return compile_policy(made, CLUSTER, "gw1")
+    return compile_policy(made, CLUSTER.model_copy(update={"vrf": vrf}), "gw1")
 
 
 def every_packet():
@@ -307,13 +307,14 @@ def judged_otherwise(site, wire, policy, packets, document):
     ]
 
 
-def test_the_kernel_judges_packets_as_the_policy_reads(site):
+@pytest.mark.parametrize("vrf", [False, True])
+def test_the_kernel_judges_packets_as_the_policy_reads(site, vrf):
     rng = random.Random(7)
     with wires(site) as wire:
         for _ in range(POLICIES):
             policy = some_policy(rng)
             packets = rng.sample(every_packet(), PACKETS)
-            wrong = judged_otherwise(site, wire, policy, packets, compiled(policy))
+            wrong = judged_otherwise(site, wire, policy, packets, compiled(policy, vrf=vrf))
             assert not wrong, f"{json.dumps(policy)}\n" + "\n".join(wrong)
 
 

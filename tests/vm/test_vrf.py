@@ -1,0 +1,25 @@
+"""Test segments in a VRF, with Debian's kernel and package.
+
+Run with `make vrf-test`. Not every kernel has VRFs, so the whole lab runs in one virtual machine
+(`vrf_story`).
+"""
+
+import pytest
+
+from tests.vm.machines import run_in_one
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(5400)]
+SUPPORT = ("booted_lab", "commands", "own_lab", "probed_lab", "waiting")
+NEEDED = [
+    *("build/vm/hafw.deb", "tests/vm/vrf_story.py"),
+    *(f"tests/support/{name}.py" for name in SUPPORT),
+]
+INSIDE = """
+dpkg --force-unsafe-io --no-triggers --install build/vm/hafw.deb >/dev/null
+modprobe -a vrf nf_conntrack
+/usr/lib/hafw/bin/python3 -u -m tests.vm.vrf_story
+"""
+
+
+def test_a_cluster_moves_into_a_vrf_and_fails_over_there(tmp_path):
+    assert run_in_one(tmp_path, NEEDED, INSIDE) == 0
