@@ -39,6 +39,7 @@ import zmq
 
 from hafw.conditions import Condition, syncd
 from hafw.flow import FlowEntry
+from hafw.kernel.device_list import vrf_of_address
 from hafw.keyring import Keyring
 from sync.conntrack.dumper import Dumper
 from sync.conntrack.replies import parse_dump
@@ -221,7 +222,7 @@ class SnapshotServer:
         if self._segment is None:
             self._router.bind(endpoint)
             return
-        listening = listen_with_mss(endpoint, self._segment)
+        listening = listen_with_mss(endpoint, self._segment, vrf_of_address)
         try:
             self._router.setsockopt(zmq.USE_FD, listening.fileno())
             self._router.bind(endpoint)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import socket
-
-from hafw.kernel.device_list import vrf_of_address
+from collections.abc import Callable
 
 BACKLOG = 100
 """The listen backlog, equal to the default of ZMQ_BACKLOG."""
@@ -31,12 +30,14 @@ def literal(address: str) -> str:
     return f"[{address}]" if is_ipv6(address) else address
 
 
-def listen_with_mss(endpoint: str, segment: int) -> socket.socket:
+def listen_with_mss(
+    endpoint: str, segment: int, vrf_of: Callable[[str], str] = lambda _: ""
+) -> socket.socket:
     """Open a listening TCP socket for a ZeroMQ endpoint, with the segment size limited.
 
     A path with a smaller MTU than its endpoints may silently drop full segments
     (`sync.peers.link_state`). The listener announces the limit in its SYN-ACK, so it applies in
-    both directions. Raises OSError.
+    both directions. `vrf_of` names the VRF of an address, if any. Raises OSError.
     """
     address, _, port = endpoint.removeprefix("tcp://").rpartition(":")
     address = address.strip("[]")
@@ -46,9 +47,7 @@ def listen_with_mss(endpoint: str, segment: int) -> socket.socket:
         sock.setblocking(False)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, segment)
-        sock.setsockopt(
-            socket.SOL_SOCKET, socket.SO_BINDTODEVICE, vrf_of_address(address).encode()
-        )
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, vrf_of(address).encode())
         sock.bind((address, int(port)))
         sock.listen(BACKLOG)
     except OSError:
