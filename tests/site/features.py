@@ -318,6 +318,14 @@ def proxy_arp(files):
     ]
 
 
+@feature(
+    "edit", chance=0.4, needs=("one-uplink",), excludes=("notrack", "synproxy"), unreleased=True
+)
+def vrf(files):
+    """Use the ruleset for VRFs. No interface is in one, because not every kernel has them."""
+    files.cluster["vrf"] = True
+
+
 key("edit", "groups.main.vrid", OTHER_VRID)
 key("edit", "groups.main.preempt_after_s", 1, chance=0.15, unreleased=True)
 key("edit", "groups.main.ignore_conflicts", ["wan"], unreleased=True)
