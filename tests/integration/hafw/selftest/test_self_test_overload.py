@@ -31,9 +31,7 @@ def test_an_hour_of_overload_raises_no_alarm(tmp_path):
             assert machine.is_overloaded()
         finally:
             machine.stop_overload()
-        # A hypervisor's stall can outlast the lease, so a move alone is not the self-test's fault.
-        moved = not observer.holder().has_held_since(holder)
-        print(f"load {os.getloadavg()[2]:.1f}, the group has moved: {moved}")
+        print(f"load {os.getloadavg()[2]:.1f}")
         for node, before in first.items():
             after = cluster.report(node)
             print(
@@ -41,3 +39,4 @@ def test_an_hour_of_overload_raises_no_alarm(tmp_path):
             )
             assert (after.pid, after.counters["resignations"]) == (before.pid, 0)
             assert after.counters["passed"] - before.counters["passed"] > OVERLOAD_S / 2
+        assert observer.holder().has_held_since(holder)
