@@ -4,6 +4,7 @@
 // own interface of the segment on which the director received it, so that the usual rules apply.
 // It also returns the director's probes. sync/handoff/programs.py has the same layout for Python.
 #include "handoff.h"
+#include "packet.h"
 
 #define ETH_P_PROBE 0x88b5 // A local experimental ethertype of IEEE 802.
 #define SEGMENTS_MAX 256

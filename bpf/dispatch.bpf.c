@@ -9,57 +9,23 @@
 // other than echo. Such a TCP packet also stops the dispatch of its flow, because an owner that
 // has missed a segment would find all later ones invalid.
 #include "handoff.h"
+#include "packet.h"
 
-#include <linux/in.h>
-#include <linux/ip.h>
-#include <linux/ipv6.h>
 #include <linux/pkt_sched.h>
-#include <linux/tcp.h>
 
 #define FLOWS_MAX (1 << 17)
 #define NODES_MAX 64
 #define LINKS_MAX 8
 #define LANES     8
 
-#define HEADER_BYTES_MAX      256
 #define EXTENSION_HEADERS_MAX 3
 #define REPORT_INTERVAL_MAX   65536 // In packets.
 
 // The headers that define these need the C library.
-#define AF_INET             2
-#define AF_INET6            10
 #define ICMP_ECHO           8
 #define ICMP_ECHOREPLY      0
 #define ICMPV6_ECHO_REQUEST 128
 #define ICMPV6_ECHO_REPLY   129
-#define IP_MF               0x2000
-#define IP_OFFSET           0x1fff
-#define IP6_OFFSET          0xfff8
-#define IPV4_PLAIN          0x45 // The first byte of a header: version 4, no options.
-
-#define IPV4_TUPLE_BYTES 16
-
-// The key of a flow in one direction. An IPv4 tuple is padded with zeros.
-struct tuple {
-	// The bytes protocol, family, 0, 0. They are stored as one word because the hash function
-	// reads them as one, and a load that spans several recent stores stalls the CPU.
-	__be32 protocol_and_family;
-	union {
-		__be32 ports; // Source and destination.
-		struct {
-			__be16 id, type_and_code;
-		} echo;
-	};
-	union {
-		struct {
-			__be32 source, destination;
-			__u64 zero[3];
-		} ip4;
-		struct {
-			struct in6_addr source, destination;
-		} ip6;
-	};
-};
 
 // Why a flow is no longer dispatched.
 enum stop_reason { STOP_NONE, STOP_SYN, STOP_UNUSUAL };
@@ -90,7 +56,6 @@ struct tuple_counter {
 	__u8 segment;    // Where the last packet arrived.
 };
 
-_Static_assert(sizeof(struct tuple) == 40, "TUPLE_BYTES");
 _Static_assert(sizeof(struct flow) == 8, "SLOT_BYTES");
 _Static_assert(sizeof(struct owner) == 128, "OWNER_BYTES");
 _Static_assert(sizeof(struct tuple_counter) == 12, "COUNTER_BYTES");
@@ -147,13 +112,6 @@ struct echo_header {
 		__be16 type_and_code;
 	};
 	__be16 checksum, id;
-};
-
-// The first bytes of an IPv6 extension header.
-struct extension_header {
-	__u8 next_header;
-	__u8 length;            // In units of 8 bytes, without the first 8. Not in a fragment header.
-	__be16 fragment_offset; // Only in a fragment header.
 };
 
 static __always_inline bool has_bytes(const struct parser *parser, __u32 count)
@@ -265,11 +223,6 @@ static __always_inline enum parse_result parse(struct __sk_buff *skb, struct par
 }
 
 // ---- actions ------------------------------------------------------------------------------------
-
-static __always_inline __u32 min(__u32 a, __u32 b)
-{
-	return a < b ? a : b;
-}
 
 // Return the index of a tuple's flow in page.flows, or NULL if the tuple is not known.
 static __always_inline __u32 *find_flow(const struct tuple *tuple, __u8 family)

@@ -15,13 +15,3 @@ struct dispatch_address {
 
 #define LINK_MASK  0x70
 #define LINK_SHIFT 4
-
-static __always_inline void *packet_start(const struct __sk_buff *skb)
-{
-	return (void *)(long)skb->data;
-}
-
-static __always_inline void *packet_end(const struct __sk_buff *skb)
-{
-	return (void *)(long)skb->data_end;
-}

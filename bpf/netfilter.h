@@ -22,9 +22,17 @@ struct nf_hook_state {
 	struct net_device *out;
 } KERNEL_STRUCT;
 
+struct dst_entry {
+	struct net_device *dev;
+} KERNEL_STRUCT;
+
 struct sk_buff {
 	unsigned char *head;
 	__u16 network_header;
+	__u16 tc_index;
+	unsigned int len;
+	unsigned long _nfct;       // The conntrack entry, with the packet's state in the low bits.
+	unsigned long _skb_refdst; // The route, with a flag in the lowest bit.
 } KERNEL_STRUCT;
 
 struct bpf_nf_ctx {

@@ -36,6 +36,10 @@ TCP_FLAG_CLOSE_INIT = 0x04
 TCP_FLAG_BE_LIBERAL = 0x08
 TCP_FLAG_DATA_UNACKNOWLEDGED = 0x10
 TCP_FLAG_MAXACK_SET = 0x20
+TCP_FLAG_OFFLOADED = 0x40
+"""hafw's own flag, in a bit that the kernel leaves unused: the entry's windows are out of date,
+and the fast path checks them instead. Such an entry also has BE_LIBERAL.
+"""
 TCP_STATES = (
     "NONE",
     "SYN_SENT",

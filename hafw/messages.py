@@ -443,6 +443,16 @@ class Placement(Message, frozen=True, tag="Standing"):
     cleared: dict[int, int] = {}
 
 
+class FastPathPermit(Message, frozen=True):
+    """hafwd's verdict on the ruleset, which it sends to hafw-syncd every second.
+
+    `why_not` names a rule that the fast path would bypass, or is empty. Nothing goes fast before
+    the first message.
+    """
+
+    why_not: str
+
+
 class Weights(Message, frozen=True, omit_defaults=True):
     """The gateways' weights in a balanced group, which hafwd sends to hafw-syncd periodically.
 
@@ -732,6 +742,16 @@ class FlowReply(Message, frozen=True):
     since_s: float | None = None
 
 
+class FastPathStatus(msgspec.Struct, frozen=True):
+    """The state of a gateway's fast path."""
+
+    permitted: bool
+    """False while the ruleset has rules that the fast path would bypass."""
+    flows: int
+    share: float | None
+    """The fraction of the last ten seconds' packets that went fast, or None without packets."""
+
+
 class SyncdStatus(Message, frozen=True, omit_defaults=True):
     """hafw-syncd's reply to `StatusRequest`."""
 
@@ -751,6 +771,8 @@ class SyncdStatus(Message, frozen=True, omit_defaults=True):
     balance: list[BalanceStatus] = []
     conditions: list[Condition] = []
     """`alarms` as conditions, in the same order, if asked for. Older releases send none."""
+    fast_path: FastPathStatus | None = None
+    """None unless the fast path is enabled, which no older release can configure."""
 
 
 Status = TypeVar("Status", LeasedStatus, SyncdStatus, RaftStatus)
@@ -852,6 +874,7 @@ SyncdMessage = (
     | ResyncReply
     | Fitness
     | Weights
+    | FastPathPermit
     | FlowRequest
     | FlowReply
     | ConfigOffered

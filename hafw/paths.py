@@ -4,7 +4,7 @@
 /run/hafw/NODE          hafwd.sock leased.sock syncd.sock raftd.sock, *.pid, *.lock, *.log
 /var/lib/hafw/NODE      era, voters, standing, weights, log/, policy/, raft/ (raftd's user)
 /etc/hafw/NODE          lease.key sync.key raft.key (mode 0600)
-/sys/fs/bpf/hafw/NODE   gate, prog-*, link-*
+/sys/fs/bpf/hafw/NODE   gate, prog-*, link-*, fast-*
 ====================== ======================================================================
 """
 
@@ -57,6 +57,11 @@ class NodePaths:
     def bpf(self) -> Path:
         """The directory of pinned BPF objects."""
         return _joined(os.environ.get("HAFW_BPF_ROOT", "/sys/fs/bpf/hafw"), self.node)
+
+    @property
+    def fast_counts(self) -> Path:
+        """The pinned program that reports the fast path's counters (`hafw.kernel.fast_flows`)."""
+        return _joined(self.bpf, "fast-counts")
 
     @property
     def hafwd_socket(self) -> Path:

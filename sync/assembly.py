@@ -17,7 +17,7 @@ from hafw.conditions import Condition, syncd
 from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.config.model import ClusterConfig
 from hafw.config.running import ConfigOffers
-from hafw.errors import KernelError, StateError
+from hafw.errors import HafwError, KernelError, StateError
 from hafw.flow import GROUP_MASK, GROUP_SHIFT
 from hafw.keyring import Keyring, decode_keyring, read_key_file
 from hafw.local_socket import LocalSocket
@@ -55,6 +55,7 @@ from sync.wire.delta_codec import reader
 from sync.wire.flow_hash import FlowHash
 
 if TYPE_CHECKING:
+    from sync.fastpath.manager import FastPath
     from sync.handoff.balance import BalancedGroup
 
 EVENTS_RCVBUF_BYTES = 64 << 20
@@ -142,6 +143,7 @@ class SyncdParts:
             ports=self._holder_ports(),
         )
         balanced = self._open_balance(config, node_name)
+        self.fast_path = self._open_fast_path(config, node_name, paths)
         before_threads()
         self._open_snapshots(config, node_name, ring)
         self._open_follower(config)
@@ -196,6 +198,26 @@ class SyncdParts:
                 self.conditions.append(syncd.HANDOFF_FAILED(group=name, error=str(error)))
         return list(self.balanced.values())
 
+    def _open_fast_path(
+        self, config: ClusterConfig, node_name: str, paths: NodePaths
+    ) -> FastPath | None:
+        """Load the fast path if it is enabled. Without it, all packets take the slow path."""
+        if not config.fast_path.enabled and not paths.fast_counts.exists():
+            return None
+        from sync.fastpath.manager import FastPath
+        from sync.fastpath.programs import remove_pins
+
+        try:
+            if config.fast_path.enabled:
+                return FastPath(
+                    config, node_name, paths, self.applier,
+                    republish=self.holder.republish, recreate=self.holder.recreate,
+                )  # fmt: skip
+            remove_pins(paths)
+        except (HafwError, OSError) as error:
+            self.conditions.append(syncd.FAST_PATH_FAILED(error=str(error)))
+        return None
+
     def _open_reader(self, random: RandomBits, balanced: list[BalancedGroup]) -> None:
         """Create the reader of conntrack events."""
         self.reader = EventReader(
@@ -207,6 +229,7 @@ class SyncdParts:
             pump=native.make_pump(self.registry, random, self.applier),
             sent=native.native_outbox_of(self.outbox),
             balanced=balanced,
+            on_deletion=self.fast_path.invalidate if self.fast_path else lambda: None,
         )
 
     def _open_stream(self, config: ClusterConfig, node_id: int, ring: Keyring) -> None:
@@ -308,10 +331,12 @@ class SyncdParts:
         )
 
     def use_segments(self, config: ClusterConfig, node_name: str) -> None:
-        """Change the segments that stand in for the links to those of another configuration."""
+        """Take another configuration's segments, as stand-ins for links and for the fast path."""
         self.transport.use_segments(config, node_name)
         self.reach.paths.use_segments(self.transport.segments)
         self.reach.detour.use_segments(self.transport.segments)
+        if self.fast_path is not None:
+            self.fast_path.use(config, node_name)
 
     def _read_key_file(self) -> bytes:
         """Read the contents of the replication key file."""
@@ -351,10 +376,13 @@ class SyncdParts:
             self.applier.counters, self.roles.counters, self.server.counters,
             self.client.counters, self.verifier.counters,
             *(balance.counters() for balance in self.balanced.values()),
+            *([self.fast_path.counters()] if self.fast_path else ()),
         ]  # fmt: skip
 
     def close(self) -> None:
         """Close all parts of hafw-syncd and their sockets."""
+        if self.fast_path is not None:
+            self.fast_path.close()
         self.verifier.close()
         self.holder.close()
         self.follower.close()

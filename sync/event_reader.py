@@ -12,8 +12,9 @@ from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING
 
 from hafw.errors import KernelError
+from hafw.flow import mark_group
 from sync.conntrack.expectations import ExpectEvent, parse_mixed_events
-from sync.conntrack.replies import CtEvent
+from sync.conntrack.replies import CtEvent, EventKind
 from sync.conntrack.sockets import EventSocket, Overrun
 from sync.groups.holder import Holder
 from sync.groups.publisher import Publisher
@@ -49,8 +50,12 @@ class EventReader:
         pump: EventPump | None,
         sent: NativeOutbox | None = None,
         balanced: Collection[BalancedGroup] = (),
+        on_deletion: Callable[[], None] = lambda: None,
     ) -> None:
-        """`sent` is the outbox if the native pump is to send directly."""
+        """`sent` is the outbox if the native pump is to send directly. `on_deletion` is called
+        when another program has deleted entries of a held group, or may have.
+        """
+        self._on_deletion = on_deletion
         self._events = events
         self._holder = holder
         self._reconciler = upkeep
@@ -98,6 +103,7 @@ class EventReader:
                     self._reconciler.on_events(others, now=time.monotonic())
         except Overrun:
             self.unusual += 1
+            self._on_deletion()
             self._holder.on_overrun()
             self._reconciler.on_overrun(now=time.monotonic())
             for balance in self._balanced:
@@ -110,12 +116,23 @@ class EventReader:
         """
         now = time.monotonic()
         self.unusual += 1
+        if any(map(self._is_deletion, events)):
+            self._on_deletion()
         others = self._holder.on_events(events, now=now)
         for balance in self._balanced:
             for event in events:
                 if isinstance(event, CtEvent):
                     balance.on_event(event, now=now)
         return others
+
+    def _is_deletion(self, event: CtEvent | ExpectEvent) -> bool:
+        """Return True if a program has deleted an entry of a held group."""
+        return (
+            isinstance(event, CtEvent)
+            and event.kind is EventKind.DESTROY
+            and bool(event.pid)
+            and mark_group(event.entry.mark) in self._holder.held
+        )
 
     def _read_slice(self, others: list[CtEvent]) -> bool:
         """Read one slice of events in Python. Return True if more may be waiting."""

@@ -32,6 +32,7 @@ from hafw.human import format_epoch
 from hafw.keyring import Keyring
 from hafw.messages import (
     ConfigOffered,
+    FastPathPermit,
     Fitness,
     FlowReply,
     FlowRequest,
@@ -109,6 +110,10 @@ class Syncd:
         self._roles = parts.roles
         self._groups = parts.groups
         self._balanced = parts.balanced
+        self._fast_path = parts.fast_path
+        self._fast_path_fds = (
+            {s.fileno() for s in parts.fast_path.sockets} if parts.fast_path else set()
+        )
         self._holder = parts.holder
         self._follower = parts.follower
         self._reception = parts.reception
@@ -165,6 +170,8 @@ class Syncd:
         """Run one iteration of the main loop: wait, then handle messages, datagrams and events."""
         # Call only the parts that have input: at many turns a second, idle calls dominate.
         ready = self._wait()
+        if self._fast_path is not None and not ready.isdisjoint(self._fast_path_fds):
+            self._fast_path.read_changes()
         if self._reception.has_more:
             self._deliver(time.monotonic())
             self._evaluated_at = 0.0
@@ -193,7 +200,7 @@ class Syncd:
             self._work_at = self._next_work(time.monotonic())
 
     def _work(self, ready: set[object]) -> None:
-        """Give the snapshot server, follower, hand-off, holder and verifier one slice each."""
+        """Give the snapshot server, follower, hand-off, holder and other parts one slice each."""
         self._outbox.flush()
         self._beacons()
         now = time.monotonic()
@@ -204,6 +211,8 @@ class Syncd:
         self._beacons()
         self._hand_off()
         self._holder.work(now=time.monotonic())
+        if self._fast_path is not None:
+            self._fast_path.work(self._holder.adopted_groups, now=time.monotonic())
         self._parts.verifier.work(now=time.monotonic())
         self._outbox.flush()
         self._every_second()
@@ -249,6 +258,7 @@ class Syncd:
         return min(
             self._beacon_at if unsynced else now + IDLE_S_MAX,
             math.inf if (at := self._holder.next_at()) is None else at,
+            math.inf if self._fast_path is None else self._fast_path.next_at,
             *(balance.next_at for balance in self._balanced.values()),
         )
 
@@ -306,6 +316,9 @@ class Syncd:
             case Fitness() | Weights():
                 if message.group in self._balanced:
                     self._balanced[message.group].on_local(message, now=time.monotonic())
+            case FastPathPermit(why_not):
+                if self._fast_path is not None:
+                    self._fast_path.permit(why_not)
             case FlowRequest(key):
                 record = self._parts.registry.get(key)
                 reply = FlowReply(replicated=record is not None)
@@ -541,6 +554,7 @@ class Syncd:
         alarms += self._parts.prober.alarms(now=time.monotonic())
         alarms += [alarm for balance in self._balanced.values() for alarm in balance.conditions()]
         alarms += self._conflicts.conditions()
+        alarms += self._fast_path.conditions(now=time.monotonic()) if self._fast_path else []
         return self._reporter.status(
             session=self._outbox.session,
             seq=self._outbox.position,

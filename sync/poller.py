@@ -68,6 +68,7 @@ class SyncdPoller:
             parts.waker,
             *parts.transport.sockets(),
             *parts.server.sockets,
+            *(parts.fast_path.sockets if parts.fast_path else ()),
             *((parts.client.socket,) if parts.client.socket is not None else ()),
         )
         self._poller = zmq.Poller()

@@ -40,6 +40,7 @@ class SyncStatusBuilder:
         self._groups: dict[int, ReplicaGroup] = parts.groups
         self._registry = parts.registry
         self._balanced = parts.balanced
+        self._fast_path = parts.fast_path
         self._holder = parts.holder
         self._follower = parts.follower
         self._inbox = parts.inbox
@@ -125,6 +126,7 @@ class SyncStatusBuilder:
             seals_key=self._outbox.sealer.key_id,
             opens_keys=ring.fingerprints,
             balance=[balance.status(now=now) for balance in self._balanced.values()],
+            fast_path=self._fast_path.status() if self._fast_path else None,
         )
 
     def _key_alarms(self, now: float) -> list[Condition]:

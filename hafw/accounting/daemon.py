@@ -38,11 +38,12 @@ from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError, KernelError, RefusedError, StateError
 from hafw.instance import Instance, claim_instance, write_atomically
-from hafw.kernel import sysctl
+from hafw.kernel import bpf, sysctl
+from hafw.kernel.fast_flows import FastFlows
 from hafw.logs import configure_logs
 from hafw.paths import NodePaths
 from hafw.privileges import Capability, drop_privileges, user_of
-from hafw.root_helper import AsRoot, start_helper
+from hafw.root_helper import AsRoot, Descriptor, start_helper
 
 TICK_S = 1.0
 BATCH_PAUSE_S = 0.005
@@ -99,6 +100,8 @@ class Acctd:
         # Mapping the gate's BPF map requires write access, so only the root helper does it.
         self._gate: GateReader | None = None
         self._read_gate, self._open_gate = AsRoot(self._open_groups), AsRoot(self._reopen_gate)
+        self._fast_flows: FastFlows | None = None
+        self._open_fast_counts = AsRoot(self._open_fast_program)
         self._store_report = AsRoot(self._write_report)
         self._interim: Iterator[list[bytes]] | None = None
         self._interim_at = time.monotonic() + (config.interim_s or 0)
@@ -189,6 +192,19 @@ class Acctd:
         if old is not None:
             old.close()
 
+    def _open_fast_program(self) -> Descriptor | None:
+        """Return the program that reports the fast path's counts, if hafw-syncd has pinned one."""
+        fd = bpf.open_pin_if_present(self._paths.fast_counts)
+        return None if fd is None else Descriptor(fd)
+
+    def _reopen_fast_flows(self) -> None:
+        """Use the fast path's newest program. The last one is kept, for its saved counts."""
+        if (fd := self._open_fast_counts()) is not None:
+            old, self._fast_flows = self._fast_flows, FastFlows(fd)
+            self._reader.take_fast = partial(self._fast_flows.counts, reset=True)
+            if old is not None:
+                old.close()
+
     def _write_report(self, report: contract.AcctdReport) -> None:
         """Write the status report that hafwd reads."""
         content = msgspec.json.encode(report)
@@ -268,13 +284,14 @@ class Acctd:
     def _reconcile(self, own: Instance) -> Iterator[Condition]:
         """Restore the state that others may have changed, and yield a condition for each failure.
 
-        This covers the caches, the gate's map, the instance lock, the sysctls and the NFLOG
+        This covers the caches, the BPF objects, the instance lock, the sysctls and the NFLOG
         groups.
         """
         _interface_name.cache_clear()
         self._interfaces.clear_cache()
         with suppress(HafwError, OSError):
             self._open_gate()
+            self._reopen_fast_flows()
         with suppress(StateError, OSError):
             if not own.in_place():
                 own.renew()

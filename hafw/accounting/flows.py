@@ -36,8 +36,10 @@ from hafw.flow import (
     IPS_ASSURED,
     MARK_MASK,
     SYNCD_PORT,
+    Tuple,
 )
 from hafw.kernel import netlink, uapi
+from hafw.kernel.fast_flows import FastCounts
 
 PROTOCOL_NAMES = {n: str(n) for n in range(256)} | {n: name for name, n in PROTOCOLS.items()}
 BY_SYNCD = struct.pack("=I", SYNCD_PORT)
@@ -251,6 +253,8 @@ class FlowReader:
         self._node, self._rule_of, self._counters = node, rule_of, counters
         self._read = _MessageDecoder().read
         self.parts = InterimStartTimes()
+        self.take_fast: Callable[[Tuple], FastCounts] | None = None
+        """Returns and resets what the fast path has forwarded of a flow, if it is in use."""
         self._protocols = frozenset(config.protocols)
         self._only = _NetworkSet(config.networks) if config.networks else None
         self._never = _NetworkSet(config.except_networks) if config.except_networks else None
@@ -289,6 +293,17 @@ class FlowReader:
              reply_octets, sport, dport, nat_sport, nat_dport, icmp_type, status, zone, stop,
             ) = values  # fmt: skip
             group = mark >> GROUP_SHIFT
+            if (
+                self.take_fast
+                and group
+                and status & IPS_ASSURED
+                and packets is not None
+                and not zone
+            ):
+                family = AF_INET if len(src) == 4 else AF_INET6
+                fast = self.take_fast(Tuple(family, protocol, src, dst, sport, dport))
+                packets, replies = packets + fast.packets, replies + fast.reply_packets
+                octets, reply_octets = octets + fast.octets, reply_octets + fast.reply_octets
             if held is None:
                 ends = False
             elif not group or (

@@ -48,6 +48,19 @@ SLOW_CODEC = Kind(
     "slow_codec", NOTE, "replication costs several times the CPU: its codec is the {text}"
 )
 
+# ---- the fast path -----------------------------------------------------------------------------
+
+FAST_PATH_FAILED = Kind(
+    "fast_path_failed", WARNING, "the fast path cannot run, so packets take the slow path: {error}"
+)
+FAST_PATH_OFF = Kind("fast_path_off", NOTE, "the fast path is not used: {reason}")
+FAST_PATH_FULL = Kind(
+    "fast_path_full",
+    NOTE,
+    "the fast path has no room for more than {count} flows, so further flows stay slow; raise "
+    "fast_path.flows_max",
+)
+
 # ---- links -------------------------------------------------------------------------------------
 
 _PATH = "[sync link {link}][segment {segment}] ({interface})"

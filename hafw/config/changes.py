@@ -127,6 +127,7 @@ RULES: dict[str, Rule] = {
     "api": _LIVE,
     "accounting": _LIVE,
     "self_test": _LIVE,
+    "fast_path": _LIVE,
     "policy": _LIVE,
     "repair_policy": _LIVE,
 }
@@ -176,6 +177,7 @@ def replication_settings(config: ClusterConfig) -> object:
         config.sync.model_copy(update={"segments": None}),
         config.cpus,
         config.vrf,
+        config.fast_path.enabled and (config.fast_path.flows_max, config.accounts_flows),
         {
             name: (group.index, group.is_balanced and _handoff_settings(config, group))
             for name, group in config.groups.items()

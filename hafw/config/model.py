@@ -27,6 +27,7 @@ from typing import Annotated, Literal, Self
 from hafw.config.accounting import AccountingConfig
 from hafw.config.api import ApiConfig
 from hafw.config.checks import CHECKS_MAX, CheckConfig
+from hafw.config.fast_path import FastPathConfig
 from hafw.config.fields import (
     Address,
     Device,
@@ -1330,6 +1331,11 @@ class ClusterConfig(Model):
         description="Probes through each gateway's data path.",
         exclude_if=SelfTestConfig().__eq__,
     )
+    fast_path: FastPathConfig = Field(
+        FastPathConfig(),
+        description="Forwarding of established flows in BPF.",
+        exclude_if=FastPathConfig().__eq__,
+    )
     quorum: Literal["majority", "two-node"] = Field(
         "majority",
         description="`two-node` is for two gateways without a witness, either of which continues "
@@ -1360,6 +1366,11 @@ class ClusterConfig(Model):
         groups = self.groups.values()
         required = {at for one in groups for at in one.segments if at not in one.optional_segments}
         return sorted({at for one in groups for at in one.optional_segments} - required)
+
+    @property
+    def accounts_flows(self) -> bool:
+        """Whether accounting records the packets and bytes of flows."""
+        return self.accounting is not None and self.accounting.flows
 
     @property
     def proxied_hosts(self) -> dict[Address, str]:

@@ -21,7 +21,7 @@ from typing import Literal
 from hafw.errors import KernelError
 
 _MAP_CREATE, _MAP_UPDATE, _OBJ_PIN, _OBJ_GET = 0, 2, 6, 7
-_MAP_LOOKUP, _MAP_DELETE, _MAP_POP = 1, 3, 21
+_MAP_LOOKUP, _MAP_DELETE, _MAP_POP, _MAP_LOOKUP_BATCH = 1, 3, 21, 24
 _PROG_ATTACH, _PROG_DETACH, _PROG_TEST_RUN = 8, 9, 10
 _OBJ_GET_INFO, _PROG_QUERY, _LINK_CREATE = 15, 16, 28
 _PROG_BY_ID, _LINK_UPDATE, _LINK_DETACH = 13, 29, 34
@@ -36,7 +36,7 @@ _F_BEFORE = 1 << 3
 
 _MAP_KINDS = {"hash": (_MAP_TYPE_HASH, 1), "lru": (9, 0), "queue": (22, 0)}
 """The type and flags of each kind of map. A hash allocates as it fills (BPF_F_NO_PREALLOC)."""
-TCX_INGRESS = 46
+TCX_INGRESS, TCX_EGRESS = 46, 47
 ADMIT_NAME = "hafw_admit_"
 """The prefix of the names of the admit programs, which hafw-syncd leaves attached to links."""
 
@@ -192,6 +192,22 @@ class Map:
     def pop(self) -> bytes | None:
         """Remove and return the oldest value of a queue, or None if it is empty."""
         return self._value.raw if self._access(_MAP_POP, b"", self._entry_attr) else None
+
+    def key_batches(self, most: int) -> Iterator[bytes]:
+        """Yield the keys of a hash, joined in batches. Entries may come and go meanwhile."""
+        keys = ctypes.create_string_buffer(most * len(self._key))
+        values = ctypes.create_string_buffer(most * len(self._value))
+        bucket = ctypes.create_string_buffer(4)  # Where the next batch begins.
+        layout, is_last = struct.Struct("=QQQQII"), False
+        while not is_last:
+            buffers = map(_address, (bucket, bucket, keys, values))
+            attr = bytearray(layout.pack(*buffers, most, self.fd))
+            try:
+                _bpf(_MAP_LOOKUP_BATCH, attr, "reading a BPF map", self._name)
+            except KernelError as error:
+                if not (is_last := error.errno == errno.ENOENT):
+                    raise
+            yield keys.raw[: layout.unpack(attr)[4] * len(self._key)]
 
     def _access(self, command: int, key: bytes, attr: bytes) -> bool:
         """Run one map command for a key. Return False if there is no such entry."""

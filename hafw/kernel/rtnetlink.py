@@ -48,6 +48,7 @@ DUMP_REQUESTS = {
     uapi.RTM_GETADDR: bytes(IFADDRMSG.size),
     uapi.RTM_GETROUTE: bytes(RTMSG.size),
     uapi.RTM_GETRULE: bytes(FIB_RULE_HDR.size),
+    uapi.RTM_GETNEIGH: bytes(_NDMSG.size),
     uapi.RTM_GETQDISC: bytes(_TCMSG.size),
 }
 """The body that requests every object of every family, by the type of the request."""
@@ -362,6 +363,11 @@ def parse_neighbour(body: bytes) -> tuple[int, int, bytes] | None:
         return None
     family, index, _ = _NDMSG.unpack_from(body)
     return family, index, address
+
+
+def neighbour_mac(body: bytes) -> bytes | None:
+    """Return the MAC address in a neighbour message. An unresolved neighbour has none."""
+    return attributes(body[_NDMSG.size :]).get(uapi.NDA_LLADDR)
 
 
 def neighbour_body(index: int, address: bytes, mac: bytes) -> bytes:

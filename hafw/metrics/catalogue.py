@@ -92,6 +92,9 @@ conntrack
 own
   accounting_missed_total missed: Accounting records dropped, and gaps of unknown size.
   replicas_refused_total replicas_refused: Replicas that the kernel refused.
+  fast_path_flows fast_flows: Flows that the fast path knows.
+  fast_path_packets_total fast_path_packets: Packets that the fast path has forwarded.
+  slow_path_packets_total fast_path_slow_packets: Packets that the fast path has left to nftables.
 self_test result
   self_test_rounds_total count: Rounds of the self-test: `passed`, `lost` or `inconclusive`.
 own
@@ -145,6 +148,8 @@ def metric_tables(tables: StatusTables) -> MetricTables:
         own["fit"] = bool(tables["lease"]) and not report["unfit"]
     # Start at 0, or Prometheus would not see the first refusal as an increase.
     refused = {row["daemon"]: 0 for row in tables["daemons"][1:] if row["state"] == "up"}
+    if fast := report.get("fast_path"):
+        own |= {"fast_flows": fast["flows"], "fast_path_packets": 0, "fast_path_slow_packets": 0}
     if "syncd" in refused:
         own["replicas_refused"] = 0
     self_test: dict[str, int] = {}
@@ -152,7 +157,7 @@ def metric_tables(tables: StatusTables) -> MetricTables:
         daemon, name = row["daemon"], row["counter"]
         if name in _REFUSALS.get(daemon, ()) or (daemon, name[:8]) == ("syncd", "refused_"):
             refused[daemon] = refused.get(daemon, 0) + row["value"]
-        elif name == "replicas_refused":
+        elif name in ("replicas_refused", "fast_path_packets", "fast_path_slow_packets"):
             own[name] = row["value"]
         elif name.startswith("accounting_") and name.endswith(("_left_out", "_gaps")):
             own["missed"] = own.get("missed", 0) + row["value"]

@@ -45,6 +45,7 @@ from hafw.node.children import Children
 from hafw.node.cluster_file import ClusterFile
 from hafw.node.dependencies import HafwdDependencies
 from hafw.node.drill_scheduler import DrillScheduler
+from hafw.node.fast_path import FastPathPermission
 from hafw.node.kernel_events import KernelEvents
 from hafw.node.local.configure import configure_leased
 from hafw.node.local.faults import FaultReporter
@@ -184,6 +185,7 @@ class Node:
         add(Readiness(config, name, setup, policy, generations, forwarding, children, log))
         add(LeaseLoopScheduling(cpus.lease, repairs, log))
         add(RoleDaemon(config, paths, children, arguments, switch.settled))
+        add(FastPathPermission(config, name, daemons.client, lambda: policy.stays_slow))
         add(AccountingDaemon(config, paths, children, arguments))
         add(SelfTestDaemon(config, paths, children, faults, arguments, switch.settled))
         add(ClassifierDaemon(paths, children, policy.classifiers, log))

@@ -36,6 +36,7 @@ from hafw.status.gather import read_traffic
 from hafw.status.log_events import ConditionLog, MoveLog
 from hafw.status.model import ProblemRow
 from hafw.status.report import NodeReport
+from hafw.status.report_rows import fast_path_report
 from hafw.status.rows import assess_node
 from hafw.status.weights import WeightTracker
 
@@ -130,7 +131,9 @@ class DaemonPoller(Reconciler):
             await self._send(self._report, answers.raft)
         elif begun >= self._send_at:
             traffic = read_traffic(self._config, self._node)
-            await self._send(replace(self._report, traffic=traffic), answers.raft)
+            fast_path = fast_path_report(answers.syncd)
+            report = replace(self._report, traffic=traffic, fast_path=fast_path)
+            await self._send(report, answers.raft)
         self._log_changes(answers)
         return ON_TICK
 

@@ -495,6 +495,15 @@ class TrafficColumns(TypedDict):
     """The number of conntrack entries."""
 
 
+class FastPathColumns(TypedDict):
+    """The use of a gateway's fast path."""
+
+    flows: int
+    """The flows that the fast path knows."""
+    percent: int | None
+    """The share of the last ten seconds' packets that went fast. It is null without packets."""
+
+
 class ReportRow(TypedDict):
     """What one node reports about itself, as received by the node that was asked."""
 
@@ -558,6 +567,7 @@ class ReportRow(TypedDict):
     drills: NotRequired[list[dict[str, str]]]
     """The node's last and next scheduled drill."""
     traffic: NotRequired[TrafficColumns | None]
+    fast_path: NotRequired[FastPathColumns | None]
 
 
 # ---- the document ------------------------------------------------------------------------------

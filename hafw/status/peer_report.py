@@ -27,6 +27,7 @@ from hafw.config.model import ClusterConfig, Comparable
 from hafw.node.network.endpoints import PeerEndpoint
 from hafw.status.report import (
     BalanceReport,
+    FastPathReport,
     GroupReport,
     NodeReport,
     ProblemReport,
@@ -98,6 +99,7 @@ def accept_report(config: ClusterConfig, sender_id: int, packed: bytes) -> NodeR
             if name in config.groups
         },
         traffic=report.traffic and _traffic(report.traffic),
+        fast_path=_fast_path(report.fast_path) if sender.role == "gateway" else None,
     )
 
 
@@ -171,6 +173,12 @@ def _balance(config: ClusterConfig, group: BalanceReport) -> BalanceReport:
 def _fraction(number: float) -> float:
     """Clamp a number to the range from 0 to 1."""
     return min(max(number, 0.0), 1.0)
+
+
+def _fast_path(figures: FastPathReport | None) -> FastPathReport | None:
+    """Return a peer's figures of the fast path, or None if they are out of range."""
+    is_valid = figures is not None and figures.flows >= 0 and 0 <= (figures.percent or 0) <= 100
+    return figures if is_valid else None
 
 
 def _traffic(traffic: TrafficReport) -> TrafficReport | None:

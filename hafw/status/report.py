@@ -108,6 +108,13 @@ class TrafficReport(_Part, frozen=True):
     entries: int | None = None
 
 
+class FastPathReport(_Part, frozen=True):
+    """A gateway's cached flows, and the percentage of its recent packets that went fast."""
+
+    flows: int = 0
+    percent: int | None = None
+
+
 class NodeReport(_Part, frozen=True):
     """Everything that a node reports about itself to its peers.
 
@@ -143,6 +150,8 @@ class NodeReport(_Part, frozen=True):
     """`cluster_hash` without `on_role`, which a witness is not given; empty if there is none."""
     unfit_conditions: list[Condition] = []
     """`unfit` as conditions, in the same order. Older releases send none."""
+    fast_path: FastPathReport | None = None
+    """None if the fast path is not in use."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -221,6 +230,7 @@ def change_checksum(report: NodeReport) -> int:
     steady = msgspec.structs.replace(
         report,
         traffic=None,
+        fast_path=None,
         groups=[msgspec.structs.replace(group, lag=None, reason="") for group in report.groups],
         unfit=[],
         unfit_conditions=[],

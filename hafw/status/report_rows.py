@@ -6,10 +6,18 @@ import hashlib
 
 from hafw.conditions import Condition
 from hafw.config.model import ClusterConfig
+from hafw.messages import SyncdStatus
 from hafw.status.condition_rows import condition_columns, condition_of, unfit_of_leased
 from hafw.status.facts import HostFacts, NodeFacts
 from hafw.status.model import GroupRow, ProblemRow, ReportRow, StatusTables
-from hafw.status.report import GroupReport, NodeReport, PolicyReport, ProblemReport, RouteReport
+from hafw.status.report import (
+    FastPathReport,
+    GroupReport,
+    NodeReport,
+    PolicyReport,
+    ProblemReport,
+    RouteReport,
+)
 
 TEXT_CHARS = 300
 UNFIT_MAX = 8
@@ -42,8 +50,17 @@ def own_report(
         drills=facts.drills,
         problems=[_problem(facts.node, row) for row in problems[:PROBLEMS_MAX]],
         traffic=facts.traffic,
+        fast_path=fast_path_report(facts.syncd),
         problem_count=len(problems),
     )
+
+
+def fast_path_report(answer: object) -> FastPathReport | None:
+    """Return the figures of the fast path in hafw-syncd's answer, or None if it is not in use."""
+    status = answer.fast_path if isinstance(answer, SyncdStatus) else None
+    if status is None or not status.permitted:
+        return None
+    return FastPathReport(status.flows, None if status.share is None else int(100 * status.share))
 
 
 def _problem(node: str, row: ProblemRow) -> ProblemReport:
@@ -102,6 +119,7 @@ def _routes(host: HostFacts) -> RouteReport | None:
 def report_row(node: str, report: NodeReport, age_ms: float) -> ReportRow:
     """Return a report as a row of the table ``reports``. `node` is the node that was asked."""
     policy, routes, traffic = report.policy, report.routes, report.traffic
+    fast = report.fast_path
     lags = [group.lag for group in report.groups if group.lag is not None]
     return {
         "node": node,
@@ -144,6 +162,7 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> ReportRow:
             "at_s": traffic.at_s, "packets": traffic.packets, "bytes": traffic.bytes,
             "entries": traffic.entries,
         },
+        "fast_path": None if fast is None else {"flows": fast.flows, "percent": fast.percent},
     }  # fmt: skip
 
 

@@ -37,6 +37,7 @@ from hafw.flow import (
     TCP_FLAG_CLOSE_INIT,
     TCP_FLAG_DATA_UNACKNOWLEDGED,
     TCP_FLAG_MAXACK_SET,
+    TCP_FLAG_OFFLOADED,
     TCP_OVER,
     FlowEntry,
     FlowKey,
@@ -49,8 +50,8 @@ from hafw.flow import (
 )
 from sync.conntrack import attributes as nl
 
-_OF_ONE_NODE = TCP_FLAG_DATA_UNACKNOWLEDGED | TCP_FLAG_MAXACK_SET
-"""The TCP flags that a kernel learns from packets, and that are valid on that node only."""
+_OF_ONE_NODE = TCP_FLAG_DATA_UNACKNOWLEDGED | TCP_FLAG_MAXACK_SET | TCP_FLAG_OFFLOADED
+"""The TCP flags that follow from the packets that a node has seen, and are valid there only."""
 TCP_FLAGS_UPDATE_MASK = 0xFF & ~(TCP_FLAG_BE_LIBERAL | _OF_ONE_NODE)
 """The TCP flags that an update writes. It keeps those that say whether windows are known here."""
 TIMEOUT_DEFAULT_S = 60
@@ -71,6 +72,8 @@ _H_TCP = nl.nest(nl.CTA_PROTOINFO, 44)
 _TCP_FLAGS_ONLY = nl.nest(nl.CTA_PROTOINFO, 20) + nl.nest(nl.CTA_PROTOINFO_TCP, 16)
 _LIBERAL_OFF = bytes((0, TCP_FLAG_BE_LIBERAL, 0, 0))
 _LIBERAL_ON = bytes((TCP_FLAG_BE_LIBERAL, TCP_FLAG_BE_LIBERAL | TCP_FLAG_MAXACK_SET, 0, 0))
+_OFFLOADED_ON = bytes((TCP_FLAG_BE_LIBERAL | TCP_FLAG_OFFLOADED,) * 2 + (0, 0))
+_MAXACK_OFF = bytes((0, TCP_FLAG_MAXACK_SET, 0, 0))
 _u32 = nl.U32.pack
 _u16 = nl.U16.pack
 _tcp_info = nl.TCP_INFO.pack
@@ -193,6 +196,16 @@ def set_liberal(key: FlowKey, *, seq: int = 0) -> bytes:
     return _tcp_flags(key, _LIBERAL_ON, seq)
 
 
+def set_offloaded(key: FlowKey, *, seq: int = 0) -> bytes:
+    """Build a request that leaves the window check of a TCP flow to the fast path."""
+    return _tcp_flags(key, _OFFLOADED_ON, seq)
+
+
+def forget_acks(key: FlowKey, *, seq: int = 0) -> bytes:
+    """Build a request after which the kernel does not compare a RST with the flow's last ACKs."""
+    return _tcp_flags(key, _MAXACK_OFF, seq)
+
+
 def _tcp_flags(key: FlowKey, change: bytes, seq: int) -> bytes:
     """Build a request that applies the same flag change to both directions of a TCP flow."""
     parts = [*_address(key), _TCP_FLAGS_ONLY, nl.TCP_D, change, nl.TCP_E, change]
@@ -226,6 +239,12 @@ def tcp_is_learnt(entry: FlowEntry) -> bool:
     """Return True if this kernel has seen an ACK in both directions, and so knows the windows."""
     tcp = entry.tcp
     return tcp is not None and bool(tcp.flags_orig & tcp.flags_reply & TCP_FLAG_MAXACK_SET)
+
+
+def tcp_is_offloaded(entry: FlowEntry) -> bool:
+    """Return True if the fast path checks the entry's TCP windows instead of the kernel."""
+    tcp = entry.tcp
+    return tcp is not None and bool(tcp.flags_orig & tcp.flags_reply & TCP_FLAG_OFFLOADED)
 
 
 def is_delete_of_one(message: bytes) -> bool:

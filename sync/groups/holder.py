@@ -27,6 +27,7 @@ from hafw.messages import NewEpochRequest, SyncPassStatus
 from sync.conntrack.applier import Applier
 from sync.conntrack.expectations import ExpectEvent
 from sync.conntrack.labels import LabelWatch
+from sync.conntrack.operations import Pristine
 from sync.conntrack.replies import CtEvent, EventKind, parse_dump
 from sync.flows.digests import digest_deltas
 from sync.flows.registry import Flag, FlowRegistry
@@ -151,6 +152,11 @@ class Holder:
     def epochs(self) -> dict[int, int]:
         """The epoch of each held group."""
         return {group: held.epoch for group, held in self.held.items()}
+
+    @property
+    def adopted_groups(self) -> list[int]:
+        """The held groups whose takeover is complete, so that no entry is going to be replaced."""
+        return [group for group, held in self.held.items() if held.ready]
 
     @property
     def passing(self) -> list[int]:
@@ -345,10 +351,13 @@ class Holder:
             timeouts_s=self._timeouts_s,
             liberal=held.liberal.add,
             refresh=held.says_all,
+            recovering=held.recovering,
         )
         self.deleted.arm(now=now)
         # With few flows, the Python path records which are liberal, which saves later dumps.
-        if self._ports.adopter is not None and held.progress.total > BY_GET_MAX:
+        # Only that path recreates the entries that an earlier process had offloaded.
+        is_large = held.progress.total > BY_GET_MAX
+        if self._ports.adopter is not None and is_large and not held.recovering:
             held.adopter = held.own_pass.natively(self._ports.adopter)
             held.dump = self._ports.start_raw(group)
         else:
@@ -475,6 +484,13 @@ class Holder:
         """Publish an entry that hafw-syncd itself has changed, for which no event is received."""
         if (held := self.held.get(mark_group(entry.mark))) is not None:
             self._publish(self._publisher.publish(entry, held.epoch, refresh=True, looked_up=True))
+
+    def recreate(self, entry: FlowEntry) -> None:
+        """Replace a held TCP entry with one that learns its windows and then becomes strict."""
+        if (held := self.held.get(mark_group(entry.mark))) is not None:
+            self._applier.apply([Pristine(entry)])
+            self._registry.clear(entry.key, Flag.UNPASSED)  # A running dump may miss the entry.
+            held.liberal.add(entry.key)
 
     def _publish(self, effects: list[PublishEffect]) -> None:
         """Queue deltas for the peers, first looking up the entries that an event left

@@ -4,7 +4,8 @@ The same pass adopts a group after a takeover, repairs an event overrun, refresh
 timeouts, and recovers from a restart. For each entry of the dump:
 
 * A stale TCP entry is replaced by a pristine one in the same state
-  (docs/internals/kernel-facts.md).
+  (docs/internals/kernel-facts.md). After a restart, so is an entry that was offloaded to the fast
+  path, because its true windows were lost with the earlier process.
 * A replica is adopted: its mark gets this node's owner and chosen bits, and the normal timeout
   replaces the hold. If the flow has had an event meanwhile, a packet has already set the timeout.
 * A liberal TCP replica that has seen packets must prove its windows again (`_may_be_outdated`).
@@ -49,6 +50,7 @@ from hafw.flow import (
 from hafw.human import epoch_node
 from sync.conntrack.operations import Adopt, KernelOp, Loosen, Pristine
 from sync.conntrack.replies import CtEvent, EventKind
+from sync.conntrack.requests import tcp_is_offloaded
 from sync.flows.registry import Flag, FlowRegistry, Record
 from sync.groups.publisher import PublishEffect, Publisher, publishable
 from sync.groups.replica import ReplicaGroup
@@ -116,9 +118,12 @@ def _timeout_s(kind: str, timeouts_s: Mapping[str, int]) -> int:
 
 
 def is_liberal(entry: FlowEntry) -> bool:
-    """Return True if the entry is TCP and accepts any sequence number in either direction."""
-    tcp = entry.tcp
-    return tcp is not None and bool((tcp.flags_orig | tcp.flags_reply) & TCP_FLAG_BE_LIBERAL)
+    """Return True if the flow is TCP and accepts any sequence number in either direction.
+
+    An offloaded flow does not, although its entry has BE_LIBERAL.
+    """
+    flags = 0 if entry.tcp is None else entry.tcp.flags_orig | entry.tcp.flags_reply
+    return bool(flags & TCP_FLAG_BE_LIBERAL) and not tcp_is_offloaded(entry)
 
 
 def _may_be_outdated(entry: FlowEntry) -> bool:
@@ -159,6 +164,7 @@ class TablePass:
         timeouts_s: Mapping[str, int],
         liberal: Callable[[FlowKey], None],
         refresh: bool,
+        recovering: bool = False,
     ) -> None:
         self.number = number
         self.epoch = epoch
@@ -170,6 +176,7 @@ class TablePass:
         self._timeouts_s = timeouts_s
         self._liberal = liberal
         self._refresh = refresh
+        self._recovering = recovering
         self._dead: set[int] = set()
         registry.clear_all(number, Flag.PASSED_BY)
         registry.set_all(number, Flag.UNPASSED)
@@ -282,6 +289,7 @@ class TablePass:
     def _must_replace(self, entry: FlowEntry, record: Record | None) -> bool:
         """Return True if the entry is a stale TCP flow, which must be recreated."""
         stale = self._group.suspect if record is None else bool(record.flags & Flag.STALE)
+        stale = stale or (self._recovering and tcp_is_offloaded(entry))
         return stale and entry.key.orig.proto == IPPROTO_TCP and publishable(entry)
 
     def _is_dispatched(self, record: Record | None) -> bool:

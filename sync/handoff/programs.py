@@ -4,7 +4,7 @@
 ``bpf/admit.bpf.c`` receives them on the owner. The offsets here are those of their structures.
 
 A dispatch address is ``L6:TT:TT:TT:NN:SS``: the link's number, the group's tag, the director's id
-and the segment's number. A packed tuple is ``protocol, family, 0, 0, ports, source, destination``.
+and the segment's number.
 
 The director's page (``struct director_page``), in the machine's byte order:
 
@@ -23,12 +23,11 @@ for its packets.
 
 from __future__ import annotations
 
-import struct
-import sys
-
 import msgspec
 
-from hafw.flow import AF_INET, AF_INET6, Tuple
+from hafw.kernel.bpf_tuple import TUPLE_BYTES as TUPLE_BYTES
+from hafw.kernel.bpf_tuple import pack_tuple as pack_tuple
+from hafw.kernel.bpf_tuple import unpack_tuple as unpack_tuple
 
 FLOWS_MAX = 1 << 17
 LANES = 8
@@ -40,15 +39,12 @@ DIRECTOR_PAGE_BYTES = SLOTS + FLOWS_MAX * SLOT_BYTES
 DIRECTOR, SEGMENTS, SEGMENT_BYTES = 8, 64, 16
 OWNER_PAGE_BYTES = 8192
 STOP_SYN, STOP_UNUSUAL = 1, 2
-TUPLE_BYTES = {AF_INET: 16, AF_INET6: 40}
 COUNTER_BYTES, COUNTER_SEGMENT = 12, 8
 """The size of ``struct tuple_counter``, and the offset of its segment number."""
 PROBE, PROBE_BACK = 0x88B5, 0x88B6
 """The ethertypes of link probes, from IEEE 802's range for local experiments. A probe's payload
 begins with the Ethernet header for its way back.
 """
-
-_HEAD = struct.Struct("!BBxxHH")
 
 
 class Maps(msgspec.Struct, frozen=True):
@@ -62,21 +58,6 @@ class Maps(msgspec.Struct, frozen=True):
     known: dict[int, int]
     young: int
     reports: int
-
-
-def pack_tuple(one: Tuple) -> bytes:
-    """Encode a tuple as a key of the dispatch program's maps."""
-    return _HEAD.pack(one.proto, one.family, one.sport, one.dport) + one.src + one.dst
-
-
-def unpack_tuple(packed: bytes) -> Tuple | None:
-    """Decode a packed tuple, which may be padded. Return None if it is malformed."""
-    if len(packed) < _HEAD.size or len(packed) < TUPLE_BYTES.get(packed[1], sys.maxsize):
-        return None
-    proto, family, sport, dport = _HEAD.unpack_from(packed)
-    middle = (_HEAD.size + TUPLE_BYTES[family]) // 2
-    ends = packed[_HEAD.size : middle], packed[middle : TUPLE_BYTES[family]]
-    return Tuple(family, proto, *ends, sport, dport)
 
 
 def dispatch_address(tag: bytes, director: int, *, link: int = 0, segment: int = 0) -> bytes:

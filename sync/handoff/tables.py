@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from hafw.flow import AF_INET, AF_INET6, HANDOVER_MARK, Tuple
 from hafw.kernel import bpf
 from hafw.kernel.bpf_loader import load_compiled, preload
+from hafw.kernel.bpf_tuple import PADDED_TUPLE_BYTES
 from hafw.kernel.device_list import index_of, mac_of
 from hafw.root_helper import AsRoot, Descriptor
 from sync.handoff import programs as p
@@ -25,7 +26,6 @@ YOUNG_MAX = 1 << 17
 """The most unknown tuples that are counted at a time. The least recently used are evicted."""
 REPORTS_MAX = 1 << 15
 """The length of the report queue. A tuple that finds it full is reported again later."""
-_PADDED_TUPLE_BYTES = p.TUPLE_BYTES[AF_INET6]
 
 
 def mac_bytes(device: str) -> bytes:
@@ -73,8 +73,8 @@ class DispatchTable:
             family: bpf.Map("hafw_known", "hash", size, 4, 2 * p.FLOWS_MAX)
             for family, size in p.TUPLE_BYTES.items()
         }
-        self._young = bpf.Map("hafw_young", "lru", _PADDED_TUPLE_BYTES, p.COUNTER_BYTES, YOUNG_MAX)
-        self._reports = bpf.Map("hafw_reports", "queue", 0, _PADDED_TUPLE_BYTES, REPORTS_MAX)
+        self._young = bpf.Map("hafw_young", "lru", PADDED_TUPLE_BYTES, p.COUNTER_BYTES, YOUNG_MAX)
+        self._reports = bpf.Map("hafw_reports", "queue", 0, PADDED_TUPLE_BYTES, REPORTS_MAX)
         known = {family: one.fd for family, one in self._known.items()}
         self._maps = p.Maps(self._page.fd, known, self._young.fd, self._reports.fd)
         self._links: dict[str, int] = {}
@@ -135,7 +135,7 @@ class DispatchTable:
         """Return an unknown tuple's packet count, and the segment on which the last one came
         in.
         """
-        value = self._young.get(p.pack_tuple(one).ljust(_PADDED_TUPLE_BYTES, b"\0"))
+        value = self._young.get(p.pack_tuple(one).ljust(PADDED_TUPLE_BYTES, b"\0"))
         if value is None:
             return 0, 0
         return int.from_bytes(value[:4], sys.byteorder), value[p.COUNTER_SEGMENT]
@@ -148,7 +148,7 @@ class DispatchTable:
         for one in tuples:
             packed = p.pack_tuple(one)
             self._known[one.family].put(packed, slot.to_bytes(4, sys.byteorder))
-            self._young.delete(packed.ljust(_PADDED_TUPLE_BYTES, b"\0"))
+            self._young.delete(packed.ljust(PADDED_TUPLE_BYTES, b"\0"))
 
     def remove(self, tuples: Sequence[Tuple]) -> None:
         """Remove a flow's tuples from the known ones."""

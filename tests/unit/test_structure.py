@@ -22,7 +22,7 @@ hafw.setup hafw.status
 hafw.check hafw.lab.checkers hafw.node.policy hafw.policy.trace
 hafw.checks hafw.lab hafw.migrate.firewall hafw.policy.fetch hafw.policy.loader sync
 hafw.node.membership hafw.node.network hafw.policy
-hafw.policy.lint hafw.policy.nft_files hafw.roles sync.handoff
+hafw.policy.lint hafw.policy.nft_files hafw.roles sync.fastpath sync.handoff
 cluster.leased hafw.policy.compiler sync.groups
 hafw.selftest
 cluster.health hafw.accounting hafw.policy.store hafw.report sync.snapshots

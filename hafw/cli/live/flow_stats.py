@@ -24,6 +24,7 @@ from hafw import flow
 from hafw.cli.traffic.flow_query import FlowQuery, parse_port, parse_protocol
 from hafw.cli.traffic.rows import flow_row, format_endpoints
 from hafw.kernel import uapi
+from hafw.kernel.fast_flows import FastFlows
 from sync.conntrack import attributes as nl
 from sync.conntrack.selection import entry_of
 
@@ -119,11 +120,17 @@ class FlowCounter:
         """By address: bytes, packets, flows, and flows that have kernel counters."""
         self._flows: list[tuple[int, int, int, str, bytes]] = []
 
-    def add(self, message: bytes, owner_of: Callable[[int], tuple[str, bool] | None]) -> None:
+    def add(
+        self,
+        message: bytes,
+        owner_of: Callable[[int], tuple[str, bool] | None],
+        fast_flows: FastFlows | None = None,
+    ) -> None:
         """Count the flow in one conntrack message if it passes the filter.
 
         `owner_of` maps a conntrack mark to the node that forwards the flow and to whether this is
-        that node's table. It returns None for a flow that must not be counted here.
+        that node's table. It returns None for a flow that must not be counted here. `fast_flows`
+        has the packets that bypassed that table.
         """
         orig = nl.HEADER_BYTES  # The two tuples come first, each starting with its addresses.
         reply = orig + int.from_bytes(message[orig : orig + 2], sys.byteorder)
@@ -142,7 +149,11 @@ class FlowCounter:
         if not self._is_chosen(message, protocol, state, whose[0]):
             return
         self._states[state] += 1
-        counts = _COUNTS.findall(message, rest) if whose[1] else []
+        found = _COUNTS.findall(message, rest) if whose[1] else []
+        counts = [(int.from_bytes(packets), int.from_bytes(size)) for packets, size in found]
+        if counts and fast_flows is not None and protocol in (flow.IPPROTO_TCP, flow.IPPROTO_UDP):
+            fast = fast_flows.counts(entry_of(message).key.orig)
+            counts += [(fast.packets, fast.octets), (fast.reply_packets, fast.reply_octets)]
         octets, packets, whole = self._gain(message[orig:reply], counts) if counts else (0, 0, -1)
         for address in (client, server):
             host = self._hosts.setdefault(address, [0, 0, 0, 0])
@@ -164,11 +175,9 @@ class FlowCounter:
             or (self._needles and not choice.ends.matches(entry_of(message)))
         )
 
-    def _gain(self, orig: bytes, counts: list[tuple[bytes, bytes]]) -> tuple[int, int, int]:
+    def _gain(self, orig: bytes, counts: list[tuple[int, int]]) -> tuple[int, int, int]:
         """Record a flow's counters; return its new bytes, its new packets and its total bytes."""
-        key, packets, octets = hash(orig), 0, 0
-        for way in counts:
-            packets, octets = packets + int.from_bytes(way[0]), octets + int.from_bytes(way[1])
+        key, (packets, octets) = hash(orig), map(sum, zip(*counts, strict=True))
         if octets > self._floor:
             self._counts[key] = octets, packets
             if len(self._counts) > FLOWS_MAX:

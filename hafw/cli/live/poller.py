@@ -7,7 +7,7 @@ pauses so that it uses `SHARE` of a core, and a large table therefore takes long
 from __future__ import annotations
 
 import time
-from contextlib import closing
+from contextlib import closing, nullcontext
 from functools import cache, partial
 
 from hafw import flow
@@ -17,6 +17,7 @@ from hafw.cli.scope import Scope
 from hafw.cli.status import collect
 from hafw.errors import HafwError
 from hafw.kernel import sysctl
+from hafw.kernel.fast_flows import FastFlows
 from hafw.paths import NodePaths
 from hafw.status.gather import node_namespace
 from sync.conntrack import attributes as nl
@@ -88,12 +89,13 @@ class TopPoller:
                         )
                     table = LocalConntrackTable()
                 owner_of = cache(partial(self._owner, node, read, held))
-                with closing(table):
+                fast = FastFlows.open(NodePaths(node))
+                with closing(table), closing(fast) if fast else nullcontext():
                     worked = time.thread_time()
                     for chunk in table.dump(DumpFilter()):
                         for kind, _, _, start, end in messages(chunk):
                             if kind == nl.CT_NEW:
-                                census.add(chunk[start - nl.HEADER_BYTES : end], owner_of)
+                                census.add(chunk[start - nl.HEADER_BYTES : end], owner_of, fast)
                                 seen.walked += 1
                         time.sleep((time.thread_time() - worked) * (1 / SHARE - 1))
                         worked = time.thread_time()

@@ -38,6 +38,8 @@ def render_overview(document: StatusDocument, *, width: int, now: datetime) -> s
     lines += ["", *columns(HEADS, table, width, drop=("lag", "policy", "last move", "synced"))]
     if shares := newest_shares(document):
         lines += ["", *share_lines(shares, width)]
+    if fast := fast_path_sentences(document):
+        lines += ["", *(line for sentence in fast for line in paragraph(sentence, width))]
     if not document["nodes"]:
         lines += ["", *paragraph(_source_sentence(document), width)]
     elif not any(row.get("code") in HOLDER_MISSING for row in document["problems"]):
@@ -58,6 +60,21 @@ def render_overview(document: StatusDocument, *, width: int, now: datetime) -> s
             f"{count} note{'s' if count > 1 else ''}, and more details: hafwctl status -v"
         )
     return "\n".join(lines) + "\n"
+
+
+def fast_path_sentences(document: StatusDocument) -> list[str]:
+    """Return how much each ACTIVE node forwards on the fast path, or why it is not used."""
+    sentences = [
+        f"{row['node']}: {row['note']}"
+        for row in document["notes"]
+        if row.get("code") in (syncd.FAST_PATH_OFF.code, syncd.FAST_PATH_FULL.code)
+    ]
+    for report in newest_reports(document):
+        if (fast := report.get("fast_path")) and "ACTIVE" in _roles_now(document, report).values():
+            share = "no packets" if fast["percent"] is None else f"{fast['percent']} % of packets"
+            flows = f"{fast['flows']:,} flow{'' if fast['flows'] == 1 else 's'}"
+            sentences.append(f"Fast path on {report['of']}: {share}, {flows}.")
+    return sentences
 
 
 def first_line(document: StatusDocument) -> str:

@@ -17,6 +17,7 @@ import click
 from hafw import flow
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option, render
+from hafw.cli.traffic import fast_path
 from hafw.cli.traffic.filters import parse_network
 from hafw.cli.traffic.flow_query import FlowQuery, parse_flow, parse_port, parse_protocol
 from hafw.cli.traffic.gateways import ClusterTables, mark_of, scan
@@ -201,6 +202,7 @@ def _explain_row(cluster: ClusterTables, entries: dict[str, FlowEntry]) -> FlowR
         return flow_row(None, node, entry) | {
             "director": None, "why": _why_ungrouped(entry.mark), "since_s": None, "replicas": [],
             "replicas_presumed": [], "replicas_missing": [],
+            "fast_path": fast_path.explain(cluster.config, node, entry),
         }  # fmt: skip
     entry = entries.get(cluster.source(group), entry)
     director, owner = cluster.holders.get(group), cluster.owner(group, entry.mark)
@@ -217,6 +219,7 @@ def _explain_row(cluster: ClusterTables, entries: dict[str, FlowEntry]) -> FlowR
         "replicas": [name for name in others if name in entries],
         "replicas_presumed": presumed,
         "replicas_missing": [name for name in others if name not in (*entries, *presumed)],
+        "fast_path": fast_path.explain(cluster.config, owner if owner in entries else None, entry),
     }
 
 
@@ -264,6 +267,7 @@ def _format_explanation(row: FlowRow) -> str:
         "owner": row["owner"],
         "why": row["why"],
         "since": row["since_s"] is not None and format_ago_s(row["since_s"]),
+        "fast path": row["fast_path"],
         "replicas": ", ".join(replicas) or "none",
         "not seen on": ", ".join(row["replicas_missing"]),
     }

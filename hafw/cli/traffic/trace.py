@@ -15,6 +15,7 @@ from hafw import flow
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.layout import paragraph
 from hafw.cli.show.render import format_option, render, terminal_width
+from hafw.cli.traffic import fast_path
 from hafw.cli.traffic.filters import comma_list
 from hafw.cli.traffic.flow_query import parse_flow
 from hafw.cli.traffic.gateways import ClusterTables
@@ -216,7 +217,7 @@ def _row(cluster: ClusterTables, node: str, of: Tuple, way: str, journey: Packet
         "verdict": journey.verdict, "why": journey.why, "node": node, "in": way,
         "out": journey.way_out, **row, **_ownership(cluster, node, entry),
         "mark": entry and journey.mark, "helper": entry and entry.helper,
-        "steps": steps,
+        "fast_path": fast_path.predict(cluster.config, node, entry), "steps": steps,
     }  # fmt: skip
 
 
@@ -271,6 +272,7 @@ def _format_trace(row: FlowRow, *, every: bool) -> str:
         ),
         ("way out", row["out"] != SELF and row["out"]),
         *((key, row[key]) for key in ("group", "owner", "handoff", "sync", "mark", "helper")),
+        ("fast path", row["fast_path"]),
         *(("note", note) for note in row["notes"]),
     ]
     return "\n".join(lines + labelled_lines(fields))

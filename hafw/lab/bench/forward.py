@@ -13,16 +13,22 @@ Each system has a network of its own, and in each round all get the same short b
 virtual machine's speed can halve within seconds, but hardly changes within a round. The result is
 therefore the median of the rounds' ratios. One more gateway drops the packets on arrival; its time
 is the cost of sending them, and is subtracted from the others.
+
+Two gateways have the fast path. One uses it, and is charged with the work that hafw-syncd does for
+it after each burst. The other has no flow that may go fast. Flows that stay open are measured in
+the steady state: they are cached before the first round, and no cached decision expires.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import platform
 import socket
 import statistics
 import threading
 import time
+from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import cached_property
@@ -67,6 +73,9 @@ from hafw.lab.bench.harness import (
 from hafw.paths import NodePaths
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.reader import load_policy
+from sync.conntrack.applier import Applier
+from sync.conntrack.operations import Pristine
+from sync.fastpath.manager import FastPath
 
 SEGMENTS = (2, 50)
 FLOWS = 1000
@@ -77,6 +86,11 @@ BURST_PACKETS, WARM_UP_PACKETS = 2100, 300
 ROUNDS_PER_TABLE = 50
 """The rounds after which a workload starts again, so that its new flows fit into conntrack."""
 AIM = "<= 1.1"
+FAST, FAST_UNUSED = "hafw, fast path", "hafw, fast path unused"
+FAST_AIMS = {FAST: "<= 0.45", FAST_UNUSED: "<= 1.25"}
+"""The aims for flows that stay open."""
+UDP_ASSURED_AFTER_S = 2.1
+"""Conntrack takes a UDP flow for a stream only at this age (nf_conntrack_udp_packet)."""
 LAB_CLUSTER = Path(__file__).parents[1] / "cluster.yaml"
 _GROUP = 1
 _LEASE_NS, _RENEW_S = 1_500_000_000, 0.1
@@ -132,15 +146,17 @@ def measure_forward(
     Raise StateError if a gateway does not forward every packet.
     """
     load = load_average()
-    systems = [f"hafw, {count} segments" for count in segments]
+    systems = [f"hafw, {count} segments" for count in segments] + [FAST, FAST_UNUSED]
     figures: list[Figure] = []
     say("building a client, a gateway and a server for each system")
     with ExitStack() as stack:
-        testbeds = [stack.enter_context(forwarding_testbed(n)) for n in range(2 + len(segments))]
+        testbeds = [stack.enter_context(forwarding_testbed(n)) for n in range(2 + len(systems))]
         testbeds[0].use_ingress_drop()
         testbeds[1].use_plain_nft()
-        for testbed, count in zip(testbeds[2:], segments, strict=True):
+        for testbed, count in zip(testbeds[2:], (*segments, 2, 2), strict=True):
             testbed.use_hafw(gateway_rules(count))
+        testbeds[-2].use_fast_path()
+        testbeds[-1].use_fast_path(group=_GROUP + 1)
         ends = [_TrafficEnds(testbed, stack) for testbed in testbeds]
         stack.callback(os.sched_setaffinity, 0, cpus := os.sched_getaffinity(0))
         os.sched_setaffinity(0, {min(cpus)})
@@ -167,18 +183,29 @@ def _time_rounds(
     addresses = Endpoints(client, server, snat, bytes.fromhex(VIRTUAL_MAC.replace(":", "")))
     for number in range(rounds):
         if number % ROUNDS_PER_TABLE == 0:
-            opening, timed = WORKLOADS[workload](addresses)
+            opening, timed, lasting_flows = WORKLOADS[workload](addresses)
             for end in ends[1:]:
-                run_in(end.gateway, "conntrack", "--flush")
+                end.testbed.forget_flows()
             while packets := list(islice(opening, BURST_PACKETS)):
                 for end in ends[1:]:
                     end.send(packets)
+            if lasting_flows:
+                _reach_steady_state(ends, islice(timed, 2 * lasting_flows))
         warm_up, burst = (list(islice(timed, n)) for n in (WARM_UP_PACKETS, BURST_PACKETS))
         first, costs = number % len(ends), {}
         for end in (*ends[first:], *ends[:first]):
             end.send(warm_up)
             costs[end] = end.send(burst)
         yield [costs[end] - costs[ends[0]] for end in ends[1:]]
+
+
+def _reach_steady_state(ends: Sequence[_TrafficEnds], packets: Iterator[Packet]) -> None:
+    """Send one packet in each direction of each flow, and have the fast path cache it for good."""
+    time.sleep(UDP_ASSURED_AFTER_S)
+    with ends[-2].testbed.caching_every_flow():
+        while some := list(islice(packets, BURST_PACKETS)):
+            for end in ends[1:]:
+                end.send(some)
 
 
 def workload_figure(
@@ -192,6 +219,8 @@ def workload_figure(
     value, floor = statistics.median(costs), statistics.median(plain)
     # Scripts know the figures of the first workload by the family alone.
     name, aim = (f"IPv{family}", AIM) if workload == "udp" else (f"IPv{family} {workload}", "")
+    if system in FAST_AIMS:
+        aim = FAST_AIMS[system] if workload.startswith(("udp", "tcp")) else ""
     unit = "ns"
     if workload == HANDSHAKES:
         value, floor = (1e9 / (HANDSHAKE_PACKETS * ns) for ns in (value, floor))
@@ -231,6 +260,9 @@ class ForwardingTestbed:
         self._paths = NodePaths(self.gateway)
         with entered(self.gateway):
             self._nft = Nftables()
+        self.fast_path: FastPath | None = None
+        self._fast_group = _GROUP
+        self._resources = ExitStack()
         gate_page.ensure_map(self._paths)
         self._ending = threading.Event()
         self._lease = threading.Thread(target=self._renew_gates)
@@ -280,6 +312,54 @@ class ForwardingTestbed:
         self._nft.json_cmd(ruleset)
         self._open_gates()
 
+    def use_fast_path(self, config: ClusterConfig | None = None, group: int = _GROUP) -> None:
+        """Add the fast path behind the gates, for the flows of one group."""
+        config = config or load_cluster(LAB_CLUSTER)
+        with entered(self.gateway):
+            self.applier = self._resources.enter_context(closing(Applier(hold_s=0)))
+            fast_path = FastPath(
+                config, "gw1", self._paths, self.applier, republish=lambda _: None,
+                recreate=lambda entry: self.applier.apply([Pristine(entry)]),
+            )  # fmt: skip
+        self.fast_path = self._resources.enter_context(closing(fast_path))
+        self._fast_group = group
+        fast_path.permit("")
+        self.tend_fast_path()
+
+    def tend_fast_path(self) -> float:
+        """Do hafw-syncd's work for the fast path, and return its CPU time in ns."""
+        if (fast_path := self.fast_path) is None:
+            return 0.0
+        with entered(self.gateway):
+            began_ns = time.thread_time_ns()
+            fast_path.work([_GROUP], now=time.monotonic())
+            while fast_path.next_at <= time.monotonic():
+                fast_path.work([_GROUP], now=time.monotonic())
+            fast_path.programs.page.groups = 1 << self._fast_group
+            return time.thread_time_ns() - began_ns
+
+    @contextmanager
+    def caching_every_flow(self) -> Iterator[None]:
+        """Make the fast path cache flows at their first chance, and keep its decisions."""
+        assert self.fast_path is not None
+        page = self.fast_path.programs.page
+        usual = page.udp_sample, page.tcp_sample, self.fast_path.life_s_max
+        page.udp_sample, page.tcp_sample, self.fast_path.life_s_max = 0, 0, math.inf
+        with entered(self.gateway):
+            self.fast_path.read_timeouts()
+        try:
+            yield
+        finally:
+            page.udp_sample, page.tcp_sample, self.fast_path.life_s_max = usual
+
+    def forget_flows(self) -> None:
+        """Remove all flows from the gateway's conntrack table and from its fast path."""
+        run_in(self.gateway, "conntrack", "--flush")
+        if self.fast_path is not None:
+            with entered(self.gateway):
+                deque(self.fast_path.programs.sweep(), maxlen=0)
+                self.fast_path.read_timeouts()
+
     def _open_gates(self) -> None:
         """Attach the gate programs to the gateway's virtual MAC interfaces."""
         with entered(self.gateway):
@@ -295,6 +375,8 @@ class ForwardingTestbed:
         """Stop renewing the gates, and remove the namespaces and the pinned BPF objects."""
         self._ending.set()
         self._lease.join()
+        with entered(self.gateway):
+            self._resources.close()
         self._nft.close()
         delete_namespaces([self.client, self.gateway, self.server])
         if self._paths.bpf.is_dir():
@@ -316,7 +398,7 @@ class _TrafficEnds:
     """The client and the server of a testbed, which send raw frames and count what arrives."""
 
     def __init__(self, testbed: ForwardingTestbed, stack: ExitStack) -> None:
-        self.gateway, self._hosts = testbed.gateway, (testbed.client, testbed.server)
+        self.testbed, self._hosts = testbed, (testbed.client, testbed.server)
         self._sent = 0
         self._sockets = []
         for side, (host, device) in enumerate(zip(self._hosts, _DEVICES, strict=True)):
@@ -328,7 +410,7 @@ class _TrafficEnds:
             _count_and_drop(host, device, sources)
             link = f"lladdr 02:00:00:00:00:01 dev {device}"
             run_ip(
-                self.gateway, *(f"neigh replace {at[side]} {link}" for at in ADDRESSES.values())
+                testbed.gateway, *(f"neigh replace {at[side]} {link}" for at in ADDRESSES.values())
             )
 
     def send(self, packets: Sequence[Packet]) -> float:
@@ -338,10 +420,12 @@ class _TrafficEnds:
         """
         senders = [raw.send for raw in self._sockets]
         self._sent += len(packets)
+        self.testbed.tend_fast_path()
         began_ns = time.thread_time_ns()
         for side, frame in packets:
             senders[side](frame)
-        return (time.thread_time_ns() - began_ns) / len(packets)
+        took_ns = time.thread_time_ns() - began_ns
+        return (took_ns + self.testbed.tend_fast_path()) / len(packets)
 
     def lost(self) -> int:
         """Return how many of all packets that were sent have not arrived."""

@@ -41,6 +41,8 @@ class Workload(NamedTuple):
 
     opening: Iterator[Packet]
     timed: Iterator[Packet]
+    lasting_flows: int = 0
+    """The number of flows that stay open, and take turns among the timed packets."""
 
 
 class _FlowFrames:
@@ -105,6 +107,7 @@ def established(protocol: int, flows: int, ends: Endpoints) -> Workload:
             for turn in count()
             for place, flow in enumerate(scattered)
         ),
+        flows,
     )
 
 

@@ -28,6 +28,7 @@ from hafw.messages import (
     DATAGRAM_BYTES_MAX,
     Blocked,
     ConfigOffered,
+    FastPathPermit,
     Fault,
     FlowReply,
     FlowRequest,
@@ -200,12 +201,18 @@ class LocalClient:
         """Send hafw-syncd the gateways' shares of a balanced group; return False if that fails."""
         return self._tell(weights, self._paths.syncd_socket)
 
+    def tell_fast_path(self, why_not: str) -> bool:
+        """Tell hafw-syncd why the fast path must be off, if it must; False if that fails."""
+        return self._tell(FastPathPermit(why_not), self._paths.syncd_socket)
+
     def tell_config_offered(self) -> bool:
         """Tell hafw-syncd to take the offered configuration; return False if that fails."""
         return self._tell(ConfigOffered(), self._paths.syncd_socket)
 
     def _tell(
-        self, message: Placement | HeavyWork | Blocked | Weights | ConfigOffered, to: Path
+        self,
+        message: Placement | HeavyWork | Blocked | Weights | FastPathPermit | ConfigOffered,
+        to: Path,
     ) -> bool:
         """Send a daemon a message that gets no answer; return False if it cannot be sent."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as telling:

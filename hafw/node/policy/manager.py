@@ -69,6 +69,7 @@ class PolicyRecord(msgspec.Struct, frozen=True):
     classifiers: tuple[ClassifierSpec, ...] | msgspec.UnsetType = msgspec.UNSET
     flows_stay: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     list_sources: dict[str, ListSource] | msgspec.UnsetType = msgspec.UNSET
+    stays_slow: str | msgspec.UnsetType = msgspec.UNSET
 
 
 @cache
@@ -181,6 +182,11 @@ class PolicyManager:
     def flows_stay(self) -> dict[str, str]:
         """The balanced groups whose flows the loaded policy keeps on the director, and why."""
         return (self.record.flows_stay or {}) if self.record else {}
+
+    @property
+    def stays_slow(self) -> str:
+        """Why the loaded policy keeps the fast path off, or an empty string."""
+        return (self.record.stays_slow or "") if self.record else ""
 
     @property
     def list_sources(self) -> dict[str, ListSource]:
@@ -459,6 +465,7 @@ class PolicyManager:
                 loaded_at="",
                 least_packets=report.least_packets,
                 flows_stay=report.flows_stay,
+                stays_slow=report.stays_slow,
                 classifiers=report.classifiers,
                 list_sources=report.list_sources,
             )

@@ -4,34 +4,23 @@ An owner receives packets with other MAC addresses, and on the segment's physica
 of the virtual MAC interface. It never sees a first packet, so only rules that later packets reach
 matter. The rules of policy.yaml, and the chains they jump to, see only first packets.
 
-The check reads the text, so that `hafwctl check` needs no kernel. A doubtful rule is reported.
+A doubtful rule is reported.
 """
 
 from __future__ import annotations
 
 import re
-from collections import defaultdict
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from pathlib import PurePath
-from typing import NamedTuple
 
 from hafw.config.model import ClusterConfig
 from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.lint.nft_chains import NftChains
 from hafw.policy.schema.model import Policy
-from hafw.policy.schema.nft_text import Line, NftText
+from hafw.policy.schema.nft_text import Line
 
-_NAME = r"[\w./-]+"
-_TOKEN = re.compile(r'"[^"]*"|#.*|\\$|[{};]|[^"#{};\\]+|.')
-_BLOCK = re.compile(
-    rf"(?:(?:add|create)\s+)?(table|chain|set|map)\s+((?:{_NAME}\s+)*)({_NAME})\s*$"
-)
-_COMMAND = re.compile(
-    rf"(?:(?:add|create|insert)\s+)?(rule|element)\s+((?:ip6?|inet|arp|bridge|netdev)\s+)?"
-    rf"({_NAME})\s+({_NAME})(.*)"
-)
 _OPERAND = r'\s+(?:(?:!=|==|eq|ne)\s*)?(?:\{[^}]*\}|"[^"]*"|[$@]?[\w.*/-]+)'
-_STATES = r"\bct\s+state\s+(?:==\s*)?\{?\s*(\w+(?:\s*[,|]\s*\w+)*)\s*\}?"
 _MAC = re.compile(r"\bether\s+[sd]addr\b(?!\s+set\b)|@ll\s*,")
 _NAMES_DEVICE = re.compile(r"(?<![\w$@.-])iif(?:name)?\b")
 _OTHER_DEVICE_FACT = re.compile(r"\b(?:iifgroup|iifkind)\b|\bfib\s+(?:\w+\s*\.\s*)*iif\b")
@@ -40,104 +29,6 @@ _COUNTS = re.compile(
 )
 _MAC_REASON = "matches MAC addresses"
 _DEVICE_REASON = "tells a virtual MAC device from its segment's device"
-
-
-class _Statement(NamedTuple):
-    """A rule or a declaration, on one line and without comments."""
-
-    line: Line
-    text: str
-
-
-class _Files:
-    """A rough parse of the nft files, with statements grouped by their chain or set."""
-
-    def __init__(self, files: NftText) -> None:
-        self.chains: defaultdict[tuple[str, str, str], list[_Statement]] = defaultdict(list)
-        """The statements of each chain, keyed by family, table and chain name."""
-        self.values: defaultdict[str, str] = defaultdict(str)
-        """The text of each ``$variable`` and ``@set``."""
-        self._blocks: list[tuple[str, ...]] = []
-        text, depth, first = "", 0, None
-        for line in files.lines:
-            tokens = [token for token in _TOKEN.findall(line.text) if token[0] != "#"]
-            for token in [*tokens[:-1], " "] if tokens[-1:] == ["\\"] else [*tokens, ";"]:
-                first = first if first and text.strip() else line
-                if token == "{" and not depth and (block := _BLOCK.match(text.strip())):
-                    self._blocks.append((block[1], *block[2].split(), block[3]))
-                    text = ""
-                elif token in (";", "}") and not depth:
-                    self._add(_Statement(first, text.strip()))
-                    text = ""
-                    del self._blocks[len(self._blocks) - (token == "}") :]
-                else:
-                    depth += (token == "{") - (token == "}")
-                    text += " " if token == ";" else token
-
-    def _add(self, statement: _Statement) -> None:
-        """Record a statement under the variable, set or chain that it belongs to."""
-        text = re.sub(r'\b(?:comment|prefix)\s+"[^"]*"', "", statement.text)
-        kind = self._blocks[-1][0] if self._blocks else ""
-        if defined := re.match(rf"(?:re)?define\s+({_NAME})\s*=(.*)", text):
-            self.values[f"${defined[1]}"] += f" {defined[2]}"
-        elif kind in ("set", "map"):
-            self.values[f"@{self._blocks[-1][-1]}"] += f" {text}" * text.startswith("elements")
-        elif kind == "chain":
-            family, table, chain = ["ip", "", *(n for b in self._blocks for n in b[1:])][-3:]
-            self.chains[family or "ip", table, chain].append(statement._replace(text=text))
-        elif not kind and (command := _COMMAND.match(text)):
-            what, family, table, name, rest = command.groups("ip")
-            if what == "element":
-                self.values[f"@{name}"] += f" {rest}"
-            else:
-                # An inserted rule goes before the others, so none of them can shield it.
-                rules = self.chains[family.strip(), table, name]
-                at = 0 if text.startswith("insert") else len(rules)
-                rules.insert(at, statement._replace(text=rest.strip()))
-
-    def expanded(self, text: str) -> str:
-        """Return the text followed by the values of the variables and sets that it uses."""
-        used: set[str] = set()
-        while names := set(re.findall(rf"[$@]{_NAME}", text)) - used:
-            used |= names
-            text += "".join(self.values.get(name, "") for name in sorted(names))
-        return text
-
-    def later_packets(self) -> Iterator[_Statement]:
-        """Yield the statements that a forwarded packet of an established flow may meet."""
-        reached = [key for key, rules in self.chains.items() if _sees_forwarded(key[0], rules)]
-        for family, table, chain in reached:  # The list grows during the loop.
-            for rule in self.chains.get((family, table, chain), ()):
-                states = re.search(rf"{_STATES}(?!\s*\.)", rule.text)
-                if states and _excludes_established(states[1]):
-                    continue
-                if _ends_established(rule.text):
-                    break
-                yield rule
-                for target in re.findall(
-                    rf"\b(?:jump|goto)\s+({_NAME})", self.expanded(rule.text)
-                ):
-                    if (family, table, target) not in reached:
-                        reached.append((family, table, target))
-
-
-def _sees_forwarded(family: str, rules: list[_Statement]) -> bool:
-    """Return whether this is a base chain that every forwarded packet passes on an owner."""
-    base = r"type\s+filter\s+hook\s+(?:ingress|prerouting|forward|postrouting|egress)\b"
-    return family not in ("arp", "bridge") and any(re.match(base, rule.text) for rule in rules)
-
-
-def _excludes_established(states: str) -> bool:
-    """Return True if a `ct state` list cannot match established packets."""
-    return set(re.findall(r"\w+", states)) <= {"new", "invalid", "related", "untracked"}
-
-
-def _ends_established(text: str) -> bool:
-    """Return whether this is the usual first rule, which accepts all established packets."""
-    if accepts := re.fullmatch(rf"{_STATES}\s*(?:counter\s+)?(?:accept|return)\s*", text):
-        return "established" in accepts[1]
-    verdicts = r"ct\s+state\s+vmap\s*\{[^}]*\bestablished\s*:\s*(?:accept|return)\b[^}]*\}\s*"
-    return re.fullmatch(verdicts, text) is not None
 
 
 def _device_variables(site: GatewayView) -> dict[str, list[str]]:
@@ -153,7 +44,9 @@ def _device_variables(site: GatewayView) -> dict[str, list[str]]:
     return {name.replace("-", "_"): devices for name, devices in found.items()}
 
 
-def _differences(files: _Files, site: GatewayView, group_name: str) -> Iterator[tuple[Line, str]]:
+def _differences(
+    files: NftChains, site: GatewayView, group_name: str
+) -> Iterator[tuple[Line, str]]:
     """Yield the rules whose result for a later packet depends on how the packet arrived."""
     variables = _device_variables(site)
     pairs = [(at.name, at.parent) for at in site.group_interfaces if at.group == group_name]
@@ -184,7 +77,7 @@ def _blocking_rules(policy: Policy, cluster: ClusterConfig) -> dict[str, tuple[L
     balanced = {name: group for name, group in cluster.groups.items() if group.is_balanced}
     if not balanced or not policy.nft_text.lines:
         return {}
-    files, found = _Files(policy.nft_text), {}
+    files, found = NftChains(policy.nft_text), {}
     for name, group in balanced.items():
         sites = (GatewayView(policy, cluster, node) for node in group.order)
         if first := next((d for site in sites for d in _differences(files, site, name)), None):
@@ -211,7 +104,7 @@ def handoff_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
             f"flows of group {group} stay on the director; add ct state new{remedy}"
         )
     if any(group.is_balanced for group in cluster.groups.values()):
-        for line, text in _Files(policy.nft_text).later_packets():
+        for line, text in NftChains(policy.nft_text).later_packets():
             if _COUNTS.search(text) and not re.search(r"\blog\b|\bicmp(?:v6)?\s+type\b", text):
                 yield (
                     f"{line.file}:{line.number}: with balance each gateway counts limits and "

@@ -29,6 +29,7 @@ class PolicyResult(msgspec.Struct, frozen=True):
     compilation, and is in the name of the marker chain. `foreign` describes base chains that other
     programs own, or says why they cannot be listed. `foreign_drops` are those that can drop what
     the policy accepts. `flows_stay` says, per balanced group, why flows cannot be handed off.
+    `stays_slow` says why the fast path cannot be used.
     """
 
     ok: bool
@@ -45,6 +46,7 @@ class PolicyResult(msgspec.Struct, frozen=True):
     classifiers: tuple[ClassifierSpec, ...] | msgspec.UnsetType = msgspec.UNSET
     flows_stay: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     list_sources: dict[str, ListSource] | msgspec.UnsetType = msgspec.UNSET
+    stays_slow: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class RulesetRecord(msgspec.Struct, frozen=True):

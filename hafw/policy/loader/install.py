@@ -48,6 +48,7 @@ from hafw.policy.compiler.handoff_hints import (
 )
 from hafw.policy.compiler.log_points import with_log_points
 from hafw.policy.compiler.names import FORMER_TABLES, KEPT_TABLES, POLICY_TABLE, REPLACED_TABLES
+from hafw.policy.lint.fast_path import fast_path_blocker
 from hafw.policy.lint.handoff import handoff_blockers
 from hafw.policy.lint.own_networks import guarded_sources
 from hafw.policy.lint.warnings import policy_warnings
@@ -139,6 +140,7 @@ def _prepare(
         warnings=tuple(policy_warnings(policy, cluster)),
         least_packets=min_handoff_packets(policy, cluster) or UNSET,
         flows_stay=handoff_blockers(policy, cluster) or UNSET,
+        stays_slow=fast_path_blocker(policy, cluster) or UNSET,
         classifiers=classifier_specs(policy, cluster) or UNSET,
         list_sources=guarded_sources(policy, cluster) or UNSET,
     )

@@ -116,7 +116,7 @@ cdef class Adopter:
         self.table.flag_slot(slot, FLAG_UNPASSED, False)
         if flow.has_tcp:
             kind = flow.tcp_state
-            if flags & TCPF_LIBERAL:
+            if is_liberal(flow):
                 self.table.flag_slot(slot, self.liberal_flag, True)
         if adopts:
             self.batch.add(d, APPLY_ADOPT, write_adopt(self.batch.next(), flow, True, self.timeouts_s[kind], True, flow.mark))

@@ -260,9 +260,7 @@ cdef int publish_event(FlowTable table, Incarnations random, const Holding* hold
         return SLOW if kind == EVENT_DESTROY or slot.hashed & holding.slow_flags else DONE
     if kind == EVENT_DESTROY and heard.by_hand and slot != NULL:
         return SLOW  # A deliberate deletion, or a flush of the table.
-    if flow.tcp_state > TCP_ESTABLISHED and flow.has_tcp and kind == EVENT_UPDATE and (
-        (flow.flags_orig | flow.flags_reply) & TCPF_LIBERAL
-    ):
+    if flow.tcp_state > TCP_ESTABLISHED and flow.has_tcp and kind == EVENT_UPDATE and is_liberal(flow):
         return SLOW  # The close may be forged, and must be verified.
     if flow.rich or (slot != NULL and (
         slot.status & SLOT_RICH or slot.hashed & holding.slow_flags

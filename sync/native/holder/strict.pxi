@@ -54,9 +54,7 @@ cdef class StrictMaker:
             if not d.flow.has_tcp or not is_family(d.flow.family):
                 continue
             slot = self.table.find(flow_hash(&self.table.secret, &d.flow))
-            if not (d.flow.flags_orig | d.flow.flags_reply) & TCPF_LIBERAL or (
-                slot != NULL and slot.hashed & self.others
-            ):
+            if not is_liberal(&d.flow) or (slot != NULL and slot.hashed & self.others):
                 self.flag(slot, False)
             elif d.flow.flags_orig & d.flow.flags_reply & TCPF_MAXACK:
                 self.batch.add(&d, APPLY_STRICT, write_strict(self.batch.next(), &d.flow))

@@ -23,8 +23,14 @@ cdef enum:
     TCPF_CLOSE_INIT = 0x04
     TCPF_LIBERAL = 0x08
     TCPF_MAXACK = 0x20
-    TCPF_OF_ONE_NODE = 0x30
-    TCPF_UPDATE_MASK = 0xC7
+    TCPF_OFFLOADED = 0x40
+    TCPF_OF_ONE_NODE = 0x70
+    TCPF_UPDATE_MASK = 0x87
+
+
+cdef inline bint is_liberal(const Flow* f) noexcept nogil:
+    """Return True if a TCP flow accepts any sequence number: `sync.groups.table_pass.is_liberal`."""
+    return (f.flags_orig | f.flags_reply) & TCPF_LIBERAL and not f.flags_orig & f.flags_reply & TCPF_OFFLOADED
 
 
 cdef inline uint8_t* put_nla(uint8_t* p, uint16_t length, uint16_t kind) noexcept nogil:

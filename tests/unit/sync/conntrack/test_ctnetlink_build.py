@@ -157,7 +157,7 @@ def check_tcp(entry, tree, pristine):
     one, two = tcp.flags_orig, tcp.flags_reply
     if pristine:
         more = 0x08 | closed_by_a_side(tcp)
-        one, two = (one | more) & 0xCF, (two | more) & 0xCF
+        one, two = (one | more) & 0x8F, (two | more) & 0x8F
     assert tree[1] == {
         1: bytes([tcp.state]),
         2: bytes([tcp.wscale_orig]),
@@ -265,7 +265,7 @@ def check_address(tree, key):
 def test_an_update_leaves_alone_by_default_what_only_this_node_knows():
     key = FlowKey(0, Tuple(2, 6, bytes(4), bytes(4), 1, 2))
     _, tree = open_message(build_update(key, tcp=TcpState(3, 0xFF, 0xFF, 0, 0)))
-    assert tree[PROTOINFO][1][4][1] == 0xFF & ~0x38
+    assert tree[PROTOINFO][1][4][1] == 0xFF & ~0x78
 
 
 @given(KEYS, U32, U32, U32)

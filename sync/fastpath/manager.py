@@ -1,0 +1,297 @@
+"""The part of the fast path that runs in hafw-syncd. Shell.
+
+The BPF programs learn and forward by themselves. This module does what they cannot:
+
+* It says which groups may use the cache, and renews a deadline, so that a hung hafw-syncd cannot
+  leave outdated decisions in use.
+* It discards all cached decisions when the kernel reports a change (`sync.fastpath.changes`).
+* It changes the conntrack entries of TCP flows, as the programs' reports ask.
+* It has all flows reviewed in turn, which frees those that have ended.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from hafw.attraction import group_interfaces
+from hafw.conditions import Condition, syncd
+from hafw.config.model import ClusterConfig
+from hafw.errors import KernelError
+from hafw.flow import (
+    TCP_FLAG_BE_LIBERAL,
+    TCP_FLAG_CLOSE_INIT,
+    TCP_OVER,
+    TCP_STATES,
+    FlowEntry,
+    FlowKey,
+    Tuple,
+)
+from hafw.messages import FastPathStatus
+from hafw.paths import NodePaths
+from sync.conntrack.applier import Applier
+from sync.conntrack.requests import (
+    build_update,
+    clear_liberal,
+    forget_acks,
+    set_offloaded,
+    tcp_is_offloaded,
+)
+from sync.fastpath.changes import KernelChanges
+from sync.fastpath.programs import REVIEW_TUPLES_MAX, FastPrograms, Report
+
+LIFE_S_MAX = 10.0
+"""How long a cached decision is used. Then one packet takes the slow path, and renews it."""
+DEADLINE_S = 1.0
+POLL_S, BUSY_POLL_S = 0.1, 0.01
+"""How often the reports are read: while there are none, and while there are."""
+UDP_SAMPLE, TCP_SAMPLE = 16, 64
+"""A flow is cached after this many packets on average. Offloading a TCP flow costs hafw-syncd as
+much as the fast path saves on some dozens of packets.
+"""
+REPORTS_PER_SLICE = 64
+SHARE_SAMPLES = 10
+"""The status shows the fast share of this many seconds."""
+FULL_ALARM_S = 60.0
+_TIMEOUTS_S = {
+    "udp_timeout_stream": 120,
+    "tcp_timeout_established": 432_000,
+    "tcp_timeout_unacknowledged": 300,
+    "tcp_timeout_close": 10,
+}
+"""The conntrack timeouts that are read from sysctl, with the kernel's defaults."""
+_CLOSE = TCP_STATES.index("CLOSE")
+_UNDECIDED = "hafwd has not checked the ruleset yet"
+
+
+class FastPath:
+    """The fast path of one gateway. The constructor needs root, and raises HafwError or OSError.
+
+    `republish` is called with an entry that this object has closed. `recreate` is called with an
+    offloaded entry whose windows nobody knows any more.
+    """
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        node_name: str,
+        paths: NodePaths,
+        applier: Applier,
+        *,
+        republish: Callable[[FlowEntry], None],
+        recreate: Callable[[FlowEntry], None],
+    ) -> None:
+        self._applier, self._republish, self._recreate = applier, republish, recreate
+        self._flows_max = config.fast_path.flows_max
+        self._changes = KernelChanges()
+        self.sockets = self._changes.sockets
+        self.programs = FastPrograms(paths, self._flows_max, keeps_counts=config.accounts_flows)
+        self._page = self.programs.page
+        self._page.udp_sample, self._page.tcp_sample = UDP_SAMPLE - 1, TCP_SAMPLE - 1
+        self.life_s_max = LIFE_S_MAX
+        self._why_not = _UNDECIDED
+        self._timeouts_s = dict(_TIMEOUTS_S)
+        self._sweep: Iterator[int] | None = None
+        self._packets = deque([(0, 0)], maxlen=SHARE_SAMPLES + 1)
+        self._no_room = 0
+        self._error = ""
+        self._sweep_at = self._second_at = self.next_at = 0.0
+        self._full_until = -math.inf
+        self._counters: Counter[str] = Counter()
+        self.use(config, node_name)
+        self.read_timeouts()
+
+    def use(self, config: ClusterConfig, node_name: str) -> None:
+        """Take the groups and segments of a configuration. Balanced groups stay slow."""
+        interfaces = group_interfaces(config, node_name)
+        self._groups = {group.index for group in config.groups.values() if not group.is_balanced}
+        self._ingress = [one.name for one in interfaces if one.group_index in self._groups]
+        self._egress = sorted({one.parent for one in interfaces})
+        self._must_attach = True
+
+    def permit(self, why_not: str) -> None:
+        """Take hafwd's reason why the fast path must be off, or an empty string."""
+        self._why_not = why_not
+
+    def invalidate(self) -> None:
+        """Discard all cached decisions. The next packet of each flow takes the slow path."""
+        self._page.generation += 1
+        self._counters["fast_path_invalidations"] += 1
+
+    def read_changes(self) -> None:
+        """Read the kernel's notifications, and discard the cache if they concern forwarding."""
+        try:
+            has_changed = self._changes.read()
+        except KernelError:
+            has_changed = True
+        if has_changed:
+            self.invalidate()
+
+    def work(self, groups: Collection[int], *, now: float) -> None:
+        """Do one bounded slice of work. `groups` are the held groups that are fully adopted."""
+        mask = 0 if self._why_not else sum(1 << index for index in self._groups & set(groups))
+        if self._page.groups & ~mask:
+            self.invalidate()
+        self._page.groups = mask
+        self._page.deadline_ns = int((now + DEADLINE_S) * 1e9)
+        self.next_at = now + POLL_S
+        if now >= self._second_at:
+            self._every_second(now)
+        try:
+            if self._attach_next():
+                self.next_at = now
+            elif reports := self._handle_reports():
+                self.next_at = now if reports == REPORTS_PER_SLICE else now + BUSY_POLL_S
+            if now >= self._sweep_at:
+                self._sweep_batch(now)
+        except KernelError as error:
+            self._error, self._must_attach = str(error), False
+            self._sweep_at = now + self._page.life_ns / 1e9
+        self.next_at = min(self.next_at, self._sweep_at)
+
+    def _attach_next(self) -> bool:
+        """Attach a program to one interface that lacks it. Return False if none does."""
+        self._must_attach |= self._changes.has_link_changes
+        self._changes.has_link_changes = False
+        if self._must_attach:
+            self._must_attach = self.programs.attach_next(self._ingress, self._egress)
+            self._error = ""
+        return self._must_attach
+
+    def _every_second(self, now: float) -> None:
+        """Sample the counters from which the status is computed."""
+        self._second_at = now + 1.0
+        self._packets.append(self.programs.packets())
+        if self._page.no_room != self._no_room and self.programs.tuples >= 2 * self._flows_max:
+            self._full_until = now + FULL_ALARM_S
+        self._no_room = self._page.no_room
+
+    # -- reports
+
+    def _handle_reports(self) -> int:
+        """Carry out a batch of the programs' reports, and return their number."""
+        reports = self.programs.reports(REPORTS_PER_SLICE)
+        offloads: list[Tuple] = []
+        requests: list[bytes] = []
+        for kind, one in reports:
+            if kind is Report.DRIFT:
+                requests.append(forget_acks(FlowKey(0, one)))
+            elif kind is Report.RESET:
+                self._close(one)
+            elif kind is Report.ORPHAN:
+                self._give_back(one)
+            elif kind is Report.REUSED:
+                self._make_strict(one)
+            elif self.programs.is_open(one):
+                requests.append(set_offloaded(FlowKey(0, one)))
+                offloads.append(one)
+        if requests:
+            self._applier.ask(requests)
+            # The programs check the windows only from now on. A flow that has gone meanwhile is
+            # reported as an orphan.
+            self.programs.review(offloads)
+            self._counters["fast_path_offloaded"] += len(offloads)
+        return len(reports)
+
+    def _offloaded_entry(self, one: Tuple) -> FlowEntry | None:
+        """Return the conntrack entry with this tuple if it is offloaded and not closed."""
+        entry = self._applier.look_up(FlowKey(0, one))
+        is_open = entry is not None and entry.tcp is not None and entry.tcp.state not in TCP_OVER
+        return entry if entry is not None and is_open and tcp_is_offloaded(entry) else None
+
+    def _close(self, one: Tuple) -> None:
+        """Close an entry after a true RST, which conntrack could not tell from a forged one."""
+        if (entry := self._offloaded_entry(one)) is None or entry.tcp is None:
+            return
+        tcp, timeout_s = replace(entry.tcp, state=_CLOSE), self._timeouts_s["tcp_timeout_close"]
+        request = build_update(
+            entry.key, timeout_s=timeout_s, tcp=tcp, tcp_flags_mask=TCP_FLAG_CLOSE_INIT
+        )
+        if self._applier.ask([request]) == [0]:
+            self._counters["fast_path_resets"] += 1
+            self._republish(replace(entry, tcp=tcp, timeout_s=timeout_s))
+
+    def _give_back(self, one: Tuple) -> None:
+        """Have conntrack learn the windows of an offloaded flow that the programs do not know."""
+        if not self.programs.knows(one) and (entry := self._offloaded_entry(one)) is not None:
+            self._counters["fast_path_orphans"] += 1
+            self._recreate(entry)
+
+    def _make_strict(self, one: Tuple) -> None:
+        """Clear BE_LIBERAL of the server's side, which a handshake on an open entry leaves set
+        (`nf_ct_tcp_state_reset`).
+        """
+        entry = self._applier.look_up(FlowKey(0, one))
+        if entry and entry.tcp and not entry.tcp.flags_orig & TCP_FLAG_BE_LIBERAL:
+            self._applier.ask([clear_liberal(entry.key)])
+
+    # -- the review of all flows
+
+    def _sweep_batch(self, now: float) -> None:
+        """Review the next batch of flows, at a pace that reaches each flow once in a life."""
+        if self._sweep is None:
+            self.read_timeouts()
+            self._must_attach = True  # No event reports that a program was detached.
+            self._sweep = self.programs.sweep() if self.programs.tuples else iter(())
+        if next(self._sweep, None) is None:
+            self._sweep = None
+        batches = self.programs.tuples // REVIEW_TUPLES_MAX + 3  # Two partial ones, and the end.
+        self._sweep_at = now + self._page.life_ns / 1e9 / batches
+
+    def read_timeouts(self) -> None:
+        """Read conntrack's timeouts, and keep the life of a decision well below them."""
+        timeouts_s = self._timeouts_s
+        for name in timeouts_s:
+            with suppress(OSError, ValueError):
+                text = Path(f"/proc/sys/net/netfilter/nf_conntrack_{name}").read_text("ascii")
+                timeouts_s[name] = int(text)
+        udp_s, tcp_s, unacknowledged_s, _ = timeouts_s.values()
+        page = self._page
+        page.udp_timeout_ms, page.tcp_timeout_ms, page.unacknowledged_timeout_ms = (
+            min(seconds * 1000, 0x7FFFFFFF) for seconds in (udp_s, tcp_s, unacknowledged_s)
+        )
+        page.life_ns = int(
+            min(self.life_s_max, max(1, min(udp_s, tcp_s, unacknowledged_s)) / 3) * 1e9
+        )
+
+    # -- status
+
+    def status(self) -> FastPathStatus:
+        """Return the number of cached flows, and the share of recent packets that went fast."""
+        fast, slow = (
+            new - old for old, new in zip(self._packets[0], self.programs.packets(), strict=True)
+        )
+        share = fast / (fast + slow) if fast + slow else None
+        return FastPathStatus(not self._why_not, self.programs.tuples // 2, share)
+
+    def conditions(self, *, now: float) -> list[Condition]:
+        """Return why the fast path is off or incomplete."""
+        found = [syncd.FAST_PATH_FAILED(error=self._error)] if self._error else []
+        if self._why_not not in ("", _UNDECIDED):
+            found.append(syncd.FAST_PATH_OFF(reason=self._why_not))
+        if now < self._full_until:
+            found.append(syncd.FAST_PATH_FULL(count=self._flows_max))
+        return found
+
+    def counters(self) -> Counter[str]:
+        """Return the counters of the programs and of this object."""
+        fast, slow = self.programs.packets()
+        return self._counters + Counter(
+            fast_path_packets=fast,
+            fast_path_slow_packets=slow,
+            fast_path_invalid=self._page.invalid,
+            fast_path_no_room=self._page.no_room,
+        )
+
+    def close(self) -> None:
+        """Stop forwarding, save the counts for accounting, and detach the programs."""
+        self._page.deadline_ns = 0
+        with suppress(KernelError):
+            if self._page.keeps_counts:
+                deque(self.programs.sweep(), maxlen=0)
+        self.programs.close()
+        self._changes.close()

@@ -1,0 +1,304 @@
+"""Test the fast path frame by frame in a real kernel, beside a gateway that does not have it."""
+
+import random
+import time
+from collections import Counter
+from itertools import count, product
+
+import pytest
+
+from hafw.flow import TCP_FLAG_MAXACK_SET, TCP_STATES
+from hafw.kernel.fast_flows import FastFlows
+from hafw.paths import NodePaths
+from sync.conntrack.requests import build_delete, set_offloaded, tcp_is_offloaded
+from sync.groups.table_pass import is_liberal
+from tests.support.frame_gateway import (
+    ACK,
+    FIN,
+    LAN,
+    OWN_MACS,
+    PSH,
+    RST,
+    SCALE,
+    SYN,
+    TCP,
+    UDP,
+    URG,
+    WAN,
+    Flow,
+    establish,
+    frame_gateway,
+)
+
+pytestmark = pytest.mark.integration
+PORTS = count(20000)
+both_versions = pytest.mark.parametrize("version", [4, 6])
+
+
+@pytest.fixture(scope="module")
+def gateways(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("gateways")
+    accounting = "accounting: {folder: /nowhere}"
+    with (
+        frame_gateway(directory, 0, fast=True, settings=accounting) as fast,
+        frame_gateway(directory, 1, fast=False) as slow,
+    ):
+        yield fast, slow
+
+
+@pytest.fixture
+def fast(gateways):
+    gateways[0].tend()
+    return gateways[0]
+
+
+def opened(gateways, version, protocol=TCP):
+    flow = Flow.of(version, protocol, "snat", next(PORTS))
+    establish(gateways, [flow])
+    return flow
+
+
+def comparable(frames):
+    """Remove what a gateway draws at random: the ids of IPv6 fragments and of ICMP errors."""
+    found = []
+    for side, frame in frames:
+        is_ipv4 = frame[12:14] == b"\x08\0"
+        is_icmp = frame[23] == 1 if is_ipv4 else frame[20] == 58
+        if not is_ipv4 and frame[20] == 44:
+            frame = frame[:58] + frame[62:]
+        found.append((side, frame[26 if is_ipv4 else 18 :] if is_icmp else frame))
+    return found
+
+
+def drawn_packet(rng, flow):
+    """Return a flow's next packet. One in three has an oddity, and may not count as sent."""
+    end, size = rng.randrange(2), rng.choice([0, 1, 18, 500, 1000, 1300])
+    if rng.random() < 2 / 3:
+        return flow.packet(end, size=size, window=rng.choice([64, 512, 4096]))
+    harmless = [
+        {"ttl": 2}, {"tos": 0xB8}, {"tos": 1}, {"has_options": True}, {"is_fragmented": True},
+        {"trailer": 30}, {"mac": OWN_MACS[flow.ends[end].side]}, {"flags": ACK | PSH | URG},
+    ]  # fmt: skip
+    seq, ack = flow.next_seq[end], flow.next_seq[1 - end]
+    doomed = [{"has_bad_header": True}, {"extra_length": 3}, {"side": 1 - flow.ends[end].side}]
+    if flow.ends[0].protocol == TCP:
+        del doomed[1]
+        doomed += [{"flags": flags} for flags in (0, FIN, SYN | FIN, SYN | RST)]
+        doomed += [{"seq": seq + (8192 << SCALE) * 3}, {"ack": ack + 5000}]
+        doomed += [{"seq": seq - 2000}, {"seq": seq - 2**30}, {"ack": ack - 2**30}]
+    else:
+        harmless.append({"has_no_checksum": True})
+    if rng.random() < 0.5:
+        return flow.peek(end, **rng.choice(doomed) | {"size": size})
+    # Conntrack records these, although the gateway may answer them with an error.
+    harmless += [{"ttl": 1}, {"size": 1420 if flow.ends[end].side == LAN else 1300}]
+    return flow.packet(end, **{"size": size} | rng.choice(harmless))
+
+
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_the_same_frames_come_out_with_and_without_it(gateways, seed):
+    (fast, slow), rng = gateways, random.Random(seed)
+    kinds = product((4, 6), (TCP, UDP), ("snat", "dnat", "none"))
+    flows = [Flow.of(*kind, next(PORTS)) for kind in kinds]
+    establish(gateways, flows)
+    went_fast = Counter()
+    for number in range(4000):
+        packet = drawn_packet(rng, flow := rng.choice(flows))
+        before = fast.fast_path.programs.packets()[0]
+        assert comparable(fast.send(packet)) == comparable(slow.send(packet)), (number, packet)
+        went_fast[flow.key] += fast.fast_path.programs.packets()[0] - before
+        if number % 100 == 0:
+            fast.fast_path.invalidate()
+            fast.tend()
+    assert all(went_fast[flow.key] > 20 for flow in flows), went_fast
+    for flow in flows:
+        for packet in (
+            flow.packet(0, flags=FIN | ACK),
+            flow.packet(1, flags=FIN | ACK),
+            flow.packet(0),
+        ):
+            assert fast.send(packet) == slow.send(packet) != []
+        assert (tcp := fast.entry(flow).tcp) is None or TCP_STATES[tcp.state] == "TIME_WAIT"
+
+
+def move_windows(gateways, flow, octets):
+    """Let the flow's first end send so many bytes, of which the gateways see a few."""
+    stride = 60_000 << SCALE
+    for _ in range(0, octets, stride):
+        for packet in (flow.packet(1, window=0xFFFF), flow.packet(0, size=1)):
+            assert all(gateway.send(packet) for gateway in gateways)
+        flow.next_seq[0] += stride - 1
+        assert all(gateway.send(flow.peek(0, window=64)) for gateway in gateways)
+    assert all(gateway.send(flow.peek(1, window=64)) for gateway in gateways)
+
+
+@both_versions
+@pytest.mark.parametrize(
+    "way", [{}, {"has_options": True}, {"is_fragmented": True, "size": 40}, {"mac": OWN_MACS[WAN]}]
+)
+def test_no_forged_segment_passes_that_conntrack_would_drop(gateways, version, way):
+    (fast, slow), rng = gateways, random.Random(version)
+    flow = opened(gateways, version)
+    move_windows(gateways, flow, 50 << 20)
+    assert tcp_is_offloaded(fast.entry(flow))
+    passed = Counter()
+    for flags in (ACK, FIN | ACK, RST, RST | ACK) * 250:
+        # A sequence number within the receive window is left out, because it may end the flow.
+        seq = flow.next_seq[1] + rng.randrange(1 << 24, 2**32 - (1 << 24))
+        forged = flow.peek(1, flags=flags, seq=seq, ack=rng.getrandbits(32), **way)
+        with_it, without = bool(fast.send(forged)), bool(slow.send(forged))
+        assert with_it <= without, forged
+        passed[with_it] += 1
+    assert passed[True] < 100
+    fast.tend()
+    assert TCP_STATES[fast.entry(flow).tcp.state] == "ESTABLISHED"
+    assert all(fast.goes_fast(flow.packet(end)) for end in (0, 1))
+
+
+@both_versions
+@pytest.mark.parametrize("octets", [50 << 20, 3 << 30])
+def test_a_true_reset_passes_and_closes_the_entry(fast, version, octets):
+    flow = Flow(Flow.of(version, TCP, "snat", next(PORTS)).ends, [1, 1])
+    establish([fast], [flow])
+    move_windows([fast], flow, octets)
+    fast.tend()
+    assert bool(fast.entry(flow).tcp.flags_reply & TCP_FLAG_MAXACK_SET) == (octets < 1 << 30)
+    assert fast.send(flow.peek(0, flags=RST))
+    fast.tend()
+    entry = fast.entry(flow)
+    assert (TCP_STATES[entry.tcp.state], entry.timeout_s <= 10) == ("CLOSE", True)
+
+
+@both_versions
+def test_a_spoofed_reset_from_the_wrong_side_changes_nothing(fast, version):
+    flow = opened([fast], version)
+    assert not fast.send(flow.peek(0, flags=RST, side=WAN))
+    fast.tend()
+    assert fast.goes_fast(flow.packet(0))
+
+
+@both_versions
+@pytest.mark.parametrize("was_closed", [False, True])
+def test_a_new_connection_on_the_same_ports_has_its_own_windows(fast, version, was_closed):
+    old = opened([fast], version)
+    move_windows([fast], old, 50 << 20)
+    for end in (0, 1) * was_closed:
+        assert fast.send(old.packet(end, flags=FIN | ACK))
+    assert fast.send(old.packet(0))
+    new = Flow(old.ends, [123_456_789, 3_456_789_012])
+    establish([fast], [new])
+    assert not fast.send(new.peek(1, ack=new.next_seq[0] + 1))
+    fast.send(new.packet(0))
+    fast.tend()
+    fast.send(new.packet(1))
+    assert all(fast.goes_fast(new.packet(end)) for end in (0, 1))
+
+
+@both_versions
+def test_an_idle_flow_gets_the_timeout_that_conntrack_would_give(fast, version):
+    quiet, stuck = opened([fast], version), opened([fast], version)
+    move_windows([fast], quiet, 50 << 20)
+    assert fast.goes_fast(stuck.packet(0, size=10))
+    fast.sweep()
+    assert fast.entry(quiet).timeout_s > 400_000
+    assert 290 < fast.entry(stuck).timeout_s <= 300
+
+
+BLOCKED = "inet hafw_state blocked{0} {{ {1} }}"
+CHANGES = {
+    "block list": (f"nft add element {BLOCKED}", f"nft delete element {BLOCKED}"),
+    "route": ("ip route add blackhole {2}", "ip route del blackhole {2}"),
+    "rule": ("ip -{0} rule add to {2} blackhole", "ip -{0} rule del to {2} blackhole"),
+    "neighbour": (
+        "ip neigh replace {2} lladdr 02:00:00:00:00:02 dev wan0",
+        "ip neigh replace {2} lladdr 02:00:00:00:00:01 dev wan0",
+    ),
+    "MTU": ("ip link set wan0 mtu 1280", "ip link set wan0 mtu 1400"),
+    "IPsec": ("ip xfrm policy add dst {2} dir out action block", "ip xfrm policy flush"),
+}
+
+
+@both_versions
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_change_applies_to_the_next_packet(gateways, version, change):
+    (fast, slow), flow = gateways, opened(gateways, version)
+    hosts = {4: ("192.0.2.10", "198.51.100.10"), 6: ("2001:db8:1::10", "2001:db8:2::10")}[version]
+    packet = flow.peek(0, size=1300)
+    fast.send(packet)
+    assert fast.goes_fast(packet)
+    outputs = [slow.send(packet)]
+    for command in CHANGES[change]:
+        for gateway in gateways:
+            gateway.run(command.format(version, *hosts))
+            gateway.tend()
+        outputs.append(slow.send(packet))
+        assert comparable(fast.send(packet)) == comparable(outputs[-1])
+    assert outputs[0] == outputs[2] != outputs[1]
+    assert fast.goes_fast(packet)
+
+
+def test_nothing_goes_fast_after_the_deadline_or_against_the_verdict_of_hafwd(fast):
+    flow = opened([fast], 4)
+    fast.fast_path.programs.page.deadline_ns = time.monotonic_ns() - 10**8
+    assert not fast.goes_fast(flow.packet(0))
+    fast.tend()
+    assert fast.goes_fast(flow.packet(0))
+    fast.fast_path.permit("a rule counts")
+    fast.fast_path.work([1], now=time.monotonic())
+    assert not any(fast.goes_fast(flow.packet(0)) for _ in range(3))
+    assert not fast.send(flow.peek(0, ack=flow.next_seq[1] + 1)), "windows are still checked"
+    fast.fast_path.permit("")
+
+
+@both_versions
+def test_an_offloaded_entry_that_it_does_not_know_learns_its_windows_again(fast, version):
+    flow = Flow.of(version, TCP, "snat", next(PORTS))
+    assert all(map(fast.send, list(flow.opening())[:2]))
+    assert fast.testbed.applier.ask([set_offloaded(flow.key)]) == [0]
+    assert fast.send(flow.packet(0))
+    fast.tend()
+    assert is_liberal(entry := fast.entry(flow))
+    assert not tcp_is_offloaded(entry)
+
+
+@both_versions
+def test_counts_outlast_the_flow_and_are_taken_once(fast, version):
+    flow = opened([fast], version)
+    counters, header = FastFlows.open(NodePaths(fast.testbed.gateway)), {4: 40, 6: 60}[version]
+    counters.counts(flow.key.orig, reset=True)
+    assert all(fast.goes_fast(flow.packet(end, size=100)) for end in (0, 0, 1))
+    fast.sweep()
+    assert fast.goes_fast(flow.packet(0))
+    expected = (3, 1, 200 + 3 * header, 100 + header)
+    assert counters.counts(flow.key.orig) == (*expected, 0b11)
+    fast.testbed.applier.ask([build_delete(flow.key)])
+    fast.sweep()
+    assert not fast.fast_path.programs.knows(flow.key.orig)
+    assert counters.counts(flow.key.orig, reset=True) == (*expected, 0)
+    assert counters.counts(flow.key.orig) == (0, 0, 0, 0, 0)
+    counters.close()
+
+
+def test_flows_beyond_the_limit_stay_slow_until_others_end(tmp_path):
+    with frame_gateway(tmp_path, 2, fast=True, settings="fast_path: {flows_max: 2}") as gateway:
+        flows = [opened([gateway], 4) for _ in range(3)]
+        assert [gateway.goes_fast(flow.packet(0)) for flow in flows] == [True, True, False]
+        assert not is_liberal(gateway.entry(flows[2]))
+        gateway.fast_path.work([1], now=time.monotonic() + 1)
+        assert [c.code for c in gateway.fast_path.conditions(now=time.monotonic())] == [
+            "fast_path_full"
+        ]
+        gateway.testbed.applier.ask([build_delete(flows[0].key)])
+        gateway.sweep()
+        gateway.send(flows[2].packet(0))
+        gateway.tend()
+        assert gateway.goes_fast(flows[2].packet(0))
+        assert gateway.fast_path.status().flows == 2
+
+
+def test_a_sweep_reaches_more_flows_than_one_batch_has(fast):
+    flows = [Flow.of(version, TCP, "dnat", next(PORTS)) for version in (4, 6) * 400]
+    establish([fast], flows)
+    assert fast.fast_path.status().flows >= 800
+    fast.testbed.forget_flows()
+    assert fast.fast_path.programs.tuples == 0
