@@ -31,6 +31,8 @@ START_S = 10
 PROGRESS_S = 8
 STATUS_PAUSE_S = 0.5
 """The pause before `status` is asked again. It costs more CPU than the site that it describes."""
+STALE_ALARM_S = 4.0
+"""How long the status may still show the alarm that a gateway raised while it was ACTIVE."""
 SELF_TEST_S = 20
 WRITE_BACK_S = 5
 STRAY_S = 0.4
@@ -241,6 +243,7 @@ class Site:
             raise BrokenRuleError(
                 Finding("holder", f"{holder} forwards nothing, but stays ACTIVE")
             )
+        time.sleep(STALE_ALARM_S)
         if not wait_until(SELF_TEST_S, is_explained, poll_s=STATUS_PAUSE_S):
             raise BrokenRuleError(Finding("true-cause", f"{holder} does not name its self-test"))
         change_rules("del")
