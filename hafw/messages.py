@@ -337,10 +337,12 @@ class Position(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class SyncBeacon(Message, frozen=True):
     """hafw-syncd's periodic report to hafw-leased of which groups are synced on this node.
 
-    It is sent every `sync.beacon_ms` and at once on a change. After three missed beacons the node
-    counts as unsynced. `synced` says, by group index, whether this node could take the group
-    without losing flows, and `reasons` says why not. `applied` has the applied position of each
-    peer's stream. `stale_entries` counts entries that are still to be recreated.
+    It is sent with each beacon to the peers, and at once on a change. If it is three
+    `sync.beacon_ms` later than a beacon at rest would be, the node counts as unsynced.
+
+    `synced` says, by group index, whether this node could take the group without losing flows, and
+    `reasons` says why not. `applied` has the applied position of each peer's stream.
+    `stale_entries` counts entries that are still to be recreated.
     """
 
     synced: dict[int, bool]
@@ -370,6 +372,13 @@ class NewEpochRequest(Message, frozen=True):
 
 
 # ---- leased -> syncd ------------------------------------------------------------------------
+
+
+class RestAllowed(Message, frozen=True):
+    """hafw-leased's permission to send beacons less often at rest, which it repeats every second.
+
+    An older hafw-leased does not send it, and would take the longer interval for a fault.
+    """
 
 
 class RoleChange(Message, frozen=True):
@@ -874,6 +883,7 @@ SyncdMessage = (
     | ResyncReply
     | Fitness
     | Weights
+    | RestAllowed
     | FastPathPermit
     | FlowRequest
     | FlowReply

@@ -2,7 +2,7 @@
 
 Each turn handles a bounded amount of these, in order: messages from hafw-leased, datagrams from
 peers, conntrack events, snapshot traffic, and one slice of a pass. The loop checks between them
-whether a beacon is due, because hafw-leased treats three missed beacons as "unsynced". A turn that
+whether a beacon is due, because hafw-leased treats overdue beacons as "unsynced". A turn that
 brought only beacons and ordinary flows ends after the events. Long conntrack dumps run in threads
 (`sync.conntrack.dumper`).
 
@@ -39,6 +39,7 @@ from hafw.messages import (
     Position,
     PositionReply,
     PositionRequest,
+    RestAllowed,
     ResyncReply,
     ResyncRequest,
     RoleChange,
@@ -56,6 +57,7 @@ from sync.assembly import SyncdParts
 from sync.conflict_listener import ConflictListener
 from sync.conntrack.sockets import Overrun
 from sync.groups.roles import BecomeStale, Follow, RoleEffect, StartHolding, StopHolding
+from sync.peers.beacon_pace import BeaconPace
 from sync.poller import SyncdPoller
 from sync.status import SyncStatusBuilder
 
@@ -127,6 +129,7 @@ class Syncd:
         self._waiting = SyncdPoller(parts)
         self._read_from = 0
         self._beacon_s = config.sync.beacon_ms / 1e3
+        self._pace = BeaconPace(self._beacon_s, config.sync.rest_beacon_ms / 1e3)
         self._beacon_at = self._beacon_sent_at = self._work_at = 0.0
         self._unusual = self._trimmed = 0
         self._last_report: SyncBeacon | None = None
@@ -198,6 +201,8 @@ class Syncd:
             self._unusual = unusual
             self._work(ready)
             self._work_at = self._next_work(time.monotonic())
+        if self._pace.is_resting and self._pace.wakes(self._news()):
+            self._beacon_at = min(self._beacon_at, time.monotonic() + self._beacon_s)
 
     def _work(self, ready: set[object]) -> None:
         """Give the snapshot server, follower, hand-off, holder and other parts one slice each."""
@@ -244,7 +249,7 @@ class Syncd:
             self._work_at, self._beacon_at, self._report_at, self._inbox.deadline() or math.inf
         )
         try:
-            return self._waiting.ready(until)
+            return self._waiting.ready(until, natively=not self._pace.is_resting)
         except Overrun:
             self._log.warning("event_overrun")
             return {self._events.fileno()}
@@ -289,7 +294,7 @@ class Syncd:
 
     def _on_local(self, message: SyncdMessage, sender: str) -> None:
         """Handle one message from hafw-leased, hafwd or hafwctl."""
-        if not isinstance(message, RoleChange):
+        if not isinstance(message, RoleChange | RestAllowed):
             self._work_at = 0.0
         match message:
             case RoleChange():
@@ -298,6 +303,8 @@ class Syncd:
                 if message.active and state is not None and not state.active:
                     self._drain_peers()
                 self._on_roles(self._roles.on_role_change(message, now=now))
+            case RestAllowed():
+                self._pace.allow_rest(now=time.monotonic())
             case PositionRequest(group, epoch):
                 self._read_all_events(DRAIN_POSITION_S)
                 self._outbox.flush()
@@ -457,7 +464,29 @@ class Syncd:
             if now - self._beacon_sent_at > self._beacon_s / 4 or now >= self._beacon_at:
                 self._beacon_at = now
                 self._beacons()
-            self._beacon_at = now + self._beacon_s * BEACON_ALIGN_PERIODS
+            self._beacon_at = now + self._pace.interval_s * BEACON_ALIGN_PERIODS
+
+    def _news(self) -> object:
+        """Return a value that changes whenever the peers should soon get a beacon."""
+        epochs = [state.epoch for state in self._roles.states.values()]
+        return self._outbox.position, self._inbox.applied, epochs, self._parts.ring
+
+    def _schedule_beacon(self, now: float) -> None:
+        """Set the time of the beacon after this one, which is later if the node is at rest."""
+        outbox, report = self._outbox, self._last_report
+        self._pace.on_beacon(
+            self._news(),
+            is_synced=report is not None and not report.reasons,
+            heard_at=self._inbox.beacon_at,
+            has_acknowledged=lambda peer_id: (
+                (outbox.ledger.acked(peer_id) or 0) == outbox.position
+            ),
+            detoured=self._parts.reach.detour.away,
+            now=now,
+        )
+        interval_s = self._parts.reach.detour.interval_s = self._pace.interval_s
+        self._beacon_at = max(self._beacon_at + interval_s, now + interval_s / 2)
+        self._beacon_sent_at = now
 
     def _beacons(self) -> None:
         """Send the beacons to the peers and to hafw-leased if they are due.
@@ -467,9 +496,8 @@ class Syncd:
         now = time.monotonic()
         due = now >= self._beacon_at
         if due:
-            self._beacon_at = max(self._beacon_at + self._beacon_s, now + self._beacon_s / 2)
-            self._beacon_sent_at = now
             self._outbox.flush()
+            self._schedule_beacon(now)
             epochs = {n: s.epoch for n, s in self._roles.states.items() if s.epoch}
             self._parts.prober.work(now=now)
             self._outbox.beacon(

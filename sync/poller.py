@@ -36,14 +36,15 @@ class SyncdPoller:
         """The descriptors of routine input: `peers`, the event socket and the local socket."""
         self._queues: list[tuple[zmq.Socket[bytes], int]] = []
 
-    def ready(self, until: float) -> set[object]:
+    def ready(self, until: float, *, natively: bool = True) -> set[object]:
         """Wait for input or until `until`, and return the readable descriptors and ZeroMQ sockets.
 
-        Raises Overrun and KernelError, as reading events does.
+        Without `natively`, even an ordinary event or delta ends the wait. Raises Overrun and
+        KernelError, as reading events does.
         """
         self._update_poller()
         left = until - time.monotonic()
-        if left > 0 and not zmq.zmq_poll(self._queues, 0):
+        if natively and left > 0 and not zmq.zmq_poll(self._queues, 0):
             parts = self._parts
             if parts.holder.held or self._reader.pending:
                 if self._reader.waits:

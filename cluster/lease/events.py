@@ -135,6 +135,8 @@ class LeaseParams(msgspec.Struct, frozen=True):
     files_digest: int = 0
     """A digest of how cluster.yaml weighs faults, for heartbeats (`cluster.lease.settling`)."""
     settle_ns: int = SETTLE_MS * NS_PER_MS
+    rest_beacon_ns: int = 0
+    """The interval between hafw-syncd's beacons while it is at rest."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeaseParams:
@@ -173,6 +175,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
             heartbeat_ns=config.lease.heartbeat_ms * NS_PER_MS,
             lease_ns=config.lease.lease_ms * NS_PER_MS,
             beacon_ns=config.sync.beacon_ms * NS_PER_MS,
+            rest_beacon_ns=config.sync.rest_beacon_ms * NS_PER_MS,
             announce_interval_ns=int(config.lease.announce_interval_s * 1e9),
             two_node=config.quorum == "two-node",
             files_digest=files_digest(config),

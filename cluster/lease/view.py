@@ -493,7 +493,8 @@ class NodeView:
     def syncd_silent_ns(self, now_ns: int) -> int:
         """Return the age of hafw-syncd's last beacon if the next is overdue, else 0."""
         age_ns = now_ns - self.beacon_ns
-        late = self.beacon is None or age_ns > BEACONS_STALE * self.params.beacon_ns
+        age_ns_max = self.params.rest_beacon_ns + BEACONS_STALE * self.params.beacon_ns
+        late = self.beacon is None or age_ns > age_ns_max
         return max(1, age_ns) if late else 0
 
     def on_beacon(self, beacon: SyncBeacon, now_ns: int) -> None:

@@ -111,6 +111,7 @@ from hafw.messages import (
     Placement,
     PositionReply,
     PositionRequest,
+    RestAllowed,
     StatusRequest,
     SyncBeacon,
     VotersReply,
@@ -127,6 +128,7 @@ if TYPE_CHECKING:
     import structlog
 
 
+ALLOW_REST_NS = 1_000_000_000
 REFUSED_NS = 2_000_000_000
 """How long the status remembers a datagram with the wrong key or protocol version."""
 _GATEWAY_CAPABILITIES = (Capability.NET_RAW, Capability.NET_ADMIN)
@@ -245,7 +247,7 @@ class Leased:
         self._local = LocalSocket(
             self._paths.leased_socket, decode_leased, counters, self._paths.syncd_socket
         )
-        self._syncd = str(self._paths.syncd_socket)
+        self._syncd, self._allow_rest_at_ns = str(self._paths.syncd_socket), 0
         # A gateway's beacons may wait for its heartbeat only where that is no slower than they.
         self._local_waits = self._has_syncd and config.lease.heartbeat_ms <= config.sync.beacon_ms
         self._link_meter = LinkMeter([])
@@ -409,6 +411,9 @@ class Leased:
                 self._handle_wakeups()
         now_ns = now_boottime_ns()
         self._poll_health(ready, now_ns)
+        if self._has_syncd and now_ns >= self._allow_rest_at_ns:
+            self._allow_rest_at_ns = now_ns + ALLOW_REST_NS
+            self._local.send(encode(RestAllowed()), self._syncd)
         if now_ns >= deadline_ns:
             self._delay.woke(deadline_ns, now_ns)
             self._execute(self._core.tick(now_ns=now_ns))

@@ -1093,7 +1093,13 @@ class SyncConfig(Model):
         "down, best first. The default is all segments, and an empty list allows "
         "none.",
     )
-    beacon_ms: int = Field(20, ge=5, le=1000, description="The interval between beacons.")
+    beacon_ms: int = Field(
+        20,
+        ge=5,
+        le=1000,
+        description="The interval between beacons while flows change. At rest it is twice as "
+        "long, and at least 80 ms.",
+    )
     ring_datagrams: int = Field(
         8192,
         ge=64,
@@ -1123,6 +1129,14 @@ class SyncConfig(Model):
         True,
         description="Replicate flows. Set it to `false` only for drills that are meant to fail.",
     )
+
+    @property
+    def rest_beacon_ms(self) -> int:
+        """The interval between beacons at rest: 0.4 of the silence after which links count as cut.
+
+        A peer begins to doubt the links at half of that silence (`sync.peers.detour`).
+        """
+        return max(80, 2 * self.beacon_ms)
 
     @model_validator(mode="after")
     def _check_constraints(self) -> Self:

@@ -10,6 +10,7 @@ beacons, retransmissions and snapshots. Each node decides this by itself, for ea
               a link works in both directions for `BACK_S`
 
 * Silence is counted only while this process runs, so a pause of its own does not look like a cut.
+  Neither does the longer interval of a peer at rest (`sync.peers.beacon_pace`).
   Links that deliver multicast but no unicast (no probe for `HEARD_S`) count as silent, because
   retransmissions, session challenges and snapshots need unicast.
 * A cut in one direction is visible at one end only. That end's beacon lists the peers that it
@@ -102,6 +103,8 @@ class Detour:
         self._beacon_s = beacon_s
         self._cut_s = max(CUT_S, CUT_BEACONS * beacon_s)
         self._worked_at: float | None = None
+        self.interval_s = beacon_s
+        """The interval at which `work` is called now. It is longer while the node is at rest."""
         self.pressing = False
         """True if `work` should run at once: a peer has reported a cut, or was reached on a
         segment.
@@ -166,14 +169,13 @@ class Detour:
         Call it with each beacon, and whenever `pressing` is set.
         """
         self.pressing = False
-        passed_s = 0.0
-        if self._worked_at is not None:
-            passed_s = min(now - self._worked_at, 2 * self._beacon_s)
+        since_s = 0.0 if self._worked_at is None else now - self._worked_at
+        passed_s = min(since_s, 2 * self._beacon_s)
         self._worked_at = now
         self.doubted = []
         for peer_id, peer in self._peers.items():
             peer.silent_s += passed_s
-            peer.no_unicast_s += passed_s
+            peer.no_unicast_s += min(since_s, 2 * self.interval_s)
             deaf = self._is_cut(peer)
             peer.unicast = peer.unicast and not deaf
             if deaf or peer.reports_cut:

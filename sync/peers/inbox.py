@@ -202,6 +202,11 @@ class Inbox:
             if whole(sender_id):
                 self._confirmed[sender_id] = self._applied[sender_id]
 
+    @property
+    def applied(self) -> list[tuple[int, int, float]]:
+        """A value that changes whenever another datagram of a peer has been applied."""
+        return list(self._applied.values())
+
     def acks(self, *, now: float) -> dict[int, Ack]:
         """Return the acknowledgement for each peer's stream, for the next beacon."""
         acks: dict[int, Ack] = {}

@@ -21,6 +21,7 @@ from hafw.messages import (
     NewEpochRequest,
     PositionReply,
     PositionRequest,
+    RestAllowed,
     RoleChange,
     StatusRequest,
     SyncBeacon,
@@ -60,6 +61,7 @@ class Gateway:
         self.process: subprocess.Popen[bytes] | None = None
         self.log = self.paths.run / "syncd.log"
         self.role: RoleChange | None = None
+        self.allows_rest = True
         self.beacons: list[SyncBeacon] = []
         self.heard_at: list[float] = []
         self.positions: list[PositionReply] = []
@@ -148,6 +150,8 @@ class Gateway:
         with self._saying:
             if (role := self.role) is not None:
                 self._send(role)
+                if self.allows_rest:
+                    self._send(RestAllowed())
 
     def _send(self, message):
         with suppress(OSError):
