@@ -12,7 +12,7 @@ UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help api-fuzz install debian bpf drill drill-all drill-balance compose-drill box vm-test ansible-test roles-test pppoe-test vrf-test rows-test chromium browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
+.PHONY: help api-fuzz install debian bpf drill drill-all drill-balance compose-drill box vm-test ansible-test roles-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -128,6 +128,10 @@ pppoe-test: install box ## the ACTIVE node alone dials, in one virtual machine
 vrf-test: install box ## a cluster moves into a VRF and fails over there, in one virtual machine
 	tests/vm/package
 	tests/world -m pytest -s tests/vm/test_vrf.py
+
+fast-path-test: install box ## the fast path on Debian's kernel, with VLANs on bonds, in one virtual machine
+	tests/vm/package
+	tests/world -m pytest -s tests/vm/test_fast_path.py
 
 rows-test: install box ## each match and target of iptables with real packets, in one virtual machine
 	tests/vm/package

@@ -11,7 +11,7 @@ from cluster.checksum import checksum
 from hafw.config.load import load_cluster
 from hafw.flow import FlowKey, Tuple
 from hafw.kernel.netns import entered
-from hafw.lab.bench.forward import LAB_CLUSTER, VIRTUAL_MAC, forwarding_testbed
+from hafw.lab.bench.forward import LAB_CLUSTER, VIRTUAL_MAC, connect_by_veth, forwarding_testbed
 from hafw.lab.bench.harness import load_nft, run_in, run_ip, socket_in
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.reader import load_policy
@@ -231,13 +231,13 @@ def establish(gateways, flows):
 
 
 @contextmanager
-def frame_gateway(directory, number, *, fast, settings=""):
+def frame_gateway(directory, number, *, fast, settings="", connect=connect_by_veth):
     """Yield a gateway with `POLICY`. Its fast path, if any, caches flows at their first chance."""
     (directory / "cluster.yaml").write_text(f"{LAB_CLUSTER.read_text()}\n{settings}\n")
     (directory / "policy.yaml").write_text(POLICY)
     cluster = load_cluster(directory / "cluster.yaml")
     with ExitStack() as stack:
-        testbed = stack.enter_context(forwarding_testbed(number))
+        testbed = stack.enter_context(forwarding_testbed(number, connect))
         gateway = FrameGateway(testbed, stack)
         gateway.run("sysctl -qw net.ipv4.icmp_ratemask=0 net.ipv6.icmp.ratelimit=0")
         testbed.use_hafw(

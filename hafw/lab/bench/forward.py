@@ -29,7 +29,7 @@ import statistics
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import cached_property
 from ipaddress import ip_address
@@ -117,6 +117,9 @@ _SYSCTLS = (
     "net.netfilter.nf_conntrack_udp_timeout=3600",
     "net.netfilter.nf_conntrack_udp_timeout_stream=3600",
 )
+
+
+Connect = Callable[[str, str, str], None]
 
 
 class ForwardReport(msgspec.Struct):
@@ -383,14 +386,22 @@ class ForwardingTestbed:
             gate.forget_all(self._paths)
 
 
+def connect_by_veth(host: str, gateway: str, device: str) -> None:
+    """Connect two namespaces by a veth pair whose ends have the same name."""
+    run_command("ip", "link", "add", device, "netns", host, "type", "veth",
+        "peer", device, "netns", gateway)  # fmt: skip
+
+
 @contextmanager
-def forwarding_testbed(number: int = 0) -> Iterator[ForwardingTestbed]:
+def forwarding_testbed(
+    number: int = 0, connect: Connect = connect_by_veth
+) -> Iterator[ForwardingTestbed]:
     """Create a client, a gateway and a server in namespaces, and remove them afterwards."""
     prefix = f"hafw-forward-{os.getpid()}-{number}"
     names = [f"{prefix}-{end}" for end in ("client", "gateway", "server")]
     with scratch_directory() as directory, ExitStack() as stack:
         stack.callback(delete_namespaces, names)
-        build_forwarding_network(names)
+        build_forwarding_network(names, connect)
         yield stack.enter_context(closing(ForwardingTestbed(names, directory)))
 
 
@@ -473,7 +484,7 @@ def render_forward(report: ForwardReport) -> str:
     return render_figures(title, report.figures, baseline="plain nft")
 
 
-def build_forwarding_network(names: Sequence[str]) -> None:
+def build_forwarding_network(names: Sequence[str], connect: Connect = connect_by_veth) -> None:
     """Create and connect the client, gateway and server namespaces of the forwarding
     benchmarks.
     """
@@ -484,8 +495,7 @@ def build_forwarding_network(names: Sequence[str]) -> None:
     run_in(gateway, "sysctl", "-qw", *_SYSCTLS)
     for side, (end, device) in enumerate(((client, "lan0"), (server, "wan0"))):
         virtual = f"hv1-{device[:-1]}"
-        run_command("ip", "link", "add", device, "netns", end, "type", "veth",
-            "peer", device, "netns", gateway)  # fmt: skip
+        connect(end, gateway, device)
         own4, own6 = ADDRESSES[4][side], ADDRESSES[6][side]
         vip4, vip6 = _VIPS[4][side], _VIPS[6][side]
         run_ip(end, f"link set {device} up", f"address add {own4}/24 dev {device}",

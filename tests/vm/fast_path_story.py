@@ -1,0 +1,49 @@
+"""Check the fast path on VLANs on bonds. `test_fast_path` runs this in a virtual machine."""
+
+import platform
+import tempfile
+from pathlib import Path
+
+from hafw.lab.bench.forward import connect_by_veth
+from hafw.lab.bench.harness import run_ip
+from tests.support.fast_path_checks import (
+    WAYS,
+    check_true_reset,
+    compare_drawn_packets,
+    compare_forged_segments,
+)
+from tests.support.frame_gateway import frame_gateway
+
+
+def connect_by_vlan_on_bond(host, gateway, device):
+    port, bond = f"port-{device}", f"bond-{device}"
+    connect_by_veth(host, gateway, port)
+    run_ip(host, f"link set {port} up", f"link add {device} link {port} type vlan id 7")
+    run_ip(
+        gateway,
+        f"link add {bond} type bond mode active-backup",
+        f"link set {port} master {bond}",
+        f"link set {bond} up",
+        f"link add {device} link {bond} type vlan id 7",
+    )
+
+
+def main():
+    with (
+        tempfile.TemporaryDirectory() as name,
+        frame_gateway(Path(name), 0, fast=True, connect=connect_by_vlan_on_bond) as fast,
+        frame_gateway(Path(name), 1, fast=False, connect=connect_by_vlan_on_bond) as slow,
+    ):
+        compare_drawn_packets((fast, slow), seed=1)
+        print(f"Linux {platform.release()}: the same frames come out")
+        for version in (4, 6):
+            for way in WAYS:
+                compare_forged_segments((fast, slow), version, way)
+            check_true_reset(fast, version, 3 << 30)
+            print(f"IPv{version}: forged segments are dropped, and a true RST passes")
+        fast.testbed.forget_flows()
+        assert fast.fast_path.programs.tuples == 0
+
+
+if __name__ == "__main__":
+    main()
