@@ -197,6 +197,9 @@ def start_helper(daemon: str, user: User, keep: Collection[Capability] = ()) -> 
     if os.geteuid() != 0:
         return
     parent = os.getpid()
+    # A later collection would write to every object, and so copy the pages that the two share.
+    gc.collect()
+    gc.freeze()
     try:
         pairs = {one: socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET) for one in _offered}
         pid = os.fork()

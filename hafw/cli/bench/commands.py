@@ -335,7 +335,7 @@ def bench_forward(rounds: int, json_file: Path | None, workloads: str = "") -> N
     """Measure the cost of forwarding a packet, against a plain nft ruleset.
 
     Reports the CPU time per packet for several kinds of traffic, for IPv4 and IPv6, with 2 and
-    with 50 segments. Uses private namespaces. Run nothing else meanwhile.
+    with 50 segments, and with the fast path. Uses private namespaces. Run nothing else meanwhile.
     docs/internals/measurements.md explains the figures.
     """
     from hafw.lab.bench.forward import measure_forward, render_forward
@@ -344,7 +344,9 @@ def bench_forward(rounds: int, json_file: Path | None, workloads: str = "") -> N
 
     chosen = parse_names(workloads, list(WORKLOADS), "workload") if workloads else tuple(WORKLOADS)
     _run_benchmark(
-        lambda say: measure_forward(rounds, say, workloads=chosen), render_forward, json_file
+        lambda say: measure_forward(rounds, say, workloads=chosen, fast_path=True),
+        render_forward,
+        json_file,
     )
 
 

@@ -143,23 +143,28 @@ def measure_forward(
     say: Progress,
     segments: Sequence[int] = SEGMENTS,
     workloads: Sequence[str] = ("udp",),
+    *,
+    fast_path: bool = False,
 ) -> ForwardReport:
     """Measure the workloads on hafw with each number of segments, and on plain nft.
 
-    Raise StateError if a gateway does not forward every packet.
+    With `fast_path`, add the two gateways that have it. Raise StateError if a gateway does not
+    forward every packet.
     """
     load = load_average()
-    systems = [f"hafw, {count} segments" for count in segments] + [FAST, FAST_UNUSED]
+    systems = [f"hafw, {count} segments" for count in segments]
+    systems += [FAST, FAST_UNUSED] if fast_path else []
     figures: list[Figure] = []
     say("building a client, a gateway and a server for each system")
     with ExitStack() as stack:
         testbeds = [stack.enter_context(forwarding_testbed(n)) for n in range(2 + len(systems))]
         testbeds[0].use_ingress_drop()
         testbeds[1].use_plain_nft()
-        for testbed, count in zip(testbeds[2:], (*segments, 2, 2), strict=True):
+        for testbed, count in zip(testbeds[2:], (*segments, 2, 2), strict=False):
             testbed.use_hafw(gateway_rules(count))
-        testbeds[-2].use_fast_path()
-        testbeds[-1].use_fast_path(group=_GROUP + 1)
+        if fast_path:
+            testbeds[-2].use_fast_path()
+            testbeds[-1].use_fast_path(group=_GROUP + 1)
         ends = [_TrafficEnds(testbed, stack) for testbed in testbeds]
         stack.callback(os.sched_setaffinity, 0, cpus := os.sched_getaffinity(0))
         os.sched_setaffinity(0, {min(cpus)})
@@ -192,7 +197,7 @@ def _time_rounds(
             while packets := list(islice(opening, BURST_PACKETS)):
                 for end in ends[1:]:
                     end.send(packets)
-            if lasting_flows:
+            if lasting_flows and ends[-1].testbed.fast_path is not None:
                 _reach_steady_state(ends, islice(timed, 2 * lasting_flows))
         warm_up, burst = (list(islice(timed, n)) for n in (WARM_UP_PACKETS, BURST_PACKETS))
         first, costs = number % len(ends), {}

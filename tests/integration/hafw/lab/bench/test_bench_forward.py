@@ -30,6 +30,21 @@ def test_strict_conntrack_passes_every_kind_of_traffic_also_after_a_new_start(mo
     assert [figure.name for figure in report.figures] == names
 
 
+@pytest.mark.system
+def test_one_gateway_uses_its_fast_path_and_the_other_does_not(monkeypatch):
+    counts, close = [], forward.ForwardingTestbed.close
+
+    def count_and_close(testbed):
+        if testbed.fast_path is not None:
+            counts.append(testbed.fast_path.programs.packets()[0])
+        close(testbed)
+
+    monkeypatch.setattr(forward.ForwardingTestbed, "close", count_and_close)
+    report = measure_forward(2, lambda _text: None, (), ("udp", "tcp"), fast_path=True)
+    assert {figure.system for figure in report.figures} == set(forward.FAST_AIMS)
+    assert sorted(counts) == [0, 2 * 4 * (forward.WARM_UP_PACKETS + forward.BURST_PACKETS)]
+
+
 def test_a_gateway_that_does_not_translate_gets_no_figure(monkeypatch):
     monkeypatch.setattr(forward, "plain_rules", lambda: "table inet empty\n")
     with pytest.raises(StateError, match="plain nft lost"):
