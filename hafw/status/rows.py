@@ -349,11 +349,13 @@ def add_syncd(tables: StatusTables, config: ClusterConfig, node: str, syncd: Syn
         }
         for peer in syncd.peers
     ]  # fmt: skip
-    notes = rotation_progress(syncd)
+    reported = received(syncd.alarms, syncd.conditions, FROM_SYNCD)
+    notes = rotation_progress(syncd) + [at for at in reported if at.severity is Severity.NOTE]
     if syncd.codec.startswith("reference"):
         notes.append(SLOW_CODEC(text=syncd.codec))
     tables["notes"] += [note_row(node, "syncd", note) for note in notes]
-    alarms = received(syncd.alarms, syncd.conditions, FROM_SYNCD) + rotation_conflicts(node, syncd)
+    alarms = [at for at in reported if at.severity is not Severity.NOTE]
+    alarms += rotation_conflicts(node, syncd)
     add_counters_and_alarms(tables, node, "syncd", syncd.counters, alarms)
 
 

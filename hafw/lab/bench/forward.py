@@ -198,7 +198,7 @@ def _time_rounds(
                 for end in ends[1:]:
                     end.send(packets)
             if lasting_flows and ends[-1].testbed.fast_path is not None:
-                _reach_steady_state(ends, islice(timed, 2 * lasting_flows))
+                _reach_steady_state(ends, timed, lasting_flows)
         warm_up, burst = (list(islice(timed, n)) for n in (WARM_UP_PACKETS, BURST_PACKETS))
         first, costs = number % len(ends), {}
         for end in (*ends[first:], *ends[:first]):
@@ -207,11 +207,13 @@ def _time_rounds(
         yield [costs[end] - costs[ends[0]] for end in ends[1:]]
 
 
-def _reach_steady_state(ends: Sequence[_TrafficEnds], packets: Iterator[Packet]) -> None:
+def _reach_steady_state(ends: Sequence[_TrafficEnds], timed: Iterator[Packet], flows: int) -> None:
     """Send one packet in each direction of each flow, and have the fast path cache it for good."""
     time.sleep(UDP_ASSURED_AFTER_S)
+    packets = islice(timed, 2 * flows)
     with ends[-2].testbed.caching_every_flow():
-        while some := list(islice(packets, BURST_PACKETS)):
+        # A TCP flow must be offloaded, after a burst, before its other direction can be cached.
+        while some := list(islice(packets, min(flows, BURST_PACKETS))):
             for end in ends[1:]:
                 end.send(some)
 

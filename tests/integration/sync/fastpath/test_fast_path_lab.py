@@ -176,6 +176,8 @@ def test_another_programs_rules_switch_it_off_while_they_exist(lab, stack):
         wait_20s("it is off", lambda: "fast_path_off" in [c.code for c in ask().conditions])
         assert "inet theirs tally" in table("explain", *words(flows[0]))[0]["fast_path"]
         assert "inet theirs tally" in " ".join(hafwctl("status").stdout.split())
+        problems = json.loads(hafwctl("status", "--json").stdout)["problems"]
+        assert not [row for row in problems if "fast path" in row["problem"]]
         before = forwarded(lab, holder)
         for flow in flows * 50:
             flow.talk()
