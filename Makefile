@@ -231,7 +231,7 @@ bench-policy: install ## loads of large policies, beside nft -f and iptables-res
 bench-conntrack: install ## to list and end some of 500,000 flows, beside conntrack
 	$(BIN)/hafwctl drill bench-conntrack
 
-bench-forward: install ## what a forwarded packet costs, beside a plain nft ruleset (2 minutes)
+bench-forward: install ## what a forwarded packet costs, beside a plain nft ruleset (4 minutes)
 	$(BIN)/hafwctl drill bench-forward --json bench-forward.json
 
 bench-dispatch: install ## what a dispatched packet costs director and owner, beside the full path
