@@ -39,4 +39,5 @@ def test_an_hour_of_overload_raises_no_alarm(tmp_path):
             )
             assert (after.pid, after.counters["resignations"]) == (before.pid, 0)
             assert after.counters["passed"] - before.counters["passed"] > OVERLOAD_S / 2
-        assert observer.holder().has_held_since(holder)
+        logs = [(lab.paths(node).run / "leased.log").read_text() for node in lab.gateways]
+        assert observer.holder().has_held_since(holder), "".join(logs)
