@@ -236,7 +236,7 @@ def routes(files):
     files.main["routes"] = [{"to": prefix, "via": router} for prefix, router in pairs]
 
 
-@feature("edit", weight=4, opens=(port_forward("wan", 200),))
+@feature("edit", weight=8, opens=(port_forward("wan", 200),))
 def second_vip(files):
     files.main["vips"]["wan"] += Place("wan", 200).addresses
 

@@ -138,10 +138,10 @@ def test_an_update_changes_what_it_says_and_nothing_else(space, requests):
     assert int(listed.facts["mark"]) == 0x22820007
     assert "ASSURED" in listed.words
     assert listed_tuple(listed.reply, TCP) == entry.reply
-    # An update keeps the liberal flag, and cannot set the flags for learned windows or
-    # unacknowledged data.
+    # An update keeps the liberal flag, and cannot set the flags for learned windows,
+    # unacknowledged data or the fast path.
     info = kernel_tree(space, entry.key)[4][1]
-    assert (info[4], info[5]) == (b"\xcf\0", b"\xcf\0")
+    assert (info[4], info[5]) == (b"\x8f\0", b"\x8f\0")
 
 
 @pytest.mark.parametrize("old", [0x00000000, 0xFFFFFFFF, 0x11410007])

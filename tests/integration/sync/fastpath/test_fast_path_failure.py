@@ -1,0 +1,23 @@
+"""Test that hafw-syncd goes on without a fast path that cannot be loaded."""
+
+import pytest
+
+from tests.support.syncd_fixture import syncd_world
+from tests.support.syncd_flows import mixed
+
+pytestmark = pytest.mark.integration
+
+
+def test_replication_goes_on_and_a_warning_says_why(tmp_path):
+    with syncd_world(tmp_path) as world:
+        world.config.write_text(world.config.read_text() + "fast_path: {enabled: true}\n")
+        for number in (1, 2):  # The kernel refuses to pin anything outside a BPF file system.
+            world[number].environment["HAFW_BPF_ROOT"] = str(tmp_path / "r")
+        world.start()
+        world.lead(1, 1)
+        world[1].put(mixed(10))
+        world.wait_equal(1, 2)
+        status = world[1].status()
+        assert status.fast_path is None
+        (warning,) = (at for at in status.conditions if at.code == "fast_path_failed")
+        assert "a BPF pin" in warning.fields["error"]
