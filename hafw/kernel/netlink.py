@@ -207,6 +207,11 @@ def notifications(sock: socket.socket, size: int = _DATAGRAM_BYTES) -> Iterator[
             yield b""
 
 
+def notification_types(sock: socket.socket) -> set[int]:
+    """Read pending notifications and return their types. 0 stands for messages that were lost."""
+    return set(map(message_type, notifications(sock, HEADER_BYTES)))
+
+
 def send_request(sock: socket.socket, kind: int, body: bytes, flags: int = 0) -> None:
     """Send a request without reading a reply. Raises OSError."""
     sock.send(message(kind, uapi.NLM_F_REQUEST | flags, body))

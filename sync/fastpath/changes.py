@@ -81,9 +81,9 @@ class KernelChanges:
 
         After a KernelError the caller must assume that it has.
         """
-        kinds = _message_types(self._routes)
+        kinds = netlink.notification_types(self._routes)
         self.has_link_changes |= not kinds.isdisjoint(_LINK_MESSAGES)
-        others = [_message_types(sock) for sock in self._others]
+        others = [netlink.notification_types(sock) for sock in self._others]
         return self._read_neighbour_messages() or bool(kinds) or any(others)
 
     def _read_neighbour_messages(self) -> bool:
@@ -102,11 +102,6 @@ class KernelChanges:
     def close(self) -> None:
         """Close the netlink sockets."""
         self._stack.close()
-
-
-def _message_types(sock: socket.socket) -> set[int]:
-    """Read the pending messages of a socket, and return their types."""
-    return set(map(netlink.message_type, netlink.notifications(sock, netlink.HEADER_BYTES)))
 
 
 def _read_neighbours() -> NeighbourMacs:

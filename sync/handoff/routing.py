@@ -61,11 +61,6 @@ def ingress_of(path: int) -> int:
     return path >> 32 & 0xFFFF
 
 
-def _event_kinds(events: socket.socket) -> set[int]:
-    """Read pending events and return their message types. 0 stands for events that were lost."""
-    return set(map(netlink.message_type, netlink.notifications(events, netlink.HEADER_BYTES)))
-
-
 class Routing:
     """A view of this node's routes and IPsec policies that computes the path of a flow.
 
@@ -96,8 +91,10 @@ class Routing:
 
         Raises KernelError; the next call then tries again.
         """
-        kinds = _event_kinds(self._route_events)
-        ipsec = self._ipsec_events is not None and bool(_event_kinds(self._ipsec_events))
+        kinds = netlink.notification_types(self._route_events)
+        ipsec = self._ipsec_events is not None and bool(
+            netlink.notification_types(self._ipsec_events)
+        )
         failed, self._failed = self._failed, True
         self._read({0} if failed else kinds, ipsec=ipsec or failed)
         self._failed = False
