@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 import click
 
 from hafw.errors import HafwError
+from hafw.quick_start import spare_collections
 
 EXIT_REFUSED = 1
 EXIT_USAGE = click.UsageError.exit_code
@@ -152,6 +153,8 @@ def _describe_os_error(error: OSError) -> str:
 
 def main(argv: list[str] | None = None) -> NoReturn:
     """Run hafwctl and exit. Errors that an operator can act on are printed without a traceback."""
+    if argv is None:  # Otherwise the process belongs to another program.
+        spare_collections()
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # Undo what hafw/cli/__init__.py set.
         signal.signal(signal.SIGINT, signal.default_int_handler)
     # File names and user input may contain characters that the terminal cannot encode.

@@ -11,6 +11,7 @@ from hafw.config.inherited import inherited_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.pydantic_shim import inherits_cluster
 from hafw.errors import ConfigError, ConfigProblem, HafwError
+from hafw.quick_start import skip_final_collections
 
 
 def load_cluster(file: Path) -> ClusterConfig:
@@ -34,6 +35,7 @@ def daemon_main(
     parser.add_argument("--node", required=True, help="name of this node in the cluster file")
     parser.add_argument("--config", required=True, type=Path, help="cluster.yaml")
     arguments = parser.parse_args()
+    skip_final_collections()
     try:
         config = load_cluster(arguments.config)
         if arguments.node not in config.nodes:

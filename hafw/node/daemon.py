@@ -26,6 +26,7 @@ from hafw.errors import HafwError, StateError
 from hafw.node.dependencies import HafwdDependencies, real_dependencies
 from hafw.node.forwarding_off import disable_unfiltered_forwarding, role_by_keys
 from hafw.paths import NodePaths
+from hafw.quick_start import skip_final_collections
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
@@ -43,6 +44,7 @@ _SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal
 def main(argv: list[str] | None = None) -> NoReturn:
     """Run hafwd as a console script, and exit with code 1 if it cannot start."""
     arguments = parse_arguments(argv)
+    skip_final_collections()
     try:
         run_hafwd(arguments, real_dependencies())
     except HafwError as error:

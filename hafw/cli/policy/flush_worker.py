@@ -13,6 +13,7 @@ import click
 from hafw.cli.scope import Scope
 from hafw.cli.traffic.policy_flush import flush_changed
 from hafw.errors import HafwError
+from hafw.quick_start import spare_collections
 
 
 @click.command()
@@ -36,4 +37,5 @@ def main(node: str, config: Path, trial: Path, restored: Path, trial_cluster: Pa
 
 
 if __name__ == "__main__":
+    spare_collections()
     main()

@@ -73,6 +73,7 @@ from hafw.node.network.interfaces import (
 from hafw.node.network.proxy_arp import proxy_repairs
 from hafw.node.network.sysctls import interface_sysctls, node_sysctls, virtual_sysctls
 from hafw.paths import NodePaths
+from hafw.quick_start import spare_collections
 
 
 class SegmentSetupError(StateError):
@@ -546,4 +547,5 @@ def _print_result(*, ok: bool, **fields: list[str]) -> int:
 
 
 if __name__ == "__main__":
+    spare_collections()
     sys.exit(main())

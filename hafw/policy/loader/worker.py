@@ -45,6 +45,7 @@ from hafw.policy.loader.client import (
     write_ruleset,
 )
 from hafw.policy.loader.kernel_state import kernel_contents, loaded_marker
+from hafw.quick_start import spare_collections
 
 
 def _pin(cpus: CpuConfig) -> None:
@@ -192,4 +193,5 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
+    spare_collections()
     sys.exit(main())
