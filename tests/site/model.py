@@ -1,7 +1,7 @@
 """What the manual promises for the site in a given state. Pure, and independent of the product."""
 
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, cached_property
 from typing import NamedTuple
 
 from tests.site.features import FEATURES, SERVICE, files_of
@@ -67,7 +67,7 @@ class State:
         is_guest = probe.path.client.network == "guest" and "two-groups" in self.features
         return "guests" if is_guest else "main"
 
-    @property
+    @cached_property
     def allowed(self):
         """The probes that the policy and the routes let through."""
         paths = set(ALLOWED)
@@ -75,7 +75,7 @@ class State:
             paths |= {*each.keeps, *(each.opens if each.name in self.features else each.closes)}
         return frozenset(probe for probe in PROBES if probe.path in paths)
 
-    @property
+    @cached_property
     def usable(self):
         """The allowed probes that are answered when there is no fault.
 

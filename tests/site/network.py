@@ -10,6 +10,7 @@ import subprocess
 import sys
 from contextlib import ExitStack, suppress
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 
 from hafw.kernel.netns import entered
@@ -44,6 +45,16 @@ echo up
 while :; do sleep 1000 & wait; done
 """
 """A machine's first process, which also reaps orphans."""
+STATUS_LOOP = """
+import contextlib, sys
+from hafw.cli.main import main
+for _ in sys.stdin:
+    with contextlib.suppress(SystemExit):
+        main(["status", "--json"])
+    print("END", flush=True)
+"""
+"""`hafwctl status --json` for each line of input. Starting Python would cost ten times as much."""
+WIREGUARD = ("env", "GOMAXPROCS=1", "wireguard-go", "-f")
 
 
 def namespace_of(host):
@@ -100,7 +111,7 @@ class Machine:
         self.etc = folder / "etc"
         self.pid = None
         self._processes = []
-        self._hafwd = None
+        self._hafwd = self._status_loop = None
         for directory in (self.etc, folder / "lib"):
             directory.mkdir(parents=True)
 
@@ -133,6 +144,7 @@ class Machine:
                     namespaces.enter_context(Path(f"/proc/{pid}/ns/{kind}").open())
                 self.pid = None
                 os.kill(pid, signal.SIGKILL)
+            self._end_status_loop()
             while self._processes:
                 self._processes.pop().wait()
             unplug()
@@ -142,6 +154,23 @@ class Machine:
             *self.enter, "env", f"HAFW_NODE={self.name}", *command, stdin=stdin, check=check
         )
 
+    def status(self):
+        """Return the output of `hafwctl status --json`."""
+        if self.programs != PROGRAMS:
+            return self.run(self.programs / "hafwctl", "status", "--json", check=False).stdout
+        if self._status_loop is None:
+            self._status_loop = subprocess.Popen(
+                [*self.enter, "env", f"HAFW_NODE={self.name}", sys.executable, "-c", STATUS_LOOP],
+                stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
+            )  # fmt: skip
+        print(file=self._status_loop.stdin, flush=True)
+        return "".join(takewhile(lambda line: line != "END\n", self._status_loop.stdout))
+
+    def _end_status_loop(self):
+        if self._status_loop is not None:
+            self._status_loop.communicate()
+            self._status_loop = None
+
     def set_file(self, name, *, exists):
         file = Path(f"/proc/{self.pid}/root{name}")
         if exists:
@@ -149,8 +178,8 @@ class Machine:
         else:
             file.unlink(missing_ok=True)
 
-    def spawn(self, *command):
-        with (self.folder / f"{Path(command[0]).name}.log").open("a") as log:
+    def spawn(self, *command, name=""):
+        with (self.folder / f"{name or Path(command[0]).name}.log").open("a") as log:
             process = subprocess.Popen(
                 [*self.enter, *command], stdin=subprocess.DEVNULL, stdout=log, stderr=log,
                 start_new_session=True,
@@ -317,7 +346,7 @@ class Network:
     def _add_branch(self):
         self._add_host("branch", [BRANCH_ROUTER], [])
         self._branch = subprocess.Popen(
-            [*_enter("branch"), "wireguard-go", "-f", "wg-branch"],
+            [*_enter("branch"), *WIREGUARD, "wg-branch"],
             stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
         )  # fmt: skip
         configuration = (
@@ -330,7 +359,7 @@ class Network:
 
     def _start_services(self, machine):
         """Start WireGuard and dnsmasq on a gateway, with the reference site's files."""
-        machine.spawn("wireguard-go", "-f", "wg0")
+        machine.spawn(*WIREGUARD, "wg0", name="wireguard-go")
         configuration = (EXAMPLE / "wg0.conf").read_text()
         configuration = configuration.replace("GATEWAY-PRIVATE-KEY", self._keys["gateway"][0])
         configuration = configuration.replace("BRANCH-PUBLIC-KEY", self._keys["branch"][1])

@@ -29,8 +29,8 @@ BUILD = ROOT / "build" / "site-test"
 START_S = 10
 """The time that a step gets in addition if it boots a machine."""
 PROGRESS_S = 8
-STATUS_PAUSE_S = 0.5
-"""The pause before `status` is asked again. It costs more CPU than the site that it describes."""
+STATUS_PAUSE_S = 0.3
+"""The pause before `status` is asked again."""
 STALE_ALARM_S = 4.0
 """How long the status may still show the alarm that a gateway raised while it was ACTIVE."""
 SELF_TEST_S = 20
@@ -175,7 +175,7 @@ class Site:
         return checker.check_status(state, seen, statuses)
 
     def _status(self, node):
-        status = json.loads(self.hafwctl(node, "status", "--json", check=False).stdout or "null")
+        status = json.loads(self._machines[node].status() or "null")
         return None if status is None or "error" in status else status
 
     def describe(self):
