@@ -240,7 +240,7 @@ class Raftd:
                 if len(ready) > 0 or now >= periodic_at:
                     for connection, message in self._local.receive(now):
                         self._answer(connection, message)
-                self._raft.tick()
+                self._raft.tick(may_pause=self._net.all_support_pauses())
                 if now >= periodic_at:
                     periodic_at = now + PERIODIC_S
                     self._run_periodic(now)

@@ -36,6 +36,7 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from cluster.raft.journal import Entry, Journal, read_dump, write_dump
+from cluster.raft.pace import PAUSE_S, LeaderPace
 from cluster.raft.state import Command, State, decode_command, decode_state, encode
 from cluster.raft.state_machine import apply
 from cluster.raft.wire import REGULAR
@@ -167,6 +168,9 @@ class RaftLog:
         least, most = timeouts(ids.index(node_id), len(ids))
         self._timeouts = (least, most)
         self._nodes = {member: Node(str(member)) for member in ids}
+        self._pace = LeaderPace()
+        self._news = 0
+        """The number of proposals and of changes of the connected members, which end a pause."""
         self._links = _Transport(self._filtered(send))
         conf = SyncObjConf(
             autoTick=False,
@@ -198,10 +202,17 @@ class RaftLog:
 
     # ---- for the loop -------------------------------------------------------------------------
 
-    def tick(self) -> None:
-        """Run pysyncobj's timers. Raises OSError, which is fatal, if the disk is unwritable."""
+    def tick(self, *, may_pause: bool = False) -> None:
+        """Run pysyncobj's timers. Raises OSError, which is fatal, if the disk is unwritable.
+
+        With `may_pause`, an idle leader sends fewer heartbeats (`cluster.raft.pace`).
+        """
         if self.amnesia:
             self._resume_voting_if_ready()
+        state = self._sync.raftCurrentTerm, self._sync.raftCommitIndex, self._news
+        is_settled = may_pause and self._followers_have_all()
+        if self._pace.observe(state, is_settled=is_settled, now=time.monotonic()):
+            self._end_pause()
         self._sync.doTick(0)
 
     def wait_s(self) -> float:
@@ -222,10 +233,17 @@ class RaftLog:
         if kind == "append_entries" and "entries" in message:
             self._skip_known(message)
         self._links.deliver(self._nodes[sender], message)
+        if kind == "apply_command":
+            self._news += 1
+        elif kind == "next_node_idx" and self._pace.on_reply(sender):
+            self._begin_pause()
+        elif message.get("pause") and message["term"] == self._sync.raftCurrentTerm:
+            self._set("raftElectionDeadline", self._get("raftElectionDeadline") + PAUSE_S)
 
     def connected(self, member: int, is_there: bool) -> None:
         """Record that another member has become reachable or unreachable."""
         self._links.connected(self._nodes[member], is_there)
+        self._news += 1
 
     def propose(self, command: Command, done: Callable[[ProposalOutcome], None]) -> None:
         """Propose a command, and call `done` with the outcome, now or later.
@@ -253,6 +271,10 @@ class RaftLog:
                 done(ProposalOutcome(False, "the Raft leader changed meanwhile", again=True))
 
         self._sync._applyCommand(REGULAR + encode(command), finished)
+        self._news += 1
+        # A living leader now ends its pause, so a dead one is replaced in the usual time.
+        usual = pysyncobj_now() + self._conf.raftMaxTimeout
+        self._set("raftElectionDeadline", min(self._get("raftElectionDeadline"), usual))
 
     def facts(self) -> RaftFacts:
         """Return this member's role, leader, term and log positions."""
@@ -289,12 +311,34 @@ class RaftLog:
         """Set a private attribute of pysyncobj's `SyncObj`."""
         setattr(self._sync, f"_SyncObj__{name}", value)
 
+    def _followers_have_all(self) -> bool:
+        """Return True if this member leads, and each connected follower has the whole log."""
+        matched, last = self._get("raftMatchIndex"), self._journal[-1][1]
+        return self._sync._isLeader() and all(
+            matched[node] == last for node in self._get("connectedNodes")
+        )
+
+    def _begin_pause(self) -> None:
+        """Postpone the leader's next heartbeat, and with it the time at which it steps down."""
+        self._counters["pauses"] += 1
+        self._set("newAppendEntriesTime", self._get("newAppendEntriesTime") + PAUSE_S)
+        for node in self._get("connectedNodes"):
+            self._get("lastResponseTime")[node] += PAUSE_S
+
+    def _end_pause(self) -> None:
+        """Make the leader send a heartbeat now, and expect replies in the usual time."""
+        now, replied_at = pysyncobj_now(), self._get("lastResponseTime")
+        self._set("newAppendEntriesTime", 0.0)
+        replied_at.update({node: min(at, now) for node, at in replied_at.items()})
+
     def _filtered(self, send: Send) -> Send:
-        """Wrap `send` so that it drops election messages while this node has lost its state."""
+        """Wrap `send` so that it offers pauses, and drops votes while the state is lost."""
 
         def checked(to: int, message: dict[str, Any]) -> bool:
             if self.amnesia and message["type"] in ("request_vote", "response_vote"):
                 return False
+            if message["type"] == "append_entries" and self._pace.offer(to):
+                message["pause"] = True
             return send(to, message)
 
         return checked

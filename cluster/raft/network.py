@@ -27,6 +27,7 @@ from cluster.lease.wire import Envelope, SessionAck
 from cluster.raft.wire import (
     DATAGRAM_BYTES_MAX,
     REPORT,
+    SUPPORTS_PAUSES,
     Assembler,
     RaftCodec,
     RaftFragment,
@@ -97,6 +98,7 @@ class _Peer(msgspec.Struct):
     proven_at: float = 0.0
     heard_on: dict[str, float] = msgspec.field(default_factory=dict)
     turn: int = 0
+    supports_pauses: bool = False
 
     def on_unproven_session(self, now: float) -> None:
         """Record a hello from a second session of this peer, and flag a duplicate id if it lasts.
@@ -162,6 +164,10 @@ class RaftTransport:
         """Return the ids of the peers that are reachable."""
         return [peer.id for peer in self._peers.values() if peer.connected]
 
+    def all_support_pauses(self) -> bool:
+        """Return True unless a reachable peer runs a release that needs every heartbeat."""
+        return all(peer.supports_pauses for peer in self._peers.values() if peer.connected)
+
     def facts(self, now: float) -> list[PeerFacts]:
         """Return the connection status of every peer."""
         return [
@@ -224,7 +230,7 @@ class RaftTransport:
         """Send a keepalive for each of the peer's live sessions, including unproven ones."""
         heard = [heard for heard in self._sessions.heard() if heard.node == peer.id]
         for entry in heard or [SessionAck(peer.id, 0, False)]:
-            part = RaftFragment(entry.session, entry.mutual, 0, 0, 0, b"")
+            part = RaftFragment(entry.session, entry.mutual, 0, 0, 0, SUPPORTS_PAUSES)
             self._send_over(peer, self._sessions.next_seq(), part, None)
         peer.sent_at = now
 
@@ -299,7 +305,7 @@ class RaftTransport:
                 pass
         if session != peer.session:
             peer.session, peer.last_seq, peer.proven_at = session, 0, now
-            peer.assembler = Assembler()
+            peer.assembler, peer.supports_pauses = Assembler(), False
             self._on_restarted(peer.id)
             if peer.connected:  # The new process knows nothing of what the old one was sent.
                 self._on_connected(peer.id, False)
@@ -319,6 +325,8 @@ class RaftTransport:
                 self._on_report(peer.id, message[len(REPORT) :])
             elif message is not None:
                 self._on_message(peer.id, decode_message(message))
+        else:
+            peer.supports_pauses = part.data == SUPPORTS_PAUSES
 
     def close(self) -> None:
         """Close Raft's UDP sockets."""

@@ -43,6 +43,8 @@ REPORT = b"\xc1"
 """The first byte of a status report, which is not a Raft message. No msgpack value starts with it,
 so a release without reports counts them as ``malformed_message``.
 """
+SUPPORTS_PAUSES = b"p"
+"""The data of a keepalive whose sender accepts `AppendEntries.pause`. Older releases ignore it."""
 
 U63 = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
@@ -187,6 +189,8 @@ class AppendEntries(_Message, frozen=True, tag="append_entries"):
     prevLogIdx: U63 | msgspec.UnsetType | None = msgspec.UNSET  # noqa: N815 pysyncobj's
     prevLogTerm: U63 | msgspec.UnsetType | None = msgspec.UNSET  # noqa: N815 pysyncobj's
     serialized: tuple[bytes, bool, bool] | msgspec.UnsetType | None = msgspec.UNSET
+    pause: bool = False
+    """True if the next heartbeat may come late (`cluster.raft.pace`). This key is hafw's own."""
 
 
 class NextNodeIndex(_Message, frozen=True, tag="next_node_idx"):

@@ -132,6 +132,27 @@ def test_a_change_is_agreed_on_though_the_leader_goes_under_it(world):
     assert members["gw1"].why == "it is back"
 
 
+def pausing_leader(world):
+    """Wait until a leader has paused three times in one term, and return it."""
+    first = {}
+
+    def found():
+        for member in world.members.values():
+            status = member.must()
+            pauses = status.counters.get("pauses", 0)
+            if pauses >= first.setdefault((member.node, status.term), pauses) + 3:
+                return member
+        return None
+
+    return wait_for("the idle leader pauses and stays the leader", found)
+
+
+def test_a_leader_that_dies_in_a_pause_is_replaced(world):
+    old = pausing_leader(world)
+    old.stop(signal.SIGKILL)
+    assert world.wait_agreed([m for m in world.members.values() if m is not old]) != old.node
+
+
 def test_a_restart_of_all_keeps_the_state(world):
     command = record(world, world["wit"])
     terms = {name: m.must().term for name, m in world.members.items()}
