@@ -24,7 +24,7 @@ from sync.flows.digests import FAILURES_MAX
 from sync.flows.registry import Flag
 from sync.groups.replica import ReplicaGroup
 from sync.groups.roles import RoleState
-from sync.groups.synced import FollowFacts, why_follower_unsynced, why_holder_unsynced
+from sync.groups.synced import FollowFacts, VacantGroups, why_holder_unsynced
 
 HEARD_S = 3.0
 """A peer whose last beacon is older than this counts as unreachable, as in `hafwctl key show`."""
@@ -47,6 +47,8 @@ class SyncStatusBuilder:
         self._outbox = parts.outbox
         self._transport = parts.transport
         self._detour = parts.reach.detour
+        self._clean_epochs = parts.clean_epochs
+        self._vacant = VacantGroups()
         self._peer_ids = sorted(
             node.id
             for node in config.nodes.values()
@@ -223,6 +225,8 @@ class SyncStatusBuilder:
         if state.active:
             return why_holder_unsynced(self._holder.facts(number))
         holder_id = state.last_holder_id
+        if not holder_id and self._clean_epochs.was_clean(number, state.epoch):
+            holder_id = self._node_id  # The previous process held the group last.
         view = self._inbox.stream.view(holder_id)
         source = self._follower.sources.get(number)
         done = (
@@ -234,7 +238,8 @@ class SyncStatusBuilder:
         gap_age_s = 0.0
         if view is not None and view.gap_since is not None:
             gap_age_s = view.heard_at - view.gap_since
-        return why_follower_unsynced(
+        return self._vacant.judge(
+            number,
             FollowFacts(
                 holder=self._config.node_name(holder_id) if holder_id else "",
                 holder_is_self=holder_id == self._node_id,
@@ -256,7 +261,9 @@ class SyncStatusBuilder:
                 table_full=number in self._follower.retries.table_full_until,
                 refusal=self._follower.refusals.get(number, ""),
                 unanswered_over=self._unanswered_over(holder_id),
-            )
+            ),
+            epoch=state.epoch,
+            session=None if view is None else view.session,
         )
 
     def _unanswered_over(self, holder_id: int) -> str:

@@ -154,7 +154,8 @@ class GroupRoleTracker:
         if s.active and s.epoch == message.epoch:
             return []
         effects: list[RoleEffect] = []
-        first = not s.known
+        was_held_before_start = not s.last_holder_id and epoch_node(s.epoch) == self._node_id
+        first = not s.known or was_held_before_start
         # hafw-leased vouches for the start of the epoch. Within it, no other node can have held.
         contiguous = message.contiguous or (s.own_epoch == message.epoch and s.dirty)
         if s.dirty and not contiguous:

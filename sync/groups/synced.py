@@ -71,6 +71,29 @@ class FollowFacts(msgspec.Struct, frozen=True):
     """
 
 
+class VacantGroups:
+    """The groups that have no holder, and for which this follower has the last holder's flows.
+
+    If the last holder reboots before any node can take over, its new stream says nothing about the
+    group. The follower must stay synced, or the rebooted node might win with an empty table.
+    """
+
+    def __init__(self) -> None:
+        self._synced: dict[int, tuple[int, int | None]] = {}
+        """The last epoch, and its holder's session."""
+
+    def judge(self, group: int, facts: FollowFacts, *, epoch: int, session: int | None) -> str:
+        """Return why the follower is not synced. `session` is the last holder's current one."""
+        known = self._synced.get(group)
+        if known and not facts.holder_lives and epoch == known[0] and session != known[1]:
+            return ""
+        if (reason := why_follower_unsynced(facts)) or facts.holder_lives:
+            self._synced.pop(group, None)
+        else:
+            self._synced[group] = epoch, session
+        return reason
+
+
 def why_follower_unsynced(facts: FollowFacts) -> str:
     """Return why a follower is not synced, or an empty string if it is synced."""
     if not facts.holder:

@@ -3,7 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
-from sync.groups.synced import FollowFacts, HoldFacts, why_follower_unsynced, why_holder_unsynced
+from sync.groups.synced import (
+    FollowFacts,
+    HoldFacts,
+    VacantGroups,
+    why_follower_unsynced,
+    why_holder_unsynced,
+)
 
 IN_STEP = FollowFacts(
     holder="gw1",
@@ -70,3 +76,21 @@ def test_a_holder():
     assert "events were lost" in why_holder_unsynced(replace(well, overrun=True))
     assert "3 known" in why_holder_unsynced(replace(well, replacing=True, stale=3))
     assert "restarted" in why_holder_unsynced(replace(well, recovering=True))
+
+
+def test_a_follower_stays_synced_if_the_last_holder_reboots_before_a_takeover():
+    vacant, dead = VacantGroups(), replace(IN_STEP, holder_lives=False)
+    rebooted = replace(dead, snapshot_done=False)
+    assert not vacant.judge(1, dead, epoch=5, session=100)
+    assert not vacant.judge(1, rebooted, epoch=5, session=101)
+    assert not vacant.judge(1, rebooted, epoch=5, session=102)
+    assert vacant.judge(2, rebooted, epoch=5, session=102)
+    assert vacant.judge(1, rebooted, epoch=6, session=102)
+
+
+@pytest.mark.parametrize("last", [IN_STEP, replace(IN_STEP, holder_lives=False, stale=1)])
+def test_a_new_stream_needs_a_snapshot_if_the_holder_lived_or_flows_were_missing(last):
+    vacant = VacantGroups()
+    vacant.judge(1, last, epoch=5, session=100)
+    restarted = replace(IN_STEP, holder_lives=False, snapshot_done=False)
+    assert vacant.judge(1, restarted, epoch=5, session=101)
