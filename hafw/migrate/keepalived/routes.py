@@ -80,8 +80,10 @@ def _parse_route(words: tuple[str, ...]) -> ActiveRoute:
         del keys["table"]
     try:
         route = ActiveRoute.model_validate(keys)
-    except ValidationError:
-        raise ValueError("`routes` does not accept one of its values") from None
+    except ValidationError as error:
+        place = error.errors()[0]["loc"]
+        what = f"its value for `{place[0]}`" if place else "this combination of values"
+        raise ValueError(f"`routes` does not accept {what}") from None
     if bool(route.via or route.device) == ("blackhole" in words):
         raise ValueError("it must either be a blackhole or have a next hop")
     return route

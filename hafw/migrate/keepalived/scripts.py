@@ -11,7 +11,6 @@ import re
 import shlex
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
-from itertools import pairwise
 
 from pydantic import ValidationError
 
@@ -26,7 +25,13 @@ from hafw.migrate.keepalived.left_out import (
 from hafw.migrate.keepalived.names import NAME_LENGTH_MAX, group_name, unique_name
 from hafw.migrate.keepalived.plan import Keys, PlannedGroup
 from hafw.migrate.keepalived.sources import LeftOutStatement
-from hafw.migrate.keepalived.vrrp import KeepalivedConfig, NotifyScript, VrrpInstance, number
+from hafw.migrate.keepalived.vrrp import (
+    KeepalivedConfig,
+    NotifyScript,
+    VrrpInstance,
+    number,
+    weight_word,
+)
 
 _ARGUMENT = re.compile(r"(?:'[^']*'|[^\s'])+")
 _NOT_FOR_A_SHELL = re.compile(r"(?:'[^']*'|[^'\"|&;<>$`])+")
@@ -114,7 +119,7 @@ class ScriptConverter:
             elif self._segment_of.get((node, line.keyword)) in group.vips:
                 self._left_out.append(explain_tracked_device(line, is_watched=True))
             else:
-                weight = self._weight(line, _weight_word(line), instance)
+                weight = self._weight(line, weight_word(line), instance)
                 yield line, {"interface": {"device": line.keyword}} | weight
         file = self._files[node]
         for line in instance.tracked_scripts:
@@ -122,7 +127,9 @@ class ScriptConverter:
             if (script := file.scripts.get(line.keyword)) is None:
                 self._report(line, "track_script", "no vrrp_script has this name")
             elif ping and ping.address in group.upstream.values():
-                continue
+                why = "it becomes an upstream check, which fails after 3 lost pings in 0.6 s"
+                what = f"the timing of {line.keyword[:40]}"
+                self._report(line, what, why, "`interval_ms` and `count` in `upstream`")
             elif keys := self._script_check(file, script, line, instance):
                 yield line, keys
 
@@ -146,14 +153,13 @@ class ScriptConverter:
         if file.is_reversed(line):
             run, counts = f"! {run}", counts[::-1]
         interval_s = number(interval.value, 1) or 1
-        weight = _weight_word(line) or _weight_word(given.get("weight", absent), start=0)
         return {
             "command": {"run": run, "user": self._user(file, script, user.words[1:])},
             "interval_ms": round(interval_s * 1000),
             "timeout_ms": round((number(timeout.value, 0) or interval_s) * 1000),
             "fall": counts[0],
             "rise": counts[1],
-        } | self._weight(line, weight, instance)
+        } | self._weight(line, file.weight_of(line), instance)
 
     def _weight(self, line: Statement, word: str, instance: VrrpInstance) -> Keys:
         """Return the key `weight` for a tracker with keepalived's weight `word`.
@@ -226,8 +232,3 @@ class ScriptConverter:
     def _report(self, line: Statement, what: str, why: str, instead: str = "") -> None:
         """Report that a statement, or the part `what` of it, was not carried over."""
         self._left_out.append(LeftOutStatement(line.file, line.line, what, why, instead))
-
-
-def _weight_word(line: Statement, start: int = 1) -> str:
-    """Return the word after ``weight`` in a line from word `start` on, or an empty string."""
-    return next((value for key, value in pairwise(line.words[start:]) if key == "weight"), "")

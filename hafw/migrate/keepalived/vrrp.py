@@ -116,9 +116,24 @@ class KeepalivedConfig:
         return [word for word in words if word.endswith("reverse")][-1:] == ["reverse"]
 
     def ping_of(self, line: Statement) -> PingScript | None:
-        """Return the ping that a line of `track_script` requires, if that is all it does."""
+        """Return the ping that a line of `track_script` requires, if that is all it does.
+
+        A weighted ping is not required, because its failure only lowers the priority.
+        """
         script = self.scripts.get(line.keyword)
-        return _parse_ping(script) if script and not self.is_reversed(line) else None
+        if not script or self.is_reversed(line) or number(self.weight_of(line).lstrip("+-"), 0):
+            return None
+        return _parse_ping(script)
+
+    def weight_of(self, line: Statement) -> str:
+        """Return the weight of a line of `track_script` as it is written, or an empty string."""
+        own = [at.value for at in self.scripts[line.keyword].inner if at.keyword == "weight"]
+        return weight_word(line) or "".join(own[-1:])
+
+
+def weight_word(line: Statement) -> str:
+    """Return the word after ``weight`` in a tracker's line, or an empty string."""
+    return next((value for key, value in pairwise(line.words[1:]) if key == "weight"), "")
 
 
 def read_vrrp(

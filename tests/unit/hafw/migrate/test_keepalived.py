@@ -96,6 +96,16 @@ def test_everything_left_out_is_named_with_its_line_and_no_secret(imported):
     assert [row.line for row in made.left_out if row.what == "preempt"] == [wan, wan]
 
 
+def test_a_ping_loses_neither_its_weight_nor_its_timing_silently(imported):
+    assert "the timing of chk_gw" in left(imported(PAIR))
+    weighted = {
+        name: text.replace("interval 2", "interval 2\n weight -5") for name, text in PAIR.items()
+    }
+    found = cluster(imported(weighted))
+    assert not any(group.upstream for group in found.groups.values())
+    assert found.checks["chk-gw"].interval_ms == 2000
+
+
 def test_what_followed_the_master_is_told_its_key(imported):
     more = "notify_fault /down\nnotify_deleted /any\nvirtual_routes {\n10.0.0.0/8\n}\n"
     more += 'notify_backup "/etc/conntrackd/primary-backup.sh backup"'
