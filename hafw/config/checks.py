@@ -79,7 +79,10 @@ class HttpCheck(Model):
                 raise ValueError
             _ = urlsplit(self.url).port
         except ValueError:
-            message = "must look like http://HOST:PORT/PATH, in ASCII and without a user or spaces"
+            message = (
+                "must look like http://HOST:PORT/PATH, in ASCII and without a user or spaces; "
+                "put an IPv6 address in brackets"
+            )
             raise_problems([Violation("url", message)])
         try:
             _ = self.server

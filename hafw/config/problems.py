@@ -234,6 +234,8 @@ def _type_hint(kind: str, schema: dict[str, Any], here: Any) -> str | None:
     """Return a hint on how to write a value that has the wrong type, or None."""
     if here is None and kind in ("list_type", "dict_type", "model_type"):
         return "has no value; give it one, or remove the key"
+    if kind == "model_type" and (keys := schema.get("required") or schema.get("properties")):
+        return f"write {{{next(iter(keys))}: ...}}"
     if isinstance(here, bool) or not isinstance(here, str | int | float):
         return None
     pattern = schema.get("pattern", "")

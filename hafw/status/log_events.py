@@ -13,7 +13,7 @@ from hafw.conditions.leased import HELD_ALONE
 from hafw.config.model import ClusterConfig
 from hafw.human import format_epoch
 from hafw.messages import GroupLeaseStatus, LeasedStatus, RaftStatus
-from hafw.node.membership.raft_relay import takeover_reason
+from hafw.node.membership.raft_relay import takeover_reason, with_fault
 from hafw.status.condition_rows import condition_of, headline
 from hafw.status.model import ProblemRow
 
@@ -275,8 +275,8 @@ class MoveLog:
             why = f"{old} has released or lost its lease"
         else:
             why = takeover_reason(self._config, leased, from_id)
-        if not planned and (fault := self._fault(group, leased, from_id)):
-            why += f"; {old} reports: {fault}"
+        if not planned:
+            why = with_fault(why, self._config, group, leased, from_id)
         kind = "switchover" if planned else "failover"
         message = f"group {name}: {kind} from {old} to {new}: {why}"
         facts = {"group": name, "from": old, "to": new, "planned": planned, "why": why}
@@ -288,16 +288,6 @@ class MoveLog:
             "group_moved",
             {**facts, "epoch": format_epoch(epoch), "message": message},
         )
-
-    def _fault(self, group: GroupLeaseStatus, leased: LeasedStatus, node_id: int) -> str:
-        """Return the fault for which a reachable node cannot hold the group, if it has one."""
-        if not any((at.group, at.node_id) == (group.group, node_id) and at.cost
-                   for at in leased.candidates):  # fmt: skip
-            return ""
-        if node_id == self._own_id:
-            return group.reason
-        peers = (peer for peer in leased.peers if peer.node_id == node_id and peer.alive)
-        return next((peer.reasons.get(group.group, "") for peer in peers), "")
 
     def _holder(self, group: GroupLeaseStatus) -> LogEvent:
         """Return the line that names a group's holder, when there is no move to report."""

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from cluster.lease.burden import EXTENT_BITS
+from cluster.lease.damping import NO_UPSTREAM
 from hafw.conditions import Condition, fitness
 from hafw.conditions.model import as_condition
 from hafw.config.model import ClusterConfig, GroupConfig
@@ -152,6 +153,8 @@ class _ClusterView:
                 return SurvivalVerdict(True, f"{name} takes over{but}", differs=bool(what))
         for name in candidates:
             if self._is_available(name) and (why := self._why_worse(name, index, holder)):
+                if why == NO_UPSTREAM:
+                    return SurvivalVerdict(False, f"{name} could take over, but {why}")
                 return SurvivalVerdict(False, f"no fit successor: {name} cannot forward ({why})")
         for name in candidates:
             if self._is_available(name):
@@ -234,7 +237,7 @@ class _ClusterView:
         # The node's report may be late, or its only other fault is a failing check.
         peer = self._peer(name)
         reason = self._own[index].reason if peer is None else peer.reasons.get(index, "")
-        return reason or "one of its checks fails"
+        return reason or NO_UPSTREAM
 
     def _dead_segments(self, name: str, group: GroupConfig) -> list[str]:
         """Return the group's required segments on which a node has no carrier or no interface."""

@@ -11,7 +11,7 @@ from datetime import datetime
 from hafw.cli.show.causes import find_causes
 from hafw.cli.show.layout import columns, paragraph
 from hafw.cli.show.shares import newest_shares, share_lines
-from hafw.conditions import hafwd, status, syncd
+from hafw.conditions import fitness, hafwd, status, syncd
 from hafw.conditions.catalogue import UNFIT
 from hafw.conditions.model import FAILURE
 from hafw.human import format_ago_s
@@ -113,6 +113,11 @@ def _outage(document: StatusDocument) -> str:
     held = _unfit_holders(document)
     if not held or len(groups) != 1:
         return ""
+    faults = [row for row in problems if row["scope"] == held[0] and row.get("code") in UNFIT]
+    dead = (fitness.NO_CARRIER.code, fitness.NO_INTERFACE.code)
+    if faults and all(row.get("code") in dead for row in faults):
+        segments = sorted({str(condition_of(row).fields["segment"]) for row in faults})
+        return f"OUTAGE of segment{'s' if len(segments) > 1 else ''} {_join_some(segments)}: "
     return f"OUTAGE, {min(groups)} is held by {held[0]}, which cannot forward: "
 
 

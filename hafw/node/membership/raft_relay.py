@@ -18,6 +18,7 @@ from functools import lru_cache
 
 import structlog
 
+from cluster.lease.damping import NO_UPSTREAM
 from cluster.leased.placement_file import placement_of, write_placement
 from cluster.raft.state import (
     DampedNode,
@@ -30,7 +31,15 @@ from cluster.raft.state import (
 from hafw.conditions import Condition, hafwd
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError
-from hafw.messages import DampedStatus, LeasedStatus, MoveReply, MoveRequest, Placement, RaftStatus
+from hafw.messages import (
+    DampedStatus,
+    GroupLeaseStatus,
+    LeasedStatus,
+    MoveReply,
+    MoveRequest,
+    Placement,
+    RaftStatus,
+)
 from hafw.node.local.client import LocalClient, Unavailable
 from hafw.node.local.raft import RaftClient
 from hafw.node.membership.mover import MovePlanner, PlannedMove
@@ -66,6 +75,8 @@ def unrecorded_takeovers(
         )
         from_id = 0 if before is None else before.to_id
         why = takeover_reason(config, leased, from_id)
+        if from_id != leased.node_id:
+            why = with_fault(why, config, group, leased, from_id)[:120]
         found.append(
             RecordMove(MoveRecord(name, group.epoch, from_id, leased.node_id, round(at_s, 3), why))
         )
@@ -83,6 +94,22 @@ def takeover_reason(config: ClusterConfig, leased: LeasedStatus, from_id: int) -
     if peer is None or not peer.alive:
         return f"{name} is silent on every link and segment"
     return f"{name} released it and is reachable"
+
+
+def with_fault(
+    why: str, config: ClusterConfig, group: GroupLeaseStatus, leased: LeasedStatus, from_id: int
+) -> str:
+    """Add the old holder's fault to the reason for a failover, if it is reachable and has one."""
+    intro = f"; {config.node_name(from_id)} reports: "
+    costs = {(at.group, at.node_id): at.cost for at in leased.candidates}
+    if intro in why or not costs.get((group.group, from_id)):
+        return why
+    fault = group.reason if from_id == leased.node_id else ""
+    for peer in leased.peers:
+        if peer.node_id == from_id and peer.alive:
+            passes = peer.upstream.get(group.group, True)
+            fault = peer.reasons.get(group.group) or ("" if passes else NO_UPSTREAM)
+    return why + intro + fault if fault else why
 
 
 def planned_move(

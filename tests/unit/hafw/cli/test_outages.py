@@ -31,6 +31,12 @@ def unfit(node, *reasons, **more):
     return replace(facts(node, active=more.get("active", False)), leased=status)
 
 
+def test_a_dead_segment_is_an_outage_of_that_segment_only():
+    dead = fitness.NO_CARRIER(segment="wan", interface="wan0")
+    nodes = healthy() | {"gw1": unfit("gw1", dead, active=True), "gw2": unfit("gw2", dead)}
+    assert first_line(document(nodes)).startswith("cluster lab: OUTAGE of segment wan: ")
+
+
 def test_an_outage_is_called_one_and_the_active_nodes_reasons_come_first():
     nodes = healthy()
     nodes["gw1"] = unfit("gw1", DROPS)

@@ -55,7 +55,9 @@ def test_the_fault_that_is_not_shared_is_named():
 
 def test_a_successor_whose_upstream_check_fails_is_no_survival():
     status = replace(view("gw1"), candidates=compared(0, SEGMENT + 1, worse=True))
-    assert not survival(status, [])["gw1"]["survives"]
+    row = survival(status, [])["gw1"]
+    assert not row["survives"]
+    assert "cannot forward" not in row["cause"]
 
 
 def test_the_holder_keeps_a_dead_segment_only_if_the_peer_is_no_lighter():

@@ -18,7 +18,7 @@ from cluster.raft.state import (
 )
 from cluster.raft.state_machine import apply
 from hafw.human import make_epoch
-from hafw.messages import DampedStatus, MoveReply
+from hafw.messages import CandidateStatus, DampedStatus, MoveReply
 from hafw.node.membership.raft_relay import (
     RaftRelay,
     newly_damped,
@@ -79,6 +79,19 @@ def test_a_take_is_reported_once_by_the_node_that_took_it():
     state, refusal = apply(ASSIGNMENT, report)
     assert refusal == ""
     assert unrecorded_takeovers(CONFIG, took("gw2", NEXT), with_state("gw2", state)) == []
+
+
+def test_the_history_names_the_fault_of_the_old_holder():
+    def why(**told):
+        status = took("gw2", NEXT)
+        peers = [structs.replace(peer, **told) for peer in status.peers]
+        faulty = [CandidateStatus(1, 1, 100, True, True)]
+        status = structs.replace(status, peers=peers, candidates=faulty)
+        return unrecorded_takeovers(CONFIG, status, raft("gw2"))[0].move.why
+
+    assert why(reasons={1: "no carrier"}).endswith("; gw1 reports: no carrier")
+    assert why(reasons={}, upstream={1: False}).endswith("; gw1 reports: one of its checks fails")
+    assert len(why(reasons={1: "x" * 80})) == 120
 
 
 def test_why_is_what_this_node_hears():
