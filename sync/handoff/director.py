@@ -24,6 +24,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
+from sync.handoff.rates import PacketRates
 from sync.handoff.shares import CongestionBackoff, quotas, shares
 from sync.wire.control import FlowEnd, FlowOffer, HandoffAnswer, HandoffOrder
 
@@ -39,6 +40,8 @@ flight.
 """
 SLACK = 0.005
 """The fraction of all flows that an owner may keep beyond its share."""
+EXCHANGE_S = 5.0
+"""The interval of exchanges (`sync.handoff.rates`), in which the shell measures every flow."""
 IDLE_POLLS = 10
 """An owner without flows is polled less often, by this factor."""
 SILENT, NO_LINK = "its hafw-syncd does not answer", "no link carries dispatched packets to it"
@@ -93,6 +96,8 @@ class OwnerPeer(msgspec.Struct):
     """The unpinned flows that are dispatched to this gateway, as an ordered set."""
     pinned: dict[int, None] = {}
     """The pinned flows that are dispatched to this gateway, as an ordered set."""
+    reserved: list[int] = []
+    """The flows that an exchange brings to this gateway. They count towards its quota."""
     releases: list[int] = []
     order: HandoffOrder | None = None
     """The order that has not been answered yet."""
@@ -151,6 +156,8 @@ class Director:
         """The flows that may be offered, by the node they are pinned to (0 for none)."""
         self._cooling_down: deque[tuple[float, int]] = deque()
         self._unpinned = 0
+        self.rates = PacketRates()
+        self._exchange_at = 0.0
         self._number = first_number
         self.counters: Counter[str] = Counter()
 
@@ -158,7 +165,9 @@ class Director:
         """Add a flow as a candidate for hand-off. Its number must never be reused."""
         self.flows[offer.flow] = DirectedFlow(offer, pinned)
         self._here[pinned][offer.flow] = None
-        self._unpinned += not pinned
+        if not pinned:
+            self._unpinned += 1
+            self.rates.place(offer.flow, self._node)
 
     def remove(self, number: int) -> list[Effect]:
         """Remove a flow, and take it back if it is dispatched."""
@@ -166,6 +175,7 @@ class Director:
         if flow is None:
             return []
         self._unpinned -= not flow.pinned
+        self.rates.remove(number)
         self._here[flow.pinned].pop(number, None)
         if not flow.owner:
             return []
@@ -242,8 +252,9 @@ class Director:
             number = self._cooling_down.popleft()[1]
             if number in self.flows:
                 self._here[self.flows[number].pinned][number] = None
-        effects: list[Effect] = []
-        wanted = quotas(self.shares(now), self._unpinned)
+        parts = self.shares(now)
+        effects = self._exchange(parts, now) if now >= self._exchange_at else []
+        wanted = quotas(parts, self._unpinned)
         moves = MOVES_PER_TICK
         for peer in sorted(self.peers.values(), key=lambda peer: peer.sent_at):
             effects += self._lose_if_unusable(peer, now)
@@ -253,6 +264,23 @@ class Director:
             if peer.order is not None and (peer.first_sent_at == now or self._is_due(peer, now)):
                 peer.sent_at = now
                 effects.append(SendOrder(peer.order))
+        return effects
+
+    def _exchange(self, parts: Mapping[int, float], now: float) -> list[Effect]:
+        """Start to exchange busy flows for quiet ones. Each passes through the director."""
+        self._exchange_at = now + EXCHANGE_S
+        for peer in self.peers.values():
+            peer.reserved = []
+        effects: list[Effect] = []
+        for number, node in self.rates.plan(parts).items():
+            self.counters["handoff_exchanged"] += 1
+            owner = self.peers.get(self.flows[number].owner)
+            if owner is not None and number in owner.flows:
+                del owner.flows[number]
+                self._start_cooldown(owner, number, now)
+                effects.append(TakeBack(number))
+            if node != self._node:
+                self.peers[node].reserved.append(number)
         return effects
 
     def _is_due(self, peer: OwnerPeer, now: float) -> bool:
@@ -291,9 +319,31 @@ class Director:
 
     def _start_cooldown(self, peer: OwnerPeer, number: int, now: float) -> None:
         """Queue a flow's release by the peer, and keep the flow local until its cooldown ends."""
-        self.flows[number].owner = 0
+        self._set_owner(number, 0)
         peer.releases.append(number)
         self._cooling_down.append((now + REST_S, number))
+
+    def _set_owner(self, number: int, owner: int) -> None:
+        """Record that a flow is offered to `owner`, or is on the director if that is 0."""
+        self.flows[number].owner = owner
+        if not self.flows[number].pinned:
+            self.rates.place(number, owner or self._node)
+
+    def _take_offers(self, peer: OwnerPeer, quota: int, room: int) -> list[int]:
+        """Choose at most `room` flows for a peer: pinned ones, reserved ones, then the newest."""
+        pinned, free = self._here[peer.node], self._here[0]
+        chosen = [pinned.popitem()[0] for _ in range(min(len(pinned), room))]
+        reserved = [at for at in peer.reserved if at in self.flows and not self.flows[at].owner]
+        lacking = quota - len(peer.flows) - len(reserved)
+        peer.reserved = []
+        for number in reserved if quota else ():
+            if number in free and len(chosen) < room:
+                del free[number]
+                chosen.append(number)
+            else:
+                peer.reserved.append(number)
+        count = min(lacking, len(free), room - len(chosen))
+        return chosen + [free.popitem()[0] for _ in range(count)]
 
     def _next_order(self, peer: OwnerPeer, quota: int, moves: int, now: float) -> int:
         """Build the peer's next order if one is needed, and return the number of flows offered.
@@ -305,12 +355,9 @@ class Director:
         room = min(moves, self.offers_max + -len(releases) // RELEASES_PER_OFFER)
         offers: list[FlowOffer] = []
         if not peer.lost and not peer.why_not(now) and peer.node in self.weights:
-            for pinned, lacking in ((peer.node, room), (0, quota - len(peer.flows))):
-                here = self._here[pinned]
-                for _ in range(min(lacking, len(here), room - len(offers))):
-                    flow = self.flows[here.popitem()[0]]
-                    flow.owner = peer.node
-                    offers.append(flow.offer)
+            for number in self._take_offers(peer, quota, room):
+                self._set_owner(number, peer.node)
+                offers.append(self.flows[number].offer)
         if releases or offers or self._is_due(peer, now):
             self._number += 1
             run = 0 if peer.answer is None else peer.answer.run

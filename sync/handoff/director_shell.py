@@ -109,6 +109,8 @@ class LongFlow(msgspec.Struct):
     """The result of `Routing.path` for this flow."""
     retry_at: float = math.inf
     """When to evaluate the flow again, if it stays because of its path."""
+    checked: tuple[float, int] = (0.0, 0)
+    """The time and the packet count from which the next rate is measured."""
 
     @property
     def slot(self) -> int:
@@ -319,6 +321,7 @@ class DirectorShell:
         number = self._free.popleft() if self._free else len(self.flows)
         life = record.contribution
         flow = LongFlow(number, entry.key, entry.reply, life, timeout_s, "", now, now)
+        flow.checked = now, 0
         if not stays:
             flow.routed = RoutedFlow.of(entry, ingress)
             flow.path = self._routing.path(flow.routed, as_director=True)
@@ -373,6 +376,9 @@ class DirectorShell:
             self._forget(flow, now)
             return
         self._checks.append((now + FLOW_CHECK_S, flow.number))
+        (since, packets), flow.checked = flow.checked, (now, flow.packets)
+        rate = (flow.packets - packets) % (1 << 32) / (now - since)
+        self.core.rates.measure(flow.number, round(rate))
         if stop == STOP_UNUSUAL:
             flow.routed = None
             self._keep_local(flow, UNUSUAL, now)

@@ -11,6 +11,7 @@ from collections import Counter
 from itertools import count
 
 from sync.handoff.director import AllowDispatch, Director, Dispatch, SendOrder, TakeBack
+from sync.handoff.director_shell import FLOW_CHECK_S
 from sync.handoff.owner import Admit, Owner, PrepareFlows, ReleaseFlow
 from sync.wire.control import FlowEnd, FlowOffer, HandoffAnswer, HandoffOrder
 
@@ -61,6 +62,8 @@ class World:
         self.packets = dict.fromkeys(range(rng.randint(1, 24)), 0)
         self.session = self.stalled_until = 0
         self.dispatched = 0
+        self.rates = {flow: rng.choice((1, 1, 300, 1000)) for flow in self.packets}
+        self.measure_at = 0.0
         self.start_director()
 
     def new_owner(self):
@@ -196,13 +199,20 @@ class World:
             for name, node in self.nodes.items():
                 linked = self.now >= node.unlinked_until
                 self.direct(self.director.on_links(name, linked=linked, now=self.now))
+            self.measure()
             self.direct(self.director.tick(now=self.now))
+
+    def measure(self):
+        if self.now >= self.measure_at:
+            self.measure_at = self.now + FLOW_CHECK_S
+            for flow, rate in self.rates.items():
+                self.director.rates.measure(self.numbers[flow], rate)
 
     def run(self):
         rate = self.rng.choice((0.005, 0.03))
         for _ in range(FAULTY_STEPS):
             self.step(rate)
-        self.loss, self.delay_s = 0, 0.01
+        self.loss, self.delay_s, self.rates = 0, 0.01, {}
         self.weights = {node: self.rng.randint(1, 3) for node in (1, *self.nodes)}
         for _ in range(CALM_STEPS):
             self.step(0)

@@ -1,11 +1,12 @@
 """Packets never go to a node that lacks the entry, and the shares converge on the weights."""
 
 import inspect
+from collections import Counter
 
 import pytest
 
 from sync.handoff import director, owner
-from tests.simulation.handoff_world import World, WrongError
+from tests.simulation.handoff_world import STEP_S, World, WrongError
 
 
 def run(seeds, **cores):
@@ -25,6 +26,46 @@ def test_schedules():
 @pytest.mark.long
 def test_more_schedules():
     run(range(100, 3000))
+
+
+def calm_world(seed, flows):
+    """Return a world without faults in which quiet flows are divided by equal weights."""
+    world = World(seed)
+    world.loss, world.delay_s = 0, 0.01
+    world.packets = dict.fromkeys(range(0, 2 * flows, 2), 0)  # No even flow is pinned.
+    world.rates = dict.fromkeys(world.packets, 1)
+    world.start_director()
+    wait(world, 15)
+    return world
+
+
+def wait(world, seconds):
+    """Let time pass, and return the number of flows that were handed off meanwhile."""
+    before = world.director.counters["handoff_made"]
+    for _ in range(round(seconds / STEP_S)):
+        world.step(0)
+    return world.director.counters["handoff_made"] - before
+
+
+@pytest.mark.parametrize("crowded", [1, 2])
+@pytest.mark.parametrize("seed", [0, 1, 5])  # Three, two and four gateways.
+def test_busy_flows_of_one_gateway_are_spread_and_then_stay(seed, crowded):
+    world = calm_world(seed, 48)
+    busy = [flow for flow in world.packets if world.way(flow) == crowded][:12]
+    world.rates |= dict.fromkeys(busy, 1000)
+    wait(world, 20)
+    assert Counter(map(world.way, busy)) == dict.fromkeys(world.weights, 12 / len(world.weights))
+    world.check_shares()
+    assert wait(world, 20) == 0
+
+
+def test_neither_a_burst_nor_a_single_busy_flow_moves_anything():
+    world = calm_world(1, 8)
+    here = [flow for flow in world.packets if world.way(flow) == 1]
+    world.rates |= dict.fromkeys(here, 1000)
+    assert wait(world, 4) == 0
+    world.rates |= dict.fromkeys(here[1:], 1)
+    assert wait(world, 30) == 0
 
 
 MISTAKES = {
