@@ -177,7 +177,7 @@ site-test: install ## random features, operations and faults on examples/site (S
 
 site-seeds: install ## many seeds of site-test side by side, each with a log in build/site-test (SEED=, SEEDS=, JOBS=)
 	mkdir -p build/site-test
-	seq $(or $(SEED),1) inf | head -n $(or $(SEEDS),200) | xargs -P $(or $(JOBS),3) -I@ sh -c \
+	seq $(or $(SEED),1) inf | head -n $(or $(SEEDS),200) | xargs -P $(or $(JOBS),$$(nproc)) -I@ sh -c \
 	  'tests/world -m tests.site.main --seed @ --shrink 0 >build/site-test/seed-@.log 2>&1 && echo seed @ passed || ! echo seed @ FAILED'
 
 test-all: install $(VENV)/.programs ## everything, long simulations and fuzzing included

@@ -188,7 +188,9 @@ class _ClusterView:
                 "brain)",
             )
         if cut:
-            worst = self._without_nodes(cut, group, index, holder)
+            # The gateways still reach each other over their segments.
+            is_witness = self._config.nodes[self._node].role == "witness"
+            worst = self._without_nodes({self._node} if is_witness else cut, group, index, holder)
             return worst._replace(
                 cause=f"the only path to {', '.join(sorted(cut))}: {worst.cause}"
             )

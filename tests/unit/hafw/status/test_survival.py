@@ -137,6 +137,12 @@ def test_the_last_path_to_a_peer_is_as_good_as_the_peer():
     assert told["link sync1"][0]
 
 
+def test_the_only_link_of_a_witness_takes_only_the_witness_with_it():
+    one = [LinkStatus("sync0", True, 3.0, 7)]
+    both = changed("wit", "gw1", links=one) | changed("wit", "gw2", links=one)
+    assert ask("wit", view("wit", both))["link sync0"][0]
+
+
 def test_while_nobody_holds_the_group_somebody_must_be_able_to_take_it():
     told = ask("gw1", view("gw1", holder="-"))
     assert told["node wit"] == (True, "gw1 takes over")
