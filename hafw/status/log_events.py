@@ -271,11 +271,11 @@ class MoveLog:
         planned = record is not None and record.planned
         if record is not None and (planned or record.from_id == from_id):
             why = record.why
-        elif from_id == self._own_id:
-            why = f"{old} has released or lost its lease"
         else:
-            why = takeover_reason(self._config, leased, from_id)
-        if not planned:
+            if from_id == self._own_id:
+                why = f"{old} has released or lost its lease"
+            else:
+                why = takeover_reason(self._config, leased, from_id)
             why = with_fault(why, self._config, group, leased, from_id)
         kind = "switchover" if planned else "failover"
         message = f"group {name}: {kind} from {old} to {new}: {why}"

@@ -96,8 +96,6 @@ class OwnerPeer(msgspec.Struct):
     """The unpinned flows that are dispatched to this gateway, as an ordered set."""
     pinned: dict[int, None] = {}
     """The pinned flows that are dispatched to this gateway, as an ordered set."""
-    reserved: list[int] = []
-    """The flows that an exchange brings to this gateway. They count towards its quota."""
     releases: list[int] = []
     order: HandoffOrder | None = None
     """The order that has not been answered yet."""
@@ -111,6 +109,8 @@ class OwnerPeer(msgspec.Struct):
     barred: str = ""
     """Why the director gives this gateway no flows, whatever the gateway reports."""
     room: CongestionBackoff = msgspec.field(default_factory=CongestionBackoff)
+    reserved: list[int] = []
+    """The flows that an exchange brings to this gateway. They count towards its quota."""
 
     @property
     def count(self) -> int:

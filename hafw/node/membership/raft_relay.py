@@ -102,7 +102,7 @@ def with_fault(
     """Add the old holder's fault to the reason for a failover, if it is reachable and has one."""
     intro = f"; {config.node_name(from_id)} reports: "
     costs = {(at.group, at.node_id): at.cost for at in leased.candidates}
-    if intro in why or not costs.get((group.group, from_id)):
+    if not costs.get((group.group, from_id)):
         return why
     fault = group.reason if from_id == leased.node_id else ""
     for peer in leased.peers:
