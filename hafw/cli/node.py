@@ -34,6 +34,8 @@ POLL_S = 0.1
 FLOWS_POLL_S = 0.5
 PROGRESS_INTERVAL_S = 5.0
 WHY_CHARS_MAX = 100
+OUT_OF_SERVICE_S = 5.0
+"""How long a node may take to learn that it is in maintenance. Its hafwd polls once a second."""
 NEWCOMER_S = 180.0
 """How long a new gateway may take to fetch the policy and all flows."""
 
@@ -122,6 +124,8 @@ def maintenance(
         back = f"hafwctl node online {member.name}"
         kind = StateError if isinstance(error, StateError) else RefusedError
         raise kind(f"{words}; {member.name} stays drained until you run: {back}") from None
+    if wait_s and not outcome().dry_run:
+        _wait_out_of_service(scope, member)
     click.echo(f"{member.name} is in maintenance: it claims nothing", err=True)
 
 
@@ -463,6 +467,31 @@ def _wait_drained(scope: Scope, member: ClusterMember, state: State, wait_s: flo
     raise StateError(
         f"the holder of {', '.join(lost) or 'the groups'} is not known: see hafwctl status"
     )
+
+
+def _wait_out_of_service(scope: Scope, member: ClusterMember) -> None:
+    """Wait until the member's hafw-leased knows of its maintenance, or print a warning."""
+    deadline = time.monotonic() + OUT_OF_SERVICE_S
+    while _may_claim(scope, member):
+        if time.monotonic() >= deadline:
+            click.echo(
+                f"warning: {member.name} has not learned of its maintenance yet, and may take a "
+                "group until it does; see hafwctl status",
+                err=True,
+            )
+            return
+        time.sleep(POLL_S)
+
+
+def _may_claim(scope: Scope, member: ClusterMember) -> bool:
+    """Return True if the member's hafw-leased is running and still considers itself in service."""
+    from cluster.leased.placement_file import read_placement
+
+    leased = _leased_statuses(scope)
+    if member.name in leased:  # hafwd writes this file after it has told hafw-leased.
+        return member.id not in read_placement(NodePaths(member.name).standing).out
+    peers = (peer for status in leased.values() for peer in status.peers)
+    return any(peer.node_id == member.id and peer.alive and peer.able for peer in peers)
 
 
 def _may_carry(scope: Scope, member: ClusterMember) -> bool:

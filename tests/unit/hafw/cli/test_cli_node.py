@@ -2,9 +2,11 @@
 
 from types import SimpleNamespace
 
+import pytest
 from click.testing import CliRunner
 from msgspec import structs
 
+from cluster.leased import placement_file
 from cluster.raft.state import SetMemberState, encode
 from cluster.raft.state_machine import apply
 from hafw.cli import node as module
@@ -45,6 +47,36 @@ def test_maintenance_that_is_refused_halfway_says_that_the_node_stays_drained(mo
         "you run: hafwctl node online gw1"
     )
     assert {m.name: m.state for m in states[-1].members}["gw1"] == "draining"
+
+
+@pytest.mark.parametrize("typed_on", ["gw1", "gw2"])
+@pytest.mark.parametrize("learns", [True, False])
+def test_maintenance_waits_until_the_node_knows_of_it(monkeypatch, typed_on, learns):
+    polls = []
+
+    def knows():
+        return learns and len(polls) >= 3
+
+    def statuses(_scope):
+        polls.append(None)
+        peer = SimpleNamespace(node_id=1, alive=True, able=not knows())
+        return {typed_on: SimpleNamespace(peers=[peer] if typed_on == "gw2" else [])}
+
+    monkeypatch.setattr(RaftClient, "propose", lambda *_: ProposeReply(True, ""))
+    monkeypatch.setattr(
+        RaftClient, "status", lambda _: structs.replace(raft(typed_on), state=encode(ASSIGNMENT))
+    )
+    monkeypatch.setattr(
+        placement_file, "read_placement", lambda _: SimpleNamespace(out=[1] * knows())
+    )
+    monkeypatch.setattr(module, "require_root", lambda: None)
+    monkeypatch.setattr(module, "_holders", lambda _scope: {"main": "gw2"})
+    monkeypatch.setattr(module, "_leased_statuses", statuses)
+    monkeypatch.setattr(module, "OUT_OF_SERVICE_S", 60 if learns else 0)
+    where = ["--node", typed_on, "--config", str(LAB)]
+    done = CliRunner().invoke(cli, ["node", "maintenance", "gw1", "--yes", *where])
+    assert (done.exit_code, len(polls)) == (0, 3 if learns else 1)
+    assert ("has not learned of its maintenance" in done.output) != learns
 
 
 def test_a_node_that_is_alone_on_its_machine_is_asked_whether_it_is_synced(monkeypatch):
