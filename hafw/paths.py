@@ -109,6 +109,11 @@ class NodePaths:
         return self.run / "ruleset.pack"
 
     @property
+    def synproxy_used(self) -> Path:
+        """A marker file that exists if a policy with `synproxy` has been loaded since the boot."""
+        return self.run / "policy.synproxy"
+
+    @property
     def load_begun(self) -> Path:
         """A marker file. While it exists, the kernel's policy may differ from hafwd's record."""
         return self.run / "policy.begun"

@@ -244,9 +244,11 @@ def _finish_load(
     """Check the tables `found` after a load, and record them. Raises StateError."""
     if loaded_marker() != prepared.result.ruleset or found.counts != prepared.counts:
         raise StateError(f"the kernel has {found.counts} after the load, not {prepared.counts}")
-    if prepared.synproxy:
-        with suppress(KernelError):  # The policy is in force regardless.
+    # The marker outlives a flush of the ruleset, which removes the hook.
+    if prepared.synproxy or paths.synproxy_used.exists():
+        with suppress(KernelError, OSError):  # The policy is in force regardless.
             keep_synproxy_hook()
+            paths.synproxy_used.touch()
     _save_ruleset(paths, prepared.result, digest, batch)
 
 

@@ -130,6 +130,14 @@ nat: {masquerade: [{from: lan, to: wan}]}
         dropped.connect((SERVER[family], 80))
 
 
+def test_the_hook_of_a_removed_synproxy_rule_returns_after_a_flush(site):
+    rule = "rules: [{from: lan, to: wan, services: http, action: accept, synproxy: %s}]"
+    load(site, NAMES + rule % "true")
+    site.nft("flush ruleset")
+    load(site, NAMES + rule % "false")
+    assert "hafw_synproxy" in site.nft("list tables")
+
+
 @both
 def test_what_is_not_tracked_passes_both_ways_without_an_entry(site, family):
     load(site, NAMES + """
