@@ -373,9 +373,8 @@ class Network:
 
 def _configure_tunnel(enter, device, configuration, networks):
     """Do what wg-quick does, once wireguard-go has created the interface."""
-    command = [*enter, "wg", "setconf", device, "/dev/stdin"]
-    wait_for(
-        f"{device} is configured",
-        lambda: _run(*command, stdin=configuration, check=False).returncode == 0,
-    )
+    # wg deletes a socket that does not listen yet, and wireguard-go then exits.
+    listens = [*enter, "grep", "-q", f" 00010000 .*/{device}.sock$", "/proc/net/unix"]
+    wait_for(f"wireguard-go serves {device}", lambda: not _run(*listens, check=False).returncode)
+    _run(*enter, "wg", "setconf", device, "/dev/stdin", stdin=configuration)
     _ip(enter, [f"link set {device} up", *(f"route add {at} dev {device}" for at in networks)])
