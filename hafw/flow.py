@@ -38,7 +38,12 @@ TCP_FLAG_DATA_UNACKNOWLEDGED = 0x10
 TCP_FLAG_MAXACK_SET = 0x20
 TCP_FLAG_OFFLOADED = 0x40
 """hafw's own flag, in a bit that the kernel leaves unused: the entry's windows are out of date,
-and the fast path checks them instead. Such an entry also has BE_LIBERAL.
+and the fast path checks them instead. Such an entry also has BE_LIBERAL. The flag is set on both
+sides.
+"""
+TCP_FLAG_RECHECK = TCP_FLAG_OFFLOADED
+"""The same bit on the original side only: hafw-syncd has cleared MAXACK_SET, and makes the entry
+strict when the kernel sets it again (`sync.groups.liberal`).
 """
 TCP_STATES = (
     "NONE",

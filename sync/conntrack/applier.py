@@ -49,6 +49,7 @@ from sync.conntrack.operations import (
     Loosen,
     MakeStrict,
     Pristine,
+    RecheckWindows,
     Remove,
     RemoveExpectation,
     Replace,
@@ -62,6 +63,7 @@ from sync.conntrack.requests import (
     build_delete,
     build_update,
     clear_liberal,
+    recheck_windows,
     set_liberal,
 )
 from sync.conntrack.sockets import RequestSocket
@@ -232,6 +234,8 @@ class Applier:
                 return [build_update(key, timeout_s=timeout_s)]
             case MakeStrict(key):
                 return [clear_liberal(key)]
+            case RecheckWindows(key):
+                return [recheck_windows(key)]
             case Loosen(key):
                 return [set_liberal(key)]
             case CreateExpectation(expectation):
@@ -298,7 +302,7 @@ class Applier:
                 done = True  # ctnetlink_change_conntrack takes labels last.
             case Create() | Replace() | Update() | Pristine():
                 done = False
-            case Remove() | Adopt() | SetTimeout() | MakeStrict() | Loosen():
+            case Remove() | Adopt() | SetTimeout() | MakeStrict() | RecheckWindows() | Loosen():
                 return
             case CreateExpectation() | RemoveExpectation():
                 return

@@ -66,6 +66,12 @@ class MakeStrict(msgspec.Struct, frozen=True):
     key: FlowKey
 
 
+class RecheckWindows(msgspec.Struct, frozen=True):
+    """Operation: clear MAXACK_SET of a liberal TCP entry, and set `TCP_FLAG_RECHECK`."""
+
+    key: FlowKey
+
+
 class Loosen(msgspec.Struct, frozen=True):
     """Operation: make a TCP entry liberal and clear MAXACK_SET. The windows themselves are
     kept.
@@ -96,6 +102,7 @@ KernelOp = (
     | SetTimeout
     | Pristine
     | MakeStrict
+    | RecheckWindows
     | Loosen
     | CreateExpectation
     | RemoveExpectation
@@ -107,7 +114,14 @@ def op_key(op: KernelOp) -> FlowKey:
     match op:
         case Create(entry) | Update(entry) | Replace(entry) | Pristine(entry):
             return entry.key
-        case Remove(key) | Adopt(key=key) | SetTimeout(key=key) | MakeStrict(key) | Loosen(key):
+        case (
+            Remove(key)
+            | Adopt(key=key)
+            | SetTimeout(key=key)
+            | MakeStrict(key)
+            | RecheckWindows(key)
+            | Loosen(key)
+        ):
             return key
         case CreateExpectation(expectation):
             return expectation.master

@@ -38,6 +38,7 @@ from hafw.flow import (
     TCP_FLAG_DATA_UNACKNOWLEDGED,
     TCP_FLAG_MAXACK_SET,
     TCP_FLAG_OFFLOADED,
+    TCP_FLAG_RECHECK,
     TCP_OVER,
     FlowEntry,
     FlowKey,
@@ -74,6 +75,7 @@ _LIBERAL_OFF = bytes((0, TCP_FLAG_BE_LIBERAL, 0, 0))
 _LIBERAL_ON = bytes((TCP_FLAG_BE_LIBERAL, TCP_FLAG_BE_LIBERAL | TCP_FLAG_MAXACK_SET, 0, 0))
 _OFFLOADED_ON = bytes((TCP_FLAG_BE_LIBERAL | TCP_FLAG_OFFLOADED,) * 2 + (0, 0))
 _MAXACK_OFF = bytes((0, TCP_FLAG_MAXACK_SET, 0, 0))
+_RECHECK_ON = bytes((TCP_FLAG_RECHECK, TCP_FLAG_RECHECK | TCP_FLAG_MAXACK_SET, 0, 0))
 _u32 = nl.U32.pack
 _u16 = nl.U16.pack
 _tcp_info = nl.TCP_INFO.pack
@@ -206,9 +208,14 @@ def forget_acks(key: FlowKey, *, seq: int = 0) -> bytes:
     return _tcp_flags(key, _MAXACK_OFF, seq)
 
 
-def _tcp_flags(key: FlowKey, change: bytes, seq: int) -> bytes:
-    """Build a request that applies the same flag change to both directions of a TCP flow."""
-    parts = [*_address(key), _TCP_FLAGS_ONLY, nl.TCP_D, change, nl.TCP_E, change]
+def recheck_windows(key: FlowKey, *, seq: int = 0) -> bytes:
+    """Build a request that clears the MAXACK_SET flags of a TCP flow, and notes that it has."""
+    return _tcp_flags(key, _RECHECK_ON, seq, reply=_MAXACK_OFF)
+
+
+def _tcp_flags(key: FlowKey, change: bytes, seq: int, *, reply: bytes = b"") -> bytes:
+    """Build a request that changes a TCP flow's flags: on both sides, unless `reply` is given."""
+    parts = [*_address(key), _TCP_FLAGS_ONLY, nl.TCP_D, change, nl.TCP_E, reply or change]
     return _message(nl.CT_NEW, nl.NLM_F_REQUEST, seq, key.orig.family, parts)
 
 

@@ -38,7 +38,7 @@ from hafw.flow import (
     mark_group,
 )
 from sync.conntrack.applier import Applier
-from sync.conntrack.operations import Pristine, SetTimeout
+from sync.conntrack.operations import Pristine, RecheckWindows, SetTimeout
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.conntrack.requests import tcp_is_learnt
 from sync.groups.holder_state import HeldGroupState
@@ -159,7 +159,8 @@ class CloseVerifier:
         opened = replace(entry, tcp=TcpState(_OPEN, *flags, tcp.wscale_orig, tcp.wscale_reply))
         timeout_s = min(normal_timeout_s(opened, self._timeouts_s), UNANSWERED_S)
         opened = replace(opened, timeout_s=timeout_s)
-        self._applier.apply([Pristine(opened)])
+        # The answers to the probes are no retransmissions, so one round of them is proof enough.
+        self._applier.apply([Pristine(opened), RecheckWindows(opened.key)])
         self._probe_hosts(opened)
         self.counters["closings_undone"] += 1
         return opened

@@ -36,7 +36,7 @@ from sync.groups.close_verifier import CloseVerifier
 from sync.groups.flush_guard import FlushGuard
 from sync.groups.holder_expectations import HolderExpectations
 from sync.groups.holder_state import HeldGroupState, HolderServices, PassProgress
-from sync.groups.liberal import BY_GET_MAX, LiberalFlows
+from sync.groups.liberal import AFTER_ADOPTION_S, BY_GET_MAX, LiberalFlows
 from sync.groups.publisher import LookUp, PublishEffect, Publisher, publishable
 from sync.groups.replica import ReplicaGroup
 from sync.groups.roles import StartHolding
@@ -77,6 +77,7 @@ class Holder:
         ports: HolderServices,
     ) -> None:
         self._refresh_s, self._hold_s = config.sync.refresh_s, config.sync.hold_s
+        self._lease_s = config.lease.lease_ms / 1000
         self._node_id = node_id
         self._registry = registry
         self._groups = groups
@@ -119,6 +120,8 @@ class Holder:
         else:
             held.recovering = old is not None and old.recovering
             held.want_take = True
+            # After a move, the previous holder forwards what still reaches it for one lease.
+            liberal.poll_at = now + self._lease_s + AFTER_ADOPTION_S
             if self.facts(effect.group) == HoldFacts():
                 # Send the digest first, so that a follower with the same flows is synced now and
                 # not only after adoption.

@@ -4,6 +4,12 @@ No event reports that the kernel has learned a flow's windows (MAXACK_SET on bot
 holder polls. Clearing BE_LIBERAL is not published, because it applies to this node only
 (docs/internals/kernel-facts.md).
 
+The kernel takes its first guess from one packet of each side. If that is a retransmission, or if
+later packets still pass the previous holder, the hosts acknowledge data that this kernel has not
+seen. A strict entry would then block its flow permanently. So the flags are cleared once, and the
+entry becomes strict only when packets inside the windows have set them again. Wrong windows fail
+this test, and their entry stays liberal.
+
 The registry's LIBERAL flag marks the flows. While they are few, their keys are also kept here, and
 each is looked up once a second. Otherwise the whole group is dumped; the native codec can check
 several hundred thousand entries a second. If few flows remain after a dump, their keys are kept
@@ -16,10 +22,10 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from hafw.errors import KernelError
-from hafw.flow import FlowEntry, FlowKey
+from hafw.flow import TCP_FLAG_RECHECK, TCP_STATES, FlowEntry, FlowKey
 from sync.conntrack.applier import Applier
 from sync.conntrack.dumper import Dumper
-from sync.conntrack.operations import MakeStrict
+from sync.conntrack.operations import MakeStrict, RecheckWindows
 from sync.conntrack.replies import parse_dump
 from sync.conntrack.requests import tcp_is_learnt
 from sync.flows.registry import HANDOFF_FLAGS, Flag, FlowRegistry
@@ -31,7 +37,7 @@ if TYPE_CHECKING:
 
 POLL_S = 1.0
 IDLE_POLL_S = 2.5
-"""The interval after a dump that made no flow strict. Together with the duration of the dump, it
+"""The interval after a dump that changed no entry. Together with the duration of the dump, it
 bounds how long a flow with packets in both directions stays liberal.
 """
 AFTER_ADOPTION_S = 0.2
@@ -39,6 +45,17 @@ BY_GET_MAX = 512
 """Up to this many flows are looked up one by one. More are found by a dump."""
 LOOKUPS_PER_SLICE = 40
 RAW_CHUNKS_PER_SLICE = 4
+_ESTABLISHED = TCP_STATES.index("ESTABLISHED")
+
+
+def needs_recheck(entry: FlowEntry) -> bool:
+    """Return True if an open TCP entry has only the kernel's first guess of its windows.
+
+    A closing entry keeps its flags, because `sync.groups.close_verifier` reads them.
+    """
+    tcp = entry.tcp
+    is_open = tcp is not None and tcp.state <= _ESTABLISHED
+    return is_open and tcp_is_learnt(entry) and not (tcp and tcp.flags_orig & TCP_FLAG_RECHECK)
 
 
 class LiberalFlows:
@@ -58,7 +75,7 @@ class LiberalFlows:
         self._todo: list[FlowKey] = []
         self._dump: Dumper | None = None
         self._learnt = 0
-        """The number of flows that the running or last dump has made strict."""
+        """The number of flows that the running or last dump has rechecked or made strict."""
 
     def __len__(self) -> int:
         return self._registry.count_flag(self._group, Flag.LIBERAL)
@@ -138,7 +155,7 @@ class LiberalFlows:
             self._keys.update(parse_dump(message).entries[0].key for message in still)
             applier.apply_native(strict.batch)
             applier.counters["made_strict"] += made
-            self._learnt += made
+            self._learnt += made + strict.rechecked
         strict.batch.clear()
 
     def _look_up(self, applier: Applier) -> list[FlowEntry]:
@@ -157,22 +174,26 @@ class LiberalFlows:
         return entries
 
     def _make_strict(self, applier: Applier, entries: list[FlowEntry]) -> int:
-        """Make the entries strict whose windows are known, and return their number."""
+        """Recheck the windows that are new, make confirmed entries strict, and count both."""
+        guessed: list[FlowKey] = []
         learnt: list[FlowKey] = []
         for entry in entries:
             if entry.tcp is None:
                 continue
             if not is_liberal(entry) or self._is_handed_off(entry.key):
                 self._forget(entry.key)
+            elif needs_recheck(entry):
+                guessed.append(entry.key)
+                self.add(entry.key)
             elif tcp_is_learnt(entry):
                 learnt.append(entry.key)
             else:
                 self.add(entry.key)
-        applier.apply([MakeStrict(key) for key in learnt])
+        applier.apply([*map(RecheckWindows, guessed), *map(MakeStrict, learnt)])
         for key in learnt:
             self._forget(key)
         applier.counters["made_strict"] += len(learnt)
-        return len(learnt)
+        return len(guessed) + len(learnt)
 
     def _is_handed_off(self, key: FlowKey) -> bool:
         """Return True if the hand-off manages this flow's TCP windows."""

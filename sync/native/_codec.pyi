@@ -256,6 +256,7 @@ class Adopter:
 
 class StrictMaker:
     batch: Batch
+    rechecked: int
     def __init__(self, table: FlowTable, liberal: int, others: int = 0) -> None: ...
     def judge(
         self, dump: bytes, at: int, group: int, wanted: int

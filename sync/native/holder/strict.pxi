@@ -10,6 +10,7 @@ cdef class StrictMaker:
     cdef uint64_t liberal
     cdef uint64_t others
     cdef readonly Batch batch
+    cdef readonly uint32_t rechecked
 
     def __cinit__(self, FlowTable table not None, unsigned int liberal, unsigned int others=0):
         """`liberal` is the registry flag of flows that must be polled again. Flows with a flag in
@@ -22,11 +23,11 @@ cdef class StrictMaker:
         self.batch = Batch()
 
     def judge(self, bytes dump not None, uint32_t at, int group, int wanted):
-        """Queue requests to make a raw dump's flows strict if their windows are known.
+        """Queue requests to recheck the windows of a raw dump's flows, or to make them strict.
 
         It starts at offset `at`, and stops at the end or when the batch is full. Return that
         offset, the number made strict, and the messages of up to `wanted` flows that remain
-        liberal. Raises MalformedMessageError.
+        liberal. `rechecked` is the number of the other requests. Raises MalformedMessageError.
         """
         cdef const uint8_t* base = <const uint8_t*><const char*>dump
         cdef const uint8_t* here = base + at
@@ -37,10 +38,12 @@ cdef class StrictMaker:
         cdef Slot* slot
         cdef list still = []
         cdef int more
+        cdef bint is_learnt
         cdef uint32_t made = 0
         assert at <= <uint32_t>len(dump) and len(dump) <= 0x7FFFFFFF
         assert 1 <= group < 16, group
         self.batch.begin(dump, 0)
+        self.rechecked = 0
         while not self.batch.is_full():
             d.start = <uint32_t>(here - base)
             more = next_message(&here, end, &message)
@@ -54,14 +57,19 @@ cdef class StrictMaker:
             if not d.flow.has_tcp or not is_family(d.flow.family):
                 continue
             slot = self.table.find(flow_hash(&self.table.secret, &d.flow))
+            is_learnt = d.flow.flags_orig & d.flow.flags_reply & TCPF_MAXACK
             if not is_liberal(&d.flow) or (slot != NULL and slot.hashed & self.others):
                 self.flag(slot, False)
-            elif d.flow.flags_orig & d.flow.flags_reply & TCPF_MAXACK:
+            elif is_learnt and (d.flow.flags_orig & TCPF_RECHECK or d.flow.tcp_state > TCP_ESTABLISHED):
                 self.batch.add(&d, APPLY_STRICT, write_strict(self.batch.next(), &d.flow))
                 self.batch.ops += 1
                 self.flag(slot, False)
                 made += 1
             else:
+                if is_learnt:  # Its errors are handled like those of the other request.
+                    self.batch.add(&d, APPLY_STRICT, write_recheck(self.batch.next(), &d.flow))
+                    self.batch.ops += 1
+                    self.rechecked += 1
                 self.flag(slot, True)
                 if slot != NULL and len(still) < wanted:
                     still.append(dump[d.start:d.end])

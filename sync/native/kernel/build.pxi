@@ -24,6 +24,7 @@ cdef enum:
     TCPF_LIBERAL = 0x08
     TCPF_MAXACK = 0x20
     TCPF_OFFLOADED = 0x40
+    TCPF_RECHECK = 0x40
     TCPF_OF_ONE_NODE = 0x70
     TCPF_UPDATE_MASK = 0x87
 
@@ -284,26 +285,33 @@ cdef uint32_t write_adopt(
 
 cdef uint32_t write_strict(uint8_t* out, const Flow* f) noexcept nogil:
     """Write the request that makes a TCP flow strict, without changing its state."""
-    return write_tcp_flags(out, f, 0, TCPF_LIBERAL)
+    return write_tcp_flags(out, f, 0, TCPF_LIBERAL, 0)
 
 
 cdef uint32_t write_loosen(uint8_t* out, const Flow* f) noexcept nogil:
     """Write the request that makes a TCP flow liberal and clears its MAXACK_SET flags."""
-    return write_tcp_flags(out, f, TCPF_LIBERAL, TCPF_LIBERAL | TCPF_MAXACK)
+    return write_tcp_flags(out, f, TCPF_LIBERAL, TCPF_LIBERAL | TCPF_MAXACK, 0)
 
 
-cdef uint32_t write_tcp_flags(uint8_t* out, const Flow* f, uint8_t flags, uint8_t mask) noexcept nogil:
-    """Write the request that applies the same flag change to both directions of a TCP flow."""
+cdef uint32_t write_recheck(uint8_t* out, const Flow* f) noexcept nogil:
+    """Write the request that clears the MAXACK_SET flags of a TCP flow, and notes that it has."""
+    return write_tcp_flags(out, f, 0, TCPF_MAXACK, TCPF_RECHECK)
+
+
+cdef uint32_t write_tcp_flags(
+    uint8_t* out, const Flow* f, uint8_t flags, uint8_t mask, uint8_t set_on_orig
+) noexcept nogil:
+    """Write the request that changes flags on both sides of a TCP flow, and sets more on one."""
     cdef uint8_t* p = out + 20
     cdef uint8_t change[2]
     if not is_family(f.family):
         return 0
-    change[0] = flags
-    change[1] = mask
+    change[0], change[1] = flags | set_on_orig, mask | set_on_orig
     p = put_address(p, f)
     p = put_nest(p, 24, 4)
     p = put_nest(p, 20, 1)
     p = put_bytes(p, 4, change, 2)
+    change[0], change[1] = flags, mask
     p = put_bytes(p, 5, change, 2)
     return put_header(out, p, CTB_NEW, CTB_REQUEST, f.family)
 

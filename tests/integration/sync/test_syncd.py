@@ -24,7 +24,7 @@ from hafw.flow import (
     mark_owner,
 )
 from hafw.messages import SyncPassStatus
-from sync.conntrack.requests import build_update
+from sync.conntrack.requests import build_update, tcp_is_learnt
 from sync.groups.liberal import BY_GET_MAX
 from tests.support.syncd_flows import flow, mixed
 from tests.support.waiting import wait_for
@@ -186,6 +186,9 @@ def test_learnt_windows_make_a_flow_strict_again_and_that_is_not_published(pair,
         build_update(entry.key, tcp=learnt, tcp_flags_mask=TCP_FLAG_MAXACK_SET)
         for entry in flows[left:]
     ]
+    assert not any(gw2.kernel.execute(learning))
+    wait_for("the recheck", lambda: not any(map(tcp_is_learnt, gw2.table().values())), 5)
+    assert len(liberal(gw2.table().values())) == count, "a first guess is not enough"
     for first, last, remain in ((1, len(learning), left + 1), (0, 1, left)):
         assert not any(gw2.kernel.execute(learning[first:last]))
         wait_for("strict", lambda: len(liberal(list(gw2.table().values()))) == remain, 5)  # noqa: B023

@@ -8,9 +8,10 @@ from hypothesis import strategies as st
 
 from hafw.flow import TcpState, mark_group
 from sync.conntrack.replies import MalformedMessageError, parse_dump
-from sync.conntrack.requests import clear_liberal, tcp_is_learnt
+from sync.conntrack.requests import clear_liberal, recheck_windows, tcp_is_learnt
 from sync.flows.native_registry import NativeRegistry
 from sync.flows.registry import Flag
+from sync.groups.liberal import needs_recheck
 from sync.groups.table_pass import is_liberal
 from sync.native._codec import StrictMaker
 from sync.wire.delta import Version
@@ -20,7 +21,7 @@ from tests.support.sync_flows import HASHES, tcp, udp
 
 NEW, DONE = 0x100, 3
 GROUP = 1
-FLAGS = st.sampled_from((0x03, 0x0B, 0x23, 0x2B))
+FLAGS = st.sampled_from((0x03, 0x0B, 0x23, 0x2B, 0x2B, 0x4B, 0x6B))
 
 
 def written(entry):
@@ -31,7 +32,9 @@ def written(entry):
 def flows(draw):
     entry = draw(entries())
     if entry.key.orig.proto == 6 and draw(st.integers(0, 9)):
-        entry = replace(entry, tcp=TcpState(3, draw(FLAGS), draw(FLAGS), 7, 7))
+        entry = replace(
+            entry, tcp=TcpState(draw(st.sampled_from((3, 3, 4))), draw(FLAGS), draw(FLAGS), 7, 7)
+        )
     group = draw(st.sampled_from((GROUP, GROUP, GROUP, 2)))
     return replace(entry, mark=group << 28 | entry.mark & 0xFFFFFFF)
 
@@ -71,9 +74,12 @@ def test_it_asks_for_what_the_reference_asks_for(made):
         if mark_group(entry.mark) == GROUP and entry.tcp is not None
     ]
     learnt = [entry for entry in ours if is_liberal(entry) and tcp_is_learnt(entry)]
-    assert requests == [clear_liberal(entry.key) for entry in learnt]
-    assert count == len(learnt)
-    left = [entry.key for entry in ours if is_liberal(entry) and not tcp_is_learnt(entry)]
+    strict = [entry for entry in learnt if not needs_recheck(entry)]
+    assert requests == [
+        (clear_liberal if at in strict else recheck_windows)(at.key) for at in learnt
+    ]
+    assert count == len(strict)
+    left = [entry.key for entry in ours if is_liberal(entry) and entry not in strict]
     assert [entry.key for entry in still] == [key for key in left if unique[key][1]]
     for key, (entry, known, flagged) in unique.items():
         seen = entry in ours
@@ -83,7 +89,7 @@ def test_it_asks_for_what_the_reference_asks_for(made):
 
 def test_it_stops_when_its_batch_is_full_and_goes_on_there():
     registry = NativeRegistry(HASHES)
-    learnt = TcpState(3, 0x2B, 0x2B, 7, 7)
+    learnt = TcpState(3, 0x6B, 0x2B, 7, 7)
     many = [replace(tcp(number), tcp=learnt, mark=GROUP << 28) for number in range(150)]
     dump = b"".join(map(written, many))
     maker = StrictMaker(registry.table, Flag.LIBERAL)
