@@ -447,6 +447,9 @@ class Follower:
         self.reconciler.work(now=now)
         fetch = self._fetch
         if fetch is None:
+            # An unread reply to an abandoned request would keep the main loop from sleeping.
+            if self._client.receive() is not None:
+                self.counters["snapshot_replies_late"] += 1
             self._request_next(now)
             return
         if fetch.phase is SnapshotPhase.SWEEPING:
