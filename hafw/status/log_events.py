@@ -26,6 +26,8 @@ RESTART_S = 60.0
 FLAPS, STABLE_S = 3, 60.0
 """A condition flaps once it has appeared `FLAPS` times without being absent for `STABLE_S`."""
 _ROUTINE = (status.NOT_SYNCED, status.POLICY_LOADING, status.VOTE_PENDING)
+_GATE_AGAINST_ROLE = (status.BACKUP_GATE_OPEN, status.ACTIVE_GATE_CLOSED)
+"""These must be seen twice, because a group can move between the readings of role and gate."""
 _PEER_ABSENT = (status.PEER_UNREACHABLE, status.LINK_UNREACHABLE, HELD_ALONE)
 
 Level = Literal["info", "warning", "error"]
@@ -105,8 +107,10 @@ class ConditionLog:
 
     def _is_due(self, episode: _Episode, now: float) -> bool:
         """Return True if a present condition is not just a step of a routine operation."""
-        is_routine = condition_of(episode.row).kind in _ROUTINE
-        if is_routine and now - episode.since < ROUTINE_S:
+        kind = condition_of(episode.row).kind
+        if kind in _GATE_AGAINST_ROLE and now == episode.since:
+            return False
+        if kind in _ROUTINE and now - episode.since < ROUTINE_S:
             return False
         if episode.planned and now - episode.since < RESTART_S:
             return False

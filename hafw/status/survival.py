@@ -152,21 +152,24 @@ class _ClusterView:
                 but = f", which differs from the ACTIVE node in {what}" if what else ""
                 return SurvivalVerdict(True, f"{name} takes over{but}", differs=bool(what))
         for name in candidates:
-            if self._is_available(name) and (why := self._why_worse(name, index, holder)):
+            if self._is_available(name, index) and (why := self._why_worse(name, index, holder)):
                 if why == NO_UPSTREAM:
                     return SurvivalVerdict(False, f"{name} could take over, but {why}")
                 return SurvivalVerdict(False, f"no fit successor: {name} cannot forward ({why})")
         for name in candidates:
-            if self._is_available(name):
+            if self._is_available(name, index):
                 return SurvivalVerdict(
                     False, f"no synced successor: {name} is {self._why_not_synced(name, index)}"
                 )
         if not candidates:
             return SurvivalVerdict(False, "no successor: the group has no other candidate")
-        return SurvivalVerdict(
-            False,
-            f"no successor: {', '.join(candidates)} unreachable, or unable to carry groups",
+        reasons = (
+            f"{name} is in maintenance or otherwise out of service"
+            if name == self._node or self._peer(name)
+            else f"{name} is unreachable"
+            for name in candidates
         )
+        return SurvivalVerdict(False, f"no successor: {', '.join(reasons)}")
 
     # ---- links and segments -------------------------------------------------------------------
 
@@ -262,10 +265,12 @@ class _ClusterView:
         peer = self._peer(name)
         return peer is not None and peer.votes
 
-    def _is_available(self, name: str) -> bool:
-        """Return True for this node, and for a reachable peer that could carry groups."""
+    def _is_available(self, name: str, index: int) -> bool:
+        """Return True if a node is reachable and may carry groups."""
+        if name == self._node:  # Only a node that is out of service is unready without a reason.
+            return self._own[index].synced or bool(self._own[index].reason)
         peer = self._peer(name)
-        return name == self._node or (peer is not None and peer.able)
+        return peer is not None and peer.able
 
     def _synced(self, name: str, index: int) -> bool:
         """Return True if a node is reachable and synced for the group with this index."""

@@ -61,6 +61,12 @@ def test_the_steps_of_a_start_are_not_logged_but_what_remains_is():
     assert log.at(ROUTINE_S, UNREACHABLE) == [("error", RAISED, "peer_unreachable")]
 
 
+def test_a_gate_that_opens_between_two_readings_is_not_logged():
+    log, opened = Conditions(), status.BACKUP_GATE_OPEN(peer="gw1", answers=True)
+    assert log.at(0, opened) == log.at(1) == log.at(2, opened) == []
+    assert log.at(3, opened) == [("error", RAISED, "backup_gate_open")]
+
+
 def test_the_steps_of_a_move_or_a_load_are_logged_only_if_they_last():
     log, unsynced = Conditions(), status.NOT_SYNCED(group="main", reason="snapshot")
     assert log.at(0, unsynced, status.POLICY_LOADING(error="")) == log.at(1) == []
