@@ -62,8 +62,8 @@ def move(
 
     The command shows what will move and how NODE differs from the current holder (routes, policy,
     files, sizes), and asks for confirmation. It refuses, and changes nothing, if NODE is not
-    synced or cannot forward. The first packets of new flows wait a few milliseconds until NODE has
-    taken over.
+    synced or has worse faults than the holder. The first packets of new flows wait a few
+    milliseconds until NODE has taken over.
     """
     require_root()
     from hafw.cli.show.differences import print_differences

@@ -1090,8 +1090,8 @@ class SyncConfig(Model):
         None,
         max_length=8,
         description="The segments that carry replication to a peer while all links to it are "
-        "down, best first. The default is all segments, and an empty list allows "
-        "none.",
+        "down, best first. The default is all segments that are not quiet, and an empty list "
+        "allows none.",
     )
     beacon_ms: int = Field(
         20,
