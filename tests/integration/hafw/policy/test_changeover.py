@@ -56,6 +56,7 @@ def route_back(site):
 )  # fmt: skip
 def test_connections_outlive_the_last_rule_of_their_kind(site, before):
     site.nft("flush ruleset")
+    NodePaths("gw1").synproxy_used.unlink(missing_ok=True)  # As after a boot.
     with entered(site.gateway):
         anchor = create_nat_anchor()
     pairs = []
