@@ -124,8 +124,8 @@ def maintenance(
         back = f"hafwctl node online {member.name}"
         kind = StateError if isinstance(error, StateError) else RefusedError
         raise kind(f"{words}; {member.name} stays drained until you run: {back}") from None
-    if wait_s and not outcome().dry_run:
-        _wait_out_of_service(scope, member)
+    if wait_s and not outcome().dry_run and not _wait_out_of_service(scope, member):
+        return
     click.echo(f"{member.name} is in maintenance: it claims nothing", err=True)
 
 
@@ -469,8 +469,8 @@ def _wait_drained(scope: Scope, member: ClusterMember, state: State, wait_s: flo
     )
 
 
-def _wait_out_of_service(scope: Scope, member: ClusterMember) -> None:
-    """Wait until the member's hafw-leased knows of its maintenance, or print a warning."""
+def _wait_out_of_service(scope: Scope, member: ClusterMember) -> bool:
+    """Wait until the member's hafw-leased knows of its maintenance, or warn and return False."""
     deadline = time.monotonic() + OUT_OF_SERVICE_S
     while _may_claim(scope, member):
         if time.monotonic() >= deadline:
@@ -479,8 +479,9 @@ def _wait_out_of_service(scope: Scope, member: ClusterMember) -> None:
                 "group until it does; see hafwctl status",
                 err=True,
             )
-            return
+            return False
         time.sleep(POLL_S)
+    return True
 
 
 def _may_claim(scope: Scope, member: ClusterMember) -> bool:

@@ -4,8 +4,7 @@ The reader deliberately shares no parser with `sync.conntrack`, so that one bug 
 
 The comparison covers both tuples (and so NAT), zone, helper, mark, labels, sequence adjustment,
 window scales, TCP and SCTP state, verification tags, synproxy and all status bits. It ignores the
-TCP flags BE_LIBERAL (0x08), MAXACK_SET (0x20) and hafw's own (0x40). A replica must not have
-DATA_UNACKNOWLEDGED
+TCP flags BE_LIBERAL (0x08) and MAXACK_SET (0x20). A replica must not have DATA_UNACKNOWLEDGED
 (0x10), and must have CLOSE_INIT (0x04) once the flow has ended. `timeout_problem` checks timeouts.
 
 Flows of no group, and TCP or SCTP flows that were never ASSURED, must have no replica.
@@ -40,8 +39,10 @@ from hafw.kernel import netlink, uapi
 from hafw.lab.bench.harness import Progress
 from hafw.lab.namespaces import call_in
 
-TCP_FLAGS_COMPARED = 0xFF & ~(0x08 | 0x20 | 0x40)
+TCP_FLAGS_COMPARED = 0xFF & ~(0x08 | 0x20)
 _UNACKNOWLEDGED = 0x10
+_RECHECK = 0x40
+"""A new holder sets this flag on its own entries. A replica must not have it."""
 TIMEOUT_SLACK_S = 3
 """Timeouts are whole seconds, and the two tables are not read at the same moment."""
 AGAIN_AFTER_S = 1.0
@@ -285,7 +286,9 @@ def compare_tables(
         if mine.tcp_flags is not None:
             first, second = mine.tcp_flags
             more = TCP_FLAG_CLOSE_INIT if mine.tcp_state in TCP_OVER else 0
-            first, second = ((flags & ~_UNACKNOWLEDGED) | more for flags in (first, second))
+            first, second = (
+                (flags & ~(_UNACKNOWLEDGED | _RECHECK)) | more for flags in (first, second)
+            )
             mine = mine._replace(tcp_flags=(first, second))
         for name in _FIELDS:
             one, other = getattr(mine, name), getattr(theirs, name)

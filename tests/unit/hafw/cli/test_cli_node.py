@@ -77,6 +77,7 @@ def test_maintenance_waits_until_the_node_knows_of_it(monkeypatch, typed_on, lea
     done = CliRunner().invoke(cli, ["node", "maintenance", "gw1", "--yes", *where])
     assert (done.exit_code, len(polls)) == (0, 3 if learns else 1)
     assert ("has not learned of its maintenance" in done.output) != learns
+    assert ("it claims nothing" in done.output) == learns
 
 
 def test_a_node_that_is_alone_on_its_machine_is_asked_whether_it_is_synced(monkeypatch):
