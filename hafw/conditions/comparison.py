@@ -25,7 +25,11 @@ HOLDER_DISPUTED = Kind(
 # ---- reports -----------------------------------------------------------------------------------
 
 REPORTS_MISSING = Kind(
-    "reports_missing", FAILURE, "its hafwd has not reported for {age_s:.0f} s", RESTART_HAFWD
+    "reports_missing",
+    FAILURE,
+    "its hafwd has not reported for {age_s:.0f} s",
+    RESTART_HAFWD,
+    follows=[Follows("sync_links_cut", peer="node")],  # Reports use only the sync links.
 )
 MORE_PROBLEMS = Kind(
     "more_problems", FAILURE, "{count} more problem[s{several}]", "on {node}: `hafwctl status`"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from hafw.conditions import comparison, keys, status
+from hafw.conditions import comparison, keys, status, syncd
 from hafw.status.condition_rows import condition_of, problem_row
 from hafw.status.model import ProblemRow
 
@@ -23,7 +23,8 @@ class CauseRow(ProblemRow):
 def find_causes(problems: Sequence[ProblemRow]) -> list[CauseRow]:
     """Return the problems that follow from no other, each with a list ``consequences``.
 
-    The order is kept, except that an outage or a split brain comes first.
+    The order is kept, except that an outage or a split brain comes first. If all sync links of a
+    node are cut, the peers that it does not hear come last, because a witness has no other path.
     """
     direct = _direct_causes(problems)
     consequences: dict[int, list[ProblemRow]] = {}
@@ -34,7 +35,16 @@ def find_causes(problems: Sequence[ProblemRow]) -> list[CauseRow]:
         consequences.setdefault(root, []).extend([problem] if root != index else [])
     roots = [_cause(problems[root], consequences[root]) for root in sorted(consequences)]
     roots = _merge_cut_links(_merge_wrong_keys(roots))
-    return sorted(roots, key=lambda row: row.get("code") not in _WORST)
+    return sorted(roots, key=lambda row: (row.get("code") not in _WORST, _is_in_doubt(row, roots)))
+
+
+def _is_in_doubt(problem: ProblemRow, roots: Sequence[ProblemRow]) -> bool:
+    """Return True if a node misses a peer while its sync links to a third node are cut too."""
+    return problem.get("code") == status.PEER_UNREACHABLE.code and any(
+        (row["scope"], row.get("code")) == (problem["scope"], syncd.SYNC_LINKS_CUT.code)
+        and row["fields"]["peer"] != problem["fields"]["peer"]
+        for row in roots
+    )
 
 
 def _cause(problem: ProblemRow, consequences: list[ProblemRow]) -> CauseRow:

@@ -1,7 +1,7 @@
 """Test that `hafwctl status` shows root causes and groups their consequences under them."""
 
 from hafw.cli.show.causes import find_causes
-from hafw.conditions import comparison, fitness, hafwd, keys, leased, raftd, status
+from hafw.conditions import comparison, fitness, hafwd, keys, leased, raftd, status, syncd
 from hafw.status.condition_rows import problem_row as row
 
 
@@ -34,6 +34,15 @@ def test_a_cause_explains_nothing_on_another_segment_or_between_other_nodes():
         ("gw1", "link_cut", 0),
         ("gw1", "link_cut", 0),
     ]
+
+
+def test_cut_sync_links_come_before_the_witness_and_explain_missing_reports():
+    assert folded(
+        lost("gw1", "wit"),
+        cut("gw1", "gw2", "sync0"),
+        row("gw1", syncd.SYNC_LINKS_CUT(peer="gw2", segment="dmz", interface="dmz0")),
+        row("gw2", comparison.REPORTS_MISSING(age_s=95)),
+    ) == [("gw1", "link_cut", 0), ("gw1", "sync_links_cut", 1), ("gw1", "peer_unreachable", 0)]
 
 
 def test_a_node_without_a_policy_is_one_problem():
