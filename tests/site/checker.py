@@ -182,4 +182,6 @@ def _names(problem, fault):
         words.update(value if isinstance(value, list | tuple) else [value])
     if fault.kind in ("cut", "mute", "dead") and problem["code"] in _NO_HEARTBEATS:
         words.add(fault.node)  # Missing heartbeats do not show at which end the fault is.
+    if (fault.kind, fault.node, problem["code"]) == ("cut", "wit", "peer_unreachable"):
+        return fault.node in words  # A witness without its last link looks like a dead one.
     return problem["code"] in SIGNS[fault.kind] and {fault.node, fault.network} <= words

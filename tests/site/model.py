@@ -144,10 +144,16 @@ class State:
     def is_better(self, one, other, group):
         """Return True if `one` has only some of the faults of `other`.
 
-        A check never moves a group to a drained gateway.
+        No check, not even an upstream check, moves a group to a drained gateway.
         """
-        ignored = {SERVICE} if self.has("drain", one) else set()
-        return self.handicap(one, group) - ignored < self.handicap(other, group) - ignored
+        own, others = self.handicap(one, group), self.handicap(other, group)
+        if not self.has("drain", one):
+            return own < others
+        has_more_carriers = self._unplugged(one, own) < self._unplugged(other, others)
+        return has_more_carriers and own - {SERVICE} < others - {SERVICE}
+
+    def _unplugged(self, gateway, segments):
+        return {segment for segment in segments if not self.has_carrier(gateway, segment)}
 
     def linked(self, one, other):
         """Return True if two present nodes share a working link."""

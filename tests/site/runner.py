@@ -17,7 +17,7 @@ from tests.site.checker import BOUNDS_S, Finding
 from tests.site.features import SYNPROXIED, changed_by, cluster_text, features_in, policy_texts
 from tests.site.model import State
 from tests.site.network import PROGRAMS, Network
-from tests.site.paths import VIP, prefixes
+from tests.site.paths import UPLINK, VIP, prefixes
 from tests.site.plan import Plan, states_of
 from tests.site.steps import KINDS
 from tests.site.traffic import Traffic
@@ -221,6 +221,14 @@ class Site:
                 self.network.route(host, number)
             time.sleep(STRAY_S)
 
+    def fail_back(self, preferred):
+        """Bring the main group to its preferred gateway. A failback may be under way already."""
+        self.hafwctl(preferred, "group", "move", "main", preferred, "--yes", check=False)
+        wait_for(
+            f"{preferred} holds main",
+            lambda: self._traffic.observe(0).active.get("main") == preferred,
+        )
+
     def swallow(self):
         """Plant a fault that no check of the gateway's own state sees, and await the failover."""
         holder = self._traffic.observe(0).active["main"]
@@ -270,12 +278,25 @@ class Site:
         _write(copy, policy_texts(features))
         self.hafwctl(node, "policy", "apply", copy / "policy.yaml", *options)
 
-    def try_policy(self, node, features):
+    def try_policy(self, node, features, gateways):
+        """Apply a policy on trial, and wait until these gateways have the earlier one again."""
+
+        def policies():
+            rows = (row for name in gateways for row in self._status(name)["policy"])
+            return {(row["hash"], row["confirm_left_s"]) for row in rows}
+
+        before = policies()
         self.apply_copy(node, features, "--confirm", f"{TRIAL_S}s")
         time.sleep(TRIAL_S)
-        wait_for(
-            "the trial ends",
-            lambda: all(row["confirm_left_s"] is None for row in self._status(node)["policy"]),
+        wait_for("the trial ends", lambda: policies() == before, BOUNDS_S["redundancy"])
+
+    def reopen_on_first_uplink(self, state):
+        """Replace the outgoing connections that use the second uplink."""
+        self._traffic.reconnect(
+            probe
+            for probe, connection in self._seen.connections.items()
+            if probe.path.server.segment == UPLINK
+            and "wan2" in state.route_of_connection(probe, connection.source)
         )
 
     def apply_revision(self, node, features):

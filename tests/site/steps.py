@@ -268,6 +268,8 @@ class Swallow(Kind):
         return replace(state, has_swallowed=True)
 
     def perform(self, site, state):
+        if "preempt_after_s" in state.groups["main"]:  # A failback would pass for the failover.
+            site.fail_back(state.groups["main"]["order"][0])
         site.swallow()
 
 
@@ -334,7 +336,10 @@ class Trial(_OnAGateway):
         return self.changed(state, state.features, None)
 
     def perform(self, site, state, gateway, *names):
-        site.try_policy(gateway, state.features ^ set(names))
+        site.try_policy(gateway, state.features ^ set(names), state.present_gateways)
+        if "both-uplinks" in set(names) - state.features:
+            # The trial would allow them and the restored policy would not, so they are ended.
+            site.reopen_on_first_uplink(state)
 
 
 class Rollback(_OnAGateway):

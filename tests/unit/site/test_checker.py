@@ -78,6 +78,7 @@ def status(*problems, **tables):
         ("checks: fail gw1 service", ["gw2"]),
         ("checks: fail gw1 service; cut gw2 lan", ["gw1", "gw2"]),
         ("checks: drain gw2; fail gw1 service", ["gw1", "gw2"]),
+        (": drain gw2; mute gw1 wan", ["gw1", "gw2"]),
         ("checks: drain gw2; fail gw2 service; cut gw1 lan", ["gw2"]),
         ("optional-segments: cut gw1 guest", ["gw1", "gw2"]),
         ("optional-segments: cut gw1 guest; cut gw2 lan", ["gw1"]),
