@@ -12,7 +12,7 @@ UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help api-fuzz install debian bpf drill drill-all drill-balance compose-drill box vm-test ansible-test roles-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
+.PHONY: help api-fuzz install debian bpf drill drill-all drill-balance compose-drill box vm-test ansible-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -110,6 +110,13 @@ $(VENV)/.programs: $(VENV)/.installed Makefile
 roles-test: install $(VENV)/.programs ## systemd, FRR, strongSwan and others follow the ACTIVE node through faults
 	tests/world -m pytest -x tests/integration/hafw/roles/test_role_programs.py tests/integration/hafw/roles/test_dhcp_wan.py
 
+build/suricata/.installed: tests/suricata
+	$(MAKE) debian DEBIAN_PACKAGES=debootstrap
+	tests/suricata
+
+suricata-test: install build/suricata/.installed ## `inspect` with Debian 13's Suricata, through failures of engines and gateways
+	tests/world -m pytest -m long tests/integration/hafw/node/test_inspection_lab.py
+
 # Ansible has an environment of its own, like Sphinx.
 ANSIBLE_VENV := build/ansible-venv
 $(ANSIBLE_VENV)/.installed: requirements-ansible.txt | debian
@@ -180,7 +187,7 @@ site-seeds: install ## many seeds of site-test side by side, each with a log in 
 	seq $(or $(SEED),1) inf | head -n $(or $(SEEDS),200) | xargs -P $(or $(JOBS),$$(nproc)) -I@ sh -c \
 	  'tests/world -m tests.site.main --seed @ --shrink 0 >build/site-test/seed-@.log 2>&1 && echo seed @ passed || ! echo seed @ FAILED'
 
-test-all: install $(VENV)/.programs ## everything, long simulations and fuzzing included
+test-all: install $(VENV)/.programs build/suricata/.installed ## everything, long simulations and fuzzing included
 	$(BIN)/pytest -n auto -k "not many_more_schedules" tests/unit tests/simulation
 	$(MAKE) -k -O -j$$(nproc) schedules
 	$(BIN)/pytest -m "not long and not timed and not alone" --tx "2*$(WORLD)" $(WORLDS)

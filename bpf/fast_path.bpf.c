@@ -496,6 +496,14 @@ int hafw_fast_forward(struct __sk_buff *skb)
 
 // ---- learning -----------------------------------------------------------------------------------
 
+// Return whether a flow's packets go to the inspection engine, as `hafw.flow.is_inspected` does.
+static __always_inline bool is_inspected(const struct nf_conn *ct)
+{
+	__u32 mark = BPF_CORE_READ(ct, mark);
+
+	return ((mark >> 16 ^ mark >> 22) & 0x3e) == 30;
+}
+
 // Return whether a flow may be cached at all.
 static __always_inline bool is_eligible(const struct nf_conn *ct)
 {
@@ -504,7 +512,7 @@ static __always_inline bool is_eligible(const struct nf_conn *ct)
 
 	return (BPF_CORE_READ(ct, status) & (wanted | unwanted)) == wanted &&
 	       READ_ONCE(page.groups) >> (BPF_CORE_READ(ct, mark) >> GROUP_SHIFT) & 1 &&
-	       !has_helper(ct) && !has_zone(ct);
+	       !has_helper(ct) && !has_zone(ct) && !is_inspected(ct);
 }
 
 // Return whether a TCP entry is open and strict, and knows the windows of both sides.

@@ -137,13 +137,23 @@ def mark_owner(mark: int) -> int:
 # "chosen owner" XOR "current owner". A mark that names one node twice has no hint.
 HINT_NONE, HINT_DIRECTOR, _WISH_AFTER, _WISH_OWNER = 0, 1, 2, 32
 HANDOFF_STEPS = tuple(digit * 10**power for power in range(10) for digit in (1, 2, 5))
-"""The packet counts that a hand-off hint can encode."""
+"""The packet counts that a hand-off hint can encode. The last two are taken by `INSPECT_HINTS`."""
+HINT_INSPECT = 31
+INSPECT_HINTS = (HINT_INSPECT - 1, HINT_INSPECT)
+"""The hints of a flow whose packets go to the inspection engine. Older releases read them as
+billions of packets, and so keep the flow too. There are two because the lowest bit of an SCTP flow
+flips (`hafw.policy.compiler.event_masks`).
+"""
 PINNED_ID_MAX = 32
 
 
 def hint_after_packets(packets: int) -> int:
-    """Return the hint to hand a flow off after `packets`, rounded up to `HANDOFF_STEPS`."""
-    return _WISH_AFTER + next(at for at, step in enumerate(HANDOFF_STEPS) if step >= packets)
+    """Return the hint to hand a flow off after `packets`, rounded up to `HANDOFF_STEPS`.
+
+    More than a billion packets count as a billion.
+    """
+    hint = _WISH_AFTER + next(at for at, step in enumerate(HANDOFF_STEPS) if step >= packets)
+    return min(hint, min(INSPECT_HINTS) - 1)
 
 
 def hint_for_owner(node_id: int) -> int:
@@ -167,6 +177,11 @@ def hinted_owner(wish: int) -> int:
 def mark_hint(mark: int) -> int:
     """Return the hand-off hint that a ct mark encodes."""
     return (mark >> CHOSEN_SHIFT ^ mark >> OWNER_SHIFT) & 0x3F
+
+
+def is_inspected(mark: int) -> bool:
+    """Return True if a ct mark sends the flow's packets to the inspection engine."""
+    return bool(mark & OWNER_MASK) and mark_hint(mark) in INSPECT_HINTS
 
 
 def with_owner(mark: int, owner: int) -> int:

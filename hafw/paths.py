@@ -109,6 +109,11 @@ class NodePaths:
         return self.run / "ruleset.pack"
 
     @property
+    def inspection_socket(self) -> Path:
+        """The socket to which an inspection engine writes its log of dropped packets."""
+        return self.run / "inspection.sock"
+
+    @property
     def synproxy_used(self) -> Path:
         """A marker file that exists if a policy with `synproxy` has been loaded since the boot."""
         return self.run / "policy.synproxy"

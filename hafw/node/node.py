@@ -46,6 +46,7 @@ from hafw.node.cluster_file import ClusterFile
 from hafw.node.dependencies import HafwdDependencies
 from hafw.node.drill_scheduler import DrillScheduler
 from hafw.node.fast_path import FastPathPermission
+from hafw.node.inspection.monitor import InspectionMonitor
 from hafw.node.kernel_events import KernelEvents
 from hafw.node.local.configure import configure_leased
 from hafw.node.local.faults import FaultReporter
@@ -164,6 +165,7 @@ class Node:
         )
         upstream = add(FallbackUpstreamChecks(plan_checks(config, name), lambda: daemons.leased))
         checks = add(CheckMonitor(config, paths, faults.source("checks"), publish, log))
+        add(InspectionMonitor(config, paths, faults.source("inspection")))
         own_node = config.nodes[name]
         add(UplinkRouting(own_node, upstream.leased, repairs, log, checks.failing_uplinks))
         add(GroupDevices(config, name, paths, log, switch.unsettled))

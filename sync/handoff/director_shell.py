@@ -37,6 +37,7 @@ from hafw.flow import (
     Tuple,
     hinted_owner,
     hinted_packets,
+    is_inspected,
     mark_group,
     mark_hint,
     with_owner,
@@ -80,6 +81,7 @@ RETRIES_PER_S = 200
 """Flows that an owner has refused for their path are offered again at this rate at most."""
 OTHER_PATH = "flows stay on the director if an owner has other routes or IPsec policies for them"
 REROUTED = "flows whose route has just changed stay on the director for some seconds"
+INSPECTED = "inspected flows stay on the director, whose engine has seen them begin"
 UNUSUAL = "TCP flows with fragments or IP options stay on the director"
 
 
@@ -314,6 +316,8 @@ class DirectorShell:
         stays = ""
         if wish == HINT_DIRECTOR or hinted_owner(wish) == self._site.node:
             stays = "its rule keeps it on the director"
+        elif is_inspected(entry.mark):
+            stays = INSPECTED
         elif self._is_rich(record) or entry.status & IPS_EXPECTED:
             stays = "flows with a helper, labels or SYNPROXY stay on the director"
         elif timeout_s < TIMEOUT_S_MIN:
@@ -530,6 +534,8 @@ class DirectorShell:
             elif not flow.stays and not flow.owner and (idle := self._idle_owners(now)):
                 why = idle
             return FlowReply(True, why, now - flow.since)
+        if is_inspected(entry.mark):
+            return FlowReply(True, INSPECTED)
         counts = [self.table.counted(one) for one in (entry.key.orig, entry.reply)]
         wanted = hinted_packets(wish, self._site.handoff_packets)
         if entry.tcp is not None and entry.tcp.state > OPEN:

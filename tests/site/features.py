@@ -27,6 +27,7 @@ from tests.site.paths import (
     port_forward,
     prefixes,
 )
+from tests.support.inspection_engine import BLOCKED_PORT
 from tests.support.paths import ROOT
 
 EXAMPLE = ROOT / "examples" / "site"
@@ -448,6 +449,13 @@ def netmap(files):
     for name, (inside, outside) in zip(("netmap", "nptv6"), pairs, strict=True):
         files.policy["nat"][name] = [{"on": "wan", "inside": inside, "outside": outside}]
     files.add_rule("fibre", "dmz", "accept", destination=MAPPED.server.addresses)
+
+
+@feature("apply", closes=(Path(LAN, INTERNET, BLOCKED_PORT),), unreleased=True)
+def inspect(files):
+    files.policy["inspection"] = {"queues": 2}
+    files.policy["nat"]["dnat"][0]["inspect"] = True
+    files.add_rule("lan", ["fibre", "cable"], "accept", tcp=443, udp=BLOCKED_PORT, inspect=True)
 
 
 key("apply", "log_refused", True)

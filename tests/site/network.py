@@ -20,6 +20,7 @@ from hafw.lab.topology import HOST_SYSCTLS, SWITCH_SYSCTLS, remove_namespaces
 from tests.site.features import EXAMPLE, OTHER_VRID, SERVICE, SERVICE_DOWN, files_of
 from tests.site.model import PROBES, PROVIDER
 from tests.site.paths import LINKS, NETWORKS, ROUTER, UPLINKS, VIP, Place, prefixes
+from tests.support import inspection_engine
 from tests.support.waiting import wait_for
 
 PROGRAMS = Path(sys.executable).parent
@@ -358,7 +359,9 @@ class Network:
         _configure_tunnel(_enter("branch"), "wg-branch", configuration, SITE_PREFIXES)
 
     def _start_services(self, machine):
-        """Start WireGuard and dnsmasq on a gateway, with the reference site's files."""
+        """Start an inspection engine, and WireGuard and dnsmasq with the site's files."""
+        log = f"/run/hafw/{machine.name}/inspection.sock"
+        machine.spawn(sys.executable, inspection_engine.__file__, log, "0", "1", name="engine")
         machine.spawn(*WIREGUARD, "wg0", name="wireguard-go")
         configuration = (EXAMPLE / "wg0.conf").read_text()
         configuration = configuration.replace("GATEWAY-PRIVATE-KEY", self._keys["gateway"][0])

@@ -21,7 +21,7 @@ hafw.cli.show hafw.doctor hafw.lab.drills hafw.metrics hafw.node.revision hafw.w
 hafw.setup hafw.status
 hafw.check hafw.lab.checkers hafw.node.policy hafw.policy.trace
 hafw.checks hafw.lab hafw.migrate.firewall hafw.policy.fetch hafw.policy.loader sync
-hafw.node.membership hafw.node.network hafw.policy
+hafw.node.inspection hafw.node.membership hafw.node.network hafw.policy
 hafw.policy.lint hafw.policy.nft_files hafw.roles sync.fastpath sync.handoff
 cluster.leased hafw.policy.compiler sync.groups
 hafw.selftest

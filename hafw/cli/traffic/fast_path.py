@@ -26,6 +26,7 @@ def why_never_fast(config: ClusterConfig, entry: FlowEntry) -> str:
         (entry.key.orig.proto not in (flow.IPPROTO_TCP, flow.IPPROTO_UDP), "it is not TCP or UDP"),
         (group is None, "it is not replicated"),
         (group is not None and group.is_balanced, "its group is balanced"),
+        (flow.is_inspected(entry.mark), "the inspection engine must read its packets"),
         (entry.helper is not None, f"the helper {entry.helper} must read its packets"),
         (entry.status & flow.IPS_SEQ_ADJUST, "its sequence numbers are adjusted"),
         (entry.key.zone, "it is in a conntrack zone"),

@@ -231,7 +231,7 @@ def _ownership(cluster: ClusterTables, node: str, entry: FlowEntry | None) -> Fl
         hint = flow.mark_hint(mark) if at_once else flow.HINT_NONE
         if pinned := flow.hinted_owner(hint):
             handoff = f"to {cluster.config.node_name(pinned)} at once"
-        elif hint != flow.HINT_DIRECTOR:
+        elif hint not in (flow.HINT_DIRECTOR, *flow.INSPECT_HINTS):
             handoff = (
                 f"by weight after {flow.hinted_packets(hint, config.handoff_packets)} packets"
             )
@@ -240,6 +240,7 @@ def _ownership(cluster: ClusterTables, node: str, entry: FlowEntry | None) -> Fl
         "owner": entry and cluster.holders.get(group or "", node),
         "sync": entry and ("always" if at_once else "delayed" if group else "never"),
         "handoff": handoff,
+        "inspected": flow.is_inspected(mark),
     }
 
 
@@ -272,6 +273,7 @@ def _format_trace(row: FlowRow, *, every: bool) -> str:
         ),
         ("way out", row["out"] != SELF and row["out"]),
         *((key, row[key]) for key in ("group", "owner", "handoff", "sync", "mark", "helper")),
+        ("inspected", row["inspected"] and "yes"),
         ("fast path", row["fast_path"]),
         *(("note", note) for note in row["notes"]),
     ]

@@ -195,9 +195,9 @@ def destination_is_remote() -> Expression:
     return _match({"fib": {"result": "type", "flags": ["daddr"]}}, here, "!=")
 
 
-def in_set(key: Expression, name: str) -> Expression:
+def in_set(key: Expression, name: str, op: str = "==") -> Expression:
     """Return a match that looks `key` up in the named set."""
-    return _match(key, f"@{name}")
+    return _match(key, f"@{name}", op)
 
 
 def set_add(key: Expression, name: str, *, timeout_s: int) -> Expression:

@@ -52,6 +52,7 @@ from hafw.policy.compiler.expressions import (
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.handoff_hints import add_hint_chains
 from hafw.policy.compiler.helpers import accept_established, add_helper_rules
+from hafw.policy.compiler.inspection import add_inspection_chains
 from hafw.policy.compiler.nat import accept_translated
 from hafw.policy.compiler.rule import add_synproxy_ack_rules, log_statements
 from hafw.policy.compiler.self_test import accept_probes
@@ -107,6 +108,7 @@ def add_filter_rules(table: TableWriter, site: GatewayView, *, merged: bool = Tr
     if site.policy.clamp_mss:
         _clamp_mss(table)
     add_sync_class_chains(table, site)
+    add_inspection_chains(table, site)
     add_hint_chains(table, site)
     _add_builtin_rules(table, site)
     _add_routed_input_rules(table, site)

@@ -49,6 +49,7 @@ from hafw.policy.compiler.expressions import (
     meta_set,
 )
 from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.inspection import INSPECT_FLOW, not_inspected, queue_untracked
 from hafw.policy.compiler.sync_classes import accept_as, add_sync_class_rules
 from hafw.policy.schema.model import Dnat, Policy, Rule
 
@@ -105,6 +106,8 @@ def classifier_specs(policy: Policy, cluster: ClusterConfig) -> tuple[Classifier
 
 def hint_jump(site: GatewayView, rule: Rule | Dnat) -> Expression | None:
     """Return a jump to the chain that writes a rule's hand-off hint, or None if it has no hint."""
+    if rule.inspect:
+        return jump(INSPECT_FLOW)
     return jump(f"wish_{hint}") if (hint := rule_hint(rule, site.cluster)) else None
 
 
@@ -116,10 +119,8 @@ def accept_verdict(rule: Rule) -> Expression:
 
 
 def _accepting_chain(rule: Rule) -> str | None:
-    """Return the name of the accept chain for a rule with `owner`, `handoff` or `ask`, else
-    None.
-    """
-    keys = (rule.owner, rule.handoff, rule.ask)
+    """Return the name of the accept chain for a rule with a hint or `ask`, else None."""
+    keys = (rule.owner, "inspect" if rule.inspect else rule.handoff, rule.ask)
     return "_".join(["accept", rule.sync, *(str(k or "") for k in keys)]) if any(keys) else None
 
 
@@ -128,13 +129,21 @@ def add_hint_chains(table: TableWriter, site: GatewayView) -> None:
     for hint in sorted({rule_hint(rule, site.cluster) for _, rule in site.policy.wishing}):
         table.chain(f"wish_{hint}")
         for ours in _balanced_flow_matches(site):
-            table.rule(f"wish_{hint}", ct_not_confirmed(), ours, _set_hint(site, hint))
+            table.rule(
+                f"wish_{hint}",
+                ct_not_confirmed(),
+                ours,
+                not_inspected(site),
+                _set_hint(site, hint),
+            )
     for name, rule in {
         n: r for r in site.policy.enabled_rules if (n := _accepting_chain(r))
     }.items():
         table.chain(name)
         if written := hint_jump(site, rule):
             table.rule(name, written)
+        if rule.inspect:
+            queue_untracked(table, name)
         add_sync_class_rules(table, site, name, rule.sync)
         # A flow stays `new` until a reply is seen, but it is confirmed once it has been accepted.
         table.rule(name, ct_status_has("confirmed") if rule.ask else None, ACCEPT)
@@ -174,7 +183,8 @@ def _add_answer_chains(table: TableWriter, site: GatewayView) -> None:
         table.rule("answer", meta_mark_is(bit, bit), mark_set(0xFFFFFFFF ^ bit, bit))
     hints = meta_mark_is(0x3F << CHOSEN_SHIFT, 0, "!=")
     for ours in _balanced_flow_matches(site):
-        table.rule("answer", hints, ours, _set_hint(site, HINT_NONE), jump("answer_wish"))
+        matches = hints, ours, not_inspected(site)
+        table.rule("answer", *matches, _set_hint(site, HINT_NONE), jump("answer_wish"))
     table.rule("answer", meta_set("mark", 0))
     table.chain("answer_wish")
     for bit in (1 << at for at in range(CHOSEN_SHIFT, OWNER_SHIFT)):

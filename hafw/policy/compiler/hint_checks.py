@@ -8,6 +8,7 @@ from hafw.classifier.protocol import DIRECTOR
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConstraintError, Violation
 from hafw.policy.compiler.handoff_hints import queue_number, rule_hint
+from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Dnat, Policy
 
 
@@ -24,6 +25,11 @@ def hint_errors(policy: Policy, cluster: ClusterConfig) -> Iterator[Violation]:
         if isinstance(rule, Dnat) and all(target.address in vips for target in rule.to):
             yield Violation(
                 f"{path}.to", "a VIP is the node itself, whose flows have no owner or handoff"
+            )
+    for number, dnat in enabled(policy.nat.dnat):
+        if dnat.inspect and any(target.address in vips for target in dnat.to):
+            yield Violation(
+                f"nat.dnat.{number}.to", "a VIP is the node itself, whose flows are not inspected"
             )
     named: dict[int, str] = {}
     for name in policy.classifiers:
@@ -42,5 +48,7 @@ def hint_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
             break
         if rule.owner not in (None, DIRECTOR, *balanced):
             yield f"{path}.owner: {rule.owner} gets no flow: none of its groups is balanced"
+    if "inspection" in policy.model_fields_set and not policy.inspects:
+        yield "inspection does nothing: no rule or port forward has inspect: true"
     for name in sorted(policy.classifiers.keys() - policy.asked.keys()):
         yield f"classifiers.{name} does nothing: no rule has ask: {name}"

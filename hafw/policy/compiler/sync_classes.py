@@ -56,6 +56,7 @@ from hafw.policy.compiler.expressions import (
     tcp_flags,
 )
 from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.inspection import not_inspected
 
 NEVER, DELAYED, READY, UNGROUPED = "sync_never", "sync_delayed", "sync_ready", "sync_ungrouped"
 DELAYED_SETS = {4: "delayed4", 6: "delayed6"}
@@ -95,7 +96,8 @@ def add_sync_class_rules(table: TableWriter, site: GatewayView, chain: str, sync
     """Add rules to a chain that put a flow into a sync class, without giving a verdict."""
     if sync == "never":
         never = mark_set(GROUP_MASK | USER_MARK_MASK, NEVER_MARK)
-        table.rule(chain, ct_mark_is(GROUP_MASK, 0, "!="), event_set(*site.required_events), never)
+        matches = ct_mark_is(GROUP_MASK, 0, "!="), not_inspected(site)
+        table.rule(chain, *matches, event_set(*site.required_events), never)
     elif sync == "delayed":
         _add_delay_rules(table, site, chain)
 
@@ -144,6 +146,7 @@ def _add_delay_rules(table: TableWriter, site: GatewayView, chain: str) -> None:
             table.rule(
                 chain,
                 of_group,
+                not_inspected(site),
                 family_is(family),
                 meta("l4proto", one_of(["tcp", "udp"])),
                 # A full set ends the rule here.

@@ -138,11 +138,12 @@ def _rules(policy: Policy) -> Iterator[_RuleSummary]:
     services = _service_resolver(policy)
     for number, rule in enabled(policy.rules):
         accepts = rule.action == "accept"
+        handling = rule.owner, rule.handoff, rule.ask, rule.inspect
         yield _RuleSummary(
             f"rules.{number}",
             (_zones(policy, rule.from_), _zones(policy, rule.to)),
             _index_keys(rule.source, rule.destination),
-            (accepts, rule.sync, str(rule.limit_per_source), rule.owner, rule.handoff, rule.ask),
+            (accepts, rule.sync, str(rule.limit_per_source), *handling),
             has_more=rule.is_narrowed,
             services=services(rule),
         )

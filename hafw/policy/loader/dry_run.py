@@ -24,10 +24,11 @@ from hafw.errors import ConfigError, ConfigProblem, HafwError
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.dump import TableContents, read_tables
 from hafw.kernel.nft.libnftables import Nftables, NftError
-from hafw.kernel.nft.queue import write_queues
+from hafw.kernel.nft.queue import Queue, write_queues
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.handoff_hints import classifier_queues
+from hafw.policy.compiler.inspection import INSPECT_QUEUE
 from hafw.policy.compiler.names import POLICY_TABLE, TABLES
 from hafw.policy.nft_files import guards, load
 from hafw.policy.schema.model import Nat, Policy
@@ -68,7 +69,7 @@ class DryRun:
                 with entered(scratch):
                     write_queues(
                         POLICY_TABLE,
-                        classifier_queues(self.policy) if self.numbers is None else {},
+                        policy_queues(self.policy) if self.numbers is None else {},
                     )
                     if not load.uses_nft_syntax(self.policy):
                         return read_tables(TABLES)
@@ -187,3 +188,12 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
+
+
+def policy_queues(policy: Policy) -> dict[str, Queue]:
+    """Return the queues of the classifiers and of the inspection engine, by their chains."""
+    queues = {chain: Queue(*to) for chain, to in classifier_queues(policy).items()}
+    if policy.inspects:
+        engine = policy.inspection
+        queues[INSPECT_QUEUE] = Queue(engine.queue, engine.fail == "accept", engine.queues)
+    return queues

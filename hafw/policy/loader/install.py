@@ -34,7 +34,7 @@ from hafw.kernel.nft.batch import delete_tables_batch, make_batch, send_batch
 from hafw.kernel.nft.dump import TableContents
 from hafw.kernel.nft.event_masks import with_listable_masks
 from hafw.kernel.nft.libnftables import Nftables, NftError
-from hafw.kernel.nft.queue import write_queues
+from hafw.kernel.nft.queue import Queue, write_queues
 from hafw.kernel.nft.synproxy_anchor import keep_synproxy_hook
 from hafw.kernel.nft.tables import file_tables
 from hafw.paths import NodePaths
@@ -42,7 +42,6 @@ from hafw.policy.compiler.compile import compile_policy, document_hash, policy_h
 from hafw.policy.compiler.entry_ids import entry_ids
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.handoff_hints import (
-    classifier_queues,
     classifier_specs,
     min_handoff_packets,
 )
@@ -60,7 +59,7 @@ from hafw.policy.loader.client import (
     write_ruleset,
 )
 from hafw.policy.loader.cut_flows import cut_flows, statements
-from hafw.policy.loader.dry_run import DryRun
+from hafw.policy.loader.dry_run import DryRun, policy_queues
 from hafw.policy.loader.in_place import keeping_state, read_loaded_table, stateful_names
 from hafw.policy.loader.kernel_state import kernel_contents, loaded_marker, send_ruleset
 from hafw.policy.loader.large_sets import restore_large_sets, strip_large_sets, without_large_sets
@@ -85,7 +84,7 @@ class PreparedPolicy(msgspec.Struct, frozen=True):
     """The compressed libnftables JSON, as a fallback. Empty if the policy has parts in nft
     syntax.
     """
-    queues: dict[str, tuple[int, bool]]
+    queues: dict[str, Queue]
     pack: bytes
     long_lists: tuple[str, ...] = ()
     short_digest: str = ""
@@ -151,7 +150,7 @@ def _prepare(
         wanted.digest(),
         wanted.counts,
         fallback,
-        classifier_queues(policy),
+        policy_queues(policy),
         sources.packed(),
         tuple(keys),
         without_large_sets(wanted, keys).digest() if keys else "",

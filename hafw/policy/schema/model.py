@@ -81,6 +81,8 @@ RELATIONS = (
     "`owner` and `handoff` are for forwarded flows that are accepted, with `sync: always`. An "
     "`owner` that is a node is a candidate with an id up to 32, and gets its flows at once.",
     "A rule with `ask` accepts, names a classifier, and has `self` on neither side.",
+    "`inspect` is for forwarded flows that are accepted, with `sync: always`, and without "
+    "`owner`, `handoff` or `synproxy`.",
     "No NAT rule uses a node's own address. An snat has one address or pool per address family.",
     "In a pool or a netmap's `outside`, either all addresses are VIPs of one group, or none is "
     "a VIP.",
@@ -119,6 +121,7 @@ def policy_problems(policy: Policy) -> list[Violation]:
         *nat_problems(policy),
         *marks_problems(policy),
         *_hint_problems(policy),
+        *_inspect_problems(policy),
     ]
 
 
@@ -321,6 +324,26 @@ def _hint_problems(policy: Policy) -> Iterator[Violation]:
             )
 
 
+def _inspect_problems(policy: Policy) -> Iterator[Violation]:
+    """Yield errors for `inspect` on rules whose flows cannot be inspected."""
+    rules = ((f"rules.{n}", rule) for n, rule in enumerate(policy.rules) if rule.inspect)
+    for path, rule in (*rules, *policy.nat.written("dnat")):
+        if not rule.inspect:
+            continue
+        if isinstance(rule, Rule) and rule.action != "accept":
+            yield Violation(f"{path}.inspect", "only a rule that accepts leaves flows to inspect")
+        if isinstance(rule, Rule) and "self" in (*rule.from_, *rule.to):
+            yield Violation(
+                f"{path}.inspect",
+                "only forwarded flows are inspected; give self a rule of its own",
+            )
+        for key in ("owner", "handoff", "synproxy", "sync"):
+            if getattr(rule, key, None) not in (None, False, "always"):
+                yield Violation(
+                    f"{path}.{key}", "cannot be combined with inspect; remove one of the keys"
+                )
+
+
 def _with_hints(
     rules: Iterable[tuple[int, Rule]], dnats: Iterable[tuple[int, Dnat]]
 ) -> list[tuple[str, Rule | Dnat]]:
@@ -396,6 +419,25 @@ class Classifier(Model):
         copy = self.model_copy()
         copy._code = code
         return copy
+
+
+class Inspection(Model):
+    """The queues of the engine, such as Suricata, that judges the packets of rules with `inspect`
+    ([how-to](../operating/inspection.md)).
+    """
+
+    # Classifiers have the queues from 32768 on.
+    queue: int = Field(0, ge=0, le=32000, description="The number of the first NFQUEUE.")
+    queues: int = Field(
+        1,
+        ge=1,
+        le=256,
+        description="How many consecutive queues share the packets. All flows of one protocol "
+        "between two hosts use the same queue.",
+    )
+    fail: Literal["drop", "accept"] = Field(
+        "drop", description="The verdict for a packet while no program reads its queue."
+    )
 
 
 class Log(Model):
@@ -513,6 +555,11 @@ class Rule(Conditions):
         description="With `action: accept`: the classifier that makes the final decision.",
         exclude_if=operator.not_,
     )
+    inspect: bool = optional_field(
+        "With `action: accept`: send all packets of these flows to the "
+        "[inspection engine](../operating/inspection.md).",
+        default=False,
+    )
     connections_per_source: Annotated[
         Annotated[int, Field(ge=1, le=65535)] | None, *LimitIfGiven
     ] = optional_field(
@@ -605,6 +652,11 @@ class Policy(Model):
         description="The classifiers that rules can `ask`.",
         exclude_if=operator.not_,
     )
+    inspection: Inspection = Field(
+        Inspection(),
+        description="The engine for rules with `inspect`.",
+        exclude_if=lambda engine: engine.model_dump() == Inspection().model_dump(),
+    )
 
     _nft_text: NftText = NftText()
 
@@ -655,6 +707,12 @@ class Policy(Model):
     def asked(self) -> dict[str, Classifier]:
         """The classifiers that at least one enabled rule uses with `ask`, by name."""
         return {rule.ask: self.classifiers[rule.ask] for rule in self.enabled_rules if rule.ask}
+
+    @property
+    def inspects(self) -> bool:
+        """True if an enabled rule or DNAT rule has `inspect`."""
+        rules: list[Rule | Dnat] = [*self.rules, *self.nat.dnat]
+        return any(rule.inspect and not rule.disabled for rule in rules)
 
     @property
     def wishing(self) -> list[tuple[str, Rule | Dnat]]:

@@ -166,6 +166,11 @@ class Dnat(_ToServers):
     handoff: Annotated[Handoff | None, *ValueIfGiven] = optional_field(
         "See `handoff` of a rule, and `owner` above."
     )
+    inspect: bool = optional_field(
+        "See `inspect` of a rule. It applies whichever rule accepts the flow, and overrides "
+        "that rule's `owner`, `handoff` and `sync`.",
+        default=False,
+    )
 
 
 class Redirect(_ToServers):

@@ -7,7 +7,7 @@ from tests.site.runner import BUILD, run
 
 pytestmark = [pytest.mark.integration, pytest.mark.system]
 PLANS = {
-    "faults": "balance routes nft-file: dead guest; cut gw1 wan; reboot gw2",
+    "faults": "balance inspect routes nft-file: dead guest; cut gw1 wan; reboot gw2",
     "changes": "bridge netmap synproxy: configure gw2 vlan vlan-zone; apply gw1 no-smtp; off gw1",
     "found": "own-next-hop self-test: flush gw1; swallow",
     # Twice no node may hold the group, and then gw1 returns without flows.

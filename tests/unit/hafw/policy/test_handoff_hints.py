@@ -5,6 +5,7 @@ import pytest
 
 from hafw.config.load import load_cluster
 from hafw.errors import ConfigError
+from hafw.flow import HANDOFF_STEPS, INSPECT_HINTS, hint_after_packets
 from hafw.node.policy.manager import PolicyRecord
 from hafw.policy.compiler.compile import compile_policy, policy_hash
 from hafw.policy.compiler.handoff_hints import min_handoff_packets
@@ -116,3 +117,30 @@ def test_without_these_keys_hash_and_record_are_those_of_older_releases():
     assert policy_hash(load_policy(LAB / "policy.yaml")) == "d388375c6fb12dd9"
     record = PolicyRecord("", "", "", 0, 0.0, 0, "")
     assert msgspec.json.encode(record).endswith(b'"loaded_at":"","warnings":[]}')
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        (rule("inspect: true", "drop"), "inspect: only a rule that accepts"),
+        (rule("inspect: true, to: [wan, self]"), "inspect: only forwarded flows"),
+        (rule("inspect: true, sync: never"), "sync: cannot be combined with inspect"),
+        (rule("inspect: true, synproxy: true"), "synproxy: cannot be combined with inspect"),
+        (dnat("inspect: true, to: 192.0.2.20, owner: gw1"), "owner: cannot be combined"),
+        (dnat("inspect: true, to: 192.0.2.254"), "whose flows are not inspected"),
+        ("inspection: {queue: 32768}", "inspection.queue"),
+    ],
+)
+def test_flows_that_cannot_be_inspected_are_refused(load, text, error):
+    with pytest.raises(ConfigError, match=error):
+        load(text)
+
+
+def test_an_engine_without_a_rule_is_a_warning_and_adds_no_rules(load):
+    policy, cluster = load("inspection: {queues: 2}\n" + rule("inspect: true, disabled: true"))
+    assert "inspection does nothing" in str(list(policy_warnings(policy, cluster)))
+    assert "inspect" not in str(compile_policy(policy, cluster, "gw1"))
+
+
+def test_no_packet_count_is_taken_for_inspection():
+    assert set(map(hint_after_packets, HANDOFF_STEPS)).isdisjoint(INSPECT_HINTS)

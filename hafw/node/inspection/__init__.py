@@ -1,0 +1,1 @@
+"""What hafwd does for the engine that reads the packets of `inspect` (ADR 0046)."""

@@ -1,0 +1,89 @@
+"""The socket to which the engine writes its log of dropped packets. Shell."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from hafw.errors import KernelError
+from hafw.flow import Tuple
+from hafw.node.inspection.drops import (
+    blocked_connection,
+    end_connections,
+    end_hairpin_connections,
+)
+from hafw.node.runtime.component import NextPass, Reconciler
+
+READ_BYTES = 65536
+"""The size of one read, and the longest line."""
+READ_REST_S = 0.005
+"""The pause after each read, which bounds the load that a flood of drops causes."""
+SEARCHED_MAX = 65536
+SEARCH_REST_FACTOR = 10
+"""After a walk over the conntrack table, the next one waits this many times as long."""
+
+
+class DropLog(Reconciler):
+    """The reader of the engine's log. Its loop searches for the flows that no lookup finds."""
+
+    def __init__(self, file: Path) -> None:
+        super().__init__()
+        self._file = file
+        self._server: asyncio.Server | None = None
+        self._searched: set[Tuple] = set()
+        self.ended = 0
+        self.error = ""
+
+    async def listen(self) -> None:
+        """Create the socket unless it exists. Only root may connect. Raises OSError."""
+        if self._server is not None and self._file.exists():
+            return
+        self.close()
+        with socket.socket(socket.AF_UNIX) as bound:
+            bound.bind(str(self._file))
+            self._file.chmod(0o600)
+            self._server = await asyncio.start_unix_server(self._read, sock=bound.dup())
+
+    def close(self) -> None:
+        """Stop listening, and remove the socket's file."""
+        if self._server is not None:
+            self._server.close()
+        self._server, self.error = None, ""
+        self._file.unlink(missing_ok=True)
+
+    async def reconcile(self) -> NextPass:
+        """Search the table for the reported flows that have both addresses translated."""
+        packets, self._searched, began = self._searched, set(), time.monotonic()
+        if packets:
+            try:
+                ended = await asyncio.to_thread(end_hairpin_connections, packets)
+                self.ended += ended
+            except KernelError as error:
+                self.error = str(error)
+        return NextPass(rest_s=SEARCH_REST_FACTOR * (time.monotonic() - began))
+
+    async def _read(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Act on the lines of one connection until it ends, or until hafwd does."""
+        rest = b""
+        with suppress(OSError, asyncio.CancelledError):
+            while chunk := await reader.read(READ_BYTES):
+                *lines, rest = (rest[:READ_BYTES] + chunk).split(b"\n")
+                if packets := set(filter(None, map(blocked_connection, lines))):
+                    await self._end(packets)
+                await asyncio.sleep(READ_REST_S)
+        writer.close()
+
+    async def _end(self, packets: set[Tuple]) -> None:
+        """End the connections of these packets, or leave them to the next search."""
+        try:
+            ended, missing = await asyncio.to_thread(end_connections, packets)
+        except KernelError as error:
+            self.error = str(error)
+            return
+        self.ended, self.error = self.ended + ended, ""
+        if missing and len(self._searched) < SEARCHED_MAX:
+            self._searched |= missing
+            self.wake()

@@ -1,0 +1,108 @@
+"""Read Suricata's reports of dropped packets, and end the TCP connections that it has blocked.
+
+Only the engine remembers that it has blocked a connection, and the kernel does not report a
+verdict. Another engine would see the retransmitted end of an attack without its beginning, and
+pass it. So the conntrack entry is deleted. hafw-syncd deletes the replicas, and because TCP
+tracking is strict, no gateway passes a packet of that connection again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from contextlib import closing
+from ipaddress import ip_address
+from typing import Annotated, Literal
+
+import msgspec
+
+from hafw.flow import (
+    AF_INET,
+    AF_INET6,
+    IPPROTO_TCP,
+    IPS_DST_NAT,
+    IPS_SRC_NAT,
+    FlowEntry,
+    FlowKey,
+    Tuple,
+    inverse,
+    is_inspected,
+)
+from sync.conntrack.replies import parse_dump
+from sync.conntrack.table import DumpFilter, LocalConntrackTable
+
+_Port = Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
+
+
+class _Drop(msgspec.Struct):
+    """The details of a dropped packet. Other reasons concern only that packet."""
+
+    reason: Literal["rules", "flow drop", "applayer error"]
+    syn: bool
+
+
+class _Record(msgspec.Struct):
+    """A record of type `drop` in Suricata's EVE log."""
+
+    drop: _Drop
+    proto: Literal["TCP"]
+    pkt_src: Literal["wire/pcap"]
+    """Anybody can write the addresses of another's connection into a packet inside a tunnel."""
+    src_ip: str
+    src_port: _Port
+    dest_ip: str
+    dest_port: _Port
+
+
+_DECODER = msgspec.json.Decoder(_Record)
+
+
+def blocked_connection(line: bytes) -> Tuple | None:
+    """Return the addresses of the packet, if a line of the log reports a blocked connection.
+
+    A dropped SYN does not count. Conntrack passes one with any sequence number, so it may be
+    forged, and every engine judges it alike.
+    """
+    try:
+        record = _DECODER.decode(line)
+        source, target = ip_address(record.src_ip), ip_address(record.dest_ip)
+    except (ValueError, RecursionError):
+        return None
+    if record.drop.syn or source.version != target.version:
+        return None
+    family = AF_INET if source.version == 4 else AF_INET6
+    ports = record.src_port, record.dest_port
+    return Tuple(family, IPPROTO_TCP, source.packed, target.packed, *ports)
+
+
+def end_connections(packets: Collection[Tuple]) -> tuple[int, set[Tuple]]:
+    """Delete the inspected flows of these packets. Raises KernelError.
+
+    Returns their number, and the packets whose flows were not found by a lookup.
+    """
+    keys = [FlowKey(0, way) for packet in packets for way in (packet, inverse(packet))]
+    with closing(LocalConntrackTable()) as table:
+        found = _flows_of(packets, table.get(keys))
+        return table.delete([*{*found.values()}]), {*packets} - found.keys()
+
+
+def end_hairpin_connections(packets: Collection[Tuple]) -> int:
+    """Do as `end_connections` for flows that have both addresses translated.
+
+    Neither tuple of such a flow is what the engine sees, so the kernel must walk its table.
+    """
+    with closing(LocalConntrackTable()) as table:
+        chunks = table.dump(DumpFilter(status=IPS_SRC_NAT | IPS_DST_NAT))
+        found = _flows_of(packets, (at for chunk in chunks for at in parse_dump(chunk).entries))
+        return table.delete([*{*found.values()}])
+
+
+def _flows_of(packets: Collection[Tuple], entries: Iterable[FlowEntry]) -> dict[Tuple, FlowKey]:
+    """Return the key of each packet's inspected flow. Packets have the hosts' real addresses."""
+    found: dict[Tuple, FlowKey] = {}
+    for entry in entries:
+        client, server = entry.key.orig, entry.reply
+        if client.proto == IPPROTO_TCP and is_inspected(entry.mark):
+            ends = client.src, server.src, client.sport, server.sport
+            sent = Tuple(client.family, IPPROTO_TCP, *ends)
+            found |= {way: entry.key for way in (sent, inverse(sent)) if way in packets}
+    return found

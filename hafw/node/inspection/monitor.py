@@ -1,0 +1,139 @@
+"""The component that watches the inspection engine, and makes its failure a fault. Shell.
+
+The queues are read from the ruleset in the kernel (`hafw.policy.compiler.inspection`), so they
+are those of the policy in force, however it was loaded.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import struct
+import time
+
+from hafw.conditions import Condition, inspection
+from hafw.config.checks import CHECK_WEIGHT
+from hafw.config.model import ClusterConfig
+from hafw.errors import KernelError
+from hafw.kernel.nft.messages import element_key, read_elements
+from hafw.kernel.nft.tables import inet_table_exists
+from hafw.messages import Fault
+from hafw.node.inspection.drop_log import DropLog
+from hafw.node.inspection.queues import QueueWatch, read_queues
+from hafw.node.local.faults import FaultSource
+from hafw.node.runtime.component import (
+    ON_TICK,
+    WHEN_WOKEN,
+    NextPass,
+    NodeEvent,
+    OwnTablesChanged,
+    Reconciler,
+)
+from hafw.paths import NodePaths
+from hafw.policy.compiler.names import INSPECT_QUEUES_SET, POLICY_TABLE
+
+POLL_S = 0.2
+SETTLE_MS = 300
+"""How much later than this gateway another may notice that its engine has stopped too."""
+OVERLOAD_ALARM_S = 60.0
+
+
+def loaded_queues() -> dict[int, bool] | None:
+    """Return the inspection queues of the policy in the kernel, each with True for `fail: accept`.
+
+    Returns None without a policy. Raises KernelError.
+    """
+    try:
+        keys = [element_key(at) for at in read_elements(POLICY_TABLE, INSPECT_QUEUES_SET)]
+    except KernelError as error:
+        if error.errno != errno.ENOENT:
+            raise
+        return {} if inet_table_exists(POLICY_TABLE) else None
+    return {number: bool(passes) for number, passes in struct.iter_unpack("=II", b"".join(keys))}
+
+
+class InspectionMonitor(Reconciler):
+    """The component that polls the engine's queues while a rule has `inspect`."""
+
+    gateway_only = True
+
+    def __init__(self, config: ClusterConfig, paths: NodePaths, faults: FaultSource) -> None:
+        super().__init__()
+        self._groups, self._faults = [at.index for at in config.groups.values()], faults
+        self._drop_log, self._watch = DropLog(paths.inspection_socket), QueueWatch()
+        self._queues: dict[int, bool] = {}
+        self._is_outdated = True
+        self._failure: Condition | None = None
+        self._error = ""
+        self._last_dropped: int | None = None
+        self._dropped, self._overloaded_until = 0, 0.0
+
+    async def run(self) -> None:
+        """Watch the queues and read the engine's log, until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._drop_log.run())
+            await super().run()
+
+    def close(self) -> None:
+        """Close the socket for the engine's log."""
+        self._drop_log.close()
+
+    def on_event(self, event: NodeEvent) -> None:
+        """Read the queue numbers again when the policy has changed."""
+        if isinstance(event, OwnTablesChanged):
+            self._is_outdated = True
+            self.wake()
+
+    def conditions(self) -> list[Condition]:
+        """Return the engine's state, while the policy needs an engine."""
+        if not self._queues:
+            return []
+        found = [self._failure or inspection.INSPECTION_RUNS()]
+        if not self._failure and time.monotonic() < self._overloaded_until:
+            found.append(inspection.INSPECTION_OVERLOADED())
+        if error := self._error or self._drop_log.error:
+            found.append(inspection.INSPECTION_UNWATCHED(error=error))
+        return found
+
+    def counters(self) -> dict[str, int]:
+        """Return the connections that the engine has blocked, and the packets it has missed."""
+        if not self._queues:
+            return {}
+        return {"inspection_blocked": self._drop_log.ended, "inspection_overflow": self._dropped}
+
+    async def reconcile(self) -> NextPass:
+        """Judge the engine once, and tell hafw-leased the result."""
+        try:
+            if self._is_outdated:
+                self._is_outdated = False
+                if (found := await asyncio.to_thread(loaded_queues)) is not None:
+                    self._queues = found
+            if not self._queues:
+                self._faults.report([])
+                self._drop_log.close()
+                return WHEN_WOKEN
+            self._judge_engine()
+            await self._drop_log.listen()
+        except (KernelError, OSError) as error:
+            self._error, self._is_outdated = str(error), True
+            return ON_TICK
+        self._error = ""
+        return NextPass(rest_s=POLL_S, poll_s=0)
+
+    def _judge_engine(self) -> None:
+        """Sample the queues, and report a dead or stalled engine as a fault. Raises OSError."""
+        samples, now = read_queues(), time.monotonic()
+        dropped = sum(samples[number].dropped for number in self._queues.keys() & samples.keys())
+        if self._last_dropped is not None and dropped > self._last_dropped:
+            self._dropped += dropped - self._last_dropped
+            self._overloaded_until = now + OVERLOAD_ALARM_S
+        self._last_dropped = dropped
+        reason = self._watch.failure(sorted(self._queues), samples, now=now)
+        self._failure = failure = inspection.INSPECTION_FAILS(reason=reason) if reason else None
+        # With `fail: drop` the fault is hard, so that no drain or move leads into an outage.
+        soft = all(self._queues.values())
+        self._faults.report(
+            Fault(group, "inspection", failure, CHECK_WEIGHT, settle_ms=SETTLE_MS, soft=soft)
+            for group in self._groups
+            if failure
+        )
