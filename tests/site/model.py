@@ -149,11 +149,12 @@ class State:
         own, others = self.handicap(one, group), self.handicap(other, group)
         if not self.has("drain", one):
             return own < others
-        has_more_carriers = self._unplugged(one, own) < self._unplugged(other, others)
+        has_more_carriers = self.unplugged(one, group) < self.unplugged(other, group)
         return has_more_carriers and own - {SERVICE} < others - {SERVICE}
 
-    def _unplugged(self, gateway, segments):
-        return {segment for segment in segments if not self.has_carrier(gateway, segment)}
+    def unplugged(self, gateway, group):
+        """Return the part of a gateway's handicap that is worse than a failing check."""
+        return {at for at in self.handicap(gateway, group) if not self.has_carrier(gateway, at)}
 
     def linked(self, one, other):
         """Return True if two present nodes share a working link."""

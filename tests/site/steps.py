@@ -70,6 +70,7 @@ def _fittest(state, group):
         if not state.has("drain", gateway)
         and all(
             state.handicap(gateway, group) <= state.handicap(other, group)
+            and state.unplugged(gateway, group) <= state.unplugged(other, group)
             for other in state.candidates
         )
     ]

@@ -110,3 +110,8 @@ def test_shrinking_stops_at_its_bound_and_repeats_no_run():
     runs = []
     assert shrink(LONG, runs.append, 7) == LONG
     assert len(runs) == len(set(runs)) == 7
+
+
+def test_no_plan_moves_a_group_from_a_failing_check_to_a_pulled_cable():
+    with pytest.raises(ValueError, match="step 3 is not possible"):
+        parse(": mute internet wan2; cut gw1 wan2; move main gw1")
