@@ -202,7 +202,9 @@ def _collect_node(scope: Scope, node: str) -> StatusTables:
 
 def _pretty(document: StatusDocument, verbose: bool) -> str:
     """Render the status for people: the overview and, with `verbose`, all tables."""
-    shown = render_overview(document, width=terminal_width(), now=datetime.now(UTC))
+    shown = render_overview(
+        document, width=terminal_width(), now=datetime.now(UTC), verbose=verbose
+    )
     if not verbose:
         return shown
     tables = [render(rows, "pretty", title=title) for title, rows in _sections(document) if rows]

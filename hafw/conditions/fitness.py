@@ -104,6 +104,13 @@ SELF_TEST_FAILED = _reason(
     inline=False,
 )
 
+INSPECTION_FAILS = _reason(
+    "inspection_fails",
+    "the inspection engine has failed: {reason}",
+    "restart the engine, with every queue of `inspection` in policy.yaml",
+    inline=False,
+)
+
 _DROPS = "chain {chain} drops all new flows"
 RULE_DROPS_FLOWS = _reason(
     "rule_drops_flows", _DROPS, "`nft -a list chain {chain}`, and delete that rule"

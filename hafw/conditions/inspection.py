@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from hafw.conditions.model import FAILURE, NOTE, WARNING, Kind
 
-INSPECTION_FAILS = Kind(
-    "inspection_fails",
+INSPECTION_BYPASSED = Kind(
+    "inspection_bypassed",
     FAILURE,
-    "the inspection engine has failed: {reason}",
+    "the inspection engine has failed, and packets may pass uninspected: {reason}",
     "on {node}: restart the engine, with every queue of `inspection` in policy.yaml",
 )
+"""With `fail: drop`, the condition is `hafw.conditions.fitness.INSPECTION_FAILS` instead."""
 INSPECTION_OVERLOADED = Kind(
     "inspection_overloaded",
     WARNING,

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from hafw.conditions import checks, fitness, inspection, leased
 from hafw.status.differences import differences_of
 from hafw.status.verdict import newest_reports
 
@@ -14,10 +15,23 @@ if TYPE_CHECKING:
 
     from hafw.status.model import StatusDocument
 
+_CHECKS = (
+    checks.CHECK_FAILS.code,
+    leased.UPSTREAM_CHECK_FAILS.code,
+    inspection.INSPECTION_BYPASSED.code,
+    fitness.INSPECTION_FAILS.code,
+)
+
 
 def print_differences(document: StatusDocument, holder: str, targets: Iterable[str]) -> None:
-    """Print a line to stderr for each setting in which a target differs from the holder."""
+    """Print a line to stderr for each setting in which a target differs from the holder.
+
+    Also warn of a target's failing checks, because they do not stop a switchover or a drain.
+    """
     reports = newest_reports(document)
     for target in targets:
         for found in differences_of(reports, target, holder):
             click.echo(f"differs: {found.text} ({found.do})", err=True)
+        for row in document["problems"]:
+            if row["scope"] == target and row.get("code") in _CHECKS:
+                click.echo(f"warning: {target}: {row['problem']}", err=True)

@@ -27,8 +27,10 @@ CONSEQUENCES_MAX = 4
 STATES = {"draining": "being drained", "maintenance": "in maintenance", "left": "no member"}
 
 
-def render_overview(document: StatusDocument, *, width: int, now: datetime) -> str:
-    """Render the overview of a status document, wrapped to `width`."""
+def render_overview(
+    document: StatusDocument, *, width: int, now: datetime, verbose: bool = False
+) -> str:
+    """Render the overview of a status document. With `verbose`, the caller adds the details."""
     lines = paragraph(first_line(document), width)
     for title, failures in (("PROBLEMS", True), ("WARNINGS", False)):
         found = root_causes(holders_first(document), failures=failures)
@@ -54,7 +56,7 @@ def render_overview(document: StatusDocument, *, width: int, now: datetime) -> s
     for row in document["notes"]:
         if row.get("code") == syncd.SLOW_CODEC.code:
             lines += paragraph(f"{row['node']}: {row['note']}", width)
-    if document["notes"]:
+    if document["notes"] and not verbose:
         count = len(document["notes"])
         lines.append(
             f"{count} note{'s' if count > 1 else ''}, and more details: hafwctl status -v"
@@ -361,6 +363,8 @@ def survival_sentence(document: StatusDocument) -> str:
     if not lost:
         differs = {row["why"] for row in rows if row.get("differs")}
         more = f" ({'; '.join(sorted(differs))})" if differs else ""
+        if _outage(document):
+            return f"Losing one node, link or segment would not worsen the outage{more}."
         return f"The loss of any one node, link or segment would be survived{more}."
     text = "; ".join(f"{' or '.join(what)} ({why})" for why, what in lost.items())
     return f"Would NOT survive the loss of {text}"

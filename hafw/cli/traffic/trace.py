@@ -25,6 +25,7 @@ from hafw.errors import KernelError, RefusedError, StateError
 from hafw.flow import AF_INET, AF_INET6, FlowEntry, FlowKey, Tuple, inverse
 from hafw.human import first_few
 from hafw.kernel.nft.foreign_chains import foreign_base_chains
+from hafw.kernel.nft.nat_anchor import ANCHOR_TABLE
 from hafw.paths import NodePaths
 from hafw.policy.compiler.names import TABLES
 from hafw.policy.loader.client import read_ruleset
@@ -174,7 +175,8 @@ def _caveats(cluster: ClusterTables, node: str, of: Tuple) -> list[str]:
     with suppress(KernelError):  # The tuple of an ICMP error cannot be looked up.
         if cluster.table(node).get([FlowKey(0, of)]):
             notes.append("such a flow exists, and keeps its original verdict: see hafwctl explain")
-    if tables := sorted({f"{c.family} {c.table}" for c in foreign_base_chains(TABLES) if c.drops}):
+    chains = foreign_base_chains((*TABLES, ANCHOR_TABLE))
+    if tables := sorted({f"{c.family} {c.table}" for c in chains if c.drops}):
         notes.append(f"tables that are not the policy's may drop it too: {first_few(tables)}")
     return notes
 

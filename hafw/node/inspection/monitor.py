@@ -11,15 +11,15 @@ import errno
 import struct
 import time
 
-from hafw.conditions import Condition, inspection
+from hafw.conditions import Condition, fitness, inspection
 from hafw.config.checks import CHECK_WEIGHT
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
+from hafw.kernel.nfqueue import QueueWatch, read_queues
 from hafw.kernel.nft.messages import element_key, read_elements
 from hafw.kernel.nft.tables import inet_table_exists
 from hafw.messages import Fault
 from hafw.node.inspection.drop_log import DropLog
-from hafw.node.inspection.queues import QueueWatch, read_queues
 from hafw.node.local.faults import FaultSource
 from hafw.node.runtime.component import (
     ON_TICK,
@@ -129,9 +129,10 @@ class InspectionMonitor(Reconciler):
             self._overloaded_until = now + OVERLOAD_ALARM_S
         self._last_dropped = dropped
         reason = self._watch.failure(sorted(self._queues), samples, now=now)
-        self._failure = failure = inspection.INSPECTION_FAILS(reason=reason) if reason else None
         # With `fail: drop` the fault is hard, so that no drain or move leads into an outage.
         soft = all(self._queues.values())
+        kind = inspection.INSPECTION_BYPASSED if soft else fitness.INSPECTION_FAILS
+        self._failure = failure = kind(reason=reason) if reason else None
         self._faults.report(
             Fault(group, "inspection", failure, CHECK_WEIGHT, settle_ms=SETTLE_MS, soft=soft)
             for group in self._groups

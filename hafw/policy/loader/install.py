@@ -30,6 +30,7 @@ from hafw.classifier.startup import check_startup
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError, StateError
 from hafw.instance import claim_instance, write_atomically
+from hafw.kernel.nfqueue import read_queues
 from hafw.kernel.nft.batch import delete_tables_batch, make_batch, send_batch
 from hafw.kernel.nft.dump import TableContents
 from hafw.kernel.nft.event_masks import with_listable_masks
@@ -45,6 +46,7 @@ from hafw.policy.compiler.handoff_hints import (
     classifier_specs,
     min_handoff_packets,
 )
+from hafw.policy.compiler.inspection import INSPECT_QUEUE
 from hafw.policy.compiler.log_points import with_log_points
 from hafw.policy.compiler.names import FORMER_TABLES, KEPT_TABLES, POLICY_TABLE, REPLACED_TABLES
 from hafw.policy.lint.fast_path import fast_path_blocker
@@ -288,7 +290,20 @@ def check_policy(
     with suppress(OSError, StateError):  # If /run is full, the load compiles again.
         staged.parent.mkdir(exist_ok=True)
         write_atomically(staged, msgspec.msgpack.encode(prepared), mode=0o600)
-    return with_cut_flows(paths, prepared)
+    result = with_cut_flows(paths, prepared)
+    return replace(result, warnings=(*_unread_queue_warnings(paths, prepared), *result.warnings))
+
+
+def _unread_queue_warnings(paths: NodePaths, prepared: PreparedPolicy) -> list[str]:
+    """Return a warning if the inspection engine on this node lacks one of the policy's queues."""
+    if (to := prepared.queues.get(INSPECT_QUEUE)) is None:
+        return []
+    unread = sorted({*range(to.number, to.number + to.total)} - read_queues().keys())
+    fate = "pass uninspected" if to.bypass else "are dropped"
+    return [
+        f"inspection: no program reads queue {number} on {paths.node}, so its packets {fate}"
+        for number in unread[:1]
+    ]
 
 
 def load_staged(

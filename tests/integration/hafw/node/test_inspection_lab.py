@@ -208,6 +208,7 @@ def test_a_blocked_connection_stays_blocked_when_the_engine_crashes(cluster, con
         code, output = cluster.move(old)
         assert code
         assert "inspection engine" in output
+        assert "restart the engine" in cluster.run(old, HAFWCTL, "status")[1]
     finally:
         cluster.start_engine(old)
     attack(good)
@@ -256,3 +257,19 @@ def test_connections_are_still_inspected_after_a_power_cut(cluster, connect):
     finally:
         cluster.lab.start(old)
         cluster.start_engine(old)
+
+
+def test_commands_warn_of_an_engine_that_lacks_a_queue(cluster, connect, tmp_path):
+    old, new = cluster.active(), cluster.backup()
+    (file := tmp_path / "policy.yaml").write_text(POLICY.replace("s: 2", "s: 3, fail: accept"))
+    _, output = cluster.run(old, HAFWCTL, "policy", "apply", file)
+    try:
+        assert f"no program reads queue 6 on {new}" in output
+        cluster.expect(new, "alarms", "inspection_bypassed")
+        exchange(connect())
+        old, new = cluster.active(), cluster.backup()
+        drain = HAFWCTL, "node", "drain", old, "--dry-run"
+        warning = f"warning: {new}: the inspection engine has failed"
+        wait_for(warning, lambda: warning in cluster.run(old, *drain)[1])
+    finally:
+        cluster.run(old, HAFWCTL, "policy", "rollback")

@@ -7,8 +7,8 @@ import pytest
 from netfilterqueue import NetfilterQueue
 
 from hafw.kernel.netns import entered
+from hafw.kernel.nfqueue import read_queues
 from hafw.node.inspection.monitor import loaded_queues
-from hafw.node.inspection.queues import read_queues
 from tests.support.policy_namespaces import SERVER, silent
 from tests.support.waiting import wait_for
 

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from hafw.kernel.nfqueue import QueueSample, QueueWatch
 from hafw.node.inspection.drops import blocked_connection
-from hafw.node.inspection.queues import QueueSample, QueueWatch
 from tests.support.inspection_engine import drop_record
 
 ENDS = "192.0.2.1", "192.0.2.2", 1000, 80
