@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from hafw.conditions import checks, fitness, inspection, leased
+from hafw.status.condition_rows import condition_of
 from hafw.status.differences import differences_of
 from hafw.status.verdict import newest_reports
 
@@ -34,4 +35,4 @@ def print_differences(document: StatusDocument, holder: str, targets: Iterable[s
             click.echo(f"differs: {found.text} ({found.do})", err=True)
         for row in document["problems"]:
             if row["scope"] == target and row.get("code") in _CHECKS:
-                click.echo(f"warning: {target}: {row['problem']}", err=True)
+                click.echo(f"warning: {target}: {condition_of(row).text}", err=True)

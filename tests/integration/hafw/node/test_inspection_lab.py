@@ -18,6 +18,7 @@ import pytest
 
 from hafw.kernel.netns import entered
 from hafw.lab.lab import Lab
+from hafw.lab.timeouts import wait_until
 from hafw.node.local import api
 from hafw.node.local.client import Unavailable, ask_hafwd
 from tests.support import inspection_engine
@@ -89,7 +90,8 @@ class Cluster(Running):
         return [] if isinstance(reply, Unavailable) else reply.result[table]
 
     def expect(self, node, table, text):
-        wait_for(f"{node} has {text}", lambda: text in str(self.rows(node, table)), 60)
+        found = wait_until(30, lambda: text in str(self.rows(node, table)), poll_s=0.1)
+        assert found, f"{node} lacks {text}: {self.rows(node, table)}"
 
     def move(self, node):
         return self.run(node, HAFWCTL, "group", "move", "main", node, "--yes", "--wait", "10")
