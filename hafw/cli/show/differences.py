@@ -33,6 +33,6 @@ def print_differences(document: StatusDocument, holder: str, targets: Iterable[s
     for target in targets:
         for found in differences_of(reports, target, holder):
             click.echo(f"differs: {found.text} ({found.do})", err=True)
-        for row in document["problems"]:
+        for row in document.get("problems", ()):
             if row["scope"] == target and row.get("code") in _CHECKS:
                 click.echo(f"warning: {target}: {condition_of(row).text}", err=True)

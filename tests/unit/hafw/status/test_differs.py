@@ -5,10 +5,12 @@ from typing import Any
 import pytest
 
 from hafw.cli.show.differences import print_differences
+from hafw.conditions.checks import CHECK_FAILS
 from hafw.config.load import load_cluster
 from hafw.config.model import DeviceConfig, MayDifferConfig
 from hafw.kernel.routes import KernelRoute
 from hafw.kernel.rules import RoutingRule
+from hafw.status.condition_rows import problem_row
 from hafw.status.differences import differences_of, different_releases, find_differences
 from hafw.status.host import HostReader, format_route, format_routing_rule, is_compared
 from tests.support.node_facts import CONFIG, ROOT
@@ -165,6 +167,13 @@ def test_a_planned_move_says_how_its_target_differs(capsys):
     assert said.err.startswith(f"differs: gw2 lacks the route {DEFAULT6}, which gw1 has (on gw2: ")
     print_differences({"reports": [rows[0], rows[1] | {"age_ms": 99_000.0}]}, "gw1", ["gw2"])
     assert capsys.readouterr().err == "", "what is old says nothing of now"
+
+
+def test_a_planned_move_warns_of_a_failing_check_on_its_target(capsys):
+    fails = CHECK_FAILS(check="cable", reason="no carrier")
+    problems = [problem_row(node, fails, "hafwd") for node in ("gw2", "gw3")]
+    print_differences({"reports": [], "problems": problems}, "gw1", ["gw2"])
+    assert capsys.readouterr().err == "warning: gw2: check cable fails: no carrier\n"
 
 
 def test_what_differs_on_purpose_is_not_compared():
