@@ -28,23 +28,25 @@ def drop_record(source, target, source_port, target_port, **drop):
 
 
 def parse(packet):
-    """Return the addresses and ports of a packet, and its TCP data."""
+    """Return the addresses and ports of a packet, and its TCP sequence number and data."""
     is_ipv4 = packet[0] >> 4 == 4
     family, at, size = (socket.AF_INET, 12, 4) if is_ipv4 else (socket.AF_INET6, 8, 16)
     addresses = [socket.inet_ntop(family, packet[n : n + size]) for n in (at, at + size)]
     rest = packet[at + 2 * size :]
     is_tcp = packet[9 if is_ipv4 else 6] == socket.IPPROTO_TCP
-    return (*addresses, *struct.unpack_from("!HH", rest)), rest[rest[12] >> 2 :] if is_tcp else b""
+    *ports, sequence = struct.unpack_from("!HHI", rest)
+    return (*addresses, *ports), sequence, rest[rest[12] >> 2 :] if is_tcp else b""
 
 
 def main(log, *numbers):
     tails, blocked = {}, set()
 
     def judge(packet):
-        flow, data = parse(packet.get_payload())
-        if data:
-            data = tails.get(flow, b"") + data
-            tails[flow] = data[-len(SIGNATURE) :]
+        flow, sequence, data = parse(packet.get_payload())
+        if data:  # Tails are found by position, so that a retransmission cannot displace one.
+            end = (sequence + len(data)) % 2**32
+            data = tails.get((flow, sequence), b"") + data
+            tails[flow, end] = data[-len(SIGNATURE) :]
         if SIGNATURE in data:
             blocked.add(flow)
             with suppress(OSError), socket.socket(socket.AF_UNIX) as reader:
