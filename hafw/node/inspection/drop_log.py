@@ -34,6 +34,7 @@ class DropLog(Reconciler):
         self._file = file
         self._server: asyncio.Server | None = None
         self._searched: set[Tuple] = set()
+        self._looking_up, self._searching = asyncio.Lock(), asyncio.Lock()
         self.ended = 0
         self.error = ""
 
@@ -55,15 +56,28 @@ class DropLog(Reconciler):
         self._file.unlink(missing_ok=True)
 
     async def reconcile(self) -> NextPass:
+        """Search the table once, and rest for a multiple of the time that it took."""
+        began = time.monotonic()
+        await self._search()
+        return NextPass(rest_s=SEARCH_REST_FACTOR * (time.monotonic() - began))
+
+    async def finish(self) -> None:
+        """End the connections that have been reported so far, without waiting for a rest."""
+        await asyncio.sleep(2 * READ_REST_S)
+        async with self._looking_up:
+            await self._search()
+
+    async def _search(self) -> None:
         """Search the table for the reported flows that have both addresses translated."""
-        packets, self._searched, began = self._searched, set(), time.monotonic()
-        if packets:
+        async with self._searching:
+            packets, self._searched = self._searched, set()
+            if not packets:
+                return
             try:
                 ended = await asyncio.to_thread(end_hairpin_connections, packets)
                 self.ended += ended
             except KernelError as error:
                 self.error = str(error)
-        return NextPass(rest_s=SEARCH_REST_FACTOR * (time.monotonic() - began))
 
     async def _read(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Act on the lines of one connection until it ends, or until hafwd does."""
@@ -72,7 +86,8 @@ class DropLog(Reconciler):
             while chunk := await reader.read(READ_BYTES):
                 *lines, rest = (rest[:READ_BYTES] + chunk).split(b"\n")
                 if packets := set(filter(None, map(blocked_connection, lines))):
-                    await self._end(packets)
+                    async with self._looking_up:
+                        await self._end(packets)
                 await asyncio.sleep(READ_REST_S)
         writer.close()
 

@@ -112,7 +112,7 @@ class InspectionMonitor(Reconciler):
                 self._faults.report([])
                 self._drop_log.close()
                 return WHEN_WOKEN
-            self._judge_engine()
+            await self._judge_engine()
             await self._drop_log.listen()
         except (KernelError, OSError) as error:
             self._error, self._is_outdated = str(error), True
@@ -120,7 +120,7 @@ class InspectionMonitor(Reconciler):
         self._error = ""
         return NextPass(rest_s=POLL_S, poll_s=0)
 
-    def _judge_engine(self) -> None:
+    async def _judge_engine(self) -> None:
         """Sample the queues, and report a dead or stalled engine as a fault. Raises OSError."""
         samples, now = read_queues(), time.monotonic()
         dropped = sum(samples[number].dropped for number in self._queues.keys() & samples.keys())
@@ -129,6 +129,9 @@ class InspectionMonitor(Reconciler):
             self._overloaded_until = now + OVERLOAD_ALARM_S
         self._last_dropped = dropped
         reason = self._watch.failure(sorted(self._queues), samples, now=now)
+        if reason and not self._failure:
+            # The fault moves the groups, and only their holder's deletions are replicated.
+            await self._drop_log.finish()
         # With `fail: drop` the fault is hard, so that no drain or move leads into an outage.
         soft = all(self._queues.values())
         kind = inspection.INSPECTION_BYPASSED if soft else fitness.INSPECTION_FAILS

@@ -547,7 +547,8 @@ class Rule(Conditions):
     handoff: Annotated[Handoff | None, *ValueIfGiven] = Field(
         None,
         description="In a balanced group, when these flows are handed off; overrides the group's "
-        "`handoff_packets`. Packet counts are rounded up to 1, 2, 5, 10, 20, 50 and so on.",
+        "`handoff_packets`. Packet counts are rounded up to 1, 2, 5, 10, 20, 50 and so on, "
+        "and count as a billion at most.",
         exclude_if=operator.not_,
     )
     ask: Annotated[Name | None, *ValueIfGiven] = Field(

@@ -1,0 +1,42 @@
+"""Test the order in which hafwd ends blocked connections and reports a failed engine."""
+
+import asyncio
+from types import SimpleNamespace
+
+from hafw.node.inspection import drop_log, monitor
+from tests.support.inspection_engine import drop_record
+
+
+def test_blocked_hairpin_connections_end_before_the_fault_is_reported(tmp_path, monkeypatch):
+    events, failures = asyncio.Queue(), [""]
+
+    async def scenario():
+        loop = asyncio.get_running_loop()
+
+        def search(packets):
+            loop.call_soon_threadsafe(events.put_nowait, [at.sport for at in packets])
+            return len(packets)
+
+        monkeypatch.setattr(drop_log, "end_hairpin_connections", search)
+        config = SimpleNamespace(groups={"main": SimpleNamespace(index=1)})
+        faults = SimpleNamespace(report=lambda found: [*found] and events.put_nowait("fault"))
+        paths = SimpleNamespace(inspection_socket=tmp_path / "s")
+        component = monitor.InspectionMonitor(config, paths, faults)
+        await component.reconcile()
+        running = asyncio.create_task(component.run())
+        _, engine = await asyncio.open_unix_connection(paths.inspection_socket)
+        engine.write(drop_record("192.0.2.10", "192.0.2.20", 1, 80))
+        failures.append("no program reads queue 0")
+        try:
+            return [await events.get(), await events.get()]
+        finally:
+            engine.close()
+            running.cancel()
+            component.close()
+
+    monkeypatch.setattr(drop_log, "SEARCH_REST_FACTOR", 1e12)  # The loop rests for the whole test.
+    monkeypatch.setattr(drop_log, "end_connections", lambda packets: (0, packets))
+    monkeypatch.setattr(monitor, "loaded_queues", lambda: {0: False})
+    monkeypatch.setattr(monitor, "read_queues", dict)
+    monkeypatch.setattr(monitor.QueueWatch, "failure", lambda *_, now: failures[-1])
+    assert asyncio.run(scenario()) == [[1], "fault"]
