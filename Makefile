@@ -12,7 +12,7 @@ UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help api-fuzz install debian bpf drill drill-all drill-balance compose-drill box vm-test ansible-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
+.PHONY: help bench-balance api-fuzz install debian bpf drill drill-all drill-balance compose-drill box vm-test ansible-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -115,7 +115,7 @@ build/suricata/.installed: tests/suricata
 	tests/suricata
 
 suricata-test: install build/suricata/.installed ## `inspect` with Debian 13's Suricata, through failures of engines and gateways
-	tests/world -m pytest -m long tests/integration/hafw/node/test_inspection_lab.py
+	tests/world -m pytest -m long tests/integration/hafw/node/test_*inspection_lab.py
 
 # Ansible has an environment of its own, like Sphinx.
 ANSIBLE_VENV := build/ansible-venv
@@ -243,6 +243,9 @@ bench-forward: install ## what a forwarded packet costs, beside a plain nft rule
 
 bench-dispatch: install ## what a dispatched packet costs director and owner, beside the full path
 	$(BIN)/hafwctl drill bench-dispatch --json bench-dispatch.json
+
+bench-balance: install build/suricata/.installed ## web traffic through Suricata on one to four gateways (6 minutes)
+	$(BIN)/hafwctl drill bench-balance --suricata-root build/suricata --json bench-balance.json
 
 bench-doctor: install ## packets a second on two CPUs, before and after doctor --fix (1 minute)
 	$(BIN)/hafwctl drill bench-doctor --json bench-doctor.json

@@ -35,6 +35,7 @@ struct nf_conntrack_tuple {
 		union {
 			__be16 all;
 		} KERNEL_STRUCT u;
+		__u8 protonum;
 	} KERNEL_STRUCT dst;
 } KERNEL_STRUCT;
 

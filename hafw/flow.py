@@ -30,6 +30,7 @@ IPS_SRC_NAT = 1 << 4
 IPS_DST_NAT = 1 << 5
 IPS_SEQ_ADJUST = 1 << 6
 IPS_FIXED_TIMEOUT = 1 << 10
+IPS_HELPER = 1 << 13
 
 # linux/netfilter/nf_conntrack_tcp.h
 TCP_FLAG_CLOSE_INIT = 0x04
@@ -100,6 +101,8 @@ OPEN_MARK = 0x4843
 """The skb mark of a packet that the gate has let in on an interface that hafw did not create."""
 VRF_LOOP_MARK = 0x48450000
 """The skb mark of a packet that a gateway sends to itself in a VRF. No policy can set it."""
+DIVERT_MARK = 0x48490000
+"""The upper half of the skb mark of a packet that must pass the engine of its flow's owner."""
 PROBE_ZONE = 0x4846
 """The conntrack zone ("HF") of the self-test's probes. No host's packet can match an entry."""
 SYNCD_PORT = 0x48414657

@@ -718,18 +718,32 @@ class OwnerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Why it gets no flows regardless of its weight, or empty."""
 
 
+class EngineStatus(msgspec.Struct, frozen=True, array_like=True):
+    """The director's view of one gateway's inspection engine. Add new fields at the end."""
+
+    share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
+    """Its share of the new inspected flows."""
+    flows: Annotated[int, msgspec.Meta(ge=0)] = 0
+    bytes: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """The flows and the bytes that this director has given it since the director's boot."""
+    backlog: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """The packets that wait in its queues."""
+    why_not: str = ""
+
+
 class BalanceStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The hand-off status of a balanced group on one node.
 
     `owners` is empty unless the node is the director. `carried` counts the flows that it forwards
     for another director. `staying` counts, by reason, the long flows that a director does not hand
-    off; the count is 0 where such flows are not counted.
+    off; the count is 0 where such flows are not counted. `engines` is by node id.
     """
 
     group: int
     owners: list[OwnerStatus]
     carried: int
     staying: dict[str, int] = {}
+    engines: dict[int, EngineStatus] = {}
 
 
 class FlowRequest(Message, frozen=True):

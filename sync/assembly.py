@@ -179,6 +179,7 @@ class SyncdParts:
         names = [n for n, g in config.groups.items() if g.is_balanced and node_name in g.order]
         if not names:
             return []
+        from hafw.kernel.bpf_inspection import open_page
         from sync.handoff.balance import BalancedGroup
         from sync.handoff.services import HandoffServices
         from sync.handoff.settings import HandoffSettings
@@ -190,10 +191,12 @@ class SyncdParts:
             has_replicas=lambda group: not self.groups[group].suspect,
             ask_hosts=self.host_prober.ask,
         )  # fmt: skip
+        paths = NodePaths(node_name)
         for name in names:
             site = HandoffSettings(config, node_name, name)
             try:
-                self.balanced[site.group] = BalancedGroup(site, ports)
+                page = open_page(paths) if paths.bpf.is_dir() else None
+                self.balanced[site.group] = BalancedGroup(site, ports, page)
             except (KernelError, OSError) as error:
                 self.conditions.append(syncd.HANDOFF_FAILED(group=name, error=str(error)))
         return list(self.balanced.values())

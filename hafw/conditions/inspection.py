@@ -22,4 +22,11 @@ INSPECTION_UNWATCHED = Kind(
     FAILURE,
     "hafwd cannot watch the inspection engine or end the connections that it blocks: {error}",
 )
+INSPECTION_NOT_SHARED = Kind(
+    "inspection_not_shared",
+    WARNING,
+    "this gateway cannot share inspection with the others, so its own engine gets all its flows: "
+    "{error}",
+    "on {node}: load ifb, nft_dup_ipv4 and nft_dup_ipv6, or set inspection.balance: false",
+)
 INSPECTION_RUNS = Kind("inspection_runs", NOTE, "the inspection engine reads all its queues")

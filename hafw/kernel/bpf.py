@@ -12,9 +12,10 @@ import errno
 import os
 import platform
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Literal
 
@@ -155,7 +156,7 @@ def create_hash(name: str, entries: Mapping[bytes, bytes]) -> int:
 
 
 class Map:
-    """A newly created BPF map: a hash, an LRU hash, or a queue, which has no keys."""
+    """A hash, an LRU hash, or a queue, which has no keys. It is new unless `path` has a pin."""
 
     def __init__(
         self,
@@ -164,12 +165,14 @@ class Map:
         key_bytes: int,
         value_bytes: int,
         entries: int,
+        path: Path | None = None,
     ) -> None:
         map_type, flags = _MAP_KINDS[kind]
         attr = struct.pack(
             "=7I16s", map_type, key_bytes, value_bytes, entries, flags, 0, 0, name.encode()
         )
-        self.fd = _bpf(_MAP_CREATE, attr, "the creation of a BPF map", name)
+        create = partial(_bpf, _MAP_CREATE, attr, "the creation of a BPF map", name)
+        self.fd = create() if path is None else open_or_pin(path, create)
         self._name = name
         self._key = ctypes.create_string_buffer(key_bytes)
         self._value = ctypes.create_string_buffer(value_bytes)
@@ -246,6 +249,18 @@ def open_pin_if_present(path: Path) -> int | None:
         raise
 
 
+def open_or_pin(path: Path, create: Callable[[], int]) -> int:
+    """Open a pinned object, after creating and pinning it if no process has done so."""
+    if not path.exists():
+        with closing(create()) as fd:
+            try:
+                pin(fd, path)
+            except KernelError as error:
+                if error.errno != errno.EEXIST:
+                    raise
+    return open_pin(path)
+
+
 def tcx_attach(
     program_fd: int, ifindex: int, attach_type: int, device: str, *, first: bool = True
 ) -> int:
@@ -283,12 +298,14 @@ def netfilter_attach_free(program_fd: int, family: int, hook: int, priorities: r
     return netfilter_attach(program_fd, family, hook, priorities[-1])
 
 
-def tcx_add(program_fd: int, ifindex: int, attach_type: int, device: str) -> None:
-    """Attach a program to a tcx hook without a link, after the other programs.
+def tcx_add(
+    program_fd: int, ifindex: int, attach_type: int, device: str, *, first: bool = False
+) -> None:
+    """Attach a program to a tcx hook without a link, after the other programs unless `first`.
 
     It stays attached until it is removed or the device is deleted, even if this process ends.
     """
-    attr = struct.pack("=IIIIIIQ", ifindex, program_fd, attach_type, 0, 0, 0, 0)
+    attr = struct.pack("=IIIIIIQ", ifindex, program_fd, attach_type, _F_BEFORE * first, 0, 0, 0)
     _bpf(_PROG_ATTACH, attr, "a tcx attachment", device)
 
 
@@ -304,12 +321,20 @@ def tcx_remove(program_fd: int, ifindex: int, attach_type: int, device: str) -> 
     _bpf(_PROG_DETACH, attr, "the removal of a tcx program", device)
 
 
-def tcx_remove_named(beginning: str, ifindex: int, device: str) -> None:
-    """Detach the linkless programs on a device's ingress whose names start with `beginning`."""
-    for program_id, link_id in query_tcx(ifindex, TCX_INGRESS, device):
+def tcx_named(beginning: str, ifindex: int, attach_type: int, device: str) -> list[int]:
+    """Return the ids of the linkless programs on a hook whose names start with `beginning`."""
+    attached = query_tcx(ifindex, attach_type, device)
+    found = (program_by_id(program_id) for program_id, link_id in attached if not link_id)
+    return [info.id for info in found if info and info.name.startswith(beginning)]
+
+
+def tcx_remove_named(
+    beginning: str, ifindex: int, device: str, attach_type: int = TCX_INGRESS
+) -> None:
+    """Detach the linkless programs on a hook whose names start with `beginning`."""
+    for program_id in tcx_named(beginning, ifindex, attach_type, device):
         with closing(open_program(program_id)) as fd:
-            if not link_id and program_info(fd).name.startswith(beginning):
-                tcx_remove(fd, ifindex, TCX_INGRESS, device)
+            tcx_remove(fd, ifindex, attach_type, device)
 
 
 def update_link(link_fd: int, program_fd: int, device: str) -> None:

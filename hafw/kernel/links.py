@@ -12,7 +12,7 @@ from hafw.attraction.model import GroupInterface
 from hafw.errors import KernelError
 from hafw.kernel import uapi
 from hafw.kernel.device_list import DeviceState, read_devices, read_link
-from hafw.kernel.netlink import attribute, open_socket, request, string, u32
+from hafw.kernel.netlink import attribute, open_socket, request, string, try_request, u32
 from hafw.kernel.rtnetlink import address_body, link_header, link_info
 
 _CREATE = uapi.NLM_F_CREATE | uapi.NLM_F_EXCL
@@ -52,6 +52,13 @@ class LinkEditor:
                 body += u32(uapi.IFLA_MASTER, parent.vrf_index)
         action = f"the creation of a {device.kind} on {device.parent}"
         self._change(action, device.name, uapi.RTM_NEWLINK, body, _CREATE)
+
+    def create_standalone(self, name: str, kind: str, settings: bytes) -> None:
+        """Create an interface without a parent from encoded IFLA attributes, and leave it down."""
+        body = link_header() + string(uapi.IFLA_IFNAME, name) + settings + link_info(kind)
+        if code := try_request(uapi.NETLINK_ROUTE, uapi.RTM_NEWLINK, _CREATE, body):
+            hint = f"the kernel needs the module {kind}" if code == errno.EOPNOTSUPP else None
+            raise KernelError(code, "the creation of an interface", name, hint)
 
     def set_up(self, name: str, up: bool) -> None:
         """Set an interface administratively up or down."""

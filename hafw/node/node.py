@@ -165,7 +165,6 @@ class Node:
         )
         upstream = add(FallbackUpstreamChecks(plan_checks(config, name), lambda: daemons.leased))
         checks = add(CheckMonitor(config, paths, faults.source("checks"), publish, log))
-        add(InspectionMonitor(config, paths, faults.source("inspection")))
         own_node = config.nodes[name]
         add(UplinkRouting(own_node, upstream.leased, repairs, log, checks.failing_uplinks))
         add(GroupDevices(config, name, paths, log, switch.unsettled))
@@ -175,6 +174,7 @@ class Node:
         add(RoutingRuleMonitor(config, name))
         relay = add(RaftRelay(config, name, daemons.client, daemons.raft, log))
         generations = self._add_generations(policy, policy_checked, chains)
+        add(InspectionMonitor(config, paths, faults.source("inspection"), generations.channel))
         tunnels = add(TunnelTakeover(config, name, paths, log))
         forwarding = add(ForwardingSwitch(self._set_forwarding, repairs, log))
         self._loader = loader = add(

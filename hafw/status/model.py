@@ -399,6 +399,21 @@ class StreamRow(TypedDict):
     """The path in use: ``links``, or the segment that replaces them."""
 
 
+class EngineColumns(TypedDict):
+    """The director's figures for one gateway's inspection engine."""
+
+    share: float
+    """Its share of the new inspected flows, from 0 to 1."""
+    flows: int
+    """The flows that this director has given it."""
+    bytes: int
+    """The bytes of those flows."""
+    backlog: int
+    """The packets that wait in its queues."""
+    why_not: str
+    """Why it must not inspect any flow. Empty if it may."""
+
+
 class BalanceRow(TypedDict):
     """One candidate of a balanced group. `share` to `links` are the director's figures."""
 
@@ -428,6 +443,8 @@ class BalanceRow(TypedDict):
     """The age of the director's figures."""
     staying: NotRequired[dict[str, int]]
     """In the director's own row, the number of long flows not handed off, by reason."""
+    engine: NotRequired[EngineColumns]
+    """Present while the gateways share inspection."""
 
 
 # ---- conditions --------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ import msgspec
 from hafw.conditions import Condition
 from hafw.conditions.fields import Value
 from hafw.conditions.model import accept, received, without_numbers
+from hafw.messages import EngineStatus
 from hafw.node.network.endpoints import PeerEndpoint
 
 REPORT_BYTES = 8192
@@ -94,6 +95,7 @@ class BalanceReport(_Part, frozen=True):
     carried: int | None = None
     owners: dict[str, OwnerReport] = {}
     staying: dict[str, int] = {}
+    engines: dict[str, EngineStatus] = {}
 
 
 class TrafficReport(_Part, frozen=True):
@@ -253,4 +255,8 @@ def _zero_or_nonzero(group: BalanceReport) -> BalanceReport:
         )
         for name, at in group.owners.items()
     }
-    return BalanceReport(group.carried and 1, owners, dict.fromkeys(sorted(group.staying), 0))
+    engines = {
+        n: EngineStatus(at.share > 0, why_not=at.why_not) for n, at in group.engines.items()
+    }
+    staying = dict.fromkeys(sorted(group.staying), 0)
+    return BalanceReport(group.carried and 1, owners, staying, engines)

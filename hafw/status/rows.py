@@ -444,7 +444,8 @@ def balance_reports(config: ClusterConfig, facts: NodeFacts) -> dict[str, Balanc
                 owners[owner] = OwnerReport(
                     round(at.share, 3), at.flows, at.packets, round(at.load, 3), at.links, why_not
                 )
-            reports[name] = BalanceReport(status.carried, owners, status.staying)
+            engines = {config.node_name(node): at for node, at in status.engines.items()}
+            reports[name] = BalanceReport(status.carried, owners, status.staying, engines)
         elif group.is_balanced:
             reports[name] = BalanceReport()
     return reports
@@ -487,7 +488,7 @@ def _balance_row(
     elif directed is None and director in current and owner != director:
         figures = OwnerReport(why_not=f"{director} runs without balance")
     why_not = why_not_online(state, owner) or (figures.why_not if figures else "")
-    return {
+    row: BalanceRow = {
         "node": group["node"],
         "group": name,
         "director": director,
@@ -503,3 +504,12 @@ def _balance_row(
         "age_ms": round(current[director].age_ms, 1) if figures and director else None,
         "staying": directed.staying if directed and owner == director else {},
     }
+    if directed and (engine := directed.engines.get(owner)):
+        row["engine"] = {
+            "share": engine.share,
+            "flows": engine.flows,
+            "bytes": engine.bytes,
+            "backlog": engine.backlog,
+            "why_not": engine.why_not and (why_not_online(state, owner) or engine.why_not),
+        }
+    return row

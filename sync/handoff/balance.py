@@ -8,12 +8,14 @@ from pathlib import Path
 from hafw.conditions import Condition, syncd
 from hafw.errors import KernelError
 from hafw.flow import FlowKey
+from hafw.kernel.bpf_inspection import InspectionPage
 from hafw.kernel.device_list import mtu_of
 from hafw.messages import BalanceStatus, Fitness, FlowReply, OwnerStatus, Weights
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.flows.registry import Flag
 from sync.groups.roles import LEASED_SILENT_S, BecomeStale, Follow, RoleEffect, StartHolding
 from sync.handoff.director_shell import DirectorShell
+from sync.handoff.engines_shell import EnginesShell
 from sync.handoff.neighbours import NeighbourProber
 from sync.handoff.owner_shell import OwnerShell
 from sync.handoff.routing import Routing
@@ -39,13 +41,19 @@ class BalancedGroup:
     The constructor raises KernelError or OSError.
     """
 
-    def __init__(self, site: HandoffSettings, ports: HandoffServices) -> None:
+    def __init__(
+        self,
+        site: HandoffSettings,
+        ports: HandoffServices,
+        inspection: InspectionPage | None = None,
+    ) -> None:
         self._site, self._ports = site, ports
         self._role = ports.roles[site.group]
         self.windows = WindowVerifier(ports.registry, ports.applier, self._leave_to_holder)
         self._routing = Routing(site)
         self._directing = DirectorShell(site, ports, self.windows, self._routing)
         self._owning = OwnerShell(site, ports, self.windows, self._routing)
+        self._engines = EnginesShell(site, inspection or InspectionPage(), self._directing.core)
         self._neighbours = NeighbourProber(site.neighbours)
         self._load = BusiestCpu()
         self._unheard: dict[int, str] = {}
@@ -98,7 +106,10 @@ class BalancedGroup:
                 directing.carry_out(directing.core.on_answer(sender, message, now=now), now)
         elif sender == self._role.last_holder_id:
             why_not, load = self._why_unusable(now), self._load.value
-            self._owning.on_order(sender, session, message, why_not=why_not, load=load, now=now)
+            backlog = self._engines.on_order(sender, message.macs, now=now)
+            self._owning.on_order(
+                sender, session, message, why_not=why_not, load=load, now=now, backlog=backlog
+            )
 
     def on_event(self, event: CtEvent, *, now: float) -> None:
         """Pass a conntrack event to the owner and director sides, unless hafw-syncd caused it."""
@@ -174,7 +185,7 @@ class BalancedGroup:
             busy |= self.windows.tick(now=now)
             busy |= self._is_director and directing.tick(now=now)
         self.next_at = min(self._beat_at, now + TICK_S) if busy else self._beat_at
-        owners = self.status(now=now).owners[1:]
+        owners = directing.owners(now=now)[1:] if self._role.active else []
         before, self._logged = self._logged, [(o.node_id, o.why_not, o.links) for o in owners]
         return [one for one, how in zip(owners, self._logged, strict=True) if how not in before]
 
@@ -190,6 +201,7 @@ class BalancedGroup:
             self._routing_problem = str(error)
         if self._is_director:
             directing.probe(now=now)
+            self._engines.direct(directing.links, now=now)
             self._neighbours.probe(now=now)
             for node, peer in directing.core.peers.items():
                 if peer.count:
@@ -208,6 +220,8 @@ class BalancedGroup:
                 return
             self._owning.refresh_devices()
             directing.links.refresh_devices()
+            self._engines.refresh_devices()
+            self._carrying |= self._engines.take_carrying()
             full = directing.links.full(self._carrying) if self._is_director else {}
             with Path("/proc/stat").open(encoding="ascii") as file:
                 self._load.sample(file)
@@ -246,7 +260,9 @@ class BalancedGroup:
             if owners and peer.room.part < 1:
                 name = self._site.node_name(node)
                 staying[f"{name} gets less than its share: link {peer.room.link} was full"] = 0
-        return BalanceStatus(self._site.group, owners, len(self._owning.core.flows), staying)
+        engines = self._engines.status(now=now) if owners else {}
+        carried = len(self._owning.core.flows)
+        return BalanceStatus(self._site.group, owners, carried, staying, engines)
 
     def counters(self) -> Counter[str]:
         """Return the group's hand-off counters, for the status."""

@@ -161,10 +161,16 @@ class Director:
         self._number = first_number
         self.counters: Counter[str] = Counter()
 
-    def add(self, offer: FlowOffer, pinned: int = 0) -> None:
-        """Add a flow as a candidate for hand-off. Its number must never be reused."""
+    def add(self, offer: FlowOffer, pinned: int = 0, *, found_at: float | None = None) -> None:
+        """Add a flow as a candidate for hand-off. Its number must never be reused.
+
+        With `found_at` it waits for `REST_S`, because moving a flow that ends soon gains nothing.
+        """
         self.flows[offer.flow] = DirectedFlow(offer, pinned)
-        self._here[pinned][offer.flow] = None
+        if found_at is None:
+            self._here[pinned][offer.flow] = None
+        else:
+            self._cooling_down.append((found_at + REST_S, offer.flow))
         if not pinned:
             self._unpinned += 1
             self.rates.place(offer.flow, self._node)

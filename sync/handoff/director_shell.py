@@ -23,6 +23,7 @@ from hafw.errors import KernelError
 from hafw.flow import (
     AF_INET,
     HINT_DIRECTOR,
+    HINT_NONE,
     IPPROTO_TCP,
     IPPROTO_UDP,
     IPS_ASSURED,
@@ -76,12 +77,14 @@ LEFT_S = 0.02
 SILENT_S_MAX = 240.0
 """An idle flow is taken back after half of its timeout, or after this time if that is shorter."""
 TIMEOUT_S_MIN = 20
+AGED_FROM_PACKETS = 200
+"""Unless `handoff_packets` is lower, a flow must also last another second before it moves."""
 OPEN = TCP_STATES.index("ESTABLISHED")
 RETRIES_PER_S = 200
 """Flows that an owner has refused for their path are offered again at this rate at most."""
 OTHER_PATH = "flows stay on the director if an owner has other routes or IPsec policies for them"
 REROUTED = "flows whose route has just changed stay on the director for some seconds"
-INSPECTED = "inspected flows stay on the director, whose engine has seen them begin"
+INSPECTED = "the director forwards inspected flows itself, whichever engine inspects them"
 UNUSUAL = "TCP flows with fragments or IP options stay on the director"
 
 
@@ -229,8 +232,10 @@ class DirectorShell:
         """Carry out the effects of the `Director` core, in order."""
         for effect in effects:
             match effect:
-                case SendOrder(order):
+                case SendOrder(order) if order.offers or order.releases:
                     self._ports.send(order)
+                case SendOrder(order):
+                    self._ports.send(msgspec.structs.replace(order, macs=self.links.own_macs))
                 case AllowDispatch(owner, until):
                     self.table.set_deadline(owner, until)
                 case Dispatch(number, owner):
@@ -340,7 +345,8 @@ class DirectorShell:
             return
         if not stays and isinstance(flow.path, int):
             offer = FlowOffer(number, pack_tuple(tuples[0]), life, flow.path)
-            self.core.add(offer, hinted_owner(wish))
+            waits = wish == HINT_NONE and self._site.handoff_packets >= AGED_FROM_PACKETS
+            self.core.add(offer, hinted_owner(wish), found_at=now if waits else None)
 
     def _forget(self, flow: LongFlow, now: float) -> None:
         """Stop tracking a flow: take it back from its owner and remove it from the dispatch

@@ -90,6 +90,11 @@ class LinkProber:
         self.mtu = max(mtu_of(segment.device) for segment in self._site.segments)
         self._own = {name: mac_bytes(device) for name, device in self._site.links.items()}
 
+    @property
+    def own_macs(self) -> list[bytes]:
+        """The MAC addresses of this node's links, in the order of their names."""
+        return [*self._own.values()]
+
     def probe(self, macs: Mapping[int, Sequence[bytes]]) -> None:
         """Read the returned probes and send a new one over each link. Called once per heartbeat.
 
@@ -169,6 +174,10 @@ class LinkProber:
         except OSError as error:
             return error.errno in (errno.EAGAIN, errno.ENOBUFS)  # A full queue: one probe is lost.
         return True
+
+    def lane_links(self, peer: int) -> list[int]:
+        """Return the number of each lane's link, as the dispatch addresses of `lanes` have it."""
+        return [header[6] >> 4 for header in self.lanes(peer)]
 
     def lanes(self, peer: int) -> list[bytes]:
         """Return the Ethernet addresses to use for each lane to a peer; empty if no link works.

@@ -81,6 +81,7 @@ class Owner:
         macs: list[bytes],
         ends_max: int,
         now: float,
+        backlog: int | None = None,
     ) -> HandoffAnswer:
         """Accept the flows in `ready`, refuse the other offers, and build the answer to an
         order.
@@ -92,7 +93,7 @@ class Owner:
             del self._ends[end.flow]
         self._last = HandoffAnswer(
             self.director, order.group, order.number, self._run, why_not, load, macs, refused,
-            ends, compares_paths=True,
+            ends, compares_paths=True, backlog=backlog,
         )  # fmt: skip
         return self._last
 

@@ -91,6 +91,7 @@ class OwnerShell:
         why_not: str,
         load: float,
         now: float,
+        backlog: int | None = None,
     ) -> None:
         """Carry out a director's order and send the answer. A `why_not` refuses all its offers."""
         why_not = why_not or (ROUTES_CHANGED if now < self._rerouted_until else "")
@@ -102,7 +103,7 @@ class OwnerShell:
             self._ports.send(
                 self.core.answer(
                     order, ready, why_not=why_not, load=load, macs=self._macs, ends_max=room,
-                    now=now,
+                    now=now, backlog=backlog,
                 )
             )  # fmt: skip
 

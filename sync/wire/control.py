@@ -17,6 +17,7 @@ WAYS_MAX = 16
 """Eight links, eight segments."""
 PADDING_BYTES_MAX = 2048
 WHY_BYTES_MAX = 120
+BACKLOG_MAX = 0xFFFF
 
 Seq = Annotated[int, msgspec.Meta(ge=0)]
 Nonce = Annotated[bytes, msgspec.Meta(min_length=CHALLENGE_BYTES, max_length=CHALLENGE_BYTES)]
@@ -25,6 +26,7 @@ NodeId = Annotated[int, msgspec.Meta(ge=1, le=NODES_MAX)]
 KeyId = Annotated[int, msgspec.Meta(ge=0, le=255)]
 LinkName = Annotated[str, msgspec.Meta(max_length=32)]
 DatagramBytes = Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
+Mac = Annotated[bytes, msgspec.Meta(min_length=6, max_length=6)]
 Fingerprint = Annotated[int, msgspec.Meta(ge=0, le=0xFFFFFFFF)]
 
 
@@ -114,7 +116,10 @@ class FlowOffer(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HandoffOrder(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """A director's unicast message to an owner, with flows to release and flows to take over."""
+    """A director's unicast message to an owner, with flows to release and flows to take over.
+
+    An order with neither has room for `macs`, the addresses of the director's links.
+    """
 
     to: NodeId
     group: GroupIndex
@@ -122,6 +127,7 @@ class HandoffOrder(msgspec.Struct, frozen=True, array_like=True, tag=1):
     run: Seq
     releases: list[Seq]
     offers: list[FlowOffer]
+    macs: list[Mac] = []
 
 
 class FlowEnd(msgspec.Struct, frozen=True, array_like=True):
@@ -143,7 +149,8 @@ class HandoffAnswer(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
     The order was carried out if it named this `run`. `why_not` is why the owner cannot take flows.
     `macs` has the MAC addresses of its links, sorted by link name. `compares_paths` is True if its
-    release refuses an offer whose `path` differs from its own.
+    release refuses an offer whose `path` differs from its own. `backlog` is the number of packets
+    that wait for its inspection engine, or None if it cannot inspect the director's flows.
     """
 
     to: NodeId
@@ -152,10 +159,11 @@ class HandoffAnswer(msgspec.Struct, frozen=True, array_like=True, tag=2):
     run: Seq
     why_not: Annotated[str, msgspec.Meta(max_length=WHY_BYTES_MAX)]
     load: Annotated[float, msgspec.Meta(ge=0, le=1)]
-    macs: list[Annotated[bytes, msgspec.Meta(min_length=6, max_length=6)]]
+    macs: list[Mac]
     refused: list[Seq]
     ends: list[FlowEnd]
     compares_paths: bool = False
+    backlog: Annotated[int, msgspec.Meta(ge=0, le=BACKLOG_MAX)] | None = None
 
 
 Control = (
@@ -209,14 +217,14 @@ def offers_room(datagram_bytes: int) -> int:
 
     Each offer takes at most 70 bytes. Seven released flows take less room than one offer.
     """
-    return (datagram_bytes - HEADER_BYTES - TAG_BYTES - 28) // 70
+    return (datagram_bytes - HEADER_BYTES - TAG_BYTES - 29) // 70
 
 
 def ends_room(datagram_bytes: int) -> int:
     """Return the number of ends that fit into an answer with eight links and all offers
     refused.
     """
-    rest = 105 + WHY_BYTES_MAX + 9 * offers_room(datagram_bytes)
+    rest = 108 + WHY_BYTES_MAX + 9 * offers_room(datagram_bytes)
     return (datagram_bytes - HEADER_BYTES - TAG_BYTES - rest) // 13
 
 

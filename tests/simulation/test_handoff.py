@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 
 from sync.handoff import director, owner
+from sync.wire.control import FlowOffer
 from tests.simulation.handoff_world import STEP_S, World, WrongError
 
 
@@ -66,6 +67,14 @@ def test_neither_a_burst_nor_a_single_busy_flow_moves_anything():
     assert wait(world, 4) == 0
     world.rates |= dict.fromkeys(here[1:], 1)
     assert wait(world, 30) == 0
+
+
+def test_a_flow_that_ends_within_a_second_is_not_handed_off():
+    world = calm_world(1, 0)
+    for number in range(4):
+        world.director.add(FlowOffer(number, b"", number), found_at=world.now)
+    world.nodes[2].replicas.update(range(4))
+    assert [wait(world, 0.9), wait(world, 0.9)] == [0, 2]
 
 
 MISTAKES = {

@@ -79,7 +79,7 @@ class Running:
     def heal(self, timeout_s=30.0):
         """Undo faults and wait for a healthy cluster."""
         self.lab.heal_all()
-        for node in ("gw1", "gw2", "wit"):
+        for node in {"gw1", "gw2", "wit"} & self.lab.config.nodes.keys():
             self.lab.release(node)
         self.lab.wait_ready(timeout_s)
 

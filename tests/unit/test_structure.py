@@ -18,10 +18,10 @@ hafw.cli.bench hafw.report.scheduled
 hafw.lab.balance hafw.lab.bench hafw.node
 hafw.node.restart
 hafw.cli.show hafw.doctor hafw.lab.drills hafw.metrics hafw.node.revision hafw.web
-hafw.setup hafw.status
+hafw.node.inspection hafw.setup hafw.status
 hafw.check hafw.lab.checkers hafw.node.policy hafw.policy.trace
 hafw.checks hafw.lab hafw.migrate.firewall hafw.policy.fetch hafw.policy.loader sync
-hafw.node.inspection hafw.node.membership hafw.node.network hafw.policy
+hafw.node.membership hafw.node.network hafw.policy
 hafw.policy.lint hafw.policy.nft_files hafw.roles sync.fastpath sync.handoff
 cluster.leased hafw.policy.compiler sync.groups
 hafw.selftest

@@ -413,3 +413,35 @@ def bench_doctor(rounds: int, json_file: Path | None) -> None:
         )
 
     _run_benchmark(lambda say: measure_doctor(rounds, say), to_text, json_file)
+
+
+@benchmarks.command("bench-balance")
+@_rounds_option(3, 100, "Number of rounds; the median counts.")
+@click.option(
+    "--seconds",
+    type=click.IntRange(1, 600),
+    default=8,
+    show_default=True,
+    help="Length of each measurement.",
+)
+@click.option(
+    "--suricata-root",
+    type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
+    default="/",
+    help="A chroot in which Suricata is installed.",
+)
+@JSON_OPTION
+def bench_balance(rounds: int, seconds: int, suricata_root: Path, json_file: Path | None) -> None:
+    """Measure the throughput through Suricata on one to four gateways.
+
+    Builds its own lab, and gives each gateway's engine a tenth of a CPU. Run nothing else
+    meanwhile. See docs/reference/balance-lab.md.
+    """
+    from hafw.lab.bench.balance import measure_balance
+    from hafw.lab.bench.harness import render_figures
+
+    _run_benchmark(
+        lambda say: measure_balance(suricata_root, rounds, seconds, say),
+        lambda figures: render_figures("HTTP through Suricata", figures, baseline="one engine"),
+        json_file,
+    )

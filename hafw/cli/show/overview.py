@@ -10,7 +10,7 @@ from datetime import datetime
 
 from hafw.cli.show.causes import find_causes
 from hafw.cli.show.layout import columns, paragraph
-from hafw.cli.show.shares import newest_shares, share_lines
+from hafw.cli.show.shares import engine_lines, newest_shares, share_lines
 from hafw.conditions import fitness, hafwd, status, syncd
 from hafw.conditions.catalogue import UNFIT
 from hafw.conditions.model import FAILURE
@@ -39,7 +39,7 @@ def render_overview(
     table = node_rows(document, now)
     lines += ["", *columns(HEADS, table, width, drop=("lag", "policy", "last move", "synced"))]
     if shares := newest_shares(document):
-        lines += ["", *share_lines(shares, width)]
+        lines += ["", *share_lines(shares, width), *engine_lines(shares, width)]
     if fast := fast_path_sentences(document):
         lines += ["", *(line for sentence in fast for line in paragraph(sentence, width))]
     if not document["nodes"]:

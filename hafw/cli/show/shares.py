@@ -9,6 +9,7 @@ from hafw.human import first_few
 from hafw.status.model import BalanceRow, StatusDocument
 
 HEADS = ("group", "owner", "weight", "share", "long flows", "packets", "load", "dispatched over")
+ENGINE_HEADS = ("group", "engine on", "share", "flows", "bytes", "waiting packets")
 ROWS_MAX = 8
 """With more rows than this, the groups are summed up by owner."""
 
@@ -35,7 +36,9 @@ def flows_left(document: StatusDocument, node: str) -> str:
             reasons.append(f"it still carries {count} flow{'s' if count > 1 else ''} of {group}")
         elif row["flows"] is None:
             reasons.append(f"{director} has not reported who owns the flows of {group}")
-        elif row["share"]:
+        elif row["share"] or (
+            "engine" in row and not row["engine"]["why_not"] and director != node
+        ):
             reasons.append(f"{director} may still hand it flows of {group}")
     return first_few(reasons, 3)
 
@@ -58,6 +61,26 @@ def share_lines(rows: list[BalanceRow], width: int) -> list[str]:
     for row in rows:
         for why, count in row.get("staying", {}).items():
             text = f"{row['group']}: {why}" + (f" ({count} now)" if count else "")
+            lines += paragraph(text, width, rest="  ")
+    return lines
+
+
+def engine_lines(rows: list[BalanceRow], width: int) -> list[str]:
+    """Render the table of the engines that share inspection, or nothing if there are none."""
+    engines = [(row["group"], row["owner"], row["engine"]) for row in rows if "engine" in row]
+    table = [
+        [
+            group,
+            node,
+            f"{at['share']:.0%}",
+            *map(_short, (at["flows"], at["bytes"], at["backlog"])),
+        ]
+        for group, node, at in engines
+    ]
+    lines = ["", *columns(ENGINE_HEADS, table, width)] if table else []
+    for group, node, at in engines:
+        if at["why_not"]:
+            text = f"{node} inspects no flows of {group}: {at['why_not']}"
             lines += paragraph(text, width, rest="  ")
     return lines
 

@@ -25,6 +25,7 @@ from hafw.cli.traffic.rows import FlowRow, flow_row, format_endpoints, labelled_
 from hafw.errors import RefusedError
 from hafw.flow import FlowEntry, FlowKey
 from hafw.human import format_ago_s
+from hafw.kernel.bpf_inspection import inspecting_node
 from hafw.messages import FlowReply
 from hafw.node.local.client import LocalClient
 from hafw.paths import NodePaths
@@ -212,7 +213,12 @@ def _explain_row(cluster: ClusterTables, entries: dict[str, FlowEntry]) -> FlowR
     others = [name for name in groups[group].order if name != owner]
     # The tables of other machines are not read, so presume a replica on a synced one.
     presumed = [n for n in others if n not in cluster.local and cluster.is_synced(n, group)]
+    engine = {}
+    if director and director in entries and flow.is_inspected(entry.mark):
+        node_id = inspecting_node(NodePaths(director), entry.key.orig)
+        engine["inspected_on"] = cluster.config.node_name(node_id) if node_id else director
     return flow_row(group, owner, entry) | {
+        **engine,
         "director": director,
         "why": why if director else "its mark says so; no node is known to be ACTIVE now",
         "since_s": since_s,
@@ -267,6 +273,7 @@ def _format_explanation(row: FlowRow) -> str:
         "owner": row["owner"],
         "why": row["why"],
         "since": row["since_s"] is not None and format_ago_s(row["since_s"]),
+        "inspected on": row.get("inspected_on"),
         "fast path": row["fast_path"],
         "replicas": ", ".join(replicas) or "none",
         "not seen on": ", ".join(row["replicas_missing"]),

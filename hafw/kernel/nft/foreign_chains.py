@@ -15,7 +15,7 @@ from functools import cache
 from hafw.kernel import uapi
 from hafw.kernel.netlink import Attributes, attribute, attributes, dump_nftables, text
 from hafw.kernel.nft.messages import Expression, parse_expressions, parse_hook, parsing, signed
-from hafw.kernel.nft.tables import BOOT_TABLE, FAMILIES, FILE_TABLE_PREFIX
+from hafw.kernel.nft.tables import BOOT_TABLE, FAMILIES, FILE_TABLE_PREFIX, INSPECTION_TABLE
 
 _HOOKS = ("prerouting", "input", "forward", "output", "postrouting", "ingress")
 _FORWARDING_HOOKS = ("prerouting", "forward", "postrouting")
@@ -98,6 +98,7 @@ def dump_foreign_base_chains(ours: Collection[str]) -> Iterator[tuple[str, str, 
     for family, chain in list(_dump(uapi.NFT_MSG_GETCHAIN)):
         table = text(chain[uapi.NFTA_CHAIN_TABLE])
         is_ours = family == "inet" and table in (*ours, BOOT_TABLE)
+        is_ours |= table == INSPECTION_TABLE
         if uapi.NFTA_CHAIN_HOOK in chain and not (is_ours or table.startswith(FILE_TABLE_PREFIX)):
             yield family, table, chain
 

@@ -84,6 +84,23 @@ def pack_expression(name: str, fields: Mapping[int, bytes | int]) -> bytes:
     return attribute(uapi.NFTA_LIST_ELEM, string(uapi.NFTA_EXPR_NAME, name) + data)
 
 
+def pack_equals(kind: str, key: int, value: bytes, mask: bytes = b"") -> bytes:
+    """Encode the condition that a `ct` or `meta` key, after any mask, begins with `value`."""
+    # Both expressions number their attributes alike.
+    load = {uapi.NFTA_CT_DREG: uapi.NFT_REG_1, uapi.NFTA_CT_KEY: key}
+    compare = {uapi.NFTA_CMP_SREG: uapi.NFT_REG_1, uapi.NFTA_CMP_OP: uapi.NFT_CMP_EQ}
+    data = {uapi.NFTA_CMP_DATA: attribute(uapi.NFTA_DATA_VALUE, value)}
+    masked: dict[int, bytes | int] = {
+        uapi.NFTA_BITWISE_SREG: uapi.NFT_REG_1,
+        uapi.NFTA_BITWISE_DREG: uapi.NFT_REG_1,
+        uapi.NFTA_BITWISE_LEN: len(mask),
+        uapi.NFTA_BITWISE_MASK: attribute(uapi.NFTA_DATA_VALUE, mask),
+        uapi.NFTA_BITWISE_XOR: attribute(uapi.NFTA_DATA_VALUE, bytes(len(mask))),
+    }
+    loaded = pack_expression(kind, load) + (mask and pack_expression("bitwise", masked))
+    return loaded + pack_expression("cmp", {**compare, **data})
+
+
 def parse_verdict(value: bytes) -> tuple[int | None, str]:
     """Return the code of a nested verdict (or None), and the chain that it jumps or goes to."""
     verdict = attributes(value)

@@ -39,6 +39,7 @@ from hafw.kernel.nft.messages import (
     name_chain,
     nft_request,
     pack_comment,
+    pack_equals,
     pack_expression,
     transaction,
 )
@@ -80,12 +81,14 @@ def _requests() -> Iterator[bytes]:
     chain = _TABLE + string(uapi.NFTA_CHAIN_NAME, "anchor") + string(uapi.NFTA_CHAIN_TYPE, "nat")
     chain += attribute(uapi.NFTA_CHAIN_HOOK, pack_attributes(hook))
     yield nft_request(uapi.NFT_MSG_NEWCHAIN, chain, _CREATE)
-    ungrouped = _equals("ct", uapi.NFT_CT_MARK, bytes(4))
-    ungrouped += _equals("ct", uapi.NFT_CT_ZONE, bytes(2))  # The self-test's probes have no mark.
-    ungrouped += _equals("meta", uapi.NFT_META_IIFNAME, b"hv")
-    ungrouped += _equals("meta", uapi.NFT_META_IIFKIND, b"macvlan".ljust(16, b"\0"))
+    ungrouped = pack_equals("ct", uapi.NFT_CT_MARK, bytes(4))
+    ungrouped += pack_equals(
+        "ct", uapi.NFT_CT_ZONE, bytes(2)
+    )  # The self-test's probes have no mark.
+    ungrouped += pack_equals("meta", uapi.NFT_META_IIFNAME, b"hv")
+    ungrouped += pack_equals("meta", uapi.NFT_META_IIFKIND, b"macvlan".ljust(16, b"\0"))
     marked = [
-        _equals("meta", uapi.NFT_META_MARK, struct.pack("=I", mark))
+        pack_equals("meta", uapi.NFT_META_MARK, struct.pack("=I", mark))
         for mark in (OPEN_MARK, HANDOVER_MARK)
     ]
     verdict = attribute(uapi.NFTA_DATA_VERDICT, be32(uapi.NFTA_VERDICT_CODE, uapi.NF_DROP))
@@ -93,29 +96,14 @@ def _requests() -> Iterator[bytes]:
         uapi.NFTA_IMMEDIATE_DREG: uapi.NFT_REG_VERDICT,
         uapi.NFTA_IMMEDIATE_DATA: verdict,
     }
-    drop_if_new = _equals("ct", uapi.NFT_CT_STATE, struct.pack("=I", _STATE_NEW))
+    drop_if_new = pack_equals("ct", uapi.NFT_CT_STATE, struct.pack("=I", _STATE_NEW))
     # The replica of a one-way flow is `new` too, but it is confirmed.
-    drop_if_new += _equals("ct", uapi.NFT_CT_STATUS, bytes(4), struct.pack("=I", IPS_CONFIRMED))
+    drop_if_new += pack_equals(
+        "ct", uapi.NFT_CT_STATUS, bytes(4), struct.pack("=I", IPS_CONFIRMED)
+    )
     drop_if_new += pack_expression("immediate", drop)
     for conditions in (ungrouped, *marked):
         rule = name_chain(ANCHOR_TABLE, "anchor")
         rule += attribute(uapi.NFTA_RULE_EXPRESSIONS, conditions + drop_if_new)
         rule += attribute(uapi.NFTA_RULE_USERDATA, pack_comment(_COMMENT))
         yield nft_request(uapi.NFT_MSG_NEWRULE, rule, _CREATE | uapi.NLM_F_APPEND)
-
-
-def _equals(kind: str, key: int, value: bytes, mask: bytes = b"") -> bytes:
-    """Encode the condition that a `ct` or `meta` key, after any mask, begins with `value`."""
-    # Both expressions number their attributes alike.
-    load = {uapi.NFTA_CT_DREG: uapi.NFT_REG_1, uapi.NFTA_CT_KEY: key}
-    compare = {uapi.NFTA_CMP_SREG: uapi.NFT_REG_1, uapi.NFTA_CMP_OP: uapi.NFT_CMP_EQ}
-    data = {uapi.NFTA_CMP_DATA: attribute(uapi.NFTA_DATA_VALUE, value)}
-    masked: dict[int, bytes | int] = {
-        uapi.NFTA_BITWISE_SREG: uapi.NFT_REG_1,
-        uapi.NFTA_BITWISE_DREG: uapi.NFT_REG_1,
-        uapi.NFTA_BITWISE_LEN: len(mask),
-        uapi.NFTA_BITWISE_MASK: attribute(uapi.NFTA_DATA_VALUE, mask),
-        uapi.NFTA_BITWISE_XOR: attribute(uapi.NFTA_DATA_VALUE, bytes(len(mask))),
-    }
-    loaded = pack_expression(kind, load) + (mask and pack_expression("bitwise", masked))
-    return loaded + pack_expression("cmp", {**compare, **data})

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 
-from hafw.errors import KernelError
+from hafw.errors import HafwError
 from hafw.flow import Tuple
 from hafw.node.inspection.drops import (
     blocked_connection,
@@ -25,13 +26,16 @@ SEARCHED_MAX = 65536
 SEARCH_REST_FACTOR = 10
 """After a walk over the conntrack table, the next one waits this many times as long."""
 
+Report = Callable[[Collection[Tuple]], Awaitable[None]]
+
 
 class DropLog(Reconciler):
     """The reader of the engine's log. Its loop searches for the flows that no lookup finds."""
 
-    def __init__(self, file: Path) -> None:
+    def __init__(self, file: Path, held: Callable[[], list[int]], report: Report) -> None:
+        """`held` returns the groups that this node holds. `report` informs the other holders."""
         super().__init__()
-        self._file = file
+        self._file, self._held, self._report = file, held, report
         self._server: asyncio.Server | None = None
         self._searched: set[Tuple] = set()
         self._looking_up, self._searching = asyncio.Lock(), asyncio.Lock()
@@ -65,7 +69,11 @@ class DropLog(Reconciler):
         """End the connections that have been reported so far, without waiting for a rest."""
         await asyncio.sleep(2 * READ_REST_S)
         async with self._looking_up:
-            await self._search()
+            await asyncio.gather(self._search(), self._report(()))
+
+    async def on_report(self, packets: set[Tuple]) -> None:
+        """End the connections that an owner's engine has blocked. Without any, search at once."""
+        await (self._end(packets) if packets else self._search())
 
     async def _search(self) -> None:
         """Search the table for the reported flows that have both addresses translated."""
@@ -74,9 +82,9 @@ class DropLog(Reconciler):
             if not packets:
                 return
             try:
-                ended = await asyncio.to_thread(end_hairpin_connections, packets)
+                ended = await asyncio.to_thread(end_hairpin_connections, packets, self._held())
                 self.ended += ended
-            except KernelError as error:
+            except HafwError as error:
                 self.error = str(error)
 
     async def _read(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -87,18 +95,19 @@ class DropLog(Reconciler):
                 *lines, rest = (rest[:READ_BYTES] + chunk).split(b"\n")
                 if packets := set(filter(None, map(blocked_connection, lines))):
                     async with self._looking_up:
-                        await self._end(packets)
+                        await asyncio.gather(self._end(packets), self._report(packets))
                 await asyncio.sleep(READ_REST_S)
         writer.close()
 
     async def _end(self, packets: set[Tuple]) -> None:
         """End the connections of these packets, or leave them to the next search."""
         try:
-            ended, missing = await asyncio.to_thread(end_connections, packets)
-        except KernelError as error:
+            held = self._held()
+            ended, missing = await asyncio.to_thread(end_connections, packets, held)
+        except HafwError as error:
             self.error = str(error)
             return
         self.ended, self.error = self.ended + ended, ""
-        if missing and len(self._searched) < SEARCHED_MAX:
+        if held and missing and len(self._searched) < SEARCHED_MAX:
             self._searched |= missing
             self.wake()

@@ -26,6 +26,7 @@ from hafw.flow import (
     Tuple,
     inverse,
     is_inspected,
+    mark_group,
 )
 from sync.conntrack.replies import parse_dump
 from sync.conntrack.table import DumpFilter, LocalConntrackTable
@@ -74,18 +75,18 @@ def blocked_connection(line: bytes) -> Tuple | None:
     return Tuple(family, IPPROTO_TCP, source.packed, target.packed, *ports)
 
 
-def end_connections(packets: Collection[Tuple]) -> tuple[int, set[Tuple]]:
-    """Delete the inspected flows of these packets. Raises KernelError.
+def end_connections(packets: Collection[Tuple], groups: Collection[int]) -> tuple[int, set[Tuple]]:
+    """Delete the inspected flows of these packets, in these groups. Raises KernelError.
 
     Returns their number, and the packets whose flows were not found by a lookup.
     """
     keys = [FlowKey(0, way) for packet in packets for way in (packet, inverse(packet))]
     with closing(LocalConntrackTable()) as table:
         found = _flows_of(packets, table.get(keys))
-        return table.delete([*{*found.values()}]), {*packets} - found.keys()
+        return table.delete(_keys_in(groups, found.values())), {*packets} - found.keys()
 
 
-def end_hairpin_connections(packets: Collection[Tuple]) -> int:
+def end_hairpin_connections(packets: Collection[Tuple], groups: Collection[int]) -> int:
     """Do as `end_connections` for flows that have both addresses translated.
 
     Neither tuple of such a flow is what the engine sees, so the kernel must walk its table.
@@ -93,16 +94,21 @@ def end_hairpin_connections(packets: Collection[Tuple]) -> int:
     with closing(LocalConntrackTable()) as table:
         chunks = table.dump(DumpFilter(status=IPS_SRC_NAT | IPS_DST_NAT))
         found = _flows_of(packets, (at for chunk in chunks for at in parse_dump(chunk).entries))
-        return table.delete([*{*found.values()}])
+        return table.delete(_keys_in(groups, found.values()))
 
 
-def _flows_of(packets: Collection[Tuple], entries: Iterable[FlowEntry]) -> dict[Tuple, FlowKey]:
-    """Return the key of each packet's inspected flow. Packets have the hosts' real addresses."""
-    found: dict[Tuple, FlowKey] = {}
+def _keys_in(groups: Collection[int], entries: Iterable[FlowEntry]) -> list[FlowKey]:
+    """Return the distinct keys of the entries that are in one of the groups, or in no group."""
+    return [*{entry.key for entry in entries if mark_group(entry.mark) in (0, *groups)}]
+
+
+def _flows_of(packets: Collection[Tuple], entries: Iterable[FlowEntry]) -> dict[Tuple, FlowEntry]:
+    """Return each packet's inspected flow. Packets have the hosts' real addresses."""
+    found: dict[Tuple, FlowEntry] = {}
     for entry in entries:
         client, server = entry.key.orig, entry.reply
         if client.proto == IPPROTO_TCP and is_inspected(entry.mark):
             ends = client.src, server.src, client.sport, server.sport
             sent = Tuple(client.family, IPPROTO_TCP, *ends)
-            found |= {way: entry.key for way in (sent, inverse(sent)) if way in packets}
+            found |= {way: entry for way in (sent, inverse(sent)) if way in packets}
     return found

@@ -10,7 +10,9 @@ import asyncio
 import errno
 import struct
 import time
+from contextlib import closing
 
+from cluster.gate.deadlines import GateReader
 from hafw.conditions import Condition, fitness, inspection
 from hafw.config.checks import CHECK_WEIGHT
 from hafw.config.model import ClusterConfig
@@ -20,10 +22,14 @@ from hafw.kernel.nft.messages import element_key, read_elements
 from hafw.kernel.nft.tables import inet_table_exists
 from hafw.messages import Fault
 from hafw.node.inspection.drop_log import DropLog
+from hafw.node.inspection.sharing import TOPIC, EngineSharing, reported_connections
 from hafw.node.local.faults import FaultSource
+from hafw.node.policy.channel import PolicyChannel
 from hafw.node.runtime.component import (
     ON_TICK,
     WHEN_WOKEN,
+    ForeignRulesChanged,
+    InterfacesChanged,
     NextPass,
     NodeEvent,
     OwnTablesChanged,
@@ -57,10 +63,15 @@ class InspectionMonitor(Reconciler):
 
     gateway_only = True
 
-    def __init__(self, config: ClusterConfig, paths: NodePaths, faults: FaultSource) -> None:
+    def __init__(
+        self, config: ClusterConfig, paths: NodePaths, faults: FaultSource, channel: PolicyChannel
+    ) -> None:
         super().__init__()
         self._groups, self._faults = [at.index for at in config.groups.values()], faults
-        self._drop_log, self._watch = DropLog(paths.inspection_socket), QueueWatch()
+        self._paths, self._watch = paths, QueueWatch()
+        self._sharing = EngineSharing(config, paths, channel)
+        self._drop_log = DropLog(paths.inspection_socket, self._held_groups, self._sharing.report)
+        channel.serve(TOPIC, self._on_report)
         self._queues: dict[int, bool] = {}
         self._is_outdated = True
         self._failure: Condition | None = None
@@ -72,6 +83,7 @@ class InspectionMonitor(Reconciler):
         """Watch the queues and read the engine's log, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._drop_log.run())
+            group.create_task(self._sharing.run())
             await super().run()
 
     def close(self) -> None:
@@ -79,10 +91,12 @@ class InspectionMonitor(Reconciler):
         self._drop_log.close()
 
     def on_event(self, event: NodeEvent) -> None:
-        """Read the queue numbers again when the policy has changed."""
+        """Read the queue numbers again when the policy has changed, and check the way to them."""
         if isinstance(event, OwnTablesChanged):
             self._is_outdated = True
             self.wake()
+        elif isinstance(event, InterfacesChanged | ForeignRulesChanged):
+            self._sharing.recheck()
 
     def conditions(self) -> list[Condition]:
         """Return the engine's state, while the policy needs an engine."""
@@ -93,6 +107,8 @@ class InspectionMonitor(Reconciler):
             found.append(inspection.INSPECTION_OVERLOADED())
         if error := self._error or self._drop_log.error:
             found.append(inspection.INSPECTION_UNWATCHED(error=error))
+        if self._sharing.error:
+            found.append(inspection.INSPECTION_NOT_SHARED(error=self._sharing.error))
         return found
 
     def counters(self) -> dict[str, int]:
@@ -108,6 +124,7 @@ class InspectionMonitor(Reconciler):
                 self._is_outdated = False
                 if (found := await asyncio.to_thread(loaded_queues)) is not None:
                     self._queues = found
+                    self._sharing.follow(inspects=bool(found))
             if not self._queues:
                 self._faults.report([])
                 self._drop_log.close()
@@ -120,6 +137,16 @@ class InspectionMonitor(Reconciler):
         self._error = ""
         return NextPass(rest_s=POLL_S, poll_s=0)
 
+    def _held_groups(self) -> list[int]:
+        """Return the groups whose gate is open. Only their deletions are replicated."""
+        with closing(GateReader.open(self._paths)) as gate:
+            return [group for group in self._groups if gate.left_s(group)]
+
+    async def _on_report(self, request: bytes) -> bytes:
+        """Answer another gateway's report of blocked connections."""
+        await self._drop_log.on_report(reported_connections(request))
+        return b""
+
     async def _judge_engine(self) -> None:
         """Sample the queues, and report a dead or stalled engine as a fault. Raises OSError."""
         samples, now = read_queues(), time.monotonic()
@@ -130,8 +157,9 @@ class InspectionMonitor(Reconciler):
         self._last_dropped = dropped
         reason = self._watch.failure(sorted(self._queues), samples, now=now)
         if reason and not self._failure:
-            # The fault moves the groups, and only their holder's deletions are replicated.
+            # The flows are about to move to an engine that does not know what was blocked.
             await self._drop_log.finish()
+        self._sharing.advertise(None if reason else sum(samples[n].waiting for n in self._queues))
         # With `fail: drop` the fault is hard, so that no drain or move leads into an outage.
         soft = all(self._queues.values())
         kind = inspection.INSPECTION_BYPASSED if soft else fitness.INSPECTION_FAILS

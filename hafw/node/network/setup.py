@@ -62,6 +62,7 @@ from hafw.kernel.bpf import ADMIT_NAME, closing, tcx_remove_named
 from hafw.kernel.device_list import DeviceState, index_of
 from hafw.kernel.features import missing_features
 from hafw.kernel.links import LinkEditor
+from hafw.node.network.inspection_path import remove_inspection_path
 from hafw.node.network.interfaces import (
     PARTLY_PREPARED,
     interface_conditions,
@@ -165,6 +166,7 @@ def teardown_node(config: ClusterConfig, node_name: str) -> list[str]:
             links.delete(device.name)
         changes = [f"removed {device.name}" for device in own]
         mark_open(paths, {})  # Devices that stay.
+        remove_inspection_path(paths)
         left = links.devices()
         for _, remove in (*proxy_repairs([], left), *source_mac_repairs(paths, {}, left)):
             remove()

@@ -27,6 +27,7 @@ from hafw.policy.compiler.names import TABLES as TABLES  # Of the first release.
 from hafw.policy.compiler.nat import add_nat_rules
 from hafw.policy.compiler.nat_coverage import cluster_conflicts
 from hafw.policy.compiler.self_test import add_probe_nat_rules
+from hafw.policy.compiler.shared_inspection import add_shared_inspection
 from hafw.policy.compiler.state_table import state_table
 from hafw.policy.compiler.vip_rules import add_vip_rules
 from hafw.policy.compiler.vrf import adapt_to_vrfs
@@ -52,6 +53,7 @@ def compile_policy(
     add_nat_rules(table, site)
     add_mark_rules(table, site)
     add_vip_rules(table, site)
+    add_shared_inspection(table, site)
     adapt_to_vrfs(table, site)
     rest = [
         *state_table().kept(),

@@ -8,6 +8,7 @@ from hafw.classifier.protocol import DIRECTOR
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConstraintError, Violation
 from hafw.policy.compiler.handoff_hints import queue_number, rule_hint
+from hafw.policy.compiler.shared_inspection import wants_sharing, why_not_shared
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Dnat, Policy
 
@@ -50,5 +51,7 @@ def hint_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
             yield f"{path}.owner: {rule.owner} gets no flow: none of its groups is balanced"
     if "inspection" in policy.model_fields_set and not policy.inspects:
         yield "inspection does nothing: no rule or port forward has inspect: true"
+    if wants_sharing(policy, cluster) and (why := why_not_shared(policy, cluster)):
+        yield f"the director's engine inspects all flows, because {why}"
     for name in sorted(policy.classifiers.keys() - policy.asked.keys()):
         yield f"classifiers.{name} does nothing: no rule has ask: {name}"

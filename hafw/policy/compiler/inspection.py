@@ -37,6 +37,7 @@ from hafw.policy.compiler.names import INSPECT_QUEUES_SET
 
 INSPECT_FLOW, INSPECT_QUEUE = "inspect_flow", "inspect_queue"
 _OWNER_AND_HINT: Expression = {"&": [{"ct": {"key": "mark"}}, MARK_MASK ^ GROUP_MASK]}
+IS_INSPECTED = in_set(_OWNER_AND_HINT, "inspected")
 
 
 def _mark(owner: int, hint: int = HINT_INSPECT) -> int:
@@ -68,7 +69,7 @@ def add_inspection_chains(table: TableWriter, site: GatewayView) -> None:
     marks = sorted(_mark(owner, hint) for owner in range(1, 63) for hint in INSPECT_HINTS)
     table.set("inspected", "mark", marks)
     table.base_chain("inspect", "forward", 10)
-    table.rule("inspect", in_set(_OWNER_AND_HINT, "inspected"), goto(INSPECT_QUEUE))
+    table.rule("inspect", IS_INSPECTED, goto(INSPECT_QUEUE))
 
 
 def queue_untracked(table: TableWriter, chain: str) -> None:

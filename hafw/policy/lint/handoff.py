@@ -27,8 +27,14 @@ _OTHER_DEVICE_FACT = re.compile(r"\b(?:iifgroup|iifkind)\b|\bfib\s+(?:\w+\s*\.\s
 _COUNTS = re.compile(
     r"\blimit\s+(?:rate|name)\b|\bquota\b|\bct\s+(?:original\s+|reply\s+)?(?:bytes|packets|avgpkt)\b"
 )
+_PER_GATEWAY = re.compile(r"#.*\bper[ -]gateway\b", re.IGNORECASE)
+_COUNT_REASON = "counts traffic for the whole cluster"
 _MAC_REASON = "matches MAC addresses"
 _DEVICE_REASON = "tells a virtual MAC device from its segment's device"
+_REMEDIES = {
+    _DEVICE_REASON: ", or write iifname $SEGMENT_in",
+    _COUNT_REASON: ", or let each gateway count for itself with the comment # per gateway",
+}
 
 
 def _device_variables(site: GatewayView) -> dict[str, list[str]]:
@@ -44,15 +50,22 @@ def _device_variables(site: GatewayView) -> dict[str, list[str]]:
     return {name.replace("-", "_"): devices for name, devices in found.items()}
 
 
+def _counts(text: str) -> bool:
+    """Return True if a rule has a limit or a quota, other than for logging or an ICMP type."""
+    return bool(_COUNTS.search(text)) and not re.search(r"\blog\b|\bicmp(?:v6)?\s+type\b", text)
+
+
 def _differences(
     files: NftChains, site: GatewayView, group_name: str
 ) -> Iterator[tuple[Line, str]]:
-    """Yield the rules whose result for a later packet depends on how the packet arrived."""
+    """Yield the rules whose result for a later packet depends on which gateway forwards it."""
     variables = _device_variables(site)
     pairs = [(at.name, at.parent) for at in site.group_interfaces if at.group == group_name]
     for line, text in files.later_packets():
         if _MAC.search(text):
             yield line, _MAC_REASON
+        elif _counts(text) and not _PER_GATEWAY.search(line.text):
+            yield line, _COUNT_REASON
         elif _OTHER_DEVICE_FACT.search(text):
             yield line, _DEVICE_REASON
         elif (hook := re.search(r"\bhook\s+ingress\b", text)) or _NAMES_DEVICE.search(text):
@@ -94,21 +107,10 @@ def handoff_blockers(policy: Policy, cluster: ClusterConfig) -> dict[str, str]:
 
 
 def handoff_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
-    """Yield warnings about nft file rules that prevent hand-off or count per gateway under
-    `balance`.
-    """
+    """Yield warnings about nft file rules that prevent hand-off."""
     for group, (line, reason) in _blocking_rules(policy, cluster).items():
-        remedy = "" if reason == _MAC_REASON else ", or write iifname $SEGMENT_in"
+        remedy = _REMEDIES.get(reason, "")
         yield (
             f"{line.file}:{line.number}: this rule {reason}, which an owner cannot do, so all "
             f"flows of group {group} stay on the director; add ct state new{remedy}"
         )
-    if any(group.is_balanced for group in cluster.groups.values()):
-        for line, text in NftChains(policy.nft_text).later_packets():
-            if _COUNTS.search(text) and not re.search(r"\blog\b|\bicmp(?:v6)?\s+type\b", text):
-                yield (
-                    f"{line.file}:{line.number}: with balance each gateway counts limits and "
-                    "quotas for itself, so more gets through; keep these flows on one gateway "
-                    "with owner: director"
-                )
-                break

@@ -34,7 +34,7 @@ from hafw.kernel.nft.batch import empty_table_batch
 from hafw.kernel.nft.dump import INET, TableContents, object_definition, read_tables
 from hafw.kernel.nft.messages import TABLE_ATTRIBUTE, parse_comment
 from hafw.policy.compiler.entry_ids import LIMIT_PREFIX
-from hafw.policy.compiler.names import POLICY_TABLE
+from hafw.policy.compiler.names import INSPECT_DEVICES_SET, POLICY_TABLE
 
 _RULE, _ELEMENTS = NFTABLES | uapi.NFT_MSG_NEWRULE, NFTABLES | uapi.NFT_MSG_NEWSETELEM
 _TABLE = string(TABLE_ATTRIBUTE, POLICY_TABLE)
@@ -72,7 +72,9 @@ def stateful_names(document: dict[str, Any], wanted: TableContents) -> tuple[str
         for command in document["nftables"]
         for kind, made in command.get("add", {}).items()
         if kind in ("counter", "limit")
-        or (kind == "set" and made["name"].startswith((LIMIT_PREFIX, "live_")))
+        or (
+            kind == "set" and made["name"].startswith((LIMIT_PREFIX, "live_", INSPECT_DEVICES_SET))
+        )
     )
     return tuple(name for name in names if name not in prefilled)
 

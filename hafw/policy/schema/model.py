@@ -438,6 +438,11 @@ class Inspection(Model):
     fail: Literal["drop", "accept"] = Field(
         "drop", description="The verdict for a packet while no program reads its queue."
     )
+    balance: bool = Field(
+        True,
+        description="In a group with `balance`, the engines of all gateways share the flows. "
+        "With `false`, the director's engine inspects them all.",
+    )
 
 
 class Log(Model):

@@ -6,8 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from hafw.kernel.bpf_tuple import pack_tuple
 from hafw.kernel.nfqueue import QueueSample, QueueWatch
 from hafw.node.inspection.drops import blocked_connection
+from hafw.node.inspection.sharing import reported_connections
 from tests.support.inspection_engine import drop_record
 
 ENDS = "192.0.2.1", "192.0.2.2", 1000, 80
@@ -69,3 +71,9 @@ def test_a_damaged_line_is_ignored_or_read_as_json_would_be(at, removed, added):
     line = LINE[:at] + added + LINE[at + removed :]
     if found := blocked_connection(line):
         assert found.sport == json.loads(line.decode(errors="replace"), strict=False)["src_port"]
+
+
+@given(st.binary(max_size=200))
+def test_a_report_keeps_its_connections_whatever_follows(rest):
+    blocked = blocked_connection(LINE)
+    assert blocked in reported_connections(pack_tuple(blocked).ljust(40, b"\0") + rest)

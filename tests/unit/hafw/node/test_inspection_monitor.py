@@ -2,8 +2,10 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import Mock
 
-from hafw.node.inspection import drop_log, monitor
+from hafw.kernel.nfqueue import QueueSample
+from hafw.node.inspection import drop_log, monitor, sharing
 from tests.support.inspection_engine import drop_record
 
 
@@ -13,15 +15,15 @@ def test_blocked_hairpin_connections_end_before_the_fault_is_reported(tmp_path, 
     async def scenario():
         loop = asyncio.get_running_loop()
 
-        def search(packets):
+        def search(packets, _):
             loop.call_soon_threadsafe(events.put_nowait, [at.sport for at in packets])
             return len(packets)
 
         monkeypatch.setattr(drop_log, "end_hairpin_connections", search)
         config = SimpleNamespace(groups={"main": SimpleNamespace(index=1)})
         faults = SimpleNamespace(report=lambda found: [*found] and events.put_nowait("fault"))
-        paths = SimpleNamespace(inspection_socket=tmp_path / "s")
-        component = monitor.InspectionMonitor(config, paths, faults)
+        paths = SimpleNamespace(node="gw1", inspection_socket=tmp_path / "s")
+        component = monitor.InspectionMonitor(config, paths, faults, Mock())
         await component.reconcile()
         running = asyncio.create_task(component.run())
         _, engine = await asyncio.open_unix_connection(paths.inspection_socket)
@@ -35,8 +37,10 @@ def test_blocked_hairpin_connections_end_before_the_fault_is_reported(tmp_path, 
             component.close()
 
     monkeypatch.setattr(drop_log, "SEARCH_REST_FACTOR", 1e12)  # The loop rests for the whole test.
-    monkeypatch.setattr(drop_log, "end_connections", lambda packets: (0, packets))
+    monkeypatch.setattr(drop_log, "end_connections", lambda packets, _: (0, packets))
     monkeypatch.setattr(monitor, "loaded_queues", lambda: {0: False})
-    monkeypatch.setattr(monitor, "read_queues", dict)
+    monkeypatch.setattr(monitor, "GateReader", Mock())
+    monkeypatch.setattr(sharing.InspectionPath, "reconcile", lambda _, inspects: None)
+    monkeypatch.setattr(monitor, "read_queues", lambda: {0: QueueSample(1, 0, 0)})
     monkeypatch.setattr(monitor.QueueWatch, "failure", lambda *_, now: failures[-1])
     assert asyncio.run(scenario()) == [[1], "fault"]

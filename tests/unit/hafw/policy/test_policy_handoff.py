@@ -3,6 +3,7 @@
 import pytest
 
 from hafw.config.load import load_cluster
+from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.lint.handoff import handoff_blockers
 from hafw.policy.lint.warnings import policy_warnings
 from hafw.policy.reader import load_policy
@@ -21,10 +22,12 @@ def table(rules, hook="filter hook forward", more="", family="inet"):
 
 @pytest.fixture
 def load(tmp_path):
-    def loaded(text, balance="syn-owner"):
+    def loaded(text, balance="syn-owner", more=""):
         cluster = (LAB / "cluster.yaml").read_text()
         (tmp_path / "cluster.yaml").write_text(f"{cluster}    balance: {balance}\n")
-        (tmp_path / "policy.yaml").write_text("zones: {lan: [lan], wan: [wan]}\nnft: own.nft\n")
+        (tmp_path / "policy.yaml").write_text(
+            "zones: {lan: [lan], wan: [wan]}\nnft: own.nft\n" + more
+        )
         (tmp_path / "own.nft").write_text(text)
         cluster = load_cluster(tmp_path / "cluster.yaml")
         return load_policy(tmp_path / "policy.yaml", cluster), cluster
@@ -92,11 +95,23 @@ def test_the_reason_names_the_line(load):
 
 
 @pytest.mark.parametrize("rule", ["limit rate over 2 mbytes/second", "quota over 20 mbytes"])
-def test_limits_and_quotas_are_only_warned_of(load, rule):
+def test_limits_and_quotas_hold_for_the_cluster_unless_marked(load, rule):
     def warns(text, **keys):
         return any("for itself" in warning for warning in policy_warnings(*load(text, **keys)))
 
     assert warns(table(f"{rule} drop"))
     assert not warns(table(f"{rule} drop"), balance="off")
     assert not warns(table(f"ct state new {rule} drop"))
-    assert handoff_blockers(*load(table(f"{rule} drop"))) == {}
+    assert "own.nft:5 counts traffic" in handoff_blockers(*load(table(f"{rule} drop")))["main"]
+    assert handoff_blockers(*load(table(f"{rule} drop  # Per gateway."))) == {}
+
+
+@pytest.mark.parametrize(
+    ("hook", "is_shared"),
+    [("filter hook forward", True), ("nat hook postrouting", True), ("route hook output", False)],
+)
+def test_a_chain_on_the_way_from_the_queue_prevents_shared_inspection(load, hook, is_shared):
+    rules = "rules: [{from: lan, to: wan, action: accept, inspect: true}]\n"
+    loaded = load(table("counter", hook), more=rules)
+    assert ("inspect_divert" in str(compile_policy(*loaded, "gw1"))) == is_shared
+    assert any("inspects all flows" in at for at in policy_warnings(*loaded)) != is_shared
