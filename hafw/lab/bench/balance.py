@@ -28,11 +28,15 @@ from hafw.lab.bench.harness import Figure, Progress, run_command, run_in
 from hafw.lab.bench.web_load import SHORT, WEB, WebLoad
 from hafw.lab.lab import Lab
 from hafw.lab.machine import require_machine
+from hafw.messages import SyncdStatus
+from hafw.node.local.client import LocalClient
 
 GATEWAYS = 4
 AIMS = {2: "1.8", 3: "2.5", 4: "3.2"}
 QUOTA_US, PERIOD_US = 2_000, 20_000
 SIGNATURES = 3000
+CLIENTS_PER_ENGINE = 16
+"""The load grows with the engines, so that connections last equally long in all measurements."""
 WARM_UP_S = 3.0
 _HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 _IN_CHROOT = (
@@ -68,7 +72,8 @@ def measure_balance(root: Path, rounds: int, seconds: float, say: Progress) -> l
             for count in range(1, GATEWAYS + 1):
                 _use_engines(lab, folder, count)
                 for name, unit, mix in (("web", "Mbit/s", WEB), ("short", "connections/s", SHORT)):
-                    rates = asyncio.run(WebLoad(mix).run(WARM_UP_S, seconds, pids))
+                    load = WebLoad(mix, CLIENTS_PER_ENGINE * count)
+                    rates = asyncio.run(load.run(WARM_UP_S, seconds, pids))
                     quotas = rates.cpus * PERIOD_US / QUOTA_US
                     value = rates.megabits if mix is WEB else rates.connections
                     results[name, unit, count].append((value, quotas))
@@ -90,6 +95,13 @@ def _use_engines(lab: Lab, folder: Path, count: int) -> None:
     run_command(_HAFWCTL, "lab", "exec", "gw1", "--", _HAFWCTL, "policy", "apply", str(file))
     weights = (f"{name}={50 * (n < count)}" for n, name in enumerate(lab.gateways))
     run_command(_HAFWCTL, "group", "weights", "main", *weights)
+
+    def are_used() -> bool:
+        status = LocalClient(lab.paths("gw1")).ask_syncd()
+        engines = status.balance[0].engines if isinstance(status, SyncdStatus) else {}
+        return max(1, sum(engine.share > 0 for engine in engines.values())) == count
+
+    harness.wait_for(f"{count} engines", are_used, 30, poll_s=0.2)
 
 
 @contextmanager

@@ -16,7 +16,6 @@ from typing import NamedTuple
 from hafw.errors import StateError
 from hafw.lab.bench.harness import UsageMeter, socket_in
 
-CLIENTS = 64
 PORT = 80
 SERVERS = {socket.AF_INET: "198.51.100.10", socket.AF_INET6: "2001:db8:2::10"}
 _TEXT = bytes(random.Random(1).choices(b"abcdefghijklmnopqrstuvwxyz <>/=", k=200_000))
@@ -45,8 +44,8 @@ class Rates(NamedTuple):
 class WebLoad:
     """One run of the load between the lab's client and server, half of it over IPv6."""
 
-    def __init__(self, mix: Mix) -> None:
-        self._mix, self._random = mix, random.Random(1)
+    def __init__(self, mix: Mix, clients: int) -> None:
+        self._mix, self._clients, self._random = mix, clients, random.Random(1)
         self._bytes = self._connections = 0
         self._is_over = False
 
@@ -58,7 +57,7 @@ class WebLoad:
                 listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 listener.bind((address, PORT))
                 await stack.enter_async_context(await asyncio.start_server(_serve, sock=listener))
-            clients = asyncio.gather(*map(self._browse, [*SERVERS] * (CLIENTS // 2)))
+            clients = asyncio.gather(*map(self._browse, [*SERVERS] * (self._clients // 2)))
             await asyncio.sleep(warm_up_s)
             self._bytes, self._connections, meter = 0, 0, UsageMeter(*engines)
             await asyncio.sleep(seconds)
