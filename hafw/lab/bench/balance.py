@@ -16,6 +16,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from itertools import product
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -62,8 +63,7 @@ def measure_balance(root: Path, rounds: int, seconds: float, say: Progress) -> l
         lab = harness.lab_from_files({folder / "cluster.yaml": _cluster(), policy: _policy(1)})
         lab.up(heartbeat_ms=100, lease_ms=1000)
         stack.callback(lab.down)
-        for host, device in (("client", "lan0"), ("server", "wan0")):  # Frames of wire size.
-            run_in(f"hafw-{host}", "ethtool", "-K", device, "tso", "off", "gso", "off")
+        _imitate_cables(lab)
         (folder / "rules").write_text(_signatures())
         say("starting the engines")
         pids = [stack.enter_context(_engine(lab, node, root, folder)) for node in lab.gateways]
@@ -87,6 +87,22 @@ def measure_balance(root: Path, rounds: int, seconds: float, say: Progress) -> l
             harness.ratio_figure(name, system, median(values), unit, floor, aim=aim, note=note)
         )
     return figures
+
+
+def _imitate_cables(lab: Lab) -> None:
+    """Keep frames at wire size, and let the switch receive the gateways' frames in its threads.
+
+    A veth would do the work of the switch and of the next machine in the sender's system call,
+    and so within an engine's quota. It polls instead if it has GRO and its peer has no TSO.
+    """
+    ports = [*product(lab.gateways, ("lan0", "wan0", "sync0"))]
+    for host, device in (("client", "lan0"), ("server", "wan0"), *ports):
+        run_in(f"hafw-{host}", "ethtool", "-K", device, "tso", "off", "gso", "off")
+    for port in map("-".join, ports):
+        run_in("hafw-sw", "ethtool", "-K", port, "gro", "on")
+        harness.run_ip("hafw-sw", f"link set {port} gro_max_size 1")
+        threaded = f"echo 1 >/sys/class/net/{port}/threaded"
+        run_command("ip", "netns", "exec", "hafw-sw", "sh", "-c", threaded)
 
 
 def _use_engines(lab: Lab, folder: Path, count: int) -> None:
