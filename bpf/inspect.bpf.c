@@ -23,7 +23,6 @@
 #define MARK_MASK       0xffff0000
 #define DIVERT_MARK     0x48490000 // The policy has left the packet's inspection to this program.
 #define QUEUED_PRIORITY 0x484a0001 // The rule that queues a packet sets this, as a proof.
-#define QUEUE_MAC       0x026861667769ULL // The address of the interface hafw-inspect.
 
 // On the way through the queue, tc_index has the director's id, this flag and the link's number.
 #define MAY_FRAGMENT 0x80
@@ -219,10 +218,10 @@ static __always_inline int send_to_node(struct __sk_buff *skb, __u32 node, __u32
 
 static __always_inline int send_to_engine(struct __sk_buff *skb, __u8 director, __u8 link)
 {
-	__be64 mac = bpf_cpu_to_be64(QUEUE_MAC << 16);
+	__u64 broadcast = ~0ULL; // The kernel never forwards such a frame, even if all rules are gone.
 	__be16 flags;
 
-	if (bpf_skb_store_bytes(skb, 0, &mac, ETH_ALEN, 0) ||
+	if (bpf_skb_store_bytes(skb, 0, &broadcast, ETH_ALEN, 0) ||
 	    bpf_skb_load_bytes(skb, ETH_HLEN + offsetof(struct iphdr, frag_off), &flags, sizeof(flags)))
 		return VERDICT_DROP;
 	skb->tc_index = director << 8 | link | (flags & bpf_htons(IP_DF) ? 0 : MAY_FRAGMENT);

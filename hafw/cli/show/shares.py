@@ -9,7 +9,7 @@ from hafw.human import first_few
 from hafw.status.model import BalanceRow, StatusDocument
 
 HEADS = ("group", "owner", "weight", "share", "long flows", "packets", "load", "dispatched over")
-ENGINE_HEADS = ("group", "engine on", "share", "flows", "bytes", "waiting packets")
+ENGINE_HEADS = ("group", "engine on", "share", "total flows", "total bytes", "waiting packets")
 ROWS_MAX = 8
 """With more rows than this, the groups are summed up by owner."""
 
@@ -56,7 +56,8 @@ def share_lines(rows: list[BalanceRow], width: int) -> list[str]:
         if row["why_not"]:
             idle.setdefault((row["owner"], row["why_not"]), []).append(row["group"])
     for (owner, why), groups in idle.items():
-        text = f"{owner} takes no flows of {first_few(groups)}: {why}"
+        verb = "forwards" if any("engine" in row for row in rows) else "takes"
+        text = f"{owner} {verb} no flows of {first_few(groups)}: {why}"
         lines += paragraph(text, width, rest="  ")
     for row in rows:
         for why, count in row.get("staying", {}).items():

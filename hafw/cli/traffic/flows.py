@@ -273,7 +273,7 @@ def _format_explanation(row: FlowRow) -> str:
         "owner": row["owner"],
         "why": row["why"],
         "since": row["since_s"] is not None and format_ago_s(row["since_s"]),
-        "inspected on": row.get("inspected_on"),
+        "engine on": row.get("inspected_on"),
         "fast path": row["fast_path"],
         "replicas": ", ".join(replicas) or "none",
         "not seen on": ", ".join(row["replicas_missing"]),

@@ -42,7 +42,7 @@ from hafw.kernel.rtnetlink import route_header
 DEVICE = "hafw-inspect"
 QUEUE_PRIORITY = -(2**31) + 1
 """The priority of the policy's chain that queues what arrives on the interface."""
-_MAC, _MTU = b"\2hafwi", 65535
+_MTU = 65535
 _ROUTES = {socket.AF_INET: ("192.0.0.8", "192.0.0.8"), socket.AF_INET6: ("100::8", "fe80::1")}
 """The target of `dup` and its router. Without a router, each host would get a neighbour entry.
 The targets are the dummy address of RFC 7600 and one of the discard prefix of RFC 6666.
@@ -55,8 +55,7 @@ def ensure_device() -> int:
     if not is_up(DEVICE):
         with LinkEditor() as links:
             if not index_of(DEVICE):
-                settings = u32(uapi.IFLA_MTU, _MTU) + attribute(uapi.IFLA_ADDRESS, _MAC)
-                links.create_standalone(DEVICE, "ifb", settings)
+                links.create_standalone(DEVICE, "ifb", u32(uapi.IFLA_MTU, _MTU))
             if _IPV6_SETTINGS.exists():
                 (_IPV6_SETTINGS / "addr_gen_mode").write_text("1")  # No link-local address.
                 (_IPV6_SETTINGS / "disable_ipv6").write_text("0")

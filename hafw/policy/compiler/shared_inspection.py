@@ -47,9 +47,12 @@ def why_not_shared(policy: Policy, cluster: ClusterConfig) -> str:
     """Return what would disturb a packet on its way through an owner, or an empty string."""
     if cluster.vrf:
         return "cluster.yaml has vrf: true"
-    text = " ".join(line.text.partition("#")[0] for line in policy.nft_text.lines)
-    found = _LATE_CHAIN.search(text)
-    return f"an nft file has a chain in the hook {found[1]}" if found else ""
+    lines = policy.nft_text.lines
+    text = "\n".join(line.text.partition("#")[0].rstrip() for line in lines)
+    if (found := _LATE_CHAIN.search(text)) is None:
+        return ""
+    line = lines[text.count("\n", 0, found.start())]
+    return f"{line.file}:{line.number} has a chain in the hook {found[1]}"
 
 
 def add_shared_inspection(table: TableWriter, site: GatewayView) -> None:

@@ -273,3 +273,16 @@ def test_sharing_can_be_switched_off_and_on_again(cluster, connect, tmp_path):
     send_new_flows_to(cluster, owner)
     with inspected_by(cluster, owner):
         exchange(connect(), 20)
+
+
+def test_an_owner_without_rules_does_not_forward_what_it_should_inspect(cluster, connect):
+    owner = an_owner(cluster)
+    exchange(connections := connect())
+    os.kill(hafwd := cluster.lab.pids(owner)["hafwd"], signal.SIGSTOP)
+    try:
+        run(*cluster.lab.nsenter(owner), "nft", "flush", "ruleset")
+        for sender, _ in connections:
+            sender.sendall(SIGNATURE)
+        assert_silent(connections)
+    finally:
+        os.kill(hafwd, signal.SIGCONT)

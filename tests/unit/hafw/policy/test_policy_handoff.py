@@ -114,4 +114,4 @@ def test_a_chain_on_the_way_from_the_queue_prevents_shared_inspection(load, hook
     rules = "rules: [{from: lan, to: wan, action: accept, inspect: true}]\n"
     loaded = load(table("counter", hook), more=rules)
     assert ("inspect_divert" in str(compile_policy(*loaded, "gw1"))) == is_shared
-    assert any("inspects all flows" in at for at in policy_warnings(*loaded)) != is_shared
+    assert any("own.nft:4 has a chain" in at for at in policy_warnings(*loaded)) != is_shared
