@@ -443,8 +443,8 @@ class BalanceRow(TypedDict):
     """The age of the director's figures."""
     staying: NotRequired[dict[str, int]]
     """In the director's own row, the number of long flows not handed off, by reason."""
-    engine: NotRequired[EngineColumns]
-    """Present while the gateways share inspection."""
+    engine: NotRequired[EngineColumns | None]
+    """None unless the gateways share inspection."""
 
 
 # ---- conditions --------------------------------------------------------------------------------

@@ -503,6 +503,7 @@ def _balance_row(
         "why_not": why_not,
         "age_ms": round(current[director].age_ms, 1) if figures and director else None,
         "staying": directed.staying if directed and owner == director else {},
+        "engine": None,
     }
     if directed and (engine := directed.engines.get(owner)):
         row["engine"] = {

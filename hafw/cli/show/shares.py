@@ -32,13 +32,12 @@ def flows_left(document: StatusDocument, node: str) -> str:
         if row["owner"] != node:
             continue
         group, director = row["group"], row["director"] or "the ACTIVE node"
+        engine = row.get("engine")
         if count := row["flows"] or row["carried"]:
             reasons.append(f"it still carries {count} flow{'s' if count > 1 else ''} of {group}")
         elif row["flows"] is None:
             reasons.append(f"{director} has not reported who owns the flows of {group}")
-        elif row["share"] or (
-            "engine" in row and not row["engine"]["why_not"] and director != node
-        ):
+        elif row["share"] or (engine and not engine["why_not"] and director != node):
             reasons.append(f"{director} may still hand it flows of {group}")
     return first_few(reasons, 3)
 
@@ -56,7 +55,7 @@ def share_lines(rows: list[BalanceRow], width: int) -> list[str]:
         if row["why_not"]:
             idle.setdefault((row["owner"], row["why_not"]), []).append(row["group"])
     for (owner, why), groups in idle.items():
-        verb = "forwards" if any("engine" in row for row in rows) else "takes"
+        verb = "forwards" if any(row.get("engine") for row in rows) else "takes"
         text = f"{owner} {verb} no flows of {first_few(groups)}: {why}"
         lines += paragraph(text, width, rest="  ")
     for row in rows:
@@ -68,7 +67,7 @@ def share_lines(rows: list[BalanceRow], width: int) -> list[str]:
 
 def engine_lines(rows: list[BalanceRow], width: int) -> list[str]:
     """Render the table of the engines that share inspection, or nothing if there are none."""
-    engines = [(row["group"], row["owner"], row["engine"]) for row in rows if "engine" in row]
+    engines = [(row["group"], row["owner"], e) for row in rows if (e := row.get("engine"))]
     table = [
         [
             group,

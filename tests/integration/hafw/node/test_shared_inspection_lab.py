@@ -60,7 +60,7 @@ def hafwctl(cluster, *words):
 
 def engines(cluster):
     rows = cluster.rows(cluster.active(), "balance")
-    return {row["owner"]: row["engine"] for row in rows if "engine" in row}
+    return {row["owner"]: row["engine"] for row in rows if row["engine"]}
 
 
 def send_new_flows_to(cluster, *nodes):
