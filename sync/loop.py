@@ -510,6 +510,9 @@ class Syncd:
                 self._on_roles(effects)
         elif self._parts.reach.detour.pressing:
             self._parts.prober.detour(now=now)
+        if self._parts.reach.paths.probed:  # Until the next beacon, deltas would still be lost.
+            self._outbox.flush()
+            self._parts.prober.apply_results()
         if not due and now - self._evaluated_at < EVALUATE_EVERY_S:
             return
         self._evaluated_at = now

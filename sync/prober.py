@@ -48,8 +48,11 @@ class PathProber:
         self.detour(now=now)
         for probe in self._paths.due(now=now):
             self._probe(probe, now)
-        if not self._paths.probed:
-            return
+        if self._paths.probed:
+            self.apply_results()
+
+    def apply_results(self) -> None:
+        """Use unicast and smaller datagrams where the peers' last probes call for them."""
         self._paths.probed = False
         self._transport.set_unicast_peers(self._paths.by_unicast)
         fits = self._paths.datagram_bytes
