@@ -14,8 +14,9 @@ ASK_S = 0.2
 def not_ready(config: ClusterConfig, *, with_sync: bool) -> list[str]:
     """Return the reasons why the cluster is not ready; empty if it is.
 
-    Every node must know a Raft leader, and every group must have exactly one ACTIVE node. If
-    `with_sync` is set, every other candidate must be synced, and the ACTIVE node must know that.
+    Every node must know a Raft leader and be past the wait before its first vote. Every group must
+    have exactly one ACTIVE node. If `with_sync` is set, every other candidate must be synced, and
+    the ACTIVE node must know that.
     """
     leased: dict[str, LeasedStatus] = {}
     syncd: dict[str, SyncdStatus] = {}
@@ -31,6 +32,8 @@ def not_ready(config: ClusterConfig, *, with_sync: bool) -> list[str]:
             missing.append(f"{name}: {lease_answer.reason}")
         else:
             leased[name] = lease_answer
+            if lease_answer.now_ns < lease_answer.votes_from_ns:
+                missing.append(f"{name}: it may not vote yet")
         raft = RaftClient(NodePaths(name)).status(ASK_S)
         if isinstance(raft, Unavailable):
             missing.append(f"{name}: {raft.reason}")
@@ -43,9 +46,21 @@ def not_ready(config: ClusterConfig, *, with_sync: bool) -> list[str]:
             missing.append(f"{name}: {sync_answer.reason}")
         else:
             syncd[name] = sync_answer
+    missing += _unheard_voters(config, leased)
     for name, group in config.groups.items():
         missing += _group(config, name, group, leased, syncd, with_sync)
     return missing
+
+
+def _unheard_voters(config: ClusterConfig, leased: dict[str, LeasedStatus]) -> list[str]:
+    """Return a reason for each voter whose last heartbeat at a peer says that it does not vote."""
+    voting = {config.nodes[name].id: name for name, status in leased.items() if status.may_vote}
+    return [
+        f"{name}: it does not know yet that {voting[peer.node_id]} votes"
+        for name, status in leased.items()
+        for peer in status.peers
+        if peer.alive and not peer.votes and peer.node_id in voting
+    ]
 
 
 def _group(
