@@ -128,6 +128,7 @@ if TYPE_CHECKING:
     import structlog
 
 
+HOUSEKEEPING_NS = 1_000_000_000
 ALLOW_REST_NS = 1_000_000_000
 REFUSED_NS = 2_000_000_000
 """How long the status remembers a datagram with the wrong key or protocol version."""
@@ -255,6 +256,7 @@ class Leased:
         self._multicast_peers: frozenset[int] = frozenset()
         """The peers whose multicast arrives, as the core was last told."""
         self._delay = DelayMeter()
+        self._housekeeping_at_ns = 0
         self._recent = DuplicateCache()
         self._refusals = RefusalLogLimiter(LEASED_REFUSALS)
         self._other_key_ns: dict[int, int] = {}
@@ -414,9 +416,12 @@ class Leased:
         if self._has_syncd and now_ns >= self._allow_rest_at_ns:
             self._allow_rest_at_ns = now_ns + ALLOW_REST_NS
             self._local.send(encode(RestAllowed()), self._syncd)
+        self._delay.woke(deadline_ns, now_ns)
         if now_ns >= deadline_ns:
-            self._delay.woke(deadline_ns, now_ns)
             self._execute(self._core.tick(now_ns=now_ns))
+        # Housekeeping follows a heartbeat. A voter whose timer never expires needs it too.
+        if now_ns >= min(deadline_ns, self._housekeeping_at_ns):
+            self._housekeeping_at_ns = now_ns + HOUSEKEEPING_NS
             collector.collect_if_due(now_ns)
             self._clock_rate.observe(*read_clocks())
         for announcer in announcing[:1]:  # One batch per iteration, for any number of groups.

@@ -123,12 +123,21 @@ class DelayMeter:
         self._worst_ns = 0
         self._worst_at_ns = 0
         self._woke_ns = 0
+        self._pending_ns: int | None = None
 
     def woke(self, deadline_ns: int, now_ns: int) -> None:
         """Record how late the loop woke up for `deadline_ns`.
 
-        A stall is counted once, even if several deadlines passed during it.
+        A stall is counted once, even if several deadlines passed during it. A deadline that is
+        postponed before it expires counts as met. Most deadlines of a voter are, because it answers
+        the holder's heartbeats, and without them a single stall would be its 99th percentile.
         """
+        if self._pending_ns is not None and deadline_ns > self._pending_ns:
+            self.add(0, now_ns)
+        if now_ns < deadline_ns:
+            self._pending_ns = deadline_ns
+            return
+        self._pending_ns = None
         self.add(now_ns - max(deadline_ns, self._woke_ns), now_ns)
         self._woke_ns = now_ns
 

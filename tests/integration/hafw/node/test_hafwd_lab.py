@@ -143,6 +143,15 @@ def test_a_stopped_witness_is_the_last_loss_that_is_survived(cluster):
     assert lease["loop_worst_age_s"] < 60
 
 
+def test_a_witness_at_rest_counts_the_deadlines_that_it_meets(cluster):
+    """Otherwise one stall is its 99th percentile, and it warns that the lease is too short."""
+    before = cluster.leased("wit")
+    time.sleep(2)
+    after = cluster.leased("wit")
+    heartbeats = (after.now_ns - before.now_ns) / 1e6 / cluster.lab.config.lease.heartbeat_ms
+    assert sum(after.loop_delay.buckets) - sum(before.loop_delay.buckets) > heartbeats / 2
+
+
 def _hears(node, peer):
     [row] = rows(status(), "peers", node=node, peer=peer)
     return bool(row["alive"])
@@ -161,7 +170,7 @@ def test_a_killed_hafwd_on_the_active_node_disturbs_nothing(cluster):
     assert pid is not None
     os.kill(pid, signal.SIGKILL)
     wait_for("another hafwd", lambda: running_pid(paths, "hafwd") not in (None, pid))
-    wait_for("it answers", lambda: problems(status()) == [], 20)
+    settled_status()
     assert children(cluster, active) == before
     assert cluster.active() == active
     assert ClusterObserver(cluster.lab).holder().has_held_since(held)
@@ -234,7 +243,7 @@ def test_two_nodes_with_the_same_mac_address_are_told_of(cluster):
         wait_for(words, lambda: any(words in problem for problem in problems(status())))
     finally:
         cluster.run(backup, "ip", "link", "set", "sync1", "address", own)
-    wait_for("it is over", lambda: problems(status()) == [])
+    settled_status()
 
 
 def test_a_policy_that_is_wrong_is_refused_and_changes_nothing(cluster, tmp_path):
@@ -270,7 +279,7 @@ def test_a_move_from_outside_finds_the_holder(cluster):
     again = hafwctl("group", "move", "main", backup, "--yes")
     assert again.returncode == 0
     assert "already ACTIVE" in again.stderr
-    wait_for("the old holder is synced", lambda: problems(status()) == [], 20)
+    settled_status()
     result = hafwctl("group", "move", "main", active, "--yes", "--wait", "5")
     assert result.returncode == 0, result.stderr
 
@@ -284,7 +293,7 @@ def test_a_move_to_the_witness_is_refused(cluster):
 
 def test_sync_status_verify_and_resync(cluster):
     active, backup = cluster.active(), cluster.backup()
-    wait_for("all synced", lambda: problems(status()) == [], 20)
+    settled_status()
     said = hafwctl("sync", "status", "--json")
     assert said.returncode == 0, said.stderr
     by_node = {row["node"]: row for row in json.loads(said.stdout)}

@@ -293,3 +293,22 @@ def test_what_was_due_while_the_loop_stood_still_was_late_once():
     told = meter.read(13_000_000_000)
     assert told.max_ms > 9_000
     assert told.p99_ms < 1
+
+
+def test_one_stall_is_not_the_99th_percentile_of_a_loop_that_datagrams_wake():
+    """A voter answers the holder's heartbeats before its own timer expires."""
+    meter = DelayMeter()
+    for beat in range(1, 500):
+        meter.woke(beat * 20_000_000 + 2_000_000, beat * 20_000_000)
+    meter.woke(10_002_000_000, 10_300_000_000)
+    told = meter.read(11_000_000_000)
+    assert (told.max_ms, told.p99_ms, sum(told.buckets)) == (298, 0, 500)
+
+
+def test_early_wakeups_do_not_dilute_the_delay_of_a_deadline_that_expires():
+    meter = DelayMeter()
+    for beat in range(1, 101):
+        for offset_ns in (-9_000_000, -8_000_000, 5_000_000):
+            meter.woke(beat * 20_000_000, beat * 20_000_000 + offset_ns)
+    told = meter.read(3_000_000_000)
+    assert (told.p50_ms, sum(told.buckets)) == (5, 100)
