@@ -1,4 +1,4 @@
-"""bench-rest: the CPU time and wake-ups of each daemon in an idle cluster.
+"""bench-rest: the CPU time and wake-ups of each idle daemon, and the memory of each node.
 
 A daemon's figures include its root helper. For the baseline, all nodes are powered off, and the
 bare loops of `idle_floor` run on the same links, at the same pace and for the same time.
@@ -30,6 +30,7 @@ from hafw.lab.bench.harness import (
     wakeup_count,
 )
 from hafw.lab.bench.idle_floor import FloorResult
+from hafw.lab.bench.memory import node_memory_mib
 from hafw.lab.bench.systems import SETTLE_S
 from hafw.lab.config_files import generated_lab_files
 from hafw.lab.drills.run import lab_for_drills
@@ -75,6 +76,7 @@ def measure_rest(lab: Lab, seconds: float, say: Progress) -> RestReport:
     usage = _sample_daemons(lab, seconds)
     if _active_node(lab) != active:
         raise StateError("the group moved during the measurement, so the cluster was not idle")
+    memory = _memory_figures(lab)
     say(f"measuring the baseline for {seconds:g} s")
     floors = _run_floors(lab, seconds)
     figures = []
@@ -96,7 +98,18 @@ def measure_rest(lab: Lab, seconds: float, say: Progress) -> RestReport:
     optimized = "--enable-optimizations" in str(sysconfig.get_config_var("CONFIG_ARGS"))
     python = f"Python {platform.python_version()}{'' if optimized else ' built without PGO'}"
     loads = (load, load_average())
-    return RestReport(platform.release(), cpu_count(), python, loads, seconds, figures)
+    return RestReport(platform.release(), cpu_count(), python, loads, seconds, figures + memory)
+
+
+def _memory_figures(lab: Lab) -> list[Figure]:
+    """Return the memory that each node would need on a machine of its own."""
+    figures = []
+    for node in lab.config.nodes:
+        pids = [pid for processes in daemon_pids(lab, node).values() for pid in processes]
+        anonymous, files = node_memory_mib(pids)
+        parts = {"anonymous": anonymous, "files": files, "total": anonymous + files}
+        figures += [Figure(f"memory, {node}", part, mib, "MiB") for part, mib in parts.items()]
+    return figures
 
 
 def measure_segments(few: RestReport, lab: Lab, seconds: float, say: Progress) -> list[Figure]:

@@ -23,6 +23,7 @@ def test_every_figure_is_produced_and_could_be_true(shared_lab):
     assert sorted(name for name, _ in found) == sorted(
         [f"CPU, {n}" for n, count in daemons.items() for _ in range(count + 1)]
         + [f"wake-ups, {n}" for n, count in daemons.items() for _ in range(count)]
+        + [f"memory, {n}" for n in daemons for _ in range(3)]
     ), text
     assert sum("(ACTIVE)" in figure.name for figure in report.figures) == 9, text
     for (name, system), figure in found.items():
