@@ -11,15 +11,12 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import Any
 
+from hafw.optional_imports import hidden_modules
+
 # structlog imports rich for terminal tracebacks, and asyncio for its awaitable methods. We use
 # neither, and they take a third of the start-up time.
-_unused = {"rich": None, "asyncio": ModuleType("asyncio")}
-_hidden = [name for name in _unused if name not in sys.modules]
-sys.modules.update({name: _unused[name] for name in _hidden})  # type: ignore[misc]
-import structlog  # noqa: E402
-
-for _name in _hidden:
-    del sys.modules[_name]
+with hidden_modules(rich=None, asyncio=ModuleType("asyncio")):
+    import structlog
 
 
 Line = MutableMapping[str, Any]

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import importlib
 import os
 import secrets
 from collections.abc import Callable, Collection
 from functools import partial
 from random import SystemRandom
-from types import ModuleType
 from typing import TYPE_CHECKING
 
 from sync.conntrack.applier import Applier
@@ -16,6 +14,8 @@ from sync.conntrack.sockets import Gather
 from sync.flows.registry import HANDOFF_FLAGS, Flag, FlowRegistry, Registry
 from sync.groups.publisher import RandomBits
 from sync.groups.replica import TOMBSTONES_MAX, ReplicaGroup
+from sync.native.loader import CODEC_VARIABLE as CODEC_VARIABLE
+from sync.native.loader import load as load
 from sync.peers.outbox import DELTAS_BYTES_MAX, Outbox
 from sync.peers.transport import Transport
 from sync.wire import datagram as wire
@@ -29,20 +29,6 @@ if TYPE_CHECKING:
 
 SLICE_BYTES = 128 << 10
 """The size of a dump slice, about four hundred entries."""
-CODEC_VARIABLE = "HAFW_CODEC"
-"""The environment variable that forces the Python implementation if set to ``reference``."""
-
-
-def load() -> tuple[ModuleType | None, str]:
-    """Import the native codec. Return the module, or None and the reason why it is not used."""
-    if os.environ.get(CODEC_VARIABLE) == "reference":
-        return None, f"{CODEC_VARIABLE}=reference"
-    try:
-        return importlib.import_module("sync.native._codec"), ""
-    except ModuleNotFoundError:
-        return None, "the native module was not built"
-    except ImportError as error:
-        return None, f"the native module does not load: {error}"
 
 
 def codec_name() -> str:

@@ -129,8 +129,8 @@ class DelayMeter:
         """Record how late the loop woke up for `deadline_ns`.
 
         A stall is counted once, even if several deadlines passed during it. A deadline that is
-        postponed before it expires counts as met. Most deadlines of a voter are, because it answers
-        the holder's heartbeats, and without them a single stall would be its 99th percentile.
+        postponed before it expires counts as met. That is the usual case on a voter, which answers
+        the holder's heartbeats. A single stall would otherwise be its 99th percentile.
         """
         if self._pending_ns is not None and deadline_ns > self._pending_ns:
             self.add(0, now_ns)

@@ -27,19 +27,23 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import msgspec
-import pysyncobj.pickle
-import pysyncobj.syncobj
-from pysyncobj import SyncObj, SyncObjConf
-from pysyncobj.config import FAIL_REASON
-from pysyncobj.monotonic import monotonic as pysyncobj_now  # Not time.monotonic's clock.
-from pysyncobj.node import Node
-from pysyncobj.transport import Transport
 
 from cluster.raft.journal import Entry, Journal, read_dump, write_dump
 from cluster.raft.pace import PAUSE_S, LeaderPace
 from cluster.raft.state import Command, State, decode_command, decode_state, encode
 from cluster.raft.state_machine import apply
 from cluster.raft.wire import REGULAR
+from hafw.optional_imports import hidden_modules
+
+# pysyncobj loads cryptography for its own transport, which hafw replaces.
+with hidden_modules(cryptography=None):
+    import pysyncobj.pickle
+    import pysyncobj.syncobj
+    from pysyncobj import SyncObj, SyncObjConf
+    from pysyncobj.config import FAIL_REASON
+    from pysyncobj.monotonic import monotonic as pysyncobj_now  # Not time.monotonic's clock.
+    from pysyncobj.node import Node
+    from pysyncobj.transport import Transport
 
 # pysyncobj replaces this function with a Windows shim on every system (win_inet_pton.py).
 socket.inet_ntop = _socket.inet_ntop

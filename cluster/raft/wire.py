@@ -22,10 +22,9 @@ import struct
 from typing import Annotated, Any
 
 import msgspec
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from cluster.raft.state import decode_command
+from hafw.cipher import Cipher, cipher_factory
 from hafw.errors import PeerError
 
 MAGIC = b"hafR"
@@ -80,7 +79,8 @@ class RaftCodec:
 
     def __init__(self, raft_key: bytes, *, cluster_id: int, node_id: int) -> None:
         self._key, self._cluster_id, self._node_id = raft_key, cluster_id, node_id
-        self._ciphers: dict[tuple[int, int], AESGCM] = {}
+        self._new_cipher = cipher_factory()
+        self._ciphers: dict[tuple[int, int], Cipher] = {}
         self._encoder = msgspec.msgpack.Encoder()
         self._decoder = msgspec.msgpack.Decoder(RaftFragment)
 
@@ -89,7 +89,7 @@ class RaftCodec:
         head = HEAD.pack(MAGIC, VERSION, self._node_id, to, 0, self._cluster_id, session, seq)
         nonce = seq.to_bytes(12, "little")
         cipher = self._cipher(self._node_id, session)
-        return head + cipher.encrypt(nonce, self._encoder.encode(part), head)
+        return head + cipher.seal_bytes(nonce, self._encoder.encode(part), head)
 
     def head(self, datagram: bytes) -> tuple[int, int, int, int]:
         """Return the unauthenticated sender, receiver, session and seq. Raises WireError."""
@@ -106,23 +106,22 @@ class RaftCodec:
         """Authenticate, decrypt and decode a datagram. Raises WireError."""
         sender, _, session, seq = self.head(datagram)
         head, body = datagram[: HEAD.size], datagram[HEAD.size :]
-        try:
-            plain = self._cipher(sender, session).decrypt(seq.to_bytes(12, "little"), body, head)
-        except InvalidTag:
+        plain = self._cipher(sender, session).open_bytes(seq.to_bytes(12, "little"), body, head)
+        if plain is None:
             self._ciphers.pop((sender, session), None)
-            raise RaftWireError("bad_tag") from None
+            raise RaftWireError("bad_tag")
         try:
             return self._decoder.decode(plain)
         except msgspec.DecodeError:
             raise RaftWireError("malformed") from None
 
-    def _cipher(self, sender: int, session: int) -> AESGCM:
+    def _cipher(self, sender: int, session: int) -> Cipher:
         """Return the cipher of one sender's session, deriving and caching its key."""
         cipher = self._ciphers.get((sender, session))
         if cipher is None:
             label = b"hafw raft 1\0" + self._cluster_id.to_bytes(4, "big")
             label += sender.to_bytes(1, "big") + session.to_bytes(8, "big")
-            cipher = AESGCM(hmac.digest(self._key, label, "sha256"))
+            cipher = self._new_cipher(hmac.digest(self._key, label, "sha256"))
             if len(self._ciphers) >= KEYS_MAX:
                 self._ciphers.clear()
             self._ciphers[sender, session] = cipher

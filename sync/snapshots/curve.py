@@ -12,9 +12,9 @@ from collections.abc import Mapping
 
 import msgspec
 import zmq
-from cryptography.hazmat.primitives.hashes import SHA256
-from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from zmq.utils import z85
+
+from sync.wire.derivation import hkdf_sha256
 
 
 class CurveKeys(msgspec.Struct, frozen=True):
@@ -27,7 +27,7 @@ class CurveKeys(msgspec.Struct, frozen=True):
 def curve_keys(master: bytes, end: str) -> CurveKeys:
     """Derive the "server" or "client" key pair from a sync key. It is the same on every node."""
     info = b"hafw snapshot 1 " + end.encode()
-    secret = z85.encode(HKDF(SHA256(), 32, salt=None, info=info).derive(master))
+    secret = z85.encode(hkdf_sha256(master, info))
     return CurveKeys(zmq.curve_public(secret), secret)
 
 

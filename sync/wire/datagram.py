@@ -47,12 +47,10 @@ from hashlib import blake2b
 from typing import Protocol
 
 import msgspec
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from cryptography.hazmat.primitives.hashes import SHA256
-from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
+from hafw.cipher import Cipher, cipher_factory
 from hafw.errors import PeerError
+from sync.wire.derivation import derive_key as derive_key
 
 MAGIC = b"hCTS"
 VERSION = 2
@@ -153,13 +151,6 @@ def parse_header(
 _TYPES = {kind.value: kind for kind in MessageType}
 
 
-def derive_key(master: bytes, *, cluster_id: int, sender_id: int, session: int) -> bytes:
-    """Derive the 32-byte AES key of one session of one node from a sync key, with HKDF-SHA256."""
-    assert len(master) == KEY_BYTES, len(master)
-    info = b"hafw ct_sync 2" + struct.pack(">IBQ", cluster_id, sender_id, session)
-    return HKDF(SHA256(), KEY_BYTES, salt=None, info=info).derive(master)
-
-
 def fresh_bytes(secret: bytes, random: bytes, header: bytes, payload: bytes) -> bytes:
     """Compute the header's 8-byte `fresh` field, which makes the nonce unique even after a fork.
 
@@ -229,7 +220,7 @@ class Sealer:
             sender_id=self._sender_id,
             session=self.session,
         )
-        self._aead = AESGCM(key)
+        self._aead = cipher_factory()(key)
 
     def seal(self, type: MessageType, seq: int, epoch: int, payload: bytes) -> bytes:  # noqa: A002
         """Return the complete encrypted datagram for a payload.
@@ -252,7 +243,7 @@ class Sealer:
             seq,
         )
         header += fresh_bytes(self._secret, self._draw(RANDOM_BYTES), header, payload)
-        return header + self._aead.encrypt(nonce_of(header), payload, header)
+        return header + self._aead.seal_bytes(nonce_of(header), bytes(payload), header)
 
 
 class Opener:
@@ -271,7 +262,8 @@ class Opener:
     ) -> None:
         self._cluster_id = cluster_id
         self._senders = None if senders is None else frozenset(senders)
-        self._keys: OrderedDict[tuple[int, int, int], AESGCM] = OrderedDict()
+        self._new_cipher = cipher_factory()
+        self._keys: OrderedDict[tuple[int, int, int], Cipher] = OrderedDict()
         self.accept_keys(keys)
 
     def accept_keys(self, keys: Mapping[int, bytes]) -> None:
@@ -298,7 +290,7 @@ class Opener:
             master = self._masters.get(header.key_id)
             if master is None:
                 raise UnknownKeyError(header.sender_id, header.key_id)
-            aead = AESGCM(
+            aead = self._new_cipher(
                 derive_key(
                     master,
                     cluster_id=self._cluster_id,
@@ -306,12 +298,9 @@ class Opener:
                     session=header.session,
                 )
             )
-        try:
-            payload = aead.decrypt(
-                nonce_of(datagram), datagram[HEADER_BYTES:], datagram[:HEADER_BYTES]
-            )
-        except InvalidTag:
-            raise SyncDatagramError("bad_tag", f"from node {header.sender_id}") from None
+        head, body = bytes(datagram[:HEADER_BYTES]), bytes(datagram[HEADER_BYTES:])
+        if (payload := aead.open_bytes(nonce_of(head), body, head)) is None:
+            raise SyncDatagramError("bad_tag", f"from node {header.sender_id}")
         if known:
             self._keys.move_to_end(who)
         else:

@@ -28,9 +28,7 @@ import socket
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
+from hafw.cipher import Cipher, cipher_factory
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError, PeerError, RefusedError
 from hafw.keyring import read_key, read_keyring
@@ -47,7 +45,7 @@ SEGMENT_BYTES = 536
 smaller MTU than the interfaces drops larger packets silently, and hafwd does not probe links."""
 _IP_FREEBIND = 15
 _DEAD_MS = 5000
-_BROKEN = (OSError, EOFError, InvalidTag, HafwError)
+_BROKEN = (OSError, EOFError, HafwError)
 Handler = Callable[[bytes], Awaitable[bytes]]
 
 
@@ -171,7 +169,7 @@ class PolicyChannel:
                 return prefix + await handler(request.removeprefix(prefix))
         return b"" if self._is_witness(self._paths.node) else await self._answer(request)
 
-    async def _admit(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> AESGCM:
+    async def _admit(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Cipher:
         """Authenticate a new connection. Idle connections cannot keep a gateway out."""
         waiting = self._unauthenticated
         if self._authenticated + len(waiting) >= CONNECTIONS_MAX:
@@ -187,7 +185,7 @@ class PolicyChannel:
             if writer in waiting:
                 waiting.remove(writer)
 
-    async def _greet(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> AESGCM:
+    async def _greet(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Cipher:
         """Run the server's side of the handshake, and return the cipher. Raises PeerError."""
         greeting = GREETING + os.urandom(32)
         writer.write(greeting)
@@ -209,12 +207,12 @@ class PolicyChannel:
         ring = read_keyring(self._paths.sync_key)
         return [key.key for key in (ring.sealing, ring.other) if key]
 
-    def _derive(self, key: bytes, server: str, randoms: bytes) -> tuple[bytes, AESGCM]:
+    def _derive(self, key: bytes, server: str, randoms: bytes) -> tuple[bytes, Cipher]:
         """Derive the client's proof and the cipher of one connection from the keys and randoms."""
         label = f"hafw policy {self._config.cluster_id} {self._config.nodes[server].id}\0"
         keys = key + read_key(self._paths.raft_key)
         both = hmac.digest(keys, label.encode() + randoms, "sha512")
-        return both[:32], AESGCM(both[32:])
+        return both[:32], cipher_factory()(both[32:])
 
 
 def _prefix(topic: str) -> bytes:
@@ -222,18 +220,25 @@ def _prefix(topic: str) -> bytes:
     return f"\0{topic}\0".encode()
 
 
-def _seal(cipher: AESGCM, nonce: int, text: bytes) -> bytes:
+def _seal(cipher: Cipher, nonce: int, text: bytes) -> bytes:
     """Encrypt a message as its length followed by its text, with `nonce` and the next one."""
-    length = cipher.encrypt(nonce.to_bytes(12), len(text).to_bytes(4), None)
-    return length + cipher.encrypt((nonce + 1).to_bytes(12), text, None)
+    length = cipher.seal_bytes(nonce.to_bytes(12), len(text).to_bytes(4), b"")
+    return length + cipher.seal_bytes((nonce + 1).to_bytes(12), text, b"")
 
 
-async def _read(reader: asyncio.StreamReader, cipher: AESGCM, nonce: int) -> bytes:
+async def _read(reader: asyncio.StreamReader, cipher: Cipher, nonce: int) -> bytes:
     """Read and decrypt one message that `_seal` made with this nonce."""
-    length = int.from_bytes(cipher.decrypt(nonce.to_bytes(12), await reader.readexactly(20), None))
+    length = int.from_bytes(_open(cipher, nonce, await reader.readexactly(20)))
     if length > MESSAGE_BYTES_MAX:
         raise PeerError("too long")
-    return cipher.decrypt((nonce + 1).to_bytes(12), await reader.readexactly(length + 16), None)
+    return _open(cipher, nonce + 1, await reader.readexactly(length + 16))
+
+
+def _open(cipher: Cipher, nonce: int, sealed: bytes) -> bytes:
+    """Decrypt one part of a message. Raises PeerError if it is not authentic."""
+    if (plain := cipher.open_bytes(nonce.to_bytes(12), sealed, b"")) is None:
+        raise PeerError("the message is not authentic")
+    return plain
 
 
 def _bound(address: str, port: int) -> socket.socket:

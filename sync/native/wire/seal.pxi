@@ -2,7 +2,7 @@
 
 from os import urandom
 
-from sync.wire.datagram import derive_key
+from sync.wire.derivation import derive_key
 
 cdef extern from "sys/random.h" nogil:
     Py_ssize_t getrandom(void* out, size_t size, unsigned int flags)
