@@ -11,7 +11,8 @@ from collections.abc import Collection
 from pathlib import Path
 
 _MAPPING = re.compile(
-    r"^[0-9a-f]+-[0-9a-f]+ \S+ \S+ (\S+ \d+).*?^Rss: +(\d+).*?^Anonymous: +(\d+)", re.MULTILINE | re.DOTALL
+    r"^[0-9a-f]+-[0-9a-f]+ \S+ \S+ (\S+ \d+).*?^Rss: +(\d+).*?^Anonymous: +(\d+)",
+    re.MULTILINE | re.DOTALL,
 )
 
 
