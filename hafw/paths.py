@@ -139,6 +139,11 @@ class NodePaths:
         return self.lib / "weights"
 
     @property
+    def peers_alike(self) -> Path:
+        """The file that says when each peer last had this node's settings, since the boot."""
+        return self.run / "peers-alike"
+
+    @property
     def voters(self) -> Path:
         """The file with the current and the pending voter set (`cluster.leased.voters_file`)."""
         return self.lib / "voters"

@@ -150,7 +150,7 @@ class Node:
         watch_devices = partial(parts.watch_node, config, name)
         find_dead_ends = partial(parts.dead_ends, config, name)
         policy, setup = self._policy_manager(), self._device_setup(unsafe_gate=unsafe_gate)
-        weights, repairs = WeightTracker(config, paths.weights), RepairLog()
+        weights, repairs = WeightTracker(config, paths.weights, paths.peers_alike), RepairLog()
 
         self._children = children = add(
             Children(config, paths, cpus, self._commands(), log, reaps_adopted=True)

@@ -12,6 +12,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
+import msgspec
+
 from cluster.raft.state import State, decode_state, encode
 from cluster.raft.state_machine import find_group, find_member
 from hafw.config.model import ClusterConfig
@@ -50,10 +52,12 @@ class WeightTracker:
     """The tracker of which gateways get flows of balanced groups, and with which weights.
 
     `unlike` maps each peer that is excluded because its settings differ to the reason.
+    `alike_file` tells the next hafwd when each peer was last alike. That hafwd would otherwise
+    take the flows from a peer whose report still shows the previous revision.
     """
 
-    def __init__(self, config: ClusterConfig, file: Path) -> None:
-        self._config, self._file = config, file
+    def __init__(self, config: ClusterConfig, file: Path, alike_file: Path | None = None) -> None:
+        self._config, self._file, self._alike_file = config, file, alike_file
         self.groups = [name for name, group in config.groups.items() if group.is_balanced]
         self.state = State()
         with suppress(OSError, ValueError):
@@ -61,6 +65,11 @@ class WeightTracker:
         self._written = self.state
         self.unlike: dict[str, str] = {}
         self._alike_at: dict[str, float] = {}
+        if alike_file is not None:
+            with suppress(OSError, ValueError):
+                self._alike_at = msgspec.json.decode(
+                    alike_file.read_bytes(), type=dict[str, float]
+                )
 
     def learn(self, raft: RaftStatus) -> None:
         """Adopt the members and groups of the Raft state and store them. May block on the disk."""
@@ -84,12 +93,15 @@ class WeightTracker:
             peer = received.report.node
             rows = [own_row, report_row(own.node, received.report, received.age_ms)]
             found = [at for at in differences_of(rows, peer, own.node) if at.what in _FORWARDING]
-            lasts = now - self._alike_at.get(peer, -math.inf) >= DIFFERS_S
+            lasts = not 0 <= now - self._alike_at.get(peer, -math.inf) < DIFFERS_S
             if not found:
                 self._alike_at[peer] = now - received.age_ms / 1e3
                 self.unlike.pop(peer, None)
             elif lasts or any(at.loses for at in found):
                 self.unlike[peer] = f"differs in {', '.join(at.what for at in found)}"
+        if self._alike_file is not None:
+            with suppress(HafwError):
+                write_atomically(self._alike_file, msgspec.json.encode(self._alike_at), mode=0o600)
 
     def messages(
         self, least_packets: int | None, flows_stay: Mapping[str, str] | None = None

@@ -105,6 +105,15 @@ def test_a_peer_that_differs_keeps_its_flows_for_a_while_if_it_was_alike(keeper,
     assert not takes_flows(keeper, DIFFERS_S + 1, **other)
 
 
+def test_a_restart_of_hafwd_neither_ends_nor_prolongs_that_while(config, tmp_path):
+    files, old = (tmp_path / "weights", tmp_path / "alike"), PolicyReport("in force", "b")
+    assert takes_flows(WeightTracker(config, *files), 100)
+    assert takes_flows(WeightTracker(config, *files), 102, policy=old)
+    assert not takes_flows(WeightTracker(config, *files), 100 + DIFFERS_S, policy=old)
+    files[1].write_text("[")
+    assert not takes_flows(WeightTracker(config, *files), 102, policy=old)
+
+
 def test_a_peer_that_lacks_a_route_is_left_out_at_once(keeper):
     assert takes_flows(keeper, 0)
     assert not takes_flows(keeper, 1, routes=RouteReport("b"))
