@@ -45,7 +45,7 @@ bpf: $(VENV)/.installed
 	@$(BIN)/python bpf/build.py
 
 # The native codec, in place for the editable install. Where it cannot be built, the reference runs.
-$(VENV)/.codec: $(VENV)/.installed setup.py sync/native/_codec.pyx $(shell find sync/native -name '*.pxi')
+$(VENV)/.codec: $(VENV)/.installed setup.py $(shell find sync/native cluster/native -name '*.pyx' -o -name '*.pxi')
 	CYTHON_FORCE_REGEN=1 $(BIN)/python setup.py --quiet build_ext --inplace --force
 	@touch $@
 
@@ -162,7 +162,7 @@ WORLDS := $(SPREAD) --tx "$(WORLD) --online" tests/packaging tests/fuzz tests/in
 PASSED := build/schedules
 BLOCKS := $(addprefix $(PASSED)/,$(shell seq -f lease-%.0f 10000 10000 999999) \
   $(shell seq -f pair-%.0f 200 2500 99999))
-$(BLOCKS): $(PASSED)/%: $(VENV)/.installed $(wildcard cluster/lease/*.py tests/simulation/*.py)
+$(BLOCKS): $(PASSED)/%: $(VENV)/.installed $(wildcard cluster/lease/*.py cluster/native/renewer.pxi tests/simulation/*.py)
 	$(BIN)/pytest -q 'tests/simulation/test_$(subst -,.py::test_many_more_schedules[,$*)]'
 	@mkdir -p $(PASSED) && touch $@
 
@@ -280,4 +280,4 @@ deb: debian $(VENV)/.installed ## dist/hafw_*.deb, for this release of Debian an
 	$(BIN)/python debian/build.py build/deb/hafw-*.whl
 
 clean:
-	rm -rf $(VENV) build dist *.egg-info sync/native/_codec.*.so hafw/kernel/bpf_objects .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) build dist *.egg-info sync/native/*.so cluster/native/*.so hafw/kernel/bpf_objects .pytest_cache .mypy_cache .ruff_cache .hypothesis

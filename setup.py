@@ -1,7 +1,7 @@
 """The parts of the build that pyproject.toml cannot express: version, BPF programs, native codec.
 
 The BPF programs need clang, and the build fails without it. Without Cython or a C compiler the
-build still succeeds, and hafw-syncd uses its reference codec.
+build still succeeds, hafw-syncd uses its reference codec, and hafw-leased sends no pulses.
 """
 
 import os
@@ -22,7 +22,7 @@ LINK = ["-Wl,-z,relro,-z,now", "-Wl,-z,noexecstack"]
 SLOW = """
 ************************************************************************
 hafw is built WITHOUT THE NATIVE CODEC, because {}.
-Replication will cost several times the CPU. On Debian, run:
+Replication and leases will cost several times the CPU. On Debian, run:
 apt-get install gcc libc6-dev python3-dev
 ************************************************************************
 """
@@ -42,25 +42,27 @@ class BuildCodec(build_ext):
 
     def run(self) -> None:
         super().run()
-        for extension in self.extensions:
-            if not Path(self.get_ext_fullpath(extension.name)).exists():
-                sys.stderr.write(SLOW.format("it could not be compiled"))
+        if not all(Path(self.get_ext_fullpath(at.name)).exists() for at in self.extensions):
+            sys.stderr.write(SLOW.format("it could not be compiled"))
 
 
 def extensions() -> list[Extension]:
-    """Return the native codec as an optional extension, or none if Cython is missing."""
+    """Return the native modules as optional extensions, or none if Cython is missing."""
     try:
         from Cython.Build import cythonize
     except ImportError:
         sys.stderr.write(SLOW.format("there is no Cython"))
         return []
-    codec = Extension(
-        "sync.native._codec",
-        ["sync/native/_codec.pyx"],
-        extra_compile_args=[*COMPILE, *QUIET],
-        extra_link_args=LINK,
-    )
-    built: list[Extension] = cythonize([codec], build_dir="build/cython", quiet=True)
+    modules = [
+        Extension(
+            name,
+            [name.replace(".", "/") + ".pyx"],
+            extra_compile_args=[*COMPILE, *QUIET],
+            extra_link_args=LINK,
+        )
+        for name in ("sync.native._codec", "cluster.native._pulses")
+    ]
+    built: list[Extension] = cythonize(modules, build_dir="build/cython", quiet=True)
     for extension in built:
         extension.optional = True  # cythonize() does not carry it over.
     return built

@@ -152,7 +152,8 @@ def create_environment(stage: Path, wheel: Path, python: tuple[int, int]) -> Non
     run(*pip, wheel)
     if not (codec := list(packages.glob("sync/native/_codec.*.so"))):
         sys.exit(f"{wheel} has no native codec: install a C compiler and build it again")
-    run("strip", "--strip-unneeded", *codec, *packages.glob("netfilterqueue/*.so"))
+    others = *packages.glob("cluster/native/*.so"), *packages.glob("netfilterqueue/*.so")
+    run("strip", "--strip-unneeded", *codec, *others)
     for script in (home / "bin").iterdir():
         if not script.is_symlink():
             script.unlink()

@@ -51,7 +51,8 @@ class LoopDelay(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class LinkStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The status of one heartbeat path to one peer.
 
-    The path is `alive` if an authenticated heartbeat arrived within one lease. `round_trip` is
+    The path is `alive` if an authenticated heartbeat arrived within one lease. At rest, the
+    peer's pulses count for each path that brought its last heartbeat. `round_trip` is
     measured out over the fastest path and back over this one; it is None until the first sample.
     """
 
@@ -382,7 +383,7 @@ class RestAllowed(Message, frozen=True):
 
 
 class RoleChange(Message, frozen=True):
-    """This node's role in a group, sent to hafw-syncd at each change and every 100 ms.
+    """This node's role in a group, sent to hafw-syncd at each change and every 100 to 650 ms.
 
     `epoch` is the newest known epoch of the group, and `holder_id` its holder (0 for nobody; this
     node if `active`). `contiguous` is True if this node also held the preceding epoch. No other

@@ -15,7 +15,7 @@ import os
 import platform
 import struct
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
@@ -296,6 +296,11 @@ class GateWriter(_Page):
         else:
             cells[announce - ANNOUNCE // 8 + ACCEPT // 8] = accept_ns
             cells[announce] = announce_ns
+
+    def deadline_cells(self, groups: Iterable[int]) -> list[memoryview]:
+        """Return the memory of the groups' deadlines, in the order in which to extend them."""
+        cells = (self._cell(group, field) for group in groups for field in (ACCEPT, ANNOUNCE))
+        return [self._cells[cell : cell + 1] for cell in cells]
 
     def store_term(self, group_index: int, *, term: int, epoch: int) -> None:
         """Store the epoch in which the node became ACTIVE and the newest epoch, for other

@@ -72,6 +72,10 @@ class GateWatch:
             if (index, why.fields["interface"]) in devices
         )
 
+    def deadline(self) -> int:
+        """Return when `poll` has work next, or 0 while it waits for a result."""
+        return 0 if self._device_check or self._map_check else self._next_ns
+
     def poll(self, now_ns: int) -> str:
         """Collect finished checks and start those that are due, without blocking.
 

@@ -89,6 +89,10 @@ class UpstreamChecks:
                 check.answered = not check.failing
             self._checks.append(check)
 
+    def deadlines(self) -> list[int]:
+        """Return when the next ping of each check is due."""
+        return [check.at_ns for check in self._checks]
+
     def due(self, now_ns: int) -> list[tuple[int, int]]:
         """Start the pings that are due, and return the plan's index and sequence number of
         each.

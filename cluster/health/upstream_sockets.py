@@ -53,6 +53,10 @@ class UpstreamSockets:
         """Return the file descriptors on which replies may arrive."""
         return [at.fileno() for at in self._sockets if at is not None]
 
+    def deadlines(self) -> list[int]:
+        """Return the times at which `turn` has a ping to send."""
+        return self._watch.deadlines()
+
     def turn(self, now_ns: int) -> frozenset[tuple[int, str]]:
         """Read replies, send the pings that are due, and return the failing (group, segment)
         pairs.

@@ -123,6 +123,11 @@ class HealthMonitor:
             sockets += [self._routes, self._tables]
         return [sock.fileno() for sock in sockets]
 
+    def deadline(self) -> int:
+        """Return when `poll` has work even without input, or 0 while some is unfinished."""
+        is_due = self._dump_due or self._tables_due or self._routes_due
+        return 0 if is_due or self._checks >= CHECKS_PER_WINDOW_MAX else self._routes_ns
+
     def poll(self, ready: Collection[int], now_ns: int) -> bool:
         """Read the `ready` descriptors and run the due checks. Return True if `faults` changed."""
         before = self.faults

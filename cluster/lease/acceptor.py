@@ -110,6 +110,15 @@ class Acceptor:
         self.until_ns = until_ns
         return LeaseAccepted(group=self.group, epoch=ask.epoch, request=ask.request)
 
+    def would_renew(self, epoch: int, now_ns: int) -> bool:
+        """Return True if a renewal of `epoch` would be granted, and change only `until_ns`."""
+        is_latest = self.promised == self.accepted_epoch == epoch > self._dead_epoch
+        return is_latest and self.opened and self.in_set and bool(self.running_for(now_ns))
+
+    def extend(self, granted_ns: int) -> None:
+        """Record that such a renewal was granted at `granted_ns`, for the usual duration."""
+        self.until_ns = max(self.until_ns, granted_ns + self._params.longer(self._params.lease_ns))
+
     def refuse(self, epoch: int, *, era: int, now_ns: int) -> LeaseNack:
         """Return the refusal for a second process with the holder's id while the lease runs."""
         return LeaseNack(

@@ -10,6 +10,7 @@ At most one node is ACTIVE for each group (ADR 0005), for these reasons:
 5. Only the holder releases a lease, for its own epoch, and after closing its announce gate.
 6. A group that leaves cluster.yaml keeps its acceptor, so a voter that gets the group back still
    honours its grants and promises (this module).
+7. Native renewals follow rules 1 and 2, and are applied before anything else happens (`steady`).
 
 `handle` applies one event and `tick` the passing of time. Both return effects in the order in
 which they must be carried out, and `deadline` says when to tick next.
@@ -46,6 +47,7 @@ from cluster.lease.events import (
     OwnFaults,
     PersistEra,
     PlacementChanged,
+    PulsesAllowed,
     Reconfigured,
     ReplyVoters,
     Rng,
@@ -60,6 +62,7 @@ from cluster.lease.events import (
 from cluster.lease.group import GroupCore
 from cluster.lease.move_requests import MoveRouter
 from cluster.lease.session import SessionTable, SessionVerdict
+from cluster.lease.steady import SteadyState
 from cluster.lease.view import NodeView
 from cluster.lease.voters import VoterChange
 from cluster.lease.wire import (
@@ -142,6 +145,7 @@ class LeaseCore:
         self._beats_sent: dict[int, int] = {}
         self._awaiting_era: dict[tuple[int, int], LeasePrepare | Propose] = {}
         self._asks = MoveRouter(self.view, self.groups)
+        self.steady = SteadyState(self.view, self.groups, self.voters, self._asks)
 
     # ---- the machine --------------------------------------------------------------------------
 
@@ -151,6 +155,7 @@ class LeaseCore:
         `now_ns` must be read after the event happened and before any effect is carried out.
         """
         effects: list[Effect] = []
+        self.steady.catch_up()
         self.view.turn(now_ns)
         for group in self.groups.values():
             effects += group.expire(now_ns)
@@ -186,6 +191,8 @@ class LeaseCore:
                 self.view.doubt(now_ns)
             case MulticastReceived(peers):
                 self.view.on_multicast_received(peers)
+            case PulsesAllowed(settings):
+                self.steady.settings = settings
             case PlacementChanged(standing):
                 self.view.standing = standing
                 self.view.flaps.apply_resets(standing.cleared)
@@ -196,14 +203,20 @@ class LeaseCore:
                 self.view.stopping = True
                 for group in self.groups.values():
                     effects += group.stop(now_ns)
+                self.steady.review(now_ns)
                 effects += self._beat(now_ns)
                 return effects
             case _:
                 assert_never(event)
-        return effects + self.tick(now_ns=now_ns)
+        return effects + self._tick(now_ns)
 
     def tick(self, *, now_ns: int) -> list[Effect]:
         """Advance the timers and return the effects. This is cheap, and safe at any time."""
+        self.steady.catch_up()
+        return self._tick(now_ns)
+
+    def _tick(self, now_ns: int) -> list[Effect]:
+        """Advance the timers, once the native renewals have been applied."""
         view, pace = self.view, self.view.pace
         view.turn(now_ns)
         effects = self._change_voters(now_ns)
@@ -211,23 +224,31 @@ class LeaseCore:
             effects += group.tick(now_ns)
         if view.beat_soon:
             view.beat_soon = False
-            pace.soon(now_ns)
+            if not self.steady.rests:  # Any news ends the rest, and is then sent at once.
+                pace.soon(now_ns)
         if pace.unsent:
             for node, grant in pace.owed(now_ns, follows=self._follows()):
                 effects.append(view.send(node, grant))
+        self.steady.review(now_ns)
         if now_ns >= pace.next_ns:
             effects += self._beat(now_ns)
         view.ticked(now_ns, pace.next_ns)
         return effects + self._raise_era(now_ns)
 
     def deadline(self, *, now_ns: int) -> int:
-        """Return when `tick` must be called next. Call this after carrying out all effects."""
+        """Return when `tick` must be called next. Call this after carrying out all effects.
+
+        A shell that allows pulses must also observe `SteadyState.deadline`.
+        """
         first_ns = self.view.next_tick_ns(now_ns, self.view.pace.next_ns)
         change_ns = self.voters.deadline()
         if change_ns is not None and change_ns > now_ns:
             first_ns = min(first_ns, change_ns)
         for group in self.groups.values():
-            first_ns = group.deadline(now_ns, first_ns)
+            if self.steady.rests:
+                first_ns = group.deadline_at_rest(first_ns)
+            else:
+                first_ns = group.deadline(now_ns, first_ns)
         return first_ns
 
     def _change_voters(self, now_ns: int) -> list[Effect]:
@@ -320,7 +341,7 @@ class LeaseCore:
         if view.flaps.watches:
             running = {n: group.acceptor.running_for(now_ns) for n, group in self.groups.items()}
             view.flaps.check(running, now_ns)
-        view.choose_paths(now_ns)
+        view.choose_paths(now_ns, rests=self.steady.rests)
         current, follows = self.voters.advertised()
         beat = Beat(
             voters=current,
@@ -329,12 +350,13 @@ class LeaseCore:
             votes=view.may_vote(now_ns),
             able=view.able(),
             groups=[group.beat(now_ns) for group in self.groups.values()],
-            echoes=view.echoes(now_ns),
+            echoes=view.echoes(now_ns, self.steady.digest),
         )
         messages: list[Message] = [beat, *riding]
         for group in self.groups.values():
             messages += group.repeat(now_ns)
         sent = view.send(0, *messages)
+        view.counters["heartbeats_sent"] += 1
         self._beats_sent[sent.envelope.seq] = now_ns
         while len(self._beats_sent) > BEATS_SENT_MAX:
             del self._beats_sent[next(iter(self._beats_sent))]
@@ -357,7 +379,8 @@ class LeaseCore:
         self.voters.on_beat(beat)
         for node, echoed_seq, held_ns in beat.echoes:
             if node == self.params.node_id and echoed_seq in self._beats_sent:
-                peer.echoed_ns = sent_ns = self._beats_sent[echoed_seq]
+                sent_ns = self._beats_sent[echoed_seq]
+                peer.echoed_ns = max(peer.echoed_ns or 0, sent_ns)
                 peer.saw_round_trip(now_ns - sent_ns - held_ns, now_ns)
 
     # ---- envelopes ----------------------------------------------------------------------------

@@ -338,8 +338,27 @@ class MulticastReceived(msgspec.Struct, frozen=True):
     peers: frozenset[int]
 
 
+class PulseSettings(msgspec.Struct, frozen=True):
+    """What the steady state needs to know from the shell (`cluster.lease.steady`)."""
+
+    key: bytes
+    links: dict[int, int]
+    """For each peer, a bit for each link that it shares with this node."""
+    heartbeat_ns: int
+    """The interval of heartbeats during a rest."""
+    calm_ns: int
+    """How long nothing must have changed before the steady state begins."""
+
+
+class PulsesAllowed(msgspec.Struct, frozen=True):
+    """The event that the shell can exchange pulses from now on, or with None that it cannot."""
+
+    settings: PulseSettings | None
+
+
 Event = (
     EnvelopeReceived
+    | PulsesAllowed
     | MulticastReceived
     | SyncdMessageReceived
     | EraPersisted
@@ -374,6 +393,12 @@ class SendEnvelope(msgspec.Struct, frozen=True):
     envelope: Envelope
     everywhere: bool = True
     multicast_only: frozenset[int] = frozenset()
+
+
+class SendPulse(msgspec.Struct, frozen=True):
+    """The effect of sending a signed pulse to all nodes, over every link."""
+
+    datagram: bytes
 
 
 class SetGate(msgspec.Struct, frozen=True):
@@ -446,6 +471,7 @@ class LogEvent(msgspec.Struct, frozen=True):
 
 Effect = (
     SendEnvelope
+    | SendPulse
     | SetGate
     | Announce
     | PersistEra

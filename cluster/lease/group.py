@@ -131,7 +131,7 @@ class _Lost(msgspec.Struct, frozen=True):
 class GroupCore:
     """The lease state machine of one group on one node.
 
-    Only `LeaseCore` and the group's own `HandOver` change it.
+    Only `LeaseCore`, its `SteadyState` and the group's own `HandOver` change it.
     """
 
     def __init__(self, params: GroupParams, view: NodeView) -> None:
@@ -159,6 +159,24 @@ class GroupCore:
         """True if this node holds the lease and has opened the gate under it."""
         held = self.proposer.held
         return held is not None and held.opened
+
+    @property
+    def is_settled(self) -> bool:
+        """True if a candidate is ACTIVE, and this node neither claims nor moves the group."""
+        held, holder = self.proposer.held, self.role.holder
+        return (
+            holder in self.params.order
+            and (held is None or (holder == self._own and self.gate_ns == held.deadline_ns))
+            and self.proposer.claim is None
+            and self.handover.deadline() is None
+        )
+
+    def would_renew(self, now_ns: int) -> bool:
+        """Return True if this node's acceptor would grant the ACTIVE node's next renewal."""
+        holder = self.role.holder
+        return self.acceptor.would_renew(self.role.epoch, now_ns) and (
+            holder == self._own or not self._is_another_process(holder, now_ns)
+        )
 
     # ---- messages -----------------------------------------------------------------------------
 
@@ -438,6 +456,10 @@ class GroupCore:
             if at is not None and now_ns < at < first_ns:
                 first_ns = at
         return first_ns
+
+    def deadline_at_rest(self, first_ns: int) -> int:
+        """Do as `deadline`, but leave out the end of the lease, which pulses postpone."""
+        return min(first_ns, self._announces.at_ns or first_ns)
 
     def beat(self, now_ns: int) -> GroupBeat:
         """Build this group's entry for the next heartbeat."""

@@ -35,6 +35,10 @@ class HeartbeatTimer:
         self.unsent: list[tuple[int, LeaseAccepted]] = []
         """The unsent grants, each with its recipient."""
 
+    def set_interval(self, heartbeat_ns: int, now_ns: int) -> None:
+        """Make a heartbeat due now, and send the following ones at this interval."""
+        self._heartbeat_ns, self.next_ns = heartbeat_ns, now_ns
+
     def soon(self, now_ns: int) -> None:
         """Bring the next heartbeat forward, to at least a quarter interval after the last."""
         self.next_ns = min(self.next_ns, max(now_ns, self._last_ns + self._heartbeat_ns // 4))

@@ -67,6 +67,11 @@ class MoveRouter:
         self._asks: dict[int, _Ask] = {}
         self._forced: dict[int, tuple[str, int]] = {}
 
+    @property
+    def idle(self) -> bool:
+        """True if no request waits for an answer."""
+        return not (self._waiting or self._asks or self._forced)
+
     def on_move(self, token: str, request: MoveRequest, now_ns: int) -> list[Effect]:
         """Validate a local client's move request, then start, forward or force the move."""
         group = self._groups.get(request.group)

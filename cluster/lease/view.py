@@ -72,6 +72,8 @@ class PeerView(msgspec.Struct):
     """Until when the peer gets unicast copies because its acknowledgements were late."""
     needs_unicast: bool = True
     """True if the peer gets a unicast copy of each datagram that is sent to all nodes."""
+    pulse_number: int = 0
+    """The number of this session's last pulse. Lower ones are replays."""
 
     def saw_round_trip(self, took_ns: int, now_ns: int) -> None:
         """Record the latest round-trip time to this peer."""
@@ -84,6 +86,7 @@ class PeerView(msgspec.Struct):
         self.beat = None
         self.beat_seq = -1
         self.echoed_ns = None
+        self.pulse_number = 0
         self.groups = {}
         self.burdens = {}
 
@@ -492,10 +495,13 @@ class NodeView:
 
     def syncd_silent_ns(self, now_ns: int) -> int:
         """Return the age of hafw-syncd's last beacon if the next is overdue, else 0."""
-        age_ns = now_ns - self.beacon_ns
-        age_ns_max = self.params.rest_beacon_ns + BEACONS_STALE * self.params.beacon_ns
-        late = self.beacon is None or age_ns > age_ns_max
-        return max(1, age_ns) if late else 0
+        late = self.beacon is None or now_ns >= self.beacon_overdue_ns()
+        return max(1, now_ns - self.beacon_ns) if late else 0
+
+    def beacon_overdue_ns(self) -> int:
+        """Return the first instant at which hafw-syncd counts as silent without a new beacon."""
+        params = self.params
+        return self.beacon_ns + params.rest_beacon_ns + BEACONS_STALE * params.beacon_ns + 1
 
     def on_beacon(self, beacon: SyncBeacon, now_ns: int) -> None:
         """Store hafw-syncd's beacon, and send a heartbeat soon if the sync state has changed."""
@@ -573,11 +579,12 @@ class NodeView:
         for peer in self.peers.values():
             peer.multicast_arrives = peer.node_id in peers
 
-    def choose_paths(self, now_ns: int) -> None:
+    def choose_paths(self, now_ns: int, *, rests: bool = False) -> None:
         """Use all paths, and unicast copies, if a peer has recently stopped acknowledging us.
 
         An acknowledgement normally arrives up to two heartbeats after the heartbeat it echoes.
-        Unicast resumes early enough to renew the lease even if all multicast stops at once.
+        Unicast resumes early enough to renew the lease even if all multicast stops at once. The
+        rare heartbeats of a node that `rests` always use all paths.
         """
         beat_ns = self.params.heartbeat_ns
         doubt_ns = UNACKED_BEATS * beat_ns
@@ -594,17 +601,18 @@ class NodeView:
                 or peer.beat is None
                 or not receives_multicast_of(self.params.node_id, peer.beat, sender=peer.node_id)
             )
-        self.everywhere = now_ns < self._search_until_ns
+        self.everywhere = rests or now_ns < self._search_until_ns
 
-    def echoes(self, now_ns: int) -> list[tuple[int, int, int]]:
+    def echoes(self, now_ns: int, terms: int = 0) -> list[tuple[int, int, int]]:
         """Return the round trips, multicast reception, routes and burdens for a heartbeat."""
         echoes = [
             (peer.node_id, peer.beat_seq, now_ns - peer.beat_ns)
             for peer in self.peers.values()
             if peer.beat is not None
         ]
-        if heard := [peer.node_id for peer in self.peers.values() if peer.multicast_arrives]:
-            echoes.append(multicast_echo(self.params.node_id, heard))
+        heard = [peer.node_id for peer in self.peers.values() if peer.multicast_arrives]
+        if heard or terms:
+            echoes.append(multicast_echo(self.params.node_id, heard, terms))
         if self.params.gateway:
             echoes.append(routes_echo(self.fitness.routes, self.params.files_digest))
             if self.fitness.burdens and self._has_room_for_burdens():
@@ -628,10 +636,12 @@ class NodeView:
                 messages=list(messages),
             ),
             everywhere=self.everywhere,
-            multicast_only=frozenset(
-                [node for node, peer in self.peers.items() if not peer.needs_unicast]
-            ),
+            multicast_only=self.multicast_only(),
         )
+
+    def multicast_only(self) -> frozenset[int]:
+        """Return the peers that need no unicast copy of a datagram for all nodes."""
+        return frozenset([node for node, peer in self.peers.items() if not peer.needs_unicast])
 
 
 class FlapWatch:
@@ -708,6 +718,10 @@ class FlapWatch:
             for node in silent:
                 if node in order and not deaf and running.get(index) != node:
                     self._observe(damping, node, SILENT, now_ns)
+
+    def listened_until(self, at_ns: int) -> None:
+        """Record that the loop was not stalled until `at_ns`, although it sent no heartbeat."""
+        self._checked_ns = max(self._checked_ns, at_ns)
 
     def apply_resets(self, cleared: dict[int, int]) -> None:
         """Reset the losses of each node whose reset counter in the Raft state has grown."""

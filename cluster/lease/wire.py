@@ -29,6 +29,8 @@ from hafw.errors import PeerError
 from hafw.messages import Position
 
 MAGIC = b"HL"
+PULSE_MAGIC = b"HP"
+"""The start of a pulse, whose format is in `cluster/native/renewer.pxi`."""
 VERSION = 2
 HEADER = struct.Struct(">2sBBI")
 TAG_BYTES = 16
@@ -115,12 +117,21 @@ class Beat(LeaseMessageBase, frozen=True, tag="b"):
     next: AdvertisedVoters | None
 
 
-def multicast_echo(sender: int, peers: Iterable[int]) -> tuple[int, int, int]:
+def multicast_echo(sender: int, peers: Iterable[int], terms: int = 0) -> tuple[int, int, int]:
     """Encode the peers that need not send `sender` a unicast copy as a `Beat.echoes` entry.
 
-    Older releases ignore the entry and never send one, so they send and get both copies.
+    Older releases ignore the entry and never send one, so they send and get both copies. The
+    entry also has the digest of the steady state's terms (`cluster.lease.steady`).
     """
-    return sender, sum(1 << peer for peer in peers), 0
+    return sender, sum(1 << peer for peer in peers), terms
+
+
+def advertised_terms(beat: Beat, *, sender: int) -> int:
+    """Return the digest of the terms on which a heartbeat's sender would use pulses, or 0."""
+    for named, _, terms in beat.echoes:
+        if named == sender:
+            return terms
+    return 0
 
 
 def receives_multicast_of(node: int, beat: Beat, *, sender: int) -> bool:

@@ -11,7 +11,8 @@ The safety of the lease depends on two clock readings, which must not be moved:
 - `now_ns` is read **before** the core is called and anything is sent. A holder's deadline counts
   from that time, so no voter's grant can be older, however late the datagrams leave.
 
-The loop uses `select` because `epoll.poll` rounds its timeout up to a millisecond.
+The loop uses `select` because `epoll.poll` rounds its timeout up to a millisecond. In the steady
+state it waits in native code instead, which renews the leases meanwhile (`cluster.leased.pulses`).
 """
 
 from __future__ import annotations
@@ -53,11 +54,13 @@ from cluster.lease.events import (
     PersistEra,
     PersistVoters,
     PlacementChanged,
+    PulsesAllowed,
     Reconfigured,
     ReplyMove,
     ReplyVoters,
     RequestPosition,
     SendEnvelope,
+    SendPulse,
     SetGate,
     StopRequested,
     SyncdMessageReceived,
@@ -65,12 +68,13 @@ from cluster.lease.events import (
     VoterChangeRequested,
 )
 from cluster.lease.group import BATCH_GAP_NS, GroupCore
-from cluster.lease.wire import VERSION, Codec, DatagramError, derive_key
+from cluster.lease.wire import PULSE_MAGIC, VERSION, Codec, DatagramError, derive_key
 from cluster.leased.disk_writer import DiskWriter
 from cluster.leased.heartbeat_paths import MulticastTracker
 from cluster.leased.meters import ClockRate, DelayMeter, FirstCopy, LinkMeter
 from cluster.leased.placement_file import read_placement
 from cluster.leased.plan import LeasedPlan, PlanLoader
+from cluster.leased.pulses import REST_HEARTBEAT_NS, PulseWaiter, pulse_settings
 from cluster.leased.realtime import (
     GcSchedule,
     RealtimeSetup,
@@ -214,8 +218,8 @@ class Leased:
         self._cpu = lease_cpu(config.cpus, usable_cpus())
         node = config.nodes[node_name]
         self._node_id = node.id
-        key = derive_key(read_key(self._paths.lease_key), cluster_id=config.cluster_id)
-        self._codec = Codec(key, cluster_id=config.cluster_id, node_id=node.id)
+        self._key = derive_key(read_key(self._paths.lease_key), cluster_id=config.cluster_id)
+        self._codec = Codec(self._key, cluster_id=config.cluster_id, node_id=node.id)
         self._executor = BlockingCallExecutor()
         self._loader = PlanLoader(config, node_name, self._executor)
         plan = self._loader.plan
@@ -256,6 +260,7 @@ class Leased:
         self._multicast_peers: frozenset[int] = frozenset()
         """The peers whose multicast arrives, as the core was last told."""
         self._delay = DelayMeter()
+        self._pulses = PulseWaiter(self._core, self._links, self._local, self._gate, self._delay)
         self._housekeeping_at_ns = 0
         self._recent = DuplicateCache()
         self._refusals = RefusalLogLimiter(LEASED_REFUSALS)
@@ -300,6 +305,7 @@ class Leased:
         """Measure the paths in use, and expect new ones by `expected_ns`."""
         paths = self._links.plans()
         self._multicast = MulticastTracker(paths)
+        self._pulse_settings = pulse_settings(self._key, paths)
         self._link_meter.measure(
             ((path.name, path.peers) for path in paths),
             {path.name: path.turns for path in paths},
@@ -392,7 +398,9 @@ class Leased:
     def _iterate(self, collector: GcSchedule) -> str:
         """Run one iteration of the loop. Return why the daemon must stop, or "" to continue."""
         now_ns = now_boottime_ns()
-        self._links.check(now_ns)
+        if not self._core.steady.rests:  # A recreated interface ends the rest.
+            self._links.check(now_ns)
+        self._allow_pulses(now_ns)
         deadline_ns = self._core.deadline(now_ns=now_ns)
         wake = self._wake_in.fileno()
         readers = [wake, *self._links.descriptors(), *self._upstream.descriptors()]
@@ -404,9 +412,12 @@ class Leased:
         wait_ns = max(0, deadline_ns - now_ns)
         if announcing := [at for at in self._announcers.values() if at.pending]:
             wait_ns = min(wait_ns, BATCH_GAP_NS)
-        ready, _, _ = select.select(readers, [], [], wait_ns / 1e9)
+        if self._core.steady.renewer is None:
+            ready, _, _ = select.select(readers, [], [], wait_ns / 1e9)
+        else:
+            ready = self._wait_with_pulses(readers, now_ns, wait_ns)
         if self._local_waits or local in ready:
-            self._receive_local()
+            self._handle_local(self._local.receive())
         if ready:
             self._receive_datagrams(ready)
             if wake in ready:
@@ -416,6 +427,7 @@ class Leased:
         if self._has_syncd and now_ns >= self._allow_rest_at_ns:
             self._allow_rest_at_ns = now_ns + ALLOW_REST_NS
             self._local.send(encode(RestAllowed()), self._syncd)
+        deadline_ns = self._core.steady.deadline(deadline_ns)
         self._delay.woke(deadline_ns, now_ns)
         if now_ns >= deadline_ns:
             self._execute(self._core.tick(now_ns=now_ns))
@@ -430,6 +442,31 @@ class Leased:
             self._take_plan(old)
         return "" if self._gate_watch is None else self._gate_watch.poll(now_ns)
 
+    def _allow_pulses(self, now_ns: int) -> None:
+        """Allow pulses while all paths work, unless a balanced group needs its segments tested."""
+        alive_ns = 2 * self._core.params.heartbeat_ns
+        allowed = not self._loader.plan.balanced and self._link_meter.all_alive(now_ns, alive_ns)
+        settings = self._pulse_settings if allowed else None
+        if settings is not self._core.steady.settings:
+            self._execute(self._core.handle(PulsesAllowed(settings), now_ns=now_ns))
+
+    def _wait_with_pulses(self, readers: list[int], now_ns: int, wait_ns: int) -> list[int]:
+        """Wait as `select` would, while native code renews the leases.
+
+        The monitors are usually polled at each heartbeat. Here they say when they need it.
+        """
+        core, until_ns = self._core, now_ns + wait_ns
+        polls_ns = [until_ns, *self._upstream.deadlines()]
+        polls_ns += [at.deadline() for at in (self._machine, self._gate_watch) if at is not None]
+        if self._loader.is_loading or self._link_meter.lags():
+            polls_ns.append(now_ns)
+        poll_ns = max(min(polls_ns), now_ns + core.params.heartbeat_ns // 2)
+        ready, messages = self._pulses.wait(readers, min(until_ns, poll_ns))
+        core.steady.catch_up()
+        self._link_meter.on_pulses({n: peer.heard_ns for n, peer in core.view.peers.items()})
+        self._handle_local(messages)
+        return ready
+
     def _receive_datagrams(self, ready: Iterable[int]) -> None:
         """Receive and authenticate the peers' datagrams, and pass each to the core once."""
         counters, find, again = self._core.view.counters, self._recent.find, self._link_meter.again
@@ -443,6 +480,10 @@ class Leased:
                     self._multicast.on_multicast(first.sender, first.ordinal_to_all, path)
                 continue
             now_ns = now_boottime_ns()  # Read after receiving: see the module's docstring.
+            if datagram.startswith(PULSE_MAGIC):
+                if (link := self._links.link_numbers.get(path)) is not None:
+                    self._execute(self._core.steady.on_pulse(datagram, link, now_ns))
+                continue
             try:
                 sender, envelope = self._codec.open(datagram)
             except DatagramError as error:
@@ -458,7 +499,8 @@ class Leased:
                 self._execute(self._core.handle(EnvelopeReceived(sender, envelope), now_ns=now_ns))
                 first = FirstCopy(sender, now_ns, self._core.view.round_trip_at(sender, now_ns))
                 self._recent.add(datagram, first)
-                self._link_meter.first(first, path)
+                beats = REST_HEARTBEAT_NS // self._core.params.heartbeat_ns
+                self._link_meter.first(first, path, beats if self._core.steady.rests else 1)
                 if not envelope.to:
                     first.ordinal_to_all = self._multicast.count(sender)
                 if by_multicast:
@@ -473,10 +515,10 @@ class Leased:
             self._multicast_peers = peers
             self._execute(self._core.handle(MulticastReceived(peers), now_ns=now_boottime_ns()))
 
-    def _receive_local(self) -> None:
-        """Handle the pending messages from this node's other daemons and from hafwctl."""
+    def _handle_local(self, messages: Iterable[tuple[LeasedMessage, str]]) -> None:
+        """Handle messages from this node's other daemons and from hafwctl."""
         clients: list[tuple[str, bool]] = []
-        for message, sender in self._local.receive():
+        for message, sender in messages:
             now_ns = now_boottime_ns()
             event = local_event(message, sender, now_ns)
             if event is not None:
@@ -547,6 +589,8 @@ class Leased:
                     self._links.send(
                         datagram, to, everywhere=everywhere, multicast_only=multicast_only
                     )
+                case SendPulse(datagram):
+                    self._links.send_pulse(datagram, self._core.view.multicast_only())
                 case SetGate(group, announce_ns, accept_ns):
                     if self._gate is not None:
                         self._gate.store(group, announce_ns=announce_ns, accept_ns=accept_ns)

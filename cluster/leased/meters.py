@@ -64,8 +64,8 @@ class SlidingHistogram:
         self._cached: DurationStats | None = None
         self._cached_until_ns = 0
 
-    def add(self, duration_ns: int, now_ns: int) -> None:
-        """Add one measured delay to the histogram's current time window."""
+    def add(self, duration_ns: int, now_ns: int, weight: int = 1) -> None:
+        """Add one measured delay to the histogram's current time window, `weight` times."""
         if now_ns >= self._until_ns:
             # After a minute without samples, this replaces every slice.
             for _ in range(min(_WINDOWS, 1 + (now_ns - self._until_ns) // _WINDOW_NS)):
@@ -74,7 +74,7 @@ class SlidingHistogram:
             self._until_ns = now_ns + _WINDOW_NS
         window, edge = self._windows[-1], self._edges[-1]
         bucket = _bucket(duration_ns)
-        window[bucket] = window.get(bucket, 0) + 1
+        window[bucket] = window.get(bucket, 0) + weight
         if duration_ns < edge[0]:
             edge[0] = duration_ns
         elif duration_ns > edge[1]:
@@ -274,12 +274,15 @@ class LinkMeter:
                 if peer not in self._fastest:
                     self._fastest[peer] = SlidingHistogram()
 
-    def first(self, copy: FirstCopy, path: str) -> None:
-        """Record the arrival of the first copy of a datagram."""
+    def first(self, copy: FirstCopy, path: str, weight: int = 1) -> None:
+        """Record the arrival of the first copy of a datagram, which stands for `weight` of them.
+
+        Without weights, the frequent heartbeats around a stall would outnumber those of a rest.
+        """
         copy.number = self._counts[copy.sender] = self._counts.get(copy.sender, 0) + 1
         self.again(copy, path, copy.at_ns)
         if copy.round_trip_ns is not None and copy.sender in self._fastest:
-            self._fastest[copy.sender].add(copy.round_trip_ns, copy.at_ns)
+            self._fastest[copy.sender].add(copy.round_trip_ns, copy.at_ns, weight)
 
     def again(self, copy: FirstCopy, path: str, now_ns: int) -> None:
         """Record that a copy of a datagram arrived over `path`, updating that path's
@@ -297,6 +300,20 @@ class LinkMeter:
         if now_ns >= entry.sample_ns and copy.round_trip_ns is not None:
             entry.sample_ns = now_ns + _SAMPLE_NS
             entry.round_trips.add(copy.round_trip_ns + now_ns - copy.at_ns, now_ns)
+
+    def on_pulses(self, heard_ns: Mapping[int, int]) -> None:
+        """Let each peer's last pulse count for the paths that brought its last heartbeat."""
+        for (peer, _), at in self._paths.items():
+            if at.number == self._counts.get(peer):
+                at.heard_ns = max(at.heard_ns, heard_ns[peer])
+
+    def lags(self) -> bool:
+        """Return True if a path has not brought a peer's last datagram."""
+        return any(at.number != self._counts.get(peer) for (peer, _), at in self._paths.items())
+
+    def all_alive(self, now_ns: int, alive_ns: int) -> bool:
+        """Return True if every path to every peer is alive."""
+        return all(at.is_alive(now_ns, alive_ns) for at in self._paths.values())
 
     def unheard(self, peer: int, paths: Iterable[str]) -> str:
         """Return the first of these paths that does not bring the peer's datagrams, if any.

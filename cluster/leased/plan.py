@@ -136,6 +136,11 @@ class PlanLoader:
             self._loading = digest, self._executor.submit(self._load, digest)
         return ConfigureReply(self.digest)
 
+    @property
+    def is_loading(self) -> bool:
+        """True while `poll` waits for a plan."""
+        return self._loading is not None
+
     def poll(self) -> LeasedPlan | None:
         """Switch to a plan that has been loaded, and return the previous one. Else return None."""
         if self._loading is None or not self._loading[1].done():

@@ -20,6 +20,7 @@ import struct
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import Future
+from functools import cache
 
 from cluster.blocking_calls import BlockingCallExecutor
 from cluster.lease.group import AnnounceQueue
@@ -52,6 +53,12 @@ def _join(opened: socket.socket, request: bytes) -> bool:
     """Join a multicast group and return True on success. ctypes releases the GIL meanwhile."""
     option = socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP
     return not _libc.setsockopt(opened.fileno(), *option, request, len(request))
+
+
+@cache
+def _sockaddr(address: str, port: int) -> bytes:
+    """Return a `struct sockaddr_in`."""
+    return struct.pack("=HH4s8x", socket.AF_INET, socket.htons(port), socket.inet_aton(address))
 
 
 class _PathSocket:
@@ -127,16 +134,18 @@ class _PathSocket:
         """Send to node `to`. If that is 0, send to the group and the peers that need a copy."""
         if self.socket is None:
             return
-        if to:
-            targets = [self._peers[to]] if to in self._peers else []
-        else:
-            targets = [(self._multicast, self._port)]
-            targets += [at for node, at in self._peers.items() if node not in multicast_only]
-        for target in targets:
+        for target in self.targets(to, multicast_only):
             try:
                 self.socket.sendto(datagram, target)
             except OSError:
                 counters["send_errors"] += 1
+
+    def targets(self, to: int, multicast_only: Collection[int]) -> list[tuple[str, int]]:
+        """Return the addresses to which `send` sends."""
+        if to:
+            return [self._peers[to]] if to in self._peers else []
+        copies = [at for node, at in self._peers.items() if node not in multicast_only]
+        return [(self._multicast, self._port), *copies]
 
     def receive(self, into: list[Copy], counters: Counter[str]) -> None:
         """Append up to `_DRAIN_MAX` waiting datagrams to `into`."""
@@ -187,6 +196,8 @@ class LinkSockets:
             self._paths.append(path)
         for path in old.values():
             path.close()
+        self._links = [path for path in self._paths if path.plan.link]
+        self.link_numbers = {path.plan.name: number for number, path in enumerate(self._links)}
         self._turns = PathRotation(plans)
         self._check_ns = 0
         self._by_fd: dict[int, _PathSocket] = {}
@@ -209,7 +220,7 @@ class LinkSockets:
         That is so if it was signed with our key, or if it has our header and came over a link,
         where there are no other hosts.
         """
-        links = [at.plan.name for at in self._paths if at.plan.link]
+        links = self.link_numbers
         return fault == "malformed" or (fault in ("bad_tag", "wrong_version") and path in links)
 
     def descriptors(self) -> Iterable[int]:
@@ -238,6 +249,24 @@ class LinkSockets:
         else:
             for place in self._turns.next(to):
                 self._paths[place].send(datagram, to, multicast_only, self._counters)
+
+    def send_pulse(self, datagram: bytes, multicast_only: Collection[int]) -> None:
+        """Send to all nodes, over the links only."""
+        for path in self._links:
+            path.send(datagram, 0, multicast_only, self._counters)
+
+    def pulse_targets(self, multicast_only: Collection[int]) -> list[tuple[int, bytes]]:
+        """Return the descriptor and the address of each copy that `send_pulse` would send."""
+        return [
+            (path.socket.fileno(), _sockaddr(*target))
+            for path in self._links
+            if path.socket is not None
+            for target in path.targets(0, multicast_only)
+        ]
+
+    def link_fds(self) -> list[int]:
+        """Return the descriptor of each link, or -1 if its socket is closed."""
+        return [-1 if path.socket is None else path.socket.fileno() for path in self._links]
 
     def receive(self, ready: Iterable[int]) -> list[tuple[bytes, str]]:
         """Read the `ready` sockets and return (datagram, path name) pairs. Ignore foreign fds."""

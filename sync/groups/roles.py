@@ -1,6 +1,6 @@
 """Tracks which node holds each group, and returns the effects of a change. Pure.
 
-There are three sources. hafw-leased repeats a `RoleChange` every 100 ms. A peer's delta with a
+There are three sources. hafw-leased repeats a `RoleChange` regularly. A peer's delta with a
 newer epoch proves that a lease has ended, even before hafw-leased reports it. The newest epoch in
 a peer's beacon proves the same to a node whose links have just returned. Epochs only grow, so an
 older message is ignored.

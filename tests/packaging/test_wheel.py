@@ -62,6 +62,7 @@ def test_the_wheel_holds_three_packages_and_their_data(wheel):
     assert "gate.bpf" in programs
     assert {f"hafw/kernel/bpf_objects/{name}.o" for name in programs} <= set(names)
     assert "sync/native/_codec.pyi" in names
+    assert any(name.startswith("cluster/native/_pulses.cpython") for name in names)
     assert [
         name for name in names if name.startswith("sync/native/_codec.") and name.endswith(".so")
     ]

@@ -22,6 +22,7 @@ from cluster.lease.events import (
     ReplyVoters,
     RequestPosition,
     SendEnvelope,
+    SendPulse,
     SetGate,
     StopRequested,
     SyncdMessageReceived,
@@ -29,7 +30,7 @@ from cluster.lease.events import (
     VotersPersisted,
 )
 from cluster.lease.wire import Codec, derive_key
-from hafw.messages import MoveReply, Position, PositionReply
+from hafw.messages import MoveReply, Position, PositionReply, SyncBeacon
 from tests.simulation.lease_checks import Judged
 from tests.simulation.lease_node import MS, NOT_WON, PPM, ViolationError
 
@@ -50,6 +51,16 @@ def _won(effects):
             facts = dict(effect.facts)
             won = {**won, int(facts["group"]): (int(facts["epoch"]), bool(facts["contiguous"]))}
     return won
+
+
+def _handle(core, event, now_ns):
+    """Handle an event as the daemon does, which keeps pulses and idle beacons from the core."""
+    if type(event) is bytes:
+        return core.steady.on_pulse(event, 0, now_ns)
+    is_beacon = type(event) is SyncdMessageReceived and type(event.message) is SyncBeacon
+    if is_beacon and core.steady.take_beacon(event.message, now_ns):
+        return []
+    return core.handle(event, now_ns=now_ns)
 
 
 def record_text(record):
@@ -129,16 +140,20 @@ class Engine(Judged):
                 self._do(node, *todo.popleft())
             if inbox:
                 event = inbox.popleft()
-                effects = core.handle(event, now_ns=local_ns)
+                effects = _handle(core, event, local_ns)
                 if type(event) is StopRequested:
                     self._finish(node, effects)
                     return
             else:
-                deadline_ns = core.deadline(now_ns=local_ns)
-                if deadline_ns > local_ns and not node.due:
+                deadline_ns = core.steady.deadline(core.deadline(now_ns=local_ns))
+                renewer = core.steady.renewer
+                is_due, node.due = node.due and not core.steady.rests, False
+                if is_due or deadline_ns <= local_ns:
+                    effects = core.tick(now_ns=local_ns)
+                elif renewer is not None and (pulse := renewer.request(local_ns)):
+                    effects = [SendPulse(pulse)]
+                else:
                     break
-                node.due = False
-                effects = core.tick(now_ns=local_ns)
             if effects:
                 won = _won(effects)
                 if node.late:
@@ -146,7 +161,7 @@ class Engine(Judged):
                 else:
                     for effect in effects:
                         self._do(node, effect, local_ns, won)
-        self._wake(node, deadline_ns)
+        self._wake(node, min(deadline_ns, renewer.next_ns) if renewer else deadline_ns)
 
     def _resume_later(self, node, process):
         def resume():
@@ -197,6 +212,10 @@ class Engine(Judged):
                 for peer in self.nodes.values():
                     if peer is not node and (to == 0 or to == peer.id):
                         self._transmit(node, peer, sent)
+            case SendPulse(pulse):
+                for peer in self.nodes.values():
+                    if peer is not node and self.now >= self.network.links_cut_until:
+                        self._transmit(node, peer, (pulse, False, b""))
             case NotifySyncd() | Announce():
                 pass
             case SetGate(group, announce_ns, accept_ns):
@@ -301,7 +320,7 @@ class Engine(Judged):
         arrived, releases, datagram = sent
         if releases:
             self.note_owed(arrived.sender, peer, arrived.envelope)
-        if peer.codec is not None:
+        if peer.codec is not None and datagram:
             heard = EnvelopeReceived(*peer.codec.open(datagram))
             if heard != arrived:
                 raise ViolationError(f"said was {arrived}, heard was {heard}")

@@ -49,6 +49,17 @@ class Faults:
         node = self._holder_or_any()
         self.world.pause(node, self.rng.randrange(5 * MS, 4 * LEASE_NS))
 
+    def _cut_links(self):
+        """Drop all pulses. This is no excuse for losing a lease."""
+        self.world.say("the links are cut")
+        self.world.network.links_cut_until = self.world.now + self.rng.randrange(3 * LEASE_NS)
+
+    def _isolate_two(self):
+        """Cut a node off from all but one other."""
+        nodes = list(self.world.nodes)
+        side = {self._holder_or_any().id, self.rng.choice(nodes)}
+        self._cut({(a, b) for a in nodes for b in nodes if (a in side) != (b in side)})
+
     def _heavy(self):
         """Announce heavy work on a node. The work may pause the node, and may end early."""
         node = self._holder_or_any()

@@ -15,6 +15,7 @@ from cluster.lease.fitness import FaultScale
 from cluster.lease.group import GroupCore
 from cluster.lease.handover import HandOver, HandOverTarget
 from cluster.lease.proposer import ClaimPhase, Proposer
+from cluster.lease.steady import SteadyState
 from cluster.lease.view import NodeView
 from cluster.lease.voters import VoterChange
 from cluster.lease.wire import Beat, Codec, LeaseAccepted, LeaseRelease, Message, Promise
@@ -93,6 +94,15 @@ COURSES = {
 }
 """For each mistake, the scenario in `lease_courses` that exposes it. Each is also a focus."""
 FOCUS.update({course: (course,) for course in COURSES.values()})
+PULSE_FOCUS = {
+    "lost_pulses_unnoticed": ("cut_links",),
+    "order_outlives_its_terms": ("move", "cannot_forward"),
+    "pulse_lease_too_long": ("isolate_holder",),
+    "pulse_without_majority": ("isolate_two",),
+    "pulses_forgotten": ("isolate_holder", "pause"),
+}
+"""The focuses in which the nodes use pulses."""
+FOCUS.update(PULSE_FOCUS)
 UP_TO_TWO = (0, 1, 2)
 VOTER_FOCUS = {
     "anybody_votes": UP_TO_TWO,
@@ -123,6 +133,7 @@ GROUPS_FOCUS = frozenset(
 WIRE_FOCUS = frozenset(("position_lost_on_the_wire",))
 """The focuses whose datagrams are sealed and opened."""
 FOCUS_PACE = {
+    **dict.fromkeys(PULSE_FOCUS, (1_500 * MS, 400 * MS)),
     "unsynced_at_once": (2_400 * MS, 1_100 * MS),
     "renewals_of_old_era_refused": (2_400 * MS, 1_100 * MS),
     "era_told_early": (1_500 * MS, 150 * MS),
@@ -343,6 +354,11 @@ def _withdraw_open(self, now_ns):
 
 
 MISTAKES: dict[str, str] = {
+    "lost_pulses_unnoticed": "a node rests on although no pulse arrives",
+    "order_outlives_its_terms": "native code goes on renewing after the core has closed the gate",
+    "pulse_lease_too_long": "the holder uses the grant of a pulse for longer than it lasts",
+    "pulse_without_majority": "one voter's pulse renews a lease",
+    "pulses_forgotten": "a voter forgets what it has granted by pulses",
     "no_restart_wait": "a restarted voter votes at once",
     "lease_from_receipt": "the lease counts from when the grant came, not from the request",
     "relative_deadline": "the gate takes durations instead of absolute deadlines",
@@ -388,6 +404,15 @@ MISTAKES: dict[str, str] = {
     "grant_ends_with_its_group": "a voter's grant ends when the group leaves its file",
     "removed_gate_left_open": "a holder releases a removed group without closing its gate",
 }
+
+
+def _assess_until_ordered(self, now_ns, assess=SteadyState._assess):
+    return self._situation if self.renewer else assess(self, now_ns)
+
+
+def _order_with(**changes):
+    order = SteadyState._order
+    return lambda *arguments: msgspec.structs.replace(order(*arguments), **changes)
 
 
 @contextmanager
@@ -443,6 +468,11 @@ def planted(mistake, world=None):
         "removed_group_forgotten": (LeaseCore, "_add_group", _add_afresh),
         "grant_ends_with_its_group": (LeaseCore, "_add_group", _add_without_grant),
         "removed_gate_left_open": (GroupCore, "withdraw", _withdraw_open),
+        "lost_pulses_unnoticed": (SteadyState, "deadline", lambda _self, first_ns: first_ns),
+        "order_outlives_its_terms": (SteadyState, "_assess", _assess_until_ordered),
+        "pulse_lease_too_long": (SteadyState, "_order", _order_with(usable_ns=LEASE_NS + 10 * MS)),
+        "pulse_without_majority": (SteadyState, "_order", _order_with(votes_needed=1)),
+        "pulses_forgotten": (Acceptor, "extend", lambda *_: None),
     }
     with ExitStack() as stack:
         if mistake in patches:

@@ -42,6 +42,8 @@ class Network:
     slow_ns: int = 0
     cut: set[tuple[int, int]] = field(default_factory=set)
     """(from, to) pairs that lose everything."""
+    links_cut_until: int = 0
+    """Until this time, pulses are lost. Heartbeats still arrive, as they do over the segments."""
 
 
 @dataclass(slots=True)
@@ -178,7 +180,7 @@ class Node:
         self.codec: Codec | None = None
         """The codec for datagrams, or None to pass the objects unencoded."""
         self.process = 0
-        self.inbox: deque[Event] = deque()
+        self.inbox: deque[Event | bytes] = deque()
         self.todo: deque[tuple[Effect, int, dict[int, tuple[int, bool]]]] = deque()
         """Pending effects, each with the local time of its decision and the leases won then."""
         self.paused_until = 0

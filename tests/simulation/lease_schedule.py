@@ -21,6 +21,7 @@ from tests.simulation.lease_mistakes import (
     FOCUS_PACE,
     GROUPS_FOCUS,
     MISTAKES,
+    PULSE_FOCUS,
     VOTER_FOCUS,
     WIRE_FOCUS,
     planted,
@@ -90,6 +91,9 @@ WIRE_SHARE = 0.1
 sealed datagrams. Heavy work and changes use separate random generators, so that they do not change
 the other schedules.
 """
+PULSES_SHARE = 0.25
+REST_NS = 12 * HEARTBEAT_NS
+"""The share of schedules with pulses, and their time to come to rest before a fault."""
 DAMPING = DampingParams(losses=2, quiet_ns=2 * LEASE_NS, quiet_ns_max=8 * LEASE_NS)
 """Damping for half of the schedules, short enough to take effect within one."""
 SHAPES: tuple[tuple[tuple[int, ...], tuple[int, ...]], ...] = (
@@ -140,6 +144,14 @@ class Schedule(Courses):
             self.kinds.append(self._heavy)
         if Random(f"files {seed}").random() < FILES_SHARE:
             self.kinds += [self._reconfigure, self._regroup]
+        if focus in PULSE_FOCUS or (
+            not focus and Random(f"pulses {seed}").random() < PULSES_SHARE
+        ):
+            self.world.pulses = True
+            self.kinds += [self._cut_links, self._isolate_two]
+        if focus == "pulses_forgotten":  # A short lease ends before its holder counts as dead.
+            for node in self.world.nodes.values():
+                node.lease_ns = LEASE_NS_MAX
         if focus in FOCUS:
             self.kinds = [getattr(self, f"_{kind}") for kind in FOCUS[focus]]
             self.faulty_ns, self.gap_ns = FOCUS_PACE.get(
@@ -151,8 +163,8 @@ class Schedule(Courses):
         world = self.world
         for node in world.nodes.values():
             world.at(self.rng.randrange(20 * MS), lambda node=node: world.start(node))  # type: ignore[misc]
-        until = RESTART_WAIT_NS + self.faulty_ns
-        at = RESTART_WAIT_NS
+        at = RESTART_WAIT_NS + REST_NS * world.pulses
+        until = at + self.faulty_ns
         while (at := at + 1 + int(self.rng.expovariate(1 / self.gap_ns))) < until:
             world.at(at, self.rng.choice(self.kinds))
         world.every(HEARTBEAT_NS // 5, until, world.look)

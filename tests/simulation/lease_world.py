@@ -18,6 +18,8 @@ from cluster.lease.events import (
     MoveRequested,
     OwnFaults,
     PlacementChanged,
+    PulsesAllowed,
+    PulseSettings,
     Reconfigured,
     StopRequested,
     SyncdMessageReceived,
@@ -26,7 +28,7 @@ from cluster.lease.events import (
 )
 from cluster.lease.fitness import FAMILIES
 from hafw.messages import MoveRequest, NewEpochRequest, Position, SyncBeacon
-from tests.simulation.lease_engine import Engine, record_text
+from tests.simulation.lease_engine import KEY, Engine, record_text
 from tests.simulation.lease_node import (
     BEACON_NS,
     DRIFT_PPM,
@@ -45,6 +47,8 @@ from tests.simulation.lease_node import (
 class World(Engine):
     """A cluster that a test starts, disturbs and runs. A failed check raises ViolationError."""
 
+    pulses = False
+    """Whether the nodes may renew their leases with pulses."""
     no_restart_wait = False
     loss_of_voters_unnoticed = False
 
@@ -102,6 +106,10 @@ class World(Engine):
         )
         if self.no_restart_wait:
             node.core.view.votes_from_ns = now_ns
+        if self.pulses:
+            links = dict.fromkeys(self.nodes, 1)
+            settings = PulseSettings(KEY, links, 8 * self.heartbeat_ns, self.heartbeat_ns // 2)
+            node.inbox.append(PulsesAllowed(settings))
         if node.faults != OwnFaults():
             node.inbox.append(node.faults)
         if self.trace is not None:

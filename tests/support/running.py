@@ -2,12 +2,15 @@
 
 import os
 import signal
+import subprocess
 import time
+from contextlib import contextmanager
 from ipaddress import ip_address
 
 from cluster.gate.deadlines import GateReader
 from hafw.errors import StateError
 from hafw.lab.drills.run import run_with_retry
+from hafw.lab.namespaces import SWITCH, namespace_of
 from hafw.node.local.client import LocalClient, Unavailable
 from tests.support.waiting import wait_15s as wait_for
 
@@ -90,6 +93,18 @@ class Running:
         )
         output, _ = process.communicate(timeout=timeout_s)
         return process.returncode, output
+
+
+@contextmanager
+def dropped_in_switch(match):
+    """Drop the frames that the nft expression `match` selects in the lab's switch."""
+    nft, table = ["ip", "netns", "exec", namespace_of(SWITCH), "nft"], "table bridge dropped"
+    chain = f"chain forward {{ type filter hook forward priority 0; {match} drop; }}"
+    subprocess.run([*nft, f"{table} {{\n{chain}\n}}"], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run([*nft, f"delete {table}"], check=True)
 
 
 def in_force(cluster, *voters):

@@ -32,7 +32,7 @@ cluster.lease hafw.lab.probes hafw.node.runtime hafw.policy.schema
 hafw.attraction sync.flows sync.peers
 hafw.config hafw.lab.timeouts sync.wire
 hafw
-cluster hafw.conditions hafw.migrate sync.native
+cluster cluster.native hafw.conditions hafw.migrate sync.native
 """
 """A package imports only from packages on lower lines. A module named here is a layer itself."""
 HAFWD_PACKAGES = ("hafw.cli", "hafw.node", "hafw.policy", "hafw.roles", "hafw.status")

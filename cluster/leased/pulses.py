@@ -1,0 +1,85 @@
+"""Let the native loop wait in the place of `select`, while there is a standing order. Shell."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+from cluster.gate.deadlines import GateWriter
+from cluster.lease.core import LeaseCore
+from cluster.lease.events import NS_PER_MS, PulseSettings
+from cluster.lease.steady import IS_BUILT
+from cluster.leased.heartbeat_paths import PathPlan
+from cluster.leased.meters import DelayMeter
+from cluster.leased.sockets import LinkSockets
+from hafw.local_socket import LocalSocket
+from hafw.messages import LeasedMessage, SyncBeacon
+
+if IS_BUILT:
+    from cluster.native._pulses import PulseLoop
+
+REST_HEARTBEAT_NS = 500 * NS_PER_MS
+"""The interval of heartbeats at rest. hafw-syncd must be told its role at least once a second."""
+CALM_NS = 1000 * NS_PER_MS
+LINKS_MAX = 8
+"""The most links that the native code can watch."""
+
+
+def pulse_settings(key: bytes, paths: Sequence[PathPlan]) -> PulseSettings | None:
+    """Return the settings for pulses over the links among `paths`, or None if impossible."""
+    if not IS_BUILT or sum(path.link for path in paths) > LINKS_MAX:
+        return None
+    links: dict[int, int] = {}
+    for number, path in enumerate(path for path in paths if path.link):
+        for node in path.peers:
+            links[node] = links.get(node, 0) | 1 << number
+    return PulseSettings(key, links, REST_HEARTBEAT_NS, CALM_NS)
+
+
+class PulseWaiter:
+    """The connection between the native loop and the daemon's sockets, gate and statistics."""
+
+    def __init__(
+        self,
+        core: LeaseCore,
+        links: LinkSockets,
+        local: LocalSocket[LeasedMessage],
+        gate: GateWriter | None,
+        delay: DelayMeter,
+    ) -> None:
+        self._steady, self._view = core.steady, core.view
+        self._links, self._local, self._gate, self._delay = links, local, gate, delay
+
+    def wait(
+        self, readers: list[int], until_ns: int
+    ) -> tuple[list[int], list[tuple[LeasedMessage, str]]]:
+        """Wait for input that the core must see, for `until_ns`, or for the end of the rest.
+
+        Return the ready descriptors, and the local messages that have been read already.
+        """
+        steady, local, links = self._steady, self._local.socket.fileno(), self._links.link_fds()
+        assert steady.renewer is not None
+        gates = [] if self._gate is None else self._gate.deadline_cells(steady.held_until())
+        targets = self._links.pulse_targets(self._view.multicast_only())
+        loop = PulseLoop(steady.renewer, links, [*{local, *readers} - {*links}], targets, gates)
+        messages: list[tuple[LeasedMessage, str]] = []
+        try:
+            while not messages:
+                ready = loop.wait(
+                    steady.beacon_deadline(until_ns) if steady.rests else until_ns, steady.rests
+                )
+                now_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+                if ready != [local] or now_ns >= steady.deadline(until_ns):
+                    break
+                for message, sender in self._local.receive():
+                    if messages or not (
+                        isinstance(message, SyncBeacon) and steady.take_beacon(message, now_ns)
+                    ):
+                        messages.append((message, sender))
+        finally:
+            gates.clear()  # The gate cannot be unmapped while a traceback refers to its memory.
+        for delay_ns in loop.delays_ns:
+            self._delay.add(delay_ns, now_ns)
+        if loop.send_errors:
+            self._view.counters["send_errors"] += loop.send_errors
+        return ready, messages

@@ -1,0 +1,40 @@
+from cluster.lease.steady import StandingOrder
+
+class Renewer:
+    deadline_ns: int
+    """When the first of this node's leases ends. It is extended only while it has not passed."""
+    renewals: int
+    ignored: int
+    """The pulses that were malformed, forged, or from another steady state."""
+    number: int
+    """The number of the last pulse sent."""
+    sent_ns: int
+    next_ns: int
+    """When the next request is due."""
+
+    def __init__(self, order: StandingOrder, *, now_ns: int) -> None: ...
+    def progress(self, node: int) -> tuple[int, int, int]:
+        """Return the number and time of a node's last pulse, and the time of its last request."""
+    def doubt_ns(self) -> int:
+        """Return when a peer, link or grant becomes overdue, or 0 before all have been seen."""
+    def request(self, now_ns: int) -> bytes | None:
+        """Return a request for renewal, if one is due."""
+    def receive(self, pulse: bytes, link: int, now_ns: int) -> bytes | None:
+        """Handle a pulse from the link with this number, and return the answer to send."""
+
+class PulseLoop:
+    delays_ns: list[int]
+    """How late the loop was, once for each interval."""
+    send_errors: int
+
+    def __init__(
+        self,
+        renewer: Renewer,
+        links: list[int],
+        others: list[int],
+        targets: list[tuple[int, bytes]],
+        gates: list[memoryview],
+    ) -> None:
+        """Take descriptors, (descriptor, sockaddr) pairs to send to, and deadlines to extend."""
+    def wait(self, until_ns: int, until_doubt: bool) -> list[int]:
+        """Run until the time has come or other input waits, and return the ready descriptors."""
