@@ -162,4 +162,5 @@ def attack(connections):
 
 
 def assert_silent(connections):
-    assert not select.select([receiver for _, receiver in connections], [], [], SILENCE_S)[0]
+    ready = select.select([receiver for _, receiver in connections], [], [], SILENCE_S)[0]
+    assert not ready, [(at.getsockname(), at.getpeername(), at.recv(100)) for at in ready]
