@@ -32,6 +32,8 @@ PLAIN_PER_EVENT = 8
 """The pump handles this many events in less time than Python needs for one."""
 BURST_PAUSE_S = 100e-6
 """During a burst, events that arrive within this time are sent together."""
+CLOSE_LINGER_S = 0.002
+"""Deltas that only close flows wait at most this long to share a datagram with other deltas."""
 
 
 class EventReader:
@@ -165,7 +167,8 @@ class EventReader:
         def turns(passed_on: list[CtEvent]) -> bool:
             self._configure_pump(pump)
             events, limit = self._events.fileno(), EVENTS_PER_TURN * PLAIN_PER_EVENT
-            self._collect(pump, pump.turns(events, others, until, BURST_PAUSE_S, limit), passed_on)
+            drained = pump.turns(events, others, until, BURST_PAUSE_S, limit, CLOSE_LINGER_S)
+            self._collect(pump, drained, passed_on)
             self._outbox.flush()
             return True
 

@@ -47,6 +47,7 @@ cdef struct Said:
     uint64_t counts[3]
     uint64_t echoes  # All events that hafw-syncd caused itself, seen if there is no filter.
     uint64_t lookups
+    bint is_urgent  # A delta describes a flow that is not closing. The pump resets this.
     Run runs[512]
     Death deaths[512]
     uint8_t out[131072]
@@ -194,6 +195,7 @@ cdef int say_first(FlowTable table, Incarnations random, Said* said, uint64_t h,
         return PUT_NO_MEMORY
     size = encode_upsert(said.out + said.used, flow, &stamp, epoch, False)
     said_more(said, epoch, <uint32_t>size, SAID_FIRST)
+    said.is_urgent = True
     return DONE
 
 
@@ -328,4 +330,6 @@ cdef int say_update(FlowTable table, const Holding* holding, Said* said, uint64_
         return PUT_NO_MEMORY
     size = encode_upsert(said.out + said.used, flow, &stamp, epoch, False)
     said_more(said, epoch, <uint32_t>size, SAID_UPDATE)
+    if not (flow.has_tcp and TCP_ESTABLISHED < flow.tcp_state <= TCP_CLOSE):
+        said.is_urgent = True
     return DONE

@@ -60,6 +60,7 @@ cdef class EventPump:
     cdef unsigned int next
     cdef int error
     cdef double turned_at
+    cdef double sent_at
     cdef bint had_company  # The last turn had several events.
 
     def __cinit__(self, FlowTable table not None, Incarnations random not None, *, int room,
@@ -142,13 +143,14 @@ cdef class EventPump:
                 said = self.say()
         return self.outcome(why, events, said)
 
-    def turns(self, int fd, others, double until, double pause_s, int limit):
+    def turns(self, int fd, others, double until, double pause_s, int limit, double linger_s=0.0):
         """Wait for events and send their deltas at once, in a loop without Python.
 
         The loop ends when a descriptor in `others` is readable or a signal arrives (OTHER), at
         `until` on CLOCK_MONOTONIC (TIME), or when `drain` would stop for any reason but an empty
         socket. An event soon after a turn waits `pause_s` for more, so that a burst is sent
-        together.
+        together. Deltas that only close flows wait for another delta, until `linger_s` after the
+        last datagram at most. Flush the sender afterwards.
         """
         cdef pollfd fds[64]
         cdef int why
@@ -163,7 +165,7 @@ cdef class EventPump:
             fds[count].fd = one
             count += 1
         with nogil:
-            why = self.turn_until(fds, count, until, pause_s, limit, &events, &said)
+            why = self.turn_until(fds, count, until, pause_s, linger_s, limit, &events, &said)
         return self.outcome(why, events, said)
 
     cdef Drained outcome(self, int why, int events, int said):
@@ -174,19 +176,25 @@ cdef class EventPump:
             self.sender.check(said)
         return self.take(why, events)
 
-    cdef int turn_until(self, pollfd* fds, int count, double until, double pause_s, int limit,
-                        int* events, int* said) noexcept nogil:
+    cdef int turn_until(self, pollfd* fds, int count, double until, double pause_s, double linger_s,
+                        int limit, int* events, int* said) noexcept nogil:
         """Run the poll, process and send loop of `turns`, and return why it ended."""
         cdef int why
         cdef int done
         cdef int i
+        cdef double wake_at = until
         for i in range(count):
             fds[i].events = POLLIN
             fds[i].revents = 0
         while True:
             # poll does not report events that are already in the buffer.
             if self.next == self.filled:
-                done = wait_readable(fds, count, until - monotonic_s())
+                done = wait_readable(fds, count, wake_at - monotonic_s())
+                if done == 0 and wake_at < until:
+                    said[0] = self.flush()
+                    if said[0] == SENT:
+                        wake_at = until
+                        continue
                 if done == 0:
                     return PUMP_TIME
                 if done < 0 or done > (fds[0].revents != 0):
@@ -201,14 +209,24 @@ cdef class EventPump:
             said[0] = self.say()
             if said[0] != SENT or (why != PUMP_EMPTY and why != PUMP_LIMIT):
                 return why
-            said[0] = self.sender.flush_all()
-            if said[0] != SENT:
-                return why
+            if self.said.is_urgent or not self.sender.pending_used or monotonic_s() >= self.sent_at + linger_s:
+                wake_at = until
+                said[0] = self.flush()
+                if said[0] != SENT:
+                    return why
+            else:
+                wake_at = min(until, self.sent_at + linger_s)
             self.turned_at = monotonic_s()
             if why == PUMP_LIMIT and events[0] >= limit:
                 return PUMP_LIMIT
             if self.turned_at >= until:
                 return PUMP_TIME
+
+    cdef int flush(self) noexcept nogil:
+        """Send the deltas that wait in the sender."""
+        self.said.is_urgent = False
+        self.sent_at = monotonic_s()
+        return self.sender.flush_all()
 
     cdef int say(self) noexcept nogil:
         """Move the encoded deltas to the sender, and add the new flows to its published count."""

@@ -17,6 +17,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from hafw.flow import TCP_STATES
 from sync.conntrack.replies import EventKind
 from sync.flows.native_registry import NativeRegistry
 from sync.flows.registry import Flag
@@ -262,10 +263,21 @@ class Turning:
         entry = replace(tcp(port), mark=1 << 28, helper=helper)
         self.theirs.send(Event(EventKind.NEW, entry).message())
 
-    def turns(self, seconds):
+    def close_flow(self, port, kind):
+        entry = replace(tcp(port), mark=1 << 28)
+        assert entry.tcp is not None
+        closed = replace(entry, tcp=replace(entry.tcp, state=TCP_STATES.index("TIME_WAIT")))
+        self.theirs.send(Event(kind, closed).message())
+
+    def turns(self, seconds, linger_s=0.0):
         """Run the pump, and return why it stopped and the numbers of events and new flows."""
         done = self.pump.turns(
-            self.ours.fileno(), [self.other.fileno()], time.monotonic() + seconds, 1e-4, 64
+            self.ours.fileno(),
+            [self.other.fileno()],
+            time.monotonic() + seconds,
+            1e-4,
+            64,
+            linger_s,
         )
         assert (done.runs, done.deaths) == ([], [])
         return done.why, done.events, done.counts[0]
@@ -304,6 +316,38 @@ def test_events_are_sent_as_they_come_until_the_time_is_up(turning):
     assert [len(came), arrived(heard)] == [2, []], "ten at once, and then the last"
     assert [times[0] for seq in (1, 2, 3) if (times := one.sender.sent(seq))] == [101, 111, 112]
     assert one.sender.deltas == 12
+
+
+@pytest.mark.parametrize("kind", [EventKind.UPDATE, EventKind.DESTROY])
+def test_a_closing_flow_shares_the_datagram_of_the_next_new_flow(turning, kind):
+    one, (heard,) = turning
+    one.say(1)
+    one.turns(0.0, linger_s=60.0)
+    assert len(arrived(heard)) == 1
+    one.close_flow(1, kind)
+    one.turns(0.0, linger_s=60.0)
+    assert arrived(heard) == []
+    one.say(2)
+    one.turns(0.0, linger_s=60.0)
+    assert (len(arrived(heard)), one.sender.deltas) == (1, 3)
+
+
+def test_a_change_of_an_open_flow_does_not_wait(turning):
+    one, (heard,) = turning
+    one.say(1)
+    one.turns(0.0, linger_s=60.0)
+    one.theirs.send(Event(EventKind.UPDATE, replace(tcp(1), mark=1 << 28 | 5)).message())
+    one.turns(0.0, linger_s=60.0)
+    assert len(arrived(heard)) == 2
+
+
+def test_a_closing_flow_is_sent_alone_if_nothing_follows(turning):
+    one, (heard,) = turning
+    one.say(1)
+    one.turns(0.0)
+    one.close_flow(1, EventKind.DESTROY)
+    assert one.turns(0.5, linger_s=0.05) == (one.pump.TIME, 1, 0)
+    assert len(arrived(heard)) == 2
 
 
 def test_another_socket_ends_it_and_what_was_said_is_out(turning):
