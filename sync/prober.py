@@ -6,11 +6,13 @@ falls back to unicast or to a segment, and raises alarms.
 
 from __future__ import annotations
 
+from itertools import groupby
+
 from hafw.conditions import Condition, syncd
 from hafw.config.model import ClusterConfig
 from sync.event_reader import EventReader
 from sync.peers.detour import is_segment, segment_of
-from sync.peers.link_state import HEADERS_BYTES, SIZES, ProbeOver
+from sync.peers.link_state import BRIEF, HEADERS_BYTES, SIZES, ProbeOver
 from sync.peers.outbox import Outbox
 from sync.peers.reachability import PeerReachability
 from sync.peers.transport import Transport
@@ -46,8 +48,7 @@ class PathProber:
     def work(self, *, now: float) -> None:
         """Send the probes that are due, and apply new results. Called before each beacon."""
         self.detour(now=now)
-        for probe in self._paths.due(now=now):
-            self._probe(probe, now)
+        self._send(self._paths.due(now=now), now)
         if self._paths.probed:
             self.apply_results()
 
@@ -67,16 +68,21 @@ class PathProber:
         """
         self._detour.work(now=now)
         for peer_id in self._detour.doubted:
-            for segment in self._transport.segments[peer_id]:
-                self._probe(ProbeOver(peer_id, segment, SIZES[-1]), now)
+            segments = self._transport.segments[peer_id]
+            self._send([ProbeOver(peer_id, segment, BRIEF) for segment in segments], now)
         self._transport.set_detours(self._detour.away)
         self._server.listen_on_segments(self._transport.addresses_on(self._detour.asked_over))
 
-    def _probe(self, probe: ProbeOver, now: float) -> None:
-        """Send one probe, padded to the size under test."""
-        message = PathProbe(probe.peer_id, self._paths.hears(probe.peer_id, now=now))
-        payload = padded(message, probe.bytes - HEADER_BYTES - TAG_BYTES)
-        self._transport.send_over(probe.peer_id, probe.link, self._outbox.seal(payload))
+    def _send(self, probes: list[ProbeOver], now: float) -> None:
+        """Send probes, each padded to the size under test."""
+        for peer_id, to_peer in groupby(probes, lambda probe: probe.peer_id):
+            heard = self._paths.hears(peer_id, now=now)
+            age_ms = self._paths.full_age_ms(peer_id, now=now)
+            for probe in to_peer:
+                message = PathProbe(peer_id, heard, b"", age_ms, is_brief=probe.bytes == BRIEF)
+                if not message.is_brief:
+                    message = padded(message, probe.bytes - HEADER_BYTES - TAG_BYTES)
+                self._transport.send_over(peer_id, probe.link, self._outbox.seal(message))
 
     def alarms(self, *, now: float) -> list[Condition]:
         """Return alarms about network faults that replication works around: a small MTU, missing

@@ -269,10 +269,10 @@ class FirstPaths(PeerPaths):
     """A link state that also takes a probe without the peer's report."""
 
     def on_probe(
-        self, peer_id: int, link: str, size: int, heard: Any = None, *, now: float
+        self, peer_id: int, link: str, size: int, heard: Any = None, **keywords: Any
     ) -> None:
         """Record an authentic probe of this size."""
-        super().on_probe(peer_id, link, size, heard or {}, now=now)
+        super().on_probe(peer_id, link, size, heard or {}, **keywords)
 
 
 class Intake(DeltaProcessor):

@@ -26,7 +26,7 @@ from sync.peers.incoming_stream import (
     StreamEffect,
     StreamReceiver,
 )
-from sync.peers.link_state import ArrivalPath
+from sync.peers.link_state import BRIEF, ArrivalPath
 from sync.peers.outbox import STAMP, Outbox
 from sync.peers.peer_keys import PeerKeys
 from sync.peers.reachability import PeerReachability
@@ -262,7 +262,14 @@ class Inbox:
                 meant = accepted and control.to == self._node_id
                 if meant and way is not None and self._fresh(header):
                     size = HEADER_BYTES + header.payload_bytes + TAG_BYTES
-                    self._reach.on_probe(sender_id, way, size, control.heard, now=now)
+                    self._reach.on_probe(
+                        sender_id,
+                        way,
+                        BRIEF if control.is_brief else size,
+                        control.heard,
+                        now=now,
+                        full_age_ms=control.full_age_ms,
+                    )
                 return self._carry_out(self.stream.on_sign(sender_id, session, now=now), now)
             case HandoffOrder() | HandoffAnswer():
                 if accepted and control.to == self._node_id and self._fresh(header):

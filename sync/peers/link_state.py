@@ -10,6 +10,12 @@ A node that learns that a link delivers its unicast but not its multicast also s
 that peer. A node that learns that only smaller datagrams arrive reduces its datagram size on all
 links, because each datagram goes over all of them.
 
+While the peer confirms that a probe of the full size has arrived within `FULL_S`, a path gets only
+brief probes without padding. Then it gets one full probe. If the peer does not confirm that one,
+the omitted probes are made up for before a smaller size is tried. So a smaller MTU is still found
+after `OBSERVE_S`, and only after eight lost probes. An earlier release confirms nothing, and gets
+padded probes all the time.
+
 A path is reported only after it has been observed for `OBSERVE_S`. The last report stays in force
 until the peer has listed other paths, but not this one, for `FORGET_S`. The path then counts as
 dead, and no longer limits the others.
@@ -36,6 +42,11 @@ OBSERVE_S = 4.0
 """A size or multicast counts as failed if it is missing this long (eight probes) while others
 arrive.
 """
+BRIEF = 0
+"""Stands for the size of a probe without padding, which shows only that its path is alive."""
+FULL_S = 2.4
+"""The age at which a full probe is renewed. It leaves time for two repeats within `OBSERVE_S`."""
+_OMITTED_PROBES = round(OBSERVE_S / PROBE_S) - 1
 FORGET_S = 30.0
 """When a path that the peer no longer reports is forgotten. Longer than a peer or switch
 restart.
@@ -71,11 +82,28 @@ class _PathState(msgspec.Struct):
     reported_at: float = 0.0
     unreported_s: float = 0.0
     """For how long the peer has reported other paths but not this one."""
+    confirmed_at: float | None = None
+    """When this node's last full probe arrived, if the peer reports that."""
+    padded_rounds: int | None = None
+    """The rounds of probes since the last brief one, or None if there was none."""
 
     @property
     def whole(self) -> bool:
         """Whether the peer reports that datagrams of the full size arrive."""
         return self.told is not None and self.told[0] >= SIZES[0]
+
+    def next_sizes(self, now: float) -> tuple[int, ...]:
+        """Begin a round of probes, and return their sizes."""
+        if not self.whole:
+            return SIZES
+        if self.confirmed_at is not None and now - self.confirmed_at < FULL_S:
+            self.padded_rounds = 0
+            return (BRIEF,)
+        if self.padded_rounds is not None:
+            self.padded_rounds += 1
+        if self.padded_rounds == 1:
+            return (SIZES[0],)
+        return (SIZES[0],) * (_OMITTED_PROBES if self.padded_rounds == 2 else 1) + (SIZES[-1],)
 
 
 class PeerPaths:
@@ -122,20 +150,27 @@ class PeerPaths:
             way.multicast_at = now
 
     def on_probe(
-        self, peer_id: int, link: str, size: int, heard: Mapping[str, PathReport], *, now: float
+        self,
+        peer_id: int,
+        link: str,
+        size: int,
+        heard: Mapping[str, PathReport],
+        *,
+        now: float,
+        full_age_ms: int | None = None,
     ) -> None:
         """Record an authentic probe of this size, and the peer's report `heard` of what it
-        receives.
+        receives. `full_age_ms` is the result of the peer's method of that name.
         """
         self.probed = True
         way = self._ways.get((peer_id, link))
         if way is not None:
-            size = min((whole for whole in SIZES if whole >= size), default=SIZES[0])
             if way.first_at is None or now - way.heard_at > OBSERVE_S:
                 way.first_at = now
                 way.sizes.clear()
             way.heard_at = now
-            way.sizes[size] = now
+            if size != BRIEF:
+                way.sizes[min((one for one in SIZES if one >= size), default=SIZES[0])] = now
         if not heard:
             return  # The peer has just started, or receives nothing from this node.
         passed_s = min(now - self._named_at.get(peer_id, now), 2 * PROBE_S)
@@ -150,6 +185,7 @@ class PeerPaths:
                     now,
                     0.0,
                 )
+                way.confirmed_at = None if full_age_ms is None else now - full_age_ms / 1e3
             else:
                 way.unreported_s += passed_s
                 if way.unreported_s >= FORGET_S:
@@ -168,26 +204,33 @@ class PeerPaths:
             if peer == peer_id and self._is_reportable(way, now)
         }
 
+    def full_age_ms(self, peer_id: int, *, now: float) -> int | None:
+        """Return the greatest age of a peer's last full probe, of the paths that carry them."""
+        ages_s = [
+            now - way.sizes[SIZES[0]]
+            for (peer, _), way in self._ways.items()
+            if peer == peer_id and SIZES[0] in way.sizes
+        ]
+        return max((round(max(age, 0) * 1e3) for age in ages_s if age <= OBSERVE_S), default=None)
+
     @staticmethod
     def _is_reportable(way: _PathState, now: float) -> bool:
         """Return True if the path currently delivers probes, and has for long enough to report."""
         return (
             way.first_at is not None
             and now - way.first_at >= OBSERVE_S
-            and now - way.heard_at <= OBSERVE_S
+            and any(now - at <= OBSERVE_S for at in way.sizes.values())
         )
 
     def due(self, *, now: float) -> list[ProbeOver]:
-        """Return the probes to send now: all sizes, or only the extremes if the largest
-        arrives.
-        """
+        """Return the probes to send now."""
         if now < self._probe_at:
             return []
         self._probe_at = now + PROBE_S
         return [
             ProbeOver(peer_id, link, size)
             for (peer_id, link), way in self._ways.items()
-            for size in ((SIZES[0], SIZES[-1]) if way.whole else SIZES)
+            for size in way.next_sizes(now)
         ]
 
     # -- results

@@ -35,7 +35,8 @@ class PeerReachability(msgspec.Struct, frozen=True):
         heard: Mapping[str, PathReport],
         *,
         now: float,
+        full_age_ms: int | None = None,
     ) -> None:
         """Record a new probe of this size, and its report `heard` of what the sender receives."""
-        self.paths.on_probe(peer_id, way[0], size, heard, now=now)
+        self.paths.on_probe(peer_id, way[0], size, heard, now=now, full_age_ms=full_age_ms)
         self.detour.on_probe(peer_id, way[0], heard, now=now)

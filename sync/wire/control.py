@@ -90,15 +90,19 @@ class ChallengeReply(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PathProbe(msgspec.Struct, frozen=True, array_like=True):
-    """A padded unicast datagram that tests which sizes a link or segment carries, twice a second.
+    """A unicast datagram that tests a link or segment twice a second, padded to test a size.
 
     `heard` reports what the sender receives from the node `to` on each path: the largest probe,
-    and whether multicast arrives (`sync.peers.link_state`).
+    and whether multicast arrives (`sync.peers.link_state`). On every path that it reports with the
+    full size, such a probe has arrived within `full_age_ms`. An earlier release sends no age. A
+    probe with `is_brief` has no padding, and says nothing about sizes.
     """
 
     to: NodeId
     heard: Annotated[dict[LinkName, tuple[DatagramBytes, bool]], msgspec.Meta(max_length=WAYS_MAX)]
     padding: Annotated[bytes, msgspec.Meta(max_length=PADDING_BYTES_MAX)] = b""
+    full_age_ms: Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)] | None = None
+    is_brief: bool = False
 
 
 class FlowOffer(msgspec.Struct, frozen=True, array_like=True):

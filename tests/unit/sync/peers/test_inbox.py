@@ -5,13 +5,15 @@ from __future__ import annotations
 import os
 from itertools import count
 from typing import cast
+from unittest.mock import Mock
 
 from sync.peers.detour import Detour, segment_name
 from sync.peers.inbox import CHALLENGES_ANSWERED_PER_S, CHALLENGES_REMEMBERED_MAX, Inbox
-from sync.peers.link_state import PeerPaths
+from sync.peers.link_state import PROBE_S, SIZES, PeerPaths
 from sync.peers.outbox import Outbox
 from sync.peers.reachability import PeerReachability
 from sync.peers.transport import Transport
+from sync.prober import PathProber
 from sync.wire.control import Beacon, Challenge, PathProbe
 from sync.wire.datagram import Sealer
 from sync.wire.delta import Destroy, Version
@@ -44,7 +46,7 @@ class Node:
         self.wire = Wire(list(peer_ids))
         transport = cast(Transport, self.wire)
         self.detour = Detour({peer: [LAN] for peer in peer_ids}, beacon_s=0.02)
-        reach = PeerReachability(
+        self.reach = reach = PeerReachability(
             PeerPaths({peer: ["sync0"] for peer in peer_ids}, unicast=False), self.detour
         )
         self.inbox = Inbox({0: MASTER}, node_id, 7, self.outbox, transport, boot=0, reach=reach)
@@ -218,3 +220,22 @@ def test_a_peer_that_hears_nothing_over_links_is_believed_once():
         gw1.inbox.on_datagram(gw2.beacon(), now=step * 0.02, way=("sync0", True))
         gw1.detour.work(now=step * 0.02)
     assert gw1.detour.away == {}
+
+
+def test_two_probers_agree_on_brief_probes_which_prove_no_size():
+    gw1, gw2 = Node(1, 11, 2), Node(2, 22, 1)
+    gw1.meet(gw2)
+    gw2.meet(gw1)
+    transport = Mock(segments={1: [], 2: []})
+    sizes = []
+    for step in range(40):
+        now = step * PROBE_S
+        for node, peer in ((gw1, gw2), (gw2, gw1)):
+            transport.reset_mock()
+            PathProber(Mock(), node.reach, transport, node.outbox, Mock(), Mock()).work(now=now)
+            for (_, link, datagram), _ in transport.send_over.call_args_list:
+                sizes.append(len(datagram))
+                peer.inbox.on_datagram(datagram, now=now, way=(link, False))
+    assert [size for size in sizes[-10:] if size > 100] == [SIZES[0]] * 2
+    for step in range(40, 50):
+        assert gw1.reach.paths.hears(2, now=step * PROBE_S) in ({}, {"sync0": (SIZES[0], False)})

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sync.peers.detour import segment_name
-from sync.peers.link_state import ALARM_S, FORGET_S, OBSERVE_S, PROBE_S, SIZES, PeerPaths
+from sync.peers.link_state import ALARM_S, BRIEF, FORGET_S, OBSERVE_S, PROBE_S, SIZES, PeerPaths
 from sync.wire.control import PathProbe, encode_control, padded
 
 Passes = Callable[[str, int], bool]
@@ -16,6 +16,7 @@ Passes = Callable[[str, int], bool]
 Size 0 stands for a multicast beacon.
 """
 WHOLE, SMALLEST = SIZES[0], SIZES[-1]
+BRIEF_BYTES = 120
 LAN = segment_name("lan")
 
 
@@ -26,13 +27,15 @@ def all_pass(_link, _size):
 class Two:
     """Nodes 1 and 2 on two links, which exchange datagrams once every `PROBE_S`."""
 
-    def __init__(self, *, unicast=False, segments=()):
+    def __init__(self, *, unicast=False, segments=(), confirms=True):
         self.now = 0.0
         self.nodes = {
             n: PeerPaths({3 - n: ["a", "b"]}, unicast=unicast, segments={3 - n: segments})
             for n in (1, 2)
         }
-        self.probes_said = 0
+        self.probes_said = self.bytes_sent = 0
+        self.confirms = confirms
+        """False if the nodes send no age, like an earlier release."""
 
     def run(self, seconds, there, back=all_pass):
         """Run both nodes for a while and return node 1. `there` filters from node 1 to node 2."""
@@ -50,13 +53,19 @@ class Two:
                 its.on_multicast(sender, link, now=self.now)
         for probe in mine.due(now=self.now):
             self.probes_said += sender == 1
-            if passes(probe.link, probe.bytes):
+            size = BRIEF_BYTES if probe.bytes == BRIEF else probe.bytes
+            self.bytes_sent += size * (sender == 1)
+            if passes(probe.link, size):
+                age_ms = mine.full_age_ms(3 - sender, now=self.now) if self.confirms else None
                 heard = mine.hears(3 - sender, now=self.now)
-                its.on_probe(sender, probe.link, probe.bytes, heard, now=self.now)
+                its.on_probe(
+                    sender, probe.link, probe.bytes, heard, now=self.now, full_age_ms=age_ms
+                )
 
 
-def test_where_all_arrives_nothing_changes_and_two_probes_a_link_are_enough():
-    two = Two()
+@pytest.mark.parametrize(("confirms", "probes"), [(False, 2), (True, 1)])
+def test_where_all_arrives_nothing_changes_and_few_probes_are_enough(confirms, probes):
+    two = Two(confirms=confirms)
     node = two.run(20, all_pass)
     assert node.datagram_bytes == WHOLE
     assert not node.by_unicast
@@ -64,7 +73,42 @@ def test_where_all_arrives_nothing_changes_and_two_probes_a_link_are_enough():
     assert not node.unheard(now=two.now)
     before = two.probes_said
     two.run(5, all_pass)
-    assert two.probes_said - before == 5 / PROBE_S * 2 * 2
+    assert two.probes_said - before == 5 / PROBE_S * 2 * probes
+
+
+def test_only_every_fifth_probe_of_a_confirmed_path_is_padded():
+    two = Two()
+    two.run(20, all_pass)
+    before = two.bytes_sent
+    two.run(5 * PROBE_S, all_pass)
+    assert two.bytes_sent - before == 2 * (WHOLE + 4 * BRIEF_BYTES)
+
+
+@pytest.mark.parametrize("phase", range(5))
+def test_brief_probes_do_not_delay_the_discovery_of_a_smaller_mtu(phase):
+    two = Two()
+    two.run(20 + phase * PROBE_S, all_pass)
+    assert two.run(OBSERVE_S + PROBE_S, lambda _, size: size <= 1100).datagram_bytes <= 1024
+
+
+@pytest.mark.parametrize("phase", range(5))
+@pytest.mark.parametrize("rounds", [1, 3, 6, 12])
+def test_an_outage_is_not_taken_for_a_smaller_mtu(phase, rounds):
+    two = Two()
+    two.run(20 + phase * PROBE_S, all_pass)
+    for passes in [lambda link, _: link == "a"] * rounds + [all_pass] * 20:
+        assert two.run(PROBE_S, passes).datagram_bytes == WHOLE
+
+
+def test_seven_lost_full_probes_are_not_taken_for_a_smaller_mtu():
+    two = Two()
+    two.run(20, all_pass)
+    fates = iter([False] * 7)
+    for _ in range(20):
+        node = two.run(
+            PROBE_S, lambda link, size: link == "a" or size < WHOLE or next(fates, True)
+        )
+        assert node.datagram_bytes == WHOLE
 
 
 @pytest.mark.parametrize("carries", [SIZES[1], 1100, SIZES[2], 900, SMALLEST])

@@ -43,6 +43,8 @@ CONTROLS = st.one_of(
             max_size=8,
         ),
         st.binary(max_size=300),
+        st.none() | st.integers(0, 0xFFFF),
+        st.booleans(),
     ),
 )
 
