@@ -487,6 +487,8 @@ class Syncd:
         interval_s = self._parts.reach.detour.interval_s = self._pace.interval_s
         self._beacon_at = max(self._beacon_at + interval_s, now + interval_s / 2)
         self._beacon_sent_at = now
+        if self._pace.is_resting:
+            self._work_at = 0.0  # The background work then needs no wake-up of its own.
 
     def _beacons(self) -> None:
         """Send the beacons to the peers and to hafw-leased if they are due.
