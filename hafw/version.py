@@ -24,10 +24,13 @@ _SOURCES = (".py", ".pyx", ".pxi", ".c", ".h")
 @cache
 def running_version() -> str:
     """Return the version of the code that runs, which in a checkout changes with each commit."""
-    from importlib.metadata import PackageNotFoundError, version
-
     root = Path(__file__).resolve().parents[1]
     if not (root / "setup.py").exists():
+        for file in root.glob("hafw-*.dist-info/METADATA"):
+            if found := _from_metadata(file):
+                return found
+        from importlib.metadata import PackageNotFoundError, version  # It takes 1.5 MiB.
+
         with suppress(PackageNotFoundError):
             return version("hafw")
     return source_version(root)
@@ -35,7 +38,7 @@ def running_version() -> str:
 
 def source_version(root: Path) -> str:
     """Return the version of a checkout, an unpacked sdist or a plain copy of the sources."""
-    return _from_git(root) or _from_sdist(root) or _from_contents(root)
+    return _from_git(root) or _from_metadata(root / "PKG-INFO") or _from_contents(root)
 
 
 def _from_git(root: Path) -> str | None:
@@ -58,10 +61,10 @@ def _from_git(root: Path) -> str | None:
     return f"{RELEASE}.post{count}+g{commit}{dirty}"
 
 
-def _from_sdist(root: Path) -> str | None:
-    """Return the version in an sdist's PKG-INFO, or None if there is none."""
+def _from_metadata(file: Path) -> str | None:
+    """Return the version in a PKG-INFO or METADATA file, or None if there is none."""
     try:
-        found = re.search(r"(?m)^Version: (\S+)$", (root / "PKG-INFO").read_text("utf-8"))
+        found = re.search(r"(?m)^Version: (\S+)$", file.read_text("utf-8"))
     except OSError:
         return None
     return found[1] if found else None

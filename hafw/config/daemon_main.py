@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from hafw.config.inherited import inherited_cluster
@@ -31,7 +32,9 @@ def daemon_main(
     `run` gets the configuration, the node's name and the file. A HafwError is printed to stderr
     and exits with status 1.
     """
-    parser = argparse.ArgumentParser(prog=program, description=description)
+    # Without a width, argparse imports shutil and with it three compression libraries.
+    formatter = partial(argparse.HelpFormatter, width=78)
+    parser = argparse.ArgumentParser(program, description=description, formatter_class=formatter)
     parser.add_argument("--node", required=True, help="name of this node in the cluster file")
     parser.add_argument("--config", required=True, type=Path, help="cluster.yaml")
     arguments = parser.parse_args()

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, NoReturn
 from hafw.errors import HafwError, StateError
 from hafw.node.dependencies import HafwdDependencies, real_dependencies
 from hafw.node.forwarding_off import disable_unfiltered_forwarding, role_by_keys
+from hafw.optional_imports import hidden_modules, skip_pydantic_plugins
 from hafw.paths import NodePaths
 from hafw.quick_start import skip_final_collections
 
@@ -115,6 +116,7 @@ def _load(config_file: Path, paths: NodePaths) -> tuple[ClusterConfig, str]:
 
     The loader is imported late, so that forwarding is switched off first.
     """
+    skip_pydantic_plugins()
     from hafw.config.load import parse_cluster
     from hafw.policy.store.cluster_text import starting_text
 
@@ -131,7 +133,8 @@ def _serve(
     stop_children: bool,
 ) -> None:
     """Take hafwd's lock and run the node's event loop, then start a new hafwd if one is wanted."""
-    import asyncio
+    with hidden_modules(ssl=None):  # No connection of hafwd uses TLS.
+        import asyncio
 
     from hafw.config.cpus import plan_cpus, usable_cpus
     from hafw.logs import configure_logs

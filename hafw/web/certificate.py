@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-import ssl
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from hafw.errors import StateError
 from hafw.instance import write_atomically
 from hafw.paths import NodePaths
+
+if TYPE_CHECKING:
+    import ssl
 
 VALID_DAYS = 3650
 
@@ -22,6 +25,8 @@ def certificate_file(paths: NodePaths) -> Path:
 
 def server_context(file: Path) -> ssl.SSLContext:
     """Return a TLS server context with the certificate in a file. Raises StateError."""
+    import ssl  # hafwd needs it only if the HTTP API is on.
+
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION

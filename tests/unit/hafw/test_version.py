@@ -6,7 +6,7 @@ from itertools import pairwise
 import pytest
 from packaging.version import Version
 
-from hafw.version import RELEASE, source_version
+from hafw.version import RELEASE, running_version, source_version
 
 
 def git(root, *words):
@@ -49,3 +49,10 @@ def test_sources_without_history_differ_by_their_contents(tree):
     assert str(Version(first)) == first == source_version(tree)
     (tree / "hafw/module.py").write_text("second")
     assert source_version(tree) != first
+
+
+def test_an_installed_package_has_the_version_of_the_metadata_beside_it(tree, monkeypatch):
+    (tree / "hafw-0.1.0.post7.dist-info").mkdir()
+    (tree / "hafw-0.1.0.post7.dist-info/METADATA").write_text("Version: 0.1.0.post7\n")
+    monkeypatch.setattr("hafw.version.__file__", str(tree / "hafw/version.py"))
+    assert running_version.__wrapped__() == "0.1.0.post7"

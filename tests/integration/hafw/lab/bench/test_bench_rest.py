@@ -52,3 +52,8 @@ def test_root_helpers_are_metered_with_their_daemons(shared_lab, monkeypatch):
         (pids["hafwd"],),
     }
     assert expected <= metered
+
+
+@pytest.mark.parametrize(("daemon", "library"), [("hafwd", "libssl"), ("leased", "liblzma")])
+def test_a_daemon_does_not_map_a_library_that_it_never_uses(shared_lab, daemon, library):
+    assert library not in Path(f"/proc/{shared_lab.pids('wit')[daemon]}/maps").read_text()
