@@ -22,6 +22,7 @@ cannot stop heartbeats. Neither are the probes that syncd sends in a host's name
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from ipaddress import ip_network
 from itertools import groupby
 
 from hafw.flow import HOST_PROBE_MARK
@@ -86,7 +87,8 @@ def add_raw_chains(table: TableWriter, site: GatewayView) -> None:
             name, of = f"linked{family}", {4: "ipv4_addr", 6: "ipv6_addr"}[family]
             table.set(name, of, [str(address) for address in peers])
             protocol = "ip" if family == 4 else "ip6"
-            table.rule("raw_prerouting", payload(protocol, "saddr", f"@{name}"), goto(_PEERS))
+            is_peer = payload(protocol, "saddr", f"@{name}")
+            table.rule("raw_prerouting", _shares_prefix(peers), is_peer, goto(_PEERS))
     for matches in incoming_cluster_matches(site):
         table.rule(_PEERS, *matches, _NOTRACK)
     table.rule("raw_output", meta("mark", HOST_PROBE_MARK), _NOTRACK)
@@ -145,6 +147,17 @@ def _add_network_dispatch(table: TableWriter, chains: Mapping[Net, str]) -> None
     by_length = [list(nets) for _, nets in groupby(ordered, key=lambda net: net.prefixlen)]
     for nets in by_length if len(by_length) <= _LENGTHS_FEW else [ordered]:
         table.rule("raw_prerouting", verdict_by_network("saddr", {n: chains[n] for n in nets}))
+
+
+def _shares_prefix(peers: Sequence[Ip]) -> Expression | None:
+    """Return a match for sources with the common prefix of the sorted peers, if they have one.
+
+    The comparison saves packets from the Internet a lookup in the set of peers.
+    """
+    first = peers[0]
+    length = first.max_prefixlen - (int(first) ^ int(peers[-1])).bit_length()
+    prefix = ip_network(f"{first}/{length}", strict=False)
+    return address_in("saddr", [prefix], first.version) if length else None
 
 
 def _peers_outside(site: GatewayView, networks: Sequence[Net], family: int) -> list[Ip]:

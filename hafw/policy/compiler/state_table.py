@@ -3,6 +3,10 @@
 An operator or an intrusion detector fills its sets (``nft add element inet hafw_state blocked4 {
 192.0.2.66 timeout 1h }``). A load keeps the sets and counters and rewrites only the rules. The
 rules are here because a set cannot be used from another table.
+
+Even an empty set is looked up for each packet. A rule that hafwd added only when its set fills
+would let packets pass after ``nft add element`` has returned. Accepting on inverted lookups
+would be slightly faster, but older kernels then ignore a catch-all element (nft_lookup_eval).
 """
 
 from __future__ import annotations

@@ -6,6 +6,7 @@ pytest THIS_FILE`` and review the diff.
 
 import json
 import os
+from ipaddress import ip_network
 from pathlib import Path
 from typing import Any
 
@@ -172,6 +173,16 @@ def test_what_a_forwarded_packet_meets_does_not_grow_with_the_segments():
         met.append([accepting, *(len(rules(made, "hafw_policy", chain)) for chain in chains)])
     assert met[0] == met[1]
     assert sum(met[0]) < 20
+
+
+def test_only_sources_with_the_prefix_of_the_peers_are_looked_up_among_them():
+    guard, lookup, _ = rules(document(LAB_POLICY), "hafw_policy", "raw_prerouting")[-1]
+    assert lookup["match"]["right"] == "@linked4"
+    prefix = ip_network("{addr}/{len}".format(**guard["match"]["right"]["prefix"]))
+    peers = [node for name, node in LAB.nodes.items() if name != "gw1"]
+    addresses = [link.address.ip for node in peers for link in node.links.values()]
+    assert all(address in prefix for address in addresses)
+    assert not any(all(address in half for address in addresses) for half in prefix.subnets())
 
 
 def translations(made):
