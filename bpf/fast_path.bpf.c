@@ -17,6 +17,10 @@
 
 #define CPUS              64 // Further CPUs share the counters of these.
 #define REVIEW_TUPLES_MAX 256
+#define FILTER_BITS       15 // A larger filter loses its gain to misses in the CPU's cache.
+#define FILTER_STUCK      0xfU
+#define FILTER_TRIES      4
+#define NO_SLOT           0xffffffff
 #define GROUP_SHIFT       28 // The place of the group's index in the ct mark.
 
 // hafw-syncd sets this flag together with BE_LIBERAL on both sides of a TCP entry. It says that the
@@ -34,6 +38,19 @@
 #define EXTENSION_HEADERS_MAX 16
 #define DSCP_MASK             0xfc
 #define GIB_SHIFT             30
+#define GOLDEN_RATIO          0x9e3779b97f4a7c15ULL // The factor of Fibonacci hashing.
+
+// The windows of a TCP flow's original and reply direction. Each segment needs both, so they share
+// a cache line in an array, which saves a second lookup in the hash map.
+struct windows {
+	struct tcp_side sides[2];
+	__u32 serial; // It grows when the slot is freed, which invalidates all references.
+	__u32 padding[3];
+};
+
+struct windows_ref {
+	__u32 slot, serial; // The slot is NO_SLOT for UDP.
+};
 
 // One direction of a flow. Its key is the tuple with which the direction's packets arrive.
 struct direction {
@@ -50,7 +67,7 @@ struct direction {
 	__u8 is_reply;
 	bool is_offloaded; // TCP only: the conntrack entry has TCP_FLAG_OFFLOADED.
 	bool is_active;    // A packet has passed since the last review.
-	struct tcp_side tcp;
+	struct windows_ref windows;
 	__u64 packets, bytes;             // What went fast.
 	struct tuple peer;                // The other direction's key: the inverse of the translation.
 	__u64 taken_packets, taken_bytes; // How much of the counters accounting has been given.
@@ -91,16 +108,26 @@ struct fast_page {
 	// The programs write these.
 	__u64 created __attribute__((aligned(64)));
 	__u64 released, no_room, invalid;
+	__u64 fresh_slot; // The first slot of the map `tcp_windows` that has never been used.
 	struct cpu_counters cpus[CPUS] __attribute__((aligned(128)));
 
 	// The input of hafw_fast_review: packed tuples of one family, and where the next one starts.
 	__u32 review_offset;
 	__u8 review_tuples[(REVIEW_TUPLES_MAX + 1) * sizeof(struct tuple)] __attribute__((aligned(64)));
+
+	// The number of tuples in the maps for each value of a cheap hash, in four bits each. A tuple
+	// is counted before it is added and until it has been deleted, so a 0 saves the lookup.
+	__u32 filter[(1 << FILTER_BITS) / 8];
 } page;
 
-_Static_assert(sizeof(struct direction) == 152, "DIRECTION_BYTES");
+_Static_assert(sizeof(struct direction) == 136, "DIRECTION_BYTES");
+_Static_assert(offsetof(struct direction, is_reply) == 47, "_DIRECTION");
+_Static_assert(offsetof(struct direction, windows) == 52, "_DIRECTION");
+_Static_assert(sizeof(struct windows) == 64, "_WINDOWS");
+_Static_assert(offsetof(struct windows, sides[1].has_closed) == 46, "_WINDOWS");
 _Static_assert(sizeof(struct report) == 48, "REPORT_BYTES");
 _Static_assert(offsetof(struct fast_page, review_tuples) == 4288, "REVIEW_TUPLES");
+_Static_assert(sizeof(page.filter) == 16384, "FILTER_BYTES");
 
 struct {
 	__uint(type, BPF_MAP_TYPE_HASH);
@@ -113,6 +140,17 @@ struct {
 	__type(key, struct tuple);
 	__type(value, struct direction);
 } flows6 SEC(".maps");
+
+struct {
+	__uint(type, BPF_MAP_TYPE_ARRAY);
+	__type(key, __u32);
+	__type(value, struct windows);
+} tcp_windows SEC(".maps");
+
+struct {
+	__uint(type, BPF_MAP_TYPE_QUEUE);
+	__type(value, __u32);
+} free_slots SEC(".maps");
 
 struct {
 	__uint(type, BPF_MAP_TYPE_QUEUE);
@@ -176,6 +214,66 @@ static __always_inline void count(__u64 *counter)
 	__sync_fetch_and_add(counter, 1);
 }
 
+// Return the index of the filter's counter that includes this tuple.
+static __always_inline __u64 filter_index(const struct tuple *tuple, bool ipv6)
+{
+	__u32 addresses = ipv6 ? tuple->words[3] ^ tuple->words[7] : tuple->words[0] ^ tuple->words[1];
+
+	return ((__u64)addresses << 32 | tuple->ports) * GOLDEN_RATIO >> (64 - FILTER_BITS);
+}
+
+// Return false only if the tuple is in no map.
+static __always_inline bool may_be_known(const struct tuple *tuple, bool ipv6)
+{
+	__u64 index = filter_index(tuple, ipv6);
+
+	return READ_ONCE(page.filter[index / 8]) >> index % 8 * 4 & FILTER_STUCK;
+}
+
+// Add 1 or -1 to a tuple's counter in the filter. A counter that cannot stay exact gets stuck at its
+// highest value, which only costs lookups.
+static __noinline void adjust_filter(const struct tuple *tuple, __u32 change)
+{
+	__u64 index = filter_index(tuple, is_ipv6(tuple));
+	__u32 *word = &page.filter[index / 8], shift = index % 8 * 4;
+
+	for (int n = 0; n < FILTER_TRIES; n++) {
+		__u32 before = READ_ONCE(*word);
+
+		if ((before >> shift & FILTER_STUCK) == FILTER_STUCK ||
+		    __sync_val_compare_and_swap(word, before, before + (change << shift)) == before)
+			return;
+	}
+	__sync_fetch_and_or(word, FILTER_STUCK << shift);
+}
+
+// Return the windows of a TCP flow. Return NULL for UDP, and after they have been freed.
+static __always_inline struct windows *find_windows(const struct windows_ref *ref)
+{
+	struct windows *windows = bpf_map_lookup_elem(&tcp_windows, &ref->slot);
+
+	return windows && READ_ONCE(windows->serial) == ref->serial ? windows : NULL;
+}
+
+static __always_inline struct tcp_side *own_side(struct windows *windows, const struct direction *self)
+{
+	return &windows->sides[self->is_reply & 1];
+}
+
+static __always_inline struct tcp_side *other_side(struct windows *windows, const struct direction *self)
+{
+	return &windows->sides[~self->is_reply & 1];
+}
+
+// Free a slot. Further calls with the same reference do nothing.
+static __noinline void free_windows(const struct windows_ref *ref)
+{
+	struct windows *windows = find_windows(ref);
+
+	if (windows && __sync_val_compare_and_swap(&windows->serial, ref->serial, ref->serial + 1) == ref->serial)
+		bpf_map_push_elem(&free_slots, &ref->slot, 0);
+}
+
 static __noinline bool send_report(const struct tuple *tuple, enum report_kind kind)
 {
 	struct report report;
@@ -213,6 +311,20 @@ static __noinline void save_counts(const struct tuple *tuple, struct direction *
 	__sync_fetch_and_add(&saved->bytes[side], take(&self->bytes, &self->taken_bytes));
 }
 
+static __noinline void delete_direction(const struct tuple *tuple, const struct direction *self)
+{
+	// These are copies, because another CPU may reuse a deleted map element at once.
+	struct windows_ref windows = self->windows;
+	struct tuple key = *tuple;
+	bool ipv6 = is_ipv6(&key);
+
+	if (bpf_map_delete_elem(flows_of(ipv6), &key))
+		return;
+	adjust_filter(&key, -1);
+	free_windows(&windows);
+	count(&page.released);
+}
+
 // Forget both directions of a flow.
 static __noinline void release(const struct tuple *tuple, struct direction *self)
 {
@@ -222,11 +334,9 @@ static __noinline void release(const struct tuple *tuple, struct direction *self
 	save_counts(tuple, self);
 	if (peer && are_equal(&peer->peer, tuple)) {
 		save_counts(&self->peer, peer);
-		if (!bpf_map_delete_elem(flows_of(ipv6), &self->peer))
-			count(&page.released);
+		delete_direction(&self->peer, peer);
 	}
-	if (!bpf_map_delete_elem(flows_of(ipv6), tuple))
-		count(&page.released);
+	delete_direction(tuple, self);
 }
 
 static __always_inline bool entry_is_offloaded(const struct nf_conn *ct)
@@ -344,9 +454,9 @@ static __always_inline __u32 wire_bytes(const struct __sk_buff *skb, const struc
 
 // Report a flow each time its ACKs enter another GiB. After 2 GiB, conntrack would take a true RST
 // for an old one, because it compares it with the last ACK that it has seen.
-static __always_inline void report_drift(const struct direction *self, __u32 earlier_ack)
+static __always_inline void report_drift(const struct direction *self, __u32 earlier_ack, __u32 ack)
 {
-	if ((self->tcp.ack ^ earlier_ack) >> GIB_SHIFT && self->is_offloaded)
+	if ((ack ^ earlier_ack) >> GIB_SHIFT && self->is_offloaded)
 		send_report(&self->peer, REPORT_DRIFT);
 }
 
@@ -395,16 +505,19 @@ static __always_inline bool is_cached(const struct __sk_buff *skb, const struct 
 }
 
 // Check and record a TCP segment. Return whether it may bypass conntrack.
-static __always_inline bool may_bypass(struct direction *self, const struct segment *segment,
-				       bool ipv6)
+static __always_inline bool may_bypass(struct direction *self, const struct segment *segment)
 {
-	struct direction *peer = find(&self->peer, ipv6);
-	__u32 earlier_ack = self->tcp.ack;
+	struct windows *windows = find_windows(&self->windows);
 
-	if (!peer || segment->flags != TCP_ACK || self->tcp.has_closed || peer->tcp.has_closed ||
-	    track_ack(&self->tcp, &peer->tcp, segment) != IN_WINDOW)
+	if (!windows || segment->flags != TCP_ACK)
 		return false;
-	report_drift(self, earlier_ack);
+
+	struct tcp_side *own = own_side(windows, self), *other = other_side(windows, self);
+	__u32 earlier_ack = own->ack;
+
+	if (own->has_closed || other->has_closed || track_ack(own, other, segment) != IN_WINDOW)
+		return false;
+	report_drift(self, earlier_ack, own->ack);
 	return true;
 }
 
@@ -465,7 +578,7 @@ static __always_inline int forward(struct __sk_buff *skb, bool ipv6)
 	if (!parse(skb, ipv6, &tuple, &packet))
 		return take_slow_path(skb, 0);
 
-	struct direction *self = find(&tuple, ipv6);
+	struct direction *self = may_be_known(&tuple, ipv6) ? find(&tuple, ipv6) : NULL;
 
 	if (!self) {
 		// Only a flow with many packets is likely to be sampled, and repays the cache's cost.
@@ -475,7 +588,7 @@ static __always_inline int forward(struct __sk_buff *skb, bool ipv6)
 	}
 	if (packet.is_tcp && !self->is_offloaded)
 		return take_slow_path(skb, packet.segment.flags & TCP_SYN ? learn_tag() : 0);
-	if (is_cached(skb, self, &packet) && (!packet.is_tcp || may_bypass(self, &packet.segment, ipv6)))
+	if (is_cached(skb, self, &packet) && (!packet.is_tcp || may_bypass(self, &packet.segment)))
 		return send_cached(skb, self, &packet, ipv6);
 	if (packet.is_tcp)
 		release_if_replaced(skb, &tuple, self);
@@ -534,20 +647,42 @@ static __noinline void read_windows(struct tcp_side *side, const struct nf_conn 
 	side->scale = TCP_SEEN(ct, is_reply, td_scale);
 }
 
+// Copy the windows of an entry into a free slot. Return false if there is none.
+static __noinline bool add_windows(struct windows_ref *ref, const struct nf_conn *ct)
+{
+	if (bpf_map_pop_elem(&free_slots, &ref->slot)) {
+		__u64 slot = __sync_fetch_and_add(&page.fresh_slot, 1);
+
+		ref->slot = slot < NO_SLOT ? slot : NO_SLOT;
+	}
+
+	struct windows *windows = bpf_map_lookup_elem(&tcp_windows, &ref->slot);
+
+	if (!windows)
+		return false;
+	ref->serial = windows->serial;
+	__builtin_memset(windows->sides, 0, sizeof(windows->sides));
+	read_windows(&windows->sides[0], ct, false);
+	read_windows(&windows->sides[1], ct, true);
+	return true;
+}
+
 static __noinline long add_direction(const struct tuple *tuple, const struct tuple *peer,
-				     const struct nf_conn *ct, bool is_reply)
+				     const struct windows_ref *windows, bool is_reply)
 {
 	struct direction direction;
 
 	__builtin_memset(&direction, 0, sizeof(direction));
 	direction.is_reply = is_reply;
 	direction.peer = *peer;
-	if (protocol_of(tuple) == IPPROTO_TCP)
-		read_windows(&direction.tcp, ct, is_reply);
+	direction.windows = *windows;
+	adjust_filter(tuple, 1);
 
 	long error = bpf_map_update_elem(flows_of(is_ipv6(tuple)), tuple, &direction, BPF_NOEXIST);
 
-	if (!error)
+	if (error)
+		adjust_filter(tuple, -1);
+	else
 		count(&page.created);
 	return error;
 }
@@ -558,6 +693,7 @@ static __always_inline void add_flow(const struct tuple *original, const struct 
 {
 	bool is_tcp = protocol_of(original) == IPPROTO_TCP;
 	struct direction *earlier = find(original, ipv6);
+	struct windows_ref windows = { .slot = NO_SLOT };
 
 	if (earlier && are_equal(&earlier->peer, reply))
 		return; // Another CPU is adding the flow.
@@ -565,9 +701,10 @@ static __always_inline void add_flow(const struct tuple *original, const struct 
 		release(original, earlier);
 	if ((earlier = find(reply, ipv6)))
 		release(reply, earlier);
-	if (add_direction(original, reply, ct, false)) {
+	if ((is_tcp && !add_windows(&windows, ct)) || add_direction(original, reply, &windows, false)) {
 		count(&page.no_room);
-	} else if (add_direction(reply, original, ct, true) ||
+		free_windows(&windows);
+	} else if (add_direction(reply, original, &windows, true) ||
 		   (is_tcp && !send_report(original, REPORT_OFFLOAD))) {
 		count(&page.no_room);
 		if ((earlier = find(original, ipv6)))
@@ -671,6 +808,7 @@ int hafw_fast_learn(struct __sk_buff *skb)
 // ---- the windows of slow packets ----------------------------------------------------------------
 
 extern int bpf_dynptr_from_skb(struct __sk_buff *, __u64, struct bpf_dynptr *) __ksym;
+extern void *bpf_rdonly_cast(const void *, __u32) __ksym;
 
 enum { NOT_TCP = -1, TOO_MANY_HEADERS = -2 };
 
@@ -721,6 +859,17 @@ static __always_inline int find_tcp_header(struct bpf_dynptr *bytes, struct tupl
 	return header.ip4.ihl * 4;
 }
 
+// Return whether UDP follows the IP header. The verifier turns this into plain loads, which cost
+// less than a dynptr. A tag would not do, because it may stay on the packet inside a UDP tunnel.
+static __always_inline bool is_udp(const struct sk_buff *skb, bool ipv6)
+{
+	const __u8 *header = bpf_rdonly_cast(skb->head + skb->network_header, bpf_core_type_id_kernel(struct iphdr));
+	__u8 protocol = READ_ONCE(header[offsetof(struct iphdr, protocol)]);
+	__u8 next_header = READ_ONCE(header[offsetof(struct ipv6hdr, nexthdr)]);
+
+	return (ipv6 ? next_header : protocol) == IPPROTO_UDP;
+}
+
 // The entry of an offloaded flow is liberal, so this program stands in for its window check. It
 // runs after reassembly and after the ruleset's source checks, for packets from any interface.
 SEC("netfilter")
@@ -732,7 +881,8 @@ int hafw_fast_windows(struct bpf_nf_ctx *ctx)
 	struct tcphdr tcp;
 	struct segment segment;
 
-	if (skb->tc_index & TAG_UNKNOWN_TCP || bpf_dynptr_from_skb((void *)skb, 0, &bytes))
+	if (skb->tc_index & TAG_UNKNOWN_TCP || is_udp(skb, ctx->state->pf != NFPROTO_IPV4) ||
+	    bpf_dynptr_from_skb((void *)skb, 0, &bytes))
 		return NF_ACCEPT;
 
 	int offset = find_tcp_header(&bytes, &tuple);
@@ -745,15 +895,16 @@ int hafw_fast_windows(struct bpf_nf_ctx *ctx)
 	__builtin_memcpy(&tuple.ports, &tcp, sizeof(tuple.ports));
 
 	struct direction *self = find(&tuple, is_ipv6(&tuple));
-	struct direction *peer = self ? find(&self->peer, is_ipv6(&tuple)) : NULL;
+	struct windows *windows = self ? find_windows(&self->windows) : NULL;
 
-	if (!self || !peer)
+	if (!self || !windows)
 		return NF_ACCEPT;
 	read_segment(&segment, &tcp, skb->len - offset - tcp.doff * 4);
 
-	__u32 earlier_ack = self->tcp.ack;
-	bool was_closed = self->tcp.has_closed;
-	enum window_verdict verdict = track_segment(&self->tcp, &peer->tcp, &segment);
+	struct tcp_side *own = own_side(windows, self);
+	__u32 earlier_ack = own->ack;
+	bool was_closed = own->has_closed;
+	enum window_verdict verdict = track_segment(own, other_side(windows, self), &segment);
 
 	if (!self->is_offloaded)
 		return NF_ACCEPT; // The entry is still strict.
@@ -763,7 +914,7 @@ int hafw_fast_windows(struct bpf_nf_ctx *ctx)
 		send_report(&tuple, REPORT_RESET);
 	if (verdict == IN_WINDOW)
 		self->is_active = true;
-	report_drift(self, earlier_ack);
+	report_drift(self, earlier_ack, own->ack);
 	return NF_ACCEPT;
 invalid:
 	count(&page.invalid);
@@ -773,31 +924,32 @@ invalid:
 // ---- housekeeping -------------------------------------------------------------------------------
 
 // Take over the window check of one direction from its conntrack entry.
-static __noinline void take_over_windows(struct direction *self, const struct nf_conn *ct)
+static __noinline void take_over_windows(struct direction *self, struct windows *windows,
+					 const struct nf_conn *ct)
 {
-	struct tcp_side seen = {};
+	struct tcp_side *own = own_side(windows, self), seen = {};
 
 	// Conntrack may have seen packets that were on their way while the flow was added.
 	read_windows(&seen, ct, self->is_reply);
-	advance(&self->tcp.end, seen.end);
-	advance(&self->tcp.ack, seen.ack);
-	advance(&self->tcp.edge, seen.edge);
-	self->tcp.has_closed |= BPF_CORE_READ(ct, proto.tcp.state) != TCP_CONNTRACK_ESTABLISHED;
+	advance(&own->end, seen.end);
+	advance(&own->ack, seen.ack);
+	advance(&own->edge, seen.edge);
+	own->has_closed |= BPF_CORE_READ(ct, proto.tcp.state) != TCP_CONNTRACK_ESTABLISHED;
 	self->is_offloaded = true;
 }
 
 // Give an entry the timeout that the flow's recent packets would have given it.
 static __always_inline void refresh_timeout(struct nf_conn *ct, struct direction *self,
-					    struct direction *peer, bool is_tcp)
+					    struct direction *peer, const struct windows *windows)
 {
 	if (!self->is_active && !peer->is_active)
 		return;
 	self->is_active = peer->is_active = false;
-	if (!is_tcp)
+	if (!windows)
 		bpf_ct_change_timeout(ct, page.udp_timeout_ms);
-	else if (self->tcp.has_closed || peer->tcp.has_closed)
+	else if (windows->sides[0].has_closed || windows->sides[1].has_closed)
 		return;
-	else if (self->tcp.end == peer->tcp.ack && peer->tcp.end == self->tcp.ack)
+	else if (windows->sides[0].end == windows->sides[1].ack && windows->sides[1].end == windows->sides[0].ack)
 		bpf_ct_change_timeout(ct, page.tcp_timeout_ms);
 	else
 		bpf_ct_change_timeout(ct, min(page.tcp_timeout_ms, page.unacknowledged_timeout_ms));
@@ -809,17 +961,18 @@ static __always_inline bool review(struct nf_conn *ct, const struct tuple *tuple
 {
 	bool is_tcp = protocol_of(tuple) == IPPROTO_TCP;
 	struct direction *peer = find(&self->peer, is_ipv6(tuple));
+	struct windows *windows = find_windows(&self->windows);
 	struct tuple reply;
 
 	read_tuple(&reply, ct, true, tuple);
 	if (!peer || !are_equal(&reply, &self->peer) || !are_equal(&peer->peer, tuple) ||
-	    (is_tcp && !entry_is_offloaded(ct)))
+	    (is_tcp && (!windows || !find_windows(&peer->windows) || !entry_is_offloaded(ct))))
 		return false;
-	if (is_tcp && !self->is_offloaded) {
-		take_over_windows(peer, ct);
-		take_over_windows(self, ct);
+	if (windows && !self->is_offloaded) {
+		take_over_windows(peer, windows, ct);
+		take_over_windows(self, windows, ct);
 	}
-	refresh_timeout(ct, self, peer, is_tcp);
+	refresh_timeout(ct, self, peer, windows);
 	save_counts(tuple, self);
 	save_counts(&self->peer, peer);
 	return true;
@@ -874,6 +1027,7 @@ struct query {
 
 static __always_inline void add_counts(struct query *query, struct direction *self, int side)
 {
+	const struct windows *windows = find_windows(&self->windows);
 	__u64 now_ns = bpf_ktime_get_coarse_ns();
 
 	if (query->resets) {
@@ -884,8 +1038,9 @@ static __always_inline void add_counts(struct query *query, struct direction *se
 		query->counts.bytes[side] += self->bytes - self->taken_bytes;
 	}
 	if (now_ns < self->until_ns && now_ns < page.deadline_ns &&
-	    self->generation == page.generation && !self->tcp.has_closed &&
-	    (self->is_offloaded || protocol_of(&query->original) != IPPROTO_TCP))
+	    self->generation == page.generation &&
+	    (protocol_of(&query->original) != IPPROTO_TCP ||
+	     (self->is_offloaded && windows && !windows->sides[side].has_closed)))
 		query->cached |= 1 << side;
 }
 

@@ -18,6 +18,7 @@ struct net_device {
 } KERNEL_STRUCT;
 
 struct nf_hook_state {
+	__u8 pf;
 	struct net_device *in;
 	struct net_device *out;
 } KERNEL_STRUCT;

@@ -35,7 +35,12 @@ _F_REPLACE = 1 << 2
 _F_BEFORE = 1 << 3
 """Attach in front of every program that is there (kernel/bpf/mprog.c)."""
 
-_MAP_KINDS = {"hash": (_MAP_TYPE_HASH, 1), "lru": (9, 0), "queue": (22, 0)}
+_MAP_KINDS = {
+    "hash": (_MAP_TYPE_HASH, 1),
+    "lru": (9, 0),
+    "queue": (22, 0),
+    "array": (_MAP_TYPE_ARRAY, _F_MMAPABLE),  # The flag aligns the first value with a page.
+}
 """The type and flags of each kind of map. A hash allocates as it fills (BPF_F_NO_PREALLOC)."""
 TCX_INGRESS, TCX_EGRESS = 46, 47
 ADMIT_NAME = "hafw_admit_"
@@ -156,12 +161,12 @@ def create_hash(name: str, entries: Mapping[bytes, bytes]) -> int:
 
 
 class Map:
-    """A hash, an LRU hash, or a queue, which has no keys. It is new unless `path` has a pin."""
+    """A hash, an LRU hash, an array, or a keyless queue. It is new unless `path` has a pin."""
 
     def __init__(
         self,
         name: str,
-        kind: Literal["hash", "lru", "queue"],
+        kind: Literal["hash", "lru", "queue", "array"],
         key_bytes: int,
         value_bytes: int,
         entries: int,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import mmap
 import os
+import struct
 import sys
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack
@@ -24,13 +25,15 @@ from hafw.kernel.bpf_tuple import PADDED_TUPLE_BYTES, TUPLE_BYTES, pack_tuple, u
 from hafw.kernel.device_list import index_of
 from hafw.paths import NodePaths
 
-CPUS, REVIEW_TUPLES_MAX = 64, 256
-DIRECTION_BYTES, REPORT_BYTES, COUNTS_BYTES = 152, 48, 32
-HAS_CLOSED = 82
-"""The offset of ``tcp.has_closed`` in ``struct direction``."""
+CPUS, REVIEW_TUPLES_MAX, FILTER_BYTES = 64, 256, 16384
+DIRECTION_BYTES, REPORT_BYTES, COUNTS_BYTES = 136, 48, 32
 REPORTS_MAX = 4096
 """The length of the report queue. A TCP flow that finds it full is sampled again later."""
 
+_DIRECTION = struct.Struct("=47xB4x4sI")
+"""The members ``is_reply``, ``windows.slot`` and ``windows.serial`` of ``struct direction``."""
+_WINDOWS = struct.Struct("=22x?23x?xI12x")
+"""Both sides' ``has_closed``, and ``serial``, of ``struct windows``."""
 _PREROUTING = 0
 _PRIORITIES = range(-250, -234)
 """After reassembly and the ruleset's source checks (-300), and before conntrack (-200)."""
@@ -67,11 +70,13 @@ class Page(ctypes.Structure):
         ("released", c_uint64),
         ("no_room", c_uint64),
         ("invalid", c_uint64),
-        ("_padding_2", c_uint8 * 32),
+        ("fresh_slot", c_uint64),
+        ("_padding_2", c_uint8 * 24),
         ("cpus", c_uint64 * (8 * CPUS)),
         ("review_offset", c_uint32),
         ("_padding_3", c_uint8 * 60),
         ("review_tuples", c_uint8 * ((REVIEW_TUPLES_MAX + 1) * PADDED_TUPLE_BYTES)),
+        ("filter", c_uint8 * FILTER_BYTES),
     )
 
 
@@ -113,10 +118,15 @@ class FastPrograms:
             self._own(table.fd)
             self._flows[family] = table
         self._reports = bpf.Map("hafw_fast_queue", "queue", 0, REPORT_BYTES, REPORTS_MAX)
+        self._own(self._reports.fd)
+        slots = flows_max * len(self._flows)
+        self._windows = bpf.Map("hafw_fast_wins", "array", 4, _WINDOWS.size, slots)
         maps = {
+            "tcp_windows": self._own(self._windows.fd),
+            "free_slots": self._own(bpf.Map("hafw_fast_free", "queue", 0, 4, slots).fd),
             "flows4": self._flows[AF_INET].fd,
             "flows6": self._flows[AF_INET6].fd,
-            "reports": self._own(self._reports.fd),
+            "reports": self._reports.fd,
             "counts": self._own(_open_saved_counts(paths, flows_max if keeps_counts else 1)),
         }
         load = partial(load_compiled, "fast_path", page=page_fd, maps=maps)
@@ -170,9 +180,14 @@ class FastPrograms:
         return self._flows[one.family].get(pack_tuple(one)) is not None
 
     def is_open(self, one: Tuple) -> bool:
-        """Return whether the fast path has this tuple, and its sender has not closed the flow."""
-        direction = self._flows[one.family].get(pack_tuple(one))
-        return direction is not None and not direction[HAS_CLOSED]
+        """Return whether the fast path has this TCP tuple, and its sender has not closed it."""
+        if (direction := self._flows[one.family].get(pack_tuple(one))) is None:
+            return False
+        is_reply, slot, serial = _DIRECTION.unpack_from(direction)
+        if (windows := self._windows.get(slot)) is None:
+            return False
+        *has_closed, current_serial = _WINDOWS.unpack(windows)
+        return serial == current_serial and not has_closed[is_reply]
 
     def review(self, tuples: Sequence[Tuple]) -> None:
         """Compare these flows with their conntrack entries at once."""

@@ -200,3 +200,36 @@ def test_a_sweep_reaches_more_flows_than_one_batch_has(fast):
     assert fast.fast_path.status().flows >= 800
     fast.testbed.forget_flows()
     assert fast.fast_path.programs.tuples == 0
+
+
+@both_versions
+@pytest.mark.parametrize("end", [0, 1])
+def test_a_direction_is_open_until_its_own_sender_closes(fast, version, end):
+    flow = opened([fast], version)
+    tuples, programs = (flow.key.orig, fast.entry(flow).reply), fast.fast_path.programs
+    assert all(map(programs.is_open, tuples))
+    assert fast.send(flow.packet(end, flags=FIN | ACK))
+    assert [programs.is_open(one) for one in tuples] == [end != 0, end != 1]
+
+
+def test_ended_and_refused_flows_leave_no_windows_and_no_filter_counts(tmp_path):
+    with frame_gateway(tmp_path, 2, fast=True, settings="fast_path: {flows_max: 1}") as gateway:
+        page = gateway.fast_path.programs.page
+        for _ in range(3):
+            flows = [opened([gateway], version) for version in (4, 4, 6, 6)]
+            assert [gateway.goes_fast(flow.packet(0)) for flow in flows] == [True, False] * 2
+            assert sum((pair >> 4) + (pair & 15) for pair in page.filter) == 4
+            assert all(gateway.send(flow.packet(0, flags=FIN | ACK)) for flow in flows)
+            gateway.testbed.forget_flows()
+            assert not any(page.filter)
+
+
+def test_a_full_counter_of_the_filter_hides_no_flow(tmp_path):
+    with frame_gateway(tmp_path, 2, fast=True) as gateway:
+        counters = gateway.fast_path.programs.page.filter
+        counters[:] = full = b"\xff" * len(counters)
+        flow = opened([gateway], 4)
+        assert not gateway.send(flow.peek(0, ack=flow.next_seq[1] + 1))
+        assert gateway.goes_fast(flow.packet(0))
+        gateway.testbed.forget_flows()
+        assert bytes(counters) == full
