@@ -179,7 +179,10 @@ def _holder(view: NodeView, acceptor: Acceptor, now_ns: int) -> int:
     own = view.params.node_id
     if acceptor.running_for(now_ns) == own:
         return own
-    return view.active_peer(acceptor.group, now_ns)[0]
+    # This node may also hold the group without its own vote, for example if it is not a voter.
+    beats = (peer.groups.get(acceptor.group) for peer in view.alive_peers(now_ns))
+    is_granted = any(beat is not None and beat.holder == own for beat in beats)
+    return view.active_peer(acceptor.group, now_ns)[0] or (own if is_granted else 0)
 
 
 RETRY_MS = 1000

@@ -68,6 +68,10 @@ def test_exclusive_and_live_under_focused_faults(focus):
         pass
 
 
+def test_a_holder_that_is_no_voter_waits_for_the_slow_disk_of_another_holder():
+    LEASE.run_seed(21331, focus="holder_left_behind")
+
+
 @pytest.mark.parametrize("hangs", [False, True])
 def test_synced_candidate_that_cannot_claim_is_not_waited_for_for_ever(hangs):
     for seed in range(5):
