@@ -79,6 +79,11 @@ def list_drills(fmt: str) -> None:
 @click.option("--heartbeat-ms", type=click.IntRange(1), help="Override lease.heartbeat_ms.")
 @click.option("--lease-ms", type=click.IntRange(1), help="Override lease.lease_ms.")
 @click.option("--keep-lab", is_flag=True, help="Leave the lab up afterwards.")
+@click.option(
+    "--lab-config",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="A copy of the lab's cluster.yaml with other settings, but the same nodes and networks.",
+)
 @JSON_OPTION
 @REPORT_OPTION
 def run(
@@ -91,6 +96,7 @@ def run(
     keep_lab: bool,
     json_file: Path | None,
     page_file: Path | None,
+    lab_config: Path | None = None,
 ) -> None:
     """Run the named drills, or `all` (about 8 minutes); see `hafwctl drill list`.
 
@@ -115,7 +121,7 @@ def run(
         ended_by_sigterm(),
         progress() as say,
         lab_for_drills(
-            Lab(), say, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms,
+            Lab(lab_config), say, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms,
             without=frozenset(without), keep=keep_lab,
         ) as lab,
     ):  # fmt: skip
