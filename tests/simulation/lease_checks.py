@@ -353,6 +353,8 @@ class Judged:
             and not (node.late or node.disk_fails or node.disk_hangs)
             and node.faults == OwnFaults()
         ]
+        if 2 * len({*calm} & {*lane.renewed_by}) <= len(lane.renewed_by):
+            return  # That set has lost its majority, and the next one may have come too late.
         if lane.holder in calm and self.in_all_sets(lane.holder) and self.are_majority(calm):
             raise ViolationError(f"node {lane.holder} lost its lease, and {calm} are well")
 

@@ -224,6 +224,8 @@ class Engine(Judged):
                     announce_ns += shift_ns if announce_ns else 0
                     accept_ns += shift_ns if accept_ns else 0
                 self.store(node, group, announce_ns, accept_ns, won)
+                if announce_ns:
+                    self.lanes[group].renewed_by = node.core.view.voters.members
             case PersistEra(era):
                 if self.era_told_early:
                     self._event(node, process, EraPersisted(era))

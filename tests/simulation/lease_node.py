@@ -76,6 +76,8 @@ class Lane:
     moved_at: int = 0
     """When a move was last requested from any node."""
     forced_at: int = -(10**18)
+    renewed_by: tuple[int, ...] = ()
+    """The members of the voter set in which the lease was last renewed."""
     lost_in: frozenset[int] | None = None
     """While the group has no holder: the voter sets in play when it was lost."""
 
