@@ -12,7 +12,11 @@ from tests.support.own_lab import own_lab
 from tests.support.running import Running
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.timeout(600),
+    pytest.mark.usefixtures("lab_alone"),
+]
 MORE = """\
       spare: [198.18.3.254]
       guest: [198.18.4.254]

@@ -14,7 +14,12 @@ from tests.support.commands import hafwctl, table, told
 from tests.support.own_lab import own_lab
 from tests.support.waiting import wait_20s as wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.timed,
+    pytest.mark.timeout(600),
+    pytest.mark.usefixtures("lab_alone"),
+]
 BALANCED = """\
     balance: syn-owner
     weights: {gw2: 0}

@@ -14,7 +14,11 @@ from tests.support.own_lab import own_lab
 from tests.support.running import Running
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.timeout(600),
+    pytest.mark.usefixtures("lab_alone"),
+]
 LOST = [(node, device) for node in ("gw2", "gw1") for device in ("guest0", "sync1")]
 LOST.append(("wit", "sync1"))
 MORE = "      guest: [198.18.3.254]\nlease: {heartbeat_ms: 100, lease_ms: 1000}"

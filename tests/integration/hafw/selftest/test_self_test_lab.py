@@ -25,7 +25,7 @@ ETHERTYPES = {4: 0x0800, 6: 0x86DD}
 
 
 @pytest.fixture(scope="module")
-def running(_lab_lock, tmp_path_factory):
+def running(lab_alone, tmp_path_factory):
     Lab().down()
     folder = tmp_path_factory.mktemp("self_test")
     with own_lab(folder, f"{MORE}\naccounting: {{folder: {folder}, interim_s: 1}}") as lab:

@@ -16,7 +16,7 @@ POLL_S = 0.5
 pytestmark = [pytest.mark.long, pytest.mark.timeout(OVERLOAD_S + 600)]
 
 
-@pytest.mark.usefixtures("_lab_lock")
+@pytest.mark.usefixtures("lab_alone")
 def test_an_hour_of_overload_raises_no_alarm(tmp_path):
     with own_lab(tmp_path, "self_test: {enabled: true}") as lab:
         cluster, observer, machine = ProbedLab(lab), ClusterObserver(lab), MachineFaults(lab)
