@@ -123,7 +123,7 @@ class ForwardingRequirements(msgspec.Struct, frozen=True):
         )
         if any(device.active_only for device in config.devices.values()):
             by_role |= {at.version for at in config.may_differ.routes if at.prefixlen == 0}
-        families = {group.index: group.families for group in groups}
+        families = {group.index: config.families_of(group) for group in groups}
         return cls(segments, tuple(ports), families, by_role, config.vrf)
 
 

@@ -158,7 +158,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
                     ),
                     max((at.interval_ms for at in group.upstream.values()), default=0) * NS_PER_MS
                     + UPSTREAM_BEATS * config.lease.heartbeat_ms * NS_PER_MS,
-                    tuple(sorted(group.families)),
+                    tuple(sorted(config.families_of(group))),
                     group_name,
                     weights=(
                         *group.segment_weights.items(),

@@ -39,7 +39,7 @@ def group_subjects(config: ClusterConfig, group_name: str, node_name: str) -> Su
     group, ports = config.groups[group_name], config.nodes[node_name].segments
     if node_name not in group.order:
         return ()
-    parts: dict[str, object] = {f"family {family}": None for family in group.families}
+    parts: dict[str, object] = {f"family {family}": None for family in config.families_of(group)}
     ingress = attraction_method(config, group_name).ingress(config.nodes[node_name])
     for name in group.segments:
         parts[f"segment {name}"] = ports[name].device, name in group.optional_segments

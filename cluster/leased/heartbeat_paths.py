@@ -50,7 +50,7 @@ def plan_paths(config: ClusterConfig, node_name: str) -> list[PathPlan]:
     addressed = {
         name: port
         for name, port in own.segments.items()
-        if port.ipv4 is not None and name not in config.quiet_segments
+        if port.ipv4 is not None and name not in config.silent_segments
     }
     # Two-node mode acts on the peer's silence, which must not be caused by one failed path.
     turns = 1 if config.quorum == "two-node" else -(-len(addressed) // SEGMENTS_PER_ROUND)

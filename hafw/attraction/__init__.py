@@ -3,22 +3,23 @@
 Each group has one method, which implements `hafw.attraction.model.AttractionMethod`. Device setup,
 the gate, the health checks, the policy compiler, hand-off and status ask that method for plain
 data, and do not know which method it is. This module chooses the method and combines the answers
-of a node's groups. The only method is the virtual MAC (`hafw.attraction.virtual_mac`).
+of a node's groups. The methods are `hafw.attraction.virtual_mac` and `hafw.attraction.routed`.
 """
 
 from __future__ import annotations
 
 from hafw.attraction.model import AttractionMethod, GroupInterface
+from hafw.attraction.routed import Routed
 from hafw.attraction.virtual_mac import VirtualMac
 from hafw.config.model import ClusterConfig
-
-_METHODS: tuple[type[AttractionMethod], ...] = (VirtualMac,)
 
 
 def attraction_method(cluster: ClusterConfig, group_name: str) -> AttractionMethod:
     """Return the method by which a group attracts traffic."""
     group = cluster.groups[group_name]
-    return next(method for method in _METHODS if method.applies_to(group))(group_name, group)
+    if cluster.routed_segments_of(group):
+        return Routed(group_name, cluster)
+    return VirtualMac(group_name, group)
 
 
 def node_methods(cluster: ClusterConfig, node_name: str) -> dict[str, AttractionMethod]:
@@ -39,7 +40,7 @@ def group_interfaces(cluster: ClusterConfig, node_name: str) -> list[GroupInterf
 
 def is_group_interface(name: str, kind: str, mac: str) -> bool:
     """Return True if some method created this interface, even for a group that is gone."""
-    return any(method.created(name, kind, mac) for method in _METHODS)
+    return VirtualMac.created(name, kind, mac) or Routed.created(name, kind, mac)
 
 
 def gated_device_groups(cluster: ClusterConfig, node_name: str) -> dict[str, int]:

@@ -80,7 +80,7 @@ class ConflictDetector:
         self._interfaces = {
             at.name: at
             for at in interfaces
-            if at.segment not in config.groups[at.group].ignore_conflicts
+            if not at.routed and at.segment not in config.groups[at.group].ignore_conflicts
         }
         self._quiet = frozenset(config.quiet_segments)
         self._by_parent: dict[str, list[GroupInterface]] = {}

@@ -7,21 +7,15 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, IPv6Interface, ip_interface
 from typing import NamedTuple, Protocol
 
-from hafw.config.model import GroupConfig, NodeConfig
+from hafw.config.model import NodeConfig
 
 
 class AttractionMethod(Protocol):
     """The way in which one group gets hosts and routers to send its traffic to the holder.
 
     A method only describes; its users act. It cannot open the gate, so whatever it attracts to
-    the wrong gateway is dropped there. `node` is always one of the group's candidates.
+    the wrong gateway is dropped or relayed. `node` is always one of the group's candidates.
     """
-
-    def __init__(self, name: str, group: GroupConfig) -> None: ...
-
-    @staticmethod
-    def applies_to(group: GroupConfig) -> bool:
-        """Return True if a group's configuration selects this method."""
 
     @staticmethod
     def created(name: str, kind: str, mac: str) -> bool:
@@ -77,6 +71,8 @@ class GroupInterface:
     vips: tuple[IPv4Address | IPv6Address, ...]
     kind: str
     mode: str
+    routed: bool = False
+    """Whether it is on a routed segment, where it uses no ARP, ND or link-local address."""
 
     @property
     def addresses(self) -> frozenset[str]:
@@ -85,14 +81,14 @@ class GroupInterface:
         The VIPs are /32 and /128, so no route of the interface can attract a forwarded packet. The
         link-local address is a /64, but only affects packets sent from the interface.
         """
-        return _with_prefixes(self.vips, self.mac)
+        return _with_prefixes(self.vips, "" if self.routed else self.mac)
 
 
 @lru_cache(maxsize=4096)  # Called for each interface every second.
 def _with_prefixes(vips: tuple[IPv4Address | IPv6Address, ...], mac: str) -> frozenset[str]:
-    """Format the VIPs with host prefixes, and add the /64 link-local if any VIP is IPv6."""
+    """Format the VIPs with host prefixes, and add the link-local of `mac` if a VIP is IPv6."""
     addresses = {str(ip_interface(vip)) for vip in vips}
-    if any(vip.version == 6 for vip in vips):
+    if mac and any(vip.version == 6 for vip in vips):
         addresses.add(str(IPv6Interface((eui64_link_local(mac), 64))))
     return frozenset(addresses)
 

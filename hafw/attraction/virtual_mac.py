@@ -53,11 +53,6 @@ class VirtualMac:
         self._name, self._group = name, group
 
     @staticmethod
-    def applies_to(group: GroupConfig) -> bool:
-        """Return True if the group has a VRID."""
-        return bool(group.vrid)
-
-    @staticmethod
     def created(name: str, kind: str, mac: str) -> bool:
         """Return True if an interface has the kind, name and MAC prefix of a virtual MAC's."""
         return (

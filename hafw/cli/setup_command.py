@@ -161,7 +161,7 @@ def _choose_vrid(plan: ClusterPlan, given: int | None, *, force: bool) -> int:
     if not force:
         with suppress(ConfigError):
             groups = read_cluster(node_files.read_config_file(node_files.CLUSTER)).groups
-            return given or next(iter(groups.values())).vrid
+            return given or next(iter(groups.values())).vrid or 0
     devices = [found.device for found in plan.nodes[0].segments.values()]
     say(f"listening for other virtual routers on {', '.join(devices)}")
     used: frozenset[int] = frozenset()

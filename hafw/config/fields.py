@@ -116,7 +116,7 @@ DeviceNames = Annotated[str, Field(pattern=DEVICES_PATTERN)]
 Port = Annotated[int, Field(ge=1024, le=65535)]
 Address = IPv4Address | IPv6Address
 Interface = Annotated[IPv4Interface | IPv6Interface, BeforeValidator(_with_prefix)]
-LinkInterface = Annotated[IPv4Interface, BeforeValidator(_with_prefix)]
+LinkInterface = Interface
 Network = Annotated[
     IPv4Network | IPv6Network,
     PlainValidator(parse_network),  # A union would report one error per branch.

@@ -50,7 +50,8 @@ def moved_between_groups(old: Mapping[str, int], new: Mapping[str, int]) -> list
 
 def _resources(group: GroupConfig) -> Iterator[str]:
     """Yield a description of each thing that the group's own keys give to its ACTIVE node."""
-    yield f"VRID {group.vrid}"
+    if group.vrid:
+        yield f"VRID {group.vrid}"
     for segment, vips in group.vips.items():
         for vip in vips:
             yield f"address {vip} on {segment}" if needs_scope(vip) else f"address {vip}"

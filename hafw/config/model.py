@@ -52,6 +52,7 @@ from hafw.config.roles import (
     ActiveRoute,
     RoleCommand,
 )
+from hafw.config.routed import NETWORKS_MAX, RoutedConfig, ShardsConfig
 from hafw.config.self_test import SelfTestConfig
 from hafw.errors import ConstraintError, Violation
 from hafw.messages import SEGMENT_WEIGHT
@@ -64,11 +65,19 @@ CONSTRAINTS = (
     "`lease.port`, `sync.port` and `raft.port` differ; `cpus.lease` and `cpus.policy` differ.",
     "Node ids, group indexes and VRIDs are used once.",
     "A gateway has segments, a witness has none.",
-    "An interface is used once on a node, and the networks of a node's segments do not overlap.",
+    "An interface is used once on a node, and the networks of a node's segments do not overlap. "
+    "Routed segments and routed links may share an interface and its addresses, if exactly one of "
+    "these segments has no `networks`.",
     "`quorum: two-node` takes exactly two nodes, both gateways, and `lease.heartbeat_ms` * 4 <= "
     "`lease.lease_ms`.",
-    "An address is used once, with the prefix length of its network.",
-    "A link or segment is the same network on every node that has it.",
+    "An address is used once. Unless it is routed, it has the prefix length of its network.",
+    "A link or segment is the same network on every node that has it, unless it is routed.",
+    "A link has one address family, and no IPv6 link-local address.",
+    "The `networks` of routed segments do not overlap, nor do those of groups.",
+    "A group has a `vrid` if, and only if, it has VIPs on a segment that is not routed.",
+    "The keys that need shared Ethernet name no routed segment, and its groups are not balanced.",
+    "The groups in `shards` have the same segments, all of them routed.",
+    "`stands_for` maps IPv4 VIPs of a routed segment to addresses that have no other use.",
     "Any two nodes share a link.",
     "`sync.segments` names segments of the gateways, each once.",
     "`self_test.skip` names segments of the gateways, and its two ports have no other use.",
@@ -122,6 +131,10 @@ def cluster_problems(cluster: ClusterConfig) -> list[Violation]:
         *_segment_weight_problems(cluster),
         *role_problems(cluster),
         *_check_problems(cluster),
+        *_routed_problems(cluster),
+        *_routed_group_problems(cluster),
+        *_shard_problems(cluster),
+        *_stand_in_problems(cluster),
     ]
 
 
@@ -313,13 +326,17 @@ def _node_problems(cluster: ClusterConfig) -> Iterator[Violation]:
         if node.role == "gateway" and not node.segments:
             yield Violation(f"nodes.{name}.segments", "a gateway needs at least one segment")
         devices: dict[str, str] = {}
+        routed = {f"nodes.{name}.segments.{at}" for at in cluster.routed.segments}
+        routed |= {f"nodes.{name}.links.{at}" for at in cluster.routed.links}
         for path, device in _devices(name, node):
-            if device in devices:
+            if device in devices and not {path, devices[device]} <= routed:
                 yield Violation(
                     f"{path}.device", f"{device} is already the device of {devices[device]}"
                 )
             devices.setdefault(device, path)
         for (one, a), (other, b) in combinations(node.segments.items(), 2):
+            if a.device == b.device and {one, other} <= cluster.routed.segments.keys():
+                continue
             for x in a.addresses:
                 for y in b.addresses:
                     if x.version == y.version and x.network.overlaps(y.network):
@@ -354,30 +371,46 @@ def _interfaces(
 
 def _address_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors for nodes' own addresses that are used twice or have a host prefix."""
-    owners: dict[str, str] = {}
+    owners: dict[str, tuple[str, str]] = {}
+    routed = _routed_devices(cluster)
     for path, place, name, interface in _interfaces(cluster):
         if interface.ip.is_link_local:
             continue
-        if interface.network.prefixlen == interface.max_prefixlen:
+        if interface.network.prefixlen == interface.max_prefixlen and (name, place) not in routed:
             yield (
                 Violation(
                     path,
                     f"{interface} has no network: its peers could not be reached; give the "
-                    "prefix length of the segment or link",
+                    "prefix length of the segment or link, or list it under `routed`",
                 )
             )
         address = str(interface.ip)
-        if address in owners:
-            yield Violation(path, f"{address} is already an address of {owners[address]}")
-        owners.setdefault(address, f"{name} ({place})")
+        if first := owners.get(address):
+            shared = first in routed and routed[first] == routed.get((name, place))
+            if not shared or first[0] != name or first[1] == place:
+                text = f"{address} is already an address of {first[0]} ({first[1]})"
+                yield Violation(path, text)
+        owners.setdefault(address, (name, place))
+
+
+def _routed_devices(cluster: ClusterConfig) -> dict[tuple[str, str], str]:
+    """Return the interface of each routed place, by node and place as in `_interfaces`."""
+    found = {}
+    for name, node in cluster.nodes.items():
+        for at in node.segments.keys() & cluster.routed.segments:
+            found[name, f"segment {at}"] = node.segments[at].device
+        for at in node.links.keys() & cluster.routed.links:
+            found[name, f"link {at}"] = node.links[at].device
+    return found
 
 
 def _network_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors for a segment or link whose networks differ between nodes."""
     first: dict[tuple[str, int], tuple[str, set[str]]] = {}
     found: dict[tuple[str, str, int], tuple[str, set[str]]] = {}
+    routed = _routed_devices(cluster)
     for path, place, name, interface in _interfaces(cluster):
-        if not interface.ip.is_link_local:
+        if not interface.ip.is_link_local and (name, place) not in routed:
             entry = found.setdefault((place, name, interface.version), (path, set()))
             entry[1].add(str(interface.network))
     for (place, name, version), (path, networks) in found.items():
@@ -387,13 +420,23 @@ def _network_problems(cluster: ClusterConfig) -> Iterator[Violation]:
                 Violation(
                     path,
                     f"{place} is {', '.join(sorted(networks))} here, but "
-                    f"{', '.join(sorted(known[1]))} on {known[0]}",
+                    f"{', '.join(sorted(known[1]))} on {known[0]}; if routers connect them, list "
+                    "it under `routed`",
                 )
             )
 
 
 def _link_problems(cluster: ClusterConfig) -> Iterator[Violation]:
-    """Yield an error for each pair of nodes that share no link."""
+    """Yield an error for each pair of nodes that share no link, or cannot use it."""
+    first: dict[str, tuple[str, int]] = {}
+    for name, node in cluster.nodes.items():
+        for at, link in node.links.items():
+            path = f"nodes.{name}.links.{at}.address"
+            other, version = first.setdefault(at, (name, link.address.version))
+            if version != link.address.version:
+                yield Violation(path, f"link {at} is IPv{version} on {other}")
+            elif needs_scope(link.address.ip) or "%" in str(link.address):
+                yield Violation(path, "must not be link-local; use an address in fd00::/8")
     for (one, a), (other, b) in combinations(cluster.nodes.items(), 2):
         if not a.links.keys() & b.links.keys():
             yield (
@@ -439,6 +482,8 @@ def _group_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     seen: dict[tuple[str, int], str] = {}
     for name, group in cluster.groups.items():
         for key, number in (("index", group.index), ("vrid", group.vrid)):
+            if number is None:
+                continue
             if (key, number) in seen:
                 yield Violation(
                     f"groups.{name}.{key}", f"{number} is already used by {seen[key, number]}"
@@ -553,6 +598,7 @@ def _provider_problems(cluster: ClusterConfig) -> Iterator[Violation]:
         elif name in (cluster.sync.segments or []):
             yield Violation(f"quiet_segments.{place}", f"{name} is in sync.segments too")
     beating = {name for name, port in ports if port.ipv4 is not None}
+    beating -= cluster.routed.segments.keys()
     if cluster.quorum == "two-node" and beating and beating <= set(cluster.quiet_segments):
         yield Violation(
             "quiet_segments",
@@ -755,6 +801,139 @@ def _check_problems(cluster: ClusterConfig) -> Iterator[Violation]:
                 yield Violation(f"{path}.{key}", message)
 
 
+def _routed_problems(cluster: ClusterConfig) -> Iterator[Violation]:
+    """Yield the errors in the section `routed`."""
+    routed, nodes = cluster.routed, cluster.nodes.values()
+    segments = sorted({at for node in nodes for at in node.segments})
+    links = sorted({at for node in nodes for at in node.links})
+    for name in routed.segments:
+        path = f"routed.segments.{name}"
+        if name not in segments:
+            yield Violation(path, f"no segment is named {name}; there are {', '.join(segments)}")
+        elif name in (cluster.sync.segments or []):
+            yield Violation(path, f"{name} is in sync.segments; add a routed link over it instead")
+    for place, name in enumerate(routed.links):
+        if name not in links:
+            text = f"no link is named {name}; there are {', '.join(links)}"
+            yield Violation(f"routed.links.{place}", text)
+    yield from _overlaps(
+        {f"routed.segments.{n}": at.networks for n, at in routed.segments.items()}
+    )
+    for name, node in cluster.nodes.items():
+        sharing: dict[str, list[str]] = {}
+        for at in sorted(node.segments.keys() & routed.segments):
+            sharing.setdefault(node.segments[at].device, []).append(at)
+        for device, names in sharing.items():
+            if len(names) > 1 and sum(not routed.segments[at].networks for at in names) != 1:
+                yield Violation(
+                    f"nodes.{name}.segments.{names[-1]}.device",
+                    f"{' and '.join(names)} share {device}, so all but one of them need "
+                    "`networks` in routed.segments; that one gets all other addresses",
+                )
+    ports = {
+        cluster.lease.port: "lease.port", cluster.sync.port: "sync.port",
+        cluster.raft.port: "raft.port", cluster.self_test.port: "self_test.port",
+        cluster.self_test.probe_port: "self_test.probe_port",
+    }  # fmt: skip
+    if routed.segments and (key := ports.get(routed.relay_port)):
+        yield Violation("routed.relay_port", f"{routed.relay_port} is already {key}")
+    if routed.segments and cluster.vrf:
+        yield Violation("vrf", "VRFs cannot be combined with routed segments")
+
+
+def _overlaps(lists: dict[str, list[Network]]) -> Iterator[Violation]:
+    """Yield an error for each entry of `networks` that lies in another. Keys are dotted paths."""
+    entries = sorted(
+        (network.version, network, f"{path}.networks.{place}")
+        for path, networks in lists.items()
+        for place, network in enumerate(networks)
+    )
+    outer: tuple[Network, str] | None = None
+    for _, network, path in entries:
+        if outer and network.network_address in outer[0]:
+            yield Violation(path, f"{network} overlaps {outer[0]} ({outer[1]})")
+        else:
+            outer = network, path
+
+
+def _routed_group_problems(cluster: ClusterConfig) -> Iterator[Violation]:
+    """Yield errors for keys of a group that do not fit its routed or its Ethernet segments."""
+    ports = {
+        cluster.sync.snapshot_port: "sync.snapshot_port", cluster.raft.port: "raft.port",
+        cluster.metrics.port: "metrics.port", cluster.api.port: "api.port",
+    }  # fmt: skip
+    for name, group in cluster.groups.items():
+        path, routed = f"groups.{name}", cluster.routed_segments_of(group)
+        ethernet = [at for at in group.vips if at not in routed]
+        if ethernet and group.vrid is None:
+            text = f"is required, because segment {ethernet[0]} is not in routed.segments"
+            yield Violation(f"{path}.vrid", text)
+        elif group.vrid and not ethernet:
+            yield Violation(f"{path}.vrid", "all segments of the group are routed; leave it out")
+        for at, vips in group.vips.items():
+            if at in ethernet and not vips:
+                yield Violation(f"{path}.vips.{at}", "only a routed segment may have no VIP")
+            elif at in routed and any(map(needs_scope, vips)):
+                yield Violation(f"{path}.vips.{at}", "a link-local VIP cannot be routed")
+        for key, named in (
+            ("own_next_hop", group.own_next_hop),
+            ("send_from_virtual_mac", group.send_from_virtual_mac),
+            ("proxy_arp", [at for of in group.proxy_arp for at in (of.segment, of.answer_on)]),
+        ):
+            if wrong := cluster.routed.segments.keys() & named:
+                text = f"this key is for shared Ethernet, and {min(wrong)} is routed"
+                yield Violation(f"{path}.{key}", text)
+        if routed and group.is_balanced:
+            text = f"needs shared Ethernet, and {routed[0]} is routed; use `shards` instead"
+            yield Violation(f"{path}.balance", text)
+        for key in ("networks", "health_port"):
+            if getattr(group, key) and not routed:
+                yield Violation(f"{path}.{key}", "the group has no routed segment")
+        if port := group.health_port:
+            if port in ports:
+                yield Violation(f"{path}.health_port", f"{port} is already {ports[port]}")
+            ports.setdefault(port, f"{path}.health_port")
+    yield from _overlaps({f"groups.{n}": group.networks for n, group in cluster.groups.items()})
+
+
+def _shard_problems(cluster: ClusterConfig) -> Iterator[Violation]:
+    """Yield the errors in the section `shards`."""
+    names = cluster.shards.groups if cluster.shards else []
+    for place, name in enumerate(names):
+        path, group = f"shards.groups.{place}", cluster.groups.get(name)
+        if group is None:
+            yield Violation(
+                path, f"no group is named {name}; there are {', '.join(cluster.groups)}"
+            )
+        elif name in names[:place]:
+            yield Violation(path, f"{name} is listed twice")
+        elif ethernet := set(group.segments) - cluster.routed.segments.keys():
+            yield Violation(path, f"segment {min(ethernet)} of {name} is not in routed.segments")
+        elif group.segments != cluster.groups.get(names[0], group).segments:
+            yield Violation(path, f"{name} and {names[0]} have different segments in `vips`")
+
+
+def _stand_in_problems(cluster: ClusterConfig) -> Iterator[Violation]:
+    """Yield the errors in the keys `stands_for`."""
+    taken = {entry[3].ip: f"an own address of {entry[2]}" for entry in _interfaces(cluster)}
+    for name, group in cluster.groups.items():
+        taken |= {vip: f"a VIP of {name}" for vips in group.vips.values() for vip in vips}
+    for name, node in cluster.nodes.items():
+        for at, port in node.segments.items():
+            path = f"nodes.{name}.segments.{at}.stands_for"
+            if port.stands_for and at not in cluster.routed.segments:
+                yield Violation(path, f"{at} is not in routed.segments")
+            for place, entry in enumerate(port.stands_for):
+                if all(entry.vip not in of.vips.get(at, ()) for of in cluster.groups.values()):
+                    yield Violation(f"{path}.{place}.vip", f"{entry.vip} is no VIP on {at}")
+                elif any(entry.vip == other.vip for other in port.stands_for[:place]):
+                    yield Violation(f"{path}.{place}.vip", f"{entry.vip} is listed twice")
+                if use := taken.get(entry.address):
+                    text = f"{entry.address} is {use}; use a secondary address of the interface"
+                    yield Violation(f"{path}.{place}.address", text)
+                taken.setdefault(entry.address, f"in {path} already")
+
+
 def _has_ipv4(vips: Sequence[object]) -> bool:
     """Return True if any of the VIPs is an IPv4 address."""
     return any(isinstance(vip, IPv4Address) for vip in vips)
@@ -784,6 +963,15 @@ WEIGHT, WEIGHT_MAX = 100, 1000
 Vip = Address
 
 
+class StandIn(Model):
+    """A private address that a cloud maps to a public VIP. The gateway swaps the two without
+    state, so its flows name only the VIP and are valid in every zone.
+    """
+
+    address: IPv4Address = Field(description="A secondary private address of the interface.")
+    vip: IPv4Address = Field(description="The public address, which is a VIP on the segment.")
+
+
 class SegmentPort(Model):
     """A gateway's connection to a segment: its interface and its own addresses. The addresses are
     required, because packets leave with the node's own MAC and neighbours are resolved from its
@@ -799,6 +987,17 @@ class SegmentPort(Model):
         description="Learn IPv6 routes and addresses from router advertisements on the segment.",
         exclude_if=operator.not_,
     )
+    stands_for: list[StandIn] = Field(
+        default=[],
+        max_length=VIPS_MAX,
+        description="On a routed segment: addresses that stand for VIPs on the wire.",
+        exclude_if=operator.not_,
+    )
+
+    @property
+    def families(self) -> frozenset[int]:
+        """The address families (4, 6) of the gateway's addresses on the segment."""
+        return frozenset(address.version for address in self.addresses)
 
     @property
     def ipv4(self) -> IPv4Interface | None:
@@ -809,7 +1008,7 @@ class SegmentPort(Model):
 class LinkConfig(Model):
     """A node's connection to a link, a network that only hafw's own traffic uses."""
 
-    device: Device = Field(description="The network interface, which the link must not share.")
+    device: Device = Field(description="The network interface. Only a routed link may share it.")
     address: LinkInterface = Field(description="The node's address on the link.")
 
 
@@ -893,8 +1092,12 @@ class GroupConfig(Model):
     """A virtual gateway: one VRID, one virtual MAC, its VIPs on each segment, one ACTIVE node."""
 
     index: int = Field(ge=1, le=15, description="The group's index in the ct mark.")
-    vrid: int = Field(
-        ge=1, le=255, description="The last byte of the virtual MAC 00:00:5e:00:01:xx."
+    vrid: int | None = Field(
+        None,
+        ge=1,
+        le=255,
+        description="The last byte of the virtual MAC 00:00:5e:00:01:xx. It is required unless "
+        "all of the group's segments are routed.",
     )
     order: list[Name] = Field(
         min_length=1,
@@ -909,8 +1112,23 @@ class GroupConfig(Model):
         "been healthy and synced for this long. `hafwctl group preempt` overrides it.",
         exclude_if=operator.not_,
     )
-    vips: dict[SegmentName, Annotated[list[Vip], Field(min_length=1, max_length=VIPS_MAX)]] = (
-        Field(min_length=1, description="The IPv4 and IPv6 VIPs, by segment.")
+    vips: dict[SegmentName, Annotated[list[Vip], Field(max_length=VIPS_MAX)]] = Field(
+        min_length=1,
+        description="The IPv4 and IPv6 VIPs, by segment. The list of a routed segment may be "
+        "empty.",
+    )
+    networks: list[Network] = Field(
+        default=[],
+        max_length=NETWORKS_MAX,
+        description="If several groups share a routed segment: the hosts and NAT pools whose "
+        "packets belong to this group, whatever `shards` says.",
+        exclude_if=operator.not_,
+    )
+    health_port: Port | None = Field(
+        None,
+        description="A TCP port on routed segments that answers only on the ACTIVE node, for the "
+        "probes of a load balancer.",
+        exclude_if=operator.not_,
     )
     own_next_hop: list[SegmentName] = Field(
         default=[],
@@ -1025,7 +1243,7 @@ class GroupConfig(Model):
 
     def device(self, segment: str) -> str:
         """Return the name of the group's macvlan device on a segment."""
-        return f"hv{self.vrid}-{segment}"
+        return f"hv{self.vrid}-{segment}" if self.vrid else f"hr{self.index}-{segment}"
 
 
 class LeaseConfig(Model):
@@ -1312,6 +1530,14 @@ class ClusterConfig(Model):
         "provider's network.",
         exclude_if=operator.not_,
     )
+    routed: RoutedConfig = Field(
+        RoutedConfig(),
+        description="Segments and links that are not shared Ethernet.",
+        exclude_if=RoutedConfig().__eq__,
+    )
+    shards: ShardsConfig | None = Field(
+        None, description="Scale-out over several groups.", exclude_if=operator.not_
+    )
     vrf: bool = Field(
         False,
         description="Allow the system to put the interfaces of segments and `devices` into VRFs.",
@@ -1390,6 +1616,21 @@ class ClusterConfig(Model):
     def proxied_hosts(self) -> dict[Address, str]:
         """The segment of each host in the groups' `proxy_arp`, by address."""
         return {at.address: at.segment for g in self.groups.values() for at in g.proxy_arp}
+
+    @property
+    def silent_segments(self) -> frozenset[str]:
+        """The segments without heartbeats, self-test or replication: quiet and routed ones."""
+        return frozenset({*self.quiet_segments, *self.routed.segments})
+
+    def routed_segments_of(self, group: GroupConfig) -> list[str]:
+        """Return the routed segments of a group."""
+        return [at for at in group.vips if at in self.routed.segments]
+
+    def families_of(self, group: GroupConfig) -> frozenset[int]:
+        """Return the address families of a group's VIPs and of its routed segments."""
+        routed = self.routed_segments_of(group)
+        ports = (self.nodes[name].segments[at] for name in group.order for at in routed)
+        return group.families.union(*(port.families for port in ports))
 
     def followed_groups(self, node: str) -> dict[str, GroupConfig]:
         """Return the node's groups with addresses, routes, a target or commands for its role."""

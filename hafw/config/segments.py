@@ -36,7 +36,7 @@ def segment_paths(cluster: ClusterConfig, node_name: str) -> list[SegmentPath]:
     found: list[SegmentPath] = []
     for name in names:
         ports = {n.id: n.segments[name] for n in cluster.nodes.values() if name in n.segments}
-        if node.id not in ports or name in cluster.quiet_segments:
+        if node.id not in ports or name in cluster.silent_segments:
             continue
         addresses = _of_one_family(ports)
         own = addresses.pop(node.id, None)

@@ -32,7 +32,7 @@ class Entrance(NamedTuple):
 def probe_address(cluster: ClusterConfig, node: str, segment: str, family: int) -> Ip | None:
     """Return a gateway's address for probes on a segment, or None if it carries none."""
     port = cluster.nodes[node].segments.get(segment)
-    if port is None or segment in (*cluster.self_test.skip, *cluster.quiet_segments):
+    if port is None or segment in (*cluster.self_test.skip, *cluster.silent_segments):
         return None
     routable = (at.ip for at in port.addresses if not at.ip.is_link_local)
     return next((address for address in routable if address.version == family), None)

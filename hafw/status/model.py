@@ -65,7 +65,7 @@ class GroupRow(TypedDict):
 
     node: str
     group: str
-    vrid: int
+    vrid: int | None
     """The last byte of the virtual MAC address."""
     vips: list[str]
     """The virtual addresses on all segments."""

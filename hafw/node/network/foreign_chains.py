@@ -69,7 +69,7 @@ def dropped_families(
     """Return one fault for each group and address family that a foreign chain drops. Pure."""
     faults: dict[tuple[int, int], Fault] = {}
     for group in config.groups.values():
-        families = {vip.version for vips in group.vips.values() for vip in vips}
+        families = config.families_of(group)
         for chain in found if node_name in group.order else ():
             for family in () if chain.ports else sorted(families.intersection(chain.drops)):
                 name = f"drops_flows:ipv{family}"

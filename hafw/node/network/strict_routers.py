@@ -58,7 +58,7 @@ def strict_ports(config: ClusterConfig, node: str) -> list[StrictSegment]:
     for segment, port in config.nodes[node].segments.items():
         own = [a for a in port.addresses if a.version == 4]
         for interface in interfaces:
-            if interface.segment != segment or not own:
+            if interface.segment != segment or interface.routed or not own:
                 continue
             off_subnet = [
                 vip

@@ -253,7 +253,7 @@ class GatewayView:
         """Return the heartbeat peers on each interface: links first, then segments."""
         found = self._link_peers(frozenset({"gateway", "witness"}))
         for segment, port in self.node.segments.items():
-            if segment in self.cluster.quiet_segments:
+            if segment in self.cluster.silent_segments:
                 continue
             own = [address.ip for address in port.addresses]
             others_on = [

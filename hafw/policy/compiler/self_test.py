@@ -133,7 +133,7 @@ def _incoming_matches(site: GatewayView) -> Iterator[tuple[list[Expression], Exp
     to_link = address_in("daddr", [link.address.ip for link in site.node.links.values()], 4)
     assert to_link is not None, "a node has at least one link"
     yield [payload("udp", "dport", config.port), peer(4, "in", "links"), to_link], None
-    skipped = (*config.skip, *site.cluster.quiet_segments)
+    skipped = (*config.skip, *site.cluster.silent_segments)
     devices = sorted(site.device(at) for at in site.segments if at not in skipped)
     for family, protocol in _PROTOCOLS.items():
         if devices and (others := site.other_gateways(family)):

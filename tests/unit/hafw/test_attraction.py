@@ -24,8 +24,7 @@ from cluster.health.needs import ForwardingRequirements, InterfaceModel
 from hafw import attraction
 from hafw._compat import attraction as released
 from hafw.attraction import gated_device_groups, group_interfaces, node_methods
-from hafw.attraction.model import AttractionMethod, GroupInterface, Ingress
-from hafw.attraction.virtual_mac import VirtualMac
+from hafw.attraction.model import GroupInterface, Ingress
 from hafw.config.load import load_cluster
 from hafw.kernel.device_list import DeviceState
 from hafw.kernel.rtnetlink import LinkMessage
@@ -47,10 +46,6 @@ class Routed:
 
     def __init__(self, name, group):
         self._name, self._group = name, group
-
-    @staticmethod
-    def applies_to(group):
-        return group.index == 1
 
     @staticmethod
     def created(name, kind, mac):
@@ -80,8 +75,7 @@ class Routed:
 
 @pytest.fixture
 def routed(monkeypatch):
-    methods: tuple[type[AttractionMethod], ...] = (Routed, VirtualMac)
-    monkeypatch.setattr(attraction, "_METHODS", methods)
+    monkeypatch.setattr(attraction, "VirtualMac", Routed)
 
 
 def test_the_ruleset_follows_the_method(routed):
@@ -145,6 +139,7 @@ KNOWLEDGE = re.compile(
 )
 MAY_KNOW = {
     "hafw.attraction.virtual_mac": "the implementation",
+    "hafw.attraction.routed": "uses the virtual MAC on a group's Ethernet segments",
     "hafw.attraction.claims": "parses VRRP and CARP",
     "hafw.attraction.conflicts": "reports other users of the VRID",
     "hafw.attraction": "chooses the method",
