@@ -120,7 +120,9 @@ class SyncdParts:
         self.transport = Transport(config, node_name)
         links, segments = self.transport.shared, self.transport.segments
         self.reach = PeerReachability(
-            PeerPaths(links, unicast=self.transport.unicast_only, segments=segments),
+            PeerPaths(
+                links, unicast=False, segments=segments, unicast_links=self.transport.unicast_links
+            ),
             Detour(segments, beacon_s=config.sync.beacon_ms / 1e3),
         )
         self.publisher = Publisher(self.registry, random)

@@ -20,7 +20,9 @@ from sync.snapshots.server import SnapshotServer
 from sync.wire.control import PathProbe, padded
 from sync.wire.datagram import HEADER_BYTES, TAG_BYTES
 from sync.wire.socket_options import TCP_HEADERS_BYTES as TCP_HEADERS_BYTES  # A released name.
-from sync.wire.socket_options import segment_bytes
+from sync.wire.socket_options import is_ipv6, segment_bytes
+
+_IPV6_EXTRA_BYTES = 20
 
 
 class PathProber:
@@ -79,10 +81,16 @@ class PathProber:
             heard = self._paths.hears(peer_id, now=now)
             age_ms = self._paths.full_age_ms(peer_id, now=now)
             for probe in to_peer:
-                message = PathProbe(peer_id, heard, b"", age_ms, is_brief=probe.bytes == BRIEF)
+                link = probe.link if probe.link in self._config.routed.links else ""
+                message = PathProbe(peer_id, heard, b"", age_ms, probe.bytes == BRIEF, link)
                 if not message.is_brief:
                     message = padded(message, probe.bytes - HEADER_BYTES - TAG_BYTES)
                 self._transport.send_over(peer_id, probe.link, self._outbox.seal(message))
+
+    def _headers_bytes(self, path: str) -> int:
+        """Return the size of the IP and UDP headers on a link or segment."""
+        has_ipv6 = any(map(is_ipv6, self._transport.addresses_on([path])))
+        return HEADERS_BYTES + _IPV6_EXTRA_BYTES * has_ipv6
 
     def alarms(self, *, now: float) -> list[Condition]:
         """Return alarms about network faults that replication works around: a small MTU, missing
@@ -96,7 +104,7 @@ class PathProber:
                 interface=device(path),
                 size=size,
                 peer=name(peer),
-                mtu=min(s for s in SIZES if s > size) + HEADERS_BYTES,
+                mtu=min(s for s in SIZES if s > size) + self._headers_bytes(path),
             )
             for peer, path, size in self._paths.small(now=now)
         ]

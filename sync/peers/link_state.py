@@ -115,16 +115,17 @@ class PeerPaths:
         *,
         unicast: bool,
         segments: Mapping[int, Iterable[str]] | None = None,
+        unicast_links: Iterable[str] = (),
     ) -> None:
         """`links` and `segments` have the path names shared with each peer. `unicast` is True if
-        multicast is not used at all.
+        multicast is not used at all, and `unicast_links` names single links without it.
         """
         self._segments = {
             (peer_id, name) for peer_id, names in (segments or {}).items() for name in names
         }
         of_links = {(peer_id, name) for peer_id, names in links.items() for name in names}
         self._ways = {where: _PathState() for where in sorted(of_links | self._segments)}
-        self._unicast = unicast
+        self._unicast = {name for _, name in of_links} if unicast else set(unicast_links)
         self._probe_at = 0.0
         self.probed = False
         """True if a probe has arrived, so that the results may have changed. The reader resets
@@ -249,7 +250,7 @@ class PeerPaths:
             where
             for where, way in self._ways.items()
             if where not in self._segments
-            and (self._unicast or (way.told is not None and not way.told[1]))
+            and (where[1] in self._unicast or (way.told is not None and not way.told[1]))
         )
 
     def small(self, *, now: float) -> list[tuple[int, str, int]]:
@@ -267,7 +268,7 @@ class PeerPaths:
         return [
             where
             for where, way in self._ways.items()
-            if not self._unicast
+            if where[1] not in self._unicast
             and where not in self._segments
             and way.told is not None
             and not way.told[1]

@@ -6,6 +6,10 @@ sends everything and receives unicast. The other is bound to the multicast group
 If a link's device or address is missing, or returns with another interface index, the link is
 reopened once a second while the others keep working.
 
+Routed links and IPv6 links carry only unicast. Routed links may share an address. The kernel then
+passes all their datagrams to one of their sockets, so each socket accepts the peers of all of
+them.
+
 A datagram for all peers goes to the multicast group of each link, and by unicast to each peer that
 multicast does not reach (`sync.peers.link_state`).
 
@@ -61,6 +65,7 @@ class _Link(msgspec.Struct):
     peers: tuple[str, ...] = ()
     """The peers' addresses on this link."""
     segment: bool = False
+    multicasts: bool = False
 
     @property
     def family(self) -> socket.AddressFamily:
@@ -87,15 +92,17 @@ class Transport:
             for name, peer in config.nodes.items()
             if name != node_name and peer.role == "gateway"
         }
+        self.unicast_only = config.sync.transport == "unicast"
         self._links = [
             _Link(
                 name, link.device, str(link.address.ip),
                 peers=tuple(k[name] for k in self._peers.values() if name in k),
+                multicasts=not self.unicast_only and link.address.version == 4
+                and name not in config.routed.links,
             )
             for name, link in sorted(node.links.items())
         ]  # fmt: skip
         self._away: dict[int, str] = {}
-        self.unicast_only = config.sync.transport == "unicast"
         self._by_unicast: frozenset[tuple[int, str]] = frozenset()
         self._ways: dict[socket.socket, ArrivalPath] = {}
         self._next_reopen = 0.0
@@ -138,6 +145,11 @@ class Transport:
         """The names of the links shared with each peer."""
         names = {link.name for link in self._links if not link.segment}
         return {peer: sorted(names & of.keys()) for peer, of in sorted(self._peers.items())}
+
+    @property
+    def unicast_links(self) -> list[str]:
+        """The names of the links on which multicast is not used."""
+        return [link.name for link in self._links if not (link.segment or link.multicasts)]
 
     @property
     def segments(self) -> dict[int, list[str]]:
@@ -217,7 +229,7 @@ class Transport:
             for link in self._links
             if link.own is not None
             for address in (
-                *(() if self.unicast_only or link.segment else (self._multicast,)),
+                *((self._multicast,) if link.multicasts else ()),
                 *(
                     of[link.name]
                     for peer, of in self._peers.items()
@@ -370,11 +382,12 @@ class Transport:
         self.counters[f"{what}_{errno.errorcode.get(error.errno or 0, 'E?')}"] += 1
 
     def _open(self, link: _Link) -> None:
-        """Open the sockets of a link or segment, and on a link join the multicast group."""
+        """Open the sockets of a link or segment, and join the multicast group if it is used."""
         link.own = self._socket(link, link.address)
         self._ways[link.own] = link.name, False
         if link.segment:
             _keep_on_segment(link.own)
+        if not link.multicasts:
             return
         for option, value in (
             (socket.IP_MULTICAST_TTL, struct.pack("=I", 1)),
@@ -383,8 +396,6 @@ class Transport:
             (socket.IP_MULTICAST_IF, struct.pack("=4s4si", bytes(4), bytes(4), link.index)),
         ):
             link.own.setsockopt(socket.IPPROTO_IP, option, value)
-        if self.unicast_only:
-            return
         link.group = self._socket(link, self._multicast)
         self._ways[link.group] = link.name, True
         membership = struct.pack("=4s4si", socket.inet_aton(self._multicast), bytes(4), link.index)
@@ -402,7 +413,8 @@ class Transport:
             sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, RCVBUF_BYTES)
             sock.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, SNDBUF_BYTES)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, PRIORITY)
-            attach_filter(sock, peer_filter(link.peers))
+            sharing = [at for at in self._links if at.address == link.address]
+            attach_filter(sock, peer_filter({peer for at in sharing for peer in at.peers}))
             sock.bind((address, self._port))
         except OSError:
             sock.close()
