@@ -144,7 +144,9 @@ def _cluster_facts(cluster: ClusterConfig) -> list[tuple[str, str]]:
         ),
     ]
     for name, group in cluster.groups.items():
-        vips = "; ".join(f"{segment} {first_few(vips)}" for segment, vips in group.vips.items())
+        vips = "; ".join(
+            f"{at} {first_few(of) if of else 'no VIP'}" for at, of in group.vips.items()
+        )
         summary = attraction_method(cluster, name).summary()
         facts.append((f"group {name}", f"{summary}, {' > '.join(group.order)}: {vips}"))
         if group.is_balanced:
@@ -169,6 +171,11 @@ def _cluster_warnings(cluster: ClusterConfig) -> list[str]:
             "one voter: no other node can take over; add a gateway and, once it has joined, a "
             "witness"
         ]
+    if cluster.quorum == "two-node" and _has_only_links(cluster):
+        return [
+            "two nodes without a witness, and no segment carries heartbeats: if the links between "
+            "them are cut, both forward (split brain); a witness prevents that"
+        ]
     if cluster.quorum == "two-node":
         return [
             "two nodes without a witness: if all links and segments between them are cut, both "
@@ -180,6 +187,15 @@ def _cluster_warnings(cluster: ClusterConfig) -> list[str]:
             "lets one continue alone, with weaker guarantees)"
         ]
     return []
+
+
+def _has_only_links(cluster: ClusterConfig) -> bool:
+    """Return True if no segment carries heartbeats."""
+    return all(
+        port.ipv4 is None or name in cluster.silent_segments
+        for node in cluster.nodes.values()
+        for name, port in node.segments.items()
+    )
 
 
 def _cluster_notes(cluster: ClusterConfig) -> list[str]:
@@ -197,6 +213,13 @@ def _cluster_notes(cluster: ClusterConfig) -> list[str]:
             notes.append(
                 f"node {name} has one link: if it fails, the node is cut off from its peers"
             )
+        elif len({link.device for link in node.links.values()}) == 1:
+            notes.append(f"the links of node {name} share one interface, so they fail together")
+    if len(cluster.nodes) > 2 and _has_only_links(cluster):
+        notes.append(
+            "no segment carries heartbeats: a gateway stops forwarding when its links no longer "
+            "reach a majority of the nodes"
+        )
     return notes
 
 
@@ -233,6 +256,8 @@ def _off_network_vips(cluster: ClusterConfig, name: str, group: GroupConfig) -> 
     Such a VIP is valid, because it may be routed to the segment, but it is usually a typo.
     """
     for segment, vips in group.routable_vips.items():
+        if segment in cluster.routed.segments:
+            continue
         networks = _segment_networks(cluster, segment)
         for family in (4, 6):
             outside = [

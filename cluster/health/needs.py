@@ -47,6 +47,8 @@ class RequiredInterface(msgspec.Struct, frozen=True):
     next_hop: bool = False
     parent: str = ""
     segment: str = ""
+    routed: bool = False
+    """True on a routed segment, whose hosts are reached without a connected route."""
 
 
 class ConnectedNetwork(msgspec.Struct, frozen=True):
@@ -100,6 +102,7 @@ class ForwardingRequirements(msgspec.Struct, frozen=True):
                 virtual=False,
                 next_hop=ingress.next_hop,
                 segment=segment,
+                routed=segment in config.routed.segments,
             )
             for name, method in node_methods(config, node_name).items()
             for segment, ingress in method.ingress(node).items()
@@ -146,7 +149,9 @@ def connected_networks(ports: Iterable[RequiredInterface]) -> list[ConnectedNetw
     taken = {octets for port in ports for octets, _ in port.addresses}
     found = []
     for port in ports:
-        for octets, prefix in () if port.virtual else sorted(port.addresses, key=_family_first):
+        if port.virtual or port.routed:
+            continue
+        for octets, prefix in sorted(port.addresses, key=_family_first):
             network = ip_network((octets, prefix), strict=False)
             # Try the last addresses, except IPv4's broadcast address.
             places = range(2, min(network.num_addresses, len(taken) + 2) + 1)

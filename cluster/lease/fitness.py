@@ -62,7 +62,9 @@ class FaultScale:
     def __init__(self, group: GroupParams) -> None:
         self._group = group
         self._weights = {name: SEGMENT_WEIGHT for name, _ in group.segments} | dict(group.weights)
-        self._segments = {device: name for name, device in (*group.segments, *group.virtual)}
+        # The fault of an interface that segments share counts for the heaviest of them.
+        ports = sorted(group.segments, key=lambda port: self._weights[port[0]])
+        self._segments = {device: name for name, device in (*ports, *group.virtual)}
 
     def dead(self, segment: str, device: str, *, absent: bool) -> WeighedFault:
         """Return the fault of a segment that has no carrier, or no interface if `absent`."""

@@ -327,6 +327,7 @@ class GroupCore:
         self._takeover.settle()
         self.moves += 1
         view.beat_soon = True
+        view.pace.urgently(now_ns)  # The peers relay to the old holder until they know.
         view.counters["takeovers"] += 1
         if claim.unsynced:
             view.counters["unsynced_claims"] += 1

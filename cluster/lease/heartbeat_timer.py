@@ -23,6 +23,9 @@ from __future__ import annotations
 
 from cluster.lease.wire import LeaseAccepted
 
+URGENT_GAP_NS = 5_000_000
+"""The longest that the news of a takeover waits after the previous heartbeat."""
+
 
 class HeartbeatTimer:
     """One node's heartbeat timer, and the grants that wait to be piggybacked on a heartbeat."""
@@ -42,6 +45,10 @@ class HeartbeatTimer:
     def soon(self, now_ns: int) -> None:
         """Bring the next heartbeat forward, to at least a quarter interval after the last."""
         self.next_ns = min(self.next_ns, max(now_ns, self._last_ns + self._heartbeat_ns // 4))
+
+    def urgently(self, now_ns: int) -> None:
+        """Bring the next heartbeat forward like `soon`, however long the interval is."""
+        self.next_ns = min(self.next_ns, max(now_ns, self._last_ns + URGENT_GAP_NS))
 
     def grant(self, node: int, grant: LeaseAccepted) -> None:
         """Queue the grant of a renewal for `node`, to be sent in this loop iteration."""

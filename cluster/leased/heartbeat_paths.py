@@ -35,10 +35,12 @@ class PathPlan(msgspec.Struct, frozen=True):
     peers: dict[int, str] = msgspec.field(default_factory=dict)
     link: bool = False
     turns: int = 1
+    unicast_from: str = ""
+    """This node's address on a link without multicast, which is a routed or an IPv6 link."""
 
 
 def plan_paths(config: ClusterConfig, node_name: str) -> list[PathPlan]:
-    """Return a heartbeat path for each link and each IPv4 segment that is not quiet."""
+    """Return a heartbeat path for each link and each IPv4 segment that is not quiet or routed."""
     own = config.nodes[node_name]
     plans: list[PathPlan] = []
     others = [node for name, node in config.nodes.items() if name != node_name]
@@ -46,7 +48,9 @@ def plan_paths(config: ClusterConfig, node_name: str) -> list[PathPlan]:
         peers = {
             node.id: str(node.links[name].address.ip) for node in others if name in node.links
         }
-        plans.append(PathPlan(name, link.device, peers, link=True))
+        is_unicast = name in config.routed.links or link.address.version == 6
+        source = str(link.address.ip) if is_unicast else ""
+        plans.append(PathPlan(name, link.device, peers, link=True, unicast_from=source))
     addressed = {
         name: port
         for name, port in own.segments.items()

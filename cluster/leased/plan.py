@@ -70,7 +70,12 @@ class LeasedPlan(msgspec.Struct, frozen=True):
         return cls(
             fixed=fixed_settings(config),
             resources=group_resources(config),
-            foundations={f"the VRID of group index {at.group_index}": at.mac for at in interfaces}
+            foundations={
+                f"the VRID of group index {group.index}": str(group.vrid)
+                for name, group in config.groups.items()
+                if name in methods
+            }
+            | {f"whether segment {at.segment} is routed": str(at.routed) for at in interfaces}
             | {f"the device of segment {at.segment}": at.parent for at in interfaces},
             groups=params.groups,
             damping=params.damping,

@@ -45,7 +45,9 @@ class RolePublisher:
         """
         term = (self._terms.get(role.group) or role.epoch) if role.active else 0
         self._terms[role.group] = term
-        self._gate.store_term(role.group, term=term, epoch=role.epoch)
+        # A new process knows no epoch yet, and the relay must keep sending to the last holder.
+        epoch = role.epoch or self._gate.epoch(role.group)
+        self._gate.store_term(role.group, term=term, epoch=epoch)
         self.wake(role.group)
 
     def wake(self, group: int) -> None:

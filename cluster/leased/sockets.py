@@ -6,6 +6,9 @@ flood 224.0.0.0/24). Some networks drop multicast, so it is also sent by unicast
 has not confirmed the multicast (ADR 0043). A datagram for one peer is sent by unicast.
 `cluster.leased.heartbeat_paths` chooses the paths.
 
+Routed links and IPv6 links carry only unicast. Their sockets are also bound to the link's address,
+because the interface may have other addresses and other links.
+
 An error on one path is counted and never ends the loop, since cables get pulled and devices get
 recreated. The socket of a recreated device is bound again within `_REBIND_NS`.
 """
@@ -34,6 +37,7 @@ _DRAIN_MAX = 64
 """Datagrams read from one socket per wake-up, so that a flood cannot stall the loop."""
 _SO_BINDTODEVICE = 25
 _IP_PKTINFO = 8
+_IP_FREEBIND = 15
 _PKTINFO_SPACE = socket.CMSG_SPACE(12)
 _DESTINATION_AT = 8
 """The offset of `ipi_addr`, the datagram's destination address, in `struct in_pktinfo` (ip(7))."""
@@ -57,7 +61,10 @@ def _join(opened: socket.socket, request: bytes) -> bool:
 
 @cache
 def _sockaddr(address: str, port: int) -> bytes:
-    """Return a `struct sockaddr_in`."""
+    """Return a `struct sockaddr_in` or a `struct sockaddr_in6`."""
+    if ":" in address:
+        octets = socket.inet_pton(socket.AF_INET6, address)
+        return struct.pack("=HH4x16s4x", socket.AF_INET6, socket.htons(port), octets)
     return struct.pack("=HH4s8x", socket.AF_INET, socket.htons(port), socket.inet_aton(address))
 
 
@@ -104,17 +111,24 @@ class _PathSocket:
             counters["path_open_failed"] += 1
 
     def _open(self, ifindex: int) -> socket.socket:
-        """Create the socket on the device, and start joining the multicast group."""
-        opened = socket.socket(
-            socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
-        )
+        """Create the socket on the device, and start joining the path's multicast group."""
+        source = self.plan.unicast_from
+        family = socket.AF_INET6 if ":" in source else socket.AF_INET
+        opened = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         try:
             # Bind the device first, so that the port does not clash with other paths' sockets.
             opened.setsockopt(
                 socket.SOL_SOCKET, _SO_BINDTODEVICE, self.plan.device.encode() + b"\0"
             )
             opened.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, _PRIORITY)
-            opened.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, _TOS_CS6)
+            if family == socket.AF_INET6:
+                opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_TCLASS, _TOS_CS6)
+            else:
+                opened.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, _TOS_CS6)
+            if source:
+                opened.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)  # It may be added later.
+                opened.bind((source, self._port))
+                return opened
             opened.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, 1)
             opened.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_LOOP, 0)
             opened.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
@@ -144,6 +158,8 @@ class _PathSocket:
         """Return the addresses to which `send` sends."""
         if to:
             return [self._peers[to]] if to in self._peers else []
+        if self.plan.unicast_from:
+            return list(self._peers.values())
         copies = [at for node, at in self._peers.items() if node not in multicast_only]
         return [(self._multicast, self._port), *copies]
 
@@ -189,9 +205,11 @@ class LinkSockets:
 
     def use(self, plans: list[PathPlan]) -> None:
         """Use these paths from the next `check` on. A device that stays keeps its socket."""
-        old, self._paths = {path.plan.device: path for path in self._paths}, []
+        old = {(path.plan.device, path.plan.unicast_from): path for path in self._paths}
+        self._paths = []
         for plan in plans:
-            path = old.pop(plan.device, None) or _PathSocket(plan, *self._address, self._executor)
+            kept = old.pop((plan.device, plan.unicast_from), None)
+            path = kept or _PathSocket(plan, *self._address, self._executor)
             path.use(plan)
             self._paths.append(path)
         for path in old.values():
@@ -218,7 +236,7 @@ class LinkSockets:
         """Return True if a rejected datagram must still have come from a node of this cluster.
 
         That is so if it was signed with our key, or if it has our header and came over a link,
-        where there are no other hosts.
+        on which a gateway's ruleset accepts only the peers' addresses.
         """
         links = self.link_numbers
         return fault == "malformed" or (fault in ("bad_tag", "wrong_version") and path in links)

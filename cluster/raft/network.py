@@ -344,12 +344,14 @@ def _is_heartbeat(message: dict[str, Any]) -> bool:
 
 def _open(link: LinkPlan, port: int) -> socket.socket:
     """Return a non-blocking UDP socket bound to the link's address. Raises OSError."""
-    opened = socket.socket(
-        socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
-    )
+    family = socket.AF_INET6 if ":" in link.address else socket.AF_INET
+    opened = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     try:
         opened.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)  # The address may come later.
-        opened.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, _TOS_CS6)
+        if family == socket.AF_INET6:
+            opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_TCLASS, _TOS_CS6)
+        else:
+            opened.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, _TOS_CS6)
         opened.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BYTES)
         opened.bind((link.address, port))
     except OSError:

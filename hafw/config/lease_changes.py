@@ -30,6 +30,7 @@ def fixed_settings(config: ClusterConfig) -> dict[str, bytes]:
         "cpus": config.cpus,
         "nodes": {name: (node.id, node.role) for name, node in config.nodes.items()},
         "links": {name: node.links for name, node in config.nodes.items()},
+        "routed.links": sorted(config.routed.links),
     }
     return {key: encode_part(value) for key, value in parts.items()}
 

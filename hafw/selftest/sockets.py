@@ -26,6 +26,7 @@ READS_MAX = 512
 _ETH_P_ALL, _SOL_PACKET, _PACKET_STATISTICS = 3, 263, 6
 _ETHERTYPES = {4: 0x0800, 6: 0x86DD}
 _UDP_HEADER_BYTES = 8
+_IP_PKTINFO = 8
 _LOAD_WORD, _JUMP_IF_EQUAL = 0x20, 0x15
 
 
@@ -50,6 +51,13 @@ def _open(family: int, protocol: int = 0) -> socket.socket:
     return socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK, protocol)
 
 
+def _from_source(address: bytes) -> tuple[int, int, bytes]:
+    """Return the control message that sets a datagram's source address (ip(7), RFC 3542)."""
+    if len(address) == 4:
+        return socket.IPPROTO_IP, _IP_PKTINFO, struct.pack("4x4s4x", address)
+    return socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, struct.pack("16s4x", address)
+
+
 class ProbeSockets:
     """The sockets for messages, probes and the tap. The constructor raises OSError.
 
@@ -59,10 +67,18 @@ class ProbeSockets:
     def __init__(self, cluster: ClusterConfig, node: str) -> None:
         self._config, own = cluster.self_test, cluster.nodes[node]
         self._link_addresses = {
-            name: [str(link.address.ip) for at, link in peer.links.items() if at in own.links]
+            name: [
+                (own.links[at].address.ip, link.address.ip)
+                for at, link in peer.links.items()
+                if at in own.links
+            ]
             for name, peer in cluster.nodes.items()
         }
-        self.messages = _open(socket.AF_INET)
+        if any(link.address.version == 6 for link in own.links.values()):
+            self.messages = _open(socket.AF_INET6)
+            self.messages.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        else:
+            self.messages = _open(socket.AF_INET)
         self.messages.bind(("", self._config.port))
         self._sender = _open(socket.AF_PACKET)
         self._expected = self._tapped = frozenset[int]()
@@ -132,16 +148,22 @@ class ProbeSockets:
         The rule that adds the ticket drops the datagram, which the kernel reports as EPERM.
         """
         try:
-            self.messages.sendto(TICKET.pack(ticket), ("127.0.0.1", self._config.port))
+            self.messages.sendto(TICKET.pack(ticket), self._message_port("127.0.0.1"))
         except OSError as error:
             return isinstance(error, PermissionError)
         return False
 
     def send_message(self, peer: str, datagram: bytes) -> None:
         """Send a datagram to a peer over every link that works."""
-        for address in self._link_addresses[peer]:
+        for own, address in self._link_addresses[peer]:
+            to = self._message_port(str(address))
             with suppress(OSError):
-                self.messages.sendto(datagram, (address, self._config.port))
+                self.messages.sendmsg([datagram], [_from_source(own.packed)], 0, to)
+
+    def _message_port(self, address: str) -> tuple[str, int]:
+        """Return the port for messages at an address, in the family of their socket."""
+        is_mapped = self.messages.family == socket.AF_INET6 and ":" not in address
+        return f"::ffff:{address}" if is_mapped else address, self._config.port
 
     def send_probe(self, probe: SendProbe) -> bool:
         """Send a probe as a frame. Return False if this node could not send it."""

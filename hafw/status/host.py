@@ -67,7 +67,10 @@ class HostReader:
         devices = {name: port.device for name, port in node.links.items()}
         devices |= {name: port.device for name, port in node.segments.items()}
         mtus = {name: mtu for name, device in devices.items() if (mtu := mtu_of(device))}
-        macs = {name: mac for name, device in devices.items() if (mac := mac_of(device))}
+        routed = _routed_ports(self._config, self._node)  # No switch sees two gateways there.
+        macs = {
+            name: mac for name, at in devices.items() if at not in routed and (mac := mac_of(at))
+        }
         return HostFacts(
             self._release, self._cluster_hash, self._cluster_file, words, defaults, sizes, macs,
             mtus, witness_hash=self._witness_hash,
@@ -83,27 +86,62 @@ class HostReader:
         """Return the routes and rules that are compared between gateways, as text.
 
         The connected routes of the node's own addresses are left out, even if added by hand. So
-        are the routes through `active_only` devices.
+        are the routes through `active_only` devices. Over routed segments and links, each gateway
+        has its own routers, so only the destinations are compared.
         """
         config, node = self._config, self._node
         ports = config.nodes[node].segments.values()
         own = {(str(at.network), (port.device,)) for port in ports for at in port.addresses}
         following = {index_of(at.on(node)) for at in config.devices.values() if at.active_only}
-        texts = [
-            format_route(config, node, route)
+        routed = {index_of(device) for device in _routed_ports(config, node)} - {0}
+        compared = [
+            route
             for route in routes
             if is_compared(config, route.to)
             and not (route.ifindex and route.ifindex in following)
             and not (route.on_link and (route.to, route.via) in own)
         ]
         return (
-            *texts,
+            *(format_route(config, node, at) for at in compared if at.ifindex not in routed),
+            *_routed_destinations(config, [at for at in compared if at.ifindex in routed]),
             *(
                 format_routing_rule(config, node, rule)
                 for rule in rules
                 if is_compared(config, rule.to or rule.source or _ALL[rule.family])
             ),
         )
+
+
+def _routed_ports(config: ClusterConfig, node: str) -> dict[str, list[IPv4Network | IPv6Network]]:
+    """Return a node's networks on routed segments and links, by interface."""
+    own = config.nodes[node]
+    found: dict[str, list[IPv4Network | IPv6Network]] = {}
+    for name, port in own.segments.items():
+        if name in config.routed.segments:
+            found.setdefault(port.device, []).extend(at.network for at in port.addresses)
+    for name, link in own.links.items():
+        if name in config.routed.links:
+            found.setdefault(link.device, []).append(link.address.network)
+    return found
+
+
+def _routed_destinations(config: ClusterConfig, routes: list[KernelRoute]) -> list[str]:
+    """Describe routes over routed interfaces, without those that depend on a node's location.
+
+    These lead to its router, to what DHCP or that router names, or to other nodes' subnets.
+    """
+    ports = (port for node in config.nodes for port in _routed_ports(config, node).values())
+    subnets = {network for port in ports for network in port}
+    texts = []
+    for route in routes:
+        to = ip_network(route.to)
+        if to.prefixlen and (
+            route.on_link or route.set_by in ("dhcp", "ra") or any(map(to.overlaps, subnets))
+        ):
+            continue
+        table = "" if route.table == MAIN_TABLE else f" table {route.table}"
+        texts.append(f"{'default' if route.default else to} by an IPv{route.family} router{table}")
+    return list(dict.fromkeys(texts))
 
 
 def is_compared(config: ClusterConfig, to: str) -> bool:
@@ -144,6 +182,9 @@ def format_routing_rule(config: ClusterConfig, node: str, rule: RoutingRule) -> 
         for name, port in config.nodes[node].segments.items()
         for address in port.addresses
     }
+    for name, link in config.nodes[node].links.items():
+        if name in config.routed.links:
+            own.setdefault(str(ip_network(link.address.ip)), f"its own address on {name}")
     places = _cluster_names(config, node)
     source = own.get(rule.source, rule.source or ("all" if rule.family == 4 else "all IPv6"))
     parts = [

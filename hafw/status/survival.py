@@ -179,10 +179,11 @@ class _ClusterView:
         """Return whether the group would survive the loss of one of this node's heartbeat
         paths.
         """
+        lost = self._on_same_interface(path)
         cut = {
             name
             for name, peer in self._peers.items()
-            if peer.alive and not any(at.alive and at.name != path for at in peer.links)
+            if peer.alive and not any(at.alive and at.name not in lost for at in peer.links)
         }
         if cut and self._two_node:
             return SurvivalVerdict(
@@ -191,20 +192,29 @@ class _ClusterView:
                 "brain)",
             )
         if cut:
-            # The gateways still reach each other over their segments.
-            is_witness = self._config.nodes[self._node].role == "witness"
-            worst = self._without_nodes({self._node} if is_witness else cut, group, index, holder)
+            # The others still reach each other, over their segments or through their routers.
+            is_alone = self._config.nodes[self._node].role == "witness" or (
+                not lost.isdisjoint(self._config.routed.links)
+                and all(name in cut for name, peer in self._peers.items() if peer.alive)
+            )
+            worst = self._without_nodes({self._node} if is_alone else cut, group, index, holder)
             return worst._replace(
                 cause=f"the only path to {', '.join(sorted(cut))}: {worst.cause}"
             )
         if not any(peer.alive for peer in self._peers.values()):
             return self._without_nodes(set(), group, index, holder)
         spare = min(
-            sum(at.alive and at.name != path for at in peer.links)
+            sum(at.alive and at.name not in lost for at in peer.links)
             for peer in self._peers.values()
             if peer.alive
         )
         return SurvivalVerdict(True, f"every peer is reachable over {spare} or more other paths")
+
+    def _on_same_interface(self, path: str) -> set[str]:
+        """Return a link or segment of this node, with the links that share its interface."""
+        own = self._config.nodes[self._node]
+        device = (own.links.get(path) or own.segments[path]).device
+        return {path, *(name for name, link in own.links.items() if link.device == device)}
 
     def _without_segment(
         self, segment: str, group: GroupConfig, index: int, holder: str

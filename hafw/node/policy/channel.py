@@ -243,7 +243,7 @@ def _open(cipher: Cipher, nonce: int, sealed: bytes) -> bytes:
 
 def _bound(address: str, port: int) -> socket.socket:
     """Return a TCP socket with a small MSS, bound to an address that need not exist yet."""
-    with socket.socket() as made:
+    with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as made:
         made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         made.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)  # The address may come later.
         # The SYN,ACK announces the size, so it holds in both directions.
