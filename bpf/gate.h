@@ -20,7 +20,7 @@ struct group_gate {
 	__u64 dropped_out;
 	__u64 handed_over; // Frames that entered after announce_ns and before accept_ns.
 	__u64 dropped_own; // The node's own packets with a VIP as their source.
-	__u64 term, epoch; // Only daemons read these.
+	__u64 term, epoch; // The low byte of the epoch is the node to which packets are relayed.
 };
 
 // Groups are numbered from 1. The place of group 0 holds the page's header.

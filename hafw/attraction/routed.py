@@ -17,6 +17,8 @@ from hafw.attraction.model import GroupInterface, Ingress
 from hafw.attraction.virtual_mac import VirtualMac
 from hafw.config.model import ClusterConfig, NodeConfig
 
+RELAY_DEVICE = "hafw-relay"
+"""The VXLAN interface through which gateways pass packets to a group's holder."""
 _KIND, _MODE = "macvlan", "private"
 
 

@@ -97,6 +97,13 @@ POLICY_OUTDATED = _reason(
     "policy_outdated", "it lacks the cluster's policy", "`hafwctl policy show`"
 )
 
+NOT_STEERED = _reason(
+    "not_steered",
+    "packets on routed segments do not reach its groups",
+    "`journalctl -u hafwd | grep steering_failed`",
+    Follows("relay_failed", node="node"),
+)
+
 SELF_TEST_FAILED = _reason(
     "self_test_failed",
     "its self-test from {segment} to {other} failed while it was ACTIVE",

@@ -317,3 +317,21 @@ WEBD_CRASHED = Kind(
     "webd_crashed", WARNING, "hafw-webd, which serves the metrics and the API, was down: {reason}"
 )
 """The metrics endpoint has failed, but cluster.yaml does not ask for metrics."""
+
+# ---- the relay between gateways with routed segments -------------------------------------------
+
+RELAY_FAILED = Kind(
+    "relay_failed", FAILURE, "packets cannot be relayed to or from other gateways: {error}"
+)
+RELAY_DROPS = Kind(
+    "relay_drops",
+    WARNING,
+    "the relay drops full-size packets, because the IPv6 link {link} has an MTU below {size}",
+    "on {node} and along the link: raise the MTU of {interface}, or add an IPv4 link",
+)
+RELAY_FRAGMENTS = Kind(
+    "relay_fragments",
+    NOTE,
+    "the relay fragments full-size packets, because link {link} ({interface}) has an MTU below "
+    "{size}",
+)

@@ -38,6 +38,7 @@ _F_BEFORE = 1 << 3
 _MAP_KINDS = {
     "hash": (_MAP_TYPE_HASH, 1),
     "lru": (9, 0),
+    "trie": (11, 1),
     "queue": (22, 0),
     "array": (_MAP_TYPE_ARRAY, _F_MMAPABLE),  # The flag aligns the first value with a page.
 }
@@ -161,12 +162,12 @@ def create_hash(name: str, entries: Mapping[bytes, bytes]) -> int:
 
 
 class Map:
-    """A hash, an LRU hash, an array, or a keyless queue. It is new unless `path` has a pin."""
+    """A hash, LRU hash, prefix trie, array or keyless queue. It is new unless `path` has a pin."""
 
     def __init__(
         self,
         name: str,
-        kind: Literal["hash", "lru", "queue", "array"],
+        kind: Literal["hash", "lru", "trie", "queue", "array"],
         key_bytes: int,
         value_bytes: int,
         entries: int,

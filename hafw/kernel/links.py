@@ -40,8 +40,10 @@ class LinkEditor:
 
     def create(self, device: GroupInterface, parent_ifindex: int) -> None:
         """Create an interface on top of its parent and in the parent's VRF, and leave it down."""
+        # On a routed segment the interface must send nothing, neither ARP nor ND nor MLD.
+        silent = link_header(0, uapi.IFF_NOARP, uapi.IFF_NOARP | uapi.IFF_MULTICAST)
         body = (
-            link_header()
+            (silent if device.routed else link_header())
             + string(uapi.IFLA_IFNAME, device.name)
             + u32(uapi.IFLA_LINK, parent_ifindex)
             + attribute(uapi.IFLA_ADDRESS, bytes.fromhex(device.mac.replace(":", "")))
@@ -53,12 +55,22 @@ class LinkEditor:
         action = f"the creation of a {device.kind} on {device.parent}"
         self._change(action, device.name, uapi.RTM_NEWLINK, body, _CREATE)
 
-    def create_standalone(self, name: str, kind: str, settings: bytes) -> None:
+    def create_standalone(self, name: str, kind: str, settings: bytes, data: bytes = b"") -> None:
         """Create an interface without a parent from encoded IFLA attributes, and leave it down."""
-        body = link_header() + string(uapi.IFLA_IFNAME, name) + settings + link_info(kind)
+        body = link_header() + string(uapi.IFLA_IFNAME, name) + settings + link_info(kind, data)
         if code := try_request(uapi.NETLINK_ROUTE, uapi.RTM_NEWLINK, _CREATE, body):
             hint = f"the kernel needs the module {kind}" if code == errno.EOPNOTSUPP else None
             raise KernelError(code, "the creation of an interface", name, hint)
+
+    def create_vxlan(self, name: str, mac: str, port: int) -> None:
+        """Create a VXLAN interface for which a BPF program chooses each packet's tunnel."""
+        data = (
+            attribute(uapi.IFLA_VXLAN_LEARNING, b"\0")
+            + attribute(uapi.IFLA_VXLAN_PORT, port.to_bytes(2))
+            + attribute(uapi.IFLA_VXLAN_COLLECT_METADATA, b"\1")
+        )
+        address = attribute(uapi.IFLA_ADDRESS, bytes.fromhex(mac.replace(":", "")))
+        self.create_standalone(name, "vxlan", address, data)
 
     def set_up(self, name: str, up: bool) -> None:
         """Set an interface administratively up or down."""

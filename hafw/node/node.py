@@ -58,6 +58,7 @@ from hafw.node.network.devices import DeviceReconciler, DeviceSetup, Faults, dev
 from hafw.node.network.foreign_chains import ForeignChainMonitor
 from hafw.node.network.forwarding import ForwardingSwitch
 from hafw.node.network.group_devices import GroupDevices
+from hafw.node.network.packet_relay import PacketRelay
 from hafw.node.network.routing_rules import RoutingRuleMonitor
 from hafw.node.network.scheduling import LeaseLoopScheduling
 from hafw.node.network.segment_options import SegmentOptions
@@ -169,6 +170,7 @@ class Node:
         add(UplinkRouting(own_node, upstream.leased, repairs, log, checks.failing_uplinks))
         add(GroupDevices(config, name, paths, log, switch.unsettled))
         add(SegmentOptions(config, paths, log))
+        add(PacketRelay(config, paths, faults.source("relay"), log))
         add(ArpResolver(config, name))
         add(BridgeNetfilter(config.nodes[name], paths.run, repairs, log))
         add(RoutingRuleMonitor(config, name))

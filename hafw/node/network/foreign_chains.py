@@ -73,7 +73,7 @@ def dropped_families(
         for chain in found if node_name in group.order else ():
             for family in () if chain.ports else sorted(families.intersection(chain.drops)):
                 name = f"drops_flows:ipv{family}"
-                fault = Fault(group.index, name, chain.condition, family=family)
+                fault = Fault(group.index, name, chain.condition, family=4 if family == 4 else 6)
                 faults.setdefault((group.index, family), fault)
     return list(faults.values())
 

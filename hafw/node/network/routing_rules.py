@@ -49,7 +49,7 @@ def bypassed_rules(
             at.name
             for at in interfaces
             if at.parent == rule.iif
-            and any(vip.version == family for vip in at.vips)
+            and (at.routed or any(vip.version == family for vip in at.vips))
             and not covers(at.name, rule)
         ]
         if missed:

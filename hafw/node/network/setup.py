@@ -72,6 +72,7 @@ from hafw.node.network.interfaces import (
     with_node,
 )
 from hafw.node.network.proxy_arp import proxy_repairs
+from hafw.node.network.relay_path import remove_relay_path
 from hafw.node.network.sysctls import interface_sysctls, node_sysctls, virtual_sysctls
 from hafw.paths import NodePaths
 from hafw.quick_start import spare_collections
@@ -167,6 +168,7 @@ def teardown_node(config: ClusterConfig, node_name: str) -> list[str]:
         changes = [f"removed {device.name}" for device in own]
         mark_open(paths, {})  # Devices that stay.
         remove_inspection_path(paths)
+        remove_relay_path(paths)
         left = links.devices()
         for _, remove in (*proxy_repairs([], left), *source_mac_repairs(paths, {}, left)):
             remove()

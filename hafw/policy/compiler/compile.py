@@ -26,6 +26,7 @@ from hafw.policy.compiler.names import FORMER_TABLES, MARKER, POLICY_TABLE
 from hafw.policy.compiler.names import TABLES as TABLES  # Of the first release.
 from hafw.policy.compiler.nat import add_nat_rules
 from hafw.policy.compiler.nat_coverage import cluster_conflicts
+from hafw.policy.compiler.relay import add_relay_rules
 from hafw.policy.compiler.self_test import add_probe_nat_rules
 from hafw.policy.compiler.shared_inspection import add_shared_inspection
 from hafw.policy.compiler.state_table import state_table
@@ -54,6 +55,7 @@ def compile_policy(
     add_mark_rules(table, site)
     add_vip_rules(table, site)
     add_shared_inspection(table, site)
+    add_relay_rules(table, site)
     adapt_to_vrfs(table, site)
     rest = [
         *state_table().kept(),

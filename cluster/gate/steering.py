@@ -1,0 +1,202 @@
+"""Load and attach the programs of ``bpf/steer.bpf.c`` on a gateway with routed segments. Shell.
+
+The programs are attached without a link or a pin, so they outlive every daemon, and a gateway
+whose hafwd has stopped still relays. A program's tables never change: another program replaces it
+atomically. Only the pinned map of tunnels is updated in place. All functions work in the caller's
+network namespace and may raise KernelError or StateError.
+"""
+
+from __future__ import annotations
+
+import hmac
+import struct
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack, suppress
+from ipaddress import IPv4Network, IPv6Network, ip_interface, ip_network
+from typing import Literal, NamedTuple
+
+from cluster.gate.program import GROUP_INDEX_MAX
+from hafw.attraction import group_interfaces
+from hafw.attraction.routed import RELAY_DEVICE, internal_mac
+from hafw.attraction.steering import AddressUse, Steering
+from hafw.config.fields import Address, needs_scope
+from hafw.config.model import ClusterConfig
+from hafw.errors import KernelError
+from hafw.kernel import bpf
+from hafw.kernel.bpf_loader import load_compiled
+from hafw.kernel.device_list import DeviceState
+from hafw.paths import NodePaths
+
+TUNNELS_PIN = "relay-tunnels"
+_PREFIX = "hafw_s_"
+_NEVER_FORWARDED = ("224.0.0.0/4", "255.255.255.255", "fe80::/10", "ff00::/8")
+_NODES_MAX = 64
+_SETTINGS = struct.Struct("=I6sB?8s??16H1024s2x")
+_TUNNEL = struct.Struct("=II16s16s")
+_TABLES: dict[str, tuple[Literal["trie", "hash"], int, int]] = {
+    "uses": ("trie", 24, 2),
+    "segments": ("trie", 24, 8),
+    "interfaces": ("hash", 6, 4),
+    "stand_ins": ("hash", 4, 12),
+}
+"""The kind of each table, and the sizes of its keys and values."""
+
+Attachment = tuple[int, int]
+"""An interface's index and one of its tcx hooks."""
+
+
+class SteerProgram(NamedTuple):
+    """One program with its constants and the entries of its tables."""
+
+    function: Literal["ingress", "egress", "relayed"]
+    settings: bytes
+    tables: dict[str, dict[bytes, bytes]]
+
+
+def wanted_programs(
+    config: ClusterConfig, node_name: str, devices: list[DeviceState], flow_secret: bytes
+) -> dict[Attachment, SteerProgram]:
+    """Return the programs for those of a gateway's interfaces that exist. Pure."""
+    node, steering = config.nodes[node_name], Steering(config)
+    indexes = {device.name: device.ifindex for device in devices}
+    uses = _address_uses(config, node_name, steering, devices)
+    created = [at for at in group_interfaces(config, node_name) if at.routed]
+    interfaces = {_mac(at.mac): struct.pack("=I", indexes.get(at.name, 0)) for at in created}
+    secret = hmac.digest(flow_secret, b"hafw relay 1", "sha256")
+    ports = [0] * (GROUP_INDEX_MAX + 1)
+    for group in config.groups.values():
+        ports[group.index] = group.health_port or 0
+    ports[0] = any(ports)
+
+    def settings(segment: bytes = b"", *, is_shared: bool = False, swaps: bool = False) -> bytes:
+        """Encode the constants of a program."""
+        return _SETTINGS.pack(
+            int.from_bytes(secret[:3]), secret[3:9], node.id, is_shared, segment, swaps,
+            len(config.groups) > 1, *ports, steering.buckets,
+        )  # fmt: skip
+
+    found = {}
+    if index := indexes.get(RELAY_DEVICE):
+        found[index, bpf.TCX_INGRESS] = SteerProgram(
+            "relayed", settings(), {"interfaces": interfaces}
+        )
+    routed = {name: at for name, at in node.segments.items() if name in config.routed.segments}
+    for device in {port.device for port in routed.values()} & indexes.keys():
+        here = {at: _segment(steering, at) for at, port in routed.items() if port.device == device}
+        networks = {at: config.routed.segments[at].networks for at in here}
+        segments = {_trie_key(network): here[at] for at in here for network in networks[at]}
+        swaps = [(entry, here[at]) for at in here for entry in routed[at].stands_for]
+        remainder = min(here, key=lambda at: len(config.routed.segments[at].networks))
+        constants = settings(here[remainder], is_shared=len(here) > 1, swaps=bool(swaps))
+        inward = {at.address.packed: at.vip.packed + segment for at, segment in swaps}
+        tables = {
+            "uses": uses,
+            "segments": segments,
+            "interfaces": interfaces,
+            "stand_ins": inward,
+        }
+        found[indexes[device], bpf.TCX_INGRESS] = SteerProgram("ingress", constants, tables)
+        if outward := {at.vip.packed: at.address.packed + segment for at, segment in swaps}:
+            tables = {"segments": segments, "stand_ins": outward}
+            found[indexes[device], bpf.TCX_EGRESS] = SteerProgram("egress", constants, tables)
+    return found
+
+
+def _address_uses(
+    config: ClusterConfig, node_name: str, steering: Steering, devices: list[DeviceState]
+) -> dict[bytes, bytes]:
+    """Return the table `uses`: the cluster's networks, and every address of this machine."""
+    node, uses = config.nodes[node_name], dict(steering.uses)
+    own = [at.ip for port in node.segments.values() for at in port.addresses]
+    own += [link.address.ip for link in node.links.values()]
+    own += [ip_interface(at.text).ip for device in devices for at in device.addresses]
+    for network in map(
+        ip_network, (*_NEVER_FORWARDED, *(at for at in own if not needs_scope(at)))
+    ):
+        if network not in uses or uses[network][0] is not AddressUse.VIP:
+            uses[network] = AddressUse.LOCAL, 0
+    return {_trie_key(network): bytes(use) for network, use in uses.items()}
+
+
+def _segment(steering: Steering, name: str) -> bytes:
+    """Encode a segment as the program's ``struct segment``."""
+    groups = steering.groups_on(name)
+    mask = struct.pack("=H", sum(1 << index for index in groups))
+    return _mac(internal_mac(min(groups, default=0), name)) + mask
+
+
+def _mac(text: str) -> bytes:
+    """Convert a MAC address to its six bytes."""
+    return bytes.fromhex(text.replace(":", ""))
+
+
+def _words(address: Address) -> bytes:
+    """Return an address in 16 bytes, of which an IPv4 address takes the last four."""
+    return address.packed.rjust(16, b"\0")
+
+
+def _trie_key(network: IPv4Network | IPv6Network) -> bytes:
+    """Encode a network as the program's ``struct address``."""
+    bits = 160 - network.max_prefixlen + network.prefixlen
+    return struct.pack("=II", bits, network.version) + _words(network.network_address)
+
+
+def open_tunnels(paths: NodePaths | None) -> bpf.Map:
+    """Open a node's pinned map of tunnels, or create one that is not pinned."""
+    pin = paths.bpf / TUNNELS_PIN if paths else None
+    return bpf.Map("hafw_tunnels", "hash", 4, _TUNNEL.size, _NODES_MAX, pin)
+
+
+def store_tunnels(
+    tunnels: bpf.Map, relay_ifindex: int, ends: Mapping[int, tuple[Address, Address]]
+) -> None:
+    """Store the local and the remote address of the tunnel to each node id, and delete others."""
+    for node_id in range(_NODES_MAX):
+        key = struct.pack("=I", node_id)
+        if pair := ends.get(node_id):
+            tunnels.put(key, _TUNNEL.pack(relay_ifindex, pair[0].version, *map(_words, pair)))
+        else:
+            tunnels.delete(key)
+
+
+def load_steer_program(program: SteerProgram, gate_fd: int, tunnels_fd: int) -> int:
+    """Create a program's tables and load it. Return its descriptor."""
+    with ExitStack() as stack:
+        maps = {"tunnels": tunnels_fd}
+        for name, (kind, key_bytes, value_bytes) in _TABLES.items():
+            entries = program.tables.get(name, {})
+            table = bpf.Map(f"hafw_{name}", kind, key_bytes, value_bytes, len(entries) or 1)
+            maps[name] = stack.enter_context(bpf.closing(table.fd))
+            for key, value in entries.items():
+                table.put(key, value)
+        return load_compiled(
+            "steer", f"hafw_steer_{program.function}", _PREFIX + program.function,
+            page=gate_fd, maps=maps, constants=program.settings,
+        )  # fmt: skip
+
+
+def attached_ids(place: Attachment) -> list[int]:
+    """Return the ids of this module's programs on a hook. A deleted interface has none."""
+    with suppress(KernelError):
+        return bpf.tcx_named(_PREFIX, *place, f"interface {place[0]}")
+    return []
+
+
+def attach_program(place: Attachment, program: SteerProgram, gate_fd: int, tunnels_fd: int) -> int:
+    """Attach a program after all others, or in the place of its predecessor. Return its id."""
+    name = f"interface {place[0]}"
+    with bpf.closing(load_steer_program(program, gate_fd, tunnels_fd)) as fd:
+        if earlier := attached_ids(place):
+            with bpf.closing(bpf.open_program(earlier[0])) as old:
+                bpf.tcx_replace(old, fd, *place, name)
+        else:
+            bpf.tcx_add(fd, *place, name)
+        return bpf.program_info(fd).id
+
+
+def detach_programs(devices: Iterable[DeviceState], kept: Iterable[Attachment] = ()) -> None:
+    """Detach this module's programs from all hooks but those in `kept`."""
+    places = {(at.ifindex, hook) for at in devices for hook in (bpf.TCX_INGRESS, bpf.TCX_EGRESS)}
+    for index, hook in places.difference(kept):
+        if attached_ids((index, hook)):
+            bpf.tcx_remove_named(_PREFIX, index, f"interface {index}", hook)

@@ -1,0 +1,66 @@
+"""The rules of table hafw_policy around the steering of routed segments (ADR 0049). Pure.
+
+``bpf/steer.bpf.c`` passes a group's packets to the group's interface. A packet that is still on
+the segment's own interface must therefore be for the node itself. Any other has missed the gate,
+and is dropped before conntrack can see it.
+"""
+
+from __future__ import annotations
+
+from hafw.attraction.routed import RELAY_DEVICE
+from hafw.flow import USER_MARK_MASK
+from hafw.policy.compiler.expressions import (
+    ACCEPT,
+    DROP,
+    Expression,
+    TableWriter,
+    address_in,
+    count,
+    ct_state,
+    destination_is_remote,
+    iifname,
+    jump,
+    mark_set,
+    one_of,
+    payload,
+)
+from hafw.policy.compiler.gateway_view import GatewayView
+
+_UNSTEERED, _RELAY = "unsteered", "relay"
+_NOTRACK: Expression = {"notrack": None}
+
+
+def add_relay_rules(table: TableWriter, site: GatewayView) -> None:
+    """Put the rules for unsteered packets, the relay and the health ports before all others."""
+    routed = [at for at in site.segments if at in site.cluster.routed.segments]
+    if not routed:
+        return
+    own = sorted({site.device(at) for at in routed})
+    table.chain(_UNSTEERED)
+    table.rule(_UNSTEERED, iifname(RELAY_DEVICE), count("other_way"), DROP)
+    vips = payload("ip", "daddr", "@vips4"), payload("ip6", "daddr", "@vips6")
+    for destination in (destination_is_remote(), *vips):
+        table.rule(_UNSTEERED, destination, count("held_elsewhere"), DROP)
+    table.prepend("raw_prerouting", iifname(one_of([*own, RELAY_DEVICE])), jump(_UNSTEERED))
+    _admit_relay(table, site)
+    if ports := sorted(at.health_port for at in site.groups.values() if at.health_port):
+        devices = [*own, *(at.name for at in site.group_interfaces if at.routed)]
+        probe = payload("tcp", "dport", one_of(ports))
+        local = mark_set(USER_MARK_MASK, 0)  # A flow without a group is not replicated.
+        table.prepend("input", probe, iifname(one_of(devices)), ct_state("new"), local, ACCEPT)
+
+
+def _admit_relay(table: TableWriter, site: GatewayView) -> None:
+    """Add the rules that pass VXLAN between gateways untracked, and close its port to others."""
+    port = payload("udp", "dport", site.cluster.routed.relay_port)
+    table.chain(_RELAY)
+    table.prepend("raw_prerouting", port, jump(_RELAY))
+    table.prepend("input", port, count("input_refused"), DROP)
+    for link in site.replicas():
+        family = link.own[0].version
+        from_peer, to_peer = (address_in(at, link.others, family) for at in ("saddr", "daddr"))
+        to_us = address_in("daddr", link.own, family)
+        if from_peer and to_peer and to_us:
+            table.rule(_RELAY, iifname(link.device), from_peer, to_us, _NOTRACK, ACCEPT)
+            table.prepend("input", port, iifname(link.device), from_peer, to_us, ACCEPT)
+            table.prepend("raw_output", port, to_peer, _NOTRACK, ACCEPT)
