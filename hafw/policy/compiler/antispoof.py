@@ -54,6 +54,7 @@ COUNTERS = {"spoofed": "packets whose source belongs to another segment"}
 
 _NOTRACK: Expression = {"notrack": None}
 _PEERS = "from_peers"
+_LINK_SCOPE = ip_network("fe80::/10"), ip_network("ff02::/16")
 _NETWORKS_FEW = 2
 """Up to this many networks are compared one by one, which is faster than a lookup."""
 _LENGTHS_FEW = 2
@@ -128,10 +129,24 @@ def _add_segment_rules(table: TableWriter, site: GatewayView, segment: str) -> N
     if virtual := sorted(site.virtual_devices(segment)):
         table.rule(chain, iifname(one_of(virtual)), ACCEPT)
     table.rule(chain, iifname(site.device(segment)), goto(_PEERS))
+    if site.cluster.routed.links or segment in site.cluster.routed.segments:
+        _admit_link_and_neighbour_traffic(table, site, chain)
     for family in (4, 6):
         table.rule(chain, arrives_at(family, f"own{family}"), ACCEPT)
     table.rule(chain, iifname("@ways"), count("spoofed"), DROP)
     add_reverse_path_check(table, chain)
+
+
+def _admit_link_and_neighbour_traffic(table: TableWriter, site: GatewayView, chain: str) -> None:
+    """Add the exceptions for a segment whose networks may contain the peers and routers of other
+    interfaces. None of these packets can be forwarded.
+    """
+    groups = site.cluster.lease.multicast, site.cluster.sync.multicast
+    for link in site.node.links.values():
+        to_us = address_in("daddr", [link.address.ip, *groups], link.address.version)
+        table.rule(chain, iifname(link.device), to_us, goto(_PEERS))
+    discovery = payload("icmpv6", "type", one_of(["nd-neighbor-solicit", "nd-neighbor-advert"]))
+    table.rule(chain, address_in("daddr", _LINK_SCOPE, 6), discovery, ACCEPT)
 
 
 def _add_network_dispatch(table: TableWriter, chains: Mapping[Net, str]) -> None:

@@ -185,7 +185,7 @@ def _mark_synproxy_flows(table: TableWriter, site: GatewayView) -> None:
                 "output",
                 ct_state("new"),
                 ct_mark_is(MARK_MASK, 0),
-                oifname(one_of(sorted(devices))),
+                oifname(one_of(sorted({*devices}))),
                 source_is_remote(),
                 mark_set(USER_MARK_MASK, mark),
                 *initial_tcp_mask(*site.required_events),

@@ -2,10 +2,10 @@
 
 ====================== =================== ================================================
 heartbeats              UDP `lease.port`    links and segments: sets `peers4`, `peers6`
-deltas and beacons      UDP `sync.port`     between gateways: links (set `links4`), segments
-                                            (`segments4`, `segments6`)
+deltas and beacons      UDP `sync.port`     between gateways: links (`links4`, `links6`),
+                                            segments (`segments4`, `segments6`)
 snapshots               TCP                 as deltas
-Raft                    UDP `raft.port`     links: set `peers4`, to a link's address
+Raft                    UDP `raft.port`     links: as heartbeats, to a link's address
 policies, live lists    TCP `raft.port`     between gateways: links
 requests to a witness   TCP `raft.port`     links; only the witness's replies come in
 ====================== =================== ================================================
@@ -14,6 +14,9 @@ Any host on a segment can spoof a peer's address. From a segment, only authentic
 therefore admitted: heartbeats, and replication from the fallback address used while the links are
 down (`hafw.config.segments`; the snapshot port is open only then). A packet from the snapshot port
 must not open a connection, or that source port would reach every local service.
+
+A routed link may share its interface and address with routed segments. Only the addresses of its
+peers then tell its packets from those of the segments.
 """
 
 from __future__ import annotations
@@ -61,7 +64,7 @@ def add_peer_sets(table: TableWriter, site: GatewayView) -> None:
                 for address in peers.others
                 if address.version == family
             ]
-            if name != "links" or family == 4:  # A link's address is IPv4.
+            if name != "links" or family in (4, *site.link_families):
                 table.set(f"{name}{family}", ["ifname", of], pairs)
 
 
@@ -70,21 +73,24 @@ def incoming_cluster_matches(site: GatewayView) -> list[MatchList]:
 
     All require a destination on this node, so that forwarded packets are always tracked.
     """
-    pairs = [*_snapshot_matches(site), _policy_exchange_matches(site)]
+    pairs = [*_snapshot_matches(site), *_policy_exchange_matches(site)]
     return [*_datagram_matches(site), *(matches for pair in pairs for matches in pair)]
 
 
-def _policy_exchange_matches(site: GatewayView) -> tuple[MatchList, MatchList]:
+def _policy_exchange_matches(site: GatewayView) -> list[tuple[MatchList, MatchList]]:
     """Return the conditions for incoming requests and replies on hafwd's policy exchange port.
 
     Requests come from gateways only, and replies from a witness too.
     """
-    (from_gateway, to_us), port = _link_matches(site), site.cluster.raft.port
-    on_link = iifname(one_of(sorted(link.device for link in site.node.links.values())))
-    return (
-        [from_gateway, to_us, payload("tcp", "dport", port)],
-        [on_link, peer(4, "in"), to_us, payload("tcp", "sport", port), syn("!=")],
-    )
+    port = site.cluster.raft.port
+    on_link = iifname(one_of(sorted({link.device for link in site.node.links.values()})))
+    return [
+        (
+            [from_gateway, to_us, payload("tcp", "dport", port)],
+            [on_link, peer(family, "in"), to_us, payload("tcp", "sport", port), syn("!=")],
+        )
+        for family, (from_gateway, to_us) in link_matches(site).items()
+    ]
 
 
 def _datagram_matches(site: GatewayView) -> list[MatchList]:
@@ -98,13 +104,13 @@ def _datagram_matches(site: GatewayView) -> list[MatchList]:
             heartbeat = payload("udp", "dport", lease.port)
             found.append([peer(family, "in"), to_us, heartbeat])
     delta = payload("udp", "dport", sync.port)
-    found += [
-        [*way, delta] for way in (_link_matches(site, [sync.multicast]), *_segment_matches(site))
-    ]
+    ways = *link_matches(site, [sync.multicast]).values(), *_segment_matches(site)
+    found += [[*way, delta] for way in ways]
     raft = payload("udp", "dport", site.cluster.raft.port)
     for link in site.node.links.values():  # No witness is in `links4`.
-        to_link = payload("ip", "daddr", str(link.address.ip))
-        found.append([iifname(link.device), peer(4, "in"), to_link, raft])
+        family = link.address.version
+        to_link = payload("ip" if family == 4 else "ip6", "daddr", str(link.address.ip))
+        found.append([iifname(link.device), peer(family, "in"), to_link, raft])
     return found
 
 
@@ -116,7 +122,7 @@ def _snapshot_matches(site: GatewayView) -> list[tuple[MatchList, MatchList]]:
             [*way, payload("tcp", "dport", port)],
             [*way, payload("tcp", "sport", port), syn("!=")],
         )
-        for way in (_link_matches(site), *_segment_matches(site))
+        for way in (*link_matches(site).values(), *_segment_matches(site))
     ]
 
 
@@ -142,11 +148,15 @@ def outgoing_cluster_matches(site: GatewayView) -> list[MatchList]:
         [peer(6, "out"), heartbeat],
         [payload("ip", "daddr", str(lease.multicast)), heartbeat],
         [payload("ip", "daddr", str(sync.multicast)), delta],
-        [peer(4, "out"), raft],
-        [peer(4, "out"), payload("tcp", "dport", site.cluster.raft.port)],
-        [peer(4, "out", "links"), payload("tcp", "sport", site.cluster.raft.port)],
     ]
-    for family, of in ((4, "links"), (4, "segments"), (6, "segments")):
+    for family in site.link_families:
+        found += [
+            [peer(family, "out"), raft],
+            [peer(family, "out"), payload("tcp", "dport", site.cluster.raft.port)],
+            [peer(family, "out", "links"), payload("tcp", "sport", site.cluster.raft.port)],
+        ]
+    links = [(family, "links") for family in site.link_families]
+    for family, of in (*links, (4, "segments"), (6, "segments")):
         way = peer(family, "out", of)
         found += [
             [way, delta],
@@ -164,7 +174,7 @@ def accept_cluster_traffic(table: TableWriter, site: GatewayView) -> None:
     snapshots = _snapshot_matches(site)
     for matches in (
         *_datagram_matches(site),
-        *_policy_exchange_matches(site),
+        *(matches for pair in _policy_exchange_matches(site) for matches in pair),
         *(answers for _, answers in snapshots),
     ):
         table.rule("input", *matches, ACCEPT)
@@ -193,9 +203,12 @@ def protect_cluster_ports(table: TableWriter, site: GatewayView) -> None:
     refuse = count("input_refused"), DROP
     # An address that is also used on a segment must stay reachable from that segment.
     shared = {at.ip for port in site.node.segments.values() for at in port.addresses}
-    if to_link := address_in("daddr", [at for at in addresses if at not in shared], 4):
-        elsewhere = iifname(one_of(sorted({link.device for link in links})), "!=")
-        table.rule("input", to_link, elsewhere, *refuse, comment="link addresses are for links")
+    dedicated = site.dedicated_link_devices
+    elsewhere = iifname(one_of(dedicated), "!=") if dedicated else None
+    for family in site.link_families:
+        if to_link := address_in("daddr", [at for at in addresses if at not in shared], family):
+            why = "link addresses are for links"
+            table.rule("input", to_link, elsewhere, *refuse, comment=why)
     ports = sorted({site.cluster.sync.snapshot_port, site.cluster.raft.port})
     for family in (4, 6):
         if to_us := address_in(
@@ -211,10 +224,12 @@ def _own_addresses(found: Sequence[InterfacePeers]) -> list[Ip]:
     return [address for peers in found for address in peers.own]
 
 
-def _link_matches(site: GatewayView, groups: Sequence[Ip] = ()) -> MatchList:
-    """Return the conditions for packets from a gateway's link address to ours or to one of the
-    multicast `groups`.
+def link_matches(site: GatewayView, groups: Sequence[Ip] = ()) -> dict[int, MatchList]:
+    """Return, by IP version, the conditions for packets from a gateway's link address to ours or
+    to one of the multicast `groups`.
     """
-    to_us = address_in("daddr", [*_own_addresses(site.replicas()), *groups], 4)
-    assert to_us is not None, "a node has at least one link"
-    return [peer(4, "in", "links"), to_us]
+    return {
+        family: [peer(family, "in", "links"), to_us]
+        for family in site.link_families
+        if (to_us := address_in("daddr", [*_own_addresses(site.replicas()), *groups], family))
+    }

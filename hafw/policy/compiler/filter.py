@@ -200,8 +200,8 @@ def _add_routed_input_rules(table: TableWriter, site: GatewayView) -> None:
     Such packets reach a standby through the ACTIVE node, so only their source tells their zone.
     """
     table.chain(ROUTED)
-    for segment in site.segments:
-        others = [net for s in site.segments if s != segment for net in site.networks(s)]
+    for device in dict.fromkeys(map(site.device, site.segments)):
+        others = [n for s in site.segments if site.device(s) != device for n in site.networks(s)]
         for family in (4, 6):
             if sources := address_in("saddr", others, family):
-                table.rule("input", iifname(site.device(segment)), sources, goto(ROUTED))
+                table.rule("input", iifname(device), sources, goto(ROUTED))

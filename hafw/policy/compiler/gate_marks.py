@@ -26,12 +26,12 @@ from hafw.policy.compiler.expressions import (
     jump,
     meta,
     meta_set,
-    oifname,
     payload,
     payload_set,
 )
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.self_test import backup_probes
+from hafw.policy.compiler.zones import leaves_by
 
 GATE_HANDOVER_MARK = 0x4841
 """The skb mark that the gate sets during a handover (accept is open, announce is closed). A test
@@ -105,7 +105,7 @@ def add_tunnel_source_rules(table: TableWriter, site: GatewayView) -> None:
                 if from_own is not None and vips:
                     table.rule(
                         AS_VIP,
-                        oifname(site.device(segment)),
+                        *leaves_by(site, segment, family),
                         payload("udp", "sport", config.vip_port),
                         from_own,
                         payload_set(protocol, "saddr", str(vips[0])),

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from functools import cached_property
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 
 from hafw.attraction import gated_device_groups, node_methods
 from hafw.config.model import ClusterConfig, GroupConfig, NodeConfig
@@ -14,6 +14,7 @@ from hafw.errors import RefusedError
 from hafw.policy.compiler.address_sets import AddressSets
 from hafw.policy.compiler.entry_ids import limit_names
 from hafw.policy.compiler.rule_names import RuleNumbers
+from hafw.policy.compiler.segment_networks import segment_networks, shared_interfaces
 from hafw.policy.schema.model import Policy, Service
 
 Ip = IPv4Address | IPv6Address
@@ -27,16 +28,6 @@ class InterfacePeers:
     device: str
     own: tuple[Ip, ...]
     others: tuple[Ip, ...]
-
-
-def _without(network: Net, host: Ip) -> list[Net]:
-    """Return the fewest networks that cover all addresses of `network` except `host`."""
-    if host not in network:
-        return [network]
-    return [
-        ip_network((type(host)(int(host) ^ 1 << bit), host.max_prefixlen - bit), strict=False)
-        for bit in range(host.max_prefixlen - network.prefixlen)
-    ]
 
 
 class GatewayView:
@@ -69,7 +60,8 @@ class GatewayView:
         ]
         """The interfaces that hafwd creates for this node's groups."""
         self._services: dict[str, Service] = {}
-        self._networks: dict[str, list[Net]] = {}
+        self.shared_interfaces = shared_interfaces(self.node)
+        """The routed segments of each interface that has more than one."""
         self.lists = AddressSets(policy)
         self.names = RuleNumbers(policy, cluster)
         self.required_events = (
@@ -125,9 +117,13 @@ class GatewayView:
         """Return the IP versions that a group forwards for a segment or an entry of `devices`."""
         if place in self.cluster.devices:
             return {4, 6} if self.cluster.devices[place].group == group else set()
+        of_vips: set[int] = {vip.version for vip in self.groups[group].vips.get(place, [])}
+        if place in self.cluster.routed_segments_of(self.groups[group]):
+            listed = self.cluster.routed.segments[place].networks
+            return of_vips | self.node.segments[place].families | {at.version for at in listed}
         if place in self.ingress[group] and self.ingress[group][place].next_hop:
             return {4, 6}
-        return {vip.version for vip in self.groups[group].vips.get(place, [])}
+        return of_vips
 
     def segment_of(self, address: Ip) -> str | None:
         """Return the segment whose networks contain an address, or None."""
@@ -167,8 +163,21 @@ class GatewayView:
         return [*self.outgoing(zone), *virtual]
 
     def outgoing(self, zone: str) -> list[str]:
-        """Return the interfaces through which packets to a zone leave."""
-        return [self.egress_device(place) for place in self.zone_places(zone)]
+        """Return the interfaces through which packets to a zone leave.
+
+        An interface that the zone shares with another segment is left out, here and in `incoming`.
+        """
+        places = self.zone_places(zone)
+        partial = self.partial_interfaces(places)
+        return [at for at in dict.fromkeys(map(self.egress_device, places)) if at not in partial]
+
+    def partial_interfaces(self, places: Collection[str]) -> list[str]:
+        """Return the interfaces that have segments both inside and outside of `places`."""
+        return [
+            device
+            for device, segments in self.shared_interfaces.items()
+            if 0 < sum(segment in places for segment in segments) < len(segments)
+        ]
 
     def vips(self, group: GroupConfig, segment: str, family: int) -> list[Ip]:
         """Return a group's VIPs of one IP version on a segment."""
@@ -206,35 +215,38 @@ class GatewayView:
         return sorted(set(found), key=int)
 
     def networks(self, segment: str) -> list[Net]:
-        """Return the networks of a segment's hosts, except link-local ones.
-
-        A host in `proxy_arp` counts for the segment that it is on, whichever network its address
-        is from.
-        """
-        if segment not in self._networks:
-            own = self.node.segments[segment].addresses
-            found: list[Net] = [at.network for at in own if not at.ip.is_link_local]
-            for host, its_segment in self.cluster.proxied_hosts.items():
-                if its_segment != segment and its_segment in self.node.segments:
-                    found = [part for network in found for part in _without(network, host)]
-                elif its_segment == segment and not any(host in network for network in found):
-                    found.append(ip_network(host))
-            self._networks[segment] = found
+        """Return the networks of a segment's hosts, except link-local ones."""
         return self._networks[segment]
+
+    @cached_property
+    def _networks(self) -> dict[str, list[Net]]:
+        """The networks of each segment."""
+        return segment_networks(self.cluster, self.node)
 
     def other_gateways(self, family: int) -> list[Ip]:
         """Return the other gateways' own segment addresses of one IP version."""
         return sorted(
-            (
+            {
                 address.ip
                 for name, node in self.cluster.nodes.items()
                 if name != self.name
                 for port in node.segments.values()
                 for address in port.addresses
                 if address.version == family and not address.ip.is_link_local
-            ),
+            },
             key=int,
         )
+
+    @property
+    def link_families(self) -> list[int]:
+        """The IP versions of this node's links."""
+        return sorted({link.address.version for link in self.node.links.values()})
+
+    @cached_property
+    def dedicated_link_devices(self) -> list[str]:
+        """The interfaces that carry a link and no segment."""
+        links = {link.device for link in self.node.links.values()}
+        return sorted(links.difference(map(self.device, self.segments)))
 
     def replicas(self) -> list[InterfacePeers]:
         """Return the other gateways on each link, with which this node replicates."""

@@ -20,6 +20,8 @@ let in is left unchanged.
 
 from __future__ import annotations
 
+from itertools import product
+
 from hafw.flow import USER_MARK_MASK
 from hafw.kernel.rules import UPLINK_ASKED, UPLINK_BITS, uplink_mark
 from hafw.policy.compiler.expressions import (
@@ -46,7 +48,7 @@ from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.matches import rule_matches
 from hafw.policy.compiler.names import CHECKED_UPLINK_SET
 from hafw.policy.compiler.nat import by_weight, rule_comment
-from hafw.policy.compiler.zones import by_zones
+from hafw.policy.compiler.zones import zone_cases
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.marks import UPLINK_ID_MAX, UPLINK_SHIFT, Mark, uplink_id
 
@@ -82,9 +84,10 @@ def add_mark_rules(table: TableWriter, site: GatewayView) -> None:
     for number, item in items:
         chain, comment = f"marks_{number}", rule_comment(f"marks.{number}", item.comment)
         table.chain(chain)
-        for _, matches in rule_matches(site, item):
-            ingress = by_zones(site, item.from_, "in")
-            table.rule("mark_flow", *ingress, *matches, count(), goto(chain), comment=comment)
+        ways = zone_cases(site, item.from_, "in")
+        for (family, matches), (ingress, only) in product(rule_matches(site, item), ways):
+            if {only, family} != {4, 6}:
+                table.rule("mark_flow", *ingress, *matches, count(), goto(chain), comment=comment)
         if item.mark:
             table.rule(chain, mark_set(_ALL ^ site.names.mark_mask, item.mark), comment=comment)
         for conditions, name in _uplink_choices(item):

@@ -8,10 +8,11 @@ returns to the same virtual MAC. The group is read from the ct mark. A flow with
 local and is not translated.
 
 A flow that SYNPROXY opens for a client has no incoming interface. Its zone is derived from its
-source address, which works only for the zone's directly connected networks.
+source address, which works only for the zone's known networks.
 
 A host that reaches a server on its own segment through a VIP (hairpin NAT) appears there as that
-segment's VIP. Otherwise the server would reply directly, from the wrong address.
+segment's VIP. Otherwise the server would reply directly, from the wrong address. On a routed
+segment without VIPs it appears as another VIP of the group.
 
 Targets are chosen by a hash with a fixed seed, and the kernel's hash for `persistent` has no seed.
 All gateways therefore choose alike, even for a flow that was not replicated in time.
@@ -44,7 +45,6 @@ from hafw.policy.compiler.expressions import (
     in_set,
     meta,
     negated,
-    oifname,
     one_of,
     payload,
     ports_in,
@@ -53,7 +53,7 @@ from hafw.policy.compiler.gateway_view import GatewayView, Ip, Net
 from hafw.policy.compiler.handoff_hints import hint_jump
 from hafw.policy.compiler.matches import rule_matches
 from hafw.policy.compiler.sync_classes import accept_as
-from hafw.policy.compiler.zones import zone_set
+from hafw.policy.compiler.zones import leaves_by, zone_set
 from hafw.policy.schema.addresses import list_of, set_elements
 from hafw.policy.schema.fields import TargetAddress
 from hafw.policy.schema.nat import Dnat, Masquerade, Netmap, Pool, Redirect, Snat
@@ -257,7 +257,7 @@ def _add_netmap_rules(table: TableWriter, site: GatewayView, family: int) -> Non
                 and (devices := site.ingress_devices([place]))
             ):
                 ways.append(("dnat", [iifname(one_of(devices)), *ingress]))
-                ways.append(("snat", [oifname(site.egress_device(place)), *egress]))
+                ways.append(("snat", [*leaves_by(site, place, family), *egress]))
         if rule.destination is None:
             ways += [("dnat", [mapped]), ("snat", [hairpinned])]
         group = site.group_of_vip.get(rule.outside[0])
@@ -311,12 +311,14 @@ def _add_hairpin_rules(table: TableWriter, site: GatewayView) -> None:
     for name, group in site.groups.items():
         for segment, family in sorted(wanted):
             vips = site.vips(group, segment, family)
+            if segment in site.cluster.routed_segments_of(group):
+                vips += [vip for at in sorted(group.vips) for vip in site.vips(group, at, family)]
             neighbours = address_in("saddr", site.networks(segment), family)
             if vips and neighbours:
                 table.rule(
                     "nat_postrouting",
                     iifname(site.ingress[name][segment].interface),
-                    oifname(site.device(segment)),
+                    *leaves_by(site, segment, family),
                     ct_status_has("dnat"),
                     neighbours,
                     count(),
@@ -373,7 +375,7 @@ def _add_snat_rules(table: TableWriter, site: GatewayView, rule: Masquerade, com
                 table.rule(
                     "nat_postrouting",
                     *ingress,
-                    oifname(site.egress_device(part.segment)),
+                    *leaves_by(site, part.segment, part.family),
                     of_family,
                     ct_mark_is(GROUP_MASK, index << GROUP_SHIFT),
                     *(match for match in matches if match != of_family),

@@ -102,13 +102,15 @@ def _add_shared_chains(
     """Add the chains that all nft rules of a policy rule share, and return the jump to them.
 
     Returns None if the rule needs none. A reject with its own conditions needs them, because nft
-    refuses a TCP reset in a rule that matches UDP.
+    refuses a TCP reset in a rule that matches UDP. Likewise, conditions may contradict the IP
+    version that a zone on a shared interface is matched for.
     """
     conditions = _json_conditions(rule)
     has_nft_text = len(conditions) < len(rule.nft)
     by_source = rule.limit_per_source or rule.connections_per_source
     acts = by_source or rule.log or rule.jump or rule.helper or rule.synproxy
-    several = acts or has_nft_text or rule.limit or (conditions and rule.action == "reject")
+    may_conflict = rule.action == "reject" or site.shared_interfaces
+    several = acts or has_nft_text or rule.limit or (conditions and may_conflict)
     if not (several or rule.except_services or any("limit" in each for each in conditions)):
         return None
     name, state = f"rules_{number}", site.limit_names.get(number, "")
@@ -201,10 +203,10 @@ def add_synproxy_ack_rules(table: TableWriter, site: GatewayView) -> None:
     rules = [(number, rule) for number, rule in enabled(site.policy.rules) if rule.synproxy]
     third = [ct_state("invalid"), tcp_flags(("syn", "ack", "fin", "rst"), ("ack",))]
     for number, rule in rules:
-        for (chain, way, _), (_, matches) in product(
+        for (chain, way, only), (family, matches) in product(
             rule_placements(site, rule), rule_matches(site, rule)
         ):
-            if _protocol_of(matches) in (None, "tcp"):
+            if _protocol_of(matches) in (None, "tcp") and {only, family} != {4, 6}:
                 table.rule(
                     chain, *third, *way, *matches, _synproxy(rule), comment=f"rules.{number}"
                 )

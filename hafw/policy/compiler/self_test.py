@@ -20,13 +20,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from hafw.flow import GROUP_MASK, HANDOVER_MARK, PROBE_ZONE
+from hafw.policy.compiler.cluster_traffic import link_matches
 from hafw.policy.compiler.expressions import (
     ACCEPT,
     DROP,
     RETURN,
     Expression,
     TableWriter,
-    address_in,
     arrives_at,
     count,
     ct,
@@ -112,7 +112,8 @@ def add_probe_raw_rules(table: TableWriter, site: GatewayView) -> None:
     # the user who opened the socket, and hafw-probed opens it before it gives up root.
     from_probed = [family_is(4), *own, oifname("lo"), meta("skuid", 0)]
     table.rule("raw_output", *from_probed, _LOAD_TICKET, admit, DROP)
-    table.rule("raw_output", *own, peer(4, "out", "links"), _NOTRACK)
+    for family in site.link_families:
+        table.rule("raw_output", *own, peer(family, "out", "links"), _NOTRACK)
 
 
 def _between_gateways() -> list[list[Expression]]:
@@ -130,9 +131,8 @@ def _incoming_matches(site: GatewayView) -> Iterator[tuple[list[Expression], Exp
     a martian (fib_validate_source). It therefore gets another gateway's address.
     """
     config = site.cluster.self_test
-    to_link = address_in("daddr", [link.address.ip for link in site.node.links.values()], 4)
-    assert to_link is not None, "a node has at least one link"
-    yield [payload("udp", "dport", config.port), peer(4, "in", "links"), to_link], None
+    for way in link_matches(site).values():
+        yield [payload("udp", "dport", config.port), *way], None
     skipped = (*config.skip, *site.cluster.silent_segments)
     devices = sorted(site.device(at) for at in site.segments if at not in skipped)
     for family, protocol in _PROTOCOLS.items():

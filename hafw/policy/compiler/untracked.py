@@ -6,11 +6,13 @@ reply. The decision is made before routing, so a fib lookup finds the outgoing i
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 from hafw.policy.compiler.expressions import (
     ACCEPT,
     RETURN,
+    Expression,
     TableWriter,
     count,
     ct_state,
@@ -22,7 +24,7 @@ from hafw.policy.compiler.expressions import (
 )
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.matches import rule_matches
-from hafw.policy.compiler.zones import by_zones
+from hafw.policy.compiler.zones import by_zones, shared_interface_cases, zone_cases
 from hafw.policy.schema.conditions import enabled
 
 CHAIN = "untracked"
@@ -44,7 +46,7 @@ def add_notrack_rules(table: TableWriter, site: GatewayView) -> None:
         table.rule(chain, verdict)
     for number, item in items:
         comment = f"notrack.{number}" + (f": {item.comment}" if item.comment else "")
-        for _, request in rule_matches(site, item):
+        for family, request in rule_matches(site, item):
             for ingress, egress, matches, untrack, accept in (
                 (item.from_, item.to, request, {"notrack": None}, ACCEPT),
                 (
@@ -55,15 +57,24 @@ def add_notrack_rules(table: TableWriter, site: GatewayView) -> None:
                     jump("accept_answer"),
                 ),
             ):
-                (way_in,), (way_out,) = (
-                    by_zones(site, ingress, "in"),
-                    by_zones(site, egress, "out"),
-                )
-                for device in sorted({d for zone in egress for d in site.outgoing(zone)}):
-                    routed = [destination_not_local(), routed_by(device)]
+                (way_in,) = by_zones(site, ingress, "in")
+                for routed in _routed_to(site, egress, family):
                     table.rule(CHAIN, way_in, *matches, *routed, untrack, comment=comment)
-                ways = [ct_state("untracked"), way_in, way_out]
-                table.rule("forward", *ways, *matches, count(), accept, comment=comment)
+                for way_out, only in zone_cases(site, egress, "out"):
+                    if {only, family} != {4, 6}:
+                        ways = [ct_state("untracked"), way_in, *way_out]
+                        table.rule("forward", *ways, *matches, count(), accept, comment=comment)
+
+
+def _routed_to(
+    site: GatewayView, zones: list[str], family: int | None
+) -> Iterator[list[Expression]]:
+    """Yield the alternative conditions for packets that will be routed to one of the zones."""
+    for device in sorted({device for zone in zones for device in site.outgoing(zone)}):
+        yield [destination_not_local(), routed_by(device)]
+    for device, matches, only in shared_interface_cases(site, zones, "out"):
+        if family in (None, only):
+            yield [*matches, destination_not_local(), routed_by(device)]
 
 
 def _swapped(part: Any) -> Any:

@@ -3,11 +3,16 @@
 Each zone has two sets of interface names. In a rule from `any` to `any` or `self`, `any` also
 covers undeclared interfaces. In `from: lan, to: any` it does not, so that an undeclared network is
 not opened to the LAN.
+
+An interface that a zone shares with a segment of another zone is in neither zone's sets. There the
+remote address decides, by the sets ``networks_SEGMENT_4`` and ``_6``. Forwarded packets need that
+only on their way out, because they arrive on a group's interface for their segment.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import product
 
 from hafw.policy.compiler.expressions import (
     Expression,
@@ -19,6 +24,7 @@ from hafw.policy.compiler.expressions import (
     payload,
 )
 from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.schema.addresses import list_of, set_elements
 from hafw.policy.schema.model import Rule
 
 ROUTED = "input_routed"
@@ -42,6 +48,12 @@ def add_zone_sets(table: TableWriter, site: GatewayView) -> None:
     for zone in ["any", *site.policy.zones]:
         table.device_set(zone_set(zone, "in"), site.incoming(zone))
         table.device_set(zone_set(zone, "out"), site.outgoing(zone))
+    for segment in (at for segments in site.shared_interfaces.values() for at in segments):
+        networks = site.cluster.routed.segments[segment].networks
+        for family in (4, 6) if networks else ():
+            elements = set_elements(list_of(networks).of(family), family)
+            name = f"networks_{segment}_{family}"
+            table.set(name, f"ipv{family}_addr", elements, flags=["interval"])
 
 
 def rule_placements(site: GatewayView, rule: Rule) -> Iterator[RulePlacement]:
@@ -54,12 +66,62 @@ def rule_placements(site: GatewayView, rule: Rule) -> Iterator[RulePlacement]:
         # New flows from links need no check here: `add_unknown_flow_rules` has dropped them.
         yield "forward", _except_links(site, "out"), None
     elif ingress and egress:
-        yield "forward", [*by_zones(site, ingress, "in"), *by_zones(site, egress, "out")], None
+        way_in = by_zones(site, ingress, "in")
+        for way_out, family in zone_cases(site, egress, "out"):
+            yield "forward", [*way_in, *way_out], family
     if ingress and "self" in rule.to:
-        yield "input", _zones_or_any(site, ingress, "in"), None
+        yield from _local_placements(site, "input", ingress, "in")
         yield from _to_all_gateways(site, ingress)
     if "self" in rule.from_ and egress:
-        yield "output", _zones_or_any(site, egress, "out"), None
+        yield from _local_placements(site, "output", egress, "out")
+
+
+def _local_placements(
+    site: GatewayView, chain: str, zones: Sequence[str], way: str
+) -> list[RulePlacement]:
+    """Return the placements for packets between this node and the given zones."""
+    if "any" in zones:
+        return [(chain, _except_links(site, way), None)]
+    return [(chain, matches, family) for matches, family in zone_cases(site, zones, way)]
+
+
+def zone_cases(
+    site: GatewayView, zones: Sequence[str], way: str
+) -> Iterator[tuple[list[Expression], int | None]]:
+    """Yield the alternative conditions for packets from or to zones, each with the IP version that
+    it implies. No packet meets two of them.
+    """
+    shared = list(shared_interface_cases(site, zones, way))
+    if not shared or way == "in" or any(map(site.outgoing, zones)):
+        yield by_zones(site, zones, way), None
+    for device, matches, family in shared:
+        yield [(iifname if way == "in" else oifname)(device), *matches], family
+
+
+def shared_interface_cases(
+    site: GatewayView, zones: Sequence[str], way: str
+) -> Iterator[tuple[str, list[Expression], int]]:
+    """Yield interface, address conditions and IP version for packets that `by_zones` misses."""
+    for device, sharing in site.shared_interfaces.items():
+        if not any(device in site.outgoing(zone) for zone in zones):
+            segments = {segment for zone in zones for segment in site.zone_segments(zone)}
+            for segment, family in product(filter(segments.__contains__, sharing), (4, 6)):
+                yield device, behind_segment(site, segment, way, family), family
+
+
+def behind_segment(site: GatewayView, place: str, way: str, family: int) -> list[Expression]:
+    """Return the address conditions that tell a place from the other segments on its interface."""
+    sharing = site.shared_interfaces.get(site.egress_device(place), ())
+    listed = [segment for segment in sharing if site.cluster.routed.segments[segment].networks]
+    header = "ip" if family == 4 else "ip6", "saddr" if way == "in" else "daddr"
+    if place in listed:
+        return [payload(*header, f"@networks_{place}_{family}")]
+    return [payload(*header, f"@networks_{other}_{family}", "!=") for other in listed]
+
+
+def leaves_by(site: GatewayView, place: str, family: int) -> list[Expression]:
+    """Return the conditions for packets of one IP version that leave by a segment or device."""
+    return [oifname(site.egress_device(place)), *behind_segment(site, place, "out", family)]
 
 
 def to_gateway(family: int) -> Expression:
@@ -91,7 +153,7 @@ def _zones_or_any(site: GatewayView, zones: Sequence[str], way: str) -> list[Exp
 
 
 def by_zones(site: GatewayView, zones: Sequence[str], way: str) -> list[Expression]:
-    """Return the match for the incoming or outgoing interfaces of the given zones."""
+    """Return the match for the incoming or outgoing interfaces that lie wholly in a zone."""
     match = iifname if way == "in" else oifname
     found = site.incoming if way == "in" else site.outgoing
     devices = sorted({device for zone in zones for device in found(zone)})
@@ -102,6 +164,6 @@ def by_zones(site: GatewayView, zones: Sequence[str], way: str) -> list[Expressi
 
 
 def _except_links(site: GatewayView, way: str) -> list[Expression]:
-    """Return a match for every incoming or outgoing interface except the cluster links."""
-    links = sorted(config.device for config in site.node.links.values())
-    return [(iifname if way == "in" else oifname)(one_of(links), "!=")]
+    """Return a match for every incoming or outgoing interface except those of links alone."""
+    links = site.dedicated_link_devices
+    return [(iifname if way == "in" else oifname)(one_of(links), "!=")] if links else []
