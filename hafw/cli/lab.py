@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,11 +14,23 @@ from hafw.cli.main import EXIT_REFUSED
 from hafw.cli.show.render import Row, format_option, render_tables
 
 if TYPE_CHECKING:
+    from hafw.lab.files import Follow, RoutingKind
     from hafw.lab.lab import Lab
 
 
 READY_WAIT_S = 20.0
 """How long to wait for the cluster on an idle machine. A busy machine gets more time."""
+LATE_S_MAX = 600
+ROUTED_OPTION = click.option(
+    "--routed", is_flag=True, help="Put the gateways between routers, in subnets of their own."
+)
+ROUTING_OPTION = click.option(
+    "--routing",
+    type=click.Choice(["static", "frr", "bird"]),
+    default="static",
+    show_default=True,
+    help="Who gives the routers their routes: the lab itself, or BGP with FRR or BIRD.",
+)
 
 
 def _lab(config_file: Path | None = None) -> Lab:
@@ -53,6 +66,24 @@ def lab() -> None:
     metavar="[GATEWAYS]",
     help="All gateways forward, each its share of the flows; two unless GATEWAYS is 3.",
 )
+@ROUTED_OPTION
+@ROUTING_OPTION
+@click.option(
+    "--follow",
+    type=click.Choice(["holder", "ecmp", "none"]),
+    help="Where static routes lead: to the ACTIVE node, to all live gateways, or nowhere until "
+    "you set them. [default: holder; ecmp with --shards]",
+)
+@click.option(
+    "--late",
+    "late_s",
+    type=click.IntRange(0, LATE_S_MAX),
+    default=0,
+    metavar="SECONDS",
+    help="Change static routes this much later.",
+)
+@click.option("--gateways", type=click.IntRange(2, 8), help="With --routed. [default: 2]")
+@click.option("--shards", is_flag=True, help="With --routed: a group for each gateway.")
 @click.option("--heartbeat-ms", type=click.IntRange(1), help="Override lease.heartbeat_ms.")
 @click.option("--lease-ms", type=click.IntRange(1), help="Override lease.lease_ms.")
 @click.option(
@@ -72,19 +103,39 @@ def up(
     lease_ms: int | None,
     without: tuple[str, ...],
     wait: bool,
+    routed: bool = False,
+    routing: RoutingKind = "static",
+    follow: Follow | None = None,
+    late_s: int = 0,
+    gateways: int | None = None,
+    shards: bool = False,
 ) -> None:
     """Build the lab and start its cluster.
 
     Succeeds if the lab is already up with the same parameters. A broken lab is rebuilt.
     """
     from hafw.lab.config_files import balanced_config_file
+    from hafw.lab.files import Routing
+    from hafw.lab.lab import routed_lab
 
     if balance and config_file:
         raise click.UsageError("--balance or --config: write `balance: syn-owner` into your file")
-    the_lab = _lab(balanced_config_file(balance) if balance else config_file)
-    built = the_lab.up(
-        bare=bare, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms, without=frozenset(without)
-    )
+    if balance and routed:
+        raise click.UsageError("--balance needs shared Ethernet; with --routed, use --shards")
+    drawn = routed and not config_file
+    if (gateways or shards) and not drawn:
+        raise click.UsageError("--gateways and --shards need --routed, and no --config")
+    if routing != "static" and (follow or late_s):
+        raise click.UsageError("--follow and --late need --routing static")
+    follow = follow or ("ecmp" if shards and routing == "static" else "holder")
+    if routed and config_file:
+        require_routed(config_file)
+    file = balanced_config_file(balance) if balance else config_file
+    with routed_lab(gateways or 2, shards=shards) if drawn else nullcontext(_lab(file)) as the_lab:
+        built = the_lab.up(
+            bare=bare, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms, without=frozenset(without),
+            routing=Routing(routing, follow, late_s),
+        )  # fmt: skip
     if not built:
         click.echo("the lab is up already", err=True)
     elif bare:
@@ -98,6 +149,15 @@ def up(
             "  hafwctl lab exec client -- bash     a shell on the LAN\n"
             "  hafwctl lab down                    remove everything"
         )
+
+
+def require_routed(config_file: Path) -> None:
+    """Raise a usage error if --routed was given with a file in which nothing is routed."""
+    from hafw.config.load import load_cluster
+
+    routed = load_cluster(config_file).routed
+    if not (routed.segments or routed.links):
+        raise click.UsageError(f"--routed does not fit {config_file}, which has no `routed`")
 
 
 def _wait_ready(the_lab: Lab) -> None:
@@ -179,6 +239,8 @@ def down() -> None:
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True)
 def exec_(node: str, command: tuple[str, ...]) -> None:
     """Run COMMAND in the network namespace of NODE: gw1, gw2, wit, client, server or sw.
+
+    A routed lab also has routers, such as r-lan and r-wan.
 
     Write `--` before the command. HAFW_NODE and HAFW_CONFIG are set; the exit status is the
     command's.

@@ -30,6 +30,7 @@ from hafw.lab.namespaces import (
     namespace_of,
     namespace_path,
 )
+from hafw.lab.routers import LabRouters
 from hafw.lab.timeouts import IdleTimeout, run_with_idle_timeout
 from hafw.lab.topology import Topology
 from hafw.node.membership.keys import init_keys
@@ -64,9 +65,19 @@ def build(
     inodes = {name: namespace_inode(name) or 0 for name in plan.namespaces}
     state = replace(state, namespaces=inodes)
     files.write_state(state)
+    if config.routed.segments:
+        _start_routing(state, load_cluster(lab_directory() / "cluster.yaml"))
     if not state.bare:
         _start_labd(state)
     files.write_state(replace(state, complete=True))
+
+
+def _start_routing(state: LabState, config: ClusterConfig) -> None:
+    """Start whatever gives the routers their routes to the gateways."""
+    routers = LabRouters(config)
+    routers.rehash()
+    if state.routing.kind == "static":
+        routers.follow(state.routing.follow, state.routing.late_s)
 
 
 def make_keys(config: ClusterConfig) -> None:
@@ -153,7 +164,9 @@ def _what_to_remove(state: LabState | None, source: Path) -> tuple[list[str], li
     hosts = {topology.CLIENT, topology.SERVER, SWITCH}
     if state is not None:
         nodes = list(state.nodes)
-        return nodes, sorted(namespace_of(name) for name in hosts.union(nodes))
+        return nodes, sorted(namespace_of(name) for name in hosts.union(nodes, state.routers))
+    routers = namespace_path(namespace_of("r-*"))
+    hosts |= {path.name.removeprefix("hafw-") for path in routers.parent.glob(routers.name)}
     configured = list(load_cluster(default_config_file()).nodes)
     if source != default_config_file():
         configured += list(load_cluster(source).nodes)

@@ -11,7 +11,7 @@ from ruamel.yaml import YAML
 
 from hafw.config.model import ClusterConfig, LeaseConfig
 from hafw.errors import ConfigError, ConfigProblem, RefusedError
-from hafw.lab.files import LabState
+from hafw.lab.files import STATIC_ROUTING, LabState
 
 FEATURES = frozenset({"sync", "segments", "gate"})
 """The protections that a lab can be built without, for drills that are meant to fail."""
@@ -29,6 +29,92 @@ def default_config_file() -> Path:
 def balanced_config_file(gateways: int) -> Path:
     """Return the path of the cluster file for a balanced lab of two or three gateways."""
     return Path(__file__).with_name(f"balanced-{gateways}.yaml")
+
+
+def routed_config_file() -> Path:
+    """Return the path of the routed lab's cluster file: two gateways and a witness."""
+    return Path(__file__).with_name("routed.yaml")
+
+
+def routed_lab_files(folder: Path, gateways: int, *, shards: bool = False) -> dict[Path, str]:
+    """Return the paths and contents of the cluster.yaml and policy.yaml of a routed lab."""
+    policy = default_config_file().with_name("policy.yaml").read_text()
+    return {
+        folder / "cluster.yaml": routed_cluster_yaml(gateways, shards=shards),
+        folder / "policy.yaml": _with_port_forwards(policy, gateways) if shards else policy,
+    }
+
+
+def routed_cluster_yaml(gateways: int, *, shards: bool = False) -> str:
+    """Return the text of a cluster.yaml in which each node has subnets of its own.
+
+    With `shards` there is a group for each gateway, whose second candidate is the next gateway.
+    Raises RefusedError if the size exceeds the address plan.
+    """
+    if not 2 <= gateways <= GATEWAYS_MAX:
+        raise RefusedError(f"a lab has 2 to {GATEWAYS_MAX} gateways, not {gateways}")
+    names = [f"gw{number}" for number in range(1, gateways + 1)]
+    groups = ["main", *(f"group{number}" for number in range(2, gateways + 1) if shards)]
+    lines = [f"# A lab of {gateways} gateways between routers.", "name: lab", "nodes:"]
+    for number, name in enumerate(names, 1):
+        lines += [f"  {name}:", *routed_gateway_lines(number)]
+    if gateways % 2 == 0:
+        lines += ["  wit:", f"    id: {WITNESS_ID}", "    role: witness"]
+        lines += _routed_links(WITNESS_ID)
+    inside = '[192.0.2.0/24, "2001:db8:1::/64"]'
+    lines += ["routed:", "  segments:", f"    lan: {{networks: {inside}}}", "    wan: {}"]
+    lines.append("  links: [sync0, sync1]")
+    if shards:
+        lines += ["shards:", f"  groups: [{', '.join(groups)}]", f"  inside: {inside}"]
+    lines.append("groups:")
+    for number, name in enumerate(groups, 1):
+        order = [names[number - 1], names[number % gateways]] if shards else names
+        lines += [f"  {name}:", f"    index: {number}", f"    order: [{', '.join(order)}]"]
+        if shards:
+            # The probes of drills expect the client's first address behind the first NAT address.
+            hosts = [19 + number, 10] if number == 1 else [19 + number]
+            listed = ", ".join(f'192.0.2.{host}, "2001:db8:1::{host}"' for host in hosts)
+            lines.append(f"    networks: [{listed}]")
+        lines += ["    vips:", "      lan: []", f"      wan: {_nat_addresses(number)}"]
+    return "\n".join(lines) + "\n"
+
+
+def routed_gateway_lines(number: int) -> list[str]:
+    """Return the YAML lines that define the routed gateway with this id."""
+    lines = [f"    id: {number}", "    segments:"]
+    for segment, v4, v6 in (("lan", 1, "a"), ("wan", 2, "b")):
+        addresses = f'[10.{v4}.{number}.10/24, "2001:db8:{v6}:{number}::10/64"]'
+        lines.append(f"      {segment}: {{device: {segment}0, addresses: {addresses}}}")
+    return lines + _routed_links(number)
+
+
+def _routed_links(number: int) -> list[str]:
+    """Return the YAML lines that define the two routed links of the node with this id."""
+    return [
+        "    links:",
+        f"      sync0: {{device: sync0, address: 10.8.{number}.10/24}}",
+        f"      sync1: {{device: sync1, address: 10.9.{number}.10/24}}",
+    ]
+
+
+def _nat_addresses(index: int) -> str:
+    """Return the VIPs of a routed group on the WAN, as a YAML list."""
+    return f'[203.0.113.{index}, "2001:db8:f::{index}"]'
+
+
+def _with_port_forwards(policy: str, groups: int) -> str:
+    """Return the policy with two ports of each group's VIPs forwarded to a host of that group."""
+    yaml = _yaml()
+    document = yaml.load(policy)
+    document["nat"]["dnat"] = [
+        yaml.load(
+            f"{{on: wan, vip: {_nat_addresses(index)}, protocol: [tcp, udp], ports: [{port}], "
+            f'to: ["192.0.2.{19 + index}:{port}", "[2001:db8:1::{19 + index}]:{port}"]}}'
+        )
+        for index in range(1, groups + 1)
+        for port in (8080, 8081)
+    ]
+    return _text(yaml, document)
 
 
 def generated_lab_files(
@@ -107,6 +193,10 @@ def describe(state: LabState) -> str:
     if state.heartbeat_ms is not None or state.lease_ms is not None:
         heartbeat, lease = state.heartbeat_ms or "default", state.lease_ms or "default"
         words.append(f"heartbeat {heartbeat} / lease {lease} ms")
+    if (routing := state.routing).kind != "static":
+        words.append(f"routing by {routing.kind}")
+    elif routing != STATIC_ROUTING:
+        words.append(f"routers follow {routing.follow}, {routing.late_s:g} s late")
     words += [f"without {feature}" for feature in state.without]
     return f"{', '.join(words)}, from {state.source}"
 

@@ -6,6 +6,7 @@
 /run/hafw/lab/cluster.yaml     the nodes' configuration, with any timer overrides
 /run/hafw/lab/policy.yaml      the nodes' policy
 /run/hafw/lab/labd.{pid,log}   the supervisor
+/run/hafw/lab/routers.pid      the process that sets static routes, with routers.log
 /run/hafw/lab/NODE.hold        labd does not restart this node
 /run/hafw/lab/NODE.hafwd.log   the output of a node's hafwd
 /run/hafw/lab/NODE.clock       a node's wall clock (`hafw.lab.clock`), with clock_step.so
@@ -26,6 +27,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from typing import Literal
 
 from hafw.errors import RefusedError, StateError
 from hafw.instance import write_atomically
@@ -49,6 +51,23 @@ def hold_file(node: str) -> Path:
     return lab_directory() / f"{node}.hold"
 
 
+RoutingKind = Literal["static", "frr", "bird"]
+Follow = Literal["holder", "ecmp", "none"]
+"""Where static routes lead: to the ACTIVE node, to all live gateways, or where a user points."""
+
+
+@dataclass(frozen=True, slots=True)
+class Routing:
+    """How the routers of a routed lab learn their routes. `follow` and `late_s` are for static."""
+
+    kind: RoutingKind = "static"
+    follow: Follow = "holder"
+    late_s: float = 0.0
+
+
+STATIC_ROUTING = Routing()
+
+
 @dataclass(frozen=True, slots=True)
 class LabState:
     """The stored parameters of a lab. `complete` is True once its `up` has finished."""
@@ -65,10 +84,19 @@ class LabState:
     """The inode of each namespace, to detect one that somebody else has recreated."""
     conntrack_max_before: int | None = None
     """The machine's previous nf_conntrack_max, if the lab raised it."""
+    routing: Routing = STATIC_ROUTING
+    routers: tuple[str, ...] = ()
 
     def asked_for(self) -> tuple[object, ...]:
         """Return the parameters that must match for a second `up` to reuse this lab."""
-        return (self.bare, self.heartbeat_ms, self.lease_ms, self.without, self.source)
+        return (
+            self.bare,
+            self.heartbeat_ms,
+            self.lease_ms,
+            self.without,
+            self.source,
+            self.routing,
+        )
 
 
 def write_state(state: LabState) -> None:
@@ -83,6 +111,8 @@ def read_state() -> LabState | None:
         document = json.loads((lab_directory() / "state.json").read_text())
         document["without"] = tuple(document["without"])
         document["nodes"] = tuple(document["nodes"])
+        document["routers"] = tuple(document.get("routers", ()))
+        document["routing"] = Routing(**document.get("routing", {}))
         return LabState(**document)
     except (OSError, ValueError, TypeError, KeyError):
         return None

@@ -19,8 +19,10 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import tempfile
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -35,8 +37,10 @@ from hafw.lab.config_files import (
     describe,
     read_policy,
     render_config,
+    routed_config_file,
+    routed_lab_files,
 )
-from hafw.lab.files import LabState, hold_file, lab_directory
+from hafw.lab.files import STATIC_ROUTING, LabState, Routing, hold_file, lab_directory
 from hafw.lab.namespaces import (
     SWITCH,
     kill_all_in,
@@ -46,6 +50,7 @@ from hafw.lab.namespaces import (
     processes_in,
 )
 from hafw.lab.readiness import not_ready
+from hafw.lab.routers import LabRouters
 from hafw.lab.switch import Direction, FaultTime, Switch
 from hafw.lab.timeouts import IdleTimeout
 from hafw.lab.topology import Topology
@@ -62,10 +67,13 @@ class Lab:
     whatever an interrupted or failed `up` left behind.
     """
 
-    def __init__(self, config_file: Path | None = None) -> None:
+    def __init__(self, config_file: Path | None = None, *, label: str = "") -> None:
+        """`label` identifies the lab in place of the file's path, if that path is temporary."""
         self.source = (config_file or default_config_file()).resolve()
+        self._label = label or str(self.source)
         self._switch = Switch()
         self._loaded: tuple[tuple[str, int], ClusterConfig] | None = None
+        self._planned: tuple[ClusterConfig, Topology] | None = None
 
     # ---- configuration and state ------------------------------------------------------------
 
@@ -90,7 +98,21 @@ class Lab:
     @property
     def topology(self) -> Topology:
         """The planned namespaces, bridges and interfaces of the lab."""
-        return topology.plan(self.config, str(self.config_file))
+        config = self.config
+        if self._planned is None or self._planned[0] is not config:
+            self._planned = (config, topology.plan(config, str(self.config_file)))
+        return self._planned[1]
+
+    @property
+    def routers(self) -> LabRouters:
+        """The controls of the routers on routed segments."""
+        return LabRouters(self.config)
+
+    @property
+    def routing(self) -> Routing:
+        """How the routers learn their routes, as `up` was asked."""
+        state = self.state()
+        return state.routing if state else STATIC_ROUTING
 
     @property
     def namespaces(self) -> tuple[str, ...]:
@@ -146,7 +168,7 @@ class Lab:
         ]
         if not (state.bare or self.in_containers) and labd.running_labd() is None:
             found.append("labd, the lab's supervisor, is not running")
-        return found
+        return found + self.routers.problems()
 
     @property
     def _bridge_prefix(self) -> str:
@@ -162,6 +184,7 @@ class Lab:
         heartbeat_ms: int | None = None,
         lease_ms: int | None = None,
         without: frozenset[str] = frozenset(),
+        routing: Routing = STATIC_ROUTING,
     ) -> bool:
         """Build the lab and, unless `bare`, start its nodes. Return False if it was already up.
 
@@ -176,10 +199,13 @@ class Lab:
                 f"only without {', '.join(sorted(FEATURES))}"
             )
         config = load_cluster(self.source)
+        if routing != STATIC_ROUTING and not config.routed.segments:
+            raise RefusedError(f"{self.source} has no routed segment, so the lab has no routing")
         plan = topology.plan(config, str(self.source))
         wanted = LabState(
             complete=False, bare=bare, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms,
-            without=tuple(sorted(without)), source=str(self.source), nodes=tuple(config.nodes),
+            without=tuple(sorted(without)), source=self._label, nodes=tuple(config.nodes),
+            routing=routing, routers=plan.routers,
         )  # fmt: skip
         document = render_config(self.source, config, wanted)
         policy = None if bare else read_policy(self.source, config)
@@ -418,7 +444,7 @@ class Lab:
         node = self.config.nodes.get(host)
         status: dict[str, Any] = {
             "namespace": namespace,
-            "role": node.role if node else host,
+            "role": node.role if node else "router" if host in self.topology.routers else host,
             "silenced": silenced,
             "links": topology.links_of(namespace) if there else {},
         }
@@ -446,6 +472,19 @@ class Lab:
             self.topology.host(host)
         if namespace_inode(namespace_of(host)) is None:
             raise StateError(f"there is no namespace {namespace_of(host)}; `hafwctl lab up` first")
+
+
+@contextmanager
+def routed_lab(gateways: int = 2, *, shards: bool = False) -> Iterator[Lab]:
+    """Yield a routed lab of this size, not yet up. Its source files last for the block."""
+    if gateways == 2 and not shards:
+        yield Lab(routed_config_file())
+        return
+    with tempfile.TemporaryDirectory(prefix="hafw-lab-") as folder:
+        for file, text in routed_lab_files(Path(folder), gateways, shards=shards).items():
+            file.write_text(text)
+        label = f"--routed --gateways {gateways}{' --shards' if shards else ''}"
+        yield Lab(Path(folder, "cluster.yaml"), label=label)
 
 
 def _in_namespace(pid: int, inode: int | None) -> bool:

@@ -11,7 +11,7 @@ veth pair whose other end is the bridge port ``HOST-DEVICE``::
 
 The client's default route uses the first group. It reaches the server's 198.51.100.20 through the
 second group, and so on. If a cluster.yaml has its VIPs in other networks, client and server get
-free addresses there.
+free addresses there. Routed segments and links get routers instead (`hafw.lab.subnets`).
 
 - Ports have ifindexes from `PORT_INDEX_FIRST`, and hosts' interfaces have small ones. With equal
   indexes at both ends, the kernel delivers carrier events up to 1 s late (linkwatch_urgent_event
@@ -29,12 +29,12 @@ import os
 import socket
 import time
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from ipaddress import IPv4Address, IPv4Interface, IPv6Address, IPv6Interface, ip_interface
-from itertools import chain
+from ipaddress import ip_interface
+from itertools import chain, count
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from pyroute2 import IPRoute, NetlinkError
 
@@ -48,7 +48,10 @@ from hafw.lab.namespaces import (
     namespace_of,
     namespace_path,
 )
-from hafw.lab.timeouts import IdleTimeout
+from hafw.lab.subnets import Address as Address
+from hafw.lab.subnets import Interface as Interface
+from hafw.lab.subnets import Subnet, plan_subnets, routing_commands
+from hafw.lab.timeouts import IdleTimeout, run_with_idle_timeout
 
 CLIENT = "client"
 SERVER = "server"
@@ -61,6 +64,9 @@ DEVICE = {LAN: "lan0", WAN: "wan0"}
 PORT_INDEX_FIRST = 100
 PORT_NAME_BYTES_MAX = 15
 CARRIER_WAIT_S = 5.0
+MTU = 1500
+RELAY_MTU = 1600
+"""The MTU of the links if there are routed segments, with room for the relay's headers."""
 MNT_DETACH = 2
 IFA_F_NODAD = 0x02
 IFA_F_TENTATIVE = 0x40
@@ -92,8 +98,15 @@ SWITCH_SYSCTLS_IF_PRESENT = {
     "net/bridge/bridge-nf-call-arptables": 0,
 }
 
-Address = IPv4Address | IPv6Address
-Interface = IPv4Interface | IPv6Interface
+# A router accepts a flow's answers from any gateway, and tells no host of a shorter way.
+ROUTER_SYSCTLS = {
+    "net/ipv4/ip_forward": 1,
+    "net/ipv6/conf/all/forwarding": 1,
+    "net/ipv4/conf/all/rp_filter": 0,
+    "net/ipv4/conf/default/rp_filter": 0,
+    "net/ipv4/conf/all/send_redirects": 0,
+    "net/ipv4/conf/default/send_redirects": 0,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +119,7 @@ class HostPort:
     port_index: int
     mac: str
     addresses: tuple[Interface, ...]
+    mtu: int = MTU
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +132,9 @@ class Host:
     name: str
     ports: tuple[HostPort, ...]
     routes: tuple[tuple[str, Address], ...] = ()
+    commands: tuple[str, ...] = ()
+    """The arguments of `ip` commands for further routes. Each starts with -4 or -6."""
+    is_router: bool = False
 
     @property
     def namespace(self) -> str:
@@ -136,6 +153,11 @@ class Topology:
     def __post_init__(self) -> None:
         names = (namespace_of(SWITCH), *(host.namespace for host in self.hosts))
         object.__setattr__(self, "namespaces", names)
+
+    @property
+    def routers(self) -> tuple[str, ...]:
+        """The names of the hosts that are routers."""
+        return tuple(host.name for host in self.hosts if host.is_router)
 
     def host(self, name: str) -> Host:
         """Return the host with this name. Raises StateError if there is none."""
@@ -161,67 +183,98 @@ def port_name(host: str, device: str) -> str:
 
 def plan(config: ClusterConfig, file: str = "cluster.yaml") -> Topology:
     """Plan the lab network for a cluster. Raises ConfigError if the lab cannot build it."""
-    bridges: list[str] = []
-    for node in config.nodes.values():
-        for name in (*node.segments, *node.links):
-            if name not in bridges:
-                bridges.append(name)
     for segment in (LAN, WAN):
         if not any(segment in group.vips for group in config.groups.values()):
             raise _problem(
                 file, "groups", f"the lab needs a group with VIPs on segment {segment}",
                 "its client sits on lan and its server on wan",
             )  # fmt: skip
-    hosts: list[Host] = []
-    index = PORT_INDEX_FIRST
-
-    def port(
-        host: str, number: int, device: str, bridge: str, addresses: tuple[Interface, ...]
-    ) -> HostPort:
-        nonlocal index
-        index += 1
-        mac = f"02:68:61:66:{number:02x}:{bridges.index(bridge) + 1:02x}"
-        return HostPort(device, bridge, port_name(host, device), index, mac, addresses)
-
-    for name, node in config.nodes.items():
-        if name in RESERVED_NAMES:
+    subnets = plan_subnets(config)
+    routers = dict.fromkeys(subnet.router for subnet in subnets)
+    for name in config.nodes:
+        if name in RESERVED_NAMES or name in routers:
             raise _problem(
                 file, f"nodes.{name}", "the lab uses this name itself", "name the node gwN"
             )
-        ports = [
-            port(name, node.id, seat.device, segment, tuple(seat.addresses))
-            for segment, seat in node.segments.items()
-        ]
-        ports += [
-            port(name, node.id, link.device, link_name, (link.address,))
-            for link_name, link in node.links.items()
-            if link_name not in node.segments
-        ]
-        hosts.append(Host(name, tuple(ports)))
     clients, servers, routes = _client_and_server(config, file)
-    for number, name, segment, addresses, host_routes in (
-        (0xC1, CLIENT, LAN, clients, routes),
-        (0xC2, SERVER, WAN, servers, ()),
-    ):
-        host_port = port(name, number, DEVICE[segment], segment, addresses)
-        hosts.append(Host(name, (host_port,), host_routes))
-    return Topology(tuple(bridges), tuple(hosts))
+    cables = [*_ethernet_cables(config, clients, servers), *_routed_cables(subnets)]
+    bridges = tuple(dict.fromkeys(cable.bridge for cable in cables))
+    relaying = {cable.bridge for cable in cables if cable.is_link and config.routed.segments}
+    numbers = {name: node.id for name, node in config.nodes.items()}
+    numbers |= {CLIENT: 0xC1, SERVER: 0xC2} | dict.fromkeys(routers, 0xD0)
+    commands = routing_commands(config, subnets)
+    indexes = count(PORT_INDEX_FIRST + 1)
+    hosts = []
+    for name, number in numbers.items():
+        ports = tuple(
+            HostPort(
+                at.device, at.bridge, port_name(name, at.device), next(indexes),
+                f"02:68:61:66:{number:02x}:{(bridges.index(at.bridge) + 1) % 256:02x}",
+                at.addresses, RELAY_MTU if at.bridge in relaying else MTU,
+            )
+            for at in cables
+            if at.host == name
+        )  # fmt: skip
+        own = routes if name == CLIENT else ()
+        hosts.append(Host(name, ports, own, tuple(commands.get(name, ())), name in routers))
+    return Topology(bridges, tuple(hosts))
+
+
+class _Cable(NamedTuple):
+    """A connection from a host's interface to a bridge."""
+
+    host: str
+    device: str
+    bridge: str
+    addresses: tuple[Interface, ...]
+    is_link: bool = False
+
+
+def _ethernet_cables(
+    config: ClusterConfig, clients: tuple[Interface, ...], servers: tuple[Interface, ...]
+) -> Iterator[_Cable]:
+    """Yield the connections to the segments and links that are not routed."""
+    for name, node in config.nodes.items():
+        for segment, port in node.segments.items():
+            if segment not in config.routed.segments:
+                yield _Cable(name, port.device, segment, tuple(port.addresses))
+        for at, link in node.links.items():
+            if at not in node.segments and at not in config.routed.links:
+                yield _Cable(name, link.device, at, (link.address,), is_link=True)
+    for name, segment, addresses in ((CLIENT, LAN, clients), (SERVER, WAN, servers)):
+        if segment not in config.routed.segments:
+            yield _Cable(name, DEVICE[segment], segment, addresses)
+
+
+def _routed_cables(subnets: list[Subnet]) -> Iterator[_Cable]:
+    """Yield the connections to each subnet, whose bridge is named after its first member."""
+    for subnet in subnets:
+        bridge = port_name(subnet.members[0].places[0], subnet.members[0].host)
+        yield _Cable(subnet.router, subnet.device, bridge, subnet.addresses)
+        for at in subnet.members:
+            yield _Cable(at.host, at.device, bridge, at.addresses, bool(at.links))
 
 
 def _client_and_server(
     config: ClusterConfig, file: str
 ) -> tuple[tuple[Interface, ...], tuple[Interface, ...], tuple[tuple[str, Address], ...]]:
-    """Return the client's addresses, the server's addresses, and the client's routes."""
+    """Return the client's addresses, the server's addresses, and the client's routes.
+
+    The addresses are empty on a routed segment.
+    """
     vips = [group.routable_vips[LAN] for group in config.groups.values() if LAN in group.vips]
     texts = list(SERVER_ADDRESSES)
     for place in range(2, len(vips) + 1):
         texts += [f"198.51.100.{10 * place}/24", f"2001:db8:2::{10 * place}/64"]
-    clients = _host_addresses(config, file, LAN, CLIENT_ADDRESSES)
-    servers = _host_addresses(config, file, WAN, texts)
+    routed = config.routed.segments
+    clients = () if LAN in routed else _host_addresses(config, file, LAN, CLIENT_ADDRESSES)
+    servers = () if WAN in routed else _host_addresses(config, file, WAN, texts)
+    if LAN in routed:
+        return clients, servers, ()
     routes: list[tuple[str, Address]] = [("", vip) for vip in _first_per_family(vips[0])]
     for place, others in enumerate(vips[1:], 1):
         ends = {end.version: str(end.ip) for end in servers[2 * place : 2 * place + 2]}
-        routes += [(ends[vip.version], vip) for vip in _first_per_family(others)]
+        routes += [(ends[vip.version], vip) for vip in _first_per_family(others) if ends]
     for _, vip in routes:
         if not any(vip in seat.network for seat in clients):
             raise _problem(
@@ -313,8 +366,8 @@ def _build_switch(topology: Topology) -> None:
         for host in topology.hosts:
             for port in host.ports:
                 ipr.link(
-                    "add", ifname=port.port, kind="veth", index=port.port_index,
-                    peer={"ifname": port.device, "net_ns_fd": host.namespace},
+                    "add", ifname=port.port, kind="veth", index=port.port_index, mtu=port.mtu,
+                    peer={"ifname": port.device, "net_ns_fd": host.namespace, "mtu": port.mtu},
                 )  # fmt: skip
                 ipr.link("set", index=port.port_index, master=masters[port.bridge], state="up")
 
@@ -363,6 +416,19 @@ def _build_host(host: Host) -> None:
             )
             default = "0.0.0.0/0" if gateway.version == 4 else "::/0"
             ipr.route("add", dst=destination or default, gateway=str(gateway), prefsrc=source)
+    set_routes(host)
+
+
+def set_routes(host: Host) -> None:
+    """Run a host's `ip` commands in its namespace. Raises StateError if one fails."""
+    for family in ("-4", "-6"):
+        lines = [at.removeprefix(family) + "\n" for at in host.commands if at.startswith(family)]
+        if not lines:
+            continue
+        argv = ["nsenter", f"--net={namespace_path(host.namespace)}", "ip", family, "-batch", "-"]
+        done = run_with_idle_timeout(argv, CARRIER_WAIT_S, stdin="".join(lines))
+        if done.returncode:
+            raise StateError(f"cannot set the routes of {host.name}: {done.stderr.strip()}")
 
 
 def build(topology: Topology) -> None:
@@ -375,6 +441,8 @@ def build(topology: Topology) -> None:
             create_namespace(name)
         for host in topology.hosts:
             call_in(host.namespace, lambda: _write_sysctls(HOST_SYSCTLS))
+            if host.is_router:
+                call_in(host.namespace, lambda: _write_sysctls(ROUTER_SYSCTLS))
         call_in(namespace_of(SWITCH), lambda: _build_switch(topology))
         for host in topology.hosts:
             call_in(host.namespace, lambda host=host: _build_host(host))  # type: ignore[misc]

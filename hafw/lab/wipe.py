@@ -29,12 +29,13 @@ def remove_vmac_devices(namespace: str) -> list[str]:
 
 
 def _remove_macvlans() -> list[str]:
-    """Delete the macvlan interfaces of the current namespace and return their names."""
+    """Delete the macvlans and the relay of the current namespace, and return their names."""
     removed = []
     with IPRoute() as ipr:
         for link in list(ipr.link("dump")):
             linkinfo = link.get("linkinfo")
-            if linkinfo is None or linkinfo.get("kind") != "macvlan":
+            is_macvlan = linkinfo is not None and linkinfo.get("kind") == "macvlan"
+            if not (is_macvlan or link.get("ifname").startswith("hafw-relay")):
                 continue
             try:
                 ipr.link("del", index=link["index"])

@@ -26,7 +26,7 @@ import struct
 import sys
 import threading
 import time
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
@@ -40,6 +40,7 @@ from hafw.errors import HafwError
 from hafw.kernel import bpf
 from hafw.lab.checkers.overlap import DeadlineChange, Span
 from hafw.lab.namespaces import enter
+from hafw.lab.pinned_gate import PinnedGate
 from hafw.lab.probes.loop import become_realtime, now_ns, write_line
 from hafw.paths import NodePaths
 
@@ -82,18 +83,15 @@ class _GatewayPage:
     """A recorder of one node's gate deadlines, which follows the pin when it is recreated."""
 
     def __init__(self, paths: NodePaths, groups: dict[str, int]) -> None:
-        self._paths = paths
+        self._gate = PinnedGate(paths)
         self._groups = groups
-        self._pin = str(paths.bpf / "gate")
-        self._inode = 0
-        self._reader: GateReader | None = None
         self.changes: dict[str, list[DeadlineChange]] = {name: [] for name in groups}
 
     def sample(self, before_ns: int) -> None:
         """Read the node's deadlines, and record those that have changed since the last sample."""
-        self._follow()
+        reader = self._gate.reader()
         for name, index in self._groups.items():
-            deadlines = _SHUT if self._reader is None else self._reader.read(index)
+            deadlines = _SHUT if reader is None else reader.read(index)
             changes = self.changes[name]
             announce_ns, accept_ns = deadlines
             if changes and (changes[-1].announce_ns, changes[-1].accept_ns) == deadlines:
@@ -105,23 +103,6 @@ class _GatewayPage:
         taken = self.changes
         self.changes = {name: changes[-1:] for name, changes in taken.items()}
         return taken
-
-    def _follow(self) -> None:
-        """Reopen the gate's map if its pin was removed or replaced."""
-        try:
-            inode = os.stat(self._pin).st_ino
-        except OSError:
-            inode = 0
-        if inode == self._inode:
-            return
-        if self._reader is not None:
-            self._reader.close()
-            self._reader = None
-        if inode:
-            # The pin may be brand new or just removed. The next sample tries again.
-            with suppress(HafwError):
-                self._reader = GateReader.open(self._paths)
-        self._inode = inode if self._reader is not None else 0
 
 
 class GateSampler:
