@@ -207,20 +207,23 @@ class SyncdParts:
         self, config: ClusterConfig, node_name: str, paths: NodePaths
     ) -> FastPath | None:
         """Load the fast path if it is enabled. Without it, all packets take the slow path."""
-        if not config.fast_path.enabled and not paths.fast_counts.exists():
+        if not config.uses_fast_path and not paths.fast_counts.exists():
             return None
         from sync.fastpath.manager import FastPath
         from sync.fastpath.programs import remove_pins
 
         try:
-            if config.fast_path.enabled:
+            if config.uses_fast_path:
                 return FastPath(
                     config, node_name, paths, self.applier,
                     republish=self.holder.republish, recreate=self.holder.recreate,
                 )  # fmt: skip
             remove_pins(paths)
         except (HafwError, OSError) as error:
-            self.conditions.append(syncd.FAST_PATH_FAILED(error=str(error)))
+            if config.fast_path.enabled == "auto":
+                self.conditions.append(syncd.FAST_PATH_OFF(reason=str(error)))
+            else:
+                self.conditions.append(syncd.FAST_PATH_FAILED(error=str(error)))
         return None
 
     def _open_reader(self, random: RandomBits, balanced: list[BalancedGroup]) -> None:

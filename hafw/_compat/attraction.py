@@ -20,6 +20,7 @@ class VirtualDevice(GroupInterface):
 
     kind: str = field(default="macvlan", init=False)
     mode: str = field(default="private", init=False)
+    routed: bool = field(default=False, init=False)
 
     @property
     def link_local(self) -> IPv6Address:
@@ -30,7 +31,7 @@ class VirtualDevice(GroupInterface):
 def virtual_devices(config: ClusterConfig, node_name: str) -> list[VirtualDevice]:
     """Return a node's macvlan devices: one per segment of each group it is a candidate for."""
     wanted = group_interfaces(config, node_name)
-    return [VirtualDevice(*astuple(one)[:-2]) for one in wanted if one.kind == "macvlan"]
+    return [VirtualDevice(*astuple(one)[:-3]) for one in wanted if one.kind == "macvlan"]
 
 
 class AnnouncedPort(msgspec.Struct, frozen=True):

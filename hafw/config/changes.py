@@ -105,7 +105,7 @@ RULES: dict[str, Rule] = {
     "devices": _LIVE,
     "checks": _LIVE,
     "quiet_segments": _LIVE,
-    "routed.segments.*": Rule(Effect.RESTART, "the group's interfaces are created anew"),
+    "routed.segments.*": _LIVE,
     "routed.segments.*.networks": _LIVE,
     "routed.links": _MEMBERS,
     "routed.relay_port": _APART,
@@ -154,6 +154,7 @@ def compare_configs(old: ClusterConfig, new: ClusterConfig) -> list[ConfigChange
         for rule in [_rule_for(path, before, after)]
     ]
     changes += [*_moved_between_groups(old, new), *_cut_links(old, new), *_reused_ids(old, new)]
+    changes += _converted_segments(old, new)
     if overall_effect(changes) is Effect.LIVE:
         changes += _handoff_changes(old, new)
     if overall_effect(changes) is Effect.RESTART and not (old.sync.enabled and new.sync.enabled):
@@ -185,7 +186,7 @@ def replication_settings(config: ClusterConfig) -> object:
         config.sync.model_copy(update={"segments": None}),
         config.cpus,
         config.vrf,
-        config.fast_path.enabled and (config.fast_path.flows_max, config.accounts_flows),
+        config.uses_fast_path and (config.fast_path.flows_max, config.accounts_flows),
         {
             name: (group.index, group.is_balanced and _handoff_settings(config, group))
             for name, group in config.groups.items()
@@ -294,6 +295,16 @@ def _cut_links(old: ClusterConfig, new: ClusterConfig) -> Iterator[ConfigChange]
         if not links(old, one, other) & links(new, one, other):
             text = f"{one} and {other} keep no link with the same addresses"
             yield ConfigChange(f"nodes.{other}.links", text, Effect.REFUSED, reason)
+
+
+def _converted_segments(old: ClusterConfig, new: ClusterConfig) -> Iterator[ConfigChange]:
+    """Yield a change for each segment that stays, and becomes routed or ceases to be."""
+    for name in sorted(old.routed.segments.keys() ^ new.routed.segments.keys()):
+        if all(any(name in node.segments for node in at.nodes.values()) for at in (old, new)):
+            text = f"segment {name} {'is no longer' if name in old.routed.segments else 'becomes'}"
+            yield ConfigChange(
+                f"routed.segments.{name}", f"{text} routed", *RULES["groups.*.vrid"]
+            )
 
 
 def _reused_ids(old: ClusterConfig, new: ClusterConfig) -> Iterator[ConfigChange]:

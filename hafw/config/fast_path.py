@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from hafw.config.fields import Model
 from hafw.config.pydantic_shim import Field
 
@@ -11,7 +13,11 @@ class FastPathConfig(Model):
     than half the CPU time of nftables.
     """
 
-    enabled: bool = Field(False, description="Use the fast path.")
+    enabled: bool | Literal["auto"] = Field(
+        "auto",
+        description="`auto` uses the fast path unless a group is balanced, `vrf` is on, or the "
+        "kernel or the ruleset does not allow it. With `true`, hafw warns of the last two.",
+    )
     flows_max: int = Field(
         131_072,
         ge=1,

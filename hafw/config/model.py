@@ -1613,6 +1613,14 @@ class ClusterConfig(Model):
         return self.accounting is not None and self.accounting.flows
 
     @property
+    def uses_fast_path(self) -> bool:
+        """Whether the gateways try to load the fast path."""
+        if self.fast_path.enabled != "auto":
+            return self.fast_path.enabled
+        is_balanced = any(group.is_balanced for group in self.groups.values())
+        return self.sync.enabled and not (self.vrf or is_balanced)
+
+    @property
     def proxied_hosts(self) -> dict[Address, str]:
         """The segment of each host in the groups' `proxy_arp`, by address."""
         return {at.address: at.segment for g in self.groups.values() for at in g.proxy_arp}

@@ -74,23 +74,21 @@ class FastPathPermission(Reconciler):
         """Wake the loop if the policy or another program's rules may have changed."""
         if isinstance(event, ForeignRulesChanged):
             self._read_at = 0.0
-        if self._config.fast_path.enabled and isinstance(
-            event, ForeignRulesChanged | PolicyChecked
-        ):
+        if self._config.uses_fast_path and isinstance(event, ForeignRulesChanged | PolicyChecked):
             self.wake()
 
     def conditions(self) -> list[Condition]:
         """Return a note if the fast path is enabled on a gateway that runs no hafw-syncd."""
         config = self._config
         is_gateway = config.nodes[self._node_name].role == "gateway"
-        if is_gateway and config.fast_path.enabled and not config.sync.enabled:
+        if is_gateway and config.uses_fast_path and not config.sync.enabled:
             return [syncd.FAST_PATH_OFF(reason="sync.enabled is false")]
         return []
 
     async def reconcile(self) -> NextPass:
         """Read the other programs' chains if that is due, and send the verdict."""
         config, begun = self._config, time.monotonic()
-        if not config.fast_path.enabled or not config.sync.enabled:
+        if not config.uses_fast_path or not config.sync.enabled:
             return WHEN_WOKEN
         if begun >= self._read_at and not config.fast_path.bypass_rules:
             self._read_at = begun + CHECK_S

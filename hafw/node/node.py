@@ -166,14 +166,13 @@ class Node:
         )
         upstream = add(FallbackUpstreamChecks(plan_checks(config, name), lambda: daemons.leased))
         checks = add(CheckMonitor(config, paths, faults.source("checks"), publish, log))
-        own_node = config.nodes[name]
-        add(UplinkRouting(own_node, upstream.leased, repairs, log, checks.failing_uplinks))
+        add(
+            UplinkRouting(
+                config.nodes[name], upstream.leased, repairs, log, checks.failing_uplinks
+            )
+        )
         add(GroupDevices(config, name, paths, log, switch.unsettled))
-        add(SegmentOptions(config, paths, log))
-        add(PacketRelay(config, paths, faults.source("relay"), log))
-        add(ArpResolver(config, name))
-        add(BridgeNetfilter(config.nodes[name], paths.run, repairs, log))
-        add(RoutingRuleMonitor(config, name))
+        self._add_segment_upkeep(faults, repairs)
         relay = add(RaftRelay(config, name, daemons.client, daemons.raft, log))
         generations = self._add_generations(policy, policy_checked, chains)
         add(InspectionMonitor(config, paths, faults.source("inspection"), generations.channel))
@@ -211,6 +210,15 @@ class Node:
         add(LogCopier(paths, children.names))
         add(ServiceStatus(notifier, status.summary))
         add(repairs)
+
+    def _add_segment_upkeep(self, faults: FaultReporter, repairs: RepairLog) -> None:
+        """Add the components that look after the segments' own interfaces."""
+        config, paths, log, add = self._config, self._paths, self._log, self.components.add
+        add(SegmentOptions(config, paths, log))
+        add(PacketRelay(config, paths, faults.source("relay"), log))
+        add(ArpResolver(config, self._name))
+        add(BridgeNetfilter(config.nodes[self._name], paths.run, repairs, log))
+        add(RoutingRuleMonitor(config, self._name))
 
     def _add_api(
         self,

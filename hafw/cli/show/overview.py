@@ -72,7 +72,8 @@ def fast_path_sentences(document: StatusDocument) -> list[str]:
         if row.get("code") in (syncd.FAST_PATH_OFF.code, syncd.FAST_PATH_FULL.code)
     ]
     for report in newest_reports(document):
-        if (fast := report.get("fast_path")) and "ACTIVE" in _roles_now(document, report).values():
+        fast = report.get("fast_path")
+        if fast and fast["flows"] and "ACTIVE" in _roles_now(document, report).values():
             share = "no packets" if fast["percent"] is None else f"{fast['percent']} % of packets"
             flows = f"{fast['flows']:,} flow{'' if fast['flows'] == 1 else 's'}"
             sentences.append(f"Fast path on {report['of']}: {share}, {flows}.")

@@ -66,7 +66,7 @@ def _why_off(node: str) -> str:
 
 def predict(config: ClusterConfig, node: str, entry: FlowEntry | None) -> str | None:
     """Say whether a traced flow would go fast. Return None if the fast path is not enabled."""
-    if not config.fast_path.enabled or entry is None:
+    if not config.uses_fast_path or entry is None:
         return None
     if reason := why_never_fast(config, entry) or _why_off(node):
         return f"no: {reason}"
@@ -75,7 +75,7 @@ def predict(config: ClusterConfig, node: str, entry: FlowEntry | None) -> str | 
 
 def explain(config: ClusterConfig, node: str | None, entry: FlowEntry) -> str | None:
     """Say whether a flow goes fast now. `node` forwards it, and is None if that is not local."""
-    if not config.fast_path.enabled:
+    if not config.uses_fast_path:
         return None
     if reason := why_never_fast(config, entry) or (node and _why_off(node)):
         return f"no: {reason}"

@@ -19,7 +19,7 @@ _DECLARATION = re.compile(r"$|type\s+\w+\s+hook\b|policy\s+accept\b")
 
 def _first_obstacle(policy: Policy, cluster: ClusterConfig) -> tuple[Line, str] | None:
     """Return the first line that keeps an enabled fast path off, and what the line does."""
-    if not cluster.fast_path.enabled or cluster.fast_path.bypass_rules:
+    if not cluster.uses_fast_path or cluster.fast_path.bypass_rules:
         return None
     for line, text in NftChains(policy.nft_text).later_packets():
         if not _DECLARATION.match(text.strip()):
@@ -38,8 +38,8 @@ def fast_path_blocker(policy: Policy, cluster: ClusterConfig) -> str:
 
 
 def fast_path_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
-    """Yield a warning if an nft file keeps the fast path off."""
-    if (found := _first_obstacle(policy, cluster)) is not None:
+    """Yield a warning if an nft file keeps off a fast path that cluster.yaml asks for."""
+    if cluster.fast_path.enabled is True and (found := _first_obstacle(policy, cluster)):
         line, effect = found
         yield (
             f"{line.file}:{line.number}: this rule {effect}, so the fast path is not used; limit "

@@ -75,7 +75,12 @@ class Routed:
 
 @pytest.fixture
 def routed(monkeypatch):
-    monkeypatch.setattr(attraction, "VirtualMac", Routed)
+    def method(cluster, name):
+        return Routed(name, cluster.groups[name])
+
+    monkeypatch.setattr(attraction, "Routed", Routed)
+    monkeypatch.setattr(attraction, "attraction_method", method)
+    monkeypatch.setattr(handoff, "attraction_method", method)
 
 
 def test_the_ruleset_follows_the_method(routed):
@@ -148,6 +153,7 @@ MAY_KNOW = {
     "hafw.config.changes": "says how a change of the keys takes effect",
     "hafw.config.lease_changes": "says which changes of the keys hafw-leased can take",
     "hafw.config.balance": "keeps flows that need the virtual MAC on the director",
+    "cluster.leased.plan": "notices that a VRID has changed",
     "cluster.gate.source_mac": "sends from the virtual MAC",
     "hafw.cli.setup_command": "takes the option --vrid",
     "hafw.cli.setup_questions": "asks for the VRID",

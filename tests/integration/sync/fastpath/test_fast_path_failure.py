@@ -8,9 +8,12 @@ from tests.support.syncd_flows import mixed
 pytestmark = pytest.mark.integration
 
 
-def test_replication_goes_on_and_a_warning_says_why(tmp_path):
+@pytest.mark.parametrize(
+    ("enabled", "code"), [("true", "fast_path_failed"), ("auto", "fast_path_off")]
+)
+def test_replication_goes_on_and_a_condition_says_why(tmp_path, enabled, code):
     with syncd_world(tmp_path) as world:
-        world.config.write_text(world.config.read_text() + "fast_path: {enabled: true}\n")
+        world.config.write_text(world.config.read_text() + f"fast_path: {{enabled: {enabled}}}\n")
         for number in (1, 2):  # The kernel refuses to pin anything outside a BPF file system.
             world[number].environment["HAFW_BPF_ROOT"] = str(tmp_path / "r")
         world.start()
@@ -19,5 +22,5 @@ def test_replication_goes_on_and_a_warning_says_why(tmp_path):
         world.wait_equal(1, 2)
         status = world[1].status()
         assert status.fast_path is None
-        (warning,) = (at for at in status.conditions if at.code == "fast_path_failed")
-        assert "a BPF pin" in warning.fields["error"]
+        (warning,) = (at for at in status.conditions if at.code == code)
+        assert "a BPF pin" in str(warning)

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from hafw.config.load import load_cluster
-from hafw.config.model import ClusterConfig
+from hafw.config.model import ClusterConfig, GroupConfig
 from hafw.errors import ConfigError
 from tests.support.paths import ROOT
 
@@ -112,8 +112,7 @@ def test_the_lab_file_is_right_through_its_own_json():
         (
             "address: 203.0.113.9/25",
             "address: 2001:db8::9/64",
-            "nodes.wit.links.sync0.address: must be an IPv4 address with its prefix length, such "
-            "as 192.0.2.1/24 (got 2001:db8::9/64)",
+            "nodes.wit.links.sync0.address: link sync0 is IPv4 on gw1 (got 2001:db8::9/64)",
         ),
         (
             "sync0, address: 203.0.113.9/25",
@@ -150,7 +149,8 @@ def test_a_wrong_value(tmp_path, old, new, said):
             "203.0.113.130/25",
             "203.0.113.130/24",
             "nodes.gw2.links.sync1.address: link sync1 is 203.0.113.0/24 here, but "
-            "203.0.113.128/25 on gw1 (got 203.0.113.130/24)",
+            "203.0.113.128/25 on gw1; if routers connect them, list it under `routed` "
+            "(got 203.0.113.130/24)",
         ),
         (
             "order: [gw1, gw2]",
@@ -265,9 +265,9 @@ def test_several_broken_relations_are_all_told(tmp_path):
 
 
 def test_a_missing_key_is_told_at_its_parent(tmp_path):
-    text = TEXT.replace("    vrid: 1\n", "")
+    text = TEXT.replace("    index: 1\n", "")
     line = line_of(text, "main:")
-    assert problems(tmp_path, text) == [f"cluster.yaml:{line}: groups.main.vrid: is required"]
+    assert problems(tmp_path, text) == [f"cluster.yaml:{line}: groups.main.index: is required"]
 
 
 @pytest.mark.parametrize(
@@ -276,10 +276,7 @@ def test_a_missing_key_is_told_at_its_parent(tmp_path):
         ("ordre", "did you mean order?"),
         (
             "quux",
-            "known keys: addresses, balance, handoff_packets, ignore_conflicts, index, on_role, "
-            "optional_segments, order, own_next_hop, preempt_after_s, proxy_arp, routes, "
-            "segment_weights, send_from_virtual_mac, systemd_target, "
-            "upstream, vips, vrid, weights",
+            f"known keys: {', '.join(sorted(GroupConfig.model_fields))}",
         ),
     ],
 )

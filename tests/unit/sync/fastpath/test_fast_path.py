@@ -75,6 +75,7 @@ def test_no_first_neighbour_message_is_a_change(kind, body):
         ("input", "counter", "{enabled: true}", False),
         ("forward", "counter", "{enabled: true, bypass_rules: true}", False),
         ("forward", "counter", "{enabled: false}", False),
+        ("forward", "counter", "{}", True),
     ],
 )
 def test_a_rule_that_established_flows_meet_keeps_it_off(tmp_path, hook, rules, settings, blocks):
@@ -84,7 +85,8 @@ def test_a_rule_that_established_flows_meet_keeps_it_off(tmp_path, hook, rules, 
     (tmp_path / "policy.yaml").write_text("zones: {lan: [lan], wan: [wan]}\nnft: [own.nft]\n")
     policy = load_policy(tmp_path / "policy.yaml", cluster)
     assert ("own.nft:4" in fast_path_blocker(policy, cluster)) == blocks
-    assert any("bypass_rules" in text for text in policy_warnings(policy, cluster)) == blocks
+    warns = any("bypass_rules" in text for text in policy_warnings(policy, cluster))
+    assert warns == (blocks and "true" in settings)
 
 
 @pytest.mark.parametrize(
@@ -124,9 +126,11 @@ def test_syncd_restarts_only_for_what_it_reads_at_its_start(tmp_path):
         return replication_settings(cluster_with(tmp_path, text))
 
     on, accounting = "fast_path: {enabled: true}", "accounting: {folder: /var/log/flows}"
-    assert settings("") == settings("fast_path: {flows_max: 5}") == settings(accounting)
+    off = "fast_path: {enabled: false, flows_max: 5}"
+    assert settings(off) == settings(f"fast_path: {{enabled: false}}\n{accounting}")
+    assert settings("") == settings(on)
     assert settings(on) == settings("fast_path: {enabled: true, bypass_rules: true}")
-    assert settings("") != settings(on) != settings(f"{on}\n{accounting}")
+    assert settings(off) != settings(on) != settings(f"{on}\n{accounting}")
 
 
 @pytest.mark.parametrize(
