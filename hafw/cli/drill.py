@@ -21,6 +21,7 @@ from hafw.cli.bench.measuring import (
     progress,
     write_json,
 )
+from hafw.cli.lab import ROUTED_OPTION, ROUTING_OPTION, require_routed
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.outcome import change_options, changing, give_result
 from hafw.cli.show.render import format_option, render
@@ -29,6 +30,7 @@ from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from hafw.lab.drills.report import DrillReport, DrillResult
+    from hafw.lab.files import RoutingKind
 
 REPORT_OPTION = click.option(
     "--report",
@@ -57,11 +59,12 @@ def list_drills(fmt: str) -> None:
     "At once" means that the lease is released instead of expiring. `hafwctl drill balance` has its
     own drills.
     """
-    from hafw.lab.drills.catalogue import MOVES, rows
+    from hafw.lab.drills.catalogue import DRILLS_BY_NAME
 
     found = [
         {"drill": drill.name, "variant": row.variant, "fault": row.fault, "outcome": row.outcome}
-        for drill, row in [*rows(), *((drill, row) for drill in MOVES for row in drill.rows)]
+        for drill in DRILLS_BY_NAME.values()
+        for row in drill.rows
     ]
     click.echo(render(found, fmt), nl=False)
 
@@ -84,6 +87,8 @@ def list_drills(fmt: str) -> None:
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="A copy of the lab's cluster.yaml with other settings, but the same nodes and networks.",
 )
+@ROUTED_OPTION
+@ROUTING_OPTION
 @JSON_OPTION
 @REPORT_OPTION
 def run(
@@ -97,6 +102,8 @@ def run(
     json_file: Path | None,
     page_file: Path | None,
     lab_config: Path | None = None,
+    routed: bool = False,
+    routing: RoutingKind = "static",
 ) -> None:
     """Run the named drills, or `all` (about 8 minutes); see `hafwctl drill list`.
 
@@ -105,12 +112,22 @@ def run(
     and TCP tracking stayed strict. Otherwise exits with 1. The output ends with one summary line
     for each variant.
     """
-    from hafw.lab.drills.catalogue import plan_drills
-    from hafw.lab.drills.report import render_drill, render_report
+    from hafw.config.load import load_cluster
+    from hafw.lab.config_files import routed_config_file
+    from hafw.lab.drills.catalogue import NEEDS, needs_met, plan_drills, unmet_needs
+    from hafw.lab.drills.report import render_drill, render_report, title_of
     from hafw.lab.drills.run import lab_for_drills, run_drills, save_logs, send_outcome_to_gateways
+    from hafw.lab.files import Routing
     from hafw.lab.lab import Lab
 
-    plan = plan_drills(names, variant, repeat)
+    if routed and lab_config:
+        require_routed(lab_config)
+    lab = Lab(lab_config or (routed_config_file() if routed else None))
+    met = needs_met(load_cluster(lab.source), routing)
+    plan = plan_drills(names, variant, repeat, met)
+    for left, need in unmet_needs(met).items():
+        if "ethernet" not in met and variant is None and {"all", left[0]} & set(names):
+            click.echo(f"{title_of(*left)} is left out: it needs {NEEDS[need]}", err=True)
     check_writable(json_file)
     check_writable(page_file, "--report")
 
@@ -121,9 +138,9 @@ def run(
         ended_by_sigterm(),
         progress() as say,
         lab_for_drills(
-            Lab(lab_config), say, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms,
-            without=frozenset(without), keep=keep_lab,
-        ) as lab,
+            lab, say, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms,
+            without=frozenset(without), keep=keep_lab, routing=Routing(routing),
+        ),
     ):  # fmt: skip
         report = run_drills(lab, plan, say, show, timeline=bool(page_file))
         _write_reports(report, json_file, page_file)

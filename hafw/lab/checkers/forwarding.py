@@ -5,6 +5,9 @@ Every millisecond it sends one frame with the same sequence number to each gatew
 the virtual MAC (`hafw.lab.checkers.injection`). A capture at the WAN ports shows who forwarded it.
 The numbers alternate between IPv4 and IPv6.
 
+On a routed LAN the frames go to each gateway's own MAC. A gateway may relay its frame, which then
+counts as forwarded by the gateway that it comes out of.
+
 Every tenth tick, each gateway also sends a numbered datagram of its own with the WAN VIP as
 source, as a VPN daemon would. Only one gateway's copy may get out.
 
@@ -18,7 +21,7 @@ import secrets
 import socket
 import struct
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -112,10 +115,16 @@ class UdpInjector(SequenceInjector):
     ) -> None:
         self._run = secrets.randbits(32)
         group = next(iter(config.groups.values()))
-        self._mac = bytes.fromhex(group.virtual_mac.replace(":", ""))
+        self._is_routed = "lan" in config.routed.segments
         self._routes = list(zip(clients, servers, strict=True))
         super().__init__(loop, config, switch, "wan", _FILTER)
         home = switch.removesuffix("sw")
+        self._macs = [
+            call_in(home + name, partial(_mac_of, config.nodes[name].segments["lan"].device))
+            if self._is_routed
+            else bytes.fromhex(group.virtual_mac.replace(":", ""))
+            for name in self.gateways
+        ]
         self._vip_targets = [
             (_FAMILY[vip.version], from_vip(str(vip)), (server, MARKED_PORT))
             for server in servers
@@ -134,8 +143,8 @@ class UdpInjector(SequenceInjector):
         """Return one UDP frame with this sequence number for each gateway."""
         source, server = self._routes[seq % len(self._routes)]
         return [
-            build_frame(self._mac, source, server, self._payload(number, seq, now))
-            for number in range(len(self.gateways))
+            build_frame(mac, source, server, self._payload(number, seq, now))
+            for number, mac in enumerate(self._macs)
         ]
 
     def _payload(self, number: int, seq: int, now: int) -> bytes:
@@ -162,8 +171,17 @@ class UdpInjector(SequenceInjector):
         gateway, seq, sent_ns = found
         if gateway == number:
             self.note(seq, sent_ns, number, stamp_ns, counts=seq < VIP_SEQ_OFFSET)
+        elif self._is_routed:
+            self.note(seq, sent_ns, number, stamp_ns, counts=False)
         else:
             self.strayed += 1
+
+
+def _mac_of(device: str) -> bytes:
+    """Return the MAC of an interface in the current namespace."""
+    with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0) as sock:
+        sock.bind((device, 0))
+        return bytes(sock.getsockname()[4])
 
 
 def _vip_sockets() -> dict[int, socket.socket]:

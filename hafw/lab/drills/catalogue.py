@@ -8,16 +8,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Literal
 
+from hafw.config.model import ClusterConfig
 from hafw.errors import RefusedError
 from hafw.lab.drills import differs as drill_differs
 from hafw.lab.drills import links as drill_links
 from hafw.lab.drills import machine as drill_machine
 from hafw.lab.drills import moves as drill_moves
 from hafw.lab.drills import processes as drill_processes
+from hafw.lab.drills import relay as drill_relay
 from hafw.lab.drills import unfit as drill_unfit
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.steps import COMMAND_T, GIVEN_UP_T, HELD_UP_T, TAKEN_T, UPSTREAM_T
+from hafw.lab.files import RoutingKind
 
 STREAM_OCTETS_S = 2_000_000
 STREAM_OCTETS_S_MOVING = 4_000_000
@@ -25,6 +29,15 @@ STREAM_OCTETS_S_MOVING = 4_000_000
 
 Plan = tuple[str, str]
 """One planned run, as (drill name, variant name)."""
+Need = Literal["", "ethernet", "routed", "static", "bgp"]
+NEEDS: dict[Need, str] = {
+    "ethernet": "shared Ethernet, because routed segments carry no heartbeats or replication",
+    "routed": "--routed",
+    "static": "--routed with static routing, because the drill sets the routes",
+    "bgp": "--routed with --routing frr or bird",
+}
+"""What a drill may need of the lab, and how to say so."""
+_ON_ETHERNET: frozenset[Need] = frozenset({"ethernet"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +50,7 @@ class Row:
     variant: str
     fault: str
     outcome: str
+    needs: Need = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +59,8 @@ class Drill:
 
     `script` is called with the conductor and the variant name. `flows_first` establishes the probe
     flows before the script runs. `lossless` forbids the loss of even one packet. `in_containers`
-    says whether the drill also works in a lab of containers.
+    says whether the drill also works in a lab of containers. `needs` is the kind of lab that all
+    variants need.
     """
 
     name: str
@@ -55,6 +70,7 @@ class Drill:
     flows_first: bool = True
     lossless: bool = False
     in_containers: bool = True
+    needs: Need = ""
 
     @property
     def variants(self) -> tuple[str, ...]:
@@ -148,6 +164,7 @@ DRILLS: tuple[Drill, ...] = (
                 "unchecked",
                 "the same without the check",
                 f"takeover by command, {COMMAND_T} T",
+                needs="ethernet",
             ),
         ),
         flows_first=False,
@@ -165,11 +182,13 @@ DRILLS: tuple[Drill, ...] = (
             Row("active", "ACTIVE: both sync links cut", _NOTHING),
             Row("backup", "BACKUP: both sync links cut", _NOTHING),
         ),
+        needs="ethernet",
     ),
     Drill(
         "sync-links-power",
         drill_links.sync_links_power,
         (Row("", "both sync links cut, new flows, then ACTIVE: power cut", _TAKEN),),
+        needs="ethernet",
         flows_first=False,
     ),
     Drill(
@@ -289,7 +308,34 @@ MOVES: tuple[Drill, ...] = (
     ),
 )
 """The drills of planned moves. They inject no fault, so they are not in the table of faults."""
-DRILLS_BY_NAME = {drill.name: drill for drill in (*DRILLS, *MOVES)}
+ROUTED: tuple[Drill, ...] = (
+    Drill(
+        "no-links",
+        drill_links.no_links,
+        (
+            Row("active", "routed ACTIVE: both sync links cut", _TAKEN),
+            Row("backup", "routed BACKUP: both sync links cut", _NOTHING),
+        ),
+        needs="routed",
+    ),
+    Drill(
+        "late-routers",
+        drill_relay.late_routers,
+        (Row("", "two planned moves, which the routers follow 5 s late", "no packet is lost"),),
+        lossless=True,
+        needs="static",
+    ),
+    Drill(
+        "asymmetric",
+        drill_relay.asymmetric,
+        (Row("", "two planned moves, each router at another gateway", "no packet is lost"),),
+        flows_first=False,
+        lossless=True,
+        needs="static",
+    ),
+)
+"""The drills that run only in a routed lab."""
+DRILLS_BY_NAME = {drill.name: drill for drill in (*DRILLS, *MOVES, *ROUTED)}
 
 
 def rows() -> list[tuple[Drill, Row]]:
@@ -297,24 +343,48 @@ def rows() -> list[tuple[Drill, Row]]:
     return [(drill, row) for drill in DRILLS for row in drill.rows]
 
 
-def plan_drills(names: Sequence[str], variant: str | None, repeat: int) -> list[Plan]:
+def needs_met(config: ClusterConfig, routing: RoutingKind) -> frozenset[Need]:
+    """Return the needs of drills that a lab with this cluster and routing meets."""
+    routed = config.routed.segments.keys()
+    if not routed:
+        return _ON_ETHERNET
+    kind: Need = "static" if routing == "static" else "bgp"
+    return frozenset({kind, "routed"} if routed >= {"lan", "wan"} else {kind})
+
+
+def unmet_needs(met: frozenset[Need]) -> dict[Plan, Need]:
+    """Return the variants that cannot run in a lab, each with the need that the lab lacks."""
+    return {
+        (drill.name, row.variant): need
+        for drill in DRILLS_BY_NAME.values()
+        for row in drill.rows
+        if (need := row.needs or drill.needs) and need not in met
+    }
+
+
+def plan_drills(
+    names: Sequence[str], variant: str | None, repeat: int, met: frozenset[Need] = _ON_ETHERNET
+) -> list[Plan]:
     """Expand the arguments of `drill run` into the list of (drill, variant) runs.
 
-    Raises RefusedError for an unknown drill or variant.
+    Variants whose needs are not `met` are left out. Raises RefusedError for an unknown drill or
+    variant, and if nothing remains of a drill that was named.
     """
     known = ", ".join(DRILLS_BY_NAME)
     once: list[Plan] = []
-    wanted = [drill.name for drill in DRILLS] if "all" in names else names
+    unmet = unmet_needs(met)
+    wanted = [drill.name for drill in (*DRILLS, *ROUTED)] if "all" in names else names
     for name in wanted:
         drill = DRILLS_BY_NAME.get(name)
         if drill is None:
             raise RefusedError(f"there is no drill {name}; there are {known} and all")
-        if variant is None:
-            once += [(name, each) for each in drill.variants]
-        elif variant in drill.variants:
-            once.append((name, variant))
-        else:
+        if variant is not None and variant not in drill.variants:
             variants = ", ".join(filter(None, drill.variants))
             words = f"its variants are {variants}" if variants else "it has none"
             raise RefusedError(f"{name} has no variant {variant}: {words}")
+        asked = [(name, each) for each in drill.variants if variant in (None, each)]
+        possible = [plan for plan in asked if plan not in unmet]
+        if name in names and not possible:
+            raise RefusedError(f"{name} needs {NEEDS[unmet[asked[0]]]}")
+        once += possible
     return once * repeat

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from hafw.conditions import comparison
 from hafw.errors import StateError
 from hafw.lab.drills.conductor import Conductor
-from hafw.lab.probes.plan import lab_addresses
+from hafw.lab.drills.faults import wan_routers
 from hafw.node.local import api
 from hafw.node.local.client import Unavailable, ask_hafwd
 from hafw.status.client import collect_status
@@ -75,10 +75,9 @@ def differs(conductor: Conductor, variant: str) -> None:
     found, faults = DIFFERENCES[variant], conductor.faults
     active = conductor.observer.holder().node
     [backup] = conductor.observer.others(active)
-    four, six = lab_addresses(conductor.lab.config)
 
     def fill(text: str) -> str:
-        return text.format(router=four.server, router6=six.server)
+        return text.format(**wan_routers(conductor.lab, backup))
 
     def make(_: str) -> int:
         if variant == POLICY:

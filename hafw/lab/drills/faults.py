@@ -28,7 +28,9 @@ from hafw.lab.drills.report import StrictReading
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import SWITCH, call_in, namespace_of
 from hafw.lab.probes.loop import now_ns
+from hafw.lab.probes.plan import lab_addresses
 from hafw.lab.probes.process import LineProcess, spawn_here
+from hafw.lab.subnets import plan_subnets
 from hafw.lab.switch import Direction
 from hafw.lab.timeouts import wait_until
 from hafw.lab.topology import port_name
@@ -80,6 +82,15 @@ class ActiveNode:
             and added["reclaims"] > 0
             and (added["takeovers"], added["leases_lost"]) == (1, 0)
         )
+
+
+def wan_routers(lab: Lab, node: str) -> dict[str, str]:
+    """Return a gateway's next hops on the WAN, as `router` and `router6` for a command."""
+    four, six = (place.server for place in lab_addresses(lab.config))
+    for subnet in plan_subnets(lab.config):
+        if any(at.host == node and "wan" in at.segments for at in subnet.members):
+            four, six = str(subnet.router_address(4)), str(subnet.router_address(6))
+    return {"router": four, "router6": six}
 
 
 class ClusterObserver:

@@ -178,6 +178,30 @@ def sync_links_power(conductor: Conductor, _variant: str) -> None:
     conductor.await_recovery()
 
 
+def no_links(conductor: Conductor, variant: str) -> None:
+    """Cut all links of a routed gateway, which has no other path to its peers.
+
+    The gateway still gets packets from the routers, so only its gate keeps it from forwarding.
+    """
+    lab, observer, faults = conductor.lab, conductor.observer, conductor.faults
+    active = observer.holder().node
+    node = active if variant == "active" else observer.others(active)[0]
+    devices = [link.device for link in lab.config.nodes[node].links.values()]
+    conductor.fault(
+        f"all sync links of {node} cut",
+        lambda _: faults.cut(node, devices),
+        takeover="must" if node == active else "never",
+    )
+    conductor.await_claim(
+        f"no gateway hears {node}",
+        SHOWN_BOUND_S,
+        lambda: not any(observer.reachable_over(peer, node) for peer in observer.others(node)),
+    )
+    time.sleep(OUT_S)
+    faults.heal(node)
+    conductor.await_recovery()
+
+
 def one_way(conductor: Conductor, variant: str) -> None:
     """Drop a gateway's traffic in one direction; require a failover only if it was ACTIVE."""
     observer, faults = conductor.observer, conductor.faults

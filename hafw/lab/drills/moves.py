@@ -32,7 +32,7 @@ BETWEEN_S = 0.3
 def planned_move(conductor: Conductor, _variant: str) -> None:
     """Move the group to the other gateway and back."""
     for _ in range(2):
-        _move(conductor)
+        move_to_peer(conductor)
         time.sleep(BETWEEN_S)
         conductor.await_recovery()
 
@@ -42,12 +42,12 @@ def there_and_back(conductor: Conductor, _variant: str) -> None:
     octets = MEGABYTES_BETWEEN_MOVES * 1_000_000
     conductor.wait_streams(octets)
     for _ in range(MOVES):
-        _move(conductor)
+        move_to_peer(conductor)
         conductor.wait_streams(octets)
         conductor.await_recovery()
 
 
-def _move(conductor: Conductor) -> None:
+def move_to_peer(conductor: Conductor) -> None:
     """Move the group from the ACTIVE node to another gateway, as one drill step."""
     target = conductor.observer.others(conductor.observer.holder().node)[0]
     conductor.fault(

@@ -115,6 +115,8 @@ class DrillReport(msgspec.Struct, frozen=True):
     drills: list[DrillResult]
     passed: bool
     unjudged: int = 0
+    routing: str | msgspec.UnsetType = msgspec.UNSET
+    """How the routers learnt their routes, present only for a routed lab."""
 
 
 def title_of(drill: str, variant: str) -> str:
@@ -247,12 +249,13 @@ def render_report(report: DrillReport) -> str:
     """Render the summary of a run: one table row per drill variant, and the overall verdict."""
     lines = table(SUMMARY_HEAD, [summary(*runs) for runs in by_title(report).items()])
     without = f", without {', '.join(report.without)}" if report.without else ""
+    routing = "" if report.routing is msgspec.UNSET else f", {report.routing} routing"
     failed = sum(not result.passed for result in report.drills)
     drills = "1 drill" if len(report.drills) == 1 else f"{len(report.drills)} drills"
     verdict = f"{failed} of {len(report.drills)} FAILED" if failed else "all passed"
     lines.append(
         f"{drills}, {verdict}, in {report.seconds:.0f} s "
-        f"(heartbeat {report.heartbeat_ms} ms, lease {report.lease_ms} ms{without})"
+        f"(heartbeat {report.heartbeat_ms} ms, lease {report.lease_ms} ms{routing}{without})"
     )
     if report.unjudged:
         lines.append(

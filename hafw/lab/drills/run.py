@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
-from msgspec import json
+from msgspec import UNSET, json
 from msgspec.structs import replace
 
 from hafw.errors import HafwError, RefusedError
@@ -25,7 +25,7 @@ from hafw.human import first_few
 from hafw.lab.drills.catalogue import DRILLS_BY_NAME, Drill, Plan
 from hafw.lab.drills.conductor import Conductor, ProgressCallback
 from hafw.lab.drills.report import DrillReport, DrillResult, failed_to_start, is_inconclusive
-from hafw.lab.files import lab_directory
+from hafw.lab.files import STATIC_ROUTING, Routing, lab_directory
 from hafw.lab.lab import Lab
 from hafw.node.local import api
 from hafw.node.local.client import ask_hafwd
@@ -44,6 +44,7 @@ def lab_for_drills(
     lease_ms: int | None = None,
     without: frozenset[str] = frozenset(),
     keep: bool = False,
+    routing: Routing = STATIC_ROUTING,
 ) -> Iterator[Lab]:
     """Yield a ready lab, building one if necessary.
 
@@ -52,7 +53,7 @@ def lab_for_drills(
     """
     existed = lab.exists()
     say("building the lab" if not existed else "using the lab that is up")
-    built = lab.up(heartbeat_ms=heartbeat_ms, lease_ms=lease_ms, without=without)
+    built = lab.up(heartbeat_ms=heartbeat_ms, lease_ms=lease_ms, without=without, routing=routing)
     try:
         if silenced := lab.silenced():
             raise RefusedError(
@@ -140,6 +141,7 @@ def run_drills(
         drills=results,
         passed=bool(results) and all(result.passed for result in results),
         unjudged=count - len(results),
+        routing=lab.routing.kind if lab.config.routed.segments else UNSET,
     )
 
 

@@ -11,8 +11,8 @@ from functools import partial
 from hafw.conditions import fitness
 from hafw.errors import RefusedError
 from hafw.lab.drills.conductor import Conductor
-from hafw.lab.drills.faults import DRILL_GROUP
-from hafw.lab.probes.plan import lab_addresses
+from hafw.lab.drills.faults import DRILL_GROUP, wan_routers
+from hafw.lab.topology import set_routes
 
 OUT_S = 1.0
 CONDITION_TIMEOUT_S = 5.0
@@ -115,20 +115,24 @@ class _Commands:
         """Substitute a node's interface names and addresses into a command template."""
         config = self._conductor.lab.config
         group, port = config.groups[DRILL_GROUP], config.nodes[node].segments["lan"]
-        four, six = lab_addresses(config)
+        with_vip = "lan" if group.vips["lan"] else "wan"
         return text.format(
             device=port.device,
             own=port.addresses[0],
             network=port.addresses[0].network,
-            virtual=group.device("lan"),
-            vip=f"{group.vips['lan'][0]}/32",
-            router=four.server,
-            router6=six.server,
+            virtual=group.device(with_vip),
+            vip=f"{group.vips[with_vip][0]}/32",
+            **wan_routers(self._conductor.lab, node),
         )
 
     def run(self, text: str, node: str) -> int:
         """Run a command template on a node and return the time just before; 0 if it is empty."""
         return self._conductor.faults.run(node, self.fill(text, node)) if text else 0
+
+    def repair(self, node: str) -> None:
+        """Undo the fault on a node, and restore the routes that the kernel removed with it."""
+        self.run(self._loss.mend, node)
+        set_routes(self._conductor.lab.topology.host(node))
 
     def gateways(self) -> list[str]:
         """Return the names of all gateways, the ACTIVE one first."""
@@ -140,14 +144,16 @@ class _Commands:
         """Give all gateways the default route that the drill needs while the block runs.
 
         A gateway is unfit if it lacks a route that its peer has. The ACTIVE node therefore gets
-        the route first and loses it last, or the group would move outside the fault.
+        the route first and loses it last, or the group would move outside the fault. On a
+        routed WAN the gateways have the route already.
         """
-        for node in self.gateways() if self._loss.route else ():
+        needed = self._loss.route and "wan" not in self._conductor.lab.config.routed.segments
+        for node in self.gateways() if needed else ():
             self.run(self._loss.mend, node)
         try:
             yield
         finally:
-            for node in self.gateways()[::-1] if self._loss.route else ():
+            for node in self.gateways()[::-1] if needed else ():
                 self.run(self._loss.route, node)
 
 
@@ -166,7 +172,7 @@ def unfit(conductor: Conductor, variant: str) -> None:
         )
         time.sleep(OUT_S)
         new_holder = conductor.observer.holder().node
-        commands.run(loss.mend, active)
+        commands.repair(active)
         conductor.await_recovery()
         conductor.require("no failback", conductor.observer.holder().node == new_holder)
 
@@ -198,6 +204,6 @@ def unfit_backup(conductor: Conductor, variant: str) -> None:
             refusal = str(error)
         named = any(reason.text in refusal for reason in reasons())
         conductor.require("a move there is refused with the reason", named)
-        commands.run(loss.mend, backup)
+        commands.repair(backup)
         faults.thaw()
         conductor.await_recovery()
