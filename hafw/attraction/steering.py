@@ -102,5 +102,6 @@ class Steering:
 
     def _use_of(self, network: IPv4Network | IPv6Network) -> tuple[AddressUse, int]:
         """Return the entry of `uses` with the longest prefix that covers a network."""
-        wider = (network.supernet(bits) for bits in range(network.prefixlen + 1))
+        lengths = sorted({at.prefixlen for at in self.uses}, reverse=True)
+        wider = (network.supernet(new_prefix=at) for at in lengths if at <= network.prefixlen)
         return next((self.uses[at] for at in wider if at in self.uses), (AddressUse.OUTSIDE, 0))

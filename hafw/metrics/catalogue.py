@@ -94,6 +94,8 @@ own
   replicas_refused_total replicas_refused: Replicas that the kernel refused.
   fast_path_flows fast_flows: Flows that the fast path knows.
   fast_path_packets_total fast_path_packets: Packets that the fast path has forwarded.
+  relay_sent_packets_total relay_sent: Packets that this gateway has relayed to an ACTIVE one.
+  relay_received_packets_total relay_received: Packets that other gateways have relayed to it.
   slow_path_packets_total fast_path_slow_packets: Packets that the fast path has left to nftables.
 self_test result
   self_test_rounds_total count: Rounds of the self-test: `passed`, `lost` or `inconclusive`.
@@ -134,6 +136,10 @@ def _declared() -> Iterator[Metric]:
 
 
 METRICS = tuple(_declared())
+_OWN_COUNTERS = (
+    "replicas_refused", "fast_path_packets", "fast_path_slow_packets", "relay_sent",
+    "relay_received",
+)  # fmt: skip
 _REFUSALS = {"leased": refusals.LEASED_REFUSALS, "raftd": refusals.RAFTD_REFUSALS}
 
 
@@ -157,7 +163,7 @@ def metric_tables(tables: StatusTables) -> MetricTables:
         daemon, name = row["daemon"], row["counter"]
         if name in _REFUSALS.get(daemon, ()) or (daemon, name[:8]) == ("syncd", "refused_"):
             refused[daemon] = refused.get(daemon, 0) + row["value"]
-        elif name in ("replicas_refused", "fast_path_packets", "fast_path_slow_packets"):
+        elif name in _OWN_COUNTERS:
             own[name] = row["value"]
         elif name.startswith("accounting_") and name.endswith(("_left_out", "_gaps")):
             own["missed"] = own.get("missed", 0) + row["value"]

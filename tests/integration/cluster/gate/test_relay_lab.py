@@ -1,0 +1,181 @@
+"""Test the relay with real daemons, between routers that send each direction to another gateway.
+
+There are three gateways and three shards, so each gateway also relays for a group of which it is
+no candidate. The link sync0 is IPv4, and sync1 is IPv6.
+"""
+
+import json
+import re
+import select
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from ipaddress import ip_address
+
+import pytest
+
+from cluster.gate import steering
+from hafw.attraction.routed import RELAY_DEVICE, internal_mac
+from hafw.attraction.steering import Steering
+from hafw.kernel.counters import device_counts
+from hafw.kernel.device_list import read_devices
+from hafw.kernel.netns import entered
+from hafw.lab.config_files import routed_lab_files
+from tests.support.commands import hafwctl
+from tests.support.own_lab import own_lab
+from tests.support.policy_namespaces import FAMILY, SERVER, datagram, ip_frame
+from tests.support.probed_lab import on, planted
+from tests.support.waiting import wait_for
+
+pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.timeout(180)]
+RECVERR = {4: (socket.IPPROTO_IP, 11), 6: (socket.IPPROTO_IPV6, 25)}
+HOPS = {4: (socket.IPPROTO_IP, socket.IP_TTL), 6: (socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS)}
+
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory, lab_alone):
+    folder = tmp_path_factory.mktemp("relay")
+    cluster, policy = routed_lab_files(folder, 3, shards=True).values()
+    cluster = re.sub(r"10\.9\.(\d)\.10/24", r'"fd00:9:\1::10/64"', cluster)
+    # IPv6 is not translated, so its replies and ICMP errors are steered by the inside address.
+    policy = policy.replace("{from: lan, to: wan}", "{from: lan, to: wan, source: 192.0.2.0/24}")
+    with own_lab(folder, "lease: {heartbeat_ms: 100, lease_ms: 1000}", policy, cluster) as lab:
+        for name, group in lab.config.groups.items():
+            hafwctl("group", "move", name, group.order[0], "--yes", "--wait", "20")
+        lab.routers.point("lan", ["gw1"])
+        lab.routers.point("wan", ["gw2"])
+        wait_for("the first answers", lambda: all_answered(lab))
+        yield lab
+
+
+def clients(lab, family):
+    """Return an address of the client in each shard, by the name of the group."""
+    choice, server = Steering(lab.config), ip_address(SERVER[family])
+    addresses = [at.ip for at in lab.topology.host("client").ports[0].addresses]
+    found = {
+        choice.group_of("lan", at, server): str(at) for at in addresses if at.version == family
+    }
+    assert len(found) == 3
+    return found
+
+
+def opened(host, address, kind=socket.SOCK_DGRAM, timeout_s=0.5):
+    with entered(f"hafw-{host}"):
+        sock = socket.socket(FAMILY[ip_address(address).version], kind)
+    sock.bind((address, 0))
+    sock.settimeout(timeout_s)
+    return sock
+
+
+def exchange(address, size=10, timeout_s=0.5):
+    """Send one datagram and its reply. Return the source that the server saw, or None."""
+    to = SERVER[ip_address(address).version]
+    with (
+        opened("client", address, timeout_s=timeout_s) as client,
+        opened("server", to, timeout_s=timeout_s) as server,
+        suppress(TimeoutError),
+    ):
+        client.sendto(bytes(size), server.getsockname())
+        data, source = server.recvfrom(9000)
+        server.sendto(data, source)
+        assert client.recv(9000) == bytes(size)
+        return source[0]
+    return None
+
+
+def all_answered(lab):
+    return all(exchange(at) for family in (4, 6) for at in clients(lab, family).values())
+
+
+def transfer(address):
+    """Send a megabyte each way over one TCP connection."""
+    data, to = bytes(range(250)) * 4000, SERVER[ip_address(address).version]
+    with ExitStack() as stack, ThreadPoolExecutor() as pool:
+        listener = stack.enter_context(opened("server", to, socket.SOCK_STREAM, 10))
+        client = stack.enter_context(opened("client", address, socket.SOCK_STREAM, 10))
+        listener.listen()
+        client.connect(listener.getsockname())
+        server = stack.enter_context(listener.accept()[0])
+        server.settimeout(10)
+        for sender, receiver in ((client, server), (server, client)):
+            pool.submit(sender.sendall, data)
+            assert stack.enter_context(receiver.makefile("rb")).read(len(data)) == data
+
+
+def codes():
+    status = json.loads(hafwctl("status", "--json").stdout)
+    return {row["code"] for table in ("problems", "notes") for row in status[table]}
+
+
+def received(node, device):
+    with entered(f"hafw-{node}"):
+        return device_counts()[device].received_packets
+
+
+@pytest.mark.parametrize("family", [4, 6])
+def test_each_shard_carries_streams_fragments_and_icmp_errors(lab, family):
+    on("r-wan", "sysctl -qw net.ipv4.icmp_ratemask=0 net.ipv6.icmp.ratelimit=0")
+    for name, address in clients(lab, family).items():
+        seen_as = str(lab.config.groups[name].vips["wan"][0]) if family == 4 else address
+        assert exchange(address, 4000, timeout_s=5) == seen_as
+        transfer(address)
+        for hops in (2, 3):  # The holder and the router behind it. The relay is no hop.
+            with opened("client", address) as client:
+                client.setsockopt(*RECVERR[family], 1)
+                client.setsockopt(*HOPS[family], hops)
+                client.sendto(b"x", (SERVER[family], 9))
+                assert select.select([client], [], [], 5)[0], (name, hops)
+                with pytest.raises(OSError, match="No route to host"):
+                    client.recv(1)
+    assert received("gw3", RELAY_DEVICE)
+
+
+def test_a_gateway_without_its_programs_tracks_nothing_until_hafwd_repairs_them(lab):
+    pid, address = lab.pids("gw1")["hafwd"], clients(lab, 4)["main"]
+    with planted("gw1", f"kill -STOP {pid}", f"kill -CONT {pid}"):
+        assert all_answered(lab)
+        on("gw1", "nft reset counter inet hafw_policy held_elsewhere")
+        with entered("hafw-gw1"):
+            steering.detach_programs(read_devices())
+        assert exchange(address) is None
+        assert "packets 0 " not in on("gw1", "nft list counter inet hafw_policy held_elsewhere")
+    wait_for("the programs are back", lambda: all_answered(lab))
+    for device in (RELAY_DEVICE, RELAY_DEVICE, "hr3-lan"):
+        on("gw1", f"ip link delete {device}")
+        wait_for(f"{device} is back", lambda: all_answered(lab), 20)
+
+
+def test_a_new_address_of_the_node_is_not_relayed(lab):
+    on("r-wan", "ip route add 10.99.0.3 via 10.2.3.10")
+    on("gw3", "ip address add 10.99.0.3 dev lo")
+    wait_for("an answer", lambda: "1 received" in on("server", "ping -c1 -W0.3 10.99.0.3 || true"))
+
+
+def test_vxlan_from_a_peers_address_needs_the_clusters_secret(lab):
+    source, mac = clients(lab, 4)["group3"], bytes.fromhex(internal_mac(3, "lan").replace(":", ""))
+    with opened("server", SERVER[4]) as server, opened("gw1", "10.8.1.10") as peer:
+        text = datagram(4, source, SERVER[4], 9, server.getsockname()[1], b"hi")
+        before = received("gw3", RELAY_DEVICE)
+        frame = ip_frame(4, source, SERVER[4], 17, text, mac)
+        peer.sendto(b"\x08" + bytes(7) + frame, ("10.8.3.10", lab.config.routed.relay_port))
+        wait_for("it has arrived", lambda: received("gw3", RELAY_DEVICE) > before)
+        with pytest.raises(TimeoutError):
+            server.recv(9)
+
+
+def test_the_relay_takes_the_other_link_when_one_goes_silent(lab):
+    with planted("r-sync0", *(f"sysctl -qw net.ipv4.ip_forward={at}" for at in (0, 1))):
+        wait_for("the IPv6 link is used", lambda: all_answered(lab))
+        for family in (4, 6):
+            transfer(clients(lab, family)["group3"])
+        with planted("gw1", *(f"ip link set sync1 mtu {at}" for at in (1500, 1600))):
+            wait_for("a warning", lambda: "relay_drops" in codes(), 20)
+            assert exchange(clients(lab, 4)["group3"], 1472) is None
+
+
+def test_an_ipv4_link_with_a_small_mtu_fragments(lab):
+    change = "ip link set sync0 mtu {0}; ip link set sync1 mtu {0}".format
+    with planted("gw1", change(1500), change(1600)):
+        wait_for("a note", lambda: "relay_fragments" in codes(), 20)
+        for family in (4, 6):
+            transfer(clients(lab, family)["group3"])
