@@ -32,6 +32,7 @@ from hafw.config.cpus import off_the_lease_cpu
 from hafw.config.model import ClusterConfig
 from hafw.errors import RefusedError, StateError
 from hafw.paths import NodePaths
+from hafw.policy.compiler.segment_networks import shared_interfaces
 from hafw.privileges import Capability, drop_privileges, user_of
 from hafw.untrusted import one_line
 from sync.conntrack.selection import Network
@@ -84,6 +85,7 @@ def place_names(config: ClusterConfig, node: str) -> dict[str, str]:
     places = {device.on(node): name for name, device in config.devices.items()}
     places |= {link.device: name for name, link in own.links.items()}
     places |= {port.device: name for name, port in own.segments.items()}
+    places |= {device: device for device in shared_interfaces(own)}
     return places | {made.name: made.segment for made in group_interfaces(config, node)}
 
 

@@ -208,9 +208,7 @@ def events(kinds: tuple[str, ...], fmt: str, **given: Any) -> None:
     JSON output has one object per line.
     """
     cluster, wanted = _prepare(**given)
-    node, shown = cluster.local[0], {kind.removesuffix("S") for kind in kinds}
-    for group in cluster.config.groups:
-        cluster.source(group)  # This warns if the node is not synced.
+    node, shown = _listening_node(cluster, given["group"]), {at.removesuffix("S") for at in kinds}
     with node_namespace(node, NodePaths(node)):
         listener = EventSocket()
     if fmt == "tsv":
@@ -229,6 +227,21 @@ def events(kinds: tuple[str, ...], fmt: str, **given: Any) -> None:
                 continue
             row = {"time": round(time.time(), 3), "event": kind} | _row(cluster, node, event.entry)
             sys.stdout.write(json.dumps(row) + "\n" if fmt == "json" else tsv_line(row))
+
+
+def _listening_node(cluster: ClusterTables, only: str | None) -> str:
+    """Return the local gateway that has the most of the wanted groups, and warn of the others."""
+    orders = {name: at.order for name, at in cluster.config.groups.items() if only in (None, name)}
+    node = max(cluster.local, key=lambda name: sum(name in order for order in orders.values()))
+    for group, order in orders.items():
+        if node in order:
+            cluster.source(group)  # This warns if the node is not synced.
+            continue
+        text = f"{node} has no flows of group {group}: listen on {' or '.join(order)}"
+        if only:
+            raise RefusedError(text)
+        click.echo(f"hafwctl: warning: {text}", err=True)
+    return node
 
 
 def _read_events(listener: EventSocket) -> Iterator[CtEvent]:

@@ -2,6 +2,7 @@
 
 A gateway has every replicated flow of its groups in its own conntrack table, with the owner in the
 mark. Both commands therefore read the local kernel, and no daemon has to walk a million flows.
+For any other group they read the table of one of its candidates.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from hafw.cli.traffic.filters import parse_network
 from hafw.cli.traffic.flow_query import FlowQuery, parse_flow, parse_port, parse_protocol
 from hafw.cli.traffic.gateways import ClusterTables, mark_of, scan
 from hafw.cli.traffic.rows import FlowRow, flow_row, format_endpoints, labelled_lines, stream_rows
+from hafw.cli.traffic.steering import why_steered
 from hafw.errors import RefusedError
 from hafw.flow import FlowEntry, FlowKey
 from hafw.human import format_ago_s
@@ -165,8 +167,8 @@ def explain(words: tuple[str, ...], node: str | None, config_file: Path | None, 
     found = _look_up(cluster, wanted.lookups()) or _search(cluster, wanted)
     rows = [_explain_row(cluster, entries) for entries in found[:EXPLAINED_MAX]]
     if not rows:
-        text = f"no such flow on {' or '.join(cluster.local)}: it has ended, or was not allowed"
-        if elsewhere := sorted(set(cluster.holders.values()) - set(cluster.local)):
+        text = f"no such flow on {' or '.join(cluster.searched)}: it has ended, or was not allowed"
+        if elsewhere := sorted(set(cluster.holders.values()) - set(cluster.searched)):
             text += f", or is not replicated to here: ask on {' or '.join(elsewhere)}"
         if any(len(end.address) == 16 and end.port is None for end in wanted.between):
             text += "; an IPv6 address with a port is written [ADDRESS]:PORT"
@@ -180,17 +182,17 @@ def explain(words: tuple[str, ...], node: str | None, config_file: Path | None, 
 
 
 def _look_up(cluster: ClusterTables, keys: list[FlowKey]) -> list[dict[str, FlowEntry]]:
-    """Look flows up by key on the local gateways, and return each flow's entries by gateway."""
+    """Look flows up by key, and return each flow's entries by gateway."""
     found: dict[FlowKey, dict[str, FlowEntry]] = {}
-    for node in cluster.local:
+    for node in cluster.searched:
         for entry in cluster.table(node).get(keys):
             found.setdefault(entry.key, {})[node] = entry
     return list(found.values())
 
 
 def _search(cluster: ClusterTables, wanted: FlowQuery) -> list[dict[str, FlowEntry]]:
-    """Scan the local gateways for the first few matching flows, and return entries by gateway."""
-    some = [islice(scan(cluster.table(node), wanted), EXPLAINED_MAX + 1) for node in cluster.local]
+    """Scan the gateways for the first few matching flows, and return entries by gateway."""
+    some = [islice(scan(cluster.table(at), wanted), EXPLAINED_MAX + 1) for at in cluster.searched]
     return _look_up(cluster, [entry_of(message).key for found in some for message in found])
 
 
@@ -203,29 +205,32 @@ def _explain_row(cluster: ClusterTables, entries: dict[str, FlowEntry]) -> FlowR
         return flow_row(None, node, entry) | {
             "director": None, "why": _why_ungrouped(entry.mark), "since_s": None, "replicas": [],
             "replicas_presumed": [], "replicas_missing": [],
-            "fast_path": fast_path.explain(cluster.config, node, entry),
+            "fast_path": fast_path.explain(cluster.config, None, entry),
         }  # fmt: skip
     entry = entries.get(cluster.source(group), entry)
     director, owner = cluster.holders.get(group), cluster.owner(group, entry.mark)
     why, since_s = "the group is not balanced: its ACTIVE node forwards all flows", None
+    local = {name: entries[name] for name in cluster.local if name in entries}
     if groups[group].is_balanced:
-        why, since_s = _why_balanced(entries, director, owner)
+        why, since_s = _why_balanced(local, director, owner)
     others = [name for name in groups[group].order if name != owner]
     # The tables of other machines are not read, so presume a replica on a synced one.
-    presumed = [n for n in others if n not in cluster.local and cluster.is_synced(n, group)]
-    engine = {}
-    if director and director in entries and flow.is_inspected(entry.mark):
+    presumed = [n for n in others if n not in cluster.searched and cluster.is_synced(n, group)]
+    optional = {}
+    if steered := why_steered(cluster.config, group, entry.key.orig):
+        optional["steered"] = steered
+    if director and director in local and flow.is_inspected(entry.mark):
         node_id = inspecting_node(NodePaths(director), entry.key.orig)
-        engine["inspected_on"] = cluster.config.node_name(node_id) if node_id else director
+        optional["inspected_on"] = cluster.config.node_name(node_id) if node_id else director
     return flow_row(group, owner, entry) | {
-        **engine,
+        **optional,
         "director": director,
         "why": why if director else "its mark says so; no node is known to be ACTIVE now",
         "since_s": since_s,
         "replicas": [name for name in others if name in entries],
         "replicas_presumed": presumed,
         "replicas_missing": [name for name in others if name not in (*entries, *presumed)],
-        "fast_path": fast_path.explain(cluster.config, owner if owner in entries else None, entry),
+        "fast_path": fast_path.explain(cluster.config, owner if owner in local else None, entry),
     }
 
 
@@ -270,6 +275,7 @@ def _format_explanation(row: FlowRow) -> str:
         "after NAT": format_endpoints(row, "nat_") != format_endpoints(row)
         and format_endpoints(row, "nat_"),
         "group": row["group"] and f"{row['group']}, ACTIVE on {row['director'] or 'no node'}",
+        "steered": row.get("steered"),
         "owner": row["owner"],
         "why": row["why"],
         "since": row["since_s"] is not None and format_ago_s(row["since_s"]),

@@ -85,17 +85,28 @@ class ClusterTables:
         return group in report["roles"] and group not in report["not_synced"]
 
     def source(self, group: str) -> str:
-        """Return the local gateway with the best copy of a group's flows; warn if it is
-        unsynced.
+        """Return the gateway from which to read a group's flows; warn if it is unsynced.
+
+        Only a group's candidates have its flows. Another machine is asked if none is local.
         """
-        if self.holders.get(group) in self.local:
+        order = self.config.groups[group].order
+        nodes = [name for name in self.local if name in order]
+        nodes = nodes or [name for name in order if name in self.reached] or self.local
+        if self.holders.get(group) in nodes:
             return self.holders[group]
-        node = max(self.local, key=lambda name: self.is_synced(name, group))
+        node = max(nodes, key=lambda name: self.is_synced(name, group))
         if not self.is_synced(node, group):
             ask = f"; ask on {self.holders[group]}" if group in self.holders else ""
             text = f"{node} is not synced for group {group}: flows may be missing or stale{ask}"
             click.echo(f"hafwctl: {text}", err=True)
         return node
+
+    @cached_property
+    def searched(self) -> list[str]:
+        """The local gateways, and one other for each group that has no local candidate."""
+        groups = self.config.groups.items()
+        elsewhere = (name for name, group in groups if set(group.order).isdisjoint(self.local))
+        return list(dict.fromkeys([*self.local, *map(self.source, elsewhere)]))
 
     def owner(self, group: str, mark: int) -> str:
         """Return the gateway that forwards a flow with this ct mark.

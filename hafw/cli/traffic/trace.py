@@ -20,7 +20,9 @@ from hafw.cli.traffic.filters import comma_list
 from hafw.cli.traffic.flow_query import parse_flow
 from hafw.cli.traffic.gateways import ClusterTables
 from hafw.cli.traffic.rows import FlowRow, flow_row, format_endpoints, labelled_lines
+from hafw.cli.traffic.steering import why_steered
 from hafw.config.gated_devices import name_matches
+from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError, RefusedError, StateError
 from hafw.flow import AF_INET, AF_INET6, FlowEntry, FlowKey, Tuple, inverse
 from hafw.human import first_few
@@ -114,22 +116,26 @@ def trace(
         of = _parse_packet(words, icmp_type, icmp_code)
     except ValueError as error:
         raise click.UsageError(f"{error}; for example: {_EXAMPLE}") from None
-    packet = build(of, flags=sum(1 << at for at, f in enumerate(_FLAGS) if f in flags), **header)
     require_root()
     cluster = ClusterTables(find_scope(node, config_file))
     cluster.group_index(group)
-    holder = cluster.holders.get(group or "")
-    node = holder if holder in cluster.local else cluster.local[0]
-    policy = file or _loaded_policy(NodePaths(node))
-    with node_namespace(node, NodePaths(node)):
+    of, notes = _with_vip(cluster.config, of)
+    packet = build(of, flags=sum(1 << at for at, f in enumerate(_FLAGS) if f in flags), **header)
+    steered = _steered_group(cluster, of, way, group)
+    node = _tracing_node(cluster, steered or group)
+    here = node if node in cluster.local else cluster.local[0]
+    policy = file or _loaded_policy(NodePaths(here))
+    with node_namespace(here, NodePaths(here)):
         lists = live_elements(lambda: looked_up_addresses(load_policy(policy), [of]))
-        notes = _caveats(cluster, node, of)
+        notes += _caveats(cluster, node, of, steered)
     with gateway_sandbox(cluster.config, node, cluster.table(node).network()) as twin:
         way = _ingress_device(twin, of, way, group)
         journey = trace_packet(twin, policy, lists, way, packet, mac or SOME_MAC)
     if twin.left_out:
         notes.append(f"{twin.left_out} addresses, routes or routing rules could not be copied")
     row = _row(cluster, node, of, way, journey) | {"notes": notes}
+    if steered and (why := why_steered(cluster.config, steered, of)):
+        row["steered"] = why
     if fmt == "pretty":
         click.echo(_format_trace(row, every=every))
     else:
@@ -160,6 +166,52 @@ def _parse_packet(words: tuple[str, ...], icmp_type: int | None, icmp_code: int)
     return Tuple(family, proto, src, dst, DEFAULT_SOURCE_PORT if sport is None else sport, dport)
 
 
+def _with_vip(config: ClusterConfig, of: Tuple) -> tuple[Tuple, list[str]]:
+    """Replace a destination that stands for a VIP, as a gateway does, and return a note on it."""
+    ports = (port for node in config.nodes.values() for port in node.segments.values())
+    for entry in (entry for port in ports for entry in port.stands_for):
+        if entry.address.packed == of.dst:
+            replaced = Tuple(of.family, of.proto, of.src, entry.vip.packed, of.sport, of.dport)
+            return replaced, [f"{entry.address} stands for {entry.vip}"]
+    return of, []
+
+
+def _steered_group(
+    cluster: ClusterTables, of: Tuple, way: str | None, named: str | None
+) -> str | None:
+    """Return the group of a packet that arrives on a routed segment, or None for other packets.
+
+    Raises RefusedError if the options name a segment or group that the addresses rule out.
+    """
+    config, node = cluster.config, _tracing_node(cluster, named)
+    if not config.routed.segments:
+        return None
+    with gateway_sandbox(config, node, cluster.table(node).network()) as twin:
+        segment = twin.routed_segment(twin.carrier(_ingress_device(twin, of, way, None)), of)
+        if segment is None:
+            return None
+        group = twin.steered_group(segment, of)
+    if way in config.routed.segments and way != segment:
+        raise RefusedError(f"{way} shares its interface, where this source belongs to {segment}")
+    if named not in (None, group):
+        chosen = f"group {group}" if group else "no group"
+        raise RefusedError(
+            f"{segment} is routed, and these addresses choose {chosen}: omit --group"
+        )
+    return group
+
+
+def _tracing_node(cluster: ClusterTables, group: str | None) -> str:
+    """Return the gateway to copy: a candidate of the group, if possible a local and ACTIVE one."""
+    if group is None:
+        return cluster.local[0]
+    order, holder = cluster.config.groups[group].order, cluster.holders.get(group, "")
+    nodes = [name for name in cluster.local if name in order]
+    if not (nodes := nodes or [name for name in order if name in cluster.reached]):
+        raise StateError(f"no gateway of group {group} is reachable: ask on {' or '.join(order)}")
+    return holder if holder in nodes else nodes[0]
+
+
 def _loaded_policy(paths: NodePaths) -> Path:
     """Return the path of the policy that is loaded on a node. Raises StateError if none is."""
     if (ruleset := read_ruleset(paths)) is None:
@@ -167,15 +219,16 @@ def _loaded_policy(paths: NodePaths) -> Path:
     return paths.loaded_pack if paths.loaded_pack.exists() else Path(ruleset.file)
 
 
-def _caveats(cluster: ClusterTables, node: str, of: Tuple) -> list[str]:
+def _caveats(cluster: ClusterTables, node: str, of: Tuple, steered: str | None) -> list[str]:
     """Return notes on why a real packet might be treated differently from the traced one."""
     notes = []
-    if others := sorted(set(cluster.holders.values()) - {node}):
+    holders = {holder for group, holder in cluster.holders.items() if steered in (None, group)}
+    if others := sorted(holders - {node}):
         notes.append(f"as if {node} were ACTIVE, without routes that only {others[0]} has")
     with suppress(KernelError):  # The tuple of an ICMP error cannot be looked up.
         if cluster.table(node).get([FlowKey(0, of)]):
             notes.append("such a flow exists, and keeps its original verdict: see hafwctl explain")
-    chains = foreign_base_chains((*TABLES, ANCHOR_TABLE))
+    chains = foreign_base_chains((*TABLES, ANCHOR_TABLE)) if node in cluster.local else []
     if tables := sorted({f"{c.family} {c.table}" for c in chains if c.drops}):
         notes.append(f"tables that are not the policy's may drop it too: {first_few(tables)}")
     return notes
@@ -210,6 +263,7 @@ def _row(cluster: ClusterTables, node: str, of: Tuple, way: str, journey: Packet
     """Build the JSON result of a trace: verdict, devices, NAT, owner and steps."""
     entry = journey.entry if journey.passes else None
     row = flow_row(None, node, FlowEntry(FlowKey(0, of), inverse(journey.left), 0))
+    here = node if node in cluster.local else cluster.local[0]
     del row["state"], row["zone"]
     steps = [
         {"table": step.table, "chain": step.chain, "verdict": step.verdict, **step.place._asdict()}
@@ -219,7 +273,7 @@ def _row(cluster: ClusterTables, node: str, of: Tuple, way: str, journey: Packet
         "verdict": journey.verdict, "why": journey.why, "node": node, "in": way,
         "out": journey.way_out, **row, **_ownership(cluster, node, entry),
         "mark": entry and journey.mark, "helper": entry and entry.helper,
-        "fast_path": fast_path.predict(cluster.config, node, entry), "steps": steps,
+        "fast_path": fast_path.predict(cluster.config, here, entry), "steps": steps,
     }  # fmt: skip
 
 
@@ -274,6 +328,7 @@ def _format_trace(row: FlowRow, *, every: bool) -> str:
             and format_endpoints(row, "nat_"),
         ),
         ("way out", row["out"] != SELF and row["out"]),
+        ("steered", row.get("steered")),
         *((key, row[key]) for key in ("group", "owner", "handoff", "sync", "mark", "helper")),
         ("inspected", row["inspected"] and "yes"),
         ("fast path", row["fast_path"]),

@@ -19,6 +19,8 @@ Every drop has a named counter. The rules before conntrack are in `hafw.policy.c
 
 from __future__ import annotations
 
+from itertools import product
+
 from hafw.config.balance import dispatch_tag
 from hafw.flow import (
     GROUP_MASK,
@@ -38,7 +40,9 @@ from hafw.policy.compiler.event_masks import (
 )
 from hafw.policy.compiler.expressions import (
     DROP,
+    Expression,
     TableWriter,
+    address_in,
     count,
     ct,
     ct_mark_is,
@@ -173,20 +177,31 @@ def _add_input_rules(table: TableWriter, site: GatewayView) -> None:
 def _mark_synproxy_flows(table: TableWriter, site: GatewayView) -> None:
     """Add output rules that mark flows opened by SYNPROXY for a client with their group.
 
-    If several groups have VIPs on the outgoing segment, the group is unknown and the flow is not
-    replicated.
+    If several groups share the outgoing segment, only their `networks` can tell the group. Other
+    flows get none, and are not replicated.
     """
+
+    def add_rule(index: int, segments: list[str], hosts: Expression | None = None) -> None:
+        """Give a group to the flows that leave by these segments."""
+        table.rule(
+            "output",
+            ct_state("new"),
+            ct_mark_is(MARK_MASK, 0),
+            oifname(one_of(sorted({site.device(segment) for segment in segments}))),
+            hosts,
+            source_is_remote(),
+            mark_set(USER_MARK_MASK, hafw_mark(index, site.node.id, site.node.id)),
+            *initial_tcp_mask(*site.required_events),
+        )
+
+    if any(rule.synproxy for rule in site.policy.enabled_rules):
+        # Between the networks of two groups, the steering chooses the higher index.
+        for group in sorted(site.groups.values(), key=lambda group: -group.index):
+            for field, family in product(("saddr", "daddr"), (4, 6)):
+                if hosts := address_in(field, group.networks, family):
+                    add_rule(group.index, site.cluster.routed_segments_of(group), hosts)
     for group in site.groups.values():
-        shared = {s for other in site.groups.values() if other is not group for s in other.vips}
-        devices = [site.device(s) for s in group.vips if s not in shared]
-        if devices:
-            mark = hafw_mark(group.index, site.node.id, site.node.id)
-            table.rule(
-                "output",
-                ct_state("new"),
-                ct_mark_is(MARK_MASK, 0),
-                oifname(one_of(sorted({*devices}))),
-                source_is_remote(),
-                mark_set(USER_MARK_MASK, mark),
-                *initial_tcp_mask(*site.required_events),
-            )
+        others = (other for other in site.groups.values() if other is not group)
+        shared = {site.device(segment) for other in others for segment in other.vips}
+        if segments := [at for at in group.vips if site.device(at) not in shared]:
+            add_rule(group.index, segments)

@@ -15,7 +15,9 @@ from hafw.policy.compiler.address_sets import AddressSets
 from hafw.policy.compiler.entry_ids import limit_names
 from hafw.policy.compiler.rule_names import RuleNumbers
 from hafw.policy.compiler.segment_networks import segment_networks, shared_interfaces
+from hafw.policy.schema.addresses import AddressList, list_of
 from hafw.policy.schema.model import Policy, Service
+from hafw.policy.schema.nat import Pool
 
 Ip = IPv4Address | IPv6Address
 Net = IPv4Network | IPv6Network
@@ -201,6 +203,27 @@ class GatewayView:
             for vips in group.routable_vips.values()
             for vip in vips
         }
+
+    @cached_property
+    def contested_segments(self) -> dict[str, list[str]]:
+        """The groups of each routed segment that has several, ordered by their index."""
+        groups = sorted(self.cluster.groups.items(), key=lambda item: item[1].index)
+        return {
+            segment: names
+            for segment in self.cluster.routed.segments
+            if len(names := [name for name, group in groups if segment in group.vips]) > 1
+        }
+
+    @cached_property
+    def group_networks(self) -> dict[str, AddressList]:
+        """The `networks` of each group of the cluster that has some."""
+        groups = self.cluster.groups.items()
+        return {name: list_of(group.networks) for name, group in groups if group.networks}
+
+    def group_of_pool(self, pool: Pool) -> str | None:
+        """Return the group whose `networks` contain a whole NAT pool, if there is one."""
+        groups = self.group_networks.items()
+        return next((name for name, own in groups if not pool.addresses.without(own).count), None)
 
     def all_vips(self, family: int) -> list[Ip]:
         """Return the VIPs and implicit addresses of one IP version in this node's groups."""

@@ -330,7 +330,8 @@ def _add_hairpin_rules(table: TableWriter, site: GatewayView) -> None:
 def source_parts(site: GatewayView, rule: Masquerade) -> Iterator[SourcePart]:
     """Yield the cases of a masquerade or SNAT rule on this gateway.
 
-    A VIP is used only for flows of its own group, and only for zones that the group serves.
+    A VIP is used only for flows of its own group, and only for zones that the group serves. So is
+    a pool in a group's `networks`.
     """
     for zone in rule.from_:
         for name in site.groups:
@@ -352,6 +353,7 @@ def _source_pools(site: GatewayView, rule: Masquerade, group: str, segment: str)
         if isinstance(rule, Snat):
             for pool in rule.address:
                 routed = pool.first not in site.group_of_vip
+                routed &= site.group_of_pool(pool) in (None, group)
                 if pool.version == family and (routed or pool.first in vips):
                     yield pool
         elif segment not in site.cluster.devices and vips:

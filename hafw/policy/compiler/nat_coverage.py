@@ -21,6 +21,7 @@ from hafw.errors import Violation
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.hint_checks import hint_errors
 from hafw.policy.compiler.nat import LEASED_ADDRESS, SourcePart, destination_parts, source_parts
+from hafw.policy.compiler.routed_checks import routed_errors, routed_notes, routed_warnings
 from hafw.policy.compiler.vrf import vrf_errors
 from hafw.policy.schema.conditions import Conditions, enabled
 from hafw.policy.schema.model import (
@@ -47,7 +48,7 @@ def cluster_conflicts(policy: Policy, cluster: ClusterConfig) -> list[Violation]
         *(p for path, rule in policy.nat.maps for p in _unserved_segments(path, rule.on, sites)),
     ]
     found += [*hint_errors(policy, cluster), *vrf_errors(policy, cluster)]
-    if found:
+    if found := found or routed_errors(sites):
         return found
     gaps = _untranslated(policy, sites)
     return list(dict.fromkeys(Violation(f"{g.path}.to", g.message) for g in gaps if g.refused))
@@ -59,7 +60,7 @@ def coverage_gaps(policy: Policy, cluster: ClusterConfig) -> list[str]:
     found = _untranslated(policy, sites)
     notes = [f"{gap.path}: {gap.message}" for gap in found if not gap.refused]
     unmatched = [*_unserved_zones(policy, sites), *_unmatched_families(policy, sites[0])]
-    return list(dict.fromkeys([*unmatched, *notes, *_one_family(policy)]))
+    return list(dict.fromkeys([*unmatched, *notes, *_one_family(policy), *routed_notes(sites)]))
 
 
 def reply_path_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
@@ -67,8 +68,9 @@ def reply_path_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
 
     These are not errors, because hafw does not know the routes of other hosts.
     """
-    found: list[str] = []
-    for site in _sites(policy, cluster):
+    sites = _sites(policy, cluster)
+    found = list(routed_warnings(sites))
+    for site in sites:
         routed = [use for use in _outside_pools(site) if use.pool.first not in site.group_of_vip]
         found += [
             *_unanswered_neighbours(site, routed),
@@ -98,6 +100,8 @@ def _outside_pools(site: GatewayView) -> Iterator[_OutsidePool]:
     for path, netmap in site.policy.nat.maps:
         near = [s for s in site.segments if any(map(netmap.inside.overlaps, site.networks(s)))]
         inner = near or [place for place in site.zone_places("any") if place not in netmap.on]
+        if site.contested_segments.keys() & inner:
+            continue  # The addresses choose the group, which `routed_errors` has checked.
         for group in site.groups:
             if any(
                 netmap.inside.version in site.forwarded_families(place, group) for place in inner
@@ -111,7 +115,7 @@ def _outside_pools(site: GatewayView) -> Iterator[_OutsidePool]:
 
 def _unanswered_neighbours(site: GatewayView, routed: list[_OutsidePool]) -> Iterator[str]:
     """Yield warnings about on-link NAT addresses for which no node answers ARP or NDP."""
-    for segment in site.segments:
+    for segment in (at for at in site.segments if at not in site.cluster.routed.segments):
         networks = [Pool.of(network) for network in site.networks(segment)]
         for path, pool, _, on in routed:
             if segment in on and any(map(pool.overlaps, networks)):
@@ -277,6 +281,8 @@ def _why_unused(rule: Snat, place: int, sites: list[GatewayView]) -> str:
     address = rule.address[place]
     group = sites[0].group_of_vip.get(address.first)
     zones = " and ".join(rule.from_)
+    if group is None and (owner := sites[0].group_of_pool(address)):
+        return f"{address} is in the networks of group {owner}, which gets nothing from {zones}"
     if group is None:
         return _UNSERVED_ZONE.format(zones)
     return (

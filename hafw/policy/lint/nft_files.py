@@ -59,11 +59,14 @@ def file_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
         incoming = re.compile(
             rf'\biif(?:name)?\s+(?:!=\s*|vmap\s*)?(?:{{[^}}]*)?["$]?\b(?:{"|".join(names)})(?![\w.])'
         )
+        remedy = f"write iifname ${segment}_in"
+        if device in site.shared_interfaces:
+            remedy = "call your chain from a rule with `jump`"
         for line, words in uncommented:
             if incoming.search(words) and virtual not in words:
                 yield (
                     f"{line.file}:{line.number}: forwarded traffic and traffic to a VIP comes in "
-                    f"by {virtual}, not {device}; write iifname ${segment}_in"
+                    f"by {virtual}, not {device}; {remedy}"
                 )
                 break
 

@@ -17,6 +17,7 @@ from hafw.config.model import ClusterConfig
 from hafw.human import first_few
 from hafw.kernel.routes import KernelRoute
 from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.segment_networks import segment_on_interface
 from hafw.policy.schema.addresses import AddressList, Entry, list_of, union_of
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.list_sources import ListSource
@@ -53,12 +54,17 @@ def own_networks(cluster: ClusterConfig) -> list[OwnNetwork]:
     networks, routers, nodes = [], [], []
     for name, node in cluster.nodes.items():
         interfaces = [
-            (a, f"segment {s}", s) for s, p in node.segments.items() for a in p.addresses
+            (address, f"segment {home}", home)
+            for segment, port in node.segments.items()
+            for address in port.addresses
+            for home in [segment_on_interface(cluster, node, segment, address.network)]
         ]
         interfaces += [(link.address, f"link {key}", "") for key, link in node.links.items()]
         for address, what, segment in interfaces:
             networks.append(OwnNetwork(address.network, what, segment))
             nodes.append(own_host(address.ip, f"node {name}", segment))
+    for name, routed in cluster.routed.segments.items():
+        networks += [OwnNetwork(network, f"segment {name}", name) for network in routed.networks]
     for group in cluster.groups.values():
         routers += [own_host(u.address, "upstream check", s) for s, u in group.upstream.items()]
         routers += [own_host(route.via, "next hop") for route in group.routes if route.via]

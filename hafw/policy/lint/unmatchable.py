@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Network, IPv6Network
 
 from hafw.config.model import ClusterConfig
+from hafw.policy.compiler.segment_networks import segment_networks
 from hafw.policy.schema.addresses import Entry
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Dnat, Masquerade, Policy, Redirect, Rule
@@ -67,10 +68,14 @@ class AddressIndex:
             for address in port.addresses
             if not address.ip.is_link_local
         }
+        listed = [net for at in cluster.routed.segments.values() for net in at.networks]
+        self._names = {net.network_address: net for net in (*listed, *self._segments)}
+        if cluster.routed.segments:
+            views = (segment_networks(cluster, node).items() for node in gateways.values())
+            self._segments = {net: at for view in views for at, nets in view for net in nets}
         self._proxied = cluster.proxied_hosts
         self._lengths = sorted({(net.version, net.prefixlen) for net in self._segments})
         self._firsts = {int(net.network_address) for net in self._segments}
-        self._names = {net.network_address: net for net in self._segments}
         self._nodes = {address.ip for _, port in ports for address in port.addresses}
         self.vips = set()
         """The VIPs that are local on every gateway. Other VIPs are forwarded by some gateways."""

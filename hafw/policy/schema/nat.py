@@ -12,6 +12,7 @@ from pydantic import Field, PlainSerializer, PlainValidator, WithJsonSchema
 
 from hafw.config.fields import Address, Model, Name, Network, parse_network
 from hafw.errors import Violation
+from hafw.policy.schema.addresses import AddressList, from_ranges
 from hafw.policy.schema.conditions import (
     SERVICES_DESCRIPTION,
     Comment,
@@ -55,6 +56,11 @@ class Pool:
     def size(self) -> int:
         """The number of addresses in the pool."""
         return int(self.last) - int(self.first) + 1
+
+    @property
+    def addresses(self) -> AddressList:
+        """The pool as an address list."""
+        return from_ranges({4: [], 6: [], self.version: [(int(self.first), int(self.last))]})
 
     def __contains__(self, address: Address) -> bool:
         return address.version == self.version and 0 <= int(address) - int(self.first) < self.size

@@ -46,7 +46,7 @@ DROPS = {
     "invalid": "it belongs to no known flow and begins none, as a SYN or an ICMP query would",
     "vip_invalid": "it is for a VIP, belongs to no known flow, and begins none",
     "untracked": "it is exempt from connection tracking, and no `notrack` entry accepts it",
-    "held_elsewhere": "its packet mark says that its device's group is not ACTIVE here",
+    "held_elsewhere": "no group that is ACTIVE here takes packets from its device",
     "handover": "its packet mark says that the group is being handed over",
 }
 """The explanation for each of hafw's built-in drops, by the name of its counter."""

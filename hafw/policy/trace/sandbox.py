@@ -15,12 +15,13 @@ import struct
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
-from ipaddress import ip_interface
+from ipaddress import ip_address, ip_interface, ip_network
 from itertools import islice, pairwise
 from operator import attrgetter
 from pathlib import Path
 
 from hafw.attraction import gated_device_groups, group_interfaces
+from hafw.attraction.steering import AddressUse, Steering
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
 from hafw.flow import AF_INET, AF_INET6, Tuple
@@ -59,6 +60,7 @@ from hafw.kernel.rtnetlink import link_header, link_info, lookup_route
 from hafw.kernel.rules import uplink_rules
 from hafw.node.network.uplinks import loaded_uplinks, update_uplink_routes
 from hafw.policy.compiler.gate_marks import GATE_OPEN_MARK
+from hafw.policy.compiler.segment_networks import segment_on_interface
 from hafw.policy.loader.kernel_state import send_ruleset
 
 TABLE = "twin"
@@ -131,6 +133,7 @@ class Sandbox:
         _rename_fallback_devices(self._netlink)
         self._fence = self._socket(socket.AF_PACKET, socket.htons(_FENCE))
         self.virtual = {device.name: device for device in group_interfaces(cluster, node)}
+        self._steering = Steering(cluster)
         self.devices: dict[str, DeviceState] = {}
         self.names: dict[int, str] = {}
         self._macs: dict[str, bytes] = {}
@@ -323,6 +326,10 @@ class Sandbox:
 
         Hosts send to a virtual MAC, except to the gateway's own address, multicast or broadcast.
         """
+        if segment := self.routed_segment(carrier, of):
+            group = group or self.steered_group(segment, of)
+            name = self.cluster.groups[group].device(segment) if group else carrier
+            return [name if name in self.devices else carrier]
         to = self.own.get(of.dst)
         if to is not None and self.carrier(to) == carrier:
             return [to]
@@ -333,6 +340,22 @@ class Sandbox:
         return [v.name for v in virtual if group in (None, v.group) and not is_multicast] or [
             carrier
         ]
+
+    def routed_segment(self, carrier: str, of: Tuple) -> str | None:
+        """Return the segment of a packet on a physical interface, if that interface is routed."""
+        node = self.cluster.nodes[self.node]
+        for segment in node.segments.keys() & self.cluster.routed.segments:
+            if node.segments[segment].device == carrier:
+                return segment_on_interface(self.cluster, node, segment, ip_network(of.src))
+        return None
+
+    def steered_group(self, segment: str, of: Tuple) -> str | None:
+        """Return the group of a packet on a routed segment, or None if it is for the node."""
+        use, _ = self._steering.uses.get(ip_network(of.dst), (None, 0))
+        is_local = of.dst in self.own or of.dst in self._broadcasts or _is_multicast(of)
+        if is_local and use is not AddressUse.VIP:
+            return None
+        return self._steering.group_of(segment, ip_address(of.src), ip_address(of.dst))
 
     def send(self, way: str, of: Tuple, packet: bytes, mac: bytes = SOME_MAC) -> int:
         """Inject a packet on interface `way`, or send it from the gateway itself; return 0 or an
