@@ -28,6 +28,7 @@ ACCOUNTS = {
     "checks": ("hafw-checks", 65525),
     "webd": ("hafw-webd", 65526),
     "lists": ("hafw-lists", 65527),
+    "awsd": ("hafw-awsd", 65528),
 }
 """Each daemon's user, and the id that it takes if that user does not exist. Debian reserves the
 ids 65000 to 65533, and systemd leaves 65520 to 65533 unused."""

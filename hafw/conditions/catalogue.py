@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import ModuleType
 
 from hafw.conditions import (
+    aws,
     checks,
     comparison,
     fitness,
@@ -34,6 +35,7 @@ MODULES = {
     raftd: "hafw-raftd",
     keys: "Keys",
     self_test: "The self-test",
+    aws: "AWS",
     services: "Accounting and classifiers",
 }
 """The modules of the catalogue, each with its heading on the reference page."""

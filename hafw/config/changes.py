@@ -88,6 +88,7 @@ RULES: dict[str, Rule] = {
     "groups.*.vips": _LIVE,
     "groups.*.networks": _LIVE,
     "groups.*.health_port": _LIVE,
+    "groups.*.aws": _LIVE,
     "groups.*.own_next_hop": _LIVE,
     "groups.*.send_from_virtual_mac": _LIVE,
     "groups.*.proxy_arp": _LIVE,

@@ -59,4 +59,6 @@ def _resources(group: GroupConfig) -> Iterator[str]:
     yield from (f"address {at.address.ip}" for at in group.addresses)
     yield from (f"proxied host {at.address} on {at.answer_on}" for at in group.proxy_arp)
     yield from (f"route {at.to} (table {at.table}, metric {at.metric})" for at in group.routes)
+    if group.aws:
+        yield from (what for _, what in group.aws.resources())
     yield from (f"own_next_hop {segment}" for segment in group.own_next_hop)

@@ -26,6 +26,7 @@ from typing import Annotated, Literal, Self
 
 from hafw.config.accounting import AccountingConfig
 from hafw.config.api import ApiConfig
+from hafw.config.aws import AwsConfig
 from hafw.config.checks import CHECKS_MAX, CheckConfig
 from hafw.config.fast_path import FastPathConfig
 from hafw.config.fields import (
@@ -78,6 +79,7 @@ CONSTRAINTS = (
     "The keys that need shared Ethernet name no routed segment, and its groups are not balanced.",
     "The groups in `shards` have the same segments, all of them routed.",
     "`stands_for` maps IPv4 VIPs of a routed segment to addresses that have no other use.",
+    "A group's `aws` names its routed segments and its VIPs, and each route or address once.",
     "Any two nodes share a link.",
     "`sync.segments` names segments of the gateways, each once.",
     "`self_test.skip` names segments of the gateways, and its two ports have no other use.",
@@ -135,6 +137,7 @@ def cluster_problems(cluster: ClusterConfig) -> list[Violation]:
         *_routed_group_problems(cluster),
         *_shard_problems(cluster),
         *_stand_in_problems(cluster),
+        *_aws_problems(cluster),
     ]
 
 
@@ -934,6 +937,26 @@ def _stand_in_problems(cluster: ClusterConfig) -> Iterator[Violation]:
                 taken.setdefault(entry.address, f"in {path} already")
 
 
+def _aws_problems(cluster: ClusterConfig) -> Iterator[Violation]:
+    """Yield the errors in the groups' sections `aws`."""
+    taken: dict[str, str] = {}
+    for name, group in cluster.groups.items():
+        if group.aws is None:
+            continue
+        path = f"groups.{name}.aws"
+        vips = {at: group.vips[at] for at in cluster.routed_segments_of(group)}
+        stood_for = {
+            at: [entry.vip for port in node.segments.values() for entry in port.stands_for]
+            for at, node in cluster.nodes.items()
+            if at in group.order
+        }
+        yield from group.aws.problems(path, vips, stood_for)
+        for key, what in group.aws.resources():
+            if what in taken:
+                yield Violation(f"{path}.{key}", f"{what} is already in {taken[what]}")
+            taken.setdefault(what, f"{path}.{key}")
+
+
 def _has_ipv4(vips: Sequence[object]) -> bool:
     """Return True if any of the VIPs is an IPv4 address."""
     return any(isinstance(vip, IPv4Address) for vip in vips)
@@ -1128,6 +1151,11 @@ class GroupConfig(Model):
         None,
         description="A TCP port on routed segments that answers only on the ACTIVE node, for the "
         "probes of a load balancer.",
+        exclude_if=operator.not_,
+    )
+    aws: AwsConfig | None = Field(
+        None,
+        description="Routes and Elastic IPs in AWS that follow the ACTIVE node.",
         exclude_if=operator.not_,
     )
     own_next_hop: list[SegmentName] = Field(

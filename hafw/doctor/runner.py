@@ -17,7 +17,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from hafw.doctor import cards, conntrack, node, system
+from hafw.aws.model import plan_groups
+from hafw.doctor import aws, cards, conntrack, node, system
 from hafw.doctor.findings import (
     CHECKS,
     SUBJECTS,
@@ -49,7 +50,7 @@ WantedBy=hafwd.service
 """
 _SUBJECT_CHECKS: tuple[Callable[[CheckedNode], CheckOutput], ...] = (
     system.kernel, system.sysctls, conntrack.conntrack, cards.scaling, cards.offloads, node.links,
-    system.clock, node.keys, node.rules,
+    system.clock, node.keys, node.rules, aws.aws,
 )  # fmt: skip
 """The function that checks each subject. It has the subject's name."""
 _CARD_SUBJECTS = ("scaling", "offloads")
@@ -124,6 +125,8 @@ def _examine(examined: CheckedNode, checks: set[str]) -> NodeCheckResult:
         if checks.isdisjoint(CHECKS[subject]):
             continue
         if subject in _GATEWAY_SUBJECTS and not examined.is_gateway:
+            continue
+        if subject == "aws" and not plan_groups(examined.config, examined.name):
             continue
         seen = result.seen[subject] = []
         try:

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterator
 
 from hafw.conditions import comparison, fitness, hafwd, leased, syncd
 from hafw.conditions.model import Command, Kind
+from hafw.doctor.aws import AWS_CHECKS
 from hafw.doctor.findings import Finding
 from hafw.status.condition_rows import condition_of, headline
 from hafw.status.differences import different_releases
@@ -28,6 +29,7 @@ _CHECKS: dict[str, tuple[Kind, ...]] = {
         hafwd.CHAIN_DROPS_HEARTBEATS,
         hafwd.IPTABLES_DROPS_HEARTBEATS,
     ),
+    **AWS_CHECKS,
     "differs": (
         comparison.CLUSTER_FILE_DIFFERS,
         comparison.POLICIES_DIFFER,
@@ -41,6 +43,7 @@ _CHECKS: dict[str, tuple[Kind, ...]] = {
 }
 """The conditions that belong to each check. All others belong to the check ``status``."""
 _CHECK_OF = {kind: check for check, kinds in _CHECKS.items() for kind in kinds}
+_CHECKED_DIRECTLY = ("may-drop", "drops-all", *AWS_CHECKS)
 _COMMANDS = {
     "path-mtu": (
         "ip link set PORT mtu 1500",
@@ -62,12 +65,12 @@ def findings_from_status(
 ) -> Iterator[tuple[str, Finding]]:
     """Yield the findings in a status document, each with the node or group that it is about.
 
-    Problems with the nftables rules of `examined` nodes are left out: the doctor has just read
-    those rules itself.
+    Problems with the nftables rules and the AWS settings of `examined` nodes are left out: the
+    doctor has just read those itself.
     """
     for row in status["problems"]:
         scope, finding = _finding(row)
-        if not (row["scope"] in examined and finding.check in ("may-drop", "drops-all")):
+        if not (row["scope"] in examined and finding.check in _CHECKED_DIRECTLY):
             yield scope, finding
     if releases := different_releases(newest_reports(status)):
         advice = "On each node; upgrade the older ones."

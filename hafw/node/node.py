@@ -40,6 +40,7 @@ from hafw.kernel.nft.tables import OWN_TABLES
 from hafw.metrics.exporter import MetricsExporter
 from hafw.node.api_handler import ApiHandler
 from hafw.node.auxiliary import AccountingDaemon, ClassifierDaemon, RoleDaemon
+from hafw.node.aws import AwsDaemon
 from hafw.node.checks import CheckMonitor
 from hafw.node.children import Children
 from hafw.node.cluster_file import ClusterFile
@@ -188,6 +189,7 @@ class Node:
         add(Readiness(config, name, setup, policy, generations, forwarding, children, log))
         add(LeaseLoopScheduling(cpus.lease, repairs, log))
         add(RoleDaemon(config, paths, children, arguments, switch.settled))
+        add(AwsDaemon(config, paths, children, faults.source("aws"), arguments))
         add(FastPathPermission(config, name, daemons.client, lambda: policy.stays_slow))
         add(AccountingDaemon(config, paths, children, arguments))
         add(SelfTestDaemon(config, paths, children, faults, arguments, switch.settled))

@@ -24,7 +24,7 @@ hafw.checks hafw.lab hafw.migrate.firewall hafw.policy.fetch hafw.policy.loader 
 hafw.node.membership hafw.node.network hafw.policy
 hafw.policy.lint hafw.policy.nft_files hafw.roles sync.fastpath sync.handoff
 cluster.leased hafw.policy.compiler sync.groups
-hafw.selftest
+hafw.aws hafw.selftest
 cluster.health hafw.accounting hafw.policy.store hafw.report sync.snapshots
 cluster.gate hafw.classifier hafw.kernel.nft hafw.migrate.keepalived hafw.node.local sync.conntrack
 cluster.raft hafw.kernel

@@ -11,7 +11,7 @@ from datetime import datetime
 from hafw.cli.show.causes import find_causes
 from hafw.cli.show.layout import columns, paragraph
 from hafw.cli.show.shares import engine_lines, newest_shares, share_lines
-from hafw.conditions import fitness, hafwd, status, syncd
+from hafw.conditions import aws, fitness, hafwd, status, syncd
 from hafw.conditions.catalogue import UNFIT
 from hafw.conditions.model import FAILURE
 from hafw.human import format_ago_s
@@ -54,7 +54,7 @@ def render_overview(
     for line in drill_lines(newest_reports(document), now):
         lines += paragraph(line, width)
     for row in document["notes"]:
-        if row.get("code") == syncd.SLOW_CODEC.code:
+        if row.get("code") in (syncd.SLOW_CODEC.code, aws.POINTS_HERE.code, aws.POINTS_AWAY.code):
             lines += paragraph(f"{row['node']}: {row['note']}", width)
     if document["notes"] and not verbose:
         count = len(document["notes"])

@@ -1,0 +1,49 @@
+"""The definitions that hafw-awsd shares with hafwd and the doctor."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from zlib import crc32
+
+import msgspec
+
+from hafw.aws.model import plan_groups
+from hafw.conditions import Condition, aws
+from hafw.conditions.catalogue import codes_of
+from hafw.conditions.model import accept
+from hafw.config.model import ClusterConfig
+from hafw.paths import NodePaths
+
+DAEMON, REPORT_FILE = "awsd", "awsd.report"
+PEER_FILE = "awsd.peer"
+"""In two-node mode, hafwd stores here the monotonic time at which the peer was last reachable."""
+_CODES = frozenset(codes_of(aws))
+
+
+class AwsdReport(msgspec.Struct):
+    """The status that hafw-awsd writes every second. Times are monotonic."""
+
+    pid: int = 0
+    config: int = 0
+    at: float = 0.0
+    checked_at: float = 0.0
+    """Every read and dry run has a result from a call that began at this time or later."""
+    counters: dict[str, int] = {}
+    conditions: list[Condition] = []
+    unable: list[str] = []
+    """The groups whose traffic this node could not attract."""
+
+
+def awsd_config_id(config: ClusterConfig, node: str) -> int:
+    """Return a checksum of the part of the configuration that hafw-awsd uses."""
+    return crc32(msgspec.json.encode(plan_groups(config, node)))
+
+
+def read_report(paths: NodePaths) -> AwsdReport:
+    """Return hafw-awsd's last report, or an empty one if it cannot be read."""
+    with suppress(OSError, msgspec.MsgspecError):
+        report = msgspec.json.decode((paths.run / REPORT_FILE).read_bytes(), type=AwsdReport)
+        unknown = "AWS: hafw-awsd reports an unknown condition"
+        report.conditions = [accept(at, unknown, _CODES) for at in report.conditions]
+        return report
+    return AwsdReport()

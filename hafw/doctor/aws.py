@@ -1,0 +1,53 @@
+"""Check a gateway's permissions and network interfaces in AWS. Shell.
+
+hafw-awsd makes the calls, because the administrator's shell may have other credentials.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+
+from hafw.aws.contract import DAEMON, AwsdReport, read_report
+from hafw.conditions import aws as kinds
+from hafw.conditions.model import NOTE, Command, Kind
+from hafw.doctor.findings import CheckedNode, CheckOutput, Finding
+from hafw.errors import StateError
+from hafw.instance import running_pid
+from hafw.paths import NodePaths
+
+AWS_CHECKS: dict[str, tuple[Kind, ...]] = {
+    "aws-api": (kinds.CALL_FAILS, kinds.THROTTLED, kinds.NOT_FOUND, kinds.NO_INTERFACE),
+    "aws-permissions": (kinds.DENIED,),
+    "source-check": (kinds.SOURCE_CHECK,),
+    "secondary-address": (kinds.NO_SECONDARY, kinds.SECONDARY_IN_USE),
+}
+"""The conditions that belong to each check."""
+WAIT_S, _POLL_S = 45.0, 0.1
+
+
+def aws(examined: CheckedNode) -> CheckOutput:
+    """Have hafw-awsd repeat its reads and dry runs, and yield the results. Raises StateError."""
+    node = examined.name
+    for condition in _fresh_report(NodePaths(node)).conditions:
+        if condition.severity is NOTE:
+            yield condition.text
+        for check in (check for check, of in AWS_CHECKS.items() if condition.kind in of):
+            again = Command(node, "hafwctl doctor --only aws", f"First {condition.remedy(node)}.")
+            _, line, advice = condition.command(node) or again
+            yield Finding(check, condition.text, [line], advice, condition.severity)
+
+
+def _fresh_report(paths: NodePaths) -> AwsdReport:
+    """Return a report that rests only on calls made from now on. Raises StateError."""
+    asked_at, signalled = time.monotonic(), 0
+    while (report := read_report(paths)).checked_at < asked_at:
+        if (pid := running_pid(paths, DAEMON)) is None:
+            raise StateError("hafw-awsd is not running; hafwd starts it if botocore is installed")
+        if time.monotonic() > asked_at + WAIT_S:
+            raise StateError(f"hafw-awsd has not finished its calls within {WAIT_S:.0f} s")
+        if report.pid == pid != signalled:  # Before its first report, it has no signal handler.
+            os.kill(signalled := pid, signal.SIGUSR1)
+        time.sleep(_POLL_S)
+    return report
