@@ -9,7 +9,7 @@ DEBIAN_PACKAGES := python3 python3-venv git adduser binutils man-db nftables ipr
   iptables sip-tester dnsmasq-base curl ethtool wireguard-go wireguard-tools
 
 UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
-UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,keepalived pmacct)
+UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,bird2 frr keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
 .PHONY: help bench-balance api-fuzz install debian bpf drill drill-all drill-slow-path drill-balance compose-drill box vm-test ansible-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean

@@ -29,6 +29,7 @@ ACCOUNTS = {
     "webd": ("hafw-webd", 65526),
     "lists": ("hafw-lists", 65527),
     "awsd": ("hafw-awsd", 65528),
+    "healthd": ("hafw-healthd", 65529),
 }
 """Each daemon's user, and the id that it takes if that user does not exist. Debian reserves the
 ids 65000 to 65533, and systemd leaves 65520 to 65533 unused."""

@@ -23,10 +23,25 @@ def wake_socket(paths: NodePaths) -> Path:
     return paths.run / "roled.sock"
 
 
+def wake_roled(paths: NodePaths) -> None:
+    """Make hafw-roled read the roles again, if it runs."""
+    _send_to(str(wake_socket(paths)))
+
+
+def _send_to(path: str) -> None:
+    """Send one datagram to a Unix socket without waiting."""
+    # Use a new socket, because datagrams that a stopped reader leaves unread are charged to
+    # the sender's buffer.
+    kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
+    with suppress(OSError), socket.socket(socket.AF_UNIX, kind) as waking:
+        waking.sendto(b"!", path)
+
+
 class RolePublisher:
     """A publisher that stores each group's role in the gate's page and wakes hafw-roled.
 
-    hafw-roled is woken only for the group indexes in `followed`.
+    hafw-roled is woken for the terms of the group indexes in `followed`. If there are any, it is
+    also woken for each new epoch of another node, on which the metric of shards depends.
     """
 
     def __init__(self, gate: GateWriter, paths: NodePaths, followed: Collection[int]) -> None:
@@ -47,8 +62,11 @@ class RolePublisher:
         self._terms[role.group] = term
         # A new process knows no epoch yet, and the relay must keep sending to the last holder.
         epoch = role.epoch or self._gate.epoch(role.group)
+        is_news = not term and epoch != self._gate.epoch(role.group)
         self._gate.store_term(role.group, term=term, epoch=epoch)
         self.wake(role.group)
+        if is_news and self._woken:
+            self._wake_roled.post()
 
     def wake(self, group: int) -> None:
         """Wake hafw-roled if a term of the group has begun or ended since the last wake-up."""
@@ -58,8 +76,4 @@ class RolePublisher:
 
     def _send_wakeup(self) -> None:
         """Send the datagram that tells hafw-roled to read the roles again."""
-        # Use a new socket, because datagrams that a stopped reader leaves unread are charged to
-        # the sender's buffer.
-        kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
-        with suppress(OSError), socket.socket(socket.AF_UNIX, kind) as waking:
-            waking.sendto(b"!", self._to)
+        _send_to(self._to)

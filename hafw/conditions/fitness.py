@@ -118,6 +118,25 @@ INSPECTION_FAILS = _reason(
     inline=False,
 )
 
+ROUTING_DAEMON_DOWN = _reason(
+    "routing_daemon_down",
+    "the routing daemon {program} does not answer: {reason}",
+    "restart the routing daemon; if it runs, check routed.daemon_socket in cluster.yaml",
+    inline=False,
+)
+NO_BGP_NEIGHBOUR = _reason(
+    "no_bgp_neighbour",
+    "segment {segment}: no BGP neighbour for IPv{family}",
+    "`vtysh -c 'show bgp summary'` or `birdc show protocols`",
+    inline=False,
+)
+HEALTH_PORT_CLOSED = _reason(
+    "health_port_closed",
+    "health port {port} cannot be opened: {error}",
+    "`ss -tanp sport = {port}`, and stop that program or change health_port",
+    inline=False,
+)
+
 _DROPS = "chain {chain} drops all new flows"
 RULE_DROPS_FLOWS = _reason(
     "rule_drops_flows", _DROPS, "`nft -a list chain {chain}`, and delete that rule"

@@ -50,6 +50,13 @@ CLASSD_NOT_CONFIGURED = Kind(
 )
 ROLE_ROUTE_REFUSED = Kind("role_route_refused", FAILURE, "{text}")
 """hafw-roled cannot add or remove an address or a route of a group."""
+NOTHING_ANNOUNCED = Kind(
+    "nothing_announced",
+    FAILURE,
+    "segment {segment}: the BGP neighbours get no IPv{family} prefix",
+    "on {node}: check the routing daemon's export filters; FRR also needs "
+    "`no bgp network import-check`",
+)
 ROLE_COMMAND_FAILED = Kind("role_command_failed", FAILURE, "{text}")
 """An `on_role` command or a systemd target has failed."""
 ROLE_COMMAND_FAILED_EARLIER = Kind("role_command_failed_earlier", NOTE, "{text}")

@@ -53,7 +53,13 @@ from hafw.config.roles import (
     ActiveRoute,
     RoleCommand,
 )
-from hafw.config.routed import NETWORKS_MAX, RoutedConfig, ShardsConfig
+from hafw.config.routed import (
+    ANNOUNCE_TABLE,
+    NETWORKS_MAX,
+    Announcements,
+    RoutedConfig,
+    ShardsConfig,
+)
 from hafw.config.self_test import SelfTestConfig
 from hafw.errors import ConstraintError, Violation
 from hafw.messages import SEGMENT_WEIGHT
@@ -80,6 +86,8 @@ CONSTRAINTS = (
     "The groups in `shards` have the same segments, all of them routed.",
     "`stands_for` maps IPv4 VIPs of a routed segment to addresses that have no other use.",
     "A group's `aws` names its routed segments and its VIPs, and each route or address once.",
+    "`announce` needs `routed.daemon`, and names routed segments of its group. A prefix belongs "
+    "to one group, or to `shards`.",
     "Any two nodes share a link.",
     "`sync.segments` names segments of the gateways, each once.",
     "`self_test.skip` names segments of the gateways, and its two ports have no other use.",
@@ -137,6 +145,7 @@ def cluster_problems(cluster: ClusterConfig) -> list[Violation]:
         *_routed_group_problems(cluster),
         *_shard_problems(cluster),
         *_stand_in_problems(cluster),
+        *_announce_problems(cluster),
         *_aws_problems(cluster),
     ]
 
@@ -957,6 +966,30 @@ def _aws_problems(cluster: ClusterConfig) -> Iterator[Violation]:
             taken.setdefault(what, f"{path}.{key}")
 
 
+def _announce_problems(cluster: ClusterConfig) -> Iterator[Violation]:
+    """Yield the errors in the keys `announce`."""
+    sections = {f"groups.{name}": (at.announce, at) for name, at in cluster.groups.items()}
+    if cluster.shards and (first := cluster.groups.get(cluster.shards.groups[0])):
+        sections["shards"] = cluster.shards.announce, first
+    owners: dict[Network, str] = {}
+    for section, (announce, group) in sections.items():
+        if announce and not cluster.routed.daemon:
+            yield Violation(f"{section}.announce", "needs routed.daemon, which is frr or bird")
+        for at, prefixes in announce.items():
+            path = f"{section}.announce.{at}"
+            if at not in cluster.routed_segments_of(group):
+                yield Violation(path, f"{at} must be in routed.segments and in the group's `vips`")
+            for place, prefix in enumerate(prefixes):
+                if (owner := owners.setdefault(prefix, section)) != section:
+                    text = f"{prefix} is in {owner}.announce too; a prefix has only one metric"
+                    yield Violation(f"{path}.{place}", text)
+    for name, group in cluster.groups.items():
+        for place, route in enumerate(group.routes):
+            if owners and route.table == ANNOUNCE_TABLE:
+                text = f"table {ANNOUNCE_TABLE} holds the prefixes of `announce`"
+                yield Violation(f"groups.{name}.routes.{place}.table", text)
+
+
 def _has_ipv4(vips: Sequence[object]) -> bool:
     """Return True if any of the VIPs is an IPv4 address."""
     return any(isinstance(vip, IPv4Address) for vip in vips)
@@ -1145,6 +1178,12 @@ class GroupConfig(Model):
         max_length=NETWORKS_MAX,
         description="If several groups share a routed segment: the hosts and NAT pools whose "
         "packets belong to this group, whatever `shards` says.",
+        exclude_if=operator.not_,
+    )
+    announce: Announcements = Field(
+        default={},
+        description="The prefixes that the routing daemon announces by BGP, by routed segment. "
+        "The ACTIVE node has the best metric.",
         exclude_if=operator.not_,
     )
     health_port: Port | None = Field(
@@ -1668,13 +1707,26 @@ class ClusterConfig(Model):
         ports = (self.nodes[name].segments[at] for name in group.order for at in routed)
         return group.families.union(*(port.families for port in ports))
 
+    def announced_by(self, group: str) -> list[tuple[str, Network]]:
+        """Return the segments and prefixes that a group announces, with those of its shards."""
+        sections = [self.groups[group].announce]
+        if self.shards and group in self.shards.groups:
+            sections.append(self.shards.announce)
+        return [(at, prefix) for of in sections for at, listed in of.items() for prefix in listed]
+
     def followed_groups(self, node: str) -> dict[str, GroupConfig]:
-        """Return the node's groups with addresses, routes, a target or commands for its role."""
+        """Return the node's groups for which hafw-roled has something to do."""
         return {
             name: group
             for name, group in self.groups.items()
             if node in group.order
-            and (group.addresses or group.routes or group.systemd_target or group.on_role)
+            and (
+                group.addresses
+                or group.routes
+                or group.systemd_target
+                or group.on_role
+                or self.announced_by(name)
+            )
         }
 
     def runs_check(self, node: str, check: CheckConfig) -> bool:

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import operator
+from typing import Annotated, Literal
+
 from hafw.config.fields import Model, Name, Network, Port, SegmentName
 from hafw.config.pydantic_shim import Field
 
 NETWORKS_MAX = 1024
 """The most networks in one list."""
+ANNOUNCE_TABLE = 7417
+"""The routing table in which hafw-roled keeps the announced prefixes."""
+DAEMON_SOCKETS = {"frr": "/run/frr/bgpd.vty", "bird": "/run/bird/bird.ctl"}
+Announcements = dict[SegmentName, Annotated[list[Network], Field(min_length=1, max_length=256)]]
 
 
 class RoutedSegment(Model):
@@ -38,6 +45,21 @@ class RoutedConfig(Model):
         description="The UDP port on which gateways pass packets to a group's ACTIVE node, in "
         "VXLAN over the links.",
     )
+    daemon: Literal["frr", "bird"] | None = Field(
+        None, description="The routing daemon on the gateways. `announce` requires it."
+    )
+    daemon_socket: str | None = Field(
+        None,
+        pattern=r"^/[!-~]+$",
+        max_length=100,
+        description="The daemon's control socket, if it is not `/run/frr/bgpd.vty` or "
+        "`/run/bird/bird.ctl`. `{node}` stands for the node's name.",
+    )
+
+    def socket_of(self, node: str) -> str:
+        """Return the path of the routing daemon's control socket on a node."""
+        assert self.daemon is not None
+        return (self.daemon_socket or DAEMON_SOCKETS[self.daemon]).replace("{node}", node)
 
 
 class ShardsConfig(Model):
@@ -55,4 +77,10 @@ class ShardsConfig(Model):
         min_length=1,
         max_length=NETWORKS_MAX,
         description="The networks whose hosts are spread over the groups.",
+    )
+    announce: Announcements = Field(
+        default={},
+        description="The prefixes that all fit gateways of these groups announce by BGP with "
+        "equal metrics, by segment. Routers can then spread the packets with ECMP.",
+        exclude_if=operator.not_,
     )

@@ -14,7 +14,14 @@ from ipaddress import ip_address
 
 from hafw.errors import KernelError
 from hafw.kernel import uapi
-from hafw.kernel.netlink import attribute, change_routing, dump_datagrams, open_socket, u32
+from hafw.kernel.netlink import (
+    attribute,
+    change_routing,
+    dump_datagrams,
+    host_number,
+    open_socket,
+    u32,
+)
 from hafw.kernel.rtnetlink import IP_VERSIONS, parse_route, route_header
 from hafw.kernel.rules import FAMILIES, UPLINK_PROTOCOL
 
@@ -58,6 +65,7 @@ class KernelRoute:
     table: int = MAIN_TABLE
     ifindex: int = field(default=0, compare=False)
     """The interface of the first next hop."""
+    metric: int = field(default=0, compare=False)
 
     @property
     def default(self) -> bool:
@@ -93,7 +101,12 @@ def read_local_routes() -> list[KernelRoute]:
 
 def own_routes(table: int) -> list[KernelRoute]:
     """Return the routes with hafw's protocol number in a table. Raises KernelError."""
-    return [at for family in FAMILIES.values() for at in _dump(family, table, UPLINK_PROTOCOL, {})]
+    return routes_of_protocol(table, UPLINK_PROTOCOL)
+
+
+def routes_of_protocol(table: int, protocol: int) -> list[KernelRoute]:
+    """Return the routes of both families with a protocol number in a table. Raises KernelError."""
+    return [at for family in FAMILIES.values() for at in _dump(family, table, protocol, {})]
 
 
 def uplink_route(family: int, table: int) -> tuple[int, str] | None:
@@ -169,6 +182,7 @@ def routes_in(
                 on_link=on_link and unicast,
                 table=route.table,
                 ifindex=hops[0][0] if hops else 0,
+                metric=host_number(route.attributes.get(uapi.RTA_PRIORITY)),
             )
         )
     return routes

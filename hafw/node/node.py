@@ -47,6 +47,7 @@ from hafw.node.cluster_file import ClusterFile
 from hafw.node.dependencies import HafwdDependencies
 from hafw.node.drill_scheduler import DrillScheduler
 from hafw.node.fast_path import FastPathPermission
+from hafw.node.health_port import HealthPortDaemon
 from hafw.node.inspection.monitor import InspectionMonitor
 from hafw.node.kernel_events import KernelEvents
 from hafw.node.local.configure import configure_leased
@@ -80,6 +81,7 @@ from hafw.node.restart.manager import RestartManager
 from hafw.node.restart.state import StateReader
 from hafw.node.revision.leader import RevisionLeader
 from hafw.node.revision.witness import WitnessFollower
+from hafw.node.routing_daemon import RoutingDaemonMonitor
 from hafw.node.run_directory import RunDirectory
 from hafw.node.runtime.component import (
     Component,
@@ -188,7 +190,7 @@ class Node:
         )  # fmt: skip
         add(Readiness(config, name, setup, policy, generations, forwarding, children, log))
         add(LeaseLoopScheduling(cpus.lease, repairs, log))
-        add(RoleDaemon(config, paths, children, arguments, switch.settled))
+        self._add_role_followers(faults)
         add(AwsDaemon(config, paths, children, faults.source("aws"), arguments))
         add(FastPathPermission(config, name, daemons.client, lambda: policy.stays_slow))
         add(AccountingDaemon(config, paths, children, arguments))
@@ -221,6 +223,14 @@ class Node:
         add(ArpResolver(config, self._name))
         add(BridgeNetfilter(config.nodes[self._name], paths.run, repairs, log))
         add(RoutingRuleMonitor(config, self._name))
+
+    def _add_role_followers(self, faults: FaultReporter) -> None:
+        """Add the components that show this node's roles to services, routers and balancers."""
+        config, paths, children = self._config, self._paths, self._children
+        add, arguments = self.components.add, self._arguments
+        add(RoleDaemon(config, paths, children, arguments, self.switch.settled))
+        add(RoutingDaemonMonitor(config, paths, faults.source("routing")))
+        add(HealthPortDaemon(config, paths, children, faults.source("health"), arguments))
 
     def _add_api(
         self,

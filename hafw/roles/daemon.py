@@ -31,6 +31,7 @@ from hafw.local_socket import bind_local
 from hafw.logs import configure_logs
 from hafw.paths import NodePaths
 from hafw.roles import routes
+from hafw.roles.announcer import Announcer, relay_marker
 from hafw.roles.commands import TARGET, CommandRunner
 from hafw.roles.fence import Watchdog
 from hafw.roles.record import DAEMON, read_record, record_file
@@ -67,6 +68,7 @@ class Roled:
         self._lists: list[CommandRunner] = []
         self._configured: set[str] = set()
         """The paths of the lists in cluster.yaml. Any other list ends as on a BACKUP."""
+        self._announcer = Announcer(config, paths)
         self._follow(config)
         # hafwd may have read another cluster.yaml since.
         known = tuple(commands.path for commands in self._lists)
@@ -128,16 +130,20 @@ class Roled:
                 self._restore_files(own)
                 if not last and (config := self._offers.take()):
                     self._log.info("config_taken")
+                    self._announcer.follow(config)
                     self._follow(config)
             self._update_routes(repairing)
+            self._announce(repairing)
             for commands in self._lists:
                 commands.turn()
             self._drop_ended_lists()
             self._save()
-            if last and all(commands.is_done for commands in self._lists):
+            is_withdrawing = bool(self._announcer.descriptors)
+            if last and not is_withdrawing and all(commands.is_done for commands in self._lists):
                 break
-            self._wait(signals, repair_at)
+            self._wait(signals, min(repair_at, self._announcer.deadline()))
         watchdog.feed(0)
+        relay_marker(self._paths).unlink(missing_ok=True)
         record_file(self._paths).unlink(missing_ok=True)
         wake_socket(self._paths).unlink(missing_ok=True)
 
@@ -157,6 +163,8 @@ class Roled:
         waiting = select.poll()
         for fd in wakers:
             waiting.register(fd, select.POLLIN)
+        for fd, events in self._announcer.descriptors.items():
+            waiting.register(fd, events)
         for run in (run for commands in self._lists for run in commands.runs):
             if not run.pipe.closed:
                 waiting.register(run.pipe, select.POLLIN)
@@ -207,13 +215,20 @@ class Roled:
         for name, index in record.indexes.items():
             if self._gate is not None and self._gate.left_s(index) and not self._gate.epoch(index):
                 errors[f"groups.{name}"] = "hafw-leased is too old for it: systemctl restart hafwd"
-        if (refused := [f"{key}: {text}" for key, text in errors.items()]) != record.refused:
+        refused = [f"{key}: {text}" for key, text in errors.items()]
+        refused += [f"announce: {text}" for text in self._announcer.errors]
+        if refused != record.refused:
             self._log.warning("role_routes_changed", refused=refused)
         record.refused = refused
         for name, term in terms.items():
             if term != self._terms.get(name):
                 self._log.info("role_followed", group=name, active=bool(term), term=term)
         self._terms = terms
+
+    def _announce(self, repairing: bool) -> None:
+        """Bring the announced prefixes up to date, or withdraw them while stopping."""
+        terms = {self._record.indexes[name]: term for name, term in self._terms.items()}
+        self._announcer.update(None if self._stopping else self._gate, terms, repairing=repairing)
 
     def _open_gate(self) -> None:
         """Open the gate's map again, as hafwd may have replaced it. Without one nothing is

@@ -37,7 +37,17 @@ STOP_S = 10.0
 
 def stop_daemons(paths: NodePaths) -> Iterator[str]:
     """Stop the node's daemons in hafwd's order, killing those that hang; yield a line for each."""
-    for daemon in ("hafwd", "leased", "syncd", "raftd", "classd", "roled", "acctd", "probed"):
+    for daemon in (
+        "hafwd",
+        "leased",
+        "syncd",
+        "raftd",
+        "classd",
+        "roled",
+        "acctd",
+        "probed",
+        "healthd",
+    ):
         pid = running_pid(paths, daemon)
         if pid is None:
             continue
