@@ -19,7 +19,7 @@ from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.errors import StateError
 from hafw.instance import write_atomically
-from hafw.lab import files, labd, machine, topology, wipe
+from hafw.lab import bgp, files, labd, machine, topology, wipe
 from hafw.lab.clock import make_clocks
 from hafw.lab.config_files import default_config_file
 from hafw.lab.files import LabState, lab_directory
@@ -78,6 +78,9 @@ def _start_routing(state: LabState, config: ClusterConfig) -> None:
     routers.rehash()
     if state.routing.kind == "static":
         routers.follow(state.routing.follow, state.routing.late_s)
+    else:
+        for host in (*state.routers, *state.nodes):
+            bgp.start(state.routing.kind, config, host)
 
 
 def make_keys(config: ClusterConfig) -> None:

@@ -11,6 +11,7 @@ from ruamel.yaml import YAML
 
 from hafw.config.model import ClusterConfig, LeaseConfig
 from hafw.errors import ConfigError, ConfigProblem, RefusedError
+from hafw.lab import bgp
 from hafw.lab.files import STATIC_ROUTING, LabState
 
 FEATURES = frozenset({"sync", "segments", "gate"})
@@ -227,6 +228,8 @@ def render_config(source: Path, config: ClusterConfig, wanted: LabState) -> str:
     ):
         if values:
             document.setdefault(section, {}).update(values)
+    if wanted.routing.kind != "static":
+        bgp.configure(wanted.routing.kind, document, config)
     document["policy"] = "policy.yaml"
     return _text(yaml, document)
 

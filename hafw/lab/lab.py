@@ -30,7 +30,7 @@ from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError, RefusedError, StateError
 from hafw.instance import running_pid
-from hafw.lab import adopted, builder, files, labd, machine, topology, wipe
+from hafw.lab import adopted, bgp, builder, files, labd, machine, topology, wipe
 from hafw.lab.config_files import (
     FEATURES,
     default_config_file,
@@ -321,6 +321,8 @@ class Lab:
         """
         if self.exists() and not self.in_containers:
             files.create_node_directories(self.paths(node))
+            if self.routing.kind != "static":
+                bgp.start(self.routing.kind, self.config, node)
         self.release(node)
 
     def power_off(self, node: str) -> None:
@@ -393,7 +395,7 @@ class Lab:
         if state.bare:
             raise StateError("this lab is bare: it has no daemons that could become ready")
         patience = IdleTimeout(timeout_s)
-        while missing := not_ready(self.config, with_sync="sync" not in state.without):
+        while missing := self._not_ready(state):
             if patience.is_over:
                 raise StateError(
                     f"the lab is up but was not ready after {patience.waited_s:.3g} s: "
@@ -401,6 +403,13 @@ class Lab:
                 )
             show(missing)
             time.sleep(READY_POLL_S)
+
+    def _not_ready(self, state: LabState) -> list[str]:
+        """Return why the cluster is not ready, or else why its routing daemons are not."""
+        missing = not_ready(self.config, with_sync="sync" not in state.without)
+        if missing or state.routing.kind == "static":
+            return missing
+        return bgp.not_ready(state.routing.kind, self.config)
 
     def status(self) -> dict[str, Any]:
         """Return the lab's status for `hafwctl lab status`. The keys are a stable interface."""

@@ -18,6 +18,7 @@ from hafw.kernel import netlink, uapi
 from hafw.lab.namespaces import call_in, namespace_path
 from hafw.lab.timeouts import run_with_idle_timeout
 from hafw.paths import NodePaths
+from hafw.roles.announcer import place_routes
 
 TABLE_PREFIX = "hafw_"
 NFT_WAIT_S = 30
@@ -64,6 +65,7 @@ def clear_kernel_state(namespace: str) -> None:
     """
     remove_vmac_devices(namespace)
     _delete_tables(namespace)
+    call_in(namespace, lambda: place_routes({}))
     call_in(namespace, _flush_conntrack)
     call_in(namespace, _flush_neighbours)
 

@@ -18,6 +18,7 @@ from hafw.lab.drills import machine as drill_machine
 from hafw.lab.drills import moves as drill_moves
 from hafw.lab.drills import processes as drill_processes
 from hafw.lab.drills import relay as drill_relay
+from hafw.lab.drills import routing as drill_routing
 from hafw.lab.drills import unfit as drill_unfit
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.steps import COMMAND_T, GIVEN_UP_T, HELD_UP_T, TAKEN_T, UPSTREAM_T
@@ -80,6 +81,7 @@ class Drill:
 
 _TAKEN = f"takeover, {TAKEN_T} T"
 _AT_ONCE = f"takeover at once, {GIVEN_UP_T} T"
+_HANDED_OVER = f"the BACKUP relays and then takes over, {GIVEN_UP_T} T"
 _NOTHING = f"nothing moves, {HELD_UP_T} T"
 
 DRILLS: tuple[Drill, ...] = (
@@ -332,6 +334,30 @@ ROUTED: tuple[Drill, ...] = (
         flows_first=False,
         lossless=True,
         needs="static",
+    ),
+    Drill(
+        "routing-daemon",
+        drill_routing.routing_daemon,
+        (
+            Row("dead", "ACTIVE: SIGKILL of the routing daemon", _HANDED_OVER),
+            Row("hung", "ACTIVE: SIGSTOP of the routing daemon", _HANDED_OVER),
+        ),
+        needs="bgp",
+    ),
+    Drill(
+        "neighbour",
+        drill_routing.neighbour,
+        tuple(
+            Row(f"ipv{family}", f"ACTIVE: the IPv{family} BGP session on wan ends", _HANDED_OVER)
+            for family in (4, 6)
+        ),
+        needs="bgp",
+    ),
+    Drill(
+        "freeze-hafw",
+        drill_routing.freeze_hafw,
+        (Row("", "ACTIVE: hafw frozen, while the routing daemon keeps announcing", _TAKEN),),
+        needs="bgp",
     ),
 )
 """The drills that run only in a routed lab."""
