@@ -37,15 +37,17 @@ def sync() -> None:
 def status(ctx: click.Context, node: str | None, config_file: Path | None, fmt: str) -> None:
     """Show the flows, sync state, lag and repairs of each group on each gateway.
 
-    The exit code is 0 if every gateway could take over every group, and 1 otherwise.
+    The exit code is 0 if every gateway could take over its groups, and 1 otherwise.
     """
     require_root()
     from hafw.cli.status import collect
     from hafw.status.sync_rows import sync_rows
 
     scope = find_scope(node, config_file)
-    rows = sync_rows(collect(Scope(_gateways(scope), scope.config_file)))
-    if not rows:  # The configuration was unreadable, and no node reported itself as a gateway.
+    document = collect(Scope(_gateways(scope), scope.config_file))
+    rows = sync_rows(document)
+    if not rows and not document["streams"]:
+        # The configuration was unreadable, and no node reported itself as a gateway.
         raise _no_gateway(scope)
     click.echo(render(rows, fmt), nl=False)
     ctx.exit(0 if all(row["in_sync"] for row in rows) else EXIT_REFUSED)

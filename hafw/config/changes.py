@@ -19,6 +19,7 @@ from hafw.config.balance import handoff_segments, segments_without_ipv4_handoff
 from hafw.config.fields import Model
 from hafw.config.lease_changes import group_resources, moved_between_groups
 from hafw.config.model import ClusterConfig, GroupConfig
+from hafw.config.replicas import omitted_groups
 from hafw.human import first_few
 
 
@@ -198,6 +199,12 @@ def replication_settings(config: ClusterConfig) -> object:
     )
 
 
+def restarts_syncd(old: ClusterConfig, new: ClusterConfig, node_name: str) -> bool:
+    """Return True if a node's hafw-syncd must restart to take the new configuration."""
+    has_other_groups = omitted_groups(old, node_name) != omitted_groups(new, node_name)
+    return has_other_groups or replication_settings(old) != replication_settings(new)
+
+
 def raft_settings(config: ClusterConfig) -> object:
     """Return a comparable value of the members and groups that hafw-raftd proposes."""
     return (
@@ -325,7 +332,7 @@ def _handoff_changes(old: ClusterConfig, new: ClusterConfig) -> list[ConfigChang
     balanced = [
         name for name, group in old.groups.items() if group.is_balanced and old.sync.enabled
     ]
-    if not balanced or replication_settings(old) == replication_settings(new):
+    if not any(restarts_syncd(old, new, at) for name in balanced for at in old.groups[name].order):
         return []
     text = f"the change concerns the hand-off of the balanced group {balanced[0]}"
     return [ConfigChange(f"groups.{balanced[0]}.balance", text, *_HANDOFF)]

@@ -88,7 +88,7 @@ CONSTRAINTS = (
     "A group's `aws` names its routed segments and its VIPs, and each route or address once.",
     "`announce` needs `routed.daemon`, and names routed segments of its group. A prefix belongs "
     "to one group, or to `shards`.",
-    "Any two nodes share a link.",
+    "Any two nodes share a link. Two candidates of a balanced group share one that is not routed.",
     "`sync.segments` names segments of the gateways, each once.",
     "`self_test.skip` names segments of the gateways, and its two ports have no other use.",
     "`api.port` differs from `metrics.port`, `sync.snapshot_port` and `raft.port`.",
@@ -143,6 +143,7 @@ def cluster_problems(cluster: ClusterConfig) -> list[Violation]:
         *_check_problems(cluster),
         *_routed_problems(cluster),
         *_routed_group_problems(cluster),
+        *_handoff_link_problems(cluster),
         *_shard_problems(cluster),
         *_stand_in_problems(cluster),
         *_announce_problems(cluster),
@@ -906,6 +907,18 @@ def _routed_group_problems(cluster: ClusterConfig) -> Iterator[Violation]:
                 yield Violation(f"{path}.health_port", f"{port} is already {ports[port]}")
             ports.setdefault(port, f"{path}.health_port")
     yield from _overlaps({f"groups.{n}": group.networks for n, group in cluster.groups.items()})
+
+
+def _handoff_link_problems(cluster: ClusterConfig) -> Iterator[Violation]:
+    """Yield an error for two candidates of a balanced group that only routed links connect."""
+    for name, group in cluster.groups.items():
+        candidates = [at for at in group.order if group.is_balanced and at in cluster.nodes]
+        for one, other in combinations(candidates, 2):
+            shared = cluster.nodes[one].links.keys() & cluster.nodes[other].links.keys()
+            if shared and shared.issubset(cluster.routed.links):
+                text = f"needs a link between {one} and {other} that is not in routed.links"
+                yield Violation(f"groups.{name}.balance", text)
+                break
 
 
 def _shard_problems(cluster: ClusterConfig) -> Iterator[Violation]:

@@ -40,7 +40,7 @@ from hafw.config.changes import (
     compare_configs,
     overall_effect,
     raft_settings,
-    replication_settings,
+    restarts_syncd,
 )
 from hafw.config.cpus import plan_cpus, usable_cpus
 from hafw.config.fields import Address
@@ -382,7 +382,7 @@ class ConfigSwitch(Component):
 
     async def _update_syncd(self) -> None:
         """Have hafw-syncd take the configuration, by a restart if groups have come or gone."""
-        if replication_settings(self._config_of("syncd")) != replication_settings(self._config):
+        if restarts_syncd(self._config_of("syncd"), self._config, self._paths.node):
             await self._restart("syncd")
         else:
             await self._offer("syncd", self._services.wake_syncd)

@@ -113,10 +113,11 @@ def unverified_row(node: str, error: str) -> VerifyRow:
 
 
 def sync_rows(document: StatusDocument) -> list[SyncSummaryRow]:
-    """Summarize the replication of each group on each gateway in a status document."""
+    """Summarize the replication of each group on each gateway that has its flows, or should."""
     gateways = {row["node"] for row in document["nodes"] if row["role"] != "witness"}
     states = {(row["node"], row["group"]): row for row in document["sync"]}
     streams = {(row["node"], row["peer"]): row for row in document["streams"]}
+    answered = {node for node, _ in (*states, *streams)}
     return [
         _summary_row(
             group,
@@ -125,6 +126,9 @@ def sync_rows(document: StatusDocument) -> list[SyncSummaryRow]:
         )
         for group in document["groups"]
         if group["node"] in gateways
+        if group["role"] != "-"
+        or (group["node"], group["group"]) in states
+        or group["node"] not in answered
     ]
 
 
