@@ -9,6 +9,7 @@ nodes:
       wan:
         device: ens5
         addresses: [10.0.1.10/24, "2001:db8:0:1::10/128"]
+        accept_ra: true
         stands_for: [{address: 10.0.1.20, vip: 203.0.113.1}]
     links:
       sync: {device: ens5, address: 10.0.1.10/24}
@@ -19,6 +20,7 @@ nodes:
       wan:
         device: ens5
         addresses: [10.0.2.10/24, "2001:db8:0:2::10/128"]
+        accept_ra: true
         stands_for: [{address: 10.0.2.20, vip: 203.0.113.1}]
     links:
       sync: {device: ens5, address: 10.0.2.10/24}

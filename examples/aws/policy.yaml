@@ -2,9 +2,12 @@
 zones:
   lan: [lan]
   wan: [wan]
+services:
+  dhcp6-client: {udp: [546]}
 rules:
   - {from: lan, to: wan, action: accept, comment: the hosts reach the Internet}
   - {from: lan, to: self, services: [ssh, ping], action: accept, comment: administration}
+  - {from: wan, to: self, source: "fe80::/10", services: [dhcp6-client], action: accept}
 nat:
   masquerade:
     - {from: lan, to: wan, source: 10.0.128.0/17}
