@@ -12,7 +12,7 @@ UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,bird2 frr keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help bench-balance api-fuzz install debian bpf drill drill-all drill-slow-path drill-balance compose-drill box vm-test ansible-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
+.PHONY: help bench-balance api-fuzz install debian bpf drill drill-all drill-slow-path drill-balance compose-drill box vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -114,6 +114,9 @@ $(VENV)/.programs: $(VENV)/.installed Makefile
 
 roles-test: install $(VENV)/.programs ## systemd, FRR, strongSwan and others follow the ACTIVE node through faults
 	tests/world -m pytest -x tests/integration/hafw/roles/test_role_programs.py tests/integration/hafw/roles/test_dhcp_wan.py
+
+aws-test: install ## the loss of a zone under 10,000 flows, late calls and more, against a mock of EC2 (3 minutes)
+	tests/world -m pytest -s tests/integration/hafw/aws
 
 build/suricata/.installed: tests/suricata
 	$(MAKE) debian DEBIAN_PACKAGES=debootstrap
@@ -271,6 +274,8 @@ requirements: ## export the pinned requirements again (needs uv)
 	uv pip compile --universal --generate-hashes --no-header --no-annotate --no-emit-index-url --no-strip-extras \
 	  -c requirements.txt pyproject.toml -o requirements-run.txt
 	grep -A1 '^netfilterqueue==' requirements.txt >requirements-classifier.txt
+	echo botocore | uv pip compile --universal --generate-hashes --no-header --no-annotate --no-emit-index-url \
+	  --no-strip-extras --python-version 3.11 -c requirements.txt - -o requirements-aws.txt
 	printf '%s\n' myst-parser sphinx | uv pip compile --universal --generate-hashes --no-header --no-annotate --no-emit-index-url \
 	  --no-strip-extras --python-version 3.11 - -o requirements-docs.txt
 	echo ansible-core | uv pip compile --universal --generate-hashes --no-header --no-annotate --no-emit-index-url \

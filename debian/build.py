@@ -30,6 +30,8 @@ ROOT = HERE.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 HOME = "usr/lib/hafw"
 """The virtual environment's path, which the units and maintainer scripts rely on."""
+AWS_SERVICES = ("ec2", "signin", "sso", "sso-oidc", "sts")
+"""The API descriptions that the package keeps of botocore's: EC2, and those for credentials."""
 FUTURE_RELEASES = {"forky": 14, "duke": 15}
 MAINTAINER = "hafw maintainers <maintainers@hafw.invalid>"
 SCRIPT = """\
@@ -147,7 +149,7 @@ def create_environment(stage: Path, wheel: Path, python: tuple[int, int]) -> Non
         "--no-deps",
         "--no-warn-script-location",
     ]
-    for pinned in ("requirements-run.txt", "requirements-classifier.txt"):
+    for pinned in ("requirements-run.txt", "requirements-classifier.txt", "requirements-aws.txt"):
         run(*pip, "--require-hashes", "-r", ROOT / pinned)
     run(*pip, wheel)
     if not (codec := list(packages.glob("sync/native/_codec.*.so"))):
@@ -165,6 +167,9 @@ def create_environment(stage: Path, wheel: Path, python: tuple[int, int]) -> Non
         file.chmod(0o755)
         (stage / "usr/sbin" / script).symlink_to(f"../lib/hafw/bin/{script}")
     shutil.rmtree(packages / "tornado/test", ignore_errors=True)  # It includes a private key.
+    for service in (packages / "botocore/data").iterdir():
+        if service.is_dir() and service.name not in AWS_SERVICES:
+            shutil.rmtree(service)
     for library in packages.glob("*.libs/*"):
         library.chmod(0o644)
     for record in packages.glob("*.dist-info/*"):

@@ -59,6 +59,8 @@ class Cloud:
             with entered(namespace_of(node)):
                 macs[node] = mac_of(DEVICE)
         self.ec2 = MockEc2(macs, self._apply)
+        # The router's own ICMP errors come back to it from a gateway.
+        self.run(self.router, "sysctl -qw net.ipv4.conf.all.accept_local=1")
         for eni, at in self.ec2.interfaces.items():
             self._tables[EDGE].route(ip_network(at.secondary[0]), [NODES[eni]])
             self.run(self.router, f"ip route add {at.secondary[0]} via {at.primary}")
