@@ -7,6 +7,7 @@ from __future__ import annotations
 import shlex
 import shutil
 import sys
+from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -32,6 +33,13 @@ if TYPE_CHECKING:
     from hafw.lab.drills.report import DrillReport, DrillResult
     from hafw.lab.files import RoutingKind
 
+FLOWS_OPTION = click.option(
+    "--flows",
+    type=click.IntRange(1000, 50_000),
+    default=10_000,
+    show_default=True,
+    help="Number of flows in the load.",
+)
 REPORT_OPTION = click.option(
     "--report",
     "page_file",
@@ -157,13 +165,7 @@ def run(
 @click.option(
     "--gateways", type=click.IntRange(2, 3), help="Number of gateways. [default: 2 and 3]"
 )
-@click.option(
-    "--flows",
-    type=click.IntRange(1000, 50_000),
-    default=10_000,
-    show_default=True,
-    help="Number of flows in the load.",
-)
+@FLOWS_OPTION
 @click.option("--repeat", type=click.IntRange(1), default=1, help="Run everything N times.")
 @click.option("--heartbeat-ms", type=click.IntRange(1), help="Override lease.heartbeat_ms.")
 @click.option("--lease-ms", type=click.IntRange(1), help="Override lease.lease_ms.")
@@ -220,6 +222,79 @@ def balance(
                 click.echo(f"the nodes' logs were copied to {save_logs(lab)}", err=True)
     click.echo(render_report(merge_drill_reports(reports)), nl=False)
     if not merge_drill_reports(reports).passed:
+        sys.exit(1)
+
+
+@drill.command()
+@click.argument("names", metavar="[STEP]...", nargs=-1)
+@click.option(
+    "--gateways", type=click.IntRange(2, 8), help="Number of gateways. [default: 4 and 8]"
+)
+@FLOWS_OPTION
+@click.option(
+    "--heartbeat-ms", type=click.IntRange(1), default=100, show_default=True,
+    help="The lab's lease.heartbeat_ms.",
+)  # fmt: skip
+@click.option(
+    "--lease-ms", type=click.IntRange(1), default=1000, show_default=True,
+    help="The lab's lease.lease_ms. It is long, because up to ten nodes share this machine.",
+)  # fmt: skip
+@click.option(
+    "--without",
+    multiple=True,
+    type=click.Choice(["sync", "gate"]),
+    help="UNSAFE: leave a protection out, to see the drill fail. Repeatable.",
+)
+@JSON_OPTION
+def shards(
+    names: tuple[str, ...], gateways: int | None, flows: int, heartbeat_ms: int, lease_ms: int,
+    without: tuple[str, ...], json_file: Path | None,
+) -> None:  # fmt: skip
+    """Test shards behind ECMP routers with different hashes, under a load of verified flows.
+
+    STEP is rehash, power-cut or add-node; the default is all of them. Exits with 0 only if every
+    connection opens at its first SYN, no flow is lost, and no group has two ACTIVE nodes. See
+    docs/reference/routed-lab.md.
+    """
+    import msgspec
+
+    from hafw.lab.balance.shards import STEPS, ShardDrill
+    from hafw.lab.drills.run import lab_for_drills, save_logs
+    from hafw.lab.files import Routing
+    from hafw.lab.lab import Lab, routed_lab
+
+    if unknown := [name for name in names if name not in STEPS]:
+        raise RefusedError(f"there is no step {unknown[0]}; there are {', '.join(STEPS)}")
+    if Lab().exists():
+        raise RefusedError("this drill builds its own labs; run `hafwctl lab down` first")
+    check_writable(json_file)
+    steps = []
+    for count in [gateways] if gateways else [4, 8]:
+        with (
+            ended_by_sigterm(),
+            progress() as say,
+            routed_lab(count, shards=True) as lab,
+            lab_for_drills(
+                lab, say, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms,
+                without=frozenset(without), routing=Routing(follow="ecmp"),
+            ),
+            closing(ShardDrill(lab, flows, say)) as running,
+        ):  # fmt: skip
+            for name in ("open", *(names or STEPS)):
+                steps.append(running.run(name))
+                click.echo(steps[-1].render())
+                if steps[-1].failed:
+                    click.echo(f"the nodes' logs were copied to {save_logs(lab)}", err=True)
+                    break
+    passed = not any(step.failed for step in steps)
+    report = {"flows": flows, "heartbeat_ms": heartbeat_ms, "lease_ms": lease_ms}
+    document = {**report, "without": without, "steps": steps, "passed": passed}
+    write_json(json_file, msgspec.json.encode(document) + b"\n")
+    click.echo(
+        f"{'all passed' if passed else 'FAILED'} with {flows} flows "
+        f"(heartbeat {heartbeat_ms} ms, lease {lease_ms} ms)"
+    )
+    if not passed:
         sys.exit(1)
 
 

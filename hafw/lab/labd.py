@@ -2,7 +2,8 @@
 
 As with KillMode=process, only hafwd is supervised: its daemons keep running when it dies, and the
 next hafwd adopts them. While ``/run/hafw/lab/NODE.hold`` exists a dead hafwd is not restarted, so
-a drill decides when a node comes back. SIGTERM stops everything::
+a drill decides when a node comes back. SIGUSR1 makes labd look for added nodes in the lab's
+state, and SIGTERM stops everything::
 
     start -> running --dies--> waiting (0.2 s doubling to 2 s; 0.2 s again after 5 s alive)
                 ^                 |
@@ -24,6 +25,7 @@ import signal
 import subprocess
 import sys
 import time
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -31,7 +33,7 @@ import msgspec
 from hafw.errors import HafwError, StateError
 from hafw.instance import running_pid
 from hafw.lab.clock import clock_environment
-from hafw.lab.files import hold_file, lab_directory
+from hafw.lab.files import hold_file, lab_directory, read_state
 from hafw.lab.namespaces import namespace_of, namespace_path
 from hafw.logs import configure_logs
 from hafw.paths import NodePaths
@@ -132,7 +134,8 @@ class Labd:
     def __init__(
         self, nodes: list[str], config: Path, environment: dict[str, str], *, here: bool = False
     ) -> None:
-        self._nodes = [_Node(name, config, environment, here=here) for name in nodes]
+        self._new_node = partial(_Node, config=config, environment=environment, here=here)
+        self._nodes = [self._new_node(name) for name in nodes]
         self._log = configure_logs("labd", nodes[0] if here else "lab")
         self._stopping = False
 
@@ -141,6 +144,7 @@ class Labd:
         reader, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(writer)
         signal.signal(signal.SIGCHLD, lambda *_: None)
+        signal.signal(signal.SIGUSR1, self._add_nodes)
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, self._stop)
         self._log.info("labd_started", nodes=[node.name for node in self._nodes])
@@ -151,6 +155,12 @@ class Labd:
             with contextlib.suppress(BlockingIOError):
                 os.read(reader, 4096)
         self._shut_down()
+
+    def _add_nodes(self, *_: object) -> None:
+        """Handle SIGUSR1 by supervising the nodes that have been added to the lab's state."""
+        known = {node.name for node in self._nodes}
+        if state := read_state():
+            self._nodes += [self._new_node(name) for name in state.nodes if name not in known]
 
     def _stop(self, *_: object) -> None:
         """Handle a termination signal by asking the loop to exit."""

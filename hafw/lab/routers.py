@@ -28,7 +28,6 @@ from hafw.kernel.routes import FAMILIES
 from hafw.lab.files import Follow, lab_directory
 from hafw.lab.namespaces import SWITCH, namespace_of, namespace_path, read_cmdline
 from hafw.lab.pinned_gate import PinnedGate
-from hafw.lab.probes.loop import become_realtime
 from hafw.lab.subnets import Address, Network, attracted, plan_subnets, table_of
 from hafw.lab.timeouts import run_with_idle_timeout, wait_until
 from hafw.paths import NodePaths
@@ -46,6 +45,8 @@ Policy 1 cannot be used, because it takes the hash that the sender's socket left
 (fib_multipath_hash in net/ipv4/route.c).
 """
 _HASH_BY_FIELDS = 3
+_NICENESS = -15
+_SAMPLE_PORTS = range(20_000, 20_100)
 _ETH_P = {4: 0x0806, 6: 0x86DD}
 
 
@@ -112,7 +113,7 @@ class LabRouters:
         self._config = config
 
     def follow(self, follow: Follow, late_s: float = 0.0) -> None:
-        """Choose what the routes follow from now on, and how late. They are set once at once."""
+        """Choose what the routes follow from now on, and how late. The first ones are not late."""
         if pid := _follower_pid():
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -142,6 +143,16 @@ class LabRouters:
     def next_hops(self, segment: str) -> set[str]:
         """Return the gateways to which a segment's router sends traffic."""
         return SegmentRouter(self._config, segment).next_hops()
+
+    def sample(self, segment: str) -> list[bytes]:
+        """Return the next hops that a segment's router chooses for a fixed set of flows."""
+        router = SegmentRouter(self._config, segment)
+        vips = [vip for group in self._config.groups.values() for vip in group.vips.get("wan", [])]
+        tcp = netlink.attribute(uapi.RTA_IP_PROTO, bytes([socket.IPPROTO_TCP]))
+        flows = [tcp + netlink.attribute(uapi.RTA_SPORT, at.to_bytes(2)) for at in _SAMPLE_PORTS]
+        with entered(router.namespace), netlink.open_socket(uapi.NETLINK_ROUTE) as sock:
+            routes = [rtnetlink.lookup_route(sock, to.packed, at) for to in vips for at in flows]
+        return [route.next_hops()[0][1] for route in routes]
 
     def rehash(self) -> None:
         """Give each router another ECMP hash. Those of the LAN and the WAN always differ."""
@@ -257,7 +268,8 @@ def main() -> None:
         _pid_file().write_text(f"{pid}\n")
         os._exit(0)
     os.setsid()
-    become_realtime()
+    with suppress(OSError):
+        os.nice(_NICENESS)  # A real router would not wait for the gateways' CPUs.
     while True:
         time.sleep(PROBE_S if ecmp else POLL_S)
         if (changed_ns := file.stat().st_mtime_ns) != read_ns:

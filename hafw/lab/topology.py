@@ -30,7 +30,7 @@ import socket
 import time
 import zlib
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from ipaddress import ip_interface
 from itertools import chain, count
 from pathlib import Path
@@ -355,21 +355,20 @@ def _build_switch(topology: Topology) -> None:
     _write_sysctls(SWITCH_SYSCTLS)
     _write_sysctls(SWITCH_SYSCTLS_IF_PRESENT, if_present=True)
     with IPRoute() as ipr:
-        masters = {}
         for bridge in topology.bridges:
             ipr.link(
                 "add", ifname=bridge, kind="bridge",
                 br_stp_state=0, br_forward_delay=0, br_mcast_snooping=0,
             )  # fmt: skip
-            masters[bridge] = _link_index(ipr, bridge)
-            ipr.link("set", index=masters[bridge], state="up")
+            ipr.link("set", index=_link_index(ipr, bridge), state="up")
         for host in topology.hosts:
             for port in host.ports:
                 ipr.link(
                     "add", ifname=port.port, kind="veth", index=port.port_index, mtu=port.mtu,
                     peer={"ifname": port.device, "net_ns_fd": host.namespace, "mtu": port.mtu},
                 )  # fmt: skip
-                ipr.link("set", index=port.port_index, master=masters[port.bridge], state="up")
+                master = _link_index(ipr, port.bridge)
+                ipr.link("set", index=port.port_index, master=master, state="up")
 
 
 def configure_container_host(host: Host) -> None:
@@ -436,10 +435,34 @@ def build(topology: Topology) -> None:
 
     On failure, whatever was created is left for `remove_namespaces`.
     """
+    _build(topology, topology.namespaces)
+
+
+def extend(old: Topology, new: Topology) -> None:
+    """Add the hosts, cables and routes that `new` has beyond the running lab's plan `old`."""
+    known = {host.name: host for host in old.hosts}
+    switch = links_of(namespace_of(SWITCH))
+    bridges = tuple(bridge for bridge in new.bridges if bridge not in switch)
+    # The kernel gives the new bridges the first free indexes.
+    indexes = count(max(link["index"] for link in switch.values()) + len(bridges) + 1)
+    hosts = []
+    for host in new.hosts:
+        before = known.get(host.name, Host(host.name, ()))
+        ports = [
+            replace(at, port_index=next(indexes)) for at in host.ports if at.port not in switch
+        ]
+        commands = tuple(at for at in host.commands if at not in before.commands)
+        hosts.append(replace(host, ports=tuple(ports), routes=(), commands=commands))
+    added = tuple(name for name in new.namespaces if name not in old.namespaces)
+    _build(Topology(bridges, tuple(hosts)), added)
+
+
+def _build(topology: Topology, namespaces: tuple[str, ...]) -> None:
+    """Create these namespaces and everything in the plan, and wait until the links are up."""
     try:
-        for name in topology.namespaces:
+        for name in namespaces:
             create_namespace(name)
-        for host in topology.hosts:
+        for host in (host for host in topology.hosts if host.namespace in namespaces):
             call_in(host.namespace, lambda: _write_sysctls(HOST_SYSCTLS))
             if host.is_router:
                 call_in(host.namespace, lambda: _write_sysctls(ROUTER_SYSCTLS))

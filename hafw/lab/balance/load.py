@@ -5,6 +5,8 @@ and UDP, SNAT and DNAT, IPv4 and IPv6. Each flow sends a numbered frame in its t
 echoes it, and every returned byte is compared. Turns are shuffled and spread evenly over time, so
 the UDP flows of a gateway together act as one fast probe of that gateway.
 
+With shards, the flows come from all addresses of the client and go to all groups' port forwards.
+
 Each line on stdin is a CLOCK_BOOTTIME value in nanoseconds. The reply is a `LoadReport`.
 """
 
@@ -24,7 +26,9 @@ from pathlib import Path
 import msgspec
 
 from hafw.config.load import load_cluster
+from hafw.config.model import ClusterConfig
 from hafw.kernel.netns import entered
+from hafw.lab import topology
 from hafw.lab.namespaces import namespace_of
 from hafw.lab.probes.flows import error_name
 from hafw.lab.probes.loop import TICK_NS, Loop, now_ns, write_line
@@ -36,6 +40,8 @@ MAGIC = b"hfl1"
 OPENS_PER_TICK = 2
 TURNS_PER_TICK_MIN = 2
 """The lowest sending rate. A small load must cycle faster than once a second to time an outage."""
+SHARDED_ROUND_S = 5.0
+"""The time between two requests of a flow with shards, whose many nodes need the CPUs too."""
 SO_RCVBUFFORCE = 33
 _TICKS_MADE_UP_MAX = 10
 _BUFFER_BYTES = 8 << 20
@@ -110,8 +116,13 @@ class _Flow(msgspec.Struct):
 class LoadGenerator:
     """A generator that opens many flows gradually and lets each send a request in turn."""
 
-    def __init__(self, loop: Loop, addresses: tuple[Addresses, ...], count: int) -> None:
-        self._loop = loop
+    def __init__(
+        self, loop: Loop, addresses: tuple[Addresses, ...], count: int,
+        clients: dict[int, list[str]] | None = None, round_s: float = 1.0,
+    ) -> None:  # fmt: skip
+        """`clients` has source addresses by family. Each flow sends at least once in `round_s`."""
+        self._loop, self._count, self._clients = loop, count, clients or {}
+        self._served: set[tuple[str, str]] = set()
         self._flows: list[_Flow] = []
         self._peers: dict[bytes, object] = {}
         self._lost_ns: list[int] = []
@@ -121,7 +132,7 @@ class LoadGenerator:
             self._prepare(place, path, protocol, len(range(at, count, len(kinds))))
         self._unopened = iter(random.sample(self._flows, count))
         self._turns = cycle(random.sample(self._flows, count))
-        self._turns_a_tick = max(round(count * TICK_NS / 1e9), TURNS_PER_TICK_MIN)
+        self._turns_a_tick = max(round(count * TICK_NS / 1e9 / round_s), TURNS_PER_TICK_MIN)
         self._ticks = now_ns() // TICK_NS
         loop.every_tick(self._tick)
 
@@ -134,21 +145,32 @@ class LoadGenerator:
         is_tcp = protocol == "tcp"
         family = socket.AF_INET if place.family == 4 else socket.AF_INET6
         kind = (socket.SOCK_STREAM if is_tcp else socket.SOCK_DGRAM) | socket.SOCK_NONBLOCK
-        with entered(namespace_of(far)):
-            server = socket.socket(family, kind)
-        server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        server.bind((served, PORT))
-        if is_tcp:
-            server.listen(count)
-        else:
-            server.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, _BUFFER_BYTES)
-        serve = self._accept if is_tcp else self._echo_datagrams
-        self._loop.watch(server.fileno(), partial(serve, server))
+        if (served, protocol) not in self._served:
+            self._served.add((served, protocol))
+            with entered(namespace_of(far)):
+                self._serve(socket.socket(family, kind), served, is_tcp=is_tcp)
+        sources = self._clients.get(place.family) if path == "snat" else None
         with entered(namespace_of(near)):
             for number in range(len(self._flows), len(self._flows) + count):
                 name = f"{path} {protocol} IPv{place.family}"
                 echoes = PendingEchoes(number, is_tcp=is_tcp)
-                self._flows.append(_Flow(name, socket.socket(family, kind), remote, echoes))
+                sock = socket.socket(family, kind)
+                if sources:
+                    source = sources[number % len(sources)]
+                    sock.bind((source, 0))
+                    name += f" of {source}"
+                self._flows.append(_Flow(name, sock, remote, echoes))
+
+    def _serve(self, server: socket.socket, served: str, *, is_tcp: bool) -> None:
+        """Let a socket echo whatever comes to the address `served`."""
+        server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        server.bind((served, PORT))
+        if is_tcp:
+            server.listen(self._count)
+        else:
+            server.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, _BUFFER_BYTES)
+        serve = self._accept if is_tcp else self._echo_datagrams
+        self._loop.watch(server.fileno(), partial(serve, server))
 
     def _tick(self, now: int) -> None:
         """Send the requests that are due, and open a few more flows."""
@@ -233,17 +255,37 @@ class LoadGenerator:
         return report
 
 
+def sharded_addresses(config: ClusterConfig) -> tuple[tuple[Addresses, ...], dict[int, list[str]]]:
+    """Return the addresses of each group's port forwards, and the client's addresses by family."""
+    places = tuple(
+        msgspec.structs.replace(
+            place,
+            inside=next(str(at[0]) for at in group.networks if at.version == place.family),
+            vip=next(str(at) for at in group.vips["wan"] if at.version == place.family),
+        )
+        for group in config.groups.values()
+        for place in lab_addresses(config)
+    )
+    own = topology.plan(config).host(topology.CLIENT).ports[0].addresses
+    return places, {of: [str(at.ip) for at in own if at.version == of] for of in (4, 6)}
+
+
 def main() -> None:
     """Run the load and answer each request on stdin with a report."""
     count = int(sys.argv[2])
-    needed = count * 3 // 2 + 100
+    needed = count * 3 // 2 + 500
     allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     if allowed < needed:
         sys.exit(f"{count} flows need {needed} open files, and `ulimit -Hn` is {allowed}")
     resource.setrlimit(resource.RLIMIT_NOFILE, (needed, allowed))
     gc.disable()  # This process creates no reference cycles.
     loop = Loop()
-    load = LoadGenerator(loop, lab_addresses(load_cluster(Path(sys.argv[1]))), count)
+    config = load_cluster(Path(sys.argv[1]))
+    if config.shards:
+        places, clients = sharded_addresses(config)
+        load = LoadGenerator(loop, places, count, clients, SHARDED_ROUND_S)
+    else:
+        load = LoadGenerator(loop, lab_addresses(config), count)
 
     def on_request(_mask: int) -> None:
         if line := os.read(0, 4096):

@@ -47,6 +47,11 @@ class LoadTotals:
     lost_ns: list[int] = field(default_factory=list)
     repeated: list[str] = field(default_factory=list)
 
+    def flows_kept(self) -> CheckedRequirement:
+        """Return the requirement that every flow still gets correct answers."""
+        words = f"no flow lost, no byte wrong in {self.exchanges} exchanges"
+        return words + _violations(self.lost_flows), self.exchanges > 0 and not self.lost_flows
+
     def claims(self, outage_ms_max: float, fault_ns: int) -> list[CheckedRequirement]:
         """Return the requirements on loss and outage, each with whether it is met.
 
@@ -54,10 +59,7 @@ class LoadTotals:
         """
         outage_ms = (max(self.lost_ns, default=fault_ns) - fault_ns) / 1e6
         lost = f"{len(self.lost_ns)} datagrams lost until {outage_ms:.0f} ms after it"
-        words = f"no flow lost, no byte wrong in {self.exchanges} exchanges"
-        claims = [
-            (words + _violations(self.lost_flows), self.exchanges > 0 and not self.lost_flows)
-        ]
+        claims = [self.flows_kept()]
         if outage_ms_max:
             words = f"outage <= {outage_ms_max:g} ms ({lost}, {len(self.repeated)} retransmitted)"
             return [*claims, (words, outage_ms <= outage_ms_max)]
@@ -99,7 +101,7 @@ class LoadMonitor:
     Its methods raise StateError if either process has died.
     """
 
-    def __init__(self, load: LineProcess, capture: LineProcess, flows: int) -> None:
+    def __init__(self, load: LineProcess, capture: LineProcess | None, flows: int) -> None:
         self._load, self._capture, self._flows = load, capture, flows
         self._totals = LoadTotals()
         self.bulk: set[str] = set()
@@ -107,6 +109,7 @@ class LoadMonitor:
 
     def _sample(self, flows: int) -> CaptureReport:
         """Request a capture report covering `flows` flows, and add its counters to the totals."""
+        assert self._capture is not None
         answer = self._capture.ask(b"%d" % flows, timeout_s=ASK_S)
         captured = msgspec.json.decode(answer, type=CaptureReport)
         self._totals.segments += captured.segments
@@ -145,25 +148,25 @@ class LoadMonitor:
                 break
             time.sleep(POLL_S)
         totals.lost_flows = report.broken + [f"{name}: no answer" for name in report.silent]
-        self._sample(0)
+        if self._capture is not None:
+            self._sample(0)
         self._totals = LoadTotals()
         return totals
+
+
+def start_in_switch(lab: Lab, module: str, *arguments: str) -> LineProcess:
+    """Start a module of this package in the switch's namespace, so that it ends with the lab."""
+    return LineProcess(
+        lambda host, argv, options: lab.spawn(host, argv, **options),
+        SWITCH, f"hafw.lab.balance.{module}", *arguments,
+    )  # fmt: skip
 
 
 @contextmanager
 def monitored_load(lab: Lab, flows: int) -> Iterator[LoadMonitor]:
     """Start the capture and then a load of `flows` flows, and yield their monitor."""
-
-    def start(module: str, *arguments: str) -> closing[LineProcess]:
-        return closing(
-            LineProcess(
-                lambda host, argv, options: lab.spawn(host, argv, **options),
-                SWITCH, f"hafw.lab.balance.{module}", *arguments,
-            )
-        )  # fmt: skip
-
-    with start("capture", *lab.gateways) as capture:
+    with closing(start_in_switch(lab, "capture", *lab.gateways)) as capture:
         capture.ask(b"0", timeout_s=ASK_S)
-        with start("load", str(lab.config_file), str(flows)) as load:
+        with closing(start_in_switch(lab, "load", str(lab.config_file), str(flows))) as load:
             load.ask(b"0", timeout_s=ASK_S)
             yield LoadMonitor(load, capture, flows)
