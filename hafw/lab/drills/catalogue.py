@@ -32,7 +32,7 @@ Plan = tuple[str, str]
 """One planned run, as (drill name, variant name)."""
 Need = Literal["", "ethernet", "routed", "static", "bgp"]
 NEEDS: dict[Need, str] = {
-    "ethernet": "shared Ethernet, because routed segments carry no heartbeats or replication",
+    "ethernet": "shared Ethernet (see docs/reference/routed-lab.md)",
     "routed": "--routed",
     "static": "--routed with static routing, because the drill sets the routes",
     "bgp": "--routed with --routing frr or bird",
@@ -133,7 +133,7 @@ DRILLS: tuple[Drill, ...] = (
         "unfit",
         drill_unfit.unfit,
         tuple(
-            Row(name, f"ACTIVE: {loss.words}", _AT_ONCE)
+            Row(name, f"ACTIVE: {loss.words}", _AT_ONCE, loss.needs)
             for name, loss in drill_unfit.FITNESS_FAULTS.items()
         ),
     ),
@@ -141,7 +141,7 @@ DRILLS: tuple[Drill, ...] = (
         "unfit-backup",
         drill_unfit.unfit_backup,
         tuple(
-            Row(name, f"BACKUP: {loss.words}", f"{_NOTHING}; a move there is refused")
+            Row(name, f"BACKUP: {loss.words}", f"{_NOTHING}; a move there is refused", loss.needs)
             for name, loss in drill_unfit.FITNESS_FAULTS.items()
         ),
     ),

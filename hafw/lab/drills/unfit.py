@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
+from typing import Literal
 
 from hafw.conditions import fitness
 from hafw.errors import RefusedError
@@ -37,6 +38,7 @@ class FitnessFault:
     said: str
     route: str = ""
     found_by_hafwd: bool = False
+    needs: Literal["", "ethernet"] = ""
 
 
 _ROUTE = "IPv{} default route gone"
@@ -87,6 +89,7 @@ FITNESS_FAULTS = {
         "ip route del {network} dev {device}",
         "ip route replace {network} dev {device}",
         fitness.ROUTE_MISSING.code,
+        needs="ethernet",
     ),
     "route": FitnessFault(
         _ROUTE.format(4),
