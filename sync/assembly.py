@@ -16,6 +16,7 @@ import zmq
 from hafw.conditions import Condition, syncd
 from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.config.model import ClusterConfig
+from hafw.config.replicas import omitted_groups, replicated_groups
 from hafw.config.running import ConfigOffers
 from hafw.errors import HafwError, KernelError, StateError
 from hafw.flow import GROUP_MASK, GROUP_SHIFT
@@ -40,6 +41,7 @@ from sync.groups.publisher import Publisher, RandomBits
 from sync.groups.replica import ReplicaGroup
 from sync.groups.roles import GroupRoleTracker
 from sync.groups.table_pass import TIMEOUT_SYSCTLS
+from sync.peers.audience import Audience
 from sync.peers.detour import Detour
 from sync.peers.inbox import Inbox
 from sync.peers.link_state import PeerPaths
@@ -104,7 +106,8 @@ class SyncdParts:
         self._read_keys = AsRoot(self._read_key_file)
         self.offers = ConfigOffers(paths, "syncd")
         self._lease_cpu = lease_cpu(config.cpus, usable_cpus())
-        numbers = sorted(group.index for group in config.groups.values())
+        numbers = sorted(replicated_groups(config, node_name))
+        self.audience = _configured_audience(config, node_name)
         self.bus = LocalBus(paths)
         self.waker = Waker()
         # Open the event socket first, so that no later change is missed.
@@ -149,6 +152,7 @@ class SyncdParts:
         before_threads()
         self._open_snapshots(config, node_name, ring)
         self._open_follower(config)
+        self.follower.reconciler.purge(omitted_groups(config, node_name))
         self._open_reader(random, balanced)
         self.prober = PathProber(
             config, self.reach, self.transport, self.outbox, self.reader, self.server
@@ -261,6 +265,7 @@ class SyncdParts:
             boot=boot,
             reach=self.reach,
             read=reader(self._receiver),
+            audience=self.audience,
         )
 
     def _open_snapshots(self, config: ClusterConfig, node_name: str, ring: Keyring) -> None:
@@ -341,10 +346,23 @@ class SyncdParts:
     def use_segments(self, config: ClusterConfig, node_name: str) -> None:
         """Take another configuration's segments, as stand-ins for links and for the fast path."""
         self.transport.use_segments(config, node_name)
-        self.reach.paths.use_segments(self.transport.segments)
-        self.reach.detour.use_segments(self.transport.segments)
+        self.use_audience()
         if self.fast_path is not None:
             self.fast_path.use(config, node_name)
+
+    def use_audience(self) -> None:
+        """Send deltas to the current listeners, and probe the paths to the current partners."""
+        self.outbox.flush()
+        self.audience.has_changed = False
+        links, segments = (
+            {peer_id: paths[peer_id] for peer_id in self.audience.partners}
+            for paths in (self.transport.shared, self.transport.segments)
+        )
+        self.reach.paths.use_links(links)
+        self.reach.paths.use_segments(segments)
+        self.reach.detour.use_segments(segments)
+        self.transport.set_listeners(self.audience.listeners)
+        self.prober.apply_results()
 
     def _read_key_file(self) -> bytes:
         """Read the contents of the replication key file."""
@@ -462,6 +480,16 @@ class SyncdParts:
             number << GROUP_SHIFT, GROUP_MASK, self.waker,
             avoid_cpu=self._lease_cpu, gather=gather,
         )  # fmt: skip
+
+
+def _configured_audience(config: ClusterConfig, node_name: str) -> Audience:
+    """Return the audience with which a node starts: the one that its cluster.yaml implies."""
+    groups = {
+        node.id: replicated_groups(config, name) if omitted_groups(config, name) else None
+        for name, node in config.nodes.items()
+        if node.role == "gateway"
+    }
+    return Audience(groups.pop(config.nodes[node_name].id), groups)
 
 
 def _boot_id() -> int:

@@ -109,6 +109,7 @@ class Syncd:
         self._transport = parts.transport
         self._outbox = parts.outbox
         self._inbox = parts.inbox
+        self._audience = parts.audience
         self._roles = parts.roles
         self._groups = parts.groups
         self._balanced = parts.balanced
@@ -367,12 +368,17 @@ class Syncd:
                     )
                     self._parts.read_timeouts()
                     self._follower.on_held(effect.group, now=now)
+                    if self._audience.is_selective:
+                        self._send_beacon(now)  # New listeners skip to here.
+                    self._audience.hold(effect.group)
+                    self._parts.use_audience()
                     self._holder.start(effect, now=now)
                 case StopHolding(group=number):
                     self._log.info("group_released", group=name)
                     # Send the events read while holding. Those still in the socket are not sent.
                     self._outbox.flush()
                     self._holder.stop(number)
+                    self._audience.release(number, self._outbox.session, self._outbox.position)
                     self._server.cancel_group(number)
                 case BecomeStale(group=number):
                     flows = self._follower.on_stale(number, now=now)
@@ -473,11 +479,11 @@ class Syncd:
 
     def _schedule_beacon(self, now: float) -> None:
         """Set the time of the beacon after this one, which is later if the node is at rest."""
-        outbox, report = self._outbox, self._last_report
+        outbox, report, partners = self._outbox, self._last_report, self._audience.partners
         self._pace.on_beacon(
             self._news(),
             is_synced=report is not None and not report.reasons,
-            heard_at=self._inbox.beacon_at,
+            heard_at={peer: at for peer, at in self._inbox.beacon_at.items() if peer in partners},
             has_acknowledged=lambda peer_id: (
                 (outbox.ledger.acked(peer_id) or 0) == outbox.position
             ),
@@ -490,6 +496,19 @@ class Syncd:
         if self._pace.is_resting:
             self._work_at = 0.0  # The background work then needs no wake-up of its own.
 
+    def _send_beacon(self, now: float) -> None:
+        """Send a beacon to the partners, and now and then to the other peers."""
+        self._outbox.flush()
+        datagram = self._outbox.beacon(
+            {number: state.epoch for number, state in self._roles.states.items() if state.epoch},
+            self._inbox.acks(now=now),
+            self._parts.ring.fingerprints,
+            self._parts.reach.detour.deaf,
+            self._audience,
+        )
+        for peer_id in self._audience.beacon_copies(now=now):
+            self._transport.to_one(peer_id, datagram)
+
     def _beacons(self) -> None:
         """Send the beacons to the peers and to hafw-leased if they are due.
 
@@ -497,17 +516,13 @@ class Syncd:
         """
         now = time.monotonic()
         due = now >= self._beacon_at
+        if self._audience.has_changed:
+            self._parts.use_audience()
         if due:
             self._outbox.flush()
             self._schedule_beacon(now)
-            epochs = {n: s.epoch for n, s in self._roles.states.items() if s.epoch}
             self._parts.prober.work(now=now)
-            self._outbox.beacon(
-                epochs,
-                self._inbox.acks(now=now),
-                self._parts.ring.fingerprints,
-                self._parts.reach.detour.deaf,
-            )
+            self._send_beacon(now)
             if effects := self._roles.tick(now=now):
                 self._on_roles(effects)
         elif self._parts.reach.detour.pressing:

@@ -44,6 +44,7 @@ class SyncStatusBuilder:
         self._holder = parts.holder
         self._follower = parts.follower
         self._inbox = parts.inbox
+        self._audience = parts.audience
         self._outbox = parts.outbox
         self._transport = parts.transport
         self._detour = parts.reach.detour
@@ -62,7 +63,7 @@ class SyncStatusBuilder:
         reasons = {number: self._unsynced_reason(number, now) for number in self._roles}
         applied = [
             Position(sender_id, view.session, view.applied_seq)
-            for sender_id in self._peer_ids
+            for sender_id in sorted(self._audience.partners)
             if (view := self._inbox.stream.view(sender_id)) is not None
         ]
         return SyncBeacon(
@@ -194,6 +195,10 @@ class SyncStatusBuilder:
         confirmed = ledger.delays.get(sender_id)
         c50, c99 = (None, None) if confirmed is None else confirmed.percentiles(now)
         keys = self._inbox.peer_keys.view(sender_id)
+        is_owed = self._audience.owes(
+            sender_id, self._outbox.session, ledger.acked(sender_id) or 0
+        )
+        at_risk = ledger.at_risk(sender_id) if is_owed else 0
         return SyncPeerStatus(
             node_id=sender_id,
             session=0 if view is None else view.session,
@@ -204,18 +209,21 @@ class SyncStatusBuilder:
             beacon_age_ms=None if heard_at is None else (now - heard_at) * 1e3,
             delay_p50_ms=p50,
             delay_p99_ms=p99,
-            flows_at_risk=None if heard_at is None else ledger.at_risk(sender_id),
+            flows_at_risk=None if heard_at is None else at_risk,
             confirm_p50_ms=c50,
             confirm_p99_ms=c99,
             name=self._config.node_name(sender_id),
-            over=self._path_name(sender_id),
+            over=self._path_name(sender_id, now),
             seals_key=None if keys is None else keys.seals,
             seals_key_s=0.0 if keys is None else now - keys.since,
             opens_keys={} if keys is None else dict(keys.opens),
         )
 
-    def _path_name(self, peer_id: int) -> str:
+    def _path_name(self, peer_id: int, now: float) -> str:
         """Return "links", or the segment that carries the replication to the peer instead."""
+        if peer_id not in self._audience.partners:
+            heard_at = self._inbox.beacon_at.get(peer_id)
+            return "links" if heard_at is not None and now - heard_at <= HEARD_S else ""
         away = self._detour.away.get(peer_id)
         return "links" if away is None else away
 

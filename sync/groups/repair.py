@@ -18,7 +18,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 import msgspec
 
@@ -98,6 +98,7 @@ class ReplicaReconciler:
         """When each leftover is checked again, oldest first."""
         self._sweep_at: dict[int, float] = {}
         self._sweep: _Sweep | None = None
+        self._purged: Collection[int] = ()
         self._lookups_left, self._lookups_at = GONE_LOOKUPS_PER_S, 0.0
         self.marks = RestoredMarkCounts()
         self.blank: set[int] = set()
@@ -200,6 +201,11 @@ class ReplicaReconciler:
 
     # -- roles
 
+    def purge(self, groups: Collection[int]) -> None:
+        """Schedule one sweep of each group that this node does not replicate, but may have."""
+        self._purged = groups
+        self._sweep_at |= dict.fromkeys(groups, 0.0)
+
     def owes_a_sweep(self, group: int) -> bool:
         """Return True if a sweep of the group is scheduled or running."""
         return group in self._sweep_at or (self._sweep is not None and self._sweep.group == group)
@@ -241,7 +247,7 @@ class ReplicaReconciler:
         for group, due in self._sweep_at.items():
             if due <= now:
                 del self._sweep_at[group]
-                if self._may_delete(group):
+                if self._may_delete(group) or group in self._purged:
                     self.counters["sweeps_begun"] += 1
                     self._registry.set_all(group, Flag.UNPASSED)
                     self._sweep = _Sweep(group, self._start_dump(group))

@@ -114,7 +114,10 @@ class Detour:
         self.counters: Counter[str] = Counter()
 
     def use_segments(self, segments: Mapping[int, Sequence[str]]) -> None:
-        """Change the segments shared with the same peers. A detour over one that stays goes on."""
+        """Change the peers and their segments. A detour over a segment that stays goes on."""
+        self._peers = {
+            peer_id: self._peers.get(peer_id) or _Peer() for peer_id in sorted(segments)
+        }
         for peer_id, peer in self._peers.items():
             names = self._order[peer_id] = list(segments[peer_id])
             peer.segments = {name: way for name, way in peer.segments.items() if name in names}

@@ -17,6 +17,7 @@ from typing import assert_never
 import msgspec
 
 from hafw.replay_window import ReplayWindow
+from sync.peers.audience import Audience
 from sync.peers.incoming_stream import (
     Deliver,
     SendChallenge,
@@ -97,10 +98,12 @@ class Inbox:
         boot: int,
         reach: PeerReachability,
         read: Read = BY_REFERENCE,
+        audience: Audience | None = None,
     ) -> None:
         self._node_id = node_id
         self._cluster_id = cluster_id
         self._peers = frozenset(transport.peer_ids)
+        self._audience = audience or Audience(None, dict.fromkeys(self._peers))
         self.opener = Opener(keys, cluster_id=cluster_id, senders=self._peers)
         self._outbox = outbox
         self._transport = transport
@@ -127,7 +130,7 @@ class Inbox:
         self._beacon: tuple[bytes | None, int] = None, 0
         """The last such beacon and its sender."""
         self.pace_heard = False
-        """True if a beacon from a peer with a lower id has arrived. The main loop resets it."""
+        """True if a beacon from a partner with a lower id has arrived. The loop resets it."""
         self.epochs: dict[int, int] = {}
         """For each group, the newest epoch in any peer's beacon."""
         self._applied: dict[int, tuple[int, int, float]] = {}
@@ -190,7 +193,7 @@ class Inbox:
         A sender's acknowledgement advances only if `whole` returns True for it, meaning that its
         earlier flows are here too.
         """
-        for sender_id in self._peers:
+        for sender_id in self._audience.partners:
             view = self.stream.view(sender_id)
             if view is None:
                 continue
@@ -239,24 +242,7 @@ class Inbox:
                 effects = self.stream.on_challenge_reply(sender_id, session, nonce, seq, now=now)
                 return self._carry_out(effects, now)
             case Beacon():
-                if accepted:
-                    fresh = self._fresh(header)
-                    deaf = self._node_id in control.deaf if fresh else None
-                    self._reach.on_beacon(sender_id, way, deaf=deaf, now=now)
-                    if not fresh:
-                        return []
-                    self.beacon_at[sender_id] = now
-                    self._beacon = datagram, sender_id
-                    self.pace_heard |= sender_id < self._node_id
-                    self._boots[sender_id] = control.boot
-                    for group, epoch in control.epochs.items():
-                        self.epochs[group] = max(epoch, self.epochs.get(group, 0))
-                    self.peer_keys.on_beacon(sender_id, header.key_id, control.keys, now)
-                    self._on_ack(sender_id, control.acks.get(self._node_id), now)
-                effects = self.stream.on_beacon(
-                    sender_id, session, control.high_water, control.low_water, now=now
-                )
-                return self._carry_out(effects, now)
+                return self._carry_out(self._on_beacon(datagram, header, control, now, way), now)
             case PathProbe():
                 # A probe for another node, or one that was seen before, is a replay.
                 meant = accepted and control.to == self._node_id
@@ -285,8 +271,36 @@ class Inbox:
                 assert_never(control)
         return []
 
+    def _on_beacon(
+        self, datagram: bytes, header: Header, beacon: Beacon, now: float, way: ArrivalPath | None
+    ) -> list[StreamEffect]:
+        """Record what an authenticated beacon reports, or challenge its session."""
+        sender_id, session = header.sender_id, header.session
+        effects: list[StreamEffect] = []
+        if self.stream.accepted_session(sender_id) == session:
+            fresh = self._fresh(header)
+            deaf = self._node_id in beacon.deaf if fresh else None
+            self._reach.on_beacon(sender_id, way, deaf=deaf, now=now)
+            if not fresh:
+                return []
+            self.beacon_at[sender_id] = now
+            self._beacon = datagram, sender_id
+            self._audience.on_beacon(sender_id, beacon.groups)
+            self.pace_heard |= sender_id < self._node_id and sender_id in self._audience.partners
+            self._boots[sender_id] = beacon.boot
+            for group, epoch in beacon.epochs.items():
+                self.epochs[group] = max(epoch, self.epochs.get(group, 0))
+            self.peer_keys.on_beacon(sender_id, header.key_id, beacon.keys, now)
+            self._on_ack(sender_id, beacon.acks.get(self._node_id), now)
+            if beacon.last_seqs is not None:
+                needed = self._audience.needs_until(beacon.last_seqs)
+                effects = self.stream.skip(sender_id, needed, beacon.high_water, now=now)
+        return effects + self.stream.on_beacon(
+            sender_id, session, beacon.high_water, beacon.low_water, now=now
+        )
+
     def _on_ack(self, peer_id: int, ack: Ack | None, now: float) -> None:
-        """Apply a peer's acknowledgement, and release the datagrams that all peers have
+        """Apply a peer's acknowledgement, and release the datagrams that all partners have
         confirmed.
         """
         outbox = self._outbox
@@ -300,7 +314,8 @@ class Inbox:
             return
         if ack.seq != outbox.ledger.acked(peer_id):
             outbox.ledger.on_ack(peer_id, ack.seq, ack.age_us / 1e6, now=now)
-            outbox.ring.release(min(outbox.ledger.acked(peer) or 0 for peer in self._peers))
+            acked = (outbox.ledger.acked(peer) or 0 for peer in self._audience.partners)
+            outbox.ring.release(min(acked, default=0))
 
     def _is_copy(self, header: Header) -> bool:
         """Return True if a DELTAS datagram with this header has already been delivered."""
@@ -360,7 +375,7 @@ class Inbox:
         for wanted in repair.seqs:
             datagram = outbox.ring.get(wanted)
             assert datagram is not None, wanted
-            if repair.to_all:
+            if repair.to_all and sender_id in self._audience.listeners:
                 transport.to_all(datagram)
             else:
                 transport.unicast(sender_id, datagram, attempt=attempt)

@@ -7,7 +7,8 @@ or not at all. `StreamReceiver` guarantees:
 * Nothing of a session is delivered until the session is *accepted*: its sender has answered a
   fresh random challenge. So a recording of an earlier run is never accepted.
 * Within an accepted session, datagrams are delivered exactly once and in order, except across a
-  `StreamBroken`, which means that some are lost for good and a snapshot is needed.
+  `StreamBroken`, which means that some are lost for good and a snapshot is needed. `skip`
+  leaves out datagrams of groups that this node does not replicate.
 * A sender has one session. Accepting another retires the previous one permanently.
 
 ::
@@ -232,6 +233,20 @@ class StreamReceiver:
             return self._give_up(sender_id, s, "beyond the sender's ring", now)
         self._watch_gap(s, now)
         return []
+
+    def skip(self, sender_id: int, after: int, until: int, *, now: float) -> list[StreamEffect]:
+        """Skip the datagrams from `after` + 1 to `until` of the sender's accepted session.
+
+        Nothing is skipped while a datagram up to `after` is missing.
+        """
+        s = self._accepted[sender_id]
+        if not after <= s.delivered < until:
+            return []
+        self.counters["datagrams_skipped"] += until - s.delivered
+        s.delivered, s.high_water = until, max(s.high_water, until)
+        s.buffered = {seq: body for seq, body in s.buffered.items() if seq > until}
+        s.gap_since = s.nack_at = None
+        return self._advance(sender_id, s, now)
 
     def on_sign(self, sender_id: int, session: int, *, now: float) -> list[StreamEffect]:
         """Challenge the sender of any other datagram if its session is not the accepted one."""

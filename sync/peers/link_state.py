@@ -134,6 +134,12 @@ class PeerPaths:
         self._named_at: dict[int, float] = {}
         """When each peer last reported any path."""
 
+    def use_links(self, links: Mapping[int, Iterable[str]]) -> None:
+        """Change the peers whose links are probed, and keep what is known of those that stay."""
+        wanted = self._segments | {(peer, name) for peer, names in links.items() for name in names}
+        self._ways = {where: self._ways.get(where) or _PathState() for where in sorted(wanted)}
+        self.probed = True
+
     def use_segments(self, segments: Mapping[int, Iterable[str]]) -> None:
         """Change the segments shared with each peer, and keep what is known of other paths."""
         links = self._ways.keys() - self._segments

@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from sync.native._codec import Sealer, Sender
 from sync.peers.acks import AckTracker
+from sync.peers.audience import Audience
 from sync.peers.ring import DatagramRing, Retransmitter, SendRing
 from sync.wire.control import Ack, Beacon, Control, control_type, encode_control
 from sync.wire.datagram import (
@@ -163,17 +164,23 @@ class Outbox:
         acks: dict[int, Ack],
         keys: Mapping[int, int],
         deaf: Sequence[int] = (),
-    ) -> None:
-        """Send a beacon to all peers, with the stream's position, epochs, acknowledgements and
-        keys.
+        audience: Audience | None = None,
+    ) -> bytes:
+        """Send a beacon to the peers that get the deltas, and return it for the others.
+
+        It has the stream's position, epochs, acknowledgements and keys.
         """
         ring = self.ring
         now_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
         low_water = max(ring.low_water, self._repairs_from)
         beacon = Beacon(
-            ring.high_water, now_ns, epochs, low_water, self._boot, acks, dict(keys), list(deaf)
-        )
-        self._to_all(self.seal(beacon))
+            ring.high_water, now_ns, epochs, low_water, self._boot, acks, dict(keys), list(deaf),
+            groups=audience.own if audience else None,
+            last_seqs=audience.last_seqs(self.session, ring.high_water) if audience else None,
+        )  # fmt: skip
+        datagram = self.seal(beacon)
+        self._to_all(datagram)
+        return datagram
 
 
 class NativeOutbox(Outbox):

@@ -6,9 +6,10 @@ sends everything and receives unicast. The other is bound to the multicast group
 If a link's device or address is missing, or returns with another interface index, the link is
 reopened once a second while the others keep working.
 
-Routed links and IPv6 links carry only unicast. Routed links may share an address. The kernel then
-passes all their datagrams to one of their sockets, so each socket accepts the peers of all of
-them.
+Routed links and IPv6 links carry only unicast. So do all links of a cluster with routed segments,
+because its deltas are only for some peers (`sync.peers.audience`). Routed links may share an
+address. The kernel then passes all their datagrams to one of their sockets, so each socket accepts
+the peers of all of them.
 
 A datagram for all peers goes to the multicast group of each link, and by unicast to each peer that
 multicast does not reach (`sync.peers.link_state`).
@@ -92,7 +93,7 @@ class Transport:
             for name, peer in config.nodes.items()
             if name != node_name and peer.role == "gateway"
         }
-        self.unicast_only = config.sync.transport == "unicast"
+        self.unicast_only = config.sync.transport == "unicast" or bool(config.routed.segments)
         self._links = [
             _Link(
                 name, link.device, str(link.address.ip),
@@ -104,6 +105,7 @@ class Transport:
         ]  # fmt: skip
         self._away: dict[int, str] = {}
         self._by_unicast: frozenset[tuple[int, str]] = frozenset()
+        self._listeners = frozenset(self._peers)
         self._ways: dict[socket.socket, ArrivalPath] = {}
         self._next_reopen = 0.0
         self.counters: Counter[str] = Counter()
@@ -198,6 +200,12 @@ class Transport:
             self._by_unicast = by_unicast
             self._update_destinations()
 
+    def set_listeners(self, listeners: frozenset[int]) -> None:
+        """Limit the unicast copies of `to_all` to these peers."""
+        if listeners != self._listeners:
+            self._listeners = listeners
+            self._update_destinations()
+
     @property
     def link_count(self) -> int:
         """The number of sync links, not counting segments that stand in for them."""
@@ -233,6 +241,7 @@ class Transport:
                 *(
                     of[link.name]
                     for peer, of in self._peers.items()
+                    if peer in self._listeners
                     if (peer, link.name) in self._by_unicast or self._away.get(peer) == link.name
                 ),
             )
@@ -330,9 +339,16 @@ class Transport:
         self._count_error("receive", error)
 
     def to_all(self, datagram: bytes) -> None:
-        """Send a datagram to all peers over every link and detour. Receivers drop duplicates."""
+        """Send a datagram to all listeners over every link and detour. They drop duplicates."""
         for link, address in self._destinations:
             self._send(link, datagram, address)
+
+    def to_one(self, peer_id: int, datagram: bytes) -> None:
+        """Send a datagram to one peer by unicast, over every link and its detour."""
+        addresses, over = self._peers[peer_id], self._away.get(peer_id)
+        for link in self._links:
+            if link.name in addresses and (not link.segment or link.name == over):
+                self._send(link, datagram, addresses[link.name])
 
     def send_over(self, peer_id: int, link_name: str, datagram: bytes) -> None:
         """Send a datagram to one peer by unicast, over the named link or segment."""

@@ -50,7 +50,9 @@ class Beacon(msgspec.Struct, frozen=True, array_like=True):
     each group. `boot` is 64 bits of the boot id, or 0; it shows whether sender and receiver share
     a clock. `acks` acknowledges each peer's stream. `keys` has the fingerprints of the sync keys
     that the sender accepts. `deaf` lists the peers that it receives over no link
-    (`sync.peers.detour`).
+    (`sync.peers.detour`). `groups` lists the groups that the sender replicates, unless these are
+    all. `last_seqs` has the last DELTAS seq that may concern each group, unless all peers get all
+    deltas (`sync.peers.audience`).
     """
 
     high_water: Seq
@@ -61,6 +63,8 @@ class Beacon(msgspec.Struct, frozen=True, array_like=True):
     acks: Annotated[dict[NodeId, Ack], msgspec.Meta(max_length=NODES_MAX)] = {}
     keys: Annotated[dict[KeyId, Fingerprint], msgspec.Meta(max_length=KEYS_MAX)] = {}
     deaf: Annotated[list[NodeId], msgspec.Meta(max_length=NODES_MAX)] = []
+    groups: Annotated[frozenset[GroupIndex], msgspec.Meta(max_length=GROUPS_MAX)] | None = None
+    last_seqs: Annotated[dict[GroupIndex, Seq], msgspec.Meta(max_length=GROUPS_MAX)] | None = None
 
 
 class StreamNack(msgspec.Struct, frozen=True, array_like=True):

@@ -61,6 +61,7 @@ class Gateway:
         self.process: subprocess.Popen[bytes] | None = None
         self.log = self.paths.run / "syncd.log"
         self.role: RoleChange | None = None
+        self._other_roles: dict[int, RoleChange] = {}
         self.allows_rest = True
         self.beacons: list[SyncBeacon] = []
         self.heard_at: list[float] = []
@@ -143,11 +144,16 @@ class Gateway:
 
     def say(self, role):
         """Send a role to syncd, and keep repeating it as leased does."""
-        self.role = role
+        if role.group == 1:
+            self.role = role
+        else:
+            self._other_roles = {**self._other_roles, role.group: role}
         self._say_role()
 
     def _say_role(self):
         with self._saying:
+            for other in self._other_roles.values():
+                self._send(other)
             if (role := self.role) is not None:
                 self._send(role)
                 if self.allows_rest:

@@ -85,9 +85,8 @@ class ClusterTables:
         return group in report["roles"] and group not in report["not_synced"]
 
     def source(self, group: str) -> str:
-        """Return the gateway from which to read a group's flows; warn if it is unsynced.
-
-        Only a group's candidates have its flows. Another machine is asked if none is local.
+        """Return the local gateway with the best copy of a group's flows; warn if it is
+        unsynced.
         """
         order = self.config.groups[group].order
         nodes = [name for name in self.local if name in order]

@@ -4,6 +4,7 @@
 # not held here, the sender publishes under the group's newest epoch, which is its own, no version
 # goes backwards, and the flow is not rich and has no expectations. At any other delta it stops
 # without a change. The caller then sends the batch and passes that one delta to the reference.
+# A flow of a group that this node does not replicate is only counted.
 
 cdef enum:
     WATCHED_BYTES = 8192
@@ -42,6 +43,7 @@ cdef class Receiver:
     cdef readonly Batch batch
     cdef readonly uint64_t taken
     cdef uint64_t destroy_unknown
+    cdef uint64_t unknown_group
     cdef uint64_t regressions
     cdef uint8_t newest_op
     # The decoded deltas of one datagram. Those before `next_prepared` are applied.
@@ -264,8 +266,11 @@ cdef class Receiver:
         cdef unsigned int number = d.flow.mark >> 28
         cdef ReplicaView* group = &self.views[number]
         cdef Slot* slot
-        if d.flow.rich or not group.known:
+        if d.flow.rich:
             return False
+        if not group.known:
+            self.unknown_group += 1
+            return True
         slot = self.table.find(h)
         if not self.authorized(group, slot, d, sender_id):
             return False
@@ -399,8 +404,9 @@ cdef class Receiver:
 
     def take_counters(self):
         """Return and reset the counts for `ReplicaTable.counters`, or None if all are zero."""
-        if not (self.destroy_unknown or self.regressions):
+        if not (self.destroy_unknown or self.regressions or self.unknown_group):
             return None  # This is the usual case, on every turn.
         found = {"destroy_unknown": self.destroy_unknown, "tcp_regressions_refused": self.regressions}
-        self.destroy_unknown = self.regressions = 0
+        found["delta_unknown_group"] = self.unknown_group
+        self.destroy_unknown = self.regressions = self.unknown_group = 0
         return {name: count for name, count in found.items() if count}
