@@ -16,8 +16,10 @@ from tests.site.paths import (
     BEHIND,
     DMZ,
     GUEST,
+    INSIDE_ROUTED,
     INTERNET,
     LAN,
+    LINKS,
     ROUTER,
     UPLINKS,
     VIP,
@@ -26,6 +28,7 @@ from tests.site.paths import (
     Place,
     port_forward,
     prefixes,
+    transit,
 )
 from tests.support.inspection_engine import BLOCKED_PORT
 from tests.support.paths import ROOT
@@ -334,7 +337,7 @@ key("edit", "groups.main.segment_weights", {"lan": 500, "dmz": 50}, unreleased=T
 key("edit", "groups.main.addresses", [{"address": "10.0.7.1/32"}])
 key("edit", "groups.main.on_role", [{"run": "true"}])
 key("edit", "api.enabled", True, chance=0.1, unreleased=True)
-key("edit", "fast_path.enabled", True, chance=0.5, unreleased=True)
+key("edit", "fast_path.enabled", False, chance=0.5, unreleased=True)
 key("edit", "fast_path.flows_max", 4, unreleased=True)
 key("edit", "devices.mgmt", {"device": "mgmt*"})
 key("edit", "lease.heartbeat_ms", 150)
@@ -462,6 +465,77 @@ key("apply", "log_refused", True)
 key("apply", "clamp_mss", False)
 key("apply", "helpers", {"ftp": [21], "sip": [5060]})
 key("apply", "ssh_from", ["10.0.3.0/24"])
+
+# ---- routed sites -------------------------------------------------------------------------------
+# These features come last, because they rewrite what the others have configured.
+
+_ON_ETHERNET = (
+    "balance", "own-next-hop", "link-local-vip", "public-server", "vrf", "sync.segments",
+    "quiet-uplinks", "routes",
+)  # fmt: skip
+
+
+@feature(None, excludes=_ON_ETHERNET, unreleased=True)
+def routed(files):
+    """Put the inside networks behind routers, and each gateway into subnets of its own."""
+    segments = {at: {"networks": prefixes(at)} for at in INSIDE_ROUTED}
+    files.cluster["routed"] = {"segments": segments}
+    files.main["health_port"] = 7430
+    for segment in segments:
+        for node in files.gateways.values():
+            node["segments"][segment]["addresses"] = list(map(str, transit(segment, node["id"])))
+        for group in files.cluster["groups"].values():
+            if segment in group["vips"]:
+                group["vips"][segment] = []
+                group.get("upstream", {})[segment] = {"address": Place(segment).address(4)}
+
+
+def routed_feature(chance, *needs, **keys):
+    """Declare a feature that only a routed site can have."""
+    return feature(None, chance=chance, needs=("routed", *needs), unreleased=True, **keys)
+
+
+@routed_feature(0.5)
+def routed_links(files):
+    """Put a router into both links. The first uses IPv4, and the second IPv6."""
+    files.cluster["routed"]["links"] = list(LINKS)
+    for node in files.cluster["nodes"].values():
+        for place, link in enumerate(LINKS):
+            node["links"][link]["address"] = str(transit(link, node["id"])[place])
+
+
+@routed_feature(0.65, excludes=("send-from-virtual-mac", "groups.main.ignore_conflicts"))
+def routed_uplinks(files):
+    """Let the providers route the VIPs. The gateways stay in one subnet, as `uplinks` needs."""
+    segments = files.cluster["routed"]["segments"]
+    segments |= {uplink: {} for uplink in UPLINKS}
+    for name, group in files.cluster["groups"].items():
+        if group["vips"].keys() <= segments.keys():
+            del group["vrid"]
+        if name == "guests":
+            group["networks"] = prefixes("guest")
+
+
+@routed_feature(0.5, "routed-uplinks", excludes=("two-groups", "vlan", "redirect"))
+def shards(files):
+    """Spread the LAN and the guests over two groups. The servers stay with the first."""
+    vips = {uplink: Place(uplink, VIP["guests"]).addresses for uplink in UPLINKS}
+    second = {"index": 2, "order": files.main["order"][::-1], "vips": files.main["vips"] | vips}
+    files.cluster["groups"]["guests"] = second | {"upstream": files.main.get("upstream", {})}
+    files.main["networks"] = [*prefixes("dmz"), *prefixes("branch"), *prefixes("mapped")]
+    inside = [*prefixes("lan"), *prefixes("guest")]
+    files.cluster["shards"] = {"groups": ["main", "guests"], "inside": inside}
+
+
+@routed_feature(0.4)
+def ecmp(_files):
+    """The routers spread the flows over all gateways, whichever is ACTIVE."""
+
+
+@routed_feature(0.4)
+def late_routers(_files):
+    """The routers change their routes some seconds late."""
+
 
 # ---- live lists ---------------------------------------------------------------------------------
 

@@ -46,6 +46,7 @@ def main():
     )
     parser.add_argument("--seeds", type=int, default=1, help="how many seeds to run")
     parser.add_argument("--steps", type=int, default=10, help="the steps of each seed")
+    parser.add_argument("--routed", action="store_true", help="draw only routed sites")
     parser.add_argument("--plan", help="run this printed plan instead of a seed")
     parser.add_argument(
         "--shrink", type=int, default=20, help="the most runs to shorten a failure"
@@ -53,7 +54,7 @@ def main():
     parser.add_argument("--revert", choices=REVERTS, help="run the product without this fix")
     options = parser.parse_args()
     seeds = range(options.seed, options.seed + options.seeds)
-    plans = ((f"seed-{seed}", draw(seed, options.steps)) for seed in seeds)
+    plans = ((f"seed-{seed}", draw(seed, options.steps, routed=options.routed)) for seed in seeds)
     try:
         chosen = [("plan", parse(options.plan))] if options.plan else plans
     except ValueError as error:

@@ -2,10 +2,22 @@
 
 from dataclasses import dataclass, replace
 from functools import cache, cached_property
+from itertools import combinations
 from typing import NamedTuple
 
 from tests.site.features import FEATURES, SERVICE, files_of
-from tests.site.paths import ALLOWED, FORBIDDEN, LINKS, UPLINK, UPLINKS, VIP, Place
+from tests.site.paths import (
+    ALLOWED,
+    DHCP_PORT,
+    FORBIDDEN,
+    GUEST,
+    LAN,
+    LINKS,
+    UPLINK,
+    UPLINKS,
+    VIP,
+    Place,
+)
 
 PROVIDER = "internet"
 """The host that has the providers' routers."""
@@ -13,6 +25,8 @@ FAULTS_MAX = 3
 """With so few faults, two running gateways that are not isolated still share a segment."""
 ORDERS = ("drain", "maintenance")
 """The kinds of `Fault` that are an operator's orders, and break nothing."""
+SECOND_SHARD = {LAN.address(6), *GUEST.addresses}
+"""The hosts that the hash gives to the second of two shards. No release may change that."""
 _OPTIONAL = [path for each in FEATURES.values() for path in each.opens + each.closes + each.keeps]
 PROBES = tuple(probe for path in (*ALLOWED, *FORBIDDEN, *_OPTIONAL) for probe in path.probes)
 
@@ -63,7 +77,13 @@ class State:
     def segments(self):
         return list(_cluster(self.features)["nodes"]["gw1"]["segments"])
 
+    @property
+    def routed_segments(self):
+        return list(_cluster(self.features).get("routed", {}).get("segments", ()))
+
     def group_of(self, probe):
+        if "shards" in self.features and probe.path.server.segment == UPLINK:
+            return "guests" if probe.path.client.address(probe.family) in SECOND_SHARD else "main"
         is_guest = probe.path.client.network == "guest" and "two-groups" in self.features
         return "guests" if is_guest else "main"
 
@@ -73,6 +93,8 @@ class State:
         paths = set(ALLOWED)
         for each in FEATURES.values():
             paths |= {*each.keeps, *(each.opens if each.name in self.features else each.closes)}
+        if "routed" in self.features:  # Broadcasts end at the router.
+            paths = {path for path in paths if path.port != DHCP_PORT}
         return frozenset(probe for probe in PROBES if probe.path in paths)
 
     @cached_property
@@ -177,7 +199,11 @@ class State:
         """True if the model can predict this state.
 
         It cannot if a gateway returns with an old policy and finds no peer that has the new one.
+        Nor can it if routed gateways have no link between them, over which they relay and vote.
         """
+        pairs = combinations(self.present_gateways if self.routed_segments else (), 2)
+        if not all(self.linked(*pair) for pair in pairs):
+            return False
         can_catch_up = self.is_manageable and not self.behind & {*self.present}
         return len(self.failures) <= FAULTS_MAX and (can_catch_up or not self.behind)
 

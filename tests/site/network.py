@@ -19,20 +19,37 @@ from hafw.lab.timeouts import run_with_idle_timeout
 from hafw.lab.topology import HOST_SYSCTLS, SWITCH_SYSCTLS, remove_namespaces
 from tests.site.features import EXAMPLE, OTHER_VRID, SERVICE, SERVICE_DOWN, files_of
 from tests.site.model import PROBES, PROVIDER
-from tests.site.paths import LINKS, NETWORKS, ROUTER, UPLINKS, VIP, Place, prefixes
+from tests.site.paths import (
+    INSIDE_ROUTED,
+    LINKS,
+    NETWORKS,
+    ROUTER,
+    UPLINKS,
+    VIP,
+    Place,
+    prefixes,
+    transit,
+)
 from tests.support import inspection_engine
 from tests.support.waiting import wait_for
 
 PROGRAMS = Path(sys.executable).parent
 COMMAND_S = 60
 SWITCH = "switch"
-HOSTS = sorted({network.host for network in NETWORKS.values()})
+CORE = "core"
+"""The router of routed links."""
+HOSTS = [*sorted({network.host for network in NETWORKS.values()}), CORE]
 INSIDE = ("lan", "guest", "dmz", "vlan")
 BRANCH_ROUTER = Place("wan", 50)
 SITE_PREFIXES = ("10.0.0.0/16", "2001:db8::/48")
+EVERYTHING = ("0.0.0.0/0", "::/0")
+LINK_MTU = 1600
+"""Room for the header of relayed packets."""
 CLIENT_SYSCTLS = {
     # Where the kernel allows it, TCP retries every second, and so resumes soon after an outage.
     "net/ipv4/tcp_rto_max_ms": 1000,
+    "net/ipv4/fib_multipath_hash_policy": 1,
+    "net/ipv6/fib_multipath_hash_policy": 1,
 }
 INIT = """
 set -e
@@ -55,6 +72,12 @@ for _ in sys.stdin:
     print("END", flush=True)
 """
 """`hafwctl status --json` for each line of input. Starting Python would cost ten times as much."""
+NO_REDIRECTS = """
+add table inet core
+add chain inet core output { type filter hook output priority 0; }
+add rule inet core output icmp type redirect drop
+add rule inet core output icmpv6 type nd-redirect drop
+"""
 WIREGUARD = ("env", "GOMAXPROCS=1", "wireguard-go", "-f")
 
 
@@ -94,7 +117,7 @@ def _interface(device, addresses):
 def _default_routes(router, metric=1024):
     return [
         f"route replace {everything} via {address} metric {metric}"
-        for everything, address in zip(("0.0.0.0/0", "::/0"), router.addresses, strict=True)
+        for everything, address in zip(EVERYTHING, router.addresses, strict=True)
     ]
 
 
@@ -207,6 +230,7 @@ class Network:
         self._nodes = files_of(state.features | {"vlan"}).cluster["nodes"]
         self._bridged = {"lan"} if "bridge" in state.features else set()
         self._has_two_groups = "two-groups" in state.features
+        self._routed = {*state.routed_segments, *LINKS * ("routed-links" in state.features)}
         self.machines = {name: Machine(name, folder / name, programs) for name in self._nodes}
         self._namespaces = [namespace_of(host) for host in (SWITCH, *HOSTS)]
         self._ports = {}
@@ -232,7 +256,9 @@ class Network:
             private = _run("wg", "genkey").stdout.strip()
             self._keys[side] = private, _run("wg", "pubkey", stdin=private).stdout.strip()
         for host in INSIDE:
-            self._add_host(host, [Place(host)], _default_routes(Place(host, VIP["main"])))
+            default = _default_routes(Place(host, VIP["main"]))
+            self._add_host(host, [Place(host)], self._router_ports(host) or default)
+        self._add_core()
         self._add_internet()
         self._add_branch()
 
@@ -276,6 +302,43 @@ class Network:
         """Give a host the default router with this host number."""
         _ip(_enter(host), _default_routes(Place(host, number)))
 
+    def route_by_gateways(self, host, segment, destinations, gateways):
+        """Route an IPv4 and an IPv6 destination from a host through the gateways' own addresses."""
+        ports = [self._nodes[name]["segments"][segment]["addresses"] for name in gateways]
+        commands = [
+            f"route replace {to} "
+            + " ".join(f"nexthop via {at.partition('/')[0]} dev {segment}" for at in addresses)
+            for to, *addresses in zip(destinations, *ports, strict=True)
+        ]
+        _ip(_enter(host), commands)
+
+    def _router_ports(self, network):
+        """Return the commands that give a network's router an address in each node's subnet."""
+        if network not in self._routed:
+            return []
+        ids = [node["id"] for node in self._nodes.values()]
+        return _interface(network, [str(a) for at in ids for a in transit(network, at, ROUTER)])
+
+    def _routes_of_node(self, node, network):
+        """Return the commands that give a node its routes over a routed network."""
+        routers = [address.ip for address in transit(network, node["id"], ROUTER)]
+        if network in INSIDE_ROUTED:
+            pairs = zip(prefixes(network), routers, strict=True)
+            return [f"route replace {to} via {router}" for to, router in pairs]
+        place = LINKS.index(network)
+        subnets = transit(network, 0)[place].network.supernet(8)
+        return [f"route replace {subnets} via {routers[place]}"]
+
+    def _add_core(self):
+        """Add the router of the links, if they are routed."""
+        namespace = namespace_of(CORE)
+        _set_sysctls(namespace, {"net/ipv4/ip_forward": 1, "net/ipv6/conf/all/forwarding": 1})
+        for link in self._routed.intersection(LINKS):
+            _ip(_enter(SWITCH), [self._cable(CORE, link, link, namespace)])
+            _ip(_enter(CORE), self._router_ports(link))
+        if self._routed:  # The subnets share a switch, and must not learn of the shorter way.
+            _run(*_enter(CORE), "nft", "-f", "-", stdin=NO_REDIRECTS)
+
     def _follow_interfaces(self, state, name):
         """Create and delete a node's interfaces, as its system's network configuration would."""
         machine, switch, own = self.machines[name], [], ["link set lo up"]
@@ -294,6 +357,8 @@ class Network:
                 own += _interface(device, interface.get("addresses") or [interface["address"]])
                 if network in UPLINKS:
                     own += _default_routes(Place(network, ROUTER), 1024 + UPLINKS.index(network))
+                elif network in self._routed:
+                    own += self._routes_of_node(node, network)
             elif not is_wanted and self._ports.pop((name, network), None):
                 switch.append(f"link del {name}-{network}")
                 if network in self._bridged:
@@ -312,9 +377,10 @@ class Network:
         self._created += 1
         host_number = [*self.machines, *HOSTS].index(host)
         mac = f"02:68:61:66:{host_number:02x}:{[*NETWORKS, *LINKS].index(network):02x}"
+        mtu = LINK_MTU if self._routed and network in LINKS else 1500
         return (
             f"link add {host}-{network} index {1000 + self._created} up master {network} "
-            f"type veth peer name {device} address {mac} netns {namespace}"
+            f"mtu {mtu} type veth peer name {device} mtu {mtu} address {mac} netns {namespace}"
         )
 
     def _add_host(self, host, places, routes):

@@ -1,5 +1,6 @@
 """The addresses of the reference site, and the paths through it that the test probes. Pure."""
 
+from ipaddress import ip_interface
 from typing import NamedTuple
 
 
@@ -16,6 +17,8 @@ UPLINK = "uplink"
 """The segment of the Internet, which is whichever uplink a flow takes."""
 UPLINKS = ("wan", "wan2")
 LINKS = ("sync0", "sync1")
+INSIDE_ROUTED = ("lan", "guest", "dmz")
+"""The segments that the feature `routed` puts behind routers."""
 NETWORKS = {
     "lan": Network("10.0.1.", "2001:db8:0:1::", "lan", "lan"),
     "guest": Network("10.0.2.", "2001:db8:0:2::", "guest", "guest"),
@@ -66,6 +69,15 @@ class Place(NamedTuple):
 def prefixes(network):
     """Return the IPv4 and the IPv6 prefix of a network."""
     return [f"{NETWORKS[network].v4}0/24", f"{NETWORKS[network].v6}/64"]
+
+
+def transit(network, node_id, number=1):
+    """Return an IPv4 and an IPv6 address in the subnet between a node and a network's router."""
+    subnet = (*INSIDE_ROUTED, *LINKS).index(network) + 1
+    return [
+        ip_interface(f"10.{100 + subnet}.{node_id}.{number}/24"),
+        ip_interface(f"2001:db8:{100 + subnet}:{node_id}::{number}/64"),
+    ]
 
 
 LAN, GUEST, DMZ, VLAN, BEHIND, BRANCH, INTERNET = map(

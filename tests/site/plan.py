@@ -12,6 +12,7 @@ KIND_CHANCE = 0.55
 RELEASED_CHANCE = 0.2
 """The probability that a seed starts with only released features, as the step `upgrade` needs."""
 TRIES_MAX = 1000
+_ROUTED = {name for name, each in FEATURES.items() if "routed" in (name, *each.needs)}
 
 
 class Plan(NamedTuple):
@@ -44,14 +45,18 @@ def parse(text):
     return plan
 
 
-def draw(seed, count):
-    """Return the plan of a seed, with `count` steps."""
+def draw(seed, count, *, routed=False):
+    """Return the plan of a seed, with `count` steps. With `routed`, the site is always routed."""
     rng = random.Random(seed)
     features: frozenset[str] = frozenset()
-    is_released = rng.random() < RELEASED_CHANCE
-    for name, each in FEATURES.items():
+    is_released = rng.random() < RELEASED_CHANCE and not routed
+    # Routing has a random source of its own, so that it leaves the other seeds' plans unchanged.
+    routing = random.Random(f"routing {seed}")
+    for name in sorted(FEATURES, key=lambda name: name not in _ROUTED):
+        each = FEATURES[name]
         chance = 0 if is_released and each.unreleased else each.chance
-        if rng.random() < chance and compatible(features | {name}):
+        drawn = (routing if name in _ROUTED else rng).random() < chance
+        if (drawn or (routed and name == "routed")) and compatible(features | {name}):
             features |= {name}
     weights = {name: kind.weight * (rng.random() < KIND_CHANCE) for name, kind in KINDS.items()}
     weights["undo"] = KINDS["undo"].weight

@@ -19,6 +19,7 @@ from tests.site.model import State
 from tests.site.network import PROGRAMS, Network
 from tests.site.paths import UPLINK, VIP, prefixes
 from tests.site.plan import Plan, states_of
+from tests.site.routers import Routers
 from tests.site.steps import KINDS
 from tests.site.traffic import Traffic
 from tests.support import earlier_release
@@ -93,7 +94,7 @@ class Site:
         self.network = network
         self._stack, self._say = stack, say
         self._machines = network.machines
-        self._traffic = self._seen = None
+        self._traffic = self._seen = self._routers = None
         self._last_holders = {}
 
     def start(self, state):
@@ -105,6 +106,10 @@ class Site:
         self._stack.callback(self._traffic.close)
         self._traffic.begin_step(state.usable, kept=())
         self._traffic.start()
+        if state.routed_segments:
+            self._routers = Routers(self.network, state, self._traffic.holders)
+            self._routers.start()
+            self._stack.callback(self._routers.close)
         self.hafwctl("gw1", "key", "init")
         for name, machine in self._machines.items():
             if name != "gw1":
@@ -124,6 +129,8 @@ class Site:
         }
         self._traffic.begin_step(after.usable, kept)
         booted = self.network.follow(during) + self.network.follow(after)
+        if self._routers:
+            self._routers.state = after
         for machine in booted:
             machine.start_hafwd()
         if booted and "synproxy" not in after.features:
@@ -216,6 +223,11 @@ class Site:
 
     def stray(self, state):
         backups = [at for at in state.present_gateways if at != self._seen.active.get("main")]
+        if self._routers:
+            self._routers.misled_to = backups[0]
+            time.sleep(2 * STRAY_S)
+            self._routers.misled_to = None
+            return
         for number in (state.gateways.index(backups[0]) + 1, VIP["main"]):
             for host in ("lan", "dmz"):
                 self.network.route(host, number)

@@ -122,7 +122,11 @@ class Mute(_Lasting):
 
     def faults(self, state):
         checked = "no-upstream" not in state.features
-        return _segment_ports(state) + [(PROVIDER, uplink) for uplink in UPLINKS if checked]
+        # A routed segment has no heartbeats, so only an upstream check can notice this fault.
+        ports = [
+            at for at in _segment_ports(state) if checked or at[1] not in state.routed_segments
+        ]
+        return ports + [(PROVIDER, uplink) for uplink in UPLINKS if checked]
 
 
 class Remove(_Lasting):
@@ -262,7 +266,7 @@ class Swallow(Kind):
     weight = 2
 
     def choices(self, state):
-        is_tested = "self-test" in state.features and not state.faults
+        is_tested = "self-test" in state.features and not (state.faults or state.routed_segments)
         return [()] if is_tested and not state.has_swallowed else []
 
     def after(self, state):

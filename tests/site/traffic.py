@@ -108,6 +108,10 @@ class Traffic(threading.Thread):
             for probe in self._streams.keys() & probes:
                 self._abort(probe)
 
+    def holders(self):
+        """Return the gateway whose gate was last seen open, for each group that has one."""
+        return self._active
+
     def observe(self, since):
         """Wait for a complete round that began after `since` and after the last failover."""
         while True:

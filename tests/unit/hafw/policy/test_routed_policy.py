@@ -65,7 +65,9 @@ def test_each_address_belongs_to_the_segment_with_the_longest_prefix():
     subnets = {at.network: name for name, port in ports for at in port.addresses}
     for _ in range(200):
         near = draw.choice(list(subnets))
-        listed = ip_network((near[draw.randrange(256)], draw.randint(0, near.prefixlen + 8)), False)
+        listed = ip_network(
+            (near[draw.randrange(256)], draw.randint(0, near.prefixlen + 8)), False
+        )
         routed = RoutedConfig(segments={"lan": {"networks": [str(listed)]}, "wan": {}})
         networks = segment_networks(lab.model_copy(update={"routed": routed}), lab.nodes["gw1"])
         owners = {listed: "lan"} | subnets
