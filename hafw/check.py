@@ -171,7 +171,7 @@ def _cluster_warnings(cluster: ClusterConfig) -> list[str]:
             "one voter: no other node can take over; add a gateway and, once it has joined, a "
             "witness"
         ]
-    if cluster.quorum == "two-node" and _has_only_links(cluster):
+    if cluster.quorum == "two-node" and not cluster.has_segment_heartbeats:
         return [
             "two nodes without a witness, and no segment carries heartbeats: if the links between "
             "them are cut, both forward (split brain); a witness prevents that"
@@ -187,15 +187,6 @@ def _cluster_warnings(cluster: ClusterConfig) -> list[str]:
             "lets one continue alone, with weaker guarantees)"
         ]
     return []
-
-
-def _has_only_links(cluster: ClusterConfig) -> bool:
-    """Return True if no segment carries heartbeats."""
-    return all(
-        port.ipv4 is None or name in cluster.silent_segments
-        for node in cluster.nodes.values()
-        for name, port in node.segments.items()
-    )
 
 
 def _cluster_notes(cluster: ClusterConfig) -> list[str]:
@@ -215,7 +206,7 @@ def _cluster_notes(cluster: ClusterConfig) -> list[str]:
             )
         elif len({link.device for link in node.links.values()}) == 1:
             notes.append(f"the links of node {name} share one interface, so they fail together")
-    if len(cluster.nodes) > 2 and _has_only_links(cluster):
+    if len(cluster.nodes) > 2 and not cluster.has_segment_heartbeats:
         notes.append(
             "no segment carries heartbeats: a gateway stops forwarding when its links no longer "
             "reach a majority of the nodes"

@@ -129,6 +129,11 @@ class NodePaths:
         return self.lib / "era"
 
     @property
+    def longest_lease(self) -> Path:
+        """The file with the longest lease that may still run (`cluster.leased.longest_file`)."""
+        return self.lib / "longest-lease"
+
+    @property
     def standing(self) -> Path:
         """The file with Raft's last candidate ranking (`cluster.leased.placement_file`)."""
         return self.lib / "standing"

@@ -45,7 +45,6 @@ from hafw.paths import NodePaths
 
 _BPFFS_MAGIC = 0xCAFE4A11
 _BPFFS_MOUNT = Path("/sys/fs/bpf")
-_DEADLINE_AHEAD_MS_MAX = LEASE_MS_MAX * 2
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -273,6 +272,8 @@ class GateWriter(_Page):
     it.
     """
 
+    longest_lease_ms = LEASE_MS_MAX
+
     @classmethod
     def open(cls, paths: NodePaths) -> Self:
         """Map a node's gate for writing. Raises StateError if there is no gate."""
@@ -282,10 +283,10 @@ class GateWriter(_Page):
         """Set a group's deadlines, with two 8-byte stores and no system call.
 
         Opening stores accept first, and closing stores announce first, so the node never sends
-        without also receiving. No lease lasts longer than a second, so a deadline more than two
-        seconds ahead is a bug, and is refused.
+        without also receiving. A deadline more than twice `longest_lease_ms` ahead is a bug, and
+        is refused.
         """
-        latest_ns = _now_ns() + _DEADLINE_AHEAD_MS_MAX * 1_000_000
+        latest_ns = _now_ns() + 2 * self.longest_lease_ms * 1_000_000
         assert 0 <= announce_ns <= latest_ns, announce_ns
         assert 0 <= accept_ns <= latest_ns, accept_ns
         cells = self._cells

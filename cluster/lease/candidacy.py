@@ -11,6 +11,8 @@ while another node has them.
 
 A synced candidate may fail to claim, because it receives nothing or its disk hangs. An unsynced
 node waits for it until the group has been claimable for `LAST_RESORT_LEASES` leases.
+
+A lease counts as at most one second here, but an unsynced candidate waits at least a whole lease.
 """
 
 from __future__ import annotations
@@ -92,8 +94,9 @@ class Candidacy:
         self._view = view
         self._acceptor = acceptor
         self._own = view.params.node_id
-        self._unsynced_timer = ConditionTimer(UNSYNCED_LEASES * view.params.lease_ns)
-        self._last_resort_timer = ConditionTimer(LAST_RESORT_LEASES * view.params.lease_ns)
+        step_ns, lease_ns = view.params.step_ns, view.params.lease_ns
+        self._unsynced_timer = ConditionTimer(max(UNSYNCED_LEASES * step_ns, lease_ns))
+        self._last_resort_timer = ConditionTimer(max(LAST_RESORT_LEASES * step_ns, 2 * lease_ns))
         self._free_since_ns: int | None = None
         self._forced_until_ns = 0
         self.at_ns: int | None = None
@@ -171,7 +174,7 @@ class Candidacy:
         if unsynced_ns is not None:
             # The nodes' waits can start a heartbeat or a disk write apart, so spacing them by one
             # heartbeat per rank would not preserve the order.
-            unsynced_ns += place * view.params.lease_ns
+            unsynced_ns += place * view.params.step_ns
         expires_ns = min(
             (due for due in (unsynced_ns, last_resort_ns) if due is not None), default=None
         )

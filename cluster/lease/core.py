@@ -5,7 +5,8 @@ At most one node is ACTIVE for each group (ADR 0005), for these reasons:
 1. A voter that granted a lease of T grants none to another node for T(1+ε) (`acceptor`).
 2. A holder uses T(1-ε), counted from when it *sent* the granted request (`proposer`).
 3. A voter votes for nobody for M(1+ε) after it starts. It also refuses every epoch of an era below
-   its own, which it raised and stored on disk first (this module).
+   its own, which it raised and stored on disk first (this module). M exceeds the longest lease
+   that the voter may have granted, also under an earlier cluster.yaml (ADR 0051).
 4. The gate takes absolute deadlines, so an effect that is carried out late can only end early.
 5. Only the holder releases a lease, for its own epoch, and after closing its announce gate.
 6. A group that leaves cluster.yaml keeps its acceptor, so a voter that gets the group back still
@@ -31,6 +32,7 @@ from typing import assert_never
 from msgspec.structs import replace
 
 from cluster.lease.events import (
+    NEWCOMER,
     NS_PER_MS,
     BlockedReported,
     Effect,
@@ -110,7 +112,7 @@ class LeaseCore:
         (`era_durable`). `record` is the content of the voters file, and defaults to the founding
         set.
         """
-        assert params.lease_ns <= params.lease_ns_max <= params.restart_wait_ns
+        assert params.lease_ns_max <= params.restart_wait_ns
         sessions = SessionTable(
             params.node_id, lambda: rng.randrange((1 << SESSION_ID_BITS) - 1) + 1
         )
@@ -355,12 +357,12 @@ class LeaseCore:
         messages: list[Message] = [beat, *riding]
         for group in self.groups.values():
             messages += group.repeat(now_ns)
-        sent = view.send(0, *messages)
+        seq, sent = view.send_heartbeat(messages)
         view.counters["heartbeats_sent"] += 1
-        self._beats_sent[sent.envelope.seq] = now_ns
+        self._beats_sent[seq] = now_ns
         while len(self._beats_sent) > BEATS_SENT_MAX:
             del self._beats_sent[next(iter(self._beats_sent))]
-        effects: list[Effect] = [sent, *view.fitness.changes_to_log()]
+        effects: list[Effect] = [*sent, *view.fitness.changes_to_log()]
         for group in self.groups.values():
             effects += group.grant_alone(now_ns)
         return effects + self._asks.tick(now_ns)
@@ -376,6 +378,8 @@ class LeaseCore:
             return
         view.flaps.on_heartbeat(peer, now_ns)
         view.want_era(beat.era)
+        if view.voters.id == NEWCOMER:
+            view.wait_like_peers(now_ns)
         self.voters.on_beat(beat)
         for node, echoed_seq, held_ns in beat.echoes:
             if node == self.params.node_id and echoed_seq in self._beats_sent:

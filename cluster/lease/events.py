@@ -108,6 +108,11 @@ class DampingParams(msgspec.Struct, frozen=True):
     quiet_ns_max: int
 
 
+def is_unicast_link(config: ClusterConfig, node_name: str, link: str) -> bool:
+    """Return True if a link carries no multicast, because it is routed or uses IPv6."""
+    return link in config.routed.links or config.nodes[node_name].links[link].address.version == 6
+
+
 class LeaseParams(msgspec.Struct, frozen=True):
     """The configuration of the lease core, with times in nanoseconds of the node's own clock.
 
@@ -123,6 +128,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
     lease_ns: int
     restart_wait_ns: int = RESTART_WAIT_MS * NS_PER_MS
     lease_ns_max: int = LEASE_MS_MAX * NS_PER_MS
+    """The longest lease that every voter grants, and that `restart_wait_ns` covers."""
     beacon_ns: int = 20 * NS_PER_MS
     announce_interval_ns: int = 10_000 * NS_PER_MS
     drift_ppm: int = int(DRIFT * PPM)
@@ -137,6 +143,10 @@ class LeaseParams(msgspec.Struct, frozen=True):
     settle_ns: int = SETTLE_MS * NS_PER_MS
     rest_beacon_ns: int = 0
     """The interval between hafw-syncd's beacons while it is at rest."""
+    earlier_lease_ns: int = 0
+    """The longest lease that an earlier process of this node may have granted or held."""
+    unicast: bool = False
+    """True if no link carries multicast, so that each peer gets a heartbeat of its own."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeaseParams:
@@ -177,6 +187,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
             beacon_ns=config.sync.beacon_ms * NS_PER_MS,
             rest_beacon_ns=config.sync.rest_beacon_ms * NS_PER_MS,
             announce_interval_ns=int(config.lease.announce_interval_s * 1e9),
+            unicast=all(is_unicast_link(config, node_name, link) for link in node.links),
             two_node=config.quorum == "two-node",
             files_digest=files_digest(config),
             damping=DampingParams(
@@ -187,6 +198,20 @@ class LeaseParams(msgspec.Struct, frozen=True):
             if config.damping.losses
             else None,
         )
+
+    @property
+    def longest_ns(self) -> int:
+        """The longest lease that this process requests or grants."""
+        return max(self.lease_ns, self.lease_ns_max)
+
+    @property
+    def step_ns(self) -> int:
+        """The unit of waits that do not protect a lease: the lease, up to `lease_ns_max`."""
+        return min(self.lease_ns, self.lease_ns_max)
+
+    def wait_after_ns(self, lease_ns: int) -> int:
+        """Return M, the wait that outlasts this process's leases and one of `lease_ns`."""
+        return self.restart_wait_ns + max(lease_ns, self.longest_ns) - self.lease_ns_max
 
     def label(self, node_id: int) -> str:
         """Return a node's name for messages, or ``node ID`` if cluster.yaml does not have it."""
@@ -396,9 +421,10 @@ class SendEnvelope(msgspec.Struct, frozen=True):
 
 
 class SendPulse(msgspec.Struct, frozen=True):
-    """The effect of sending a signed pulse to all nodes, over every link."""
+    """The effect of sending a signed pulse to node `to` (0 for all), over every link."""
 
     datagram: bytes
+    to: int = 0
 
 
 class SetGate(msgspec.Struct, frozen=True):

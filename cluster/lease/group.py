@@ -213,7 +213,7 @@ class GroupCore:
             answer = self.acceptor.refuse(ask.epoch, era=view.era, now_ns=now_ns)
         elif isinstance(ask, LeasePrepare):
             answer = self.acceptor.prepare(sender, ask, era=view.era, now_ns=now_ns)
-        elif not 0 < ask.lease_ns <= view.params.lease_ns_max:
+        elif not 0 < ask.lease_ns <= view.params.longest_ns:
             view.counters["lease_too_long"] += 1
             return []
         else:
@@ -509,7 +509,7 @@ class GroupCore:
             view.counters["claims_outbid"] += 1
             pause_ns = view.rng.randrange(view.params.heartbeat_ns)
             return self.proposer.drop(retry_ns=now_ns + pause_ns)
-        if now_ns - claim.started_ns > view.params.lease_ns:
+        if now_ns - claim.started_ns > view.params.step_ns:
             view.counters["claims_timed_out"] += 1
             pause_ns = view.rng.randrange(view.params.heartbeat_ns)
             return self.proposer.drop(retry_ns=now_ns + pause_ns)
@@ -545,5 +545,5 @@ class GroupCore:
         self._view.counters["takeovers_abandoned"] += 1
         self._takeover.settle()
         effects = self._close_gate("takeover_abandoned", now_ns)
-        self.proposer.retry_ns = now_ns + self._view.params.lease_ns
+        self.proposer.retry_ns = now_ns + self._view.params.step_ns
         return [*effects, *self.proposer.give_up(held.epoch)]

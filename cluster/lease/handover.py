@@ -11,7 +11,8 @@ gives the group to another node if a local fault requires that.
 
 POSITION closes the *announce* gate, and leaves *accept* at its stored deadline without renewing
 it. The lease itself is still renewed, so the holder may open again. `LeaseRelease` gives the lease
-up and makes this node BACKUP. It is repeated with each heartbeat for one lease.
+up and makes this node BACKUP. It is repeated with each heartbeat for one lease. In all these
+waits, a lease counts as at most one second.
 
 The new holder opens its gate only after it has applied the old holder's last change. The release
 that carries this position may be lost on the way. But only voters that received it may vote for
@@ -55,7 +56,7 @@ class HandOverTarget:
 
     def __init__(self, params: LeaseParams, role: Role) -> None:
         self._own = params.node_id
-        self._wait_ns = TARGET_LEASES * params.lease_ns
+        self._wait_ns = TARGET_LEASES * params.step_ns
         self._role = role
         self._given: LeaseRelease | None = None
         """The newest release to this node, kept until its gate opens."""
@@ -343,8 +344,8 @@ class HandOver:
         ]
 
     def _close_announce(self, now_ns: int) -> SetGate:
-        """Return the effect that closes the announce gate, and limits accept to a normal lease."""
-        lease_ns = self._view.params.shorter(self._view.params.lease_ns)
+        """Return the effect that closes the announce gate, and limits accept to `step_ns`."""
+        lease_ns = self._view.params.shorter(self._view.params.step_ns)
         accept_ns = min(self._group.gate_ns, now_ns + lease_ns)
         return SetGate(self._group.params.index, 0, accept_ns)
 
@@ -367,7 +368,7 @@ class HandOver:
         held = self._group.proposer.held
         assert held is not None
         assert held.epoch == move.epoch
-        lease_ns = self._view.params.lease_ns
+        lease_ns = self._view.params.step_ns
         index = self._group.params.index
         move.step = HandOverPhase.RELEASED
         if move.force and not self._view.synced(move.target, index, now_ns):

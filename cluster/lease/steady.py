@@ -168,7 +168,7 @@ class SteadyState:
             return []
         old_ns = renewer.deadline_ns
         if answer := renewer.receive(pulse, link, now_ns):
-            return [SendPulse(answer)]
+            return [SendPulse(answer, renewer.recipient(answer))]
         return [
             SetGate(index, renewer.deadline_ns, renewer.deadline_ns)
             for index, until_ns in self.held_until().items()

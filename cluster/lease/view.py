@@ -22,6 +22,7 @@ from cluster.lease.fitness import FitnessTracker
 from cluster.lease.heartbeat_timer import HeartbeatTimer
 from cluster.lease.session import SessionTable, SessionVerdict
 from cluster.lease.two_node import PeerSilenceTimer
+from cluster.lease.unicast import messages_for
 from cluster.lease.wire import (
     ECHOES_MAX,
     REASON_CHARS_MAX,
@@ -32,8 +33,10 @@ from cluster.lease.wire import (
     Message,
     advertised_burdens,
     advertised_files,
+    advertised_limits,
     advertised_routes,
     burden_echo,
+    limits_echo,
     multicast_echo,
     receives_multicast_of,
     routes_echo,
@@ -144,7 +147,7 @@ class NodeView:
         self.era = era
         self.era_wanted = era if era_durable else era + 1
         self.era_durable = era_durable
-        self.votes_from_ns = now_ns + params.longer(params.restart_wait_ns)
+        self.votes_from_ns = now_ns + params.longer(params.wait_after_ns(params.earlier_lease_ns))
         nodes = params.nodes or params.voters.members
         self.peers = {node: PeerView(node) for node in nodes if node != params.node_id}
         """All other nodes, whether or not they are in `voters`."""
@@ -318,10 +321,35 @@ class NodeView:
         """Return the lease duration to request: the maximum during heavy work, else the usual.
 
         Two-node mode always uses the usual one, because the peer's silence is measured against it.
+        A longer lease than every voter grants is shortened to what the running peers grant.
         """
+        params = self.params
+        if params.lease_ns > params.lease_ns_max:
+            limits = [
+                advertised_limits(peer.beat, sender=node)[0]
+                for node, peer in self.peers.items()
+                if peer.beat is not None and now_ns - peer.heard_ns < params.lease_ns
+            ]
+            return max(params.lease_ns_max, min([params.lease_ns, *limits]))
         if opened and now_ns < self.heavy_until_ns and self.pair is None:
             return self.params.lease_ns_max
         return self.params.lease_ns
+
+    def own_wait_ns(self, now_ns: int) -> int:
+        """Return a wait that outlasts all grants of this node, also those before its start."""
+        return max(self.params.wait_after_ns(0), self.params.shorter(self.votes_from_ns - now_ns))
+
+    def cluster_wait_ns(self, now_ns: int) -> int:
+        """Return a wait that outlasts all grants of this node and of the reachable peers."""
+        told = (
+            advertised_limits(at.beat, sender=at.node_id)[1] for at in self.alive_peers(now_ns)
+        )
+        return max([self.own_wait_ns(now_ns), *told])
+
+    def wait_like_peers(self, now_ns: int) -> None:
+        """Take the peers' wait if it is longer. A node without state files cannot know its own."""
+        if (wait_ns := self.cluster_wait_ns(now_ns)) > self.own_wait_ns(now_ns):
+            self.votes_from_ns = now_ns + self.params.longer(wait_ns)
 
     def next_request(self) -> int:
         """Return a new sequence number for a `Propose`."""
@@ -425,7 +453,7 @@ class NodeView:
 
     def _has_room_for_burdens(self) -> bool:
         """Return True unless the cluster has too many nodes for the echoes to hold all burdens."""
-        return len(self.peers) + 2 + len(self.params.groups) <= ECHOES_MAX
+        return len(self.peers) + 3 + len(self.params.groups) <= ECHOES_MAX
 
     def _own_synced(self, group: int, now_ns: int) -> bool:
         """Return True if this node has the group's flows and the cluster's policy."""
@@ -589,7 +617,7 @@ class NodeView:
         beat_ns = self.params.heartbeat_ns
         doubt_ns = UNACKED_BEATS * beat_ns
         late_ns = min(doubt_ns, self.params.lease_ns - beat_ns) - beat_ns // 2
-        search_ns = ALL_PATHS_LEASES * self.params.lease_ns
+        search_ns = ALL_PATHS_LEASES * self.params.step_ns
         for peer in self.peers.values():
             if peer.echoed_ns is not None and doubt_ns < now_ns - peer.echoed_ns < search_ns:
                 self._search_until_ns = now_ns + search_ns
@@ -611,8 +639,12 @@ class NodeView:
             if peer.beat is not None
         ]
         heard = [peer.node_id for peer in self.peers.values() if peer.multicast_arrives]
-        if heard or terms:
+        wait_ns = self.own_wait_ns(now_ns)
+        has_long_leases = wait_ns > self.params.restart_wait_ns
+        if heard or terms or has_long_leases:
             echoes.append(multicast_echo(self.params.node_id, heard, terms))
+        if has_long_leases:
+            echoes.append(limits_echo(self.params.node_id, self.params.longest_ns, wait_ns))
         if self.params.gateway:
             echoes.append(routes_echo(self.fitness.routes, self.params.files_digest))
             if self.fitness.burdens and self._has_room_for_burdens():
@@ -622,21 +654,35 @@ class NodeView:
                 ]
         return echoes
 
+    def send_heartbeat(self, messages: list[Message]) -> tuple[int, list[SendEnvelope]]:
+        """Return the sequence number of a new heartbeat, and the effects that send it."""
+        seq, params = self.sessions.next_seq(), self.params
+        if not params.unicast:
+            return seq, [self._envelope(0, seq, messages)]
+        return seq, [self._envelope(n, seq, messages_for(n, messages, params)) for n in self.peers]
+
     def send(self, to: int, *messages: Message) -> SendEnvelope:
         """Return an effect that sends the messages in a new envelope to `to` (0 for all)."""
+        return self._envelope(to, self.sessions.next_seq(), list(messages))
+
+    def _envelope(self, to: int, seq: int, messages: list[Message]) -> SendEnvelope:
+        """Return an effect that sends the messages under this sequence number."""
+        heard = self.sessions.heard()
+        if to and self.params.unicast:
+            heard = [entry for entry in heard if entry.node == to]
         return SendEnvelope(
             to,
             Envelope(
                 session=self.sessions.own,
-                seq=self.sessions.next_seq(),
+                seq=seq,
                 to=to,
                 voters_id=self.voters.id,
                 voters_hash=self.voters_hash,
-                heard=self.sessions.heard(),
-                messages=list(messages),
+                heard=heard,
+                messages=messages,
             ),
             everywhere=self.everywhere,
-            multicast_only=self.multicast_only(),
+            multicast_only=frozenset() if to else self.multicast_only(),
         )
 
     def multicast_only(self) -> frozenset[int]:

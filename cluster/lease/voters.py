@@ -383,7 +383,7 @@ class VoterChange:
         if self.settles_ns is None:
             if not self._both_majorities(follows, now_ns):
                 return False
-            self.settles_ns = self._raise_ns = now_ns + self._wait_ns()
+            self.settles_ns = self._raise_ns = now_ns + self._old_leases_ns(now_ns)
             eras = [peer.beat.era for peer in self._advertisers(follows, now_ns) if peer.beat]
             self._era_floor = max(view.era, max(eras, default=0)) + 1
         if now_ns < self.settles_ns or self._is_held_up(follows, now_ns):
@@ -407,8 +407,15 @@ class VoterChange:
         told, floor = self._advertisers(follows, now_ns), self._era_floor
         return switch_would_cost_lease(self._view, self._acceptors, told, follows, floor, now_ns)
 
+    def _old_leases_ns(self, now_ns: int) -> int:
+        """Return M(1+ε), the longest time that a lease of an earlier set can still run.
+
+        One voter of each such lease is in the majority that advertises the next set.
+        """
+        return self._view.params.longer(self._view.cluster_wait_ns(now_ns))
+
     def _wait_ns(self) -> int:
-        """Return M(1+ε), the longest time that a lease of an earlier set can still run."""
+        """Return the usual M(1+ε), which is the unit of the wait for slow disks."""
         return self._view.params.longer(self._view.params.restart_wait_ns)
 
     def _both_majorities(self, follows: VoterSet, now_ns: int) -> bool:

@@ -103,9 +103,10 @@ class Beat(LeaseMessageBase, frozen=True, tag="b"):
     `voters` is the sender's current set and `next` its stored pending set. `votes` is True if its
     acceptor may vote, and `able` if it may hold groups. `echoes` measures round trips: each entry
     is (node, seq of that node's last heartbeat, nanoseconds since it arrived). An entry for the
-    sender itself names the peers whose multicast it receives (`multicast_echo`). The entries for
-    node 0 come last. The first of them carries the sender's default routes (`routes_echo`), and
-    each further one its faults in one group (`burden_echo`).
+    sender itself names the peers whose multicast it receives (`multicast_echo`), and a second one
+    its limits for long leases (`limits_echo`). The entries for node 0 come last.
+    The first of them carries the sender's default routes (`routes_echo`), and each further one
+    its faults in one group (`burden_echo`).
     """
 
     era: U24
@@ -140,6 +141,20 @@ def receives_multicast_of(node: int, beat: Beat, *, sender: int) -> bool:
         if named == sender:
             return bool(peers >> node & 1)
     return False
+
+
+def limits_echo(sender: int, longest_ns: int, wait_ns: int) -> tuple[int, int, int]:
+    """Encode a node's longest lease, and a wait that outlasts its grants, for `Beat.echoes`.
+
+    The entry must follow `multicast_echo`. It is left out while both have their usual values.
+    """
+    return sender, longest_ns, wait_ns
+
+
+def advertised_limits(beat: Beat | None, *, sender: int) -> tuple[int, int]:
+    """Return the durations in a heartbeat's `limits_echo`, or zeros if there is none."""
+    own = [echo for echo in beat.echoes if echo[0] == sender] if beat else []
+    return own[1][1:] if len(own) > 1 else (0, 0)
 
 
 def routes_echo(families: Collection[int], files_digest: int = 0) -> tuple[int, int, int]:

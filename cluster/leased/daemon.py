@@ -237,7 +237,7 @@ class Leased:
         self._wake_in, self._wake_out = socket.socketpair()
         self._wake_in.setblocking(False)
         self._wake_out.setblocking(False)
-        self._disk = DiskWriter(self._paths, self._wake_out, config)
+        self._disk = DiskWriter(self._paths, self._wake_out, config, config.lease.longest_ms)
         self._core = self._make_core(node_name)
         counters = self._core.view.counters
         self._links = LinkSockets(
@@ -276,6 +276,7 @@ class Leased:
     def _open_gate(self, node_name: str) -> GateWriter:
         """Open the gate's map. Raises StateError if a device is up without its gate attached."""
         gate = GateWriter.open(self._paths)  # StateError: no bpffs, private mount, no map.
+        gate.longest_lease_ms = self._config.lease.longest_ms
         for device in group_interfaces(self._config, node_name):
             # A device that is missing or down lets nothing in: its segment is dead.
             if is_up(device.name) and not attached(self._paths, device.name):
@@ -291,8 +292,9 @@ class Leased:
             self._log.error("voters_file_lost", reason=disk.wrong)
         if error := disk.begin():
             self._log.error("era_write_failed", path=str(self._paths.era), error=error)
+        params = LeaseParams.from_config(self._config, node_name)
         return LeaseCore(
-            LeaseParams.from_config(self._config, node_name),
+            replace(params, earlier_lease_ns=disk.longest_ms * NS_PER_MS),
             era=disk.era,
             era_durable=not error,
             rng=random.SystemRandom(),
@@ -589,8 +591,8 @@ class Leased:
                     self._links.send(
                         datagram, to, everywhere=everywhere, multicast_only=multicast_only
                     )
-                case SendPulse(datagram):
-                    self._links.send_pulse(datagram, self._core.view.multicast_only())
+                case SendPulse(datagram, to):
+                    self._links.send_pulse(datagram, self._core.view.multicast_only(), to)
                 case SetGate(group, announce_ns, accept_ns):
                     if self._gate is not None:
                         self._gate.store(group, announce_ns=announce_ns, accept_ns=accept_ns)

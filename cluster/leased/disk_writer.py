@@ -3,6 +3,8 @@
 The core requests the next write of a file only after it has the result of the previous one. If
 somebody removes the files while the daemon runs, the next start would find its state lost. A
 thread therefore checks them once a second and restores them.
+
+The longest lease is stored before each era, so a node that may vote has it on disk.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 
 from cluster.lease.events import (
     NEWCOMER,
@@ -23,10 +26,11 @@ from cluster.lease.events import (
     VotersPersisted,
 )
 from cluster.leased.era_file import had_voters, read_era, write_durable, write_era
+from cluster.leased.longest_file import read_longest_ms, write_longest_ms
 from cluster.leased.realtime import set_helper_priority
 from cluster.leased.voters_file import encode_voters, read_voters, write_voters
 from hafw.conditions import Condition, leased
-from hafw.config.model import ClusterConfig, VoterSet
+from hafw.config.model import DRIFT, LEASE_MS_MAX, ClusterConfig, VoterSet
 from hafw.errors import StateError
 from hafw.paths import NodePaths
 from hafw.root_helper import AsRoot
@@ -44,14 +48,24 @@ class DiskWriter:
     the era, because the era file records that one exists.
     """
 
-    def __init__(self, paths: NodePaths, wake: socket.socket, config: ClusterConfig) -> None:
-        """Read both files.
+    def __init__(
+        self,
+        paths: NodePaths,
+        wake: socket.socket,
+        config: ClusterConfig,
+        longest_ms: int = LEASE_MS_MAX,
+    ) -> None:
+        """Read the files. `longest_ms` is the longest lease that this process grants.
 
         Raises StateError if the era file is unusable, or if the node is in two-node mode although
         its voters file may name other voters.
         """
         self.era = read_era(paths.era)
         """The last era stored durably. Nothing above it was promised."""
+        self._own_longest_ms = longest_ms
+        self.longest_ms = max(read_longest_ms(paths.longest_lease), self._own_longest_ms)
+        """The longest lease of this process, or of an earlier one while that may still run."""
+        self._earlier_end = time.monotonic() + self.longest_ms * (1 + DRIFT) / 1000
         self.wrong = ""
         """What is wrong with the voters file, or empty."""
         self.record = VoterRecord(config.voters)
@@ -72,6 +86,7 @@ class DiskWriter:
         self._alarm: Condition | None = None
         self._alarm_until = 0.0
         self._store = AsRoot(self._store_files)
+        self._store_longest = AsRoot(self._store_longest_file)
         self._missing = AsRoot(self._missing_files)
 
     def begin(self) -> str:
@@ -136,6 +151,8 @@ class DiskWriter:
 
     def _write(self, era: int) -> None:
         """Store the era synchronously, after the voters file if that is missing."""
+        if self.longest_ms > LEASE_MS_MAX:
+            self._store_longest(self.longest_ms)
         self._store(encode_voters(self._stored), era)
         self.era = era
 
@@ -146,9 +163,21 @@ class DiskWriter:
         if era is not None:
             write_era(self._paths.era, era)
 
-    def _missing_files(self) -> str:
-        """Return the paths of the missing state files as text, or "" if both exist."""
-        files = (self._paths.voters, self._paths.era)
+    def _store_longest_file(self, longest_ms: int) -> None:
+        """Write the longest lease."""
+        write_longest_ms(self._paths.longest_lease, longest_ms)
+
+    def forget_earlier_leases(self, now: float) -> None:
+        """Store this process's own longest lease, once those of earlier ones have ended."""
+        if self.longest_ms > self._own_longest_ms and now >= self._earlier_end:
+            with self._lock, suppress(OSError):  # The longer duration is safe until the next try.
+                self._store_longest(self._own_longest_ms)
+                self.longest_ms = self._own_longest_ms
+
+    def _missing_files(self, longest_ms: int) -> str:
+        """Return the paths of the missing state files as text, or "" if all exist."""
+        files = [self._paths.voters, self._paths.era]
+        files += [self._paths.longest_lease] if longest_ms > LEASE_MS_MAX else []
         return " and ".join(str(file) for file in files if not os.path.exists(file))
 
     def _monitor(self, log: Callable[..., None]) -> None:
@@ -156,6 +185,7 @@ class DiskWriter:
         set_helper_priority()
         while True:
             time.sleep(FILE_CHECK_S)
+            self.forget_earlier_leases(time.monotonic())
             if message := self.restore_missing():
                 log("state_files_removed", text=message)
 
@@ -163,7 +193,7 @@ class DiskWriter:
         """Rewrite missing state files. Return a message about them, or "" if none was missing."""
         with self._lock:
             try:
-                gone = self._missing()
+                gone = self._missing(self.longest_ms)
             except OSError:  # The root helper has ended, and the daemon is stopping.
                 return ""
             if not gone or not self.era:  # Without an era, the core requests the first write.

@@ -17,6 +17,7 @@ from itertools import cycle
 
 import msgspec
 
+from cluster.lease.events import is_unicast_link
 from hafw.config.model import ClusterConfig
 
 SEGMENTS_PER_ROUND = 2
@@ -48,8 +49,7 @@ def plan_paths(config: ClusterConfig, node_name: str) -> list[PathPlan]:
         peers = {
             node.id: str(node.links[name].address.ip) for node in others if name in node.links
         }
-        is_unicast = name in config.routed.links or link.address.version == 6
-        source = str(link.address.ip) if is_unicast else ""
+        source = str(link.address.ip) if is_unicast_link(config, node_name, name) else ""
         plans.append(PathPlan(name, link.device, peers, link=True, unicast_from=source))
     addressed = {
         name: port

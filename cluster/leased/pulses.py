@@ -60,7 +60,8 @@ class PulseWaiter:
         steady, local, links = self._steady, self._local.socket.fileno(), self._links.link_fds()
         assert steady.renewer is not None
         gates = [] if self._gate is None else self._gate.deadline_cells(steady.held_until())
-        targets = self._links.pulse_targets(self._view.multicast_only())
+        trusted = self._view.multicast_only()
+        targets = {to: self._links.pulse_targets(trusted, to) for to in (0, *self._view.peers)}
         loop = PulseLoop(steady.renewer, links, [*{local, *readers} - {*links}], targets, gates)
         messages: list[tuple[LeasedMessage, str]] = []
         try:

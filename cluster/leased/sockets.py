@@ -268,18 +268,20 @@ class LinkSockets:
             for place in self._turns.next(to):
                 self._paths[place].send(datagram, to, multicast_only, self._counters)
 
-    def send_pulse(self, datagram: bytes, multicast_only: Collection[int]) -> None:
-        """Send to all nodes, over the links only."""
+    def send_pulse(self, datagram: bytes, multicast_only: Collection[int], to: int = 0) -> None:
+        """Send to node `to` (0 for all), over the links only."""
         for path in self._links:
-            path.send(datagram, 0, multicast_only, self._counters)
+            path.send(datagram, to, multicast_only, self._counters)
 
-    def pulse_targets(self, multicast_only: Collection[int]) -> list[tuple[int, bytes]]:
+    def pulse_targets(
+        self, multicast_only: Collection[int], to: int = 0
+    ) -> list[tuple[int, bytes]]:
         """Return the descriptor and the address of each copy that `send_pulse` would send."""
         return [
             (path.socket.fileno(), _sockaddr(*target))
             for path in self._links
             if path.socket is not None
-            for target in path.targets(0, multicast_only)
+            for target in path.targets(to, multicast_only)
         ]
 
     def link_fds(self) -> list[int]:

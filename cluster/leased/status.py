@@ -149,7 +149,7 @@ def _group_status(
 def _peer_status(core: LeaseCore, node: int, now_ns: int, links: LinkMeter) -> PeerStatus:
     """Build the status of one peer as this node's lease core sees it."""
     view, peer = core.view, core.view.peers[node]
-    lease_ns = core.params.lease_ns
+    lease_ns = core.params.step_ns
     age_ns = now_ns - peer.heard_ns if peer.heard_ns else None
     ready = {
         index: view.readiness(node, core.groups[index].role.holder, index, now_ns)

@@ -21,6 +21,8 @@ class Renewer:
         """Return a request for renewal, if one is due."""
     def receive(self, pulse: bytes, link: int, now_ns: int) -> bytes | None:
         """Handle a pulse from the link with this number, and return the answer to send."""
+    def recipient(self, answer: bytes) -> int:
+        """Return the node to which an answer goes, or 0 for all."""
 
 class PulseLoop:
     delays_ns: list[int]
@@ -32,9 +34,9 @@ class PulseLoop:
         renewer: Renewer,
         links: list[int],
         others: list[int],
-        targets: list[tuple[int, bytes]],
+        targets: dict[int, list[tuple[int, bytes]]],
         gates: list[memoryview],
     ) -> None:
-        """Take descriptors, (descriptor, sockaddr) pairs to send to, and deadlines to extend."""
+        """Take descriptors, (descriptor, sockaddr) pairs by recipient, and the deadlines."""
     def wait(self, until_ns: int, until_doubt: bool) -> list[int]:
         """Run until the time has come or other input waits, and return the ready descriptors."""

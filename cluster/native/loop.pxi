@@ -37,11 +37,12 @@ cdef class PulseLoop:
     cdef Renewer renewer
     cdef pollfd *fds
     cdef int fd_count, link_count
-    cdef list targets, gates
+    cdef dict targets
+    cdef list gates
     cdef readonly list delays_ns
     cdef readonly int send_errors
 
-    def __cinit__(self, Renewer renewer not None, list links, list others, list targets, list gates):
+    def __cinit__(self, Renewer renewer not None, list links, list others, dict targets, list gates):
         self.renewer, self.targets, self.gates, self.delays_ns = renewer, targets, gates, []
         self.link_count, self.fd_count = len(links), len(links) + len(others)
         self.fds = <pollfd *>PyMem_Calloc(self.fd_count, sizeof(pollfd))
@@ -66,7 +67,7 @@ cdef class PulseLoop:
                 if not found or late_rounds > DRAIN_ROUNDS_MAX:
                     break
             elif now_ns >= due_ns:
-                self.send(renewer.request(now_ns))
+                self.send(renewer.request(now_ns), 0)
                 self.delays_ns.append(now_ns - due_ns)
                 continue
             found = self.poll(max(0, min(end_ns, due_ns) - now_ns))
@@ -93,7 +94,7 @@ cdef class PulseLoop:
         cdef int64_t now_ns = boottime_ns(), old_ns = renewer.deadline_ns, doubt_ns = renewer.doubt_ns()
         cdef bytes answer = renewer.receive(data[:PULSE_BYTES], link, now_ns)
         if answer is not None:
-            self.send(answer)
+            self.send(answer, renewer.recipient(answer))
             if doubt_ns and renewer.next_ns == NEVER:  # A voter has no timer but its doubt.
                 self.delays_ns.append(max(0, now_ns - doubt_ns))
         if renewer.deadline_ns > old_ns:
@@ -101,10 +102,10 @@ cdef class PulseLoop:
                 extend_deadline(gate, renewer.deadline_ns, now_ns)
         return True
 
-    cdef int send(self, bytes pulse) except -1:
+    cdef int send(self, bytes pulse, int node) except -1:
         cdef int fd
         cdef bytes to
-        for fd, to in self.targets:
+        for fd, to in self.targets.get(node, ()):
             self.send_errors += sendto(fd, <char *>pulse, len(pulse), MSG_DONTWAIT, <sockaddr *><char *>to, len(to)) < 0
         return 0
 

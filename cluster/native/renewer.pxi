@@ -7,6 +7,9 @@
 # sent, on the holder's clock. Any other pulse answers such a request, and repeats `requested` to
 # grant it or has 0 there. `number` grows with each pulse of a process. Numbers are big endian.
 # The tag is keyed BLAKE2s (RFC 7693).
+#
+# Each node shows that it is alive with one pulse to all nodes in each interval: its request if it
+# is a holder, and otherwise its answer to the lowest holder. Other answers go only to their holder.
 
 from hashlib import blake2s
 
@@ -47,7 +50,7 @@ cdef class Renewer:
 
     cdef Peer peers[NODES_MAX]
     cdef int ids[NODES_MAX]
-    cdef int peer_count, node, votes_needed
+    cdef int peer_count, node, votes_needed, answered_to_all
     cdef uint64_t holders, grants
     cdef int64_t interval_ns, usable_ns, granted_ns
     cdef object mac
@@ -61,6 +64,7 @@ cdef class Renewer:
         self.node, self.votes_needed = order.node, order.votes_needed
         self.interval_ns, self.usable_ns = order.interval_ns, order.usable_ns
         self.holders = sum([1 << node for node in order.holders])
+        self.answered_to_all = 0 if order.node in order.holders else min(order.holders, default=0)
         self.grants = sum([1 << node for node in order.grants])
         self.number = order.numbers.get(order.node, 0)
         self.peer_count = 0
@@ -118,6 +122,11 @@ cdef class Renewer:
             peer.granted_ns = requested_ns
             self.count_votes(requested_ns, now_ns)
         return None
+
+    cpdef int recipient(self, bytes answer) except -1:
+        if len(answer) != PULSE_BYTES:
+            raise ValueError("this is no pulse")
+        return 0 if answer[3] == self.answered_to_all else answer[3]
 
     cdef void count_votes(self, int64_t requested_ns, int64_t now_ns) noexcept:
         """Extend a running lease if enough peers have granted this request or a later one."""

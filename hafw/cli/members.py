@@ -32,7 +32,7 @@ from hafw.cli.show.outcome import DryRunEnded, changing, outcome
 from hafw.cli.status import collect
 from hafw.cli.voters import ask_leased, wait_for_change
 from hafw.conditions.comparison import CLUSTER_FILE_DIFFERS
-from hafw.config.model import ClusterConfig
+from hafw.config.model import RESTART_WAIT_MS, ClusterConfig
 from hafw.errors import RefusedError
 from hafw.messages import PeerStatus
 from hafw.node.local import api
@@ -106,11 +106,13 @@ class Newcomer:
         (self._gateway,) = scope.nodes
         self._id = config.nodes[name].id
         self._has_fixed_voters = config.quorum == "two-node"
+        longer_s = (config.lease.restart_wait_ms - RESTART_WAIT_MS) / 1000
+        self._vote_s, self._change_s = VOTE_S + longer_s, CHANGE_S + longer_s
 
     def works(self) -> bool:
         """Return True if the node runs and votes. A change under way is awaited first."""
-        _wait(lambda: ask_leased(self._scope)[1].voters_next is None, CHANGE_S)
-        _wait(lambda: not (self._runs() and self.is_voter()) or self._votes(), VOTE_S)
+        _wait(lambda: ask_leased(self._scope)[1].voters_next is None, self._change_s)
+        _wait(lambda: not (self._runs() and self.is_voter()) or self._votes(), self._vote_s)
         member = self._member()
         return self._votes() and member is not None and member.votes != "no"
 
@@ -176,13 +178,13 @@ class Newcomer:
             is_done = leased.voters_next is None and self.is_voter() is add
             return "" if is_done else change_problem(leased, member, add=add)
 
-        if not _wait(lambda: not problem(), CHANGE_S if add else VOTE_S):
+        if not _wait(lambda: not problem(), self._change_s if add else self._vote_s):
             raise RefusedError(
                 f"{self.name} cannot be {'added to' if add else 'removed from'} the voters: "
                 f"{problem()}. Repair that, and run this command again"
             )
         propose(self._gateway, SetVotes(self.name, votes))
-        wait_for_change(self._scope, member, add=add, wait_s=CHANGE_S)
+        wait_for_change(self._scope, member, add=add, wait_s=self._change_s)
 
     def _set_online(self) -> None:
         """End a drain or maintenance of the old machine, or its absence after `node leave`."""

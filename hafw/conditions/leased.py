@@ -120,6 +120,11 @@ TWO_NODE_QUORUM = Kind(
     "two nodes without a witness (quorum: two-node): if all links and segments between them are "
     "cut, both forward (split brain)",
 )
+TWO_NODE_LINKS_ONLY = Kind(
+    "two_node_links_only",
+    NOTE,
+    "no segment carries heartbeats, so a cut of the links alone makes both nodes forward",
+)
 
 # ---- files -------------------------------------------------------------------------------------
 

@@ -450,6 +450,10 @@ def _link_problems(cluster: ClusterConfig) -> Iterator[Violation]:
                 yield Violation(path, f"link {at} is IPv{version} on {other}")
             elif needs_scope(link.address.ip) or "%" in str(link.address):
                 yield Violation(path, "must not be link-local; use an address in fd00::/8")
+        for (one, a_link), (other, b_link) in combinations(node.links.items(), 2):
+            if a_link.address.ip == b_link.address.ip and a_link.device == b_link.device:
+                text = f"link {one} has this address too; each link needs its own"
+                yield Violation(f"nodes.{name}.links.{other}.address", text)
     for (one, a), (other, b) in combinations(cluster.nodes.items(), 2):
         if not a.links.keys() & b.links.keys():
             yield (
@@ -1009,10 +1013,12 @@ def _has_ipv4(vips: Sequence[object]) -> bool:
 
 
 RESTART_WAIT_MS = 2000
-"""M: a voter votes for nobody for M(1+ε) after it starts. This is a constant of the release, and
-longer leases are refused (ADR 0005).
+"""M: a voter votes for nobody for M(1+ε) after it starts. M grows by as much as the lease
+exceeds `LEASE_MS_MAX` (ADR 0051).
 """
 LEASE_MS_MAX = 1000
+"""The longest lease that every voter grants, whatever its cluster.yaml and its release."""
+LONG_LEASE_MS_MAX = 60_000
 DRIFT = 0.01
 """ε: the bound on the relative drift of two nodes' CLOCK_BOOTTIME."""
 
@@ -1335,8 +1341,9 @@ class LeaseConfig(Model):
     lease_ms: int = Field(
         100,
         ge=5,
-        le=LEASE_MS_MAX,
-        description="The duration of a lease. A failover takes about this long.",
+        le=LONG_LEASE_MS_MAX,
+        description="The duration of a lease. A failover takes about this long. A node that has "
+        "started votes after this time and one second, but at least two seconds.",
     )
     port: Port = Field(7410, description="The UDP port of heartbeats and lease messages.")
     multicast: IPv4Address = Field(
@@ -1349,6 +1356,16 @@ class LeaseConfig(Model):
         le=60,
         description="The interval at which the ACTIVE node announces the virtual MAC.",
     )
+
+    @property
+    def longest_ms(self) -> int:
+        """The longest lease that a node with these timers requests or grants."""
+        return max(self.lease_ms, LEASE_MS_MAX)
+
+    @property
+    def restart_wait_ms(self) -> int:
+        """M, the time for which a voter with these timers does not vote after its start."""
+        return RESTART_WAIT_MS + self.longest_ms - LEASE_MS_MAX
 
     @model_validator(mode="after")
     def _check_constraints(self) -> Self:
@@ -1709,6 +1726,15 @@ class ClusterConfig(Model):
     def silent_segments(self) -> frozenset[str]:
         """The segments without heartbeats, self-test or replication: quiet and routed ones."""
         return frozenset({*self.quiet_segments, *self.routed.segments})
+
+    @property
+    def has_segment_heartbeats(self) -> bool:
+        """Whether any segment carries heartbeats, and so stands in for links that are cut."""
+        return any(
+            port.ipv4 is not None and name not in self.silent_segments
+            for node in self.nodes.values()
+            for name, port in node.segments.items()
+        )
 
     def routed_segments_of(self, group: GroupConfig) -> list[str]:
         """Return the routed segments of a group."""

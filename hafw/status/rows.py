@@ -16,6 +16,7 @@ from hafw.conditions.catalogue import FROM_LEASED, FROM_RAFTD, FROM_SYNCD
 from hafw.conditions.leased import (
     NOT_A_VOTER,
     PEERS_NOT_VOTERS,
+    TWO_NODE_LINKS_ONLY,
     TWO_NODE_QUORUM,
     VOTER_SET_CHANGING,
 )
@@ -156,6 +157,8 @@ def _node_tables(config: ClusterConfig, facts: NodeFacts) -> StatusTables:
     acts_alone = config.quorum == "two-node" if facts.leased is None else facts.leased.two_node
     if acts_alone:
         tables["notes"].append(note_row(facts.node, "quorum", TWO_NODE_QUORUM()))
+        if not config.has_segment_heartbeats:
+            tables["notes"].append(note_row(facts.node, "quorum", TWO_NODE_LINKS_ONLY()))
     if facts.policy is not None:
         policy = facts.policy
         tables["policy"].append(

@@ -13,7 +13,7 @@ import msgspec
 
 from cluster.lease.candidacy import UNSYNCED_LEASES
 from cluster.lease.handover import POSITION_BEATS, SYNCD_SILENT_MS
-from hafw.config.model import DRIFT, LEASE_MS_MAX, RESTART_WAIT_MS, ClusterConfig, LeaseConfig
+from hafw.config.model import DRIFT, LEASE_MS_MAX, LONG_LEASE_MS_MAX, ClusterConfig, LeaseConfig
 from hafw.status.model import LeaseRow, PeerRow
 
 PROFILES = {
@@ -174,8 +174,10 @@ def relations(config: ClusterConfig, measured: MeasuredDelays) -> list[Relation]
             sum(term.ms for term in _hand_over(config, measured)),
             _accept_left_ms(config, measured),
         ),
-        Relation("lease_ms <= longest lease of this release", lease.lease_ms, LEASE_MS_MAX),
-        Relation("longest lease <= restart wait of a voter", LEASE_MS_MAX, RESTART_WAIT_MS),
+        Relation("lease_ms <= longest lease of this release", lease.lease_ms, LONG_LEASE_MS_MAX),
+        Relation(
+            "longest lease <= restart wait of a voter", lease.longest_ms, lease.restart_wait_ms
+        ),
     ]
 
 
@@ -203,10 +205,11 @@ def _hand_over(config: ClusterConfig, measured: MeasuredDelays) -> tuple[OutageT
 def _accept_left_ms(config: ClusterConfig, measured: MeasuredDelays) -> float:
     """Return the least time for which a holder accepts packets after starting a hand-over.
 
-    That is the rest of its lease, which it stops renewing.
+    That is the rest of its lease, which it stops renewing, but at most one second.
     """
     lease = config.lease
-    return lease.lease_ms * (1 - DRIFT) - lease.heartbeat_ms - measured.round_trip_ms
+    left_ms = lease.lease_ms * (1 - DRIFT) - lease.heartbeat_ms - measured.round_trip_ms
+    return min(left_ms, LEASE_MS_MAX * (1 - DRIFT))
 
 
 _PATH_LOST = Fault(
@@ -217,14 +220,16 @@ _PATH_LOST = Fault(
 )
 
 
-_PARTITION = (
-    Fault(
-        "all links and segments between two nodes without a witness cut",
-        (),
-        0.0,
-        "split brain: both forward until they reach each other again",
-    ),
-)
+def _partition(config: ClusterConfig) -> list[Fault]:
+    """Return the loss of all heartbeat paths, for two nodes or if only links carry heartbeats."""
+    if config.quorum == "two-node":
+        paths = "links and segments" if config.has_segment_heartbeats else "links"
+        note = "split brain: both forward until they reach each other again"
+        return [Fault(f"all {paths} between two nodes without a witness cut", (), 0.0, note)]
+    if config.has_segment_heartbeats or len(config.nodes) == 1:
+        return []
+    note = "no segment carries heartbeats, so no node can renew a lease"
+    return [Fault("all links between all nodes cut", (), 0.0, note, "a majority is connected")]
 
 
 def _during_a_load(
@@ -267,21 +272,24 @@ def _cold_start(config: ClusterConfig, claim: tuple[OutageTerm, ...], fastest_ms
     """Return the time from a start of the whole cluster until a node is ACTIVE."""
     lease = config.lease
     better = max(len(group.order) for group in config.groups.values()) - 1
+    step_ms = min(lease.lease_ms, LEASE_MS_MAX)
+    step = "lease" if step_ms == lease.lease_ms else "second"
+    patience_ms = max(UNSYNCED_LEASES * step_ms, lease.lease_ms)
     return Fault(
         "start of the whole cluster",
         (
-            OutageTerm(RESTART_WAIT_MS * (1 + DRIFT), "restart wait of a voter"),
+            OutageTerm(lease.restart_wait_ms * (1 + DRIFT), "restart wait of a voter"),
             OutageTerm(
-                float(UNSYNCED_LEASES * lease.lease_ms),
-                f"{UNSYNCED_LEASES} leases: no node is synced yet",
+                float(patience_ms),
+                f"{patience_ms / step_ms:g} {step}s: no node is synced yet",
             ),
             OutageTerm(
-                float(better * lease.lease_ms),
-                "a lease for each reachable node before it in the order",
+                float(better * step_ms),
+                f"a {step} for each reachable node before it in the order",
             ),
             *claim,
         ),
-        RESTART_WAIT_MS * (1 + DRIFT) + fastest_ms,
+        lease.restart_wait_ms * (1 + DRIFT) + fastest_ms,
         "from the moment when a majority of the voters runs hafw-leased until a node is ACTIVE",
     )
 
@@ -314,6 +322,7 @@ def worst_cases(config: ClusterConfig, measured: MeasuredDelays, votes: Votes) -
     )
     claim, hand_over = _claim(measured), _hand_over(config, measured)
     fastest = 2 * trip
+    loads_lengthen = config.quorum != "two-node" and lease.lease_ms <= LEASE_MS_MAX
     accept_ms = max(0.0, _accept_left_ms(config, measured))
     return [
         Fault(
@@ -359,10 +368,10 @@ def worst_cases(config: ClusterConfig, measured: MeasuredDelays, votes: Votes) -
             trip / 2 + fastest,
             f"after {SYNCD_SILENT_MS / 1000:.0f} s in which it forwards as before",
         ),
-        *(() if config.quorum == "two-node" else (_during_a_load(late, claim, fastest, until),)),
+        *((_during_a_load(late, claim, fastest, until),) if loads_lengthen else ()),
         _PATH_LOST,
         _other_voter_lost(until),
-        *(_PARTITION if config.quorum == "two-node" else ()),
+        *_partition(config),
         _cold_start(config, claim, fastest),
     ]
 

@@ -212,8 +212,8 @@ class Engine(Judged):
                 for peer in self.nodes.values():
                     if peer is not node and (to == 0 or to == peer.id):
                         self._transmit(node, peer, sent)
-            case SendPulse(pulse):
-                for peer in self.nodes.values():
+            case SendPulse(pulse, to):
+                for peer in [self.nodes[to]] if to else self.nodes.values():
                     if peer is not node and self.now >= self.network.links_cut_until:
                         self._transmit(node, peer, (pulse, False, b""))
             case NotifySyncd() | Announce():

@@ -126,6 +126,7 @@ class Node:
         "disk_fails",
         "disk_hangs",
         "disk_least_ns",
+        "disk_longest_ns",
         "disk_ns",
         "disk_slow_until",
         "disturbed_at",
@@ -168,6 +169,7 @@ class Node:
         self.ppm = ppm
         self.offset_ns = offset_ns
         self.disk_era = 0
+        self.disk_longest_ns = 0
         self.disk_fails = False
         self.disk_ns = MS
         self.disk_least_ns = 0

@@ -91,6 +91,8 @@ WIRE_SHARE = 0.1
 sealed datagrams. Heavy work and changes use separate random generators, so that they do not change
 the other schedules.
 """
+UNICAST_SHARE = 0.2
+"""The share of schedules in which each peer gets a heartbeat of its own."""
 PULSES_SHARE = 0.25
 REST_NS = 12 * HEARTBEAT_NS
 """The share of schedules with pulses, and their time to come to rest before a fault."""
@@ -135,6 +137,7 @@ class Schedule(Courses):
         self.world.network.double = rng.choice((0.0, 0.1))
         if rng.random() < 0.1:
             self.world.nodes[rng.choice(gateways)].lease_ns = LEASE_NS_MAX
+        self.world.unicast = not focus and Random(f"unicast {seed}").random() < UNICAST_SHARE
         self.mended = False
         self.kinds = [getattr(self, f"_{kind}") for kind in rng.choices(KINDS, k=4)]
         self.faulty_ns, self.gap_ns = rng.choices(

@@ -49,6 +49,8 @@ class World(Engine):
 
     pulses = False
     """Whether the nodes may renew their leases with pulses."""
+    unicast = False
+    """Whether each peer gets a heartbeat of its own."""
     no_restart_wait = False
     loss_of_voters_unnoticed = False
 
@@ -77,6 +79,7 @@ class World(Engine):
         if durable:
             era += 1
             node.disk_era = era
+        self._store_longest_lease(node, node.process)
         if self.forget_era:
             era, durable, node.disk_era = 1, True, 0
         file = node.file or self.first_file(node)
@@ -94,8 +97,10 @@ class World(Engine):
             lease_ns_max=LEASE_NS_MAX,
             beacon_ns=BEACON_NS,
             drift_ppm=DRIFT_PPM,
+            unicast=self.unicast,
             two_node=self.two_node,
             damping=self.damping,
+            earlier_lease_ns=node.disk_longest_ns,
         )
         now_ns = node.local(self.now)
         seed = Random(self.rng.randrange(1 << 60))
@@ -116,6 +121,18 @@ class World(Engine):
             self.say(f"node {node.id} starts, era {era}, {record_text(record)}")
         self._beacon(node, node.process)
         self.pump(node)
+
+    def _store_longest_lease(self, node, process):
+        """Raise the stored longest lease now, and lower it later, as `DiskWriter` does."""
+        own_ns = max(node.lease_ns, LEASE_NS_MAX)
+        node.disk_longest_ns = max(node.disk_longest_ns, own_ns)
+
+        def lower():
+            if node.process == process:
+                node.disk_longest_ns = own_ns
+
+        if node.disk_longest_ns > own_ns:
+            self.at(node.true(node.local(self.now) + node.disk_longest_ns * 101 // 100), lower)
 
     def first_file(self, node):
         """Return the cluster.yaml that the node has until it is reconfigured."""

@@ -5,6 +5,8 @@ The era file must never record that a voters file exists before it does.
 
 import shutil
 import socket
+import time
+from random import Random
 from types import SimpleNamespace
 from typing import cast
 
@@ -13,6 +15,7 @@ import pytest
 from cluster.lease.events import EraFailed, EraPersisted, VoterRecord, VotersPersisted
 from cluster.leased.disk_writer import DiskWriter
 from cluster.leased.era_file import had_voters, read_era
+from cluster.leased.longest_file import read_longest_ms
 from cluster.leased.voters_file import read_voters, write_voters
 from hafw.config.model import ClusterConfig, VoterSet
 from hafw.errors import StateError
@@ -206,3 +209,38 @@ def test_one_of_two_with_an_era_of_an_earlier_release_has_lost_nothing(paths):
     with heard, wake:
         assert DiskWriter(paths, wake, PAIR).begin() == ""
         assert read_era(paths.era) == 8
+
+
+@pytest.fixture
+def wake():
+    with socket.socket(socket.AF_UNIX) as unused:
+        yield unused
+
+
+def test_the_longest_lease_is_remembered_until_it_has_ended(paths, wake):
+    assert DiskWriter(paths, wake, CONFIG, 10_000).begin() == ""
+    for _restart in range(2):
+        writer = DiskWriter(paths, wake, CONFIG)
+        assert (writer.begin(), writer.longest_ms) == ("", 10_000)
+        paths.longest_lease.unlink()
+        assert writer.restore_missing()
+        writer.forget_earlier_leases(time.monotonic() + 1)
+    writer.forget_earlier_leases(time.monotonic() + 10.1)
+    assert not paths.longest_lease.exists()
+    assert not writer.restore_missing()
+    assert DiskWriter(paths, wake, CONFIG).longest_ms == 1000
+
+
+def test_no_era_and_so_no_vote_until_the_longest_lease_is_stored(paths, wake):
+    paths.longest_lease.mkdir()
+    assert DiskWriter(paths, wake, CONFIG, 10_000).begin()
+    assert not paths.era.exists()
+
+
+def test_a_damaged_longest_lease_counts_as_the_longest_possible(paths):
+    rng = Random(1)
+    truncated = [b"20000\n"[:size] for size in range(6)]
+    noise = [rng.randbytes(rng.randrange(64)) for _ in range(200)]
+    for content in (*truncated, *noise, b"0\n", b"-5000\n", b"9" * 20 + b"\n"):
+        paths.longest_lease.write_bytes(content)
+        assert read_longest_ms(paths.longest_lease) == 60_000
