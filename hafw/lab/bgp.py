@@ -24,7 +24,7 @@ from hafw.lab import subnets
 from hafw.lab.files import lab_directory
 from hafw.lab.namespaces import call_in, namespace_of, namespace_path
 from hafw.lab.subnets import Address, Network
-from hafw.lab.timeouts import wait_until
+from hafw.lab.timeouts import run_with_idle_timeout, wait_until
 from hafw.roles.routes import PROTOCOL
 
 GATEWAY_AS = 65000
@@ -42,6 +42,13 @@ _FRR_SANDBOX = (
     'mount -t tmpfs frr /var/tmp && exec "$@"'
 )  # fmt: skip
 """FRR requires its user to be in the group frrvty, and writes to fixed places under /var."""
+_TRACK = (
+    "table inet lab_bgp; flush table inet lab_bgp; "
+    "table inet lab_bgp { chain t { ct state new; }; }"
+)
+"""This rule switches conntrack on before the first session, as hafw-boot does on a real gateway.
+The policy would drop a session that conntrack has not seen from its beginning.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -265,16 +272,25 @@ def start(kind: str, config: ClusterConfig, host: str) -> None:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     (directory / f"{kind}.conf").write_text(text)
     (directory / "group").write_text("root:x:0:\nfrrvty:x:0:root\n")
+    if host in config.nodes:
+        done = run_with_idle_timeout([*_nsenter(host), "nft", _TRACK], START_S)
+        if done.returncode:
+            raise StateError(f"nft failed on {host}: {done.stderr.strip()}")
     for program in PROGRAMS[kind]:
         if pid_of(host, program) is None:
             _launch(kind, host, program)
+
+
+def _nsenter(host: str) -> list[str]:
+    """Return the command prefix that runs a program in a host's network namespace."""
+    return ["nsenter", f"--net={namespace_path(namespace_of(host))}"]
 
 
 def _launch(kind: str, host: str, program: str) -> None:
     """Start one program as an orphan, and wait for its control socket. Raises StateError."""
     (programs, variables), directory = _installation(kind), directory_of(host)
     control, conf = directory / _SOCKETS[program], directory / f"{kind}.conf"
-    command: list[str | Path] = ["nsenter", f"--net={namespace_path(namespace_of(host))}"]
+    command: list[str | Path] = [*_nsenter(host)]
     if kind == "bird":
         command += [programs / program, "-d", "-c", conf, "-s", control]
     else:

@@ -1,0 +1,153 @@
+"""Test the clients of FRR and BIRD with stand-ins. test_bgp_lab.py has the real daemons."""
+
+import json
+import random
+import socket
+from contextlib import suppress
+
+import pytest
+
+from hafw.roles.frr import (
+    ANSWER_S,
+    RETRY_S,
+    BgpdState,
+    FrrNetworks,
+    commands_for,
+    parse_running_config,
+    split_answers,
+)
+from hafw.roles.neighbours import BgpSession, parse_bird_sessions, parse_frr_sessions
+from tests.support.announcing import announcing_config
+
+RUNNING = """
+router bgp 64999 vrf other
+exit
+router bgp 65000
+ address-family ipv4 unicast
+  network 10.0.0.0/8 route-map theirs
+  network 192.0.2.0/24 route-map hafw-70
+ exit-address-family
+exit
+route-map hafw-70 permit 1
+ set metric 70
+exit
+route-map hafw-80 permit 1
+ set metric 5
+exit
+"""
+SENT = {"sentPrefixCounter": 2}
+FRR = json.dumps(
+    {
+        "10.1.1.1": {
+            "bgpState": "Established",
+            "hostLocal": "10.1.1.10",
+            "addressFamilyInfo": {"ipv4Unicast": SENT, "ipv6Unicast": {}},
+        },
+        "10.2.1.1": {
+            "bgpState": "OpenSent",
+            "hostLocal": "10.2.1.10",
+            "addressFamilyInfo": {"ipv4Unicast": SENT},
+        },
+        "wan0": {
+            "bgpState": "Established",
+            "hostLocal": "fe80::2",
+            "addressFamilyInfo": {"ipv6Unicast": SENT},
+        },
+    }
+)
+BIRD = """0001 BIRD 2.0.12 ready.
+2002-Name       Proto      Table      State  Since         Info
+1002-lan        BGP        ---        up     10:00:00.000  Established
+1006-  BGP state:          Established
+     Neighbor address: 10.1.1.1
+     Source address:   10.1.1.10
+   Channel ipv4
+     State:          UP
+     Routes:         0 imported, 2 exported, 0 preferred
+   Channel ipv6
+     State:          DOWN
+1002-down       BGP        ---        start  10:00:00.000  Connect
+1006-  BGP state:          Connect
+     Neighbor address: 10.2.1.1
+   Channel ipv4
+     State:          DOWN
+1002-wan        BGP        ---        up     10:00:00.000  Established
+1006-  BGP state:          Established
+     Neighbor address: fe80::1%wan0
+     Source address:   fe80::2
+   Channel ipv6
+     State:          UP
+     Routes:         0 imported, 2 exported, 0 preferred
+1002-kernel1    Kernel     hafw4      up     10:00:00.000
+1006-  Channel ipv4
+     State:          UP
+"""
+OK = b"\0\0\0\0"
+
+
+@pytest.mark.parametrize("sessions", [parse_frr_sessions(FRR), parse_bird_sessions(BIRD)])
+def test_only_established_families_count_each_on_its_segment(sessions):
+    ports = announcing_config().nodes["gw1"].segments.items()
+    found = [(name, at.family, at.sent) for at in sessions for name, of in ports if at.is_on(of)]
+    assert found == [("lan", 4, 2), ("wan", 6, 2)]
+
+
+def test_damaged_answers_raise_nothing_unexpected_and_inject_no_command():
+    rng = random.Random(52)
+
+    def damaged(text):
+        for _ in range(rng.randint(1, 6)):
+            at = rng.randrange(len(text))
+            junk = rng.choice(["", "\0\0\0", "\n", "9" * 5000, "[" * 2000, '"', "²", text[:at]])
+            text = text[:at] + junk + text[at + rng.randrange(8) :]
+        return text
+
+    for _ in range(500):
+        sessions: list[BgpSession] = parse_bird_sessions(damaged(BIRD))
+        with suppress(ValueError):
+            sessions += parse_frr_sessions(damaged(FRR))
+        assert {at.family for at in sessions} <= {4, 6}
+        for text, _ in split_answers(damaged(RUNNING).encode() + OK):
+            assert all(map(str.isprintable, commands_for(parse_running_config(text), {})))
+
+
+def test_only_own_statements_change_and_a_new_metric_withdraws_nothing():
+    state = parse_running_config(RUNNING)
+    assert state == BgpdState("65000", {"192.0.2.0/24": 70}, frozenset({70}))
+    assert commands_for(state, state.networks) == []
+    commands = commands_for(state, {"192.0.2.0/24": 80})
+    assert {"set metric 80", "network 192.0.2.0/24 route-map hafw-80"} <= set(commands)
+    assert not [line for line in commands if line.startswith("no ")]
+    assert "no network 192.0.2.0/24" in commands_for(state, {})
+    assert "no route-map hafw-70" in commands_for(BgpdState("1", {}, state.route_maps), {})
+
+
+def test_the_client_outlasts_a_bgpd_that_is_absent_hangs_and_refuses(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    client, wanted = FrrNetworks("vty"), {"::/0": 9}
+
+    def state():
+        return bool(client.awaited), bool(client.error)
+
+    def answer(each, now):
+        with server.accept()[0] as peer:
+            asked = peer.recv(4096)
+            for byte in each * asked.count(b"\0"):
+                peer.send(bytes([byte]))
+                client.update(wanted, now=now)
+        return asked
+
+    client.update(wanted, now=0)
+    assert (state(), client.deadline) == ((False, False), RETRY_S)
+    with socket.create_server("vty", family=socket.AF_UNIX) as server:
+        server.settimeout(5)
+        client.update(wanted, now=1)
+        with server.accept()[0]:
+            assert state() == (True, False)
+            client.update(wanted, now=1 + ANSWER_S)
+            assert state() == (False, False)
+        for now, result in ((10, b"% No\0\0\0\2"), (20, OK)):
+            client.update(wanted, now=now)
+            answer(RUNNING.encode() + OK, now)
+            assert b"network ::/0 route-map hafw-9\0" in answer(result, now)
+            assert state() == (False, result != OK)
