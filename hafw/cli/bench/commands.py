@@ -323,6 +323,28 @@ def bench_rest(seconds: float, segments: int, json_file: Path | None) -> None:
     _run_benchmark(lambda say: run_rest_bench(seconds, segments, say), render_rest, json_file)
 
 
+@benchmarks.command("bench-scale")
+@_option("--gateways", str, "2,4,8", "Comma-separated cluster sizes, from 2 to 8.")
+@_option("--flows", click.IntRange(1, 10_000), 5000, "Open connections for each gateway.")
+@_option("--rate", click.IntRange(1, 500), 100, "Short connections a second for each gateway.")
+@_option("--seconds", click.IntRange(1, 40), 10, "Duration of each measurement.")
+@JSON_OPTION
+def bench_scale(
+    gateways: str, flows: int, rate: int, seconds: int, json_file: Path | None
+) -> None:
+    """Measure each gateway's table, traffic and CPU time as gateways are added.
+
+    Each gateway holds one shard and gets the same load. Builds its own routed labs. Run nothing
+    else meanwhile. docs/internals/measurements.md explains the figures.
+    """
+    from hafw.lab.bench.harness import parse_names
+    from hafw.lab.bench.scale import SIZES, ShardLoad, measure_scale, render_scale
+
+    sizes = sorted(map(int, parse_names(gateways, SIZES, "cluster size")))
+    load = ShardLoad(flows, rate, seconds)
+    _run_benchmark(lambda say: measure_scale(sizes, load, say), render_scale, json_file)
+
+
 @benchmarks.command("bench-forward")
 @_rounds_option(50, 1000, "Number of rounds; their median counts.")
 @click.option(

@@ -2,7 +2,7 @@
 
 Each benchmark is one module that measures hafw against a baseline in the same run: `balance`,
 `churn`, `conntrack`, `dispatch`, `doctor`, `failover`, `forward`, `idle`, `monitoring`, `peers`,
-`policy` and `sync`. They share these modules:
+`policy`, `scale` and `sync`. They share these modules:
 
 - `harness`: figures, tables, JSON, rounds, CPU and memory accounting, namespaces and C programs.
 - `systems`: the systems under test, which are hafw, keepalived and conntrackd.
