@@ -303,7 +303,7 @@ class Network:
         _ip(_enter(host), _default_routes(Place(host, number)))
 
     def route_by_gateways(self, host, segment, destinations, gateways):
-        """Route an IPv4 and an IPv6 destination from a host through the gateways' own addresses."""
+        """Route an IPv4 and an IPv6 destination from a host by the gateways' own addresses."""
         ports = [self._nodes[name]["segments"][segment]["addresses"] for name in gateways]
         commands = [
             f"route replace {to} "

@@ -316,6 +316,11 @@ def _untranslated(policy: Policy, sites: list[GatewayView]) -> Iterator[_Gap]:
                 if missing not in every:
                     why = "this address is" if isinstance(rule, Snat) else "the VIPs there are"
                     message = f"{flows} leave {segment} untranslated: {why} another group's"
+                    has_vip = any(vip.version == family for vip in site.vips_on([segment]))
+                    if not (has_vip or isinstance(rule, Snat)):
+                        message = (
+                            f"{flows} leave {segment} untranslated: no IPv{family} VIP is there"
+                        )
                     yield _Gap(path, message, refused=named and family == 4)
                 elif isinstance(rule, Snat):
                     yield _Gap(
@@ -339,6 +344,8 @@ def _missing_cases(
     """
     cases = {(part.zone, part.group, part.segment, part.family) for part in parts}
     families = {a.version for a in rule.address} if isinstance(rule, Snat) else {4, 6}
+    for entries in filter(None, (rule.source, rule.destination)):
+        families &= site.lists.families(entries)
     for zone in rule.from_:
         for name in site.groups:
             arriving = {

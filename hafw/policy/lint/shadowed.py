@@ -13,6 +13,7 @@ from functools import cache, partial
 from itertools import product
 
 from hafw.config.model import ClusterConfig
+from hafw.policy.schema.addresses import list_of
 from hafw.policy.schema.conditions import TRANSPORTS, Conditions, enabled
 from hafw.policy.schema.fields import merge_ports
 from hafw.policy.schema.model import Dnat, Policy, Redirect, Service, Snat
@@ -154,11 +155,13 @@ def _snat_rules(policy: Policy, cluster: ClusterConfig) -> Iterator[_RuleSummary
     vips = {
         vip for group in cluster.groups.values() for vips in group.vips.values() for vip in vips
     }
+    assigned = list_of(network for group in cluster.groups.values() for network in group.networks)
     services = _service_resolver(policy)
     for path, rule in policy.nat.sources:
         new = rule.address if isinstance(rule, Snat) else []
-        # A VIP translates only its own group's flows. Other flows reach the later rules.
+        # A group's address translates only that group's flows. Other flows reach the later rules.
         one_group = len(cluster.groups) > 1 and not vips.isdisjoint(pool.first for pool in new)
+        one_group |= len(cluster.groups) > 1 and any(pool.first in assigned for pool in new)
         yield _RuleSummary(
             path,
             (

@@ -131,7 +131,6 @@ def shard_of(lab, address):
 
 def test_status_finds_no_failure(lab):
     problems = json.loads(hafwctl("status", "--json").stdout)["problems"]
-    print(problems)
     assert [row for row in problems if row["severity"] == "failure"] == []
 
 
@@ -199,7 +198,8 @@ def test_a_gateway_without_groups_finds_the_flows_of_a_shard(lab, bound):
     with connection(bound, 4, "lan", "wan", SERVER[4], 80) as (words, source):
         [row] = table("explain", *words, *here)
         assert (row["group"], row["nat_src"]) == (shard, source)
-        assert f"shard {shard}" in row["steered"] and CLIENT[4] in row["steered"]
+        assert f"shard {shard}" in row["steered"]
+        assert CLIENT[4] in row["steered"]
         for command in (("flows", "--port", "80"), ("conntrack", "list", "--dport", "80")):
             assert [at["owner"] for at in table(*command, *here)] == [row["owner"]]
     assert hafwctl("conntrack", "events", "--group", shard, *here).returncode == 1
@@ -224,4 +224,5 @@ def test_trace_chooses_segment_group_and_gateway(lab, source, destination, way, 
 @pytest.mark.parametrize(("option", "named"), [("--group=a", "group b"), ("--in=dmz", "lan")])
 def test_trace_refuses_what_the_addresses_rule_out(lab, option, named):
     done = hafwctl("trace", "udp", INNER[4], f"{SERVER[4]}:1", option)
-    assert done.returncode and named in done.stderr
+    assert done.returncode
+    assert named in done.stderr

@@ -137,13 +137,26 @@ def test_a_pool_serves_only_the_group_that_has_it_in_its_networks(cluster):
     assert [part.group for part in parts] == ["b"]
 
 
+def test_a_groups_pool_does_not_shadow_the_rules_for_other_groups(cluster):
+    pools = ("198.18.0.1", "203.0.113.1", "203.0.113.3")
+    entries = ", ".join(f"{{from: lan, to: wan, address: {pool}}}" for pool in pools)
+    assert policy_warnings(checked(cluster, f"nat: {{snat: [{entries}]}}"), cluster) == []
+
+
+def test_a_family_that_the_conditions_exclude_needs_no_vip(cluster):
+    text = "nat: {masquerade: [{from: lan, to: wan, source: [10.0.0.0/8%s]}]}"
+    assert coverage_gaps(checked(cluster, text % ""), cluster) == []
+    assert coverage_gaps(checked(cluster, text % ", '::/0'"), cluster)
+
+
 def test_a_group_that_no_host_chooses_is_reported(tmp_path):
     unchosen = NO_SHARDS, (", networks: [10.7.0.0/16]", "")
     cluster = routed_config(tmp_path, *unchosen)
     [note] = coverage_gaps(checked(cluster, ""), cluster)
     cluster = routed_config(tmp_path, *unchosen, ('["2001:db8:f::2"]', "[]"))
     [warning] = policy_warnings(checked(cluster, ""), cluster)
-    assert "groups.b.networks" in note and "groups.b.networks" in warning
+    assert "groups.b.networks" in note
+    assert "groups.b.networks" in warning
 
 
 def test_a_limit_gets_a_note_only_with_several_groups(cluster):
@@ -167,7 +180,8 @@ def test_an_nft_file_cannot_name_a_part_of_an_interface(cluster, tmp_path):
 
 def test_block_lists_spare_the_networks_behind_routers(cluster):
     found = {(str(own.network), own.segment) for own in own_networks(cluster)}
-    assert ("10.0.0.0/8", "lan") in found and ("10.1.1.0/24", "wan") not in found
+    assert ("10.0.0.0/8", "lan") in found
+    assert ("10.1.1.0/24", "wan") not in found
 
 
 def test_the_policy_of_the_lab_with_shards_has_no_warning(tmp_path):
