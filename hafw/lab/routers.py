@@ -28,6 +28,7 @@ from hafw.kernel.routes import FAMILIES
 from hafw.lab.files import Follow, lab_directory
 from hafw.lab.namespaces import SWITCH, namespace_of, namespace_path, read_cmdline
 from hafw.lab.pinned_gate import PinnedGate
+from hafw.lab.probes.loop import become_realtime
 from hafw.lab.subnets import Address, Network, attracted, plan_subnets, table_of
 from hafw.lab.timeouts import run_with_idle_timeout, wait_until
 from hafw.paths import NodePaths
@@ -45,7 +46,6 @@ Policy 1 cannot be used, because it takes the hash that the sender's socket left
 (fib_multipath_hash in net/ipv4/route.c).
 """
 _HASH_BY_FIELDS = 3
-_NICENESS = -15
 _SAMPLE_PORTS = range(20_000, 20_100)
 _ETH_P = {4: 0x0806, 6: 0x86DD}
 
@@ -268,16 +268,18 @@ def main() -> None:
         _pid_file().write_text(f"{pid}\n")
         os._exit(0)
     os.setsid()
-    with suppress(OSError):
-        os.nice(_NICENESS)  # A real router would not wait for the gateways' CPUs.
+    become_realtime()  # A real router would not wait for the gateways' CPUs.
     while True:
         time.sleep(PROBE_S if ecmp else POLL_S)
         if (changed_ns := file.stat().st_mtime_ns) != read_ns:
             read_ns = changed_ns
+            # Parsing takes long, and must not hold up the checkers.
+            os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
             try:
                 follower = _Follower(load_cluster(file), ecmp=ecmp, late_s=late_s)
             except (HafwError, OSError) as error:
                 print(f"the routes still follow the previous file: {error}", file=sys.stderr)
+            become_realtime()
         follower.step(time.monotonic())
 
 

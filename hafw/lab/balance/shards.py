@@ -106,7 +106,7 @@ class ShardDrill:
         self._stack.callback(load.close)
         load.ask(b"0", timeout_s=ASK_S)
         self._monitor = LoadMonitor(load, None, self._flows)
-        yield from self._flows_answer(lossless=True)
+        yield from self._flows_answer()
         repeated = _repeated_syns() - repeated
         yield f"{repeated} SYNs or SYN-ACKs were repeated", repeated == 0
         entries = {name: len(self._observer.conntrack(name)) for name in lab.gateways}
@@ -123,7 +123,7 @@ class ShardDrill:
             moved = sum(a != b for a, b in zip(old, routers.sample(segment), strict=True))
             words = f"on {segment}, {moved} of {len(old)} sample flows go to another gateway"
             yield words, moved >= REHASHED_MIN * len(old)
-        yield from self._flows_answer(lossless=True)
+        yield from self._flows_answer()
 
     def _power_cut(self) -> Iterator[CheckedRequirement]:
         """Cut the power of the first group's ACTIVE node, check the flows, and start it again."""
@@ -144,7 +144,7 @@ class ShardDrill:
         lab.start(node)
         lab.wait_ready(READY_BOUND_S)
         yield self._routers_use(set(lab.gateways))
-        yield from self._flows_answer(lossless=True)
+        yield from self._flows_answer()
 
     def _add_node(self) -> Iterator[CheckedRequirement]:
         """Add a gateway with the commands of an operator, and move the first group to it."""
@@ -169,7 +169,7 @@ class ShardDrill:
         holds = self._observer.holder().node == node and self._observer.may_vote(node)
         yield f"{node} votes and holds group {DRILL_GROUP}", holds
         yield self._routers_use(set(lab.gateways))
-        yield from self._flows_answer(lossless=True)
+        yield from self._flows_answer()
 
     # ---- their parts --------------------------------------------------------------------------
 
@@ -194,11 +194,11 @@ class ShardDrill:
             poll_s=POLL_S,
         )
 
-    def _flows_answer(self, *, lossless: bool) -> Iterator[CheckedRequirement]:
+    def _flows_answer(self) -> Iterator[CheckedRequirement]:
         """Wait for a fresh answer on every flow, and require that nothing was lost."""
         totals = self._monitor.take_totals()
         yield totals.flows_kept()
-        yield f"{len(totals.lost_ns)} datagrams lost", not (lossless and totals.lost_ns)
+        yield f"{len(totals.lost_ns)} datagrams lost", not totals.lost_ns
 
     def _new_connections(self) -> CheckedRequirement:
         """Connect from each address of the client to the server, and to each port forward."""
