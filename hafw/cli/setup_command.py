@@ -94,13 +94,32 @@ _NO_START = click.option(
     multiple=True,
     metavar="NAME[=ADDRESS,...]",
     help="Another gateway. Its devices, and any addresses that are not given, are discovered "
-    "when it joins.",
+    "when it joins. With --routed all addresses are required, as in "
+    "gw2=lan=10.1.2.10,wan=10.2.2.10.",
 )
 @click.option("--witness", metavar="NAME[=ADDRESS,...]", help="The witness.")
 @click.option(
     "--no-witness", is_flag=True, help="Use two gateways without a witness: `quorum: two-node`."
 )
-@click.option("--vip", "vips", multiple=True, metavar="ADDRESS", help="A VIP, on any segment.")
+@click.option(
+    "--vip",
+    "vips",
+    multiple=True,
+    metavar="ADDRESS",
+    help="A VIP, on any segment. With --routed it is on the outside segment, unless it is "
+    "written as SEGMENT=ADDRESS, and - stands for no VIP and no NAT.",
+)
+@click.option(
+    "--routed",
+    is_flag=True,
+    help="The nodes are in different subnets or in a cloud, so all segments and links are routed.",
+)
+@click.option(
+    "--inside",
+    multiple=True,
+    metavar="[SEGMENT=]NETWORK",
+    help="With --routed: a network behind the routers of an inner segment.",
+)
 @click.option(
     "--vrid", type=click.IntRange(1, 255),
     help="The virtual router ID. No other router on the segments may use it.  [default: one that "
@@ -141,13 +160,16 @@ def setup(
         check_ssh(files.policy, read_machine(), refuse=False)
     else:
         plan = plan_from_flags(read_machine(), given, Prompter(by_terminal=not yes))
-        plan = replace(plan, vrid=_choose_vrid(plan, given.vrid, force=force))
+        if not plan.routed:
+            plan = replace(plan, vrid=_choose_vrid(plan, given.vrid, force=force))
         files = _write(plan, yes=yes, force=force)
     files = distribute(files, by_hand=by_hand, minutes=minutes)
     if not no_start:
         _start(ctx, files.node, ask=not yes)
     if files.policy:
         _warn_if_nothing_is_forwarded(files.cluster, files.policy)
+    if given.routed:
+        say("Now make the routers send to the gateways: /usr/share/doc/hafw/operating/routed.md")
 
 
 def _choose_vrid(plan: ClusterPlan, given: int | None, *, force: bool) -> int:
@@ -161,7 +183,8 @@ def _choose_vrid(plan: ClusterPlan, given: int | None, *, force: bool) -> int:
     if not force:
         with suppress(ConfigError):
             groups = read_cluster(node_files.read_config_file(node_files.CLUSTER)).groups
-            return given or next(iter(groups.values())).vrid or 0
+            if kept := given or next((at.vrid for at in groups.values() if at.vrid), None):
+                return kept
     devices = [found.device for found in plan.nodes[0].segments.values()]
     say(f"listening for other virtual routers on {', '.join(devices)}")
     used: frozenset[int] = frozenset()

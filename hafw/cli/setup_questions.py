@@ -9,7 +9,8 @@ from __future__ import annotations
 import shlex
 import socket
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TypeVar
 
 import click
@@ -39,6 +40,13 @@ from hafw.setup.plan import (
     propose_ssh,
     propose_vips,
 )
+from hafw.setup.routed import (
+    address_form,
+    inside_networks,
+    propose_routed_roles,
+    routed_node,
+    routed_vips,
+)
 from hafw.setup.vrid import propose_vrid
 
 T = TypeVar("T")
@@ -58,12 +66,15 @@ class SetupFlags:
     vips: tuple[str, ...] = ()
     vrid: int | None = None
     ssh_from: tuple[str, ...] = ()
+    routed: bool = False
+    inside: tuple[str, ...] = ()
 
     @property
     def any(self) -> bool:
         """Whether any flag describes a new cluster, as opposed to resuming an earlier setup."""
         return any((self.name, self.segments, self.links, self.gateways, self.witness,
-                    self.no_witness, self.vips, self.ssh_from, self.vrid))  # fmt: skip
+                    self.no_witness, self.vips, self.ssh_from, self.vrid, self.routed,
+                    self.inside))  # fmt: skip
 
 
 @dataclass(slots=True)
@@ -92,6 +103,13 @@ class Prompter:
             except RefusedError as error:
                 click.echo(f"  {error}", err=True)
 
+    def demand(self, question: str, read: Callable[[list[str]], T], usage: str) -> T | None:
+        """Ask for a list that has no proposal. With --yes, note `usage` and return None."""
+        if self.by_terminal:
+            return self.ask(question, "", lambda text: read(text.replace(",", " ").split()))
+        self.missing.append(usage)
+        return None
+
 
 def plan_from_flags(
     machine: MachineInventory, flags: SetupFlags, answers: Prompter
@@ -100,9 +118,15 @@ def plan_from_flags(
 
     Raises RefusedError, or UsageError if --yes needs more flags.
     """
+    if flags.routed and flags.vrid:
+        raise click.UsageError("a routed cluster has no VRID: leave out --vrid")
+    if flags.inside and not flags.routed:
+        raise click.UsageError("--inside needs --routed")
+    if flags.routed:
+        machine = replace(machine, devices=machine.routable)
     node = _ask_name(flags.node, "This node's name", name_of_host(socket.gethostname()), answers)
     name = _ask_name(flags.name, "Name of the cluster", cluster_name_of(node), answers)
-    first = _plan_first_node(machine, node, _roles_from_flags(flags), answers)
+    first = _plan_first_node(machine, node, flags, answers)
     outside, inner = _ask_outside(machine, first, answers)
     taken: set[Address] = {at.ip for found in first.places.values() for at in found.addresses}
     taken |= machine.routers
@@ -110,10 +134,11 @@ def plan_from_flags(
     if not flags.no_witness and (witness := _plan_witness(nodes, flags, answers, taken)):
         nodes.append(witness)
     vips = _plan_vips(first, outside, flags, answers, taken)
+    inside = _plan_inside(first, outside, flags, answers) if flags.routed else {}
     ssh_from = (
         _parse_networks(" ".join(flags.ssh_from))
         if flags.ssh_from
-        else _ask_ssh_from(machine, first, inner, answers)
+        else _ask_ssh_from(machine, first, inner, answers, inside)
     )
     if answers.missing:
         proposed = " ".join(answers.missing)
@@ -127,6 +152,8 @@ def plan_from_flags(
         ssh_from,
         machine.ssh_port,
         machine.more_ssh_ports,
+        flags.routed,
+        inside,
     )
 
 
@@ -145,7 +172,8 @@ def plan_from_config(
         for name, found in group.vips.items():
             vips[name] = (*vips.get(name, ()), *found)
     outside, inner = _ask_outside(machine, first, answers)
-    ssh_from = _ask_ssh_from(machine, first, inner, answers)
+    inside = {name: tuple(at.networks) for name, at in config.routed.segments.items()}
+    ssh_from = _ask_ssh_from(machine, first, inner, answers, inside)
     return ClusterPlan(
         config.name,
         (first,),
@@ -180,7 +208,11 @@ def _ask_outside(
 
 
 def _ask_ssh_from(
-    machine: MachineInventory, first: NodePlan, inner: Sequence[str], answers: Prompter
+    machine: MachineInventory,
+    first: NodePlan,
+    inner: Sequence[str],
+    answers: Prompter,
+    inside: dict[str, tuple[Network, ...]],
 ) -> tuple[Network, ...]:
     """Ask from which networks ssh to the gateways is allowed."""
     who = (
@@ -188,7 +220,8 @@ def _ask_ssh_from(
         if machine.ssh
         else "no client is logged in, so the inner networks"
     )
-    proposed = " ".join(map(str, propose_ssh(machine, first, inner)))
+    behind = [network for name in inner for network in inside.get(name, ())]
+    proposed = " ".join(map(str, propose_ssh(machine, first, inner, behind)))
     return answers.ask(f"ssh to the gateways from ({who})", proposed, _parse_networks)
 
 
@@ -212,14 +245,16 @@ def _roles_from_flags(flags: SetupFlags) -> DeviceRoles:
 
 
 def _plan_first_node(
-    machine: MachineInventory, name: str, named: DeviceRoles, answers: Prompter
+    machine: MachineInventory, name: str, flags: SetupFlags, answers: Prompter
 ) -> NodePlan:
     """Plan this machine's node, and have the operator confirm or correct each device's role."""
-    roles = propose_roles(machine, named)
+    named = _roles_from_flags(flags)
+    roles = (propose_routed_roles if flags.routed else propose_roles)(machine, named)
     if not answers.by_terminal or (named.segments and named.links):
         return first_node(machine, name, roles)
     while True:
-        of = {device: place for place, device in (*roles.segments.items(), *roles.links.items())}
+        uses = [*roles.segments.items(), *roles.links.items()]
+        of = {device: ",".join(place for place, at in uses if at == device) for _, device in uses}
         for found in machine.devices:
             addresses = ", ".join(map(str, found.addresses))
             place = of.get(found.device, "not used")
@@ -242,11 +277,12 @@ def _ask_roles(machine: MachineInventory, proposed: dict[str, str]) -> DeviceRol
     )
     roles = DeviceRoles()
     for found in machine.devices:
-        place = click.prompt(found.device, default=proposed.get(found.device, "-"), err=True)
-        if place.startswith("sync"):
-            roles.links[place] = found.device
-        elif place != "-":
-            roles.segments[place] = found.device
+        answer = click.prompt(found.device, default=proposed.get(found.device, "-"), err=True)
+        for place in map(str.strip, answer.split(",")):
+            if place.startswith("sync"):
+                roles.links[place] = found.device
+            elif place != "-":
+                roles.segments[place] = found.device
     return roles
 
 
@@ -257,14 +293,15 @@ def _plan_gateways(
     made = [first]
 
     def read(text: str) -> NodePlan:
-        return _plan_node(made, text, answers, taken)
+        return _plan_node(made, text, answers, taken, routed=flags.routed)
 
     for text in flags.gateways:
         node = read(text)
         made.append(node)
     if not flags.gateways:
         proposed = next_name(first.name, [])
-        made.append(answers.ask("Name of the other gateway", proposed, read, "--gateway"))
+        flag = "" if flags.routed else "--gateway"  # It is then missing with its addresses.
+        made.append(answers.ask("Name of the other gateway", proposed, read, flag))
     return made[1:]
 
 
@@ -274,17 +311,19 @@ def _plan_witness(
     """Plan the witness from the --witness flag, or ask for one. Return None for no witness."""
 
     def read(text: str) -> NodePlan | None:
-        return None if text == "-" else _plan_node(nodes, text, answers, taken, witness=True)
+        if text == "-":
+            return None
+        return _plan_node(nodes, text, answers, taken, routed=flags.routed, witness=True)
 
     if flags.witness:
         return read(flags.witness)
     question = "Name of the witness, a small third machine that votes (- for none)"
-    return answers.ask(question, "wit", read, "--witness")
+    return answers.ask(question, "wit", read, "" if flags.routed else "--witness")
 
 
 def _plan_node(
     nodes: Sequence[NodePlan], text: str, answers: Prompter, taken: set[Address], *,
-    witness: bool = False,
+    routed: bool, witness: bool = False,
 ) -> NodePlan:  # fmt: skip
     """Plan another node from ``name[=addresses]``, and ask for the addresses if none are given.
 
@@ -296,12 +335,19 @@ def _plan_node(
     if name in [node.name for node in nodes]:
         raise RefusedError(f"there is a node {name} already: each needs a name of its own")
 
+    plan = partial(
+        routed_node if routed else node_with_addresses, first, name, number, witness=witness
+    )
+
     def read(addresses: str) -> NodePlan:
-        words = addresses.replace(",", " ").split()
-        return node_with_addresses(first, name, number, words, witness=witness)
+        return plan(addresses.replace(",", " ").split())
 
     if equals:
         node = read(given)
+    elif routed:
+        form, flag = address_form(first, witness=witness), "--witness" if witness else "--gateway"
+        asked = answers.demand(f"Addresses of {name}, as {form}", plan, f"{flag} {name}={form}")
+        node = asked or NodePlan(name, number, {}, {})
     else:
         node = propose_node(first, name, number, set(taken), witness=witness)
         proposed = " ".join(str(at.ip) for f in node.places.values() for at in f.addresses)
@@ -318,6 +364,16 @@ def _plan_vips(
     taken: set[Address],
 ) -> dict[str, tuple[Address, ...]]:
     """Return the VIPs by segment, from the --vip flags or by asking."""
+    if flags.routed:
+        read = partial(routed_vips, first, outside)
+        question = (
+            "VIP for outgoing traffic, which the routers send to the gateways (- for no NAT)"
+        )
+        return (
+            read(flags.vips)
+            if flags.vips
+            else answers.demand(question, read, "--vip ADDRESS") or {}
+        )
     if flags.vips:
         return assign_vips(first, flags.vips)
     vips: dict[str, tuple[Address, ...]] = {}
@@ -330,6 +386,18 @@ def _plan_vips(
             "--vip",
         )
     return vips
+
+
+def _plan_inside(
+    first: NodePlan, outside: str | None, flags: SetupFlags, answers: Prompter
+) -> dict[str, tuple[Network, ...]]:
+    """Return the networks behind the routed inner segments, from --inside or by asking."""
+    inner = [name for name in first.segments if name != outside]
+    found = inside_networks(inner, flags.inside)
+    for name in () if flags.inside else inner:
+        question, read = f"Networks behind the routers of {name}", partial(inside_networks, [name])
+        found |= answers.demand(question, read, f"--inside {name}=NETWORK") or {}
+    return found
 
 
 def _parse_networks(text: str) -> tuple[Network, ...]:

@@ -40,7 +40,8 @@ def adapt_cluster(
     """
     changes = []
     present = {found.device: set(found.addresses) for found in configured}
-    config = read_cluster(text).nodes[node]
+    cluster = read_cluster(text)
+    config = cluster.nodes[node]
     wanted = [
         (
             f"nodes.{node}.segments.{name}",
@@ -56,7 +57,10 @@ def adapt_cluster(
     for path, line, name, expected in wanted:
         if present.get(expected.device, set()).issuperset(expected.addresses):
             continue
-        there = _locate(node, name, expected, devices)
+        if name in (cluster.routed.links if line is link_line else cluster.routed.segments):
+            there = _locate_routed(node, name, expected, configured or devices)
+        else:
+            there = _locate(node, name, expected, devices)
         if there == expected:
             continue
         text = _replace(text, node, line(name, expected), line(name, there), path)
@@ -80,8 +84,26 @@ def _locate(
     on_it = [found for found in on_it if found.addresses]
     if len(on_it) == 1 and len(on_it[0].addresses) == len(expected.addresses):
         return on_it[0]
+    raise _not_found(node, name, expected, devices)
+
+
+def _locate_routed(
+    node: str, name: str, expected: FoundDevice, devices: Sequence[FoundDevice]
+) -> FoundDevice:
+    """Return the real device and prefix lengths of the expected addresses. Raises RefusedError."""
+    for found in devices:
+        held = {at.ip: at for at in found.addresses}
+        if all(at.ip in held for at in expected.addresses):
+            return FoundDevice(found.device, tuple(held[at.ip] for at in expected.addresses))
+    raise _not_found(node, name, expected, devices)
+
+
+def _not_found(
+    node: str, name: str, expected: FoundDevice, devices: Sequence[FoundDevice]
+) -> RefusedError:
+    """Return the error for a node that lacks its addresses on a segment or link."""
     has = "; ".join(f"{found.device} {_listed(found.addresses)}" for found in devices) or "nothing"
-    raise RefusedError(
+    return RefusedError(
         f"{node} should have {_listed(expected.addresses)} on a device ({name}), and this "
         f"machine has {has}. Give it the address, or use the command for another node"
     )

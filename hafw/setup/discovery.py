@@ -32,9 +32,10 @@ def read_machine() -> MachineInventory:
     connection = ssh_connection()
     ports = sshd_ports(connection)
     ssh = ssh_clients(connection, read_logins(*ports))
-    known = wan if any(found.device == wan for found in devices) else None
+    routable = usable_devices(states, routed=True)
+    known = wan if any(found.device == wan for found in routable) else None
     return MachineInventory(
-        devices, known, frozenset(routers), ssh, ports[0], ports[1:], configured
+        devices, known, frozenset(routers), ssh, ports[0], ports[1:], configured, routable
     )
 
 
@@ -45,7 +46,9 @@ def _lines(file: str) -> list[str]:
     return []
 
 
-def usable_devices(devices: Iterable[DeviceState]) -> tuple[FoundDevice, ...]:
+def usable_devices(
+    devices: Iterable[DeviceState], *, routed: bool = False
+) -> tuple[FoundDevice, ...]:
     """Return the devices that have an address and could be a segment or link, in ifindex order."""
     found = []
     for device in sorted(devices, key=lambda device: device.ifindex):
@@ -53,7 +56,7 @@ def usable_devices(devices: Iterable[DeviceState]) -> tuple[FoundDevice, ...]:
             continue
         if device.name.startswith(_NO_SEGMENT):
             continue
-        if addresses := tuple(_stable_addresses(device)):
+        if addresses := tuple((_routed_addresses if routed else _stable_addresses)(device)):
             found.append(FoundDevice(device.name, addresses))
     return tuple(found)
 
@@ -66,6 +69,17 @@ def _stable_addresses(device: DeviceState) -> Iterator[Interface]:
             continue
         if at.version == 4 or int(at.ip) - int(at.network.network_address) < _STATIC_HOST_MAX:
             yield at
+
+
+def _routed_addresses(device: DeviceState) -> Iterator[Interface]:
+    """Yield one address of each family. It may be a /32 or a /128, as clouds assign them."""
+    every = [
+        at for at in (ip_interface(at.text) for at in device.addresses) if not at.is_link_local
+    ]
+    hosts = [at for at in every if at.network.prefixlen == at.max_prefixlen]
+    usable = [*_stable_addresses(device), *hosts] or every
+    for family in (4, 6):
+        yield from [at for at in usable if at.version == family][:1]
 
 
 def default_route(lines: Iterable[str]) -> tuple[str | None, list[Address]]:

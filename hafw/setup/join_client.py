@@ -122,8 +122,9 @@ def _accept(token: SetupToken) -> ssl.SSLSocket:
     with ExitStack() as closing:
         listeners, reasons = [], []
         for address in token.addresses:
+            family = socket.AF_INET6 if address.version == 6 else socket.AF_INET
             try:
-                listener = socket.create_server((str(address), token.port))
+                listener = socket.create_server((str(address), token.port), family=family)
             except OSError as error:
                 reasons.append(f"{address}: {os.strerror(error.errno or 0)}")
             else:
@@ -138,7 +139,7 @@ def _accept(token: SetupToken) -> ssl.SSLSocket:
         while (left_s := deadline - time.monotonic()) > 0:
             for listener in select.select(listeners, [], [], left_s)[0]:
                 with suppress(OSError):
-                    plain, (peer, _) = listener.accept()
+                    plain, (peer, *_) = listener.accept()
                     return _secure(plain, token, peer)
     raise StateError(
         "the gateway that made this token does not connect. Does its command still run, do the "

@@ -22,7 +22,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from ipaddress import IPv4Address, ip_address, ip_interface
+from ipaddress import ip_address, ip_interface
 from itertools import cycle
 
 from hafw.errors import HafwError, PeerError, RefusedError, StateError
@@ -159,7 +159,8 @@ class JoinServer:
         loop = asyncio.get_running_loop()
         for own, other in cycle(self._shared_links(joiner)):
             if not self._connections:
-                with socket.socket() as plain, suppress(OSError):
+                family = socket.AF_INET6 if own.version == 6 else socket.AF_INET
+                with socket.socket(family) as plain, suppress(OSError):
                     plain.setblocking(False)
                     plain.bind((str(own), 0))
                     async with asyncio.timeout(DIAL_S):
@@ -173,7 +174,7 @@ class JoinServer:
                     )
             await asyncio.sleep(DIAL_S)
 
-    def _shared_links(self, joiner: JoiningNode) -> list[tuple[IPv4Address, IPv4Address]]:
+    def _shared_links(self, joiner: JoiningNode) -> list[tuple[Address, Address]]:
         """Return this node's and a joining node's address on each link that both have."""
         nodes = read_cluster(self.files.cluster).nodes
         own, other = nodes[self.files.node].links, nodes[joiner.name].links
@@ -284,10 +285,14 @@ class JoinServer:
         # These become part of cluster.yaml and policy.yaml.
         if any(
             "%" in text
-            for text in (*hello.ssh, *(at for d in hello.devices for at in d.addresses))
+            for text in (
+                *hello.ssh,
+                *(at for d in hello.devices + hello.configured for at in d.addresses),
+            )
         ):
             raise PeerError("an address with a scope")
         devices = [found for found in devices if _DEVICE_NAME.fullmatch(found.device)]
+        configured = [found for found in configured if _DEVICE_NAME.fullmatch(found.device)]
         self._adapt_files(joiner.name, devices, configured, clients, hello.ssh_ports)
         joiner.here = True
         self._say(f"{joiner.name} is here ({where})")

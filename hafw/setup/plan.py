@@ -34,6 +34,7 @@ LINKS_MAX = 2
 """The most links that are proposed. The operator can name more."""
 _LINK_NAME = re.compile(r"sync|link|heart|^(ha|hb|cluster)\d*$")
 _OUTSIDE_NAME = re.compile(r"^(wan|inet|ext|out|uplink)")
+_IF_ROUTED = "If routers connect the nodes, use hafwctl setup --routed"
 _SEARCH_MAX = 4096
 """The most addresses of a network that are tried in the search for a free one."""
 
@@ -53,7 +54,7 @@ class MachineInventory:
     `wan` is the device of the default route, and `routers` are the default routers. `ssh` holds
     the addresses of the logged-in clients. sshd listens on `ssh_port` and on `more_ssh_ports`.
     `configured` has all devices with all their addresses, including tunnels, which setup does not
-    propose but a cluster.yaml may name.
+    propose but a cluster.yaml may name. `routable` replaces `devices` in a routed cluster.
     """
 
     devices: tuple[FoundDevice, ...]
@@ -63,6 +64,7 @@ class MachineInventory:
     ssh_port: int = 22
     more_ssh_ports: tuple[int, ...] = ()
     configured: tuple[FoundDevice, ...] = ()
+    routable: tuple[FoundDevice, ...] = ()
 
     @property
     def ssh_ports(self) -> tuple[int, ...]:
@@ -94,7 +96,8 @@ class NodePlan:
 class ClusterPlan:
     """The planned cluster, from which setup writes cluster.yaml and policy.yaml.
 
-    `outside` is the segment that leads to the Internet, if there is one.
+    `outside` is the segment that leads to the Internet, if there is one. In a `routed` cluster,
+    `vrid` is not used, and `inside` has the networks behind the routers of each inner segment.
     """
 
     name: str
@@ -105,6 +108,8 @@ class ClusterPlan:
     ssh_from: tuple[Network, ...] = ()
     ssh_port: int = 22
     more_ssh_ports: tuple[int, ...] = ()
+    routed: bool = False
+    inside: dict[str, tuple[Network, ...]] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -239,21 +244,21 @@ def first_node(machine: MachineInventory, name: str, roles: DeviceRoles) -> Node
             raise RefusedError(f"{place!r} cannot be the name of a segment: it takes {words}")
     there = ", ".join(f"{f.device} ({_listed(f.addresses)})" for f in machine.devices) or "none"
     if not segments:
-        raise RefusedError(f"no device for a network of users is left. With an address: {there}")
+        raise RefusedError(
+            f"no device for a network of users is left. With an address: {there}. {_IF_ROUTED}"
+        )
     if not links:
         raise RefusedError(
             "the nodes need a network between them, a cable or a VLAN, and no device is left for "
-            f"it. Give one an address (10.99.0.1/24), and try again. With an address: {there}"
+            f"it. Give one an address (10.99.0.1/24), and try again. With an address: {there}. "
+            f"{_IF_ROUTED}"
         )
     return NodePlan(name, 1, segments, links)
 
 
 def _link(found: FoundDevice) -> FoundDevice:
-    """Reduce a device to its first IPv4 address, as a link requires. Raises RefusedError."""
-    first = next((at for at in found.addresses if at.version == 4), None)
-    if first is None:
-        raise RefusedError(f"{found.device} has no IPv4 address, which a link needs")
-    return FoundDevice(found.device, (first,))
+    """Reduce a device to its first IPv4 address, or else its first IPv6 address, for a link."""
+    return FoundDevice(found.device, (min(found.addresses, key=lambda at: at.version),))
 
 
 # ---- the other nodes ----------------------------------------------------------------------------
@@ -328,7 +333,9 @@ def _locate_address(text: str, places: dict[str, FoundDevice], name: str) -> tup
                 if prefix and prefix != str(at.network.prefixlen):
                     raise RefusedError(f"{text} of {name}: {place} is {at.network} here")
                 return place, ip_interface(f"{ip}/{at.network.prefixlen}")
-    raise RefusedError(f"{text} of {name} is in no network of this node: {_networks(places)}")
+    raise RefusedError(
+        f"{text} of {name} is in no network of this node: {_networks(places)}. {_IF_ROUTED}"
+    )
 
 
 def parse_address(text: str) -> Address:
@@ -362,6 +369,8 @@ def free_address(network: Network, after: Address, taken: Collection[Address]) -
 def known_outside(machine: MachineInventory, first: NodePlan) -> str | None:
     """Return the segment that has the default route, or else the one named wan, or None."""
     by_route = [name for name, at in first.segments.items() if at.device == machine.wan]
+    if len(by_route) > 1:  # Routed segments may share a device.
+        by_route = []
     return next((name for name in (*by_route, "wan") if name in first.segments), None)
 
 
@@ -424,15 +433,18 @@ def assign_vips(first: NodePlan, given: Sequence[str]) -> dict[str, tuple[Addres
 
 
 def propose_ssh(
-    machine: MachineInventory, first: NodePlan, inner: Collection[str]
+    machine: MachineInventory,
+    first: NodePlan,
+    inner: Collection[str],
+    inside: Sequence[Network] = (),
 ) -> tuple[Network, ...]:
     """Propose the networks from which ssh to the gateways is allowed.
 
     These are the logged-in clients, each widened to its network if that is an `inner` segment or a
     link. If nobody is logged in, they are the inner segments, or else the links. A segment with a
-    default router is never proposed.
+    default router is never proposed. The networks `inside` stand for routed inner segments.
     """
-    users = [
+    users = inside or [
         at.network
         for name in inner
         for at in first.segments[name].addresses

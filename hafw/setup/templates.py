@@ -18,23 +18,37 @@ def cluster_text(plan: ClusterPlan) -> str:
     for number, node in enumerate(plan.nodes):
         lines += _node(node, first=number == 0)
     gateways = [node.name for node in plan.nodes if not node.is_witness]
+    vrid = f"    vrid: {plan.vrid:<22}# no other router on these segments has it"
     lines += [
+        *(_routed(plan) if plan.routed else ()),
         "groups:",
         "  main:",
         "    index: 1",
-        f"    vrid: {plan.vrid:<22}# no other router on these segments has it",
+        *(() if plan.routed else (vrid,)),
         f"    order: [{', '.join(gateways)}]",
         "    vips:",
     ]
     for segment, vips in plan.vips.items():
         line = f"      {segment}: [{_yaml_list(vips)}]"
-        lines.append(line if segment == plan.outside else f"{line:<35} # the hosts' router")
+        is_router = segment != plan.outside and not plan.routed
+        lines.append(f"{line:<35} # the hosts' router" if is_router else line)
     if len(plan.nodes) == 2 and len(gateways) == 2:
+        paths = "links" if plan.routed else "links and segments"
         lines.append(
-            "quorum: two-node              # no witness: split brain if all links and segments "
-            "are cut"
+            f"quorum: two-node              # no witness: split brain if all {paths} are cut"
         )
     return "\n".join(lines) + "\n"
+
+
+def _routed(plan: ClusterPlan) -> Iterator[str]:
+    """Yield the lines of the section `routed`."""
+    first = plan.nodes[0]
+    yield "routed:                         # see /usr/share/doc/hafw/operating/routed.md"
+    yield "  segments:"
+    for name in first.segments:
+        networks = f"networks: [{_quoted(plan.inside[name])}]" if name in plan.inside else ""
+        yield f"    {name}: {{{networks}}}"
+    yield f"  links: [{', '.join(first.links)}]"
 
 
 def _node(node: NodePlan, *, first: bool) -> Iterator[str]:
@@ -56,17 +70,22 @@ def _node(node: NodePlan, *, first: bool) -> Iterator[str]:
 
 def segment_line(name: str, found: FoundDevice) -> str:
     """Return the cluster.yaml line for one segment of a node."""
-    return f"      {name}: {{device: {found.device}, addresses: [{_yaml_list(found.addresses)}]}}"
+    return f"      {name}: {{device: {found.device}, addresses: [{_quoted(found.addresses)}]}}"
 
 
 def link_line(name: str, found: FoundDevice) -> str:
     """Return the cluster.yaml line for one link of a node."""
-    return f"      {name}: {{device: {found.device}, address: {found.addresses[0]}}}"
+    return f"      {name}: {{device: {found.device}, address: {_quoted(found.addresses[:1])}}}"
 
 
 def _yaml_list(items: Iterable[object]) -> str:
-    """Join items for an inline YAML list, with IPv6 quoted and without /32 or /128."""
-    texts = [str(item).removesuffix("/32").removesuffix("/128") for item in items]
+    """Join items for an inline YAML list, without the prefix length of single addresses."""
+    return _quoted(at.removesuffix("/128" if ":" in at else "/32") for at in map(str, items))
+
+
+def _quoted(items: Iterable[object]) -> str:
+    """Join items for an inline YAML list, with IPv6 quoted."""
+    texts = map(str, items)
     return ", ".join(f'"{text}"' if ":" in text else text for text in texts)
 
 
@@ -90,7 +109,7 @@ def policy_text(plan: ClusterPlan) -> str:
         f"  - {{from: {name}, to: self, services: [ping], action: accept}}"
         for name in inner or segments
     ]
-    if plan.outside in plan.vips and inner:
+    if plan.outside and plan.vips.get(plan.outside) and inner:
         lines += _masquerade(inner, plan.outside)
     return "\n".join(lines) + "\n"
 

@@ -6,6 +6,8 @@ and a checksum (3). Whoever has the token can get the cluster's keys, once.
 
 A gateway that runs a policy accepts no connection from a joining node, so it connects to that node
 instead. Its token has another version, and the addresses on which the joining node listens.
+
+If any address is IPv6, the version is higher by two, and every address takes 16 bytes.
 """
 
 from __future__ import annotations
@@ -15,13 +17,16 @@ import hashlib
 import struct
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from dataclasses import dataclass
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from hafw.errors import RefusedError
 
 _HEAD = struct.Struct(">BIH16s16s")
 _VERSION, _VERSION_LISTENS = 0x84, 0x85
 """These values keep a token from beginning with a dash."""
+_WIDE = 0x02
+_MAPPED = bytes(10) + b"\xff\xff"
+"""The prefix of an IPv4-mapped address (RFC 4291, section 2.5.5.2)."""
 _CHECK_BYTES = 3
 SECRET_BYTES = 16
 JOIN_TOKEN_CHARS = 22
@@ -34,7 +39,7 @@ one.
 class SetupToken:
     """A one-time token that tells a joining node how to reach and authenticate the first node."""
 
-    addresses: tuple[IPv4Address, ...]
+    addresses: tuple[IPv4Address | IPv6Address, ...]
     port: int
     fingerprint: bytes
     secret: bytes
@@ -51,9 +56,12 @@ def fingerprint_of(certificate: bytes) -> bytes:
 def encode_token(token: SetupToken) -> str:
     """Encode a setup token as base64url text with a checksum."""
     version = _VERSION_LISTENS if token.listens else _VERSION
+    parts = [address.packed for address in token.addresses]
+    if any(address.version == 6 for address in token.addresses):
+        version, parts = version | _WIDE, [(_MAPPED + part)[-16:] for part in parts]
     body = _HEAD.pack(
         version, token.good_until, token.port, token.fingerprint, token.secret
-    ) + b"".join(address.packed for address in token.addresses)
+    ) + b"".join(parts)
     return urlsafe_b64encode(body + _checksum(body)).decode().rstrip("=")
 
 
@@ -71,17 +79,20 @@ def decode_token(text: str) -> SetupToken:
         content = b""
     body, check = content[:-_CHECK_BYTES], content[-_CHECK_BYTES:]
     addresses = body[_HEAD.size :]
-    is_whole = _checksum(body) == check and addresses and not len(addresses) % 4
-    if not is_whole or body[0] not in (_VERSION, _VERSION_LISTENS):
+    size = 16 if body and body[0] & _WIDE else 4
+    is_whole = _checksum(body) == check and addresses and not len(addresses) % size
+    if not is_whole or body[0] & ~_WIDE not in (_VERSION, _VERSION_LISTENS):
         raise RefusedError(
             "this is not a token, or it is incomplete: copy the whole line that hafwctl setup "
             "shows on the first node"
         )
     version, good_until, port, fingerprint, secret = _HEAD.unpack_from(body)
-    parts = [addresses[at : at + 4] for at in range(0, len(addresses), 4)]
-    listens = version == _VERSION_LISTENS
+    parts = [
+        addresses[at : at + size].removeprefix(_MAPPED) for at in range(0, len(addresses), size)
+    ]
+    listens = version & ~_WIDE == _VERSION_LISTENS
     return SetupToken(
-        tuple(map(IPv4Address, parts)), port, fingerprint, secret, good_until, listens
+        tuple(map(ip_address, parts)), port, fingerprint, secret, good_until, listens
     )
 
 
