@@ -12,7 +12,7 @@ UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,bird2 frr keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help bench-balance api-fuzz install debian bpf drill drill-all drill-slow-path drill-balance compose-drill box vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
+.PHONY: help bench-balance api-fuzz install debian bpf drill drill-all drill-slow-path drill-balance drill-routed compose-drill box vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -83,6 +83,12 @@ drill-slow-path: install ## every drill with the fast path off (8 minutes)
 	mkdir -p build/slow-path && cp hafw/lab/policy.yaml build/slow-path/
 	{ cat hafw/lab/cluster.yaml; echo 'fast_path: {enabled: false}'; } >build/slow-path/cluster.yaml
 	$(BIN)/hafwctl drill run all --lab-config build/slow-path/cluster.yaml
+
+drill-routed: install ## every drill that needs no Ethernet, between routers with FRR and with BIRD (ROUTING=)
+	failed=0; for routing in $(or $(ROUTING),frr bird); do \
+	  $(BIN)/hafwctl drill run all --routed --routing $$routing || failed=1; \
+	  $(BIN)/hafwctl drill run planned-move drain rolling-restart --routed --routing $$routing || failed=1; \
+	done; exit $$failed
 
 drill-balance: install ## a balanced group under 10,000 checked flows, with two and three gateways
 	$(BIN)/hafwctl drill balance

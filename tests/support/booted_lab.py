@@ -52,6 +52,8 @@ def from_the_page(*headings, more=None):
     YAML blocks are merged into the lab's cluster.yaml and policy.yaml.
     """
     page = (ROOT / "docs/reference/roles.md").read_text()
+    if "Redistribution" in headings:
+        page += (ROOT / "tests/support/redistribution.md").read_text()
     sections = dict(part.split("\n", 1) for part in page.split("\n## ")[1:])
     yaml = YAML(typ="safe")
     own = {name: yaml.load(FOLDER / name) for name in ("cluster.yaml", "policy.yaml")}

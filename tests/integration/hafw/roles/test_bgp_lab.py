@@ -21,7 +21,7 @@ from hafw.roles.frr import FrrNetworks
 from hafw.roles.health_port import CLIENTS_MAX, REQUEST_BYTES_MAX, read_port_errors
 from tests.support.announcing import changed
 from tests.support.changing_lab import ChangingLab
-from tests.support.commands import hafwctl
+from tests.support.commands import hafwctl, well
 from tests.support.probed_lab import on
 from tests.support.waiting import wait_20s
 
@@ -57,7 +57,10 @@ def wait_routed_to(lab, *gateways, segment="wan", prefixes=PREFIXES):
 
 
 def wait_reported(code):
-    wait_20s(code, lambda: code in json.dumps(json.loads(hafwctl("status", "--json").stdout)))
+    def codes():
+        return [at["code"] for at in json.loads(hafwctl("status", "--json").stdout)["problems"]]
+
+    wait_20s(lambda: f"{code} is in {codes()}", lambda: code in codes())
 
 
 @contextmanager
@@ -122,8 +125,7 @@ def test_announcements_follow_repairs_revisions_maintenance_and_a_stop(lab_alone
         cluster.check_healthy()
         assert ClusterObserver(lab).holder() == before
 
-        done = hafwctl("node", "maintenance", backup, "--yes")
-        assert done.returncode == 0, done.stderr
+        well("node", "maintenance", backup, "--yes")
         wait_20s("the node in maintenance withdraws", lambda: not bgp.announced_metrics(backup))
         lab.hold(active)
         FaultInjector(lab).restart(active)
@@ -155,7 +157,9 @@ def http_status(address, port, host="r-wan"):
 
 def check_only_the_active_node_answers(lab, port):
     active, backup = roles(lab)
-    own = {n: [str(a.ip) for a in lab.config.nodes[n].segments["wan"].addresses] for n in lab.gateways}
+    own = {
+        n: [str(a.ip) for a in lab.config.nodes[n].segments["wan"].addresses] for n in lab.gateways
+    }
     assert {http_status(address, port) for address in (*own[active], *VIPS)} == {200}
     for address in own[backup]:
         with pytest.raises(TimeoutError):
@@ -205,5 +209,5 @@ def test_the_health_port_answers_on_the_active_node_even_without_hafwd(lab_alone
         check_only_the_active_node_answers(lab, 7421)
         faults.kill(active, "leased")
         wait_20s("the group moves", lambda: roles(lab)[0] == backup)
-        wait_20s("the router follows", lambda: {*lab.routers.next_hops("wan")} == {backup})
+        wait_20s("the router follows", lambda: lab.routers.next_hops("wan") == {backup})
         check_only_the_active_node_answers(lab, 7421)

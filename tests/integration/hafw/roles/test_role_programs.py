@@ -20,7 +20,16 @@ from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 PROGRAMS = Path(sys.prefix) / "programs"
-SHOWN = ("Units", "dnsmasq", "radvd", "WireGuard", "strongSwan", "FRR", "NAT64", "A webhook")
+SHOWN = (
+    "Units",
+    "dnsmasq",
+    "radvd",
+    "WireGuard",
+    "strongSwan",
+    "Redistribution",
+    "NAT64",
+    "A webhook",
+)
 UNITS = f"{TARGET} dnsmasq radvd strongswan"
 FOLLOWERS = "pgrep -x 'dnsmasq|radvd|charon-systemd'"
 OUTAGE_S = 10
