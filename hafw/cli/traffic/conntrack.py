@@ -29,6 +29,7 @@ from hafw.cli.traffic.rows import (
     stream_rows,
     tsv_line,
 )
+from hafw.config.replicas import replicating_gateways
 from hafw.errors import RefusedError
 from hafw.flow import FlowEntry, FlowKey, Tuple
 from hafw.paths import NodePaths
@@ -231,13 +232,14 @@ def events(kinds: tuple[str, ...], fmt: str, **given: Any) -> None:
 
 def _listening_node(cluster: ClusterTables, only: str | None) -> str:
     """Return the local gateway that has the most of the wanted groups, and warn of the others."""
-    orders = {name: at.order for name, at in cluster.config.groups.items() if only in (None, name)}
-    node = max(cluster.local, key=lambda name: sum(name in order for order in orders.values()))
-    for group, order in orders.items():
-        if node in order:
+    groups = [name for name in cluster.config.groups if only in (None, name)]
+    storing = {name: replicating_gateways(cluster.config, name) for name in groups}
+    node = max(cluster.local, key=lambda name: sum(name in nodes for nodes in storing.values()))
+    for group, nodes in storing.items():
+        if node in nodes:
             cluster.source(group)  # This warns if the node is not synced.
             continue
-        text = f"{node} has no flows of group {group}: listen on {' or '.join(order)}"
+        text = f"{node} has no flows of group {group}: listen on {' or '.join(nodes)}"
         if only:
             raise RefusedError(text)
         click.echo(f"hafwctl: warning: {text}", err=True)

@@ -20,6 +20,7 @@ from hafw.cli.scope import Scope
 from hafw.cli.status import collect
 from hafw.cli.traffic.flow_query import FlowQuery
 from hafw.config.cpus import off_the_lease_cpu
+from hafw.config.replicas import replicating_gateways
 from hafw.errors import PeerError, RefusedError, StateError
 from hafw.flow import FlowEntry, FlowKey
 from hafw.kernel import netlink, rtnetlink, uapi
@@ -85,12 +86,13 @@ class ClusterTables:
         return group in report["roles"] and group not in report["not_synced"]
 
     def source(self, group: str) -> str:
-        """Return the local gateway with the best copy of a group's flows; warn if it is
-        unsynced.
+        """Return the gateway from which to read a group's flows; warn if it is unsynced.
+
+        Another machine is asked if the group is replicated to no local gateway.
         """
-        order = self.config.groups[group].order
-        nodes = [name for name in self.local if name in order]
-        nodes = nodes or [name for name in order if name in self.reached] or self.local
+        storing = replicating_gateways(self.config, group)
+        nodes = [name for name in self.local if name in storing]
+        nodes = nodes or [name for name in storing if name in self.reached] or self.local
         if self.holders.get(group) in nodes:
             return self.holders[group]
         node = max(nodes, key=lambda name: self.is_synced(name, group))
@@ -102,9 +104,9 @@ class ClusterTables:
 
     @cached_property
     def searched(self) -> list[str]:
-        """The local gateways, and one other for each group that has no local candidate."""
-        groups = self.config.groups.items()
-        elsewhere = (name for name, group in groups if set(group.order).isdisjoint(self.local))
+        """The local gateways, and one other for each group that none of them stores."""
+        storing = {name: replicating_gateways(self.config, name) for name in self.config.groups}
+        elsewhere = (name for name, nodes in storing.items() if set(nodes).isdisjoint(self.local))
         return list(dict.fromkeys([*self.local, *map(self.source, elsewhere)]))
 
     def owner(self, group: str, mark: int) -> str:
