@@ -12,7 +12,7 @@ UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,bird2 frr keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help bench-balance api-fuzz install debian bpf drill drill-all drill-slow-path drill-balance drill-routed compose-drill box vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
+.PHONY: help bench-balance api-fuzz install debian bpf drill drill-all drill-slow-path drill-balance drill-shards drill-routed compose-drill box vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -92,6 +92,9 @@ drill-routed: install ## every drill that needs no Ethernet, between routers wit
 
 drill-balance: install ## a balanced group under 10,000 checked flows, with two and three gateways
 	$(BIN)/hafwctl drill balance
+
+drill-shards: install ## shards behind ECMP routers under 10,000 checked flows, with four and eight gateways
+	$(BIN)/hafwctl drill shards
 
 compose-drill: install ## the cluster of docker-compose.yml, in containers: built, drilled and removed
 	docker info >/dev/null 2>&1 || $(MAKE) $(VENV)/.docker

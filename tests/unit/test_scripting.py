@@ -47,6 +47,7 @@ EXEMPT = {
     "lab *": "a developer's lab",
     "drill run": "faults in a developer's lab",
     "drill balance": "faults in a developer's lab",
+    "drill shards": "faults in a developer's lab",
     "drill bench-*": "benchmarks",
     "drill churn": "a benchmark",
 }
