@@ -52,8 +52,17 @@ class Role:
         """Return True if the role has changed, or its periodic report to hafw-syncd is due."""
         gateway = self._view.params.gateway
         return gateway and (
-            now_ns >= self._reported_ns + REPEAT_MS * NS_PER_MS
+            (now_ns >= self._reported_ns + REPEAT_MS * NS_PER_MS and self._is_replicated())
             or self._reported != self._current()
+        )
+
+    def _is_replicated(self) -> bool:
+        """Return False if this node is no candidate, and its hafw-syncd ignores the group."""
+        view = self._view
+        return (
+            view.beacon is None
+            or self._group in view.beacon.synced
+            or view.params.node_id in view.fitness.groups[self._group].order
         )
 
     def report(self, now_ns: int) -> list[NotifySyncd]:

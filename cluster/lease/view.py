@@ -587,6 +587,10 @@ class NodeView:
             return False, "a witness"
         if self.beacon is None or self.syncd_silent_ns(now_ns):
             return False, "syncd silent"
+        if group not in self.beacon.synced:
+            known = self.fitness.groups.get(group)
+            if known is not None and self.params.node_id not in known.order:
+                return False, "no candidate"
         synced = self.beacon.synced.get(group, False)
         reason = "" if synced else self.beacon.reasons.get(group, "syncd gives no reason")
         return synced, reason[:REASON_CHARS_MAX]

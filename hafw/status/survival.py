@@ -192,9 +192,9 @@ class _ClusterView:
                 "brain)",
             )
         if cut:
-            # The others still reach each other, over their segments or through their routers.
+            # A link may fail for all nodes. A segment takes only this node's links with it.
             is_alone = self._config.nodes[self._node].role == "witness" or (
-                not lost.isdisjoint(self._config.routed.links)
+                path in self._config.routed.segments
                 and all(name in cut for name, peer in self._peers.items() if peer.alive)
             )
             worst = self._without_nodes({self._node} if is_alone else cut, group, index, holder)

@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from hafw.config.load import load_cluster
+from hafw.config.model import LinkConfig
 from hafw.kernel.netns import entered
 from hafw.policy.compiler.self_test import TICKETS
 from hafw.privileges import NOBODY_ID
@@ -62,3 +63,29 @@ def test_the_daemon_adds_tickets_after_it_has_given_up_root(site, cluster):
             receiver.close()
         assert sockets.admit(0x22222222)
     assert "0x22222222" in tickets(site)
+
+
+def test_one_socket_serves_links_of_both_families_from_their_own_addresses(site, cluster):
+    links = {
+        "four": LinkConfig(device="lo", address="127.0.0.2/32"),
+        "six": LinkConfig(device="lo", address="::1/128"),
+    }
+    nodes = {"gw1": cluster.nodes["gw1"].model_copy(update={"links": links})}
+
+    def opened(**changes):
+        with entered(site.gateway):
+            made = ProbeSockets(cluster.model_copy(update={"nodes": nodes, **changes}), "gw1")
+        for unused in (made._sender, *made._receivers):
+            unused.close()
+        return made
+
+    with (sockets := opened()).messages:
+        assert sockets.admit(0x33333333)
+    assert "0x33333333" in tickets(site)
+    # On the usual port, the ruleset would take these messages for tickets.
+    with (
+        sockets := opened(self_test=cluster.self_test.model_copy(update={"port": 7499}))
+    ).messages:
+        sockets.send_message("gw1", b"hello")
+        sockets.messages.settimeout(5)
+        assert {sockets.messages.recvfrom(9)[1][0] for _ in links} == {"::ffff:127.0.0.2", "::1"}
