@@ -43,6 +43,8 @@ RETRY_S, RETRY_S_MAX, WRITE_RETRY_S_MAX = 0.25, 20.0, 5.0
 REWRITE_S, REWRITE_S_MAX = 2.0, 30.0
 """The back-off between successful writes that no read confirms. Reads may just be stale."""
 FAILURES_REPORTED = 3
+DISTRUST_S = 300.0
+"""How long a former holder stays unable after writes have failed that its dry runs allow."""
 NOT_MOVED_S = 10.0
 """How long a target may point elsewhere before the holder reports it."""
 WRITES_IN_FLIGHT_MAX, DRY_RUNS_IN_FLIGHT_MAX = 32, 2
@@ -209,6 +211,7 @@ class AwsReconciler:
     def _change_term(self, term: int, now: float) -> None:
         """Begin or end a term. A daemon that starts on the ACTIVE node reads before it writes."""
         takes_over = bool(term) and self._term is not None
+        self._reschedule_dry_runs(now)
         self._term, self._term_began, self._watch_until = term, now, now + WATCH_S
         for target, move in self._moves.items():
             self._moves[target] = _Move(
@@ -218,6 +221,21 @@ class AwsReconciler:
             )
         for schedule in self._reads.values():
             schedule.due = min(schedule.due, now + WATCH_INTERVAL_S)
+
+    def _reschedule_dry_runs(self, now: float) -> None:
+        """Repeat failed dry runs, or else let one stand for the failed writes of the last term.
+
+        A dry run tests only permissions. If writes fail on every gateway for another reason, each
+        BACKUP would look better than the holder, and the group would move for ever.
+        """
+        failing = [at for at in (*self._reads.values(), *self._dry_runs.values()) if at.failure]
+        for schedule in failing:
+            schedule.due = now
+        for target, move in self._moves.items():
+            failure = move.write.failure
+            if failure and failure.trouble is Trouble.OTHER and not failing:
+                schedule = self._dry_runs.setdefault(target, _Schedule(checked_at=now))
+                schedule.failure, schedule.due = failure, now + DISTRUST_S
 
     def _record(
         self, schedule: _Schedule, result: Ec2Answer | Ec2Failure, now: float, pause_s: float

@@ -6,12 +6,14 @@ The package is installed on a copy of this machine that runs no systemd, like a 
 import os
 import re
 import runpy
+import subprocess
 from itertools import pairwise
 
 import pytest
 
 from cluster.gate.program import RELEASED_TAGS
 from tests.packaging.building import ROOT, run
+from tests.support.mock_ec2 import ENIS, INSIDE, MockEc2, dummy_credentials
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.online
@@ -97,6 +99,22 @@ def test_it_runs_from_the_folder_it_is_unpacked_into(unpacked, tmp_path):
     assert os.path.exists(cached)
     for module in ("hafw.classifier.queue", "hafw.web.server.daemon"):
         assert run(python, "-c", f"import {module}", cwd=tmp_path).stderr == ""
+
+
+def test_its_pruned_botocore_reads_a_route_table(unpacked, tmp_path):
+    code = """if True:
+        import sys
+        from hafw.aws.ec2 import Ec2
+        from hafw.aws.model import AwsPlan, Describe, VpcRoute
+        route = VpcRoute(sys.argv[2], "::/0", "eth0")
+        plan = AwsPlan("main", 1, "eu-central-1", sys.argv[1], 30, False, {}, [route], [])
+        print(Ec2(plan, int, str).call(Describe.ROUTES).pointers[route].to)
+    """
+    ec2 = MockEc2(dict.fromkeys(ENIS, ""))
+    with dummy_credentials(), ec2.listening("gw1") as url:
+        command = [unpacked / "usr/lib/hafw/bin/python3", "-I", "-c", code, url, INSIDE]
+        printed = subprocess.check_output(command, cwd=tmp_path, text=True)
+    assert printed.strip() == ec2.state[INSIDE, "::/0"]
 
 
 def test_its_bytecode_is_believed(unpacked, tmp_path):

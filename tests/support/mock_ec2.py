@@ -6,6 +6,7 @@ back calls, and answer reads from an earlier state. It does not verify signature
 
 import json
 import os
+import ssl
 import threading
 import time
 from contextlib import contextmanager, suppress
@@ -116,13 +117,15 @@ class MockEc2:
             self._history.append((time.monotonic(), dict(self.state)))
 
     @contextmanager
-    def listening(self, node, port=0):
+    def listening(self, node, port=0, tls=None):
         """Serve a node's calls on loopback in the current network namespace. Yield the URL."""
         with _Server(("127.0.0.1", port), _Handler) as server:
+            if tls:
+                server.socket = tls.wrap_socket(server.socket, server_side=True)
             server.ec2, server.node = self, node
             threading.Thread(target=server.serve_forever, args=(0.1,), daemon=True).start()
             try:
-                yield f"http://127.0.0.1:{server.server_address[1]}"
+                yield f"{'https' if tls else 'http'}://127.0.0.1:{server.server_address[1]}"
             finally:
                 server.shutdown()
 
@@ -240,7 +243,7 @@ class _Handler(BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
 
     def handle(self):
-        with suppress(ConnectionError):
+        with suppress(ConnectionError, ssl.SSLError):
             super().handle()
 
     def do_POST(self):

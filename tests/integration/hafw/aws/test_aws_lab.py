@@ -67,6 +67,7 @@ def narrow_route(cloud, host, route):
         yield
     finally:
         cloud.run(host, f"ip route del {route}")
+        cloud.run("client", "ip route flush cache")  # It remembers the path MTU.
 
 
 class TestWithWitness:

@@ -53,6 +53,7 @@ class Vpc:
         self.cores, self.terms, self.calls = {}, {"a": 0, "b": 0}, []
         self.delay, self.trouble = lambda: 0.5, lambda node, action: None
         self.stale_s, self.connected, self._peer_at = 0.0, True, 0.0
+        self.refuses_writes = False
         self._queue, self._numbers = [], count(1)
         for node in "ab":
             self.restart(node)
@@ -99,6 +100,8 @@ class Vpc:
         if trouble := self.trouble(node, action_of(getattr(call, "target", call))):
             return Ec2Failure(trouble, "failed")
         if isinstance(call, Point):
+            if call.term and self.refuses_writes:
+                return Ec2Failure(Trouble.OTHER, "failed")
             if call.term:
                 self.point(str(call.target), Pointer(call.eni, self.private[node]))
             return Ec2Answer()
@@ -141,6 +144,7 @@ def converges(seed):
     vpc.elect("a")
     vpc.delay, vpc.trouble = lambda: 0.5, lambda *_: None
     vpc.run(120)
+    vpc.submit("b", CheckRequested())
     vpc.calls.clear()
     vpc.run(35)
     return vpc.targets() == {"a"} and not (
@@ -220,6 +224,18 @@ def test_an_outage_of_the_api_disqualifies_only_a_node_without_the_traffic():
     assert [at.is_unable() for at in vpc.cores.values()] == [False, True]
     vpc.elect("b")
     assert vpc.cores["b"].is_unable()
+
+
+def test_a_node_whose_writes_failed_is_not_preferred_at_once_for_its_dry_runs():
+    vpc = held_by_a()
+    vpc.refuses_writes = True
+    vpc.elect("b")
+    vpc.run(10)
+    vpc.elect("a")
+    vpc.run(core.DISTRUST_S - 5)
+    assert [at.is_unable() for at in vpc.cores.values()] == [False, True]
+    vpc.run(10)
+    assert not vpc.cores["b"].is_unable()
 
 
 def test_a_dry_run_finds_a_missing_permission_which_stops_no_other_target():

@@ -22,6 +22,7 @@ from hafw.aws.model import (
 )
 from hafw.config.load import load_cluster
 from hafw.errors import StateError
+from hafw.web.certificate import create_self_signed, server_context
 from tests.support.mock_ec2 import (
     ALLOCATION,
     ENIS,
@@ -88,6 +89,21 @@ def test_no_write_is_sent_if_its_term_ends_while_it_connects(api, monkeypatch, t
         api.term = TERM
         assert api.call(write).trouble is Trouble.FENCED
     assert api.mock.writes == []
+
+
+def test_over_tls_a_write_needs_a_trusted_certificate_and_an_open_gate(api, tmp_path):
+    create_self_signed(file := tmp_path / "mock.pem", "mock", ["127.0.0.1"])
+    with api.mock.listening("gw1", tls=server_context(file)) as url:
+
+        def write(term):
+            with closing(Ec2(replace(api.plan, endpoint=url), lambda: term, str)) as client:
+                return client.call(api.writes[0])
+
+        assert write(TERM).trouble is Trouble.OTHER
+        os.environ["AWS_CA_BUNDLE"] = str(file)
+        assert write(0).trouble is Trouble.FENCED
+        assert write(TERM) == Ec2Answer()
+    assert len(api.mock.writes) == 1
 
 
 def test_botocore_does_not_repeat_a_throttled_write(api):
