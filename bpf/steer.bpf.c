@@ -346,3 +346,17 @@ int hafw_steer_relayed(struct __sk_buff *skb)
 		return VERDICT_DROP;
 	return bpf_redirect(*ifindex, BPF_F_INGRESS);
 }
+
+// Route what a socket sends through a group's interface, as WireGuard does with its replies. That
+// interface has no routes or neighbours. Here `interfaces` has the index of its parent.
+SEC("tc")
+int hafw_steer_reply(struct __sk_buff *skb)
+{
+	__u8 source[ETH_ALEN];
+
+	if (bpf_skb_load_bytes(skb, ETH_ALEN, source, ETH_ALEN))
+		return VERDICT_DROP;
+
+	__u32 *parent = bpf_map_lookup_elem(&interfaces, source);
+	return parent ? bpf_redirect_neigh(*parent, NULL, 0, 0) : VERDICT_DROP;
+}

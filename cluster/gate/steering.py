@@ -48,7 +48,7 @@ Attachment = tuple[int, int]
 class SteerProgram(NamedTuple):
     """One program with its constants and the entries of its tables."""
 
-    function: Literal["ingress", "egress", "relayed"]
+    function: Literal["ingress", "egress", "relayed", "reply"]
     settings: bytes
     tables: dict[str, dict[bytes, bytes]]
 
@@ -80,6 +80,9 @@ def wanted_programs(
         found[index, bpf.TCX_INGRESS] = SteerProgram(
             "relayed", settings(), {"interfaces": interfaces}
         )
+    for one in (at for at in created if {at.name, at.parent} <= indexes.keys()):
+        tables = {"interfaces": {_mac(one.mac): struct.pack("=I", indexes[one.parent])}}
+        found[indexes[one.name], bpf.TCX_EGRESS] = SteerProgram("reply", settings(), tables)
     routed = {name: at for name, at in node.segments.items() if name in config.routed.segments}
     for device in {port.device for port in routed.values()} & indexes.keys():
         here = {at: _segment(steering, at) for at, port in routed.items() if port.device == device}

@@ -334,7 +334,7 @@ RELAY_DROPS = Kind(
     "relay_drops",
     WARNING,
     "the relay drops full-size packets, because the IPv6 link {link} has an MTU below {size}",
-    "on {node} and along the link: raise the MTU of {interface}, or add an IPv4 link",
+    "add an IPv4 link, or if {interface} carries no segment, raise its MTU along the whole link",
 )
 RELAY_FRAGMENTS = Kind(
     "relay_fragments",

@@ -74,6 +74,9 @@ class ChangingLab(Running):
         directory = directory or lab_directory()
         has_dmz = "dmz" in config.nodes["gw1"].segments
         policy = POLICY.replace("zones:\n", "zones:\n  dmz: [dmz]\n") if has_dmz else POLICY
+        if config.shards:
+            vips = json.dumps([str(vip) for vip in config.groups["main"].vips["wan"]])
+            policy = policy.replace("- on: wan\n", f"- on: wan\n      vip: {vips}\n")
         write_atomically(directory / config.policy, policy.encode(), mode=0o644)
         write_atomically(directory / "cluster.yaml", text_of(config).encode(), mode=0o644)
 
@@ -175,10 +178,10 @@ def _print_logs(lab):
 
 
 @contextmanager
-def changing_lab(folder, kinds, *edits):
+def changing_lab(folder, kinds, *edits, config=None, wire=_wire):
     """Yield a `ChangingLab` with these kinds of probes. The logs are printed on a failure."""
-    with own_lab(folder, "", cluster=text_of(edited(START, *edits))) as lab:
-        _wire()
+    with own_lab(folder, "", cluster=text_of(config or edited(START, *edits))) as lab:
+        wire()
         addresses = lab_addresses(lab.config)
         probes = ProbeSet(
             lambda host, argv, options: lab.spawn(host, argv, **options),

@@ -15,9 +15,9 @@ DMZ = {
 }
 
 
-def edited(*edits):
+def edited(*edits, base=BASE):
     """Return the lab's configuration with values set by their dotted paths. None removes one."""
-    settings = deepcopy(BASE)
+    settings = deepcopy(base)
     for path, value in (item for edit in edits for item in edit.items()):
         *parents, key = path.split(".")
         at = settings

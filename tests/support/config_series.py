@@ -257,6 +257,7 @@ REFUSED_EDITS = [
         "sync.port": 7710 + n,
         "sync.snapshot_port": 7720 + n,
         "raft.port": 7730 + n,
+        "routed.relay_port": 7740 + n,
         "groups.main.index": 1 + n,
         "nodes.gw2.id": 20 + n,
     }

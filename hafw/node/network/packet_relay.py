@@ -43,7 +43,13 @@ def choose_link(
     whether their MTU is large enough.
     """
     shared = [name for name in own.links if name in peer.links]
-    return max(shared, key=lambda name: (name in usable, name in alive, usable.get(name, False)))
+
+    def rank(name: str) -> tuple[bool, ...]:
+        """Rank a link. With a small MTU, IPv4 fragments full-size packets, and IPv6 drops them."""
+        fits = usable.get(name, False)
+        return name in usable, name in alive, fits, fits or own.links[name].address.version == 4
+
+    return max(shared, key=rank)
 
 
 class PacketRelay(Reconciler):

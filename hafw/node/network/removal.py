@@ -47,6 +47,7 @@ def stop_daemons(paths: NodePaths) -> Iterator[str]:
         "acctd",
         "probed",
         "healthd",
+        "awsd",
     ):
         pid = running_pid(paths, daemon)
         if pid is None:

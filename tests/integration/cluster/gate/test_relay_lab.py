@@ -29,6 +29,7 @@ from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.timeout(180)]
 RECVERR = {4: (socket.IPPROTO_IP, 11), 6: (socket.IPPROTO_IPV6, 25)}
+PKTINFO = {4: (socket.IPPROTO_IP, 8), 6: (socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO)}
 HOPS = {4: (socket.IPPROTO_IP, socket.IP_TTL), 6: (socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS)}
 
 
@@ -39,6 +40,7 @@ def lab(tmp_path_factory, lab_alone):
     cluster = re.sub(r"10\.9\.(\d)\.10/24", r'"fd00:9:\1::10/64"', cluster)
     # IPv6 is not translated, so its replies and ICMP errors are steered by the inside address.
     policy = policy.replace("{from: lan, to: wan}", "{from: lan, to: wan, source: 192.0.2.0/24}")
+    policy = policy.replace("rules:\n", "rules:\n  - {from: lan, to: self, action: accept}\n")
     with own_lab(folder, "lease: {heartbeat_ms: 100, lease_ms: 1000}", policy, cluster) as lab:
         for name, group in lab.config.groups.items():
             hafwctl("group", "move", name, group.order[0], "--yes", "--wait", "20")
@@ -128,6 +130,20 @@ def test_each_shard_carries_streams_fragments_and_icmp_errors(lab, family):
                 with pytest.raises(OSError, match="No route to host"):
                     client.recv(1)
     assert received("gw3", RELAY_DEVICE)
+
+
+@pytest.mark.parametrize("family", [4, 6])
+def test_a_service_on_a_vip_may_reply_through_the_interface_of_arrival(lab, family):
+    vip = str(lab.config.groups["group3"].vips["wan"][family == 6])
+    with (
+        opened("gw3", vip, timeout_s=5) as service,
+        opened("client", clients(lab, family)["main"], timeout_s=5) as client,
+    ):
+        service.setsockopt(*PKTINFO[family], 1)
+        client.sendto(b"hi", service.getsockname())
+        data, arrival, _, source = service.recvmsg(9, 99)
+        service.sendmsg([data], arrival, 0, source)
+        assert client.recvfrom(9) == (b"hi", service.getsockname())
 
 
 def test_a_gateway_without_its_programs_tracks_nothing_until_hafwd_repairs_them(lab):

@@ -12,10 +12,12 @@ import pytest
 from hafw.config.changes import Effect, compare_configs
 from hafw.config.on_role_file import without_commands
 from hafw.config.running import recorded_config
+from hafw.lab import bgp
 from tests.support.changing_lab import DMZ_HOST, changing_lab
 from tests.support.commands import well
 from tests.support.config_series import LIVE_SERIES, REFUSED_EDITS, RESTART_SERIES, configs_of
 from tests.support.probed_lab import on
+from tests.support.routed_series import LIVE_ROUTED, RESTART_ROUTED
 from tests.support.waiting import wait_for
 
 pytestmark = [
@@ -118,6 +120,25 @@ def test_rolling_restarts_lose_no_connection(tmp_path, edits, series):
             on("gw2", f"ip address add {config.nodes['gw2'].links['sync1'].address} dev sync1")
         if series != "members":  # Its last node is never installed, which the status reports.
             cluster.check_healthy()
+
+
+def wire_routed():
+    for n in (1, 2):
+        on(f"gw{n}", "ip link add dmz0 up type veth peer dmz1; ip link set dmz1 up")
+        on(f"gw{n}", f"ip address add 10.3.{n}.10/24 dev dmz0")
+    for host in ("r-lan", "r-wan", "gw1", "gw2"):
+        bgp.start("bird", LIVE_ROUTED[1], host)
+
+
+@pytest.mark.parametrize("series", [LIVE_ROUTED, RESTART_ROUTED], ids=["live", "restart"])
+def test_routed_changes_while_the_replies_are_relayed(tmp_path, edits, series):
+    with changing_lab(tmp_path, KINDS, config=series[0], wire=wire_routed) as cluster:
+        cluster.lab.routers.point("wan", [cluster.backup()])
+        for number, config in enumerate(series[1:]):
+            apply_well(cluster, config, edits, number)
+        cluster.check_healthy()
+        if series is LIVE_ROUTED:
+            cluster.check_no_packet_was_lost()
 
 
 def test_refused_changes_change_nothing(tmp_path, edits):
