@@ -4,8 +4,11 @@ import subprocess
 
 import pytest
 
+from hafw.config.load import load_cluster
+from hafw.policy.reader import load_policy
 from tests.site.features import EXAMPLE, FEATURES, cluster_text, compatible, policy_texts
 from tests.site.network import PROGRAMS
+from tests.site.plan import draw
 
 
 def check(file):
@@ -17,6 +20,16 @@ def check(file):
 def test_the_reference_site_passes_check_without_a_warning():
     done = check(EXAMPLE / "cluster.yaml")
     assert (done.returncode, done.stderr) == (0, "")
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_a_drawn_routed_site_is_valid(tmp_path, seed):
+    features = draw(seed, 0, routed=True).features
+    for name, text in {"cluster.yaml": cluster_text(features), **policy_texts(features)}.items():
+        (tmp_path / name).write_text(text)
+    cluster = load_cluster(tmp_path / "cluster.yaml")
+    load_policy(tmp_path / "policy.yaml", cluster)
+    assert cluster.routed.segments
 
 
 def test_dnsmasq_accepts_its_file():

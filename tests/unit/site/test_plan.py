@@ -65,6 +65,9 @@ def test_a_change_is_repeated_within_a_plan(plans):
         ": cut gw2 lan; move main gw2",
         ": stray; upgrade",
         "two-node: isolate gw1",
+        "balance routed:",
+        "routed: dead sync0; cut gw1 sync1",
+        "no-upstream routed: mute gw1 lan",
     ],
 )
 def test_a_plan_that_cannot_be_run_is_refused(text):
