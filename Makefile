@@ -194,15 +194,15 @@ test-system: install ## the other tests that CI runs: clusters, labs, packages, 
 	$(PYTEST) -m "not long and system and timed" --tx "$(WORLD)" $(WORLDS)
 	$(PYTEST) -m "not long and alone" tests/integration
 
-site-test: install ## random features, operations and faults on examples/site (SEED=, SEEDS=, STEPS=, PLAN=, SHRINK=, REVERT=)
-	tests/world -m tests.site.main $(if $(SEED),--seed $(SEED)) $(if $(SEEDS),--seeds $(SEEDS)) \
+site-test: install ## random features, operations and faults on examples/site (SEED=, SEEDS=, ROUTED=, STEPS=, PLAN=, SHRINK=, REVERT=)
+	tests/world -m tests.site.main $(if $(ROUTED),--routed) $(if $(SEED),--seed $(SEED)) $(if $(SEEDS),--seeds $(SEEDS)) \
 	  $(if $(STEPS),--steps $(STEPS)) $(if $(PLAN),--plan '$(PLAN)') $(if $(SHRINK),--shrink $(SHRINK)) \
 	  $(if $(REVERT),--revert $(REVERT))
 
-site-seeds: install ## many seeds of site-test side by side, each with a log in build/site-test (SEED=, SEEDS=, JOBS=)
+site-seeds: install ## many seeds of site-test side by side, each with a log in build/site-test (SEED=, SEEDS=, ROUTED=, JOBS=)
 	mkdir -p build/site-test
 	seq $(or $(SEED),1) inf | head -n $(or $(SEEDS),200) | xargs -P $(or $(JOBS),$$(nproc)) -I@ sh -c \
-	  'tests/world -m tests.site.main --seed @ --shrink 0 >build/site-test/seed-@.log 2>&1 && echo seed @ passed || ! echo seed @ FAILED'
+	  'tests/world -m tests.site.main $(if $(ROUTED),--routed) --seed @ --shrink 0 >build/site-test/seed-@.log 2>&1 && echo seed @ passed || ! echo seed @ FAILED'
 
 test-all: install $(VENV)/.programs build/suricata/.installed ## everything, long simulations and fuzzing included
 	$(BIN)/pytest -n auto -k "not many_more_schedules" tests/unit tests/simulation
