@@ -125,7 +125,7 @@ roles-test: install $(VENV)/.programs ## systemd, FRR, strongSwan and others fol
 	tests/world -m pytest -x tests/integration/hafw/roles/test_role_programs.py tests/integration/hafw/roles/test_dhcp_wan.py
 
 aws-test: install ## the loss of a zone under 10,000 flows, late calls and more, against a mock of EC2 (3 minutes)
-	tests/world -m pytest -s tests/integration/hafw/aws
+	tests/world -m pytest -sx tests/integration/hafw/aws
 
 build/suricata/.installed: tests/suricata
 	$(MAKE) debian DEBIAN_PACKAGES=debootstrap
