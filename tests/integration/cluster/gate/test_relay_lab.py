@@ -20,7 +20,7 @@ from hafw.attraction.steering import Steering
 from hafw.kernel.counters import device_counts
 from hafw.kernel.device_list import read_devices
 from hafw.kernel.netns import entered
-from hafw.lab.config_files import routed_lab_files
+from hafw.lab.config_files import routed_cluster_yaml
 from tests.support.commands import hafwctl
 from tests.support.own_lab import own_lab
 from tests.support.policy_namespaces import FAMILY, SERVER, datagram, ip_frame
@@ -28,6 +28,14 @@ from tests.support.probed_lab import on, planted
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.timeout(180)]
+POLICY = """
+zones: {lan: [lan], wan: [wan]}
+rules:
+  - {from: lan, to: [wan, self], action: accept}
+  - {from: any, to: self, services: [ping], action: accept}
+nat: {masquerade: [{from: lan, to: wan, source: 192.0.2.0/24}]}
+"""
+"""IPv6 is not translated, so its replies and ICMP errors are steered by the inside address."""
 RECVERR = {4: (socket.IPPROTO_IP, 11), 6: (socket.IPPROTO_IPV6, 25)}
 PKTINFO = {4: (socket.IPPROTO_IP, 8), 6: (socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO)}
 HOPS = {4: (socket.IPPROTO_IP, socket.IP_TTL), 6: (socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS)}
@@ -36,12 +44,9 @@ HOPS = {4: (socket.IPPROTO_IP, socket.IP_TTL), 6: (socket.IPPROTO_IPV6, socket.I
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory, lab_alone):
     folder = tmp_path_factory.mktemp("relay")
-    cluster, policy = routed_lab_files(folder, 3, shards=True).values()
+    cluster = routed_cluster_yaml(3, shards=True)
     cluster = re.sub(r"10\.9\.(\d)\.10/24", r'"fd00:9:\1::10/64"', cluster)
-    # IPv6 is not translated, so its replies and ICMP errors are steered by the inside address.
-    policy = policy.replace("{from: lan, to: wan}", "{from: lan, to: wan, source: 192.0.2.0/24}")
-    policy = policy.replace("rules:\n", "rules:\n  - {from: lan, to: self, action: accept}\n")
-    with own_lab(folder, "lease: {heartbeat_ms: 100, lease_ms: 1000}", policy, cluster) as lab:
+    with own_lab(folder, "lease: {heartbeat_ms: 100, lease_ms: 1000}", POLICY, cluster) as lab:
         for name, group in lab.config.groups.items():
             hafwctl("group", "move", name, group.order[0], "--yes", "--wait", "20")
         lab.routers.point("lan", ["gw1"])
