@@ -232,7 +232,7 @@ def balance(
 )
 @FLOWS_OPTION
 @click.option(
-    "--heartbeat-ms", type=click.IntRange(1), default=100, show_default=True,
+    "--heartbeat-ms", type=click.IntRange(1), default=200, show_default=True,
     help="The lab's lease.heartbeat_ms.",
 )  # fmt: skip
 @click.option(

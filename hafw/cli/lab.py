@@ -130,6 +130,8 @@ def up(
     follow = follow or ("ecmp" if shards and routing == "static" else "holder")
     if routed and config_file:
         require_routed(config_file)
+    if config_file and wait and not bare:
+        _require_valid_policy(config_file)
     file = balanced_config_file(balance) if balance else config_file
     with routed_lab(gateways or 2, shards=shards) if drawn else nullcontext(_lab(file)) as the_lab:
         built = the_lab.up(
@@ -158,6 +160,16 @@ def require_routed(config_file: Path) -> None:
     routed = load_cluster(config_file).routed
     if not (routed.segments or routed.links):
         raise click.UsageError(f"--routed does not fit {config_file}, which has no `routed`")
+
+
+def _require_valid_policy(config_file: Path) -> None:
+    """Raise ConfigError if the cluster's policy is invalid, since it would never become ready."""
+    from hafw.config.load import load_cluster
+    from hafw.policy.reader import load_policy, policy_file
+
+    config = load_cluster(config_file)
+    if (file := policy_file(config_file, config)).exists():  # `Lab.up` reports a missing one.
+        load_policy(file, config)
 
 
 def _wait_ready(the_lab: Lab) -> None:

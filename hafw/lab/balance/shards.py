@@ -6,11 +6,12 @@ new connections must open at the first SYN, and no group may have had two ACTIVE
 
 from __future__ import annotations
 
+import os
 import socket
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from itertools import pairwise
 from pathlib import Path
 
@@ -38,6 +39,9 @@ FIRST_SYN_S = 0.9
 """How long a new connection may take. The kernel repeats a SYN after one second."""
 REHASHED_MIN = 0.25
 """The least share of flows that a new hash moves. A fair one moves half with two gateways."""
+SAMPLES_PER_LEASE = 100
+"""How often the gates are read, which is as often as in other drills at the default lease."""
+NICENESS = -8
 COMMAND_S = 300.0
 POLL_S = 0.1
 SEGMENTS = ("lan", "wan")
@@ -104,6 +108,7 @@ class ShardDrill:
         repeated = _repeated_syns()
         load = start_in_switch(lab, "load", str(lab.config_file), str(self._flows))
         self._stack.callback(load.close)
+        _prefer(load.pid)
         load.ask(b"0", timeout_s=ASK_S)
         self._monitor = LoadMonitor(load, None, self._flows)
         yield from self._flows_answer()
@@ -175,7 +180,11 @@ class ShardDrill:
 
     def _start_checker(self, file: Path) -> GateChecker:
         """Start a checker of the gates of all gateways in a cluster file."""
-        return self._stack.enter_context(closing(GateChecker(file, DRILL_GROUP)))
+        sample_s = self._lab.config.lease.lease_ms / 1e3 / SAMPLES_PER_LEASE
+        checker = GateChecker(file, DRILL_GROUP, sample_s=sample_s)
+        for pid in checker.pids:
+            _prefer(pid)
+        return self._stack.enter_context(closing(checker))
 
     def _hafwctl(self, *words: str) -> None:
         """Run a command of hafwctl. Raises StateError if it fails."""
@@ -241,6 +250,16 @@ def one_holder_each(record: GateRecord) -> CheckedRequirement:
         if verdict.problem:
             return f"the gate checker could not decide: {verdict.problem}", False
     return f"none of {len(groups)} groups had two ACTIVE nodes", True
+
+
+def _prefer(pid: int) -> None:
+    """Give a child with a session of its own more CPU time than each of the many daemons.
+
+    With autogroups, a nice value counts only within a session (sched(7)).
+    """
+    with suppress(OSError):
+        os.setpriority(os.PRIO_PGRP, pid, NICENESS)
+        Path(f"/proc/{pid}/autogroup").write_text(str(NICENESS))
 
 
 def _repeated_syns() -> int:

@@ -291,22 +291,23 @@ def main() -> None:
     parser.add_argument("role", choices=["deadlines", "devices"])
     parser.add_argument("--config", type=Path, required=True)
     parser.add_argument("--prefix", required=True)
+    parser.add_argument("--sample-s", type=float, default=SAMPLE_S)
     arguments = parser.parse_args()
     config = load_cluster(arguments.config)
     if arguments.role == "deadlines":
-        _run_deadlines(config)
+        _run_deadlines(config, arguments.sample_s)
     else:
         _run_devices(config, arguments.prefix)
 
 
-def _run_deadlines(config: ClusterConfig) -> None:
-    """Sample the gate deadlines every millisecond, and answer requests until stdin ends."""
+def _run_deadlines(config: ClusterConfig, sample_s: float) -> None:
+    """Sample the gate deadlines every `sample_s`, and answer requests until stdin ends."""
     sampler = GateSampler(config)
     # Sample on the lease loop's CPU, which hafw's nft loads avoid. That loop has higher priority.
     cpus = usable_cpus()
     own = lease_cpu(config.cpus, cpus)
     if others := cpus - {own}:
-        beside = (sampler, min(others))
+        beside = (sampler, min(others), sample_s)
         threading.Thread(target=_sample_beside, args=beside, name="beside", daemon=True).start()
     become_realtime(own)
     last_ns, gap_ns = now_ns(), 0
@@ -319,15 +320,15 @@ def _run_deadlines(config: ClusterConfig) -> None:
                 return
             write_line(msgspec.structs.replace(sampler.take(), lease_cpu_gap_ns=gap_ns))
             last_ns, gap_ns = now_ns(), 0
-        time.sleep(SAMPLE_S)
+        time.sleep(sample_s)
 
 
-def _sample_beside(sampler: GateSampler, cpu: int) -> None:
+def _sample_beside(sampler: GateSampler, cpu: int, sample_s: float) -> None:
     """Sample the gate deadlines forever from a second CPU, at real-time priority."""
     become_realtime(cpu)
     while True:
         sampler.sample()
-        time.sleep(SAMPLE_S)
+        time.sleep(sample_s)
 
 
 def _run_devices(config: ClusterConfig, prefix: str) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 
 from hafw.config.load import load_cluster
-from hafw.lab.checkers.gate_record import DeadlineRecord, DeviceRecord
+from hafw.lab.checkers.gate_record import SAMPLE_S, DeadlineRecord, DeviceRecord
 from hafw.lab.checkers.injection import FrameRecord
 from hafw.lab.checkers.overlap import (
     FORWARDED_SHARE_MIN,
@@ -106,9 +106,12 @@ class GateChecker(_Checker):
     kernel.
     """
 
-    def __init__(self, config_file: Path, group: str, prefix: str = "hafw-") -> None:
+    def __init__(
+        self, config_file: Path, group: str, prefix: str = "hafw-", sample_s: float = SAMPLE_S
+    ) -> None:
         self._group = group
-        module, arguments = "hafw.lab.checkers.gate_record", ("--prefix", prefix)
+        module = "hafw.lab.checkers.gate_record"
+        arguments = ("--prefix", prefix, "--sample-s", str(sample_s))
         super().__init__(
             config_file, (module, "deadlines", *arguments), (module, "devices", *arguments)
         )

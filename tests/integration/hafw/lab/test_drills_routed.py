@@ -65,6 +65,17 @@ def test_connections_are_translated_whichever_gateway_the_routers_choose(tmp_pat
         assert not lab.problems()
 
 
+def test_an_invalid_policy_is_refused_before_anything_is_built(tmp_path):
+    file = tmp_path / "cluster.yaml"
+    file.write_text(routed_config_file().read_text())
+    file.with_name("policy.yaml").write_text("zones: {dmz: [nowhere]}\n")
+    words = [HAFWCTL, "lab", "up", "--config", str(file)]
+    done = subprocess.run(words, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode
+    assert "nowhere" in done.stderr
+    assert not namespace_path("hafw-sw").exists()
+
+
 def test_flows_survive_a_power_cut_and_late_routers_lose_no_packet(tmp_path):
     with own_lab(tmp_path, LEASE, cluster=routed_config_file().read_text()) as lab:
         for name, variant in (("late-routers", ""), ("power-cut", "heal")):
