@@ -325,8 +325,8 @@ def bench_rest(seconds: float, segments: int, json_file: Path | None) -> None:
 
 @benchmarks.command("bench-scale")
 @_option("--gateways", str, "2,4,8", "Comma-separated cluster sizes, from 2 to 8.")
-@_option("--flows", click.IntRange(1, 10_000), 5000, "Open connections for each gateway.")
-@_option("--rate", click.IntRange(1, 500), 100, "Short connections a second for each gateway.")
+@_option("--flows", click.IntRange(1, 10_000), 2000, "Open connections for each gateway.")
+@_option("--rate", click.IntRange(1, 500), 50, "Short connections a second for each gateway.")
 @_option("--seconds", click.IntRange(1, 40), 10, "Duration of each measurement.")
 @JSON_OPTION
 def bench_scale(

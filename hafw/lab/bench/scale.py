@@ -2,7 +2,7 @@
 
 Each cluster is a routed lab behind ECMP routers, with one shard for each gateway and the next
 gateway as its second candidate. Every shard gets the same translated TCP connections. As a
-control, the largest cluster runs again with all gateways as candidates of all groups.
+control, the smallest cluster above two gateways runs again with all of them as candidates.
 """
 
 from __future__ import annotations
@@ -48,6 +48,8 @@ from hafw.node.local.client import LocalClient, Unavailable
 from sync.conntrack.sockets import RequestSocket
 
 SIZES = tuple(map(str, range(2, 9)))
+SLOW_TIMERS = {"lease": {"heartbeat_ms": 300, "lease_ms": 3000}, "sync": {"beacon_ms": 200}}
+"""With the default timers, nine nodes overload a machine with two cores."""
 SETTLE_S = 5.0
 """The time for which a new hafw-syncd probes its links with all sizes."""
 WAIT_S = 60.0
@@ -83,9 +85,10 @@ class ScaleReport(msgspec.Struct, frozen=True):
 
 
 def measure_scale(sizes: Sequence[int], load: ShardLoad, say: Progress) -> ScaleReport:
-    """Measure a cluster of each size, and the control."""
+    """Measure a cluster of each of the ascending sizes, and then the control."""
     before, clusters = load_average(), []
-    for gateways, candidates in sorted({(size, 2) for size in sizes} | {(max(sizes),) * 2}):
+    control = [(size, size) for size in sizes if size > 2][:1]
+    for gateways, candidates in [(size, 2) for size in sizes] + control:
         say(f"{gateways} gateways, {candidates} candidates for each group")
         with scratch_directory() as directory:
             lab = ring_lab(directory, gateways, candidates)
@@ -103,7 +106,7 @@ def ring_lab(directory: Path, gateways: int, candidates: int) -> Lab:
     for first, group in enumerate(document["groups"].values()):
         group["order"] = [f"gw{(first + step) % gateways + 1}" for step in range(candidates)]
         group["preempt_after_s"] = 1
-    return lab_from_files(files | {file: json.dumps(document, indent=1)})
+    return lab_from_files(files | {file: json.dumps(document | SLOW_TIMERS, indent=1)})
 
 
 def measure_lab(lab: Lab, load: ShardLoad, say: Progress) -> dict[str, list[float]]:

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.integration
 def test_each_of_three_gateways_stores_two_shards(lab_alone, tmp_path):
     load, ecmp = ShardLoad(flows=50, rate=20, seconds=1), Routing(follow="ecmp")
     lab = ring_lab(tmp_path, 3, 2)
-    with lab_for_drills(lab, print, heartbeat_ms=100, lease_ms=1000, routing=ecmp):
+    with lab_for_drills(lab, print, routing=ecmp):
         figures = measure_lab(lab, load, print)
         assert figures[ENTRIES] == [2 * load.flows] * 3
         assert all(len(values) == 3 and min(values) > 0 for values in figures.values())
