@@ -11,6 +11,7 @@ import os
 import shutil
 import subprocess
 import sys
+from collections import Counter
 from dataclasses import dataclass
 from ipaddress import IPv4Address, ip_network
 from pathlib import Path
@@ -30,6 +31,7 @@ from hafw.roles.routes import PROTOCOL
 GATEWAY_AS = 65000
 HOLD_S = 3
 START_S = 10.0
+_BGP_PORT, _TCP_ESTABLISHED = 179, 1
 SPEAKERS = {"frr": "bgpd", "bird": "bird"}
 """The program that speaks BGP."""
 PROGRAMS = {"frr": ("zebra", "bgpd"), "bird": ("bird",)}
@@ -334,12 +336,31 @@ def learned(kind: str, config: ClusterConfig, segment: str) -> dict[str, set[str
     return {at.to: {names.get(via, via) for via in at.via} for at in routes}
 
 
+def _count_sound_connections() -> int:
+    """Count this namespace's established BGP connections that are not retransmitting.
+
+    After a short cut, a session that still retransmits may yet run into its hold time.
+    """
+    tables = (Path("/proc/thread-self/net", name).read_text() for name in ("tcp", "tcp6"))
+    rows = (line.split() for table in tables for line in table.splitlines()[1:])
+    return sum(
+        _BGP_PORT in (int(near[-4:], 16), int(far[-4:], 16)) and not int(retransmits, 16)
+        for _, near, far, state, _, _, retransmits, *_ in rows
+        if int(state, 16) == _TCP_ESTABLISHED
+    )
+
+
 def not_ready(kind: str, config: ClusterConfig) -> list[str]:
     """Return why routing has not settled: all candidates announce, and routers use the best."""
     gateways = {name for group in config.groups.values() for name in group.order}
     metrics = {name: announced_metrics(name) for name in gateways}
     routes = {segment: learned(kind, config, segment) for segment in config.routed.segments}
-    missing = []
+    sessions = Counter(host for at in peerings(config) for host in (at.gateway, at.router))
+    missing = [
+        f"{host} does not have all its BGP sessions yet"
+        for host, count in sessions.items()
+        if call_in(namespace_of(host), _count_sound_connections) < count
+    ]
     for name, group in config.groups.items():
         for segment, network in config.announced_by(name):
             offers = {at: of[str(network)] for at, of in metrics.items() if str(network) in of}

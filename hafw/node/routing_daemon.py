@@ -105,7 +105,8 @@ class RoutingDaemonMonitor(Reconciler):
 
     def _report_sessions(self, sessions: list[BgpSession]) -> None:
         """Report a fault of each segment that lacks a neighbour in an announced family."""
-        faults, unsent = [], {}
+        faults = []
+        unsent: dict[tuple[str, int], int] = {}
         for index, needs in self._needs.items():
             for segment, family in needs:
                 port = self._ports[segment]

@@ -31,7 +31,8 @@ UNWRAPPED = st.tuples(st.integers(1, ERAS - 1), st.integers(1, COUNTERS - 1))
 
 @given(UNWRAPPED, UNWRAPPED, st.integers(1, 255))
 def test_a_later_epoch_has_a_better_metric(one, other, node):
-    assert (metric_of(make_epoch(*one, node)) < metric_of(make_epoch(*other, 9))) == (one > other)
+    epochs = make_epoch(one[0], one[1], node), make_epoch(other[0], other[1], 9)
+    assert (metric_of(epochs[0]) < metric_of(epochs[1])) == (one > other)
 
 
 @given(st.lists(st.integers(0, 2**64 - 1), min_size=1, max_size=15))
