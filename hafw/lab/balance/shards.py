@@ -183,7 +183,7 @@ class ShardDrill:
         sample_s = self._lab.config.lease.lease_ms / 1e3 / SAMPLES_PER_LEASE
         checker = GateChecker(file, DRILL_GROUP, sample_s=sample_s)
         for pid in checker.pids:
-            _prefer(pid)
+            _make_realtime(pid)
         return self._stack.enter_context(closing(checker))
 
     def _hafwctl(self, *words: str) -> None:
@@ -250,6 +250,13 @@ def one_holder_each(record: GateRecord) -> CheckedRequirement:
         if verdict.problem:
             return f"the gate checker could not decide: {verdict.problem}", False
     return f"none of {len(groups)} groups had two ACTIVE nodes", True
+
+
+def _make_realtime(pid: int) -> None:
+    """Give all threads of a checker the lowest real-time priority, so that they miss no check."""
+    with suppress(OSError):
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            os.sched_setscheduler(int(thread), os.SCHED_FIFO, os.sched_param(1))
 
 
 def _prefer(pid: int) -> None:
