@@ -24,13 +24,13 @@ from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError, KernelError, StateError
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.netns import entered
-from hafw.kernel.routes import FAMILIES
 from hafw.lab.files import Follow, lab_directory
 from hafw.lab.namespaces import SWITCH, namespace_of, namespace_path, read_cmdline
 from hafw.lab.pinned_gate import PinnedGate
 from hafw.lab.probes.loop import become_realtime
 from hafw.lab.subnets import Address, Network, attracted, plan_subnets, table_of
 from hafw.lab.timeouts import run_with_idle_timeout, wait_until
+from hafw.lab.topology import FAMILY
 from hafw.paths import NodePaths
 from hafw.socket_filter import attach_filter
 
@@ -81,7 +81,7 @@ class SegmentRouter:
             if not hops:
                 return
             body = rtnetlink.route_header(
-                FAMILIES[to.version], to.prefixlen, protocol=uapi.RTPROT_STATIC,
+                FAMILY[to.version], to.prefixlen, protocol=uapi.RTPROT_STATIC,
                 kind=uapi.RTN_UNICAST,
             )  # fmt: skip
             body += netlink.attribute(uapi.RTA_DST, to.network_address.packed)
