@@ -81,8 +81,7 @@ class PathProber:
             heard = self._paths.hears(peer_id, now=now)
             age_ms = self._paths.full_age_ms(peer_id, now=now)
             for probe in to_peer:
-                link = probe.link if probe.link in self._config.routed.links else ""
-                message = PathProbe(peer_id, heard, b"", age_ms, probe.bytes == BRIEF, link)
+                message = PathProbe(peer_id, heard, b"", age_ms, is_brief=probe.bytes == BRIEF)
                 if not message.is_brief:
                     message = padded(message, probe.bytes - HEADER_BYTES - TAG_BYTES)
                 self._transport.send_over(peer_id, probe.link, self._outbox.seal(message))

@@ -250,7 +250,7 @@ class Inbox:
                     size = HEADER_BYTES + header.payload_bytes + TAG_BYTES
                     self._reach.on_probe(
                         sender_id,
-                        (control.link, False) if control.link else way,
+                        way,
                         BRIEF if control.is_brief else size,
                         control.heard,
                         now=now,

@@ -7,9 +7,7 @@ If a link's device or address is missing, or returns with another interface inde
 reopened once a second while the others keep working.
 
 Routed links and IPv6 links carry only unicast. So do all links of a cluster with routed segments,
-because its deltas are only for some peers (`sync.peers.audience`). Routed links may share an
-address. The kernel then passes all their datagrams to one of their sockets, so each socket accepts
-the peers of all of them.
+because its deltas are only for some peers (`sync.peers.audience`).
 
 A datagram for all peers goes to the multicast group of each link, and by unicast to each peer that
 multicast does not reach (`sync.peers.link_state`).
@@ -429,8 +427,7 @@ class Transport:
             sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, RCVBUF_BYTES)
             sock.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, SNDBUF_BYTES)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, PRIORITY)
-            sharing = [at for at in self._links if at.address == link.address]
-            attach_filter(sock, peer_filter({peer for at in sharing for peer in at.peers}))
+            attach_filter(sock, peer_filter(link.peers))
             sock.bind((address, self._port))
         except OSError:
             sock.close()

@@ -99,8 +99,7 @@ class PathProbe(msgspec.Struct, frozen=True, array_like=True):
     `heard` reports what the sender receives from the node `to` on each path: the largest probe,
     and whether multicast arrives (`sync.peers.link_state`). On every path that it reports with the
     full size, such a probe has arrived within `full_age_ms`. An earlier release sends no age. A
-    probe with `is_brief` has no padding, and says nothing about sizes. On a routed link, `link`
-    names the link, because the receiver may have one address for several.
+    probe with `is_brief` has no padding, and says nothing about sizes.
     """
 
     to: NodeId
@@ -108,7 +107,6 @@ class PathProbe(msgspec.Struct, frozen=True, array_like=True):
     padding: Annotated[bytes, msgspec.Meta(max_length=PADDING_BYTES_MAX)] = b""
     full_age_ms: Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)] | None = None
     is_brief: bool = False
-    link: LinkName = ""
 
 
 class FlowOffer(msgspec.Struct, frozen=True, array_like=True):

@@ -32,6 +32,7 @@ groups:
     vrid: 1
     order: [{order}]
     vips: {{{vip}wan: [198.51.100.254]}}
+fast_path: {{enabled: false}}
 sync: {{{sync}}}
 """
 NODE = """  gw{n}:

@@ -41,9 +41,9 @@ def count_packets(gateway, **matches):
 
 
 def test_routed_and_ipv6_links_replicate_without_an_alarm(tmp_path):
-    """Each follower has another kind of link to gw1. Two of gw1's links have one address."""
+    """Each follower has another kind of link to gw1. Three of these share an interface."""
     links = {
-        1: {"a": "10.9.1.1/32", "b": "10.9.1.1/32", "c": "fd00:1::1/128", "d": "fd00:d::1/64"},
+        1: {"a": "10.9.1.1/32", "b": "10.9.1.3/32", "c": "fd00:1::1/128", "d": "fd00:d::1/64"},
         2: {"a": "10.9.2.1/32"},
         3: {"b": "10.9.3.1/32"},
         4: {"c": "fd00:4::1/128"},

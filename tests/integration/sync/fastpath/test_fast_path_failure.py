@@ -13,7 +13,8 @@ pytestmark = pytest.mark.integration
 )
 def test_replication_goes_on_and_a_condition_says_why(tmp_path, enabled, code):
     with syncd_world(tmp_path) as world:
-        world.config.write_text(world.config.read_text() + f"fast_path: {{enabled: {enabled}}}\n")
+        text = world.config.read_text()
+        world.config.write_text(text.replace("enabled: false", f"enabled: {enabled}"))
         for number in (1, 2):  # The kernel refuses to pin anything outside a BPF file system.
             world[number].environment["HAFW_BPF_ROOT"] = str(tmp_path / "r")
         world.start()

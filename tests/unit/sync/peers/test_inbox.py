@@ -232,9 +232,7 @@ def test_two_probers_agree_on_brief_probes_which_prove_no_size():
         now = step * PROBE_S
         for node, peer in ((gw1, gw2), (gw2, gw1)):
             transport.reset_mock()
-            PathProber(
-                Mock(routed=Mock(links=[])), node.reach, transport, node.outbox, Mock(), Mock()
-            ).work(now=now)
+            PathProber(Mock(), node.reach, transport, node.outbox, Mock(), Mock()).work(now=now)
             for (_, link, datagram), _ in transport.send_over.call_args_list:
                 sizes.append(len(datagram))
                 peer.inbox.on_datagram(datagram, now=now, way=(link, False))
