@@ -190,7 +190,8 @@ class _Page:
             values = schema.get("enum") or [schema["const"]]
             return " or ".join(f"`{value}`" for value in values)
         if options:
-            return self._describe_type(options[0])
+            shown = [options[0], *(option for option in options[1:] if "const" in option)]
+            return ", or ".join(map(self._describe_type, shown))
         kind = schema.get("type")
         if kind == "array":
             return "list of: " + self._describe_type(schema["items"]) + self._size(schema)
