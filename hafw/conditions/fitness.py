@@ -75,6 +75,11 @@ ROUTE_MISSING = _reason(
     "no route to {network} on {interface}",
     "`ip route add {network} dev {interface}`",
 )
+NETWORKS_UNROUTED = _reason(
+    "networks_unrouted",
+    "no route through {interface} leads to {network}",
+    "add a route via the segment's router, or repair the routing daemon that should learn it",
+)
 DEFAULT_ROUTE_MISSING = _reason(
     "default_route_missing",
     "no [IPv6{ipv6}|IPv4] default route, a peer has one",

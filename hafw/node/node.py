@@ -60,6 +60,7 @@ from hafw.node.network.devices import DeviceReconciler, DeviceSetup, Faults, dev
 from hafw.node.network.foreign_chains import ForeignChainMonitor
 from hafw.node.network.forwarding import ForwardingSwitch
 from hafw.node.network.group_devices import GroupDevices
+from hafw.node.network.inside_routes import InsideRouteMonitor
 from hafw.node.network.packet_relay import PacketRelay
 from hafw.node.network.routing_rules import RoutingRuleMonitor
 from hafw.node.network.scheduling import LeaseLoopScheduling
@@ -220,6 +221,7 @@ class Node:
         config, paths, log, add = self._config, self._paths, self._log, self.components.add
         add(SegmentOptions(config, paths, log))
         add(PacketRelay(config, paths, faults.source("relay"), log))
+        add(InsideRouteMonitor(config, self._name, faults.source("routes")))
         add(ArpResolver(config, self._name))
         add(BridgeNetfilter(config.nodes[self._name], paths.run, repairs, log))
         add(RoutingRuleMonitor(config, self._name))
