@@ -153,7 +153,7 @@ class Node:
         add, publish = self.components.add, self.components.publish
         policy_checked = partial(publish, PolicyChecked())
         watch_devices = partial(parts.watch_node, config, name)
-        find_dead_ends = partial(parts.dead_ends, config, name)
+        dead_ends = partial(parts.dead_ends, config, name)
         policy, setup = self._policy_manager(), self._device_setup(unsafe_gate=unsafe_gate)
         weights, repairs = WeightTracker(config, paths.weights, paths.peers_alike), RepairLog()
 
@@ -165,9 +165,7 @@ class Node:
         add(KernelSubscription(publish))
         add(DeviceReconciler(setup, watch_devices, repairs, publish, unsafe_gate=unsafe_gate))
         faults = add(FaultReporter(config, name, daemons.client, switch.may_load.is_set))
-        chains = add(
-            ForeignChainMonitor(config, name, faults.source("blocked"), find_dead_ends, log)
-        )
+        chains = add(ForeignChainMonitor(config, name, faults.source("blocked"), dead_ends, log))
         upstream = add(FallbackUpstreamChecks(plan_checks(config, name), lambda: daemons.leased))
         checks = add(CheckMonitor(config, paths, faults.source("checks"), publish, log))
         add(
