@@ -200,3 +200,10 @@ def test_an_ipv4_link_with_a_small_mtu_fragments(lab):
         wait_for("a note", lambda: "relay_fragments" in codes(), 20)
         for family in (4, 6):
             transfer(clients(lab, family)["group3"])
+
+
+def test_a_holder_without_a_route_to_the_inside_hands_its_group_over(lab):
+    route = on("gw3", "ip route show 192.0.2.0/24").strip()
+    with planted("gw3", f"ip route delete {route}", f"ip route add {route}"):
+        wait_for("another gateway forwards", lambda: all_answered(lab))
+        wait_for("the reason", lambda: "networks_unrouted" in codes())
