@@ -211,7 +211,28 @@ def _cluster_notes(cluster: ClusterConfig) -> list[str]:
             "no segment carries heartbeats: a gateway stops forwarding when its links no longer "
             "reach a majority of the nodes"
         )
-    return notes
+    return [*notes, *_routed_notes(cluster)]
+
+
+def _routed_notes(cluster: ClusterConfig) -> Iterator[str]:
+    """Yield notes on routed segments and VIPs to which no traffic may come."""
+    for segment in cluster.routed.segments:
+        if all(segment not in group.vips for group in cluster.groups.values()):
+            yield f"no group forwards from {segment}: add `{segment}: []` to a group's vips"
+    announced = [prefix for name in cluster.groups for _, prefix in cluster.announced_by(name)]
+    if cluster.routed.daemon and not announced:
+        yield "routed.daemon does nothing, because no group has `announce`"
+    for name, group in cluster.groups.items():
+        for segment in cluster.routed_segments_of(group):
+            prefixes = [prefix for at, prefix in cluster.announced_by(name) if at == segment]
+            stood_for = [
+                at.vip for at in cluster.nodes[group.order[0]].segments[segment].stands_for
+            ]
+            for vip in group.vips[segment]:
+                if prefixes and not any(vip in prefix for prefix in prefixes):
+                    yield f"group {name}: VIP {vip} is in no prefix of announce.{segment}"
+                if group.aws and vip in stood_for and vip not in group.aws.elastic_ips:
+                    yield f"group {name}: {vip} is not in aws.elastic_ips, so it never moves"
 
 
 def _segment_networks(cluster: ClusterConfig, segment: str) -> set[IPv4Network | IPv6Network]:

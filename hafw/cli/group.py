@@ -330,8 +330,9 @@ def _describe_move(
     from hafw.human import first_few
 
     flows = "its flows" if owned is None else f"its {owned} flows"
+    kind = f"VRID {row['vrid']}" if row["vrid"] else "routed"
     return (
-        f"group {name} (VRID {row['vrid']}: {first_few(row['vips'])}) with {flows} moves "
+        f"group {name} ({kind}: {first_few(row['vips']) or 'no VIP'}) with {flows} moves "
         f"from {holder} to {target}"
     )
 

@@ -70,6 +70,11 @@ def timers(
         click.echo(render_tables(tables, fmt), nl=False)
     else:
         click.echo(_pretty(document), nl=False)
+        if config.routed.segments:
+            later = (
+                "Add the time that the routers or the cloud take to follow the new ACTIVE node."
+            )
+            click.echo("\n" + _line("", later), nl=False)
     ctx.exit(0 if all(row["holds"] for row in document["relations"]) else EXIT_REFUSED)
 
 

@@ -105,7 +105,7 @@ POLICY_OUTDATED = _reason(
 NOT_STEERED = _reason(
     "not_steered",
     "packets on routed segments do not reach its groups",
-    "`journalctl -u hafwd | grep steering_failed`",
+    "`journalctl -u hafwd --grep steering_failed`",
     Follows("relay_failed", node="node"),
 )
 

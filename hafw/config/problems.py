@@ -232,6 +232,8 @@ def _choice(item: Any, path: Path_, value: Any) -> tuple[str, str | None]:
 
 def _type_hint(kind: str, schema: dict[str, Any], here: Any) -> str | None:
     """Return a hint on how to write a value that has the wrong type, or None."""
+    if here is None and schema.get("title") == "RoutedSegment":
+        return "has no value; write {} for a segment without networks"
     if here is None and kind in ("list_type", "dict_type", "model_type"):
         return "has no value; give it one, or remove the key"
     if kind == "model_type" and (keys := schema.get("required") or schema.get("properties")):

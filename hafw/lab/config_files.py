@@ -118,6 +118,7 @@ def _nat_addresses(index: int) -> str:
 def _with_port_forwards(policy: str, groups: int) -> str:
     """Return the policy with two ports of each group's VIPs forwarded to a host of that group."""
     yaml = _yaml()
+    yaml.indent(sequence=4, offset=2)  # As in the manual, from which users copy entries.
     document = yaml.load(policy)
     document["nat"]["dnat"] = [
         yaml.load(

@@ -216,7 +216,7 @@ _PATH_LOST = Fault(
     "one of several links, or a segment's heartbeats, cut",
     (),
     0.0,
-    "nothing moves: heartbeats go over every link and segment at once",
+    "nothing moves: heartbeats use all their paths at once",
 )
 
 

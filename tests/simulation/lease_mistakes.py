@@ -444,7 +444,7 @@ def planted(mistake, world=None):
         "drift_ignored": (LeaseParams, "shorter", lambda _self, duration_ns: duration_ns),
         "voter_not_rejoined": (GroupCore, "_reclaim_if_refused", lambda _self, _now_ns: []),
         "both_majorities_unasked": (VoterChange, "_both_majorities", _new_majority),
-        "voters_without_wait": (VoterChange, "_wait_ns", lambda _self: 0),
+        "voters_without_wait": (VoterChange, "_old_leases_ns", lambda _self, _now_ns: 0),
         "next_voters_replaced": (VoterChange, "_free", lambda _self: True),
         "rival_that_lives_left": (VoterChange, "_winning_rival", _highest),
         "release_of_another_set_ignored": (

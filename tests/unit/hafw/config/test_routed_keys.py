@@ -5,6 +5,7 @@ import pytest
 from hafw.config.changes import Effect, compare_configs, overall_effect
 from hafw.config.inherited import decode_cluster, encode_cluster
 from hafw.errors import ConfigError
+from tests.support.commands import hafwctl
 from tests.support.config_edits import DMZ, edited
 from tests.support.routed_config import routed_config
 
@@ -15,6 +16,7 @@ from tests.support.routed_config import routed_config
         ("links: [sync]", "links: []", "sync.device: eth0 is already the device of"),
         ("links: [sync]", "links: [sync, snyc]", "routed.links.1: no link is named snyc"),
         ("links: [sync]", "links: [sync]\n  relay_port: 7410", "7410 is already lease.port"),
+        ("wan: {}", "wan:", "write {} for a segment without networks"),
         ("wan: {}", "wna: {}", "routed.segments.wna: no segment is named wna"),
         ("    wan: {}\n", "", "groups.a.vrid: is required, because segment wan"),
         ("wan: {}", "wan: {networks: [11.0.0.0/8]}", "all but one of them need `networks`"),
@@ -38,6 +40,20 @@ from tests.support.routed_config import routed_config
 def test_a_mistake_is_named(tmp_path, old, new, message):
     with pytest.raises(ConfigError, match=message):
         routed_config(tmp_path, (old, new))
+
+
+def test_check_notes_a_vip_or_segment_that_gets_no_traffic(tmp_path):
+    def checked(*replacements):
+        routed_config(tmp_path, ("links: [sync]", "links: [sync]\n  daemon: frr"), *replacements)
+        done = hafwctl("check", str(tmp_path / "cluster.yaml"))
+        return done.stdout + done.stderr
+
+    (tmp_path / "policy.yaml").write_text("zones: {lan: [lan], wan: [wan]}\n")
+    assert "routed.daemon does nothing" in checked()
+    assert "add `lan: []`" in checked(*[("lan: [], ", "")] * 3)
+    for prefix, is_noted in (("203.0.113.11", True), ("203.0.113.0/31", False)):
+        output = checked(("index: 2,", f"index: 2, announce: {{wan: [{prefix}]}},"))
+        assert ("203.0.113.1 is in no prefix" in output) == is_noted
 
 
 def test_the_daemons_inherit_the_keys(tmp_path):
