@@ -52,9 +52,11 @@ _ADDRESS = r"(?:\d+\.[\d.]+|[0-9a-f]*:[0-9a-f:.]+)(?:/\d+)?"
 _DEVICE = r"(?:device \d+|[\w.@+-]{1,32})"
 _ROUTE = re.compile(
     rf"(?:(?:blackhole|unreachable|prohibit|throw) {_ADDRESS}"
+    rf"|(?:default|{_ADDRESS}) by an IPv[46] router"
     rf"|(?:default|{_ADDRESS}) (?:via {_ADDRESS}(?:, {_ADDRESS})*|dev {_DEVICE}(?:, {_DEVICE})*))"
     r"(?: table \d+)?"
-    rf"|rule (?:not )?from (?:{_ADDRESS}|all|all IPv6|its own address on \w+)(?: to {_ADDRESS})?"
+    rf"|rule (?:not )?from (?:{_ADDRESS}|all|all IPv6|its own address on [\w-]+)"
+    rf"(?: to {_ADDRESS})?"
     rf"(?: fwmark [0-9a-fx/]+)?(?: iif {_DEVICE})?(?: oif {_DEVICE})? lookup \d+",
     re.ASCII,
 )
