@@ -61,6 +61,7 @@ KEY = base64.b64encode(bytes(range(32))).decode()
 PEER = PeerEndpoint("vpn", KEY, "198.51.100.10:51820", live=True)
 SIZE = "net.netfilter.nf_conntrack_max"
 ROUTES = [
+    "10.9.0.0/16 by an IPv4 router table 7",
     "default via 192.0.2.9",
     "2001:db8:7::/48 via 2001:db8::1, fe80::1 table 7",
     "10.9.0.0/16 dev lan",
