@@ -143,8 +143,8 @@ class Gateway:
                     raise AssertionError(message)
 
     def say(self, role):
-        """Send a role to syncd, and keep repeating it as leased does."""
-        if role.group == 1:
+        """Send a role to syncd, and keep repeating it as leased does. None silences group 1."""
+        if role is None or role.group == 1:
             self.role = role
         else:
             self._other_roles = {**self._other_roles, role.group: role}
