@@ -14,7 +14,7 @@ class FastPathConfig(Model):
     """
 
     enabled: bool | Literal["auto"] = Field(
-        False,
+        "auto",
         description="`auto` uses the fast path unless a group is balanced, `vrf` is on, or the "
         "kernel or the ruleset does not allow it. With `true`, hafw warns of the last two.",
     )
