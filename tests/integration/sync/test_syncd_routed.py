@@ -210,6 +210,9 @@ def test_a_holder_with_the_old_file_follows_a_change_of_candidates(ring):
         gateway.stop()
         gateway.start()
     ring.wait_sessions()
+    # gw1 learns gw2's groups from a beacon of the accepted session, which may take a second.
+    heard = count_packets(ring[1], beacons=f"ip saddr 203.0.113.2 {BEACON}")
+    wait_for("two beacons of gw2", lambda: heard()["beacons"] >= 2)
     wait_tables(ring, {1: 1}, {}, {1: 1}, {})
     seen = count_packets(ring[2], foreign=f"ip saddr 203.0.113.1 {DELTAS}")
     repairs = ring[1].counter("repairs_sent")
