@@ -30,14 +30,15 @@ hafwctl status --json | jq '.problems[] | select(.code == "segment_no_carrier") 
 The same codes appear in `hafwctl watch --json`, in the metric `hafw_conditions`, and in hafwd's
 log as the events `condition_raised` and `condition_cleared`.
 
-- A **failure** means that something is broken now, either forwarding or what should take over.
+- A **failure** means that something is broken now, either forwarding or the ability to fail
+  over. `hafwctl status` lists it as a problem.
 - A **warning** means that everything works, but should be checked. JSON and the metrics call
   it `look`.
 - A **note** does not make the cluster unhealthy. `hafwctl status -v` lists the notes.
 
-A condition is about a node unless its row names a group or the cluster. `status` folds a condition
-under its root cause if one of those in the last column explains it. In the texts, capitals stand
-for fields, `[A]` is optional, and `[A or B]` is a choice.
+A condition is about a node unless its row names a group or the cluster. If a condition is
+caused by one in its column "follows from", `status` shows it as a consequence below that cause.
+In the texts, capitals stand for fields, `[A]` is optional, and `[A or B]` is a choice.
 """
 _COLUMNS = "| code | severity | text | what to do | fields | follows from |"
 
@@ -49,8 +50,8 @@ def page() -> str:
         lines += _section(title, [KINDS[code] for code in catalogue.codes_of(module)])
     lines += _section("From other releases", [model.UNCLASSIFIED])
     lines += [
-        "During an upgrade, a peer or a daemon of another release may send a sentence without a",
-        "code that this release knows. It is a failure, unless a peer marks it as a warning.",
+        "During an upgrade, a peer or a daemon of another release may send a message whose code",
+        "is missing or unknown. It counts as a failure, unless a peer marks it as a warning.",
     ]
     return "\n".join(lines) + "\n"
 

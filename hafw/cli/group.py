@@ -138,7 +138,7 @@ def order(
     """Set the order of preference for GROUP: all its candidates, best first.
 
     The order is stored in Raft and survives restarts, until the group's order in cluster.yaml
-    changes. The group does not move unless it has `preempt`.
+    changes. The group does not move unless failback is on.
     """
     from cluster.raft.state import SetOrder
 

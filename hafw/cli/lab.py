@@ -29,7 +29,7 @@ ROUTING_OPTION = click.option(
     type=click.Choice(["static", "frr", "bird"]),
     default="static",
     show_default=True,
-    help="Who gives the routers their routes: the lab itself, or BGP with FRR or BIRD.",
+    help="How the routers get their routes: statically from the lab, or by BGP with FRR or BIRD.",
 )
 
 

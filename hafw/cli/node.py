@@ -138,7 +138,7 @@ def online(
     """Allow NODE to carry groups again, and wait until it is reachable, voting and synced.
 
     The command also waits for local daemons that have only just started. For a witness it waits
-    until the witness votes. A group moves back automatically only if it has `preempt`.
+    until the witness votes. A group moves back automatically only if failback is on.
     """
     require_root()
     scope = find_scope(node, config_file)

@@ -21,10 +21,12 @@ HEAD = """\
 
 Generated from the commands (`python -m hafw.cli.reference`); do not edit. In a checkout the
 command is `.venv/bin/hafwctl`. `--config` can be given as HAFW_CONFIG in the environment. Results
-go to standard output, messages to standard error. Exit codes: 0 success, 1 refused or unhealthy,
-2 usage error.
+go to standard output, messages to standard error. The exit code is 0 for success, 1 if the command
+was refused, has failed or has found a problem, and 2 for a wrong command line. `status` and
+`doctor` exit with 3 if they cannot determine the health.
 
-Many commands share these options, and list them in their last line. All take `--help`:
+All commands take `--help`. Many also take some of the following options, which their sections
+list as "Common options":
 """
 COMMON_OPTION_THRESHOLD = 10
 """An identical option that more commands than this share is explained only once."""

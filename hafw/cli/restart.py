@@ -53,9 +53,9 @@ def restart(
 ) -> None:
     """Restart all daemons of each NODE, by default of all nodes, without losing a connection.
 
-    One node at a time is drained, restarted, awaited and put online again. The restart stops at
-    the first failure. Run the command on a gateway. Its hafwd does the work, so the restart goes
-    on if the command is interrupted. Run the command again to follow it.
+    Each node in turn is drained, restarted, and put online again when it is ready. The restart
+    stops at the first failure. Run the command on a gateway. Its hafwd does the work, so the
+    restart goes on if the command is interrupted. Run the command again to follow it.
     """
     require_root()
     from hafw.node.local import api

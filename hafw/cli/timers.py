@@ -47,7 +47,7 @@ def timers(
 
     The calculation uses the round-trip times and loop delays that the nodes currently measure. If
     FILE, a cluster.yaml, is given, it assumes a round-trip time and contacts no daemon. The exit
-    code is 0 if every relation between the timers holds, and 1 otherwise.
+    code is 1 if the timers are too short for each other or for the network, and 0 otherwise.
     """
     from hafw.config.load import load_cluster
     from hafw.status.document import empty_tables

@@ -15,17 +15,20 @@ class FastPathConfig(Model):
 
     enabled: bool | Literal["auto"] = Field(
         "auto",
-        description="`auto` uses the fast path unless a group is balanced, `vrf` is on, or the "
-        "kernel or the ruleset does not allow it. With `true`, hafw warns of the last two.",
+        description="`auto` uses the fast path where the kernel and the ruleset allow it, unless "
+        "a group has `balance`, `vrf` is on or `sync.enabled` is off. `true` also uses it for the "
+        "other groups if one group has `balance`, and warns if the kernel or an nft file prevents "
+        "its use.",
     )
     flows_max: int = Field(
         131_072,
         ge=1,
         le=4_194_304,
-        description="The most flows of each address family that go fast. Others stay slow.",
+        description="The maximum number of flows of each address family on the fast path. Further "
+        "flows use the kernel's normal forwarding.",
     )
     bypass_rules: bool = Field(
         False,
-        description="Use the fast path even if nft files or other programs have rules that "
-        "established flows pass. Such rules then see only one packet of a flow in ten seconds.",
+        description="Use the fast path even if nft files or other programs have rules that apply "
+        "to established flows. Such rules then see only one packet of a flow in ten seconds.",
     )

@@ -28,7 +28,10 @@ class MetricsConfig(Model):
     )
     port: Port = Field(7414, description="The TCP port of the endpoint.")
     rules_max: int = Field(
-        1000, ge=0, le=10000, description="The most named rules whose counters are exported."
+        1000,
+        ge=0,
+        le=10000,
+        description="The maximum number of rules with a `comment` whose counters are exported.",
     )
     graphite: GraphiteConfig | None = Field(
         None, description="A Graphite server to push to. By default nothing is pushed."

@@ -66,53 +66,73 @@ from hafw.messages import SEGMENT_WEIGHT
 from hafw.messages import WEIGHT_MAX as FAULT_WEIGHT_MAX
 
 CONSTRAINTS = (
-    "`lease.heartbeat_ms` * 3 <= `lease.lease_ms`: two heartbeats may be lost.",
-    "`sync.refresh_s` * 2 <= `sync.hold_s`: a replica outlives one missed refresh.",
-    "`damping.quiet_s` <= `damping.quiet_s_max`.",
-    "`lease.port`, `sync.port` and `raft.port` differ; `cpus.lease` and `cpus.policy` differ.",
-    "Node ids, group indexes and VRIDs are used once.",
-    "A gateway has segments, a witness has none.",
-    "An interface is used once on a node, and the networks of a node's segments do not overlap. "
-    "Routed segments and routed links may share an interface and its addresses, if exactly one of "
-    "these segments has no `networks`.",
-    "`quorum: two-node` takes exactly two nodes, both gateways, and `lease.heartbeat_ms` * 4 <= "
-    "`lease.lease_ms`.",
-    "An address is used once. Unless it is routed, it has the prefix length of its network.",
-    "A link or segment is the same network on every node that has it, unless it is routed.",
-    "A link has one address family, and no IPv6 link-local address.",
-    "The `networks` of routed segments do not overlap, nor do those of groups.",
-    "A group has a `vrid` if, and only if, it has VIPs on a segment that is not routed.",
-    "The keys that need shared Ethernet name no routed segment, and its groups are not balanced.",
-    "The groups in `shards` have the same segments, all of them routed.",
-    "`stands_for` maps IPv4 VIPs of a routed segment to addresses that have no other use.",
-    "A group's `aws` names its routed segments and its VIPs, and each route or address once.",
-    "`announce` needs `routed.daemon`, and names routed segments of its group. A prefix belongs "
-    "to one group, or to `shards`.",
-    "Any two nodes share a link. Two candidates of a balanced group share one that is not routed.",
-    "`sync.segments` names segments of the gateways, each once.",
-    "`self_test.skip` names segments of the gateways, and its two ports have no other use.",
-    "`api.port` differs from `metrics.port`, `sync.snapshot_port` and `raft.port`.",
-    "A group's candidates are gateways with all of its segments, each listed once.",
-    "A group's `weights` name its candidates, and not all are 0.",
-    "A gateway has an IPv4 address of its own where its group has an IPv4 VIP.",
-    "A VIP is a unicast address, is not a node's own address, and is used once. An IPv6 "
+    "`lease.lease_ms` must be at least three times `lease.heartbeat_ms`, so that a lease survives "
+    "two lost heartbeats.",
+    "`sync.hold_s` must be at least twice `sync.refresh_s`, so that a replica survives one missed "
+    "refresh.",
+    "`damping.quiet_s` must not exceed `damping.quiet_s_max`.",
+    "`lease.port`, `sync.port` and `raft.port` must differ. `cpus.lease` and `cpus.policy` must "
+    "differ too.",
+    "Node ids, group indexes and VRIDs must be unique.",
+    "A gateway must have segments, and a witness must have none.",
+    "An interface may belong to only one segment or link, and the networks of a node's segments "
+    "must not overlap. Routed segments and routed links may share an interface and its addresses, "
+    "if exactly one of these segments has no `networks`.",
+    "`quorum: two-node` requires exactly two nodes, both of them gateways. `lease.lease_ms` must "
+    "then be at least four times `lease.heartbeat_ms`.",
+    "The nodes' addresses must be unique. An address may be a /32 or /128 only on a routed "
+    "segment or link.",
+    "A link or segment must have the same subnet on every node that has it, unless it is routed.",
+    "A link's addresses must be all IPv4 or all IPv6, and must not be IPv6 link-local addresses.",
+    "The `networks` of two routed segments must not overlap. The same applies to the `networks` "
+    "of two groups.",
+    "A group must have a `vrid` if it has VIPs on a segment that is not routed. Otherwise it must "
+    "have none.",
+    "Keys that need shared Ethernet, such as `own_next_hop`, `proxy_arp` and "
+    "`send_from_virtual_mac`, must not name a routed segment. A group with a routed segment "
+    "cannot use `balance`.",
+    "The groups in `shards` must have the same segments, all of them routed.",
+    "In `stands_for`, `vip` must be an IPv4 VIP of a routed segment, and `address` must not be "
+    "used for anything else.",
+    "A group's `aws` may name only that group's routed segments and VIPs. Each route or Elastic "
+    "IP may appear only once.",
+    "`announce` needs `routed.daemon`, and may name only routed segments of its group. A prefix "
+    "may be announced by only one group, or else by `shards`.",
+    "Any two nodes must share a link. Any two gateways of a group with `balance` must share a "
+    "link that is not routed.",
+    "`sync.segments` may list only segments that the gateways have, and none of them twice.",
+    "`self_test.skip` may list only segments that the gateways have. `self_test.port` and "
+    "`self_test.probe_port` must not be used for anything else.",
+    "`api.port` must differ from `metrics.port`, `sync.snapshot_port` and `raft.port`.",
+    "A group's `order` may list only gateways that have all of the group's segments, and none of "
+    "them twice.",
+    "A group's `weights` may name only gateways in its `order`, and at least one weight must be "
+    "above 0.",
+    "A gateway needs an IPv4 address of its own on each segment where its group has an IPv4 VIP.",
+    "A VIP must be a unique unicast address, and must not be a node's own address. An IPv6 "
     "link-local VIP may be used once on each segment.",
-    "A host in `proxy_arp` is on one segment and is not the cluster itself. Its group has a VIP "
-    "of its address family on `segment` and on `answer_on`.",
-    "`send_from_virtual_mac` names segments on which the group has VIPs.",
-    "`quiet_segments` names segments that are not in `sync.segments`. With `quorum: two-node`, it "
-    "does not name all of them.",
-    "An `active_only` device has a group, and is not declared by a prefix.",
-    "An entry of `devices` is not named like a segment, and its interface has no other use.",
-    "`own_next_hop` names segments of all of the group's candidates, each for one group.",
-    "`ignore_conflicts` names segments on which the group has a VIP.",
-    "An upstream check is on a segment of the group, pings an address outside the cluster, and "
-    "every candidate has its own address of that family on the segment.",
-    "`optional_segments` and `segment_weights` name different segments of the group, and at least "
-    "one segment is not optional.",
-    "A group's `addresses` are on no segment or link, its `routes` shadow none, and each "
-    "appears once in the file.",
-    "A check names existing groups and gateways, and a segment that each of its gateways has.",
+    "A host in `proxy_arp` may be on only one segment, and must not have one of the cluster's "
+    "addresses. The group needs a VIP of the host's address family on `segment` and on "
+    "`answer_on`.",
+    "`send_from_virtual_mac` may list only segments on which the group has VIPs.",
+    "A segment cannot be in both `quiet_segments` and `sync.segments`. With `quorum: two-node`, "
+    "at least one segment must not be quiet.",
+    "An `active_only` device needs a `group`, and an exact interface name instead of a prefix "
+    "such as `ppp*`.",
+    "An entry of `devices` must not have the name of a segment, and its interface must not belong "
+    "to a segment, a link or another entry.",
+    "`own_next_hop` may list only segments that all gateways of the group have. Only one group "
+    "may list a given segment there.",
+    "`ignore_conflicts` may list only segments on which the group has a VIP.",
+    "An upstream check must be on a segment of the group, and must ping an address outside the "
+    "cluster. Every gateway of the group needs its own address of that family on the segment.",
+    "`optional_segments` and `segment_weights` may name only segments of the group, and no "
+    "segment may be in both. At least one segment must not be optional.",
+    "A group's `addresses` must be outside the networks of all segments and links, and its "
+    "`routes` must not override the routes to those networks. Each address or route may appear "
+    "only once in the file.",
+    "The `groups` and `nodes` of a check must exist, and every gateway that runs the check must "
+    "have its `segment`.",
 )
 """The constraints that `cluster_problems` and the models check, for the reference page."""
 
@@ -1039,8 +1059,9 @@ Vip = Address
 
 
 class StandIn(Model):
-    """A private address that a cloud maps to a public VIP. The gateway swaps the two without
-    state, so its flows name only the VIP and are valid in every zone.
+    """A private address that a cloud maps to a public VIP. The gateway translates between the two
+    addresses statelessly. Its conntrack entries therefore contain only the VIP, and are valid on a
+    gateway in any availability zone.
     """
 
     address: IPv4Address = Field(description="A secondary private address of the interface.")
@@ -1065,7 +1086,8 @@ class SegmentPort(Model):
     stands_for: list[StandIn] = Field(
         default=[],
         max_length=VIPS_MAX,
-        description="On a routed segment: addresses that stand for VIPs on the wire.",
+        description="On a routed segment: private addresses that replace public VIPs in the "
+        "packets on this interface, as AWS requires for Elastic IPs.",
         exclude_if=operator.not_,
     )
 
@@ -1096,7 +1118,8 @@ class NodeConfig(Model):
     )
     segments: dict[SegmentName, SegmentPort] = Field(
         default_factory=dict,
-        description="The segments that a gateway is connected to. Heartbeats use them too.",
+        description="The segments that a gateway is connected to. They also carry heartbeats, "
+        "unless they are quiet or routed.",
     )
     links: dict[Name, LinkConfig] = Field(
         min_length=1,
@@ -1106,9 +1129,9 @@ class NodeConfig(Model):
 
 
 class UpstreamConfig(Model):
-    """A ping check of a router or always-on host behind a segment. A gateway that gets no replies
-    ranks below one that does, and hands its group over to it. If no gateway gets replies, nothing
-    moves.
+    """A ping check of a router or always-on host behind a segment. If the ACTIVE gateway gets no
+    replies and another gateway does, the group moves to that gateway. If no gateway gets replies,
+    there is no failover.
     """
 
     address: Address = Field(
@@ -1164,7 +1187,9 @@ class DeviceConfig(Model):
 
 
 class GroupConfig(Model):
-    """A virtual gateway: one VRID, one virtual MAC, its VIPs on each segment, one ACTIVE node."""
+    """A virtual router, which has VIPs on its segments and one ACTIVE node. On shared Ethernet it
+    also has a VRID and a virtual MAC address.
+    """
 
     index: int = Field(ge=1, le=15, description="The group's index in the ct mark.")
     vrid: int | None = Field(
@@ -1177,7 +1202,8 @@ class GroupConfig(Model):
     order: list[Name] = Field(
         min_length=1,
         max_length=62,
-        description="The gateways that may hold the group, best first.",
+        description="The gateways that may become ACTIVE for the group, called its candidates. "
+        "The preferred one comes first.",
     )
     preempt_after_s: float | None = Field(
         None,
@@ -1219,7 +1245,8 @@ class GroupConfig(Model):
     own_next_hop: list[SegmentName] = Field(
         default=[],
         description="Segments where a router may send to the ACTIVE node's own address instead of "
-        "a VIP. On other segments, only frames for the virtual MAC are forwarded.",
+        "a VIP. On other segments that are not routed, only frames for the virtual MAC are "
+        "forwarded.",
     )
     send_from_virtual_mac: list[SegmentName] = Field(
         default=[],
@@ -1249,7 +1276,7 @@ class GroupConfig(Model):
     )
     segment_weights: dict[SegmentName, Annotated[int, Field(ge=1, le=FAULT_WEIGHT_MAX)]] = Field(
         default={},
-        description=f"What a fault of each segment weighs. The default is {SEGMENT_WEIGHT}. If "
+        description=f"The weight of each segment's faults. The default is {SEGMENT_WEIGHT}. If "
         "all gateways have faults, the group goes to the one whose faults weigh least.",
         exclude_if=operator.not_,
     )
@@ -1268,7 +1295,8 @@ class GroupConfig(Model):
         ge=1,
         le=1_000_000_000,
         description="With `balance`: the number of packets after which a flow is handed off, "
-        "unless its rule says otherwise. Handing off shorter flows does not pay.",
+        "unless its rule says otherwise. Handing off a short flow costs more CPU time than it "
+        "saves.",
     )
     addresses: list[ActiveAddress] = Field(
         default=[],
@@ -1342,8 +1370,9 @@ class LeaseConfig(Model):
         100,
         ge=5,
         le=LONG_LEASE_MS_MAX,
-        description="The duration of a lease. A failover takes about this long. A node that has "
-        "started votes after this time and one second, but at least two seconds.",
+        description="The duration of a lease. A failover takes about this long. After its start, "
+        "a node does not vote for one lease plus one second, or for two seconds if that is "
+        "longer.",
     )
     port: Port = Field(7410, description="The UDP port of heartbeats and lease messages.")
     multicast: IPv4Address = Field(
@@ -1390,11 +1419,13 @@ class LeaseConfig(Model):
 class SyncConfig(Model):
     """Settings for the replication of conntrack entries."""
 
-    port: Port = Field(7411, description="The UDP port of deltas and beacons.")
-    snapshot_port: Port = Field(7412, description="The TCP port of snapshots.")
+    port: Port = Field(7411, description="The UDP port of replication.")
+    snapshot_port: Port = Field(
+        7412, description="The TCP port over which a gateway fetches the whole connection table."
+    )
     multicast: IPv4Address = Field(
         IPv4Address("239.192.74.11"),
-        description="The multicast address of deltas and beacons, in 239.0.0.0/8.",
+        description="The multicast address of replication, in 239.0.0.0/8.",
     )
     transport: Literal["auto", "unicast"] = Field(
         "auto",
@@ -1405,15 +1436,16 @@ class SyncConfig(Model):
         None,
         max_length=8,
         description="The segments that carry replication to a peer while all links to it are "
-        "down, best first. The default is all segments that are not quiet, and an empty list "
-        "allows none.",
+        "down, best first. The default is all segments that are neither quiet nor routed, and an "
+        "empty list allows none.",
     )
     beacon_ms: int = Field(
         20,
         ge=5,
         le=1000,
-        description="The interval between beacons while flows change. At rest it is twice as "
-        "long, and at least 80 ms.",
+        description="The interval between beacons, the messages in which a gateway announces its "
+        "latest sequence number. While no flow changes, the interval is twice as long, and at "
+        "least 80 ms.",
     )
     ring_datagrams: int = Field(
         8192,
@@ -1425,8 +1457,8 @@ class SyncConfig(Model):
         900,
         ge=60,
         le=86400,
-        description="The minimum timeout of a replica. It is normally deleted earlier, when its "
-        "flow ends.",
+        description="The minimum timeout of a replica. A replica is normally deleted earlier, "
+        "when its flow ends.",
     )
     refresh_s: int = Field(
         300,
@@ -1478,8 +1510,8 @@ class RaftConfig(Model):
 
     port: Port = Field(
         7413,
-        description="The UDP port of Raft, and the TCP port over which gateways share policies. "
-        "Both are used on links only.",
+        description="The UDP port of Raft, and the TCP port over which policies, revisions and "
+        "live lists are sent. Both are used on links only.",
     )
 
 
@@ -1497,8 +1529,8 @@ class CpuConfig(Model):
     policy: int | None = Field(
         None,
         ge=0,
-        description="The policy worker's CPU. The default is the first online CPU other than "
-        "`lease`.",
+        description="The CPU of the process that loads the policy. The default is the first "
+        "online CPU other than `lease`.",
     )
 
     @model_validator(mode="after")
@@ -1521,14 +1553,18 @@ class DampingConfig(Model):
         description="The number of failures after which a node is damped. 0 disables damping.",
     )
     quiet_s: int = Field(
-        60, ge=1, le=86400, description="How long a newly damped node must stay fit."
+        60,
+        ge=1,
+        le=86400,
+        description="How long a newly damped node must stay healthy before its damping ends. Each "
+        "further failure doubles this time.",
     )
     quiet_s_max: int = Field(
         3600,
         ge=1,
         le=86400,
-        description="The longest wait. This much time without a failure also removes one from the "
-        "count.",
+        description="The upper limit for the doubling of `quiet_s`. Each period of this length "
+        "without a failure also lowers the node's count of failures by one.",
     )
 
     @model_validator(mode="after")
@@ -1570,9 +1606,9 @@ class MayDifferConfig(Model):
         [],
         max_length=1024,
         description="Routes to these networks and their subnets. `0.0.0.0/0` and `::/0` match "
-        "only the default route. If the cluster has an `active_only` device, its absence then "
-        "makes no gateway unfit. An `ip rule` "
-        "counts as a route to its destination network, or else to its source network.",
+        "only the default route. If the cluster has an `active_only` device, a gateway that lacks "
+        "a default route listed here still counts as able to forward. An `ip rule` counts as a "
+        "route to its destination network, or else to its source network.",
     )
     sysctls: list[Comparable] = Field(
         [], description="The table sizes and timeouts that may differ."
@@ -1608,7 +1644,7 @@ class ClusterConfig(Model):
         min_length=1, max_length=62, description="The members, by name."
     )
     groups: dict[Name, GroupConfig] = Field(
-        min_length=1, max_length=15, description="The virtual gateways, by name."
+        min_length=1, max_length=15, description="The virtual routers, by name."
     )
     devices: dict[SegmentName, DeviceConfig] = Field(
         default_factory=dict,
@@ -1618,7 +1654,7 @@ class ClusterConfig(Model):
     checks: dict[Name, CheckConfig] = Field(
         default={},
         max_length=CHECKS_MAX,
-        description="Tests that decide which gateway is the better one, by name.",
+        description="Health checks that can cause a failover, by name.",
         exclude_if=operator.not_,
     )
     quiet_segments: list[SegmentName] = Field(
@@ -1642,9 +1678,12 @@ class ClusterConfig(Model):
     )
     lease: LeaseConfig = Field(LeaseConfig(), description="Heartbeats and leases.")
     sync: SyncConfig = Field(SyncConfig(), description="Replication of conntrack entries.")
-    raft: RaftConfig = Field(RaftConfig(), description="Membership and assignment.")
+    raft: RaftConfig = Field(
+        RaftConfig(),
+        description="The Raft protocol, with which the nodes store the members and settings.",
+    )
     cpus: CpuConfig = Field(
-        CpuConfig(), description="The CPUs of the lease loop and the policy worker."
+        CpuConfig(), description="The CPUs that renew the lease and load the policy."
     )
     damping: DampingConfig = Field(
         DampingConfig(), description="Flap damping of nodes that fail repeatedly."

@@ -70,8 +70,9 @@ class ShardsConfig(Model):
     groups: list[Name] = Field(
         min_length=2,
         max_length=15,
-        description="The groups that share the hosts. Hosts that get another group when this list "
-        "changes lose their connections; adding to its end moves the fewest.",
+        description="The groups that share the hosts. If a change of this list assigns a host to "
+        "another group, the host loses its connections. Adding a group at the end affects the "
+        "fewest hosts.",
     )
     inside: list[Network] = Field(
         min_length=1,

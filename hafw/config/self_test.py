@@ -20,5 +20,9 @@ class SelfTestConfig(Model):
         description="Hand a group over if its ACTIVE node drops probes that a BACKUP forwards. "
         "With `false`, a failure only raises an alarm.",
     )
-    port: Port = Field(7415, description="The UDP port on which gateways arrange probes on links.")
+    port: Port = Field(
+        7415,
+        description="The UDP port on the sync links over which gateways request probes from each "
+        "other.",
+    )
     probe_port: Port = Field(7416, description="The UDP port to which probes go on segments.")

@@ -83,7 +83,9 @@ def _rounds_option(
     "Seconds without a fault, under starvation, in which false takeovers are counted; 0 to skip.",
 )
 @_option("--seed", int, 1, "Random seed for the timing of the cuts.")
-@click.option("--resume", is_flag=True, help="Skip what the --json file already has complete.")
+@click.option(
+    "--resume", is_flag=True, help="Skip the measurements that are complete in the --json file."
+)
 @JSON_OPTION
 def bench_failover(
     systems: str, loads: str, faults: int, minutes: float, quiet_s: float, seed: int,
@@ -91,10 +93,10 @@ def bench_failover(
 ) -> None:  # fmt: skip
     """Measure the outage over many power cuts, for hafw and keepalived.
 
-    Each system runs in its own lab, and slow systems get the time that fast ones leave. Run
-    nothing else meanwhile. Results are saved after each system and load, and are also shown after
-    an interrupt. Exits 1 only if hafw lost a flow or had two ACTIVE nodes, or if a measurement
-    failed. docs/internals/measurements.md explains the figures.
+    Each system runs in its own lab. Time that a fast system does not need is given to the slower
+    ones. Run nothing else meanwhile. Results are saved after each system and load, and are also
+    shown after an interrupt. Exits 1 only if hafw lost a flow or had two ACTIVE nodes, or if a
+    measurement failed. docs/internals/measurements.md explains the figures.
     """
     from hafw.lab.bench import failover
     from hafw.lab.bench.harness import parse_names

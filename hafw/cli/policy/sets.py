@@ -126,8 +126,9 @@ def add(timeout: int | None, node: str | None, config_file: Path | None, **what:
 def replace(timeout: int | None, node: str | None, config_file: Path | None, **what: Any) -> None:
     """Replace all entries of a list in one step.
 
-    Use this to refresh a feed. An address that is in both the old and the new content stays listed
-    throughout. As with `add`, an entry that is already listed for longer keeps its timeout.
+    Use this for a feed that you download yourself. An address that is in both the old and the new
+    content stays listed throughout. As with `add`, an entry that is already listed for longer
+    keeps its timeout.
     """
     until = now_ms() + 1000 * timeout if timeout else FOREVER
     _change(find_scope(node, config_file), until, replaces=True, **what)

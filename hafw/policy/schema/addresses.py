@@ -325,8 +325,8 @@ NamedAddresses = Annotated[
                         "hosts": {
                             "type": "array",
                             "items": {"type": "string"},
-                            "description": "Host names and addresses. A plain list takes host "
-                            "names too, with the default times.",
+                            "description": "Host names and addresses. A plain list can contain "
+                            "host names too, and uses the defaults of `refresh_s` and `keep_s`.",
                         },
                         "refresh_s": _seconds_schema(
                             "refresh_s",

@@ -47,7 +47,10 @@ OnlyServices = Annotated[Services | None, *IfGiven]
 OnlyAddresses = Annotated[Annotated[list[OneAddress], *OneOrMore] | None, *IfGiven]
 OnlyPorts = Annotated[Ports | None, *IfGiven]
 TRANSPORTS = ("tcp", "udp", "sctp")
-SERVICES_DESCRIPTION = "Services to match. Without `services`, `tcp`, `udp` and `sctp`, all match."
+SERVICES_DESCRIPTION = (
+    "Services to match. Without `services`, `tcp`, `udp` and `sctp`, all "
+    "protocols and ports match."
+)
 
 
 class _Versioned(Protocol):

@@ -72,30 +72,39 @@ if TYPE_CHECKING:
     from hafw.policy.schema.addresses import Entry
 
 RELATIONS = (
-    "Zones are disjoint; `any` (every segment and device) and `self` (the node) are built in.",
-    "Zones, services and lists of addresses that a rule names exist, declared or built in.",
-    "The source, destination and services of a rule have an address family in common.",
-    "The node's own packets are not translated.",
+    "A segment or device may be in only one zone. The zones `any` (every segment and device) and "
+    "`self` (the node) are built in.",
+    "Zones, services and lists of addresses that a rule names must be declared in the file, or be "
+    "built in.",
+    "The source, destination and services of a rule must have an address family in common.",
+    "NAT rules cannot translate the packets that a gateway sends itself.",
     "Only a rule that accepts forwarded packets can have `sync`; only a rule that accepts can "
     "have `limit_per_source`.",
-    "`owner` and `handoff` are for forwarded flows that are accepted, with `sync: always`. An "
-    "`owner` that is a node is a candidate with an id up to 32, and gets its flows at once.",
-    "A rule with `ask` accepts, names a classifier, and has `self` on neither side.",
-    "`inspect` is for forwarded flows that are accepted, with `sync: always`, and without "
-    "`owner`, `handoff` or `synproxy`.",
-    "No NAT rule uses a node's own address. An snat has one address or pool per address family.",
+    "`owner` and `handoff` require a rule that accepts forwarded flows and has `sync: always`. A "
+    "gateway that `owner` names must be in a group's `order` and have an id of at most 32. The "
+    "rule's flows are handed to that gateway at once.",
+    "A rule with `ask` must have `action: accept`, must name a declared classifier, and must not "
+    "have `self` in `from` or `to`.",
+    "`inspect` requires a rule that accepts forwarded flows and has `sync: always`. The rule must "
+    "not have `owner`, `handoff` or `synproxy`.",
+    "A NAT rule must not use a node's own address. An `snat` entry may have only one address or "
+    "pool per address family.",
     "In a pool or a netmap's `outside`, either all addresses are VIPs of one group, or none is "
     "a VIP.",
-    "`inside` and `outside` have the same family and prefix length. `weights` has one number "
-    "per entry of `to`.",
-    "An uplink's routers are on its segment, one per address family. Uplinks have different ids.",
-    "With a port in `to`, a dnat or redirect has a single port.",
-    "A disabled entry passes the checks within policy.yaml. It is not compared with cluster.yaml.",
-    "Segments exist in cluster.yaml. A group has a VIP on each outgoing segment of a masquerade.",
-    "A dnat's VIPs belong to the cluster and cover each address family of its targets. Without "
-    "`vip`, they are the VIPs of its segments.",
-    "Each segment, zone and address of a NAT rule has an effect on some gateway: a group "
-    "receives packets from there, and a new source is a VIP of that group or no VIP at all.",
+    "`inside` and `outside` must have the same family and prefix length. `weights` must have one "
+    "number per entry of `to`.",
+    "An uplink may have one router per address family, which must be on the uplink's segment. "
+    "Uplinks must have different ids.",
+    "If the `to` of a `dnat` or `redirect` entry includes a port, `ports` must be a single port.",
+    "A disabled entry must still be valid within policy.yaml. It is not compared with "
+    "cluster.yaml.",
+    "The segments that the policy names must exist in cluster.yaml. A group needs a VIP on each "
+    "outgoing segment of a masquerade.",
+    "The `vip` of a `dnat` entry must list VIPs of the cluster, at least one for each address "
+    "family of the targets. Without `vip`, the entry uses all VIPs of the segments in `on`.",
+    "Each segment, zone and address in a NAT rule must have an effect on some gateway. Some group "
+    "must therefore receive packets from each segment or zone that the rule translates. If the "
+    "new source address is a VIP, it must belong to that group.",
 )
 """The checks of `policy_problems`, `site_problems` and `hafw.policy.compiler.nat_coverage`, as
 listed on the reference page.
@@ -463,7 +472,8 @@ class Log(Model):
     )
     rate: RateLimit = Field(
         Rate(10, "second"),
-        description="The maximum rate of log entries; a burst may be twice as large.",
+        description="The maximum rate of log entries, by default 10/second. A burst may be twice "
+        "as large.",
     )
 
     @model_validator(mode="after")
@@ -520,8 +530,8 @@ class Rule(Conditions):
         "Match first packets only up to this rate; the others continue to the next rule."
     )
     action: Literal["accept", "drop", "reject", "continue"] = Field(
-        description="`reject` answers with a TCP reset or an ICMP error; never from a VIP. "
-        "`continue` counts, logs or jumps, and goes on to the next rule."
+        description="`reject` answers with a TCP reset or an ICMP error, but a packet to a VIP "
+        "gets no answer. `continue` counts, logs or jumps, and goes on to the next rule."
     )
     jump: Annotated[Annotated[str, Field(pattern=CHAIN_PATTERN)] | None, *ValueIfGiven] = (
         optional_field(
@@ -552,8 +562,8 @@ class Rule(Conditions):
     handoff: Annotated[Handoff | None, *ValueIfGiven] = Field(
         None,
         description="In a balanced group, when these flows are handed off; overrides the group's "
-        "`handoff_packets`. Packet counts are rounded up to 1, 2, 5, 10, 20, 50 and so on, "
-        "and count as a billion at most.",
+        "`handoff_packets`. Packet counts are rounded up to 1, 2, 5, 10, 20, 50 and so on, up to "
+        "a billion.",
         exclude_if=operator.not_,
     )
     ask: Annotated[Name | None, *ValueIfGiven] = Field(
@@ -577,8 +587,8 @@ class Rule(Conditions):
     )
     synproxy: Annotated[Synproxy | bool, OrTrue(Synproxy)] = optional_field(
         "With `action: accept`: the gateway completes the TCP handshake first, so that a SYN "
-        "flood reaches neither the servers nor the conntrack table. For forwarded TCP without "
-        "dnat.",
+        "flood reaches neither the servers nor the conntrack table. It works only for forwarded "
+        "TCP without `dnat`.",
         default=False,
     )
     nft: Snippets = Field(

@@ -97,8 +97,9 @@ Protocol = Literal["tcp", "udp", "sctp", "icmp", "gre", "esp", "any"]
 
 
 class Masquerade(Conditions):
-    """A rule that translates the source to the group's VIP on the outgoing segment. It never uses
-    the interface's own address, which would be lost with the node.
+    """A rule that translates the source to the group's VIP on the outgoing segment. It does not
+    use the gateway's own address, which would not fail over. On an `active_only` device, it uses
+    the device's current IPv4 address.
     """
 
     from_: Names = Field(alias="from", description="Zones the packet comes from.")
@@ -189,8 +190,8 @@ class Redirect(_ToServers):
 
 
 class Netmap(Model):
-    """A 1:1 mapping between two networks, for flows in both directions. It does not accept
-    traffic; rules do, and they see the inside addresses.
+    """A 1:1 mapping between two networks, for flows in both directions. The mapping accepts no
+    traffic, so you also need a rule. Rules see the inside addresses.
     """
 
     on: Segments = Field(description="Segments or devices where the outside addresses are seen.")
