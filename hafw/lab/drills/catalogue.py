@@ -79,24 +79,24 @@ class Drill:
         return tuple(row.variant for row in self.rows)
 
 
-_TAKEN = f"takeover, {TAKEN_T} T"
-_AT_ONCE = f"takeover at once, {GIVEN_UP_T} T"
-_HANDED_OVER = f"the BACKUP relays and then takes over, {GIVEN_UP_T} T"
-_NOTHING = f"nothing moves, {HELD_UP_T} T"
+_TAKEN = f"takeover within {TAKEN_T} T"
+_AT_ONCE = f"takeover at once, within {GIVEN_UP_T} T"
+_HANDED_OVER = f"the BACKUP relays and then takes over, within {GIVEN_UP_T} T"
+_NOTHING = f"no failover, and no gap above {HELD_UP_T} T"
 
 DRILLS: tuple[Drill, ...] = (
     Drill(
         "power-cut",
         drill_processes.power_cut,
         (
-            Row("restart", "ACTIVE: power cut, then a restart", _TAKEN),
-            Row("heal", "ACTIVE: all cables cut, then back", _TAKEN),
+            Row("restart", "the ACTIVE node loses power and starts again", _TAKEN),
+            Row("heal", "all cables of the ACTIVE node are cut and reconnected", _TAKEN),
         ),
     ),
     Drill(
         "freeze",
         drill_processes.freeze,
-        (Row("", "ACTIVE: frozen (SIGSTOP), thawed 1 s after the takeover", _TAKEN),),
+        (Row("", "the ACTIVE node hangs (SIGSTOP) until 1 s after the takeover", _TAKEN),),
     ),
     Drill(
         "kill",
@@ -104,8 +104,9 @@ DRILLS: tuple[Drill, ...] = (
         (
             Row(
                 "",
-                "SIGKILL of each process in turn",
-                f"ACTIVE hafw-leased: a new epoch, {TAKEN_T} T; others: {_NOTHING}",
+                "each process is killed in turn",
+                f"a new lease within {TAKEN_T} T if the ACTIVE node's hafw-leased dies; "
+                f"otherwise {_NOTHING}",
             ),
         ),
     ),
@@ -115,7 +116,7 @@ DRILLS: tuple[Drill, ...] = (
         (
             Row(
                 "",
-                "four planned moves, 10 MB a stream in between",
+                "four switchovers, between which each TCP stream carries 10 MB",
                 _AT_ONCE,
             ),
         ),
@@ -125,7 +126,7 @@ DRILLS: tuple[Drill, ...] = (
         "carrier",
         drill_links.carrier,
         tuple(
-            Row(name, f"ACTIVE: cable to {name} pulled, then back", _AT_ONCE)
+            Row(name, f"the ACTIVE node's cable to {name} is pulled and reconnected", _AT_ONCE)
             for name in ("lan", "wan")
         ),
     ),
@@ -133,7 +134,7 @@ DRILLS: tuple[Drill, ...] = (
         "unfit",
         drill_unfit.unfit,
         tuple(
-            Row(name, f"ACTIVE: {loss.words}", _AT_ONCE, loss.needs)
+            Row(name, f"on the ACTIVE node, {loss.words}", _AT_ONCE, loss.needs)
             for name, loss in drill_unfit.FITNESS_FAULTS.items()
         ),
     ),
@@ -141,7 +142,12 @@ DRILLS: tuple[Drill, ...] = (
         "unfit-backup",
         drill_unfit.unfit_backup,
         tuple(
-            Row(name, f"BACKUP: {loss.words}", f"{_NOTHING}; a move there is refused", loss.needs)
+            Row(
+                name,
+                f"on the BACKUP, {loss.words}",
+                f"{_NOTHING}; a switchover is refused",
+                loss.needs,
+            )
             for name, loss in drill_unfit.FITNESS_FAULTS.items()
         ),
     ),
@@ -149,7 +155,7 @@ DRILLS: tuple[Drill, ...] = (
         "differs",
         drill_differs.differs,
         tuple(
-            Row(name, f"BACKUP: {found.words}", f"{_NOTHING}; status warns")
+            Row(name, f"on the BACKUP, {found.words}", f"{_NOTHING}; status warns")
             for name, found in drill_differs.DIFFERENCES.items()
         ),
     ),
@@ -159,13 +165,13 @@ DRILLS: tuple[Drill, ...] = (
         (
             Row(
                 "checked",
-                "ACTIVE: lan dead behind a live port, upstream check",
-                f"takeover, {UPSTREAM_T} T",
+                "the ACTIVE node's lan fails but keeps its carrier, with an upstream check",
+                f"takeover within {UPSTREAM_T} T",
             ),
             Row(
                 "unchecked",
-                "the same without the check",
-                f"takeover by command, {COMMAND_T} T",
+                "the ACTIVE node's lan fails but keeps its carrier, without a check",
+                f"takeover by command within {COMMAND_T} T",
                 needs="ethernet",
             ),
         ),
@@ -175,21 +181,30 @@ DRILLS: tuple[Drill, ...] = (
     Drill(
         "sync-link",
         drill_links.sync_link,
-        tuple(Row(name, f"ACTIVE: sync link {name} cut", _NOTHING) for name in ("sync0", "sync1")),
+        tuple(
+            Row(name, f"the ACTIVE node's link {name} is cut", _NOTHING)
+            for name in ("sync0", "sync1")
+        ),
     ),
     Drill(
         "sync-links",
         drill_links.sync_links,
         (
-            Row("active", "ACTIVE: both sync links cut", _NOTHING),
-            Row("backup", "BACKUP: both sync links cut", _NOTHING),
+            Row("active", "both sync links of the ACTIVE node are cut", _NOTHING),
+            Row("backup", "both sync links of the BACKUP are cut", _NOTHING),
         ),
         needs="ethernet",
     ),
     Drill(
         "sync-links-power",
         drill_links.sync_links_power,
-        (Row("", "both sync links cut, new flows, then ACTIVE: power cut", _TAKEN),),
+        (
+            Row(
+                "",
+                "both sync links are cut, new flows open, and the ACTIVE node loses power",
+                _TAKEN,
+            ),
+        ),
         needs="ethernet",
         flows_first=False,
     ),
@@ -197,33 +212,33 @@ DRILLS: tuple[Drill, ...] = (
         "one-way",
         drill_links.one_way,
         (
-            Row("from-active", "ACTIVE: receives, cannot send", _TAKEN),
-            Row("to-active", "ACTIVE: sends, cannot receive", _TAKEN),
-            Row("from-backup", "BACKUP: receives, cannot send", _NOTHING),
-            Row("to-backup", "BACKUP: sends, cannot receive", _NOTHING),
+            Row("from-active", "the ACTIVE node can receive but not send", _TAKEN),
+            Row("to-active", "the ACTIVE node can send but not receive", _TAKEN),
+            Row("from-backup", "the BACKUP can receive but not send", _NOTHING),
+            Row("to-backup", "the BACKUP can send but not receive", _NOTHING),
         ),
     ),
     Drill(
         "witness",
         drill_links.witness,
         (
-            Row("gone", "witness: gone", _NOTHING),
+            Row("gone", "the witness is lost", _NOTHING),
             Row(
                 "slow",
-                "witness: 40 ms late, then ACTIVE: power cut",
+                "the witness answers 40 ms late, and then the ACTIVE node loses power",
                 f"{_NOTHING}; then {_TAKEN}",
             ),
-            Row("paused", "witness: stopped for 10 s", _NOTHING),
+            Row("paused", "the witness is paused for 10 s", _NOTHING),
         ),
     ),
     Drill(
         "raft",
         drill_processes.raft,
         (
-            Row("leader", "SIGKILL of the Raft leader", _NOTHING),
+            Row("leader", "the Raft leader is killed", _NOTHING),
             Row(
                 "quorum",
-                "two hafw-raftd stopped, then ACTIVE: SIGKILL of hafw-leased",
+                "Raft loses its majority, and then the ACTIVE node's hafw-leased is killed",
                 f"{_NOTHING}; then {_TAKEN}",
             ),
         ),
@@ -231,7 +246,7 @@ DRILLS: tuple[Drill, ...] = (
     Drill(
         "cpu",
         drill_machine.cpu,
-        (Row("", "two busy loops a core for 4 s", _NOTHING),),
+        (Row("", "two busy loops run on each core for 4 s", _NOTHING),),
     ),
     Drill(
         "disk",
@@ -239,7 +254,7 @@ DRILLS: tuple[Drill, ...] = (
         (
             Row(
                 "",
-                "ACTIVE: full disk, then SIGKILL of hafw-leased",
+                "the ACTIVE node's disk fills up, and then its hafw-leased is killed",
                 f"{_NOTHING}; then {_TAKEN}",
             ),
         ),
@@ -249,8 +264,8 @@ DRILLS: tuple[Drill, ...] = (
         "clock",
         drill_machine.clock,
         (
-            Row("ahead", "gateways: clocks step by +1 h", _NOTHING),
-            Row("back", "gateways: clocks step by -1 h", _NOTHING),
+            Row("ahead", "the gateways' clocks jump ahead by an hour", _NOTHING),
+            Row("back", "the gateways' clocks jump back by an hour", _NOTHING),
         ),
         in_containers=False,
     ),
@@ -260,7 +275,7 @@ DRILLS: tuple[Drill, ...] = (
         (
             Row(
                 "",
-                "all nodes: power cut, then a restart at once",
+                "all nodes lose power and start again together",
                 "one ACTIVE node, one synced BACKUP, new flows pass",
             ),
         ),
@@ -269,7 +284,7 @@ DRILLS: tuple[Drill, ...] = (
     Drill(
         "return",
         drill_machine.backup_power_cycle,
-        (Row("", "BACKUP: power cut, then a restart", _NOTHING),),
+        (Row("", "the BACKUP loses power and starts again", _NOTHING),),
     ),
     Drill(
         "restart-all",
@@ -277,8 +292,8 @@ DRILLS: tuple[Drill, ...] = (
         (
             Row(
                 "",
-                "daemons restarted, node by node",
-                f"ACTIVE node: {_AT_ONCE}; others: {_NOTHING}",
+                "the daemons of one node after another are restarted",
+                f"for the ACTIVE node, {_AT_ONCE}; otherwise {_NOTHING}",
             ),
         ),
     ),
@@ -302,7 +317,7 @@ MOVES: tuple[Drill, ...] = (
         (
             Row(
                 "",
-                "each node in turn: drain, restart of all its daemons, online; then the witness",
+                "each gateway in turn is drained and restarted, and then the witness is restarted",
                 "no packet is lost",
             ),
         ),
@@ -315,8 +330,8 @@ ROUTED: tuple[Drill, ...] = (
         "no-links",
         drill_links.no_links,
         (
-            Row("active", "routed ACTIVE: both sync links cut", _TAKEN),
-            Row("backup", "routed BACKUP: both sync links cut", _NOTHING),
+            Row("active", "both sync links of a routed ACTIVE node are cut", _TAKEN),
+            Row("backup", "both sync links of a routed BACKUP are cut", _NOTHING),
         ),
         needs="routed",
     ),
@@ -339,8 +354,8 @@ ROUTED: tuple[Drill, ...] = (
         "routing-daemon",
         drill_routing.routing_daemon,
         (
-            Row("dead", "ACTIVE: SIGKILL of the routing daemon", _HANDED_OVER),
-            Row("hung", "ACTIVE: SIGSTOP of the routing daemon", _HANDED_OVER),
+            Row("dead", "the ACTIVE node's routing daemon is killed", _HANDED_OVER),
+            Row("hung", "the ACTIVE node's routing daemon hangs", _HANDED_OVER),
         ),
         needs="bgp",
     ),
@@ -348,7 +363,11 @@ ROUTED: tuple[Drill, ...] = (
         "neighbour",
         drill_routing.neighbour,
         tuple(
-            Row(f"ipv{family}", f"ACTIVE: the IPv{family} BGP session on wan ends", _HANDED_OVER)
+            Row(
+                f"ipv{family}",
+                f"the ACTIVE node's IPv{family} BGP session on wan ends",
+                _HANDED_OVER,
+            )
             for family in (4, 6)
         ),
         needs="bgp",
@@ -356,7 +375,7 @@ ROUTED: tuple[Drill, ...] = (
     Drill(
         "freeze-hafw",
         drill_routing.freeze_hafw,
-        (Row("", "ACTIVE: hafw frozen, while the routing daemon keeps announcing", _TAKEN),),
+        (Row("", "hafw hangs on the ACTIVE node, whose routing daemon keeps announcing", _TAKEN),),
         needs="bgp",
     ),
 )

@@ -49,13 +49,13 @@ class SetupDifference:
 
 DIFFERENCES = {
     "route": SetupDifference(
-        "one more static IPv4 route",
+        "a static IPv4 route is added",
         "ip route add 10.99.0.0/16 via {router}",
         "ip route del 10.99.0.0/16",
         comparison.ROUTES_EXTRA.code,
     ),
     "route6": SetupDifference(
-        "one more static IPv6 route",
+        "a static IPv6 route is added",
         "ip -6 route add 2001:db8:99::/48 via {router6}",
         "ip -6 route del 2001:db8:99::/48",
         comparison.ROUTES_EXTRA.code,
@@ -66,7 +66,9 @@ DIFFERENCES = {
         "sysctl -w net.netfilter.nf_conntrack_udp_timeout=30",
         comparison.SYSCTLS_DIFFER.code,
     ),
-    POLICY: SetupDifference("another policy loaded", "", "", comparison.POLICIES_DIFFER.code),
+    POLICY: SetupDifference(
+        "a different policy is loaded", "", "", comparison.POLICIES_DIFFER.code
+    ),
 }
 
 

@@ -44,40 +44,40 @@ class FitnessFault:
 _ROUTE = "IPv{} default route gone"
 FITNESS_FAULTS = {
     "forwarding": FitnessFault(
-        "IPv4 forwarding off",
+        "IPv4 forwarding is switched off",
         "sysctl -w net.ipv4.ip_forward=0",
         "sysctl -w net.ipv4.ip_forward=1",
         fitness.FORWARDING_OFF.code,
     ),
     "forwarding6": FitnessFault(
-        "IPv6 forwarding off",
+        "IPv6 forwarding is switched off",
         "sysctl -w net.ipv6.conf.all.forwarding=0",
         "sysctl -w net.ipv6.conf.all.forwarding=1",
         fitness.FORWARDING_OFF.code,
     ),
     "address": FitnessFault(
-        "own address on lan gone",
+        "its own address on lan is removed",
         "ip address del {own} dev {device}",
         "ip address replace {own} dev {device}",
         fitness.ADDRESS_MISSING.code,
     ),
     "vip": FitnessFault(
-        "VIP gone",
+        "a VIP is removed",
         "ip address del {vip} dev {virtual}",
         "ip address replace {vip} dev {virtual}",
         fitness.VIP_MISSING.code,
     ),
     "device": FitnessFault(
-        "virtual MAC device down",
+        "a virtual MAC interface is set down",
         "ip link set {virtual} down",
         "",  # hafwd repairs this, because the IPv6 addresses must be restored too.
         fitness.VMAC_DOWN.code,
     ),
     "policy": FitnessFault(
-        "nftables ruleset flushed", "nft flush ruleset", "", fitness.NO_POLICY.code
+        "the nftables ruleset is flushed", "nft flush ruleset", "", fitness.NO_POLICY.code
     ),
     "chain": FitnessFault(
-        "foreign chain drops new flows",
+        "another program's chain drops new flows",
         "nft add table ip filter ; add chain ip filter FORWARD "
         "{{ type filter hook forward priority 0 ; policy drop ; }}",
         "nft delete table ip filter",
@@ -85,7 +85,7 @@ FITNESS_FAULTS = {
         found_by_hafwd=True,
     ),
     "network": FitnessFault(
-        "route to lan gone",
+        "the route to lan is removed",
         "ip route del {network} dev {device}",
         "ip route replace {network} dev {device}",
         fitness.ROUTE_MISSING.code,
