@@ -41,7 +41,7 @@ class FitnessFault:
     needs: Literal["", "ethernet"] = ""
 
 
-_ROUTE = "IPv{} default route gone"
+_ROUTE = "the IPv{} default route is removed"
 FITNESS_FAULTS = {
     "forwarding": FitnessFault(
         "IPv4 forwarding is switched off",
