@@ -342,6 +342,13 @@ def _source_sentence(document: StatusDocument) -> str:
     )
 
 
+def _silent_segments(document: StatusDocument) -> list[str]:
+    """Return the segments that lose heartbeats. The ACTIVE node may be on their dead side."""
+    code = status.LINK_UNREACHABLE.code
+    paths = {str(row["fields"]["link"]) for row in document["problems"] if row.get("code") == code}
+    return sorted(paths & {row["segment"] for row in document["devices"]})
+
+
 def survival_sentence(document: StatusDocument) -> str:
     """Return the sentence that says which single losses the cluster would not survive.
 
@@ -366,6 +373,11 @@ def survival_sentence(document: StatusDocument) -> str:
         more = f" ({'; '.join(sorted(differs))})" if differs else ""
         if _outage(document):
             return f"Losing one node, link or segment would not worsen the outage{more}."
+        if silent := _silent_segments(document):
+            return (
+                f"Heartbeats do not cross {_join_some(silent)}, which causes no failover. If "
+                "traffic does not pass there either, switch over with `hafwctl group move`."
+            )
         return f"The loss of any one node, link or segment would be survived{more}."
     text = "; ".join(f"{' or '.join(what)} ({why})" for why, what in lost.items())
     return f"Would NOT survive the loss of {text}"

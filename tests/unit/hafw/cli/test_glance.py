@@ -56,6 +56,19 @@ def test_a_healthy_cluster_of_three_fits_a_screen_whoever_is_asked():
     )
 
 
+@pytest.mark.parametrize(("path", "reassures"), [("sync0", True), ("wan", False)])
+def test_no_survival_is_promised_while_a_segment_may_be_dead(path, reassures):
+    own = facts("gw1", active=True)
+    gw2, *others = own.leased.peers
+    names = ("sync0", "sync1", "lan", "wan")
+    links = [structs.replace(gw2.links[0], name=name, alive=name != path) for name in names]
+    peers = [structs.replace(gw2, links=links), *others]
+    own = replace(own, leased=structs.replace(own.leased, peers=peers))
+    screen = " ".join(shown(merge("lab", [build_tables(CONFIG, own)])).split())
+    assert ("would be survived" in screen) == reassures
+    assert (f"Heartbeats do not cross {path}" in screen) != reassures
+
+
 def test_a_slow_codec_is_named_on_the_screen():
     slow = facts("gw1", active=True)
     slow = replace(slow, syncd=structs.replace(slow.syncd, codec="reference (not built)"))
