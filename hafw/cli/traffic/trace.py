@@ -27,7 +27,9 @@ from hafw.errors import KernelError, RefusedError, StateError
 from hafw.flow import AF_INET, AF_INET6, FlowEntry, FlowKey, Tuple, inverse
 from hafw.human import first_few
 from hafw.kernel.nft.foreign_chains import foreign_base_chains
+from hafw.kernel.nft.messages import set_contains
 from hafw.kernel.nft.nat_anchor import ANCHOR_TABLE
+from hafw.kernel.nft.tables import open_query_socket
 from hafw.paths import NodePaths
 from hafw.policy.compiler.names import TABLES
 from hafw.policy.loader.client import read_ruleset
@@ -131,6 +133,9 @@ def trace(
     with gateway_sandbox(cluster.config, node, cluster.table(node).network()) as twin:
         way = _ingress_device(twin, of, way, group)
         journey = trace_packet(twin, policy, lists, way, packet, mac or SOME_MAC)
+    with node_namespace(here, NodePaths(here)):
+        if journey.verdict in ("forwarded", "sent") and _is_blocked(journey.left.dst):
+            notes.append("the destination is in the list `blocked`, so its replies are dropped")
     if twin.left_out:
         notes.append(f"{twin.left_out} addresses, routes or routing rules could not be copied")
     row = _row(cluster, node, of, way, journey) | {"notes": notes}
@@ -217,6 +222,14 @@ def _loaded_policy(paths: NodePaths) -> Path:
     if (ruleset := read_ruleset(paths)) is None:
         raise StateError(f"{paths.node} has no policy in force: name a file with --policy")
     return paths.loaded_pack if paths.loaded_pack.exists() else Path(ruleset.file)
+
+
+def _is_blocked(address: bytes) -> bool:
+    """Return True if the gateway drops all packets from an address. Raises KernelError."""
+    family = 4 if len(address) == 4 else 6
+    with open_query_socket() as sock:
+        sets = (f"blocked{family}", f"live_blocked{family}")
+        return any(set_contains(sock, "hafw_state", name, address) for name in sets)
 
 
 def _caveats(cluster: ClusterTables, node: str, of: Tuple, steered: str | None) -> list[str]:

@@ -209,6 +209,20 @@ def test_of_a_long_list_only_the_needed_entries_are_copied(gateway, family, tmp_
         gateway.nft(f"flush set inet hafw_state blocked{family}")
 
 
+@FAMILIES
+@pytest.mark.parametrize("name", ["blocked", "live_blocked"])
+def test_a_note_says_that_a_blocked_destination_cannot_reply(gateway, family, name):
+    packets = f"ping {CLIENT[family]} {SERVER[family]}"
+    assert traced(gateway, packets, "verdict", "notes") == ("forwarded", [])
+    gateway.nft(f"add element inet hafw_state {name}{family} {{ {SERVER[family]} }}")
+    try:
+        verdict, (note,) = traced(gateway, packets, "verdict", "notes")
+    finally:
+        gateway.nft(f"flush set inet hafw_state {name}{family}")
+    assert verdict == "forwarded"
+    assert "replies are dropped" in note
+
+
 def test_a_file_is_tried_and_the_gateway_notices_nothing(gateway, tmp_path):
     (file := tmp_path / "next.yaml").write_text(f"{ZONES}rules: [{{from: lan, action: accept}}]")
     digest, server = gateway.digest(), gateway.socket(gateway.server, 4, socket.SOCK_DGRAM, "", 53)
