@@ -102,7 +102,10 @@ def add(
 @scope_options
 @change_options
 def revoke(name: str, node: str | None, config_file: Path | None) -> None:
-    """Remove a token, which also ends its event streams. It is no error if there is none."""
+    """Remove a token, and close the event streams that were opened with it.
+
+    The command also succeeds if the token does not exist.
+    """
     give_result(name=name)
     changed = _change_tokens(
         _local_nodes(node, config_file),

@@ -46,10 +46,10 @@ POLL_S = 0.5
 @scope_options
 @json_option
 def backup(file: Path, keys: bool, node: str | None, config_file: Path | None) -> None:
-    """Save the configuration and policy in force, the live lists and the groups' settings.
+    """Save the running configuration, policy, address list entries and group settings.
 
-    Run the command on a gateway. FILE is readable by its owner only, and replaces an earlier
-    backup, but no other file. With "-", the backup goes to standard output.
+    Run the command on a gateway. FILE is readable by its owner only. An existing FILE is
+    overwritten only if it is a backup. With "-", the backup goes to standard output.
     """
     require_root()
     from hafw.durable import fsync_directory
@@ -188,9 +188,10 @@ def restore(
 ) -> None:  # fmt: skip
     """Build a cluster on bare machines from a backup. With "-", FILE is standard input.
 
-    Run the command on the machine that is to be one of the gateways. Like setup, it shows a
-    command for each other node, waits for the nodes and starts hafwd. If the backup has no keys,
-    the cluster gets new ones. If the command is interrupted, run it again.
+    Run the command on the machine that is to be one of the gateways. Like setup, it prints a
+    command for you to run on each other node, waits for the nodes and starts hafwd. If the backup
+    has no keys, restore keeps the keys that this gateway already has, and creates any that are
+    missing. If the command is interrupted, run it again.
     """
     from hafw.config.load import read_cluster_text
     from hafw.setup import restore as steps

@@ -115,10 +115,10 @@ def run(
 ) -> None:
     """Run the named drills, or `all` (about 8 minutes); see `hafwctl drill list`.
 
-    Exits with 0 only if no flow established at least 1 s before the fault was lost, neither
-    checker saw two ACTIVE nodes, the group moved only when it should, the node came back synced
-    and TCP tracking stayed strict. Otherwise exits with 1. The output ends with one summary line
-    for each variant.
+    The exit code is 0 if all drills pass, and 1 otherwise. To pass, a drill must lose no flow that
+    was established at least 1 s before the fault. Two nodes must never be ACTIVE at once, and the
+    group must move only when it should. The failed node must come back synced, and TCP tracking
+    must stay strict. The output ends with one summary line for each variant.
     """
     from hafw.config.load import load_cluster
     from hafw.lab.config_files import routed_config_file
@@ -327,8 +327,8 @@ def schedule() -> None:
 )  # fmt: skip
 @click.option(
     "--check", default="", metavar="COMMAND",
-    help="Exits with 0 if traffic passes. Run as root, without a shell, before the drill and "
-    "after each move; if it fails, the group goes back at once.",
+    help="A command of yours that exits with 0 if traffic passes. hafw runs it as root, without a "
+    "shell, before the drill and after each move. If it fails, the group goes back at once.",
 )  # fmt: skip
 @REPORT_OPTION
 @scope_options

@@ -61,7 +61,7 @@ def move(
     """Move GROUP to NODE, with its established flows.
 
     The command shows what will move and how NODE differs from the current holder (routes, policy,
-    files, sizes), and asks for confirmation. It refuses, and changes nothing, if NODE is not
+    files, table sizes), and asks for confirmation. It refuses, and changes nothing, if NODE is not
     synced or has worse faults than the holder. The first packets of new flows wait a few
     milliseconds until NODE has taken over.
     """
@@ -101,10 +101,10 @@ def force_active(
 ) -> None:
     """Make NODE ACTIVE for GROUP even if it is unsynced, not preferred, or being drained.
 
-    Run the command on NODE. It overrides the group's order, a drain, and the sync state of NODE
-    and of the holder: flows without a replica on NODE are lost. It never overrides the majority
-    vote, the unexpired lease of an unreachable node, or maintenance, so it cannot cause a split
-    brain.
+    Run the command on NODE. It ignores the group's order, a drain, and whether NODE and the
+    current holder are synced. Flows without a replica on NODE are lost. The command never
+    overrides the majority vote, the unexpired lease of an unreachable node, or maintenance, so it
+    cannot cause a split brain.
     """
     require_root()
     from hafw.node.local import api
@@ -137,8 +137,8 @@ def order(
 ) -> None:
     """Set the order of preference for GROUP: all its candidates, best first.
 
-    The order is stored in Raft and survives restarts, until the group's order in cluster.yaml
-    changes. The group does not move unless failback is on.
+    The order is stored in Raft and survives restarts. It applies until you change the group's
+    order in cluster.yaml. The group does not move unless failback is on.
     """
     from cluster.raft.state import SetOrder
 
@@ -193,9 +193,9 @@ def weights(
 ) -> None:  # fmt: skip
     """Show or change how a balanced GROUP shares its flows: gw1=50 gw2=50.
 
-    A weight is 0 to 1000. A candidate that is not named keeps its weight. Established flows move
-    too. The weights are stored in Raft and survive restarts and changes to cluster.yaml, until
-    --reset.
+    A weight is 0 to 1000. A candidate that is not named keeps its weight. Established flows are
+    also redistributed by the new weights. The weights are stored in Raft and survive restarts and
+    changes to cluster.yaml, until --reset.
     """
     if reset and pairs:
         raise click.UsageError("give weights or --reset, not both")

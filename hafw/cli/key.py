@@ -200,7 +200,7 @@ _WITHOUT = click.option(
 @_NODE
 @change_options
 def begin(node: str) -> None:
-    """Create a new sync key, without encrypting with it yet.
+    """Create a new key for replication (the sync key), without encrypting with it yet.
 
     This is refused while another gateway reports a rotation in progress.
     """
@@ -258,7 +258,11 @@ def finish(node: str, without: tuple[str, ...]) -> None:
 @_WITHOUT
 @change_options
 def abort(node: str, without: tuple[str, ...]) -> None:
-    """Undo one step of a rotation: from switched to accepted, or from accepted to rest."""
+    """Undo this node's last step of a key rotation.
+
+    After `switch`, the node goes back to encrypting with the old key. After `begin` or `accept`,
+    it drops the new key.
+    """
     ring = _rotate_step(node, "abort", without=without)
     _print_keys(node, ring)
     if ring.other is not None:

@@ -64,7 +64,8 @@ def lab() -> None:
     is_flag=False,
     flag_value=2,
     metavar="[GATEWAYS]",
-    help="All gateways forward, each its share of the flows; two unless GATEWAYS is 3.",
+    help="Balance the group, so that each gateway forwards a share of the flows. The lab has two "
+    "gateways unless GATEWAYS is 3.",
 )
 @ROUTED_OPTION
 @ROUTING_OPTION
@@ -80,9 +81,13 @@ def lab() -> None:
     type=click.IntRange(0, LATE_S_MAX),
     default=0,
     metavar="SECONDS",
-    help="Change static routes this much later.",
+    help="Delay each change of the static routes by this long.",
 )
-@click.option("--gateways", type=click.IntRange(2, 8), help="With --routed. [default: 2]")
+@click.option(
+    "--gateways",
+    type=click.IntRange(2, 8),
+    help="With --routed: the number of gateways. [default: 2]",
+)
 @click.option("--shards", is_flag=True, help="With --routed: a group for each gateway.")
 @click.option("--heartbeat-ms", type=click.IntRange(1), help="Override lease.heartbeat_ms.")
 @click.option("--lease-ms", type=click.IntRange(1), help="Override lease.lease_ms.")

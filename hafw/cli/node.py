@@ -79,7 +79,7 @@ def drain(
     name: str | None, yes: bool, why: str, wait_s: float,
     node: str | None, config_file: Path | None,
 ) -> None:  # fmt: skip
-    """Move all groups away from NODE, with their flows, and make it the last choice.
+    """Move all groups away from NODE, with their flows, and prefer all other gateways.
 
     NODE still votes and replicates, and takes a group only if no other synced node is available.
     Flows that were handed off to it move away too. The state survives restarts, until `hafwctl
@@ -103,11 +103,11 @@ def maintenance(
     name: str | None, yes: bool, why: str, wait_s: float,
     node: str | None, config_file: Path | None,
 ) -> None:  # fmt: skip
-    """Drain NODE, and then keep it from claiming any group, even as the last node.
+    """Drain NODE, and then let it take no group even if all other gateways fail.
 
-    If a group or a handed-off flow cannot leave NODE within --wait, the command fails and NODE
-    stays drained, so that no traffic is abandoned. NODE still votes. The state survives restarts,
-    until `hafwctl node online`.
+    If a group or a handed-off flow cannot leave NODE within --wait, the command fails. NODE is
+    then only drained, and keeps forwarding that traffic. NODE still votes. The state survives
+    restarts, until `hafwctl node online`.
     """
     require_root()
     scope = find_scope(node, config_file)
@@ -211,9 +211,9 @@ def leave(
 ) -> None:
     """Leave the cluster: take no groups and stop voting. Joining again requires a token.
 
-    The command is refused while this node is ACTIVE for a group (move the group first), on the
-    last online gateway, and if too few of the other voters are reachable. The node is then removed
-    from the voters, except in a two-node cluster without a witness.
+    The command is refused while this node is ACTIVE for a group (move the group first). It is also
+    refused on the last online gateway, or if too few of the other voters are reachable. A node
+    that leaves is removed from the voters, except in a two-node cluster without a witness.
     """
     require_root()
     from cluster.raft.state import Leave
@@ -249,9 +249,10 @@ def replace(
 ) -> None:
     """Put a new machine in the place of NODE, a gateway or witness that is dead.
 
-    Run the command on a gateway that works. It removes NODE from the voters, shows a command for
-    the new machine, and then makes that machine a voter and puts it online. The new machine needs
-    the old one's interface names and addresses. If the command is interrupted, run it again.
+    Run the command on a gateway that works. It removes NODE from the voters, and prints a command
+    for you to run on the new machine. It then makes that machine a voter and puts it online. The
+    new machine needs the old one's interface names and addresses. If the command is interrupted,
+    run it again.
     """
     require_root()
     from hafw.cli.members import Newcomer, running_config
@@ -283,9 +284,9 @@ def add(
 ) -> None:
     """Add the gateway or witness NODE, which you have written into this gateway's cluster.yaml.
 
-    The command applies the edit, which restarts the nodes one at a time. It then shows a command
-    for the new machine, and makes that machine a voter. If the command is interrupted, run it
-    again.
+    The command applies the edit, which restarts the nodes one at a time. It then prints a command
+    for you to run on the new machine, and makes that machine a voter. If the command is
+    interrupted, run it again.
     """
     require_root()
     from hafw.cli.members import Newcomer, apply_new_node

@@ -55,7 +55,7 @@ def restart(
 
     Each node in turn is drained, restarted, and put online again when it is ready. The restart
     stops at the first failure. Run the command on a gateway. Its hafwd does the work, so the
-    restart goes on if the command is interrupted. Run the command again to follow it.
+    restart goes on if the command is interrupted. Run the command again to watch the progress.
     """
     require_root()
     from hafw.node.local import api

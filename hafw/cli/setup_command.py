@@ -78,8 +78,8 @@ _NO_START = click.option(
     "segments",
     multiple=True,
     metavar="NAME=DEVICE",
-    help="A network that carries user traffic, such as lan=eth1. Without a default route, the "
-    "segment named wan is taken to lead to the Internet.  [default: proposed]",
+    help="A network that carries user traffic, such as lan=eth1. If no segment has the default "
+    "route, setup assumes that the one named wan leads to the Internet.  [default: proposed]",
 )
 @click.option(
     "--link",
@@ -106,8 +106,8 @@ _NO_START = click.option(
     "vips",
     multiple=True,
     metavar="ADDRESS",
-    help="A VIP, on any segment. With --routed it is on the outside segment, unless it is "
-    "written as SEGMENT=ADDRESS, and - stands for no VIP and no NAT.",
+    help="A VIP, on any segment. With --routed, the VIP is on the outside segment unless you "
+    "write SEGMENT=ADDRESS. For a routed cluster without a VIP and without NAT, write `--vip -`.",
 )
 @click.option(
     "--routed",
@@ -141,11 +141,11 @@ def setup(
     ctx: click.Context, /, yes: bool, force: bool, no_start: bool, by_hand: bool, minutes: int,
     **flags: Any,
 ) -> None:  # fmt: skip
-    """Create a cluster from this machine and others: files, keys, start and a test move.
+    """Configure, start and test a new cluster of this machine and others.
 
-    Setup inspects this machine, proposes a configuration and asks for the rest. It then shows a
-    command for each other node, waits for the nodes, starts hafwd and moves a group once. If setup
-    is interrupted, run it again. No file is replaced without --force.
+    Setup inspects this machine, proposes a configuration and asks for the rest. It then prints a
+    command for you to run on each other node. When the nodes have joined, setup starts hafwd and
+    tests a switchover. If setup is interrupted, run it again. No file is replaced without --force.
     """
     if ctx.invoked_subcommand is not None:
         return
@@ -402,9 +402,10 @@ def _serve_files(files: NodeFiles, others: list[str], minutes: int) -> NodeFiles
 def join(given: str | None, force: bool, no_start: bool) -> None:
     """Fetch this node's files from the first node, and start hafwd.
 
-    TOKEN is shown on a gateway by hafwctl setup, restore, node add or node replace, and is valid
-    once, for one node. If it is omitted, it is read from standard input, which keeps it out of the
-    process list. With "-", the output of hafwctl setup pack is read from standard input instead.
+    You get TOKEN when you run hafwctl setup, restore, node add or node replace on a gateway. A
+    token is valid once, for one node. If TOKEN is omitted, it is read from standard input, which
+    keeps it out of the process list. With "-", the output of hafwctl setup pack is read from
+    standard input instead.
     """
     if given not in (None, "-"):
         _hide_argument(str(given))
@@ -468,7 +469,7 @@ def _hide_argument(secret: str) -> None:
 @setup.command()
 @click.argument("name", metavar="NODE")
 def pack(name: str) -> None:
-    """Write NODE's files and keys to standard output, for hafwctl setup join - on NODE.
+    """Write NODE's files and keys to standard output, as input for `hafwctl setup join -`.
 
     Use this if the nodes have no network between them, or only ssh:
 

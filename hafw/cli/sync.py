@@ -58,7 +58,10 @@ def status(ctx: click.Context, node: str | None, config_file: Path | None, fmt: 
 @format_option
 @click.pass_context
 def verify(ctx: click.Context, node: str | None, config_file: Path | None, fmt: str) -> None:
-    """Compare each kernel's table with syncd's records, and those with the holder's digest.
+    """Check that each gateway has the same flows as the ACTIVE gateway.
+
+    The command compares each kernel's connection table with the records of syncd, the replication
+    daemon. It also compares checksums (digests) of those records with the ACTIVE gateway's.
 
     \b
     missing     syncd knows a flow that the kernel does not have
@@ -95,8 +98,8 @@ def resync(target: str, yes: bool, config_file: Path | None) -> None:
     """Make NODE fetch all flows of the groups that other nodes hold, and wait for it.
 
     Replication repairs itself, so use this only if you doubt the result. NODE is unsynced until it
-    has finished, and no group moves there while another synced gateway is up. Run the command on
-    NODE.
+    has finished, so no group moves to NODE in that time if another synced gateway is up. Run the
+    command on NODE.
     """
     require_root()
     if not NodePaths(target).run.is_dir():

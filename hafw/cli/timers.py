@@ -31,7 +31,8 @@ Document = dict[str, Any]
 @click.option(
     "--rtt-ms",
     type=click.FloatRange(0, 1000),
-    help="Assume this round-trip time instead of the measured ones (or of 1 ms, with FILE).",
+    help="Assume this round-trip time in ms. By default the measured times are used, or 1 ms if "
+    "you give FILE.",
 )
 @format_option
 @click.pass_context
@@ -45,9 +46,10 @@ def timers(
 ) -> None:
     """Show the worst-case outage after each kind of fault, and what it consists of.
 
-    The calculation uses the round-trip times and loop delays that the nodes currently measure. If
-    FILE, a cluster.yaml, is given, it assumes a round-trip time and contacts no daemon. The exit
-    code is 1 if the timers are too short for each other or for the network, and 0 otherwise.
+    The calculation uses the round-trip times and the delays of the lease loop that the nodes
+    currently measure. If you give a cluster.yaml as FILE, the command assumes a round-trip time
+    and contacts no daemon. The exit code is 1 if the timers are too short for each other or for
+    the network, and 0 otherwise.
     """
     from hafw.config.load import load_cluster
     from hafw.status.document import empty_tables

@@ -54,12 +54,12 @@ def voters(
 ) -> None:
     """Show the nodes that vote for leases, or add or remove one.
 
-    The requested change is stored in Raft, and hafwd on the Raft leader carries it out. It takes
-    effect two seconds after majorities of both the old and the new voters have it on disk. Until
-    then it is shown as "next", with the nodes that have stored it. A change cannot be cancelled,
-    and the next change waits for it. If it is not in force after --wait, the exit code is 1 and
-    the change continues. Without --force, a change is refused if too few of the new voters are
-    reachable or only one would be left.
+    The requested change is stored in Raft, and hafwd on the Raft leader carries it out. A majority
+    of the old voters and a majority of the new voters must store the change on disk. It takes
+    effect two seconds later. Until then the output shows the change as "next", and lists the nodes
+    that have stored it. A change cannot be cancelled, and the next change waits for it. If it is
+    not in force after --wait, the exit code is 1 and the change continues. Without --force, a
+    change is refused if too few of the new voters are reachable or only one would be left.
     """
     require_root()
     scope = find_scope(node, config_file)

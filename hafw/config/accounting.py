@@ -36,7 +36,7 @@ class Collector(Model):
     biflow: bool = Field(
         True,
         description="Send one record for both directions (RFC 5103). With `false`, send a plain "
-        "record for each direction, for collectors that do not read reverse elements.",
+        "record for each direction, for collectors that do not support RFC 5103.",
     )
 
 
@@ -55,7 +55,8 @@ class AccountingConfig(Model):
         10,
         ge=2,
         le=1000,
-        description="The number of files kept of each kind. The oldest is deleted.",
+        description="How many flow files, and how many packet files, are kept. The oldest is "
+        "deleted.",
     )
     ipfix: list[Collector] = Field(
         [], max_length=4, description="IPFIX collectors. Each receives all flows."
@@ -78,15 +79,16 @@ class AccountingConfig(Model):
         None,
         ge=1,
         le=86_400,
-        description="The interval of interim records for long flows. Each record resets the "
-        "flow's counters in the kernel.",
+        description="How often a record is written for a flow that is still open. Each record "
+        "resets the flow's counters in the kernel.",
     )
     rule_mask: int | None = Field(
         None,
         ge=0,
         le=0xFFFF,
-        description="The bits of the ct mark that may identify a flow's rule, or 0 for none. The "
-        "default is the bits that the policy leaves free.",
+        description="The bits of the conntrack mark in which hafw may store which rule accepted a "
+        "flow. With 0, the rule is not stored. The default is the bits that the policy leaves "
+        "free.",
     )
     log_groups: list[Annotated[int, Field(ge=0, le=65535)]] = Field(
         [], max_length=16, description="The NFLOG groups whose packets are recorded."

@@ -15,7 +15,7 @@ class ApiConfig(Model):
         LOOPBACK,
         min_length=1,
         max_length=128,
-        description="The addresses to listen on. A segment's or link's name stands for each "
-        "node's own addresses there.",
+        description="The addresses to listen on. If you name a segment or link, each node listens "
+        "on its own addresses on that network.",
     )
     port: Port = Field(7417, description="The TCP port.")

@@ -44,8 +44,9 @@ class AwsConfig(Model):
         30,
         ge=1,
         le=3600,
-        description="How often each gateway reads the routes and addresses, and tests its "
-        "permissions. For a minute after a takeover, they are read every second.",
+        description="How often each gateway reads the routes and Elastic IPs from AWS, and tests "
+        "its own API permissions. For a minute after a takeover, the routes and Elastic IPs are "
+        "read every second.",
     )
 
     @model_validator(mode="after")

@@ -98,7 +98,7 @@ class PingCheck(Model):
     addresses: list[Address] = Field(
         min_length=1, max_length=TARGETS_MAX, description="The hosts, of either family."
     )
-    quorum: int = Field(1, ge=1, le=TARGETS_MAX, description="How many of them must answer.")
+    quorum: int = Field(1, ge=1, le=TARGETS_MAX, description="How many of the hosts must answer.")
 
     @model_validator(mode="after")
     def _check_constraints(self) -> Self:
@@ -123,8 +123,8 @@ class InterfaceCheck(Model):
     )
     port_of: SegmentName | None = Field(
         None,
-        description="A segment whose device is a bridge or a bond. The interface must be one of "
-        "its ports, and in a bridge it must be forwarding.",
+        description="A segment whose device is a bridge or a bond. The check passes only if the "
+        "interface is a port of that device. A bridge port must also be in the forwarding state.",
     )
 
     def on(self, node: str) -> str:
@@ -167,14 +167,14 @@ class CheckConfig(Model):
         2,
         ge=1,
         le=1000,
-        description="The number of consecutive good attempts after which it passes again.",
+        description="The number of consecutive good attempts after which the check passes again.",
     )
     weight: int = Field(
         CHECK_WEIGHT,
         ge=0,
         le=1000,
-        description="How much a failure counts when gateways are compared. With 0 it is only a "
-        "warning, and moves no group.",
+        description="How serious a failure of this check is, when hafw compares the gateways' "
+        "faults. With 0, a failure is only a warning, and moves no group.",
     )
     groups: list[Name] | None = Field(
         None,

@@ -15,10 +15,11 @@ class FastPathConfig(Model):
 
     enabled: bool | Literal["auto"] = Field(
         "auto",
-        description="`auto` uses the fast path where the kernel and the ruleset allow it, unless "
-        "a group has `balance`, `vrf` is on or `sync.enabled` is off. `true` also uses it for the "
-        "other groups if one group has `balance`, and warns if the kernel or an nft file prevents "
-        "its use.",
+        description="With `auto`, hafw uses the fast path where the kernel and the ruleset allow "
+        "it. The fast path stays off if any group has `balance`, if `vrf` is on, or if "
+        "`sync.enabled` is off. With `true`, a balanced group does not keep the other groups off "
+        "the fast path. `true` also makes hafw warn if the kernel or an nft file prevents the use "
+        "of the fast path.",
     )
     flows_max: int = Field(
         131_072,

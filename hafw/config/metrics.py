@@ -23,15 +23,16 @@ class MetricsConfig(Model):
     listen: tuple[str, ...] = Field(
         LOOPBACK,
         max_length=128,
-        description="The addresses to listen on. A segment's or link's name stands for each "
-        "node's own addresses there. `[]` disables the endpoint.",
+        description="The addresses to listen on. If you name a segment or link, each node listens "
+        "on its own addresses on that network. `[]` disables the endpoint.",
     )
     port: Port = Field(7414, description="The TCP port of the endpoint.")
     rules_max: int = Field(
         1000,
         ge=0,
         le=10000,
-        description="The maximum number of rules with a `comment` whose counters are exported.",
+        description="The maximum number of rules whose counters are exported. Only rules with a "
+        "`comment` are exported.",
     )
     graphite: GraphiteConfig | None = Field(
         None, description="A Graphite server to push to. By default nothing is pushed."

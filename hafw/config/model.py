@@ -76,8 +76,8 @@ CONSTRAINTS = (
     "Node ids, group indexes and VRIDs must be unique.",
     "A gateway must have segments, and a witness must have none.",
     "An interface may belong to only one segment or link, and the networks of a node's segments "
-    "must not overlap. Routed segments and routed links may share an interface and its addresses, "
-    "if exactly one of these segments has no `networks`.",
+    "must not overlap. Routed segments and routed links may, however, share an interface and its "
+    "addresses. Exactly one of the segments on that interface must then omit `networks`.",
     "`quorum: two-node` requires exactly two nodes, both of them gateways. `lease.lease_ms` must "
     "then be at least four times `lease.heartbeat_ms`.",
     "The nodes' addresses must be unique. An address may be a /32 or /128 only on a routed "
@@ -86,8 +86,8 @@ CONSTRAINTS = (
     "A link's addresses must be all IPv4 or all IPv6, and must not be IPv6 link-local addresses.",
     "The `networks` of two routed segments must not overlap. The same applies to the `networks` "
     "of two groups.",
-    "A group must have a `vrid` if it has VIPs on a segment that is not routed. Otherwise it must "
-    "have none.",
+    "A group must have a `vrid` if it has VIPs on a segment that is not routed. A group with only "
+    "routed segments must not have a `vrid`.",
     "Keys that need shared Ethernet, such as `own_next_hop`, `proxy_arp` and "
     "`send_from_virtual_mac`, must not name a routed segment. A group with a routed segment "
     "cannot use `balance`.",
@@ -96,8 +96,8 @@ CONSTRAINTS = (
     "used for anything else.",
     "A group's `aws` may name only that group's routed segments and VIPs. Each route or Elastic "
     "IP may appear only once.",
-    "`announce` needs `routed.daemon`, and may name only routed segments of its group. A prefix "
-    "may be announced by only one group, or else by `shards`.",
+    "`announce` needs `routed.daemon`, and may name only routed segments of its group. Each "
+    "prefix may be in only one `announce`: that of one group, or that of `shards`.",
     "Any two nodes must share a link. Any two gateways of a group with `balance` must share a "
     "link that is not routed.",
     "`sync.segments` may list only segments that the gateways have, and none of them twice.",
@@ -116,16 +116,17 @@ CONSTRAINTS = (
     "`answer_on`.",
     "`send_from_virtual_mac` may list only segments on which the group has VIPs.",
     "A segment cannot be in both `quiet_segments` and `sync.segments`. With `quorum: two-node`, "
-    "at least one segment must not be quiet.",
+    "`quiet_segments` must not list all segments.",
     "An `active_only` device needs a `group`, and an exact interface name instead of a prefix "
     "such as `ppp*`.",
     "An entry of `devices` must not have the name of a segment, and its interface must not belong "
     "to a segment, a link or another entry.",
-    "`own_next_hop` may list only segments that all gateways of the group have. Only one group "
-    "may list a given segment there.",
+    "`own_next_hop` may list only segments that all gateways of the group have. Two groups must "
+    "not have the same segment in `own_next_hop`.",
     "`ignore_conflicts` may list only segments on which the group has a VIP.",
     "An upstream check must be on a segment of the group, and must ping an address outside the "
-    "cluster. Every gateway of the group needs its own address of that family on the segment.",
+    "cluster. Every gateway of the group needs its own address on that segment, in the same "
+    "family as the pinged address.",
     "`optional_segments` and `segment_weights` may name only segments of the group, and no "
     "segment may be in both. At least one segment must not be optional.",
     "A group's `addresses` must be outside the networks of all segments and links, and its "
@@ -1069,9 +1070,9 @@ class StandIn(Model):
 
 
 class SegmentPort(Model):
-    """A gateway's connection to a segment: its interface and its own addresses. The addresses are
-    required, because packets leave with the node's own MAC and neighbours are resolved from its
-    own address.
+    """A gateway's connection to a segment: its interface and its own addresses. A gateway needs
+    addresses of its own, because it sends packets from its own MAC address and uses its own IP
+    address in ARP and ND requests.
     """
 
     device: Device = Field(description="The network interface on the segment.")
@@ -1086,8 +1087,9 @@ class SegmentPort(Model):
     stands_for: list[StandIn] = Field(
         default=[],
         max_length=VIPS_MAX,
-        description="On a routed segment: private addresses that replace public VIPs in the "
-        "packets on this interface, as AWS requires for Elastic IPs.",
+        description="On a routed segment: pairs of a private address and a public VIP. Packets on "
+        "this interface carry the private address instead of the VIP, as AWS requires for Elastic "
+        "IPs.",
         exclude_if=operator.not_,
     )
 
@@ -1105,21 +1107,28 @@ class SegmentPort(Model):
 class LinkConfig(Model):
     """A node's connection to a link, a network that only hafw's own traffic uses."""
 
-    device: Device = Field(description="The network interface. Only a routed link may share it.")
+    device: Device = Field(
+        description="The network interface. Only a routed link may share its interface with a "
+        "segment or another link."
+    )
     address: LinkInterface = Field(description="The node's address on the link.")
 
 
 class NodeConfig(Model):
     """A member of the cluster. A gateway forwards; a witness only votes."""
 
-    id: int = Field(ge=1, le=62, description="The node's id in ct marks and in messages.")
+    id: int = Field(
+        ge=1,
+        le=62,
+        description="The number that identifies the node in conntrack marks and in messages.",
+    )
     role: Literal["gateway", "witness"] = Field(
         "gateway", description="A gateway forwards and votes; a witness only votes."
     )
     segments: dict[SegmentName, SegmentPort] = Field(
         default_factory=dict,
         description="The segments that a gateway is connected to. They also carry heartbeats, "
-        "unless they are quiet or routed.",
+        "unless they are routed or listed in `quiet_segments`.",
     )
     links: dict[Name, LinkConfig] = Field(
         min_length=1,
@@ -1142,15 +1151,15 @@ class UpstreamConfig(Model):
         3,
         ge=1,
         le=20,
-        description="The number of consecutive lost pings that fail the check, and of replies "
-        "that restore it.",
+        description="The check fails after this many lost pings in a row. It passes again after "
+        "as many replies in a row.",
     )
 
 
 class DeviceConfig(Model):
     """An interface that carries flows but is on no segment, such as a tunnel, PPP or a management
-    port. The system creates it, and it may come and go. Zones in policy.yaml name it like a
-    segment.
+    port. hafw does not create the interface, and it need not exist at all times. You can list it
+    in a zone of policy.yaml, like a segment.
     """
 
     device: DeviceNames = Field(
@@ -1162,22 +1171,23 @@ class DeviceConfig(Model):
     )
     group: Name | None = Field(
         None,
-        description="The group whose ACTIVE node forwards on this interface; its flows survive a "
-        "move. Without a group, every node forwards on it independently, and flows "
-        "that start there are not replicated.",
+        description="The group whose ACTIVE node forwards on this interface. The interface's "
+        "flows survive when that group moves. Without a group, every node forwards on the "
+        "interface independently, and flows that start there are not replicated.",
     )
     vip_port: int | None = Field(
         None,
         ge=1,
         le=65535,
-        description="The UDP port of a tunnel that cannot be bound to an address (WireGuard). Its "
-        "packets get the group's first VIP on the segment as their source.",
+        description="The UDP port of a tunnel that cannot be bound to an address (WireGuard). "
+        "When the gateway sends from this port, hafw changes the source address to the group's "
+        "first VIP on the outgoing segment.",
     )
 
     active_only: bool = Field(
         False,
         description="The interface is up only on the group's ACTIVE node, for example with an "
-        "address from DHCP. `masquerade` uses the IPv4 address that it has at the moment.",
+        "address from DHCP. `masquerade` uses the interface's current IPv4 address.",
         exclude_if=operator.not_,
     )
 
@@ -1191,7 +1201,9 @@ class GroupConfig(Model):
     also has a VRID and a virtual MAC address.
     """
 
-    index: int = Field(ge=1, le=15, description="The group's index in the ct mark.")
+    index: int = Field(
+        ge=1, le=15, description="The number that identifies the group in conntrack marks."
+    )
     vrid: int | None = Field(
         None,
         ge=1,
@@ -1209,8 +1221,9 @@ class GroupConfig(Model):
         None,
         ge=1,
         le=86400,
-        description="Turns on failback: the group moves to an earlier gateway of `order` that has "
-        "been healthy and synced for this long. `hafwctl group preempt` overrides it.",
+        description="Turns on failback. The group moves to a more preferred gateway once that "
+        "gateway has been healthy and synced for this long. `hafwctl group preempt` overrides "
+        "this key.",
         exclude_if=operator.not_,
     )
     vips: dict[SegmentName, Annotated[list[Vip], Field(max_length=VIPS_MAX)]] = Field(
@@ -1221,20 +1234,20 @@ class GroupConfig(Model):
     networks: list[Network] = Field(
         default=[],
         max_length=NETWORKS_MAX,
-        description="If several groups share a routed segment: the hosts and NAT pools whose "
-        "packets belong to this group, whatever `shards` says.",
+        description="The hosts and NAT pools that this group serves, if several groups share a "
+        "routed segment. This list takes precedence over `shards`.",
         exclude_if=operator.not_,
     )
     announce: Announcements = Field(
         default={},
         description="The prefixes that the routing daemon announces by BGP, by routed segment. "
-        "The ACTIVE node has the best metric.",
+        "The ACTIVE node announces them with the best metric.",
         exclude_if=operator.not_,
     )
     health_port: Port | None = Field(
         None,
-        description="A TCP port on routed segments that answers only on the ACTIVE node, for the "
-        "probes of a load balancer.",
+        description="A TCP port for a load balancer's health checks on routed segments. Only the "
+        "ACTIVE node answers on it.",
         exclude_if=operator.not_,
     )
     aws: AwsConfig | None = Field(
@@ -1244,14 +1257,14 @@ class GroupConfig(Model):
     )
     own_next_hop: list[SegmentName] = Field(
         default=[],
-        description="Segments where a router may send to the ACTIVE node's own address instead of "
-        "a VIP. On other segments that are not routed, only frames for the virtual MAC are "
-        "forwarded.",
+        description="Segments where a router may use the ACTIVE node's own address as its next "
+        "hop, instead of a VIP. On shared Ethernet, a gateway otherwise forwards only frames that "
+        "are sent to the virtual MAC.",
     )
     send_from_virtual_mac: list[SegmentName] = Field(
         default=[],
-        description="Segments on which forwarded packets, and those from a VIP, leave with the "
-        "virtual MAC as their source instead of the node's own.",
+        description="Segments on which the gateway sends from the virtual MAC instead of its own "
+        "MAC. This applies to forwarded packets and to packets from a VIP.",
         exclude_if=operator.not_,
     )
     proxy_arp: list[ProxiedHost] = Field(
@@ -1262,8 +1275,8 @@ class GroupConfig(Model):
     )
     ignore_conflicts: list[SegmentName] = Field(
         default=[],
-        description="Segments on which hafw does not look for other hosts with the group's VRID, "
-        "virtual MAC or VIPs.",
+        description="Segments on which hafw does not check whether another host uses the group's "
+        "VRID, virtual MAC or VIPs.",
         exclude_if=operator.not_,
     )
     upstream: dict[SegmentName, UpstreamConfig] = Field(
@@ -1282,8 +1295,8 @@ class GroupConfig(Model):
     )
     balance: Literal["off", "syn-owner"] = Field(
         "off",
-        description="With `syn-owner`, the ACTIVE node filters first packets and hands flows to "
-        "the other candidates to forward.",
+        description="With `syn-owner`, the ACTIVE node applies the policy to the first packet of "
+        "each flow. It then hands off flows to the other candidates, which forward them.",
     )
     weights: dict[Name, Annotated[int, Field(ge=0, le=WEIGHT_MAX)]] = Field(
         default={},
@@ -1295,8 +1308,8 @@ class GroupConfig(Model):
         ge=1,
         le=1_000_000_000,
         description="With `balance`: the number of packets after which a flow is handed off, "
-        "unless its rule says otherwise. Handing off a short flow costs more CPU time than it "
-        "saves.",
+        "unless its rule in policy.yaml sets `handoff` or `owner`. Handing off a short flow costs "
+        "more CPU time than it saves.",
     )
     addresses: list[ActiveAddress] = Field(
         default=[],
@@ -1370,9 +1383,9 @@ class LeaseConfig(Model):
         100,
         ge=5,
         le=LONG_LEASE_MS_MAX,
-        description="The duration of a lease. A failover takes about this long. After its start, "
-        "a node does not vote for one lease plus one second, or for two seconds if that is "
-        "longer.",
+        description="The duration of a lease. A failover takes about this long. A node that has "
+        "just started waits before it votes. The wait is `lease_ms` plus one second, and at least "
+        "two seconds.",
     )
     port: Port = Field(7410, description="The UDP port of heartbeats and lease messages.")
     multicast: IPv4Address = Field(
@@ -1429,23 +1442,23 @@ class SyncConfig(Model):
     )
     transport: Literal["auto", "unicast"] = Field(
         "auto",
-        description="`auto` uses multicast, and unicast to peers that multicast does not reach. "
-        "`unicast` never uses multicast.",
+        description="`auto` uses multicast, and falls back to unicast for peers that multicast "
+        "does not reach. `unicast` never uses multicast.",
     )
     segments: list[SegmentName] | None = Field(
         None,
         max_length=8,
-        description="The segments that carry replication to a peer while all links to it are "
-        "down, best first. The default is all segments that are neither quiet nor routed, and an "
-        "empty list allows none.",
+        description="The segments that carry replication to a peer while all links to that peer "
+        "are down, in order of preference. The default is all segments that are neither routed "
+        "nor in `quiet_segments`. With an empty list, replication uses only the links.",
     )
     beacon_ms: int = Field(
         20,
         ge=5,
         le=1000,
-        description="The interval between beacons, the messages in which a gateway announces its "
-        "latest sequence number. While no flow changes, the interval is twice as long, and at "
-        "least 80 ms.",
+        description="The interval between beacons. A beacon tells the peers the number of a "
+        "gateway's latest replication message, so that they notice a loss. While no flow changes, "
+        "the interval is twice as long, and at least 80 ms.",
     )
     ring_datagrams: int = Field(
         8192,
@@ -1470,7 +1483,8 @@ class SyncConfig(Model):
         5,
         ge=1,
         le=3600,
-        description="The age at which flows of `sync: delayed` rules are replicated.",
+        description="How old a flow must be before it is replicated, if its rule has `sync: "
+        "delayed`.",
     )
     enabled: bool = Field(
         True,
@@ -1511,7 +1525,7 @@ class RaftConfig(Model):
     port: Port = Field(
         7413,
         description="The UDP port of Raft, and the TCP port over which policies, revisions and "
-        "live lists are sent. Both are used on links only.",
+        "run-time changes to address lists are sent. Both are used on links only.",
     )
 
 
@@ -1563,8 +1577,8 @@ class DampingConfig(Model):
         3600,
         ge=1,
         le=86400,
-        description="The upper limit for the doubling of `quiet_s`. Each period of this length "
-        "without a failure also lowers the node's count of failures by one.",
+        description="The upper limit for the doubling of `quiet_s`. hafw also forgets one of a "
+        "node's failures each time the node runs this long without failing.",
     )
 
     @model_validator(mode="after")
@@ -1605,10 +1619,11 @@ class MayDifferConfig(Model):
     routes: list[Network] = Field(
         [],
         max_length=1024,
-        description="Routes to these networks and their subnets. `0.0.0.0/0` and `::/0` match "
-        "only the default route. If the cluster has an `active_only` device, a gateway that lacks "
-        "a default route listed here still counts as able to forward. An `ip rule` counts as a "
-        "route to its destination network, or else to its source network.",
+        description="Routes to these networks and their subnets may differ. `0.0.0.0/0` and "
+        "`::/0` match only the default route. A gateway needs no default route to be fit if you "
+        "list that route here and the cluster has an `active_only` device. An `ip rule` may "
+        "differ if its destination is in these networks. For a rule without a destination, the "
+        "source counts.",
     )
     sysctls: list[Comparable] = Field(
         [], description="The table sizes and timeouts that may differ."
@@ -1639,7 +1654,9 @@ class VoterSet(Model):
 class ClusterConfig(Model):
     """The whole of cluster.yaml, which is the same on every node."""
 
-    name: Name = Field(description="The cluster's name. Datagrams of other clusters are refused.")
+    name: Name = Field(
+        description="The cluster's name. A node refuses messages from a cluster with another name."
+    )
     nodes: dict[Name, NodeConfig] = Field(
         min_length=1, max_length=62, description="The members, by name."
     )
@@ -1649,7 +1666,8 @@ class ClusterConfig(Model):
     devices: dict[SegmentName, DeviceConfig] = Field(
         default_factory=dict,
         max_length=64,
-        description="Interfaces that carry flows but are on no segment, by name.",
+        description="Interfaces that carry traffic but belong to no segment, such as tunnels, by "
+        "name.",
     )
     checks: dict[Name, CheckConfig] = Field(
         default={},
@@ -1669,11 +1687,14 @@ class ClusterConfig(Model):
         exclude_if=RoutedConfig().__eq__,
     )
     shards: ShardsConfig | None = Field(
-        None, description="Scale-out over several groups.", exclude_if=operator.not_
+        None,
+        description="Division of the hosts among several groups, to use more gateways.",
+        exclude_if=operator.not_,
     )
     vrf: bool = Field(
         False,
-        description="Allow the system to put the interfaces of segments and `devices` into VRFs.",
+        description="Allow the interfaces of segments and of `devices` to be in VRFs, which you "
+        "set up outside hafw.",
         exclude_if=operator.not_,
     )
     lease: LeaseConfig = Field(LeaseConfig(), description="Heartbeats and leases.")
@@ -1686,10 +1707,13 @@ class ClusterConfig(Model):
         CpuConfig(), description="The CPUs that renew the lease and load the policy."
     )
     damping: DampingConfig = Field(
-        DampingConfig(), description="Flap damping of nodes that fail repeatedly."
+        DampingConfig(),
+        description="Flap damping: a gateway that fails repeatedly is damped, so other "
+        "gateways are preferred.",
     )
     may_differ: MayDifferConfig = Field(
-        MayDifferConfig(), description="Settings that are not compared between the gateways."
+        MayDifferConfig(),
+        description="Routes and sysctls that may differ between the gateways without a warning.",
     )
     metrics: MetricsConfig = Field(
         MetricsConfig(),
@@ -1704,7 +1728,8 @@ class ClusterConfig(Model):
     )
     self_test: SelfTestConfig = Field(
         SelfTestConfig(),
-        description="Probes through each gateway's data path.",
+        description="The self-test, which sends test packets (probes) to check that each gateway "
+        "forwards.",
         exclude_if=SelfTestConfig().__eq__,
     )
     fast_path: FastPathConfig = Field(
@@ -1714,8 +1739,8 @@ class ClusterConfig(Model):
     )
     quorum: Literal["majority", "two-node"] = Field(
         "majority",
-        description="`two-node` is for two gateways without a witness, either of which continues "
-        "alone. If all links and segments between them are cut, both forward (split "
+        description="`two-node` is for two gateways without a witness. Each then keeps forwarding "
+        "if the other fails. If all links and segments between them are cut, both forward (split "
         "brain).",
     )
     policy: str = Field("policy.yaml", description="The policy file, relative to this file.")

@@ -10,9 +10,9 @@ PROXIED_HOSTS_MAX = 256
 
 
 class ProxiedHost(Model):
-    """A host that its neighbours expect on another segment than the one it is on, such as a server
-    in the DMZ with an address of the WAN's network. The ACTIVE node answers for it with the
-    virtual MAC, and all gateways route its address to its segment.
+    """A host that is on one segment but has an address from another, such as a DMZ server with a
+    WAN address. The ACTIVE node answers ARP or ND requests for the host with the virtual MAC. All
+    gateways route the address to the segment that the host is really on.
     """
 
     address: Address = Field(description="The host's IPv4 or IPv6 address.")

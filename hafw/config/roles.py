@@ -42,8 +42,8 @@ class ActiveRoute(Model):
         None,
         ge=0,
         le=0xFFFFFFFF,
-        description="The metric. The default, 0 for IPv4 and 512 for IPv6, takes precedence over "
-        "the system's routes.",
+        description="The metric. The default is 0 for IPv4 and 512 for IPv6, so that this route "
+        "takes precedence over the system's routes.",
     )
     table: int = Field(
         254, ge=1, le=0xFFFFFFFF, description="The routing table. 254 is the main table."

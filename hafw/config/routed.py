@@ -24,8 +24,9 @@ class RoutedSegment(Model):
     networks: list[Network] = Field(
         default=[],
         max_length=NETWORKS_MAX,
-        description="The networks behind the segment's routers. Their addresses are dropped as "
-        "spoofed on other segments. Leave it out for the segment that leads to the Internet.",
+        description="The networks behind the segment's routers. A packet from these networks is "
+        "dropped as spoofed if it arrives on another segment. Leave this key out for the segment "
+        "that leads to the Internet.",
     )
 
 

@@ -82,7 +82,8 @@ def restored_files(
 ) -> tuple[NodeFiles, list[str]]:
     """Return a gateway's files, adapted to this machine, and a line for each adaptation.
 
-    Keys that the backup lacks are new. Raises RefusedError or ConfigError.
+    Without keys in the backup, the node keeps its own and gets new ones for any that are missing.
+    Raises RefusedError or ConfigError.
     """
     cluster, changes = adapt_cluster(backup.cluster, node, machine.devices, machine.configured)
     config = read_cluster(cluster)

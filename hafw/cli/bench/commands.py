@@ -80,7 +80,7 @@ def _rounds_option(
     "--quiet-s",
     click.FloatRange(0),
     60.0,
-    "Seconds without a fault, under starvation, in which false takeovers are counted; 0 to skip.",
+    "How many seconds to count false takeovers, with overloaded CPUs and no fault; 0 to skip.",
 )
 @_option("--seed", int, 1, "Random seed for the timing of the cuts.")
 @click.option(
@@ -156,7 +156,7 @@ def bench_peers(
     setups: str, rounds: int, cuts_s: int, cost_s: int, markdown: Path | None,
     json_file: Path | None,
 ) -> None:  # fmt: skip
-    """Compare hafw with keepalived and conntrackd, each by default and tuned.
+    """Compare hafw with keepalived and conntrackd, with default and with tuned settings.
 
     Measures outage, split brain, lost NAT and FTP flows, CPU, memory and traffic in under 5
     minutes. Run nothing else meanwhile. Exits 1 only if hafw lost a flow or had two ACTIVE nodes,
@@ -195,7 +195,7 @@ def bench_peers(
 @_rounds_option(6, 100, "Number of rounds; each adds about 20 s.")
 @JSON_OPTION
 def bench_watching(flows: int, rate: int, rounds: int, json_file: Path | None) -> None:
-    """Measure the cost of metrics, accounting and the live commands.
+    """Measure the cost of metrics, accounting, and live views such as `hafwctl top`.
 
     Also measures their effect on the lease loop. Builds its own lab. Run nothing else meanwhile.
     """
@@ -277,7 +277,7 @@ def bench_sync(
     quick: bool, parts: str, flows: int | None, snapshot_flows: int | None,
     takeover_flows: int | None, without_conntrackd: bool, json_file: Path | None,
 ) -> None:  # fmt: skip
-    """Measure replication against conntrackd and the bare kernel work.
+    """Compare the cost of replication with that of conntrackd, and of the kernel's work alone.
 
     Uses private namespaces; only power-cut needs the lab. Run nothing else meanwhile. Exits 1 only
     if a measurement failed. docs/internals/measurements.md explains the figures.
@@ -315,10 +315,11 @@ def bench_sync(
 )
 @JSON_OPTION
 def bench_rest(seconds: float, segments: int, json_file: Path | None) -> None:
-    """Measure the CPU time of each idle daemon, against a bare loop.
+    """Measure the CPU time of each idle daemon, and of a minimal heartbeat loop.
 
-    A daemon's figures include its root helper. Uses the lab, and powers its nodes off and on for
-    the bare loop. Run nothing else meanwhile. docs/internals/measurements.md explains the figures.
+    A daemon's figures include its privileged helper process. The benchmark uses the lab, and
+    powers the nodes off while it measures the minimal loop. Run nothing else meanwhile.
+    docs/internals/measurements.md explains the figures.
     """
     from hafw.lab.bench.idle import render_rest, run_rest_bench
 
@@ -378,7 +379,7 @@ def bench_forward(rounds: int, json_file: Path | None, workloads: str = "") -> N
 @_rounds_option(30, 1000)
 @JSON_OPTION
 def bench_dispatch(rounds: int, json_file: Path | None) -> None:
-    """Measure what a packet of a balanced group costs its director and its owner.
+    """Measure a balanced group's CPU time per packet, on the director and on the flow's owner.
 
     Reports the CPU time against normal forwarding, for IPv4 and IPv6, and derives the throughput
     of 1, 2 and 3 gateways. Builds its own lab. Run nothing else meanwhile.

@@ -61,10 +61,10 @@ def doctor(
 ) -> None:
     """Check this machine's settings, and show the commands that fix them.
 
-    The subjects are kernel, sysctls, conntrack, scaling, offloads, links, clock, keys, rules, aws
-    and cluster. Run the command on each node; hafwd may be down. Without --fix no setting is
-    changed. The exit code is 0 if no finding remains, 1 if one does, and 3 if some checks could
-    not run.
+    The checks are grouped into the subjects kernel, sysctls, conntrack, scaling, offloads, links,
+    clock, keys, rules, aws and cluster. Run the command on each node; hafwd may be down. Without
+    --fix no setting is changed. The exit code is 0 if no finding remains, 1 if one does, and 3 if
+    some checks could not run.
     """
     if not (checks := select_checks(only, skip)):
         raise click.UsageError("--skip leaves nothing to check")

@@ -120,14 +120,15 @@ def apply(
     fmt: str,
     **how: Any,
 ) -> None:
-    """Load FILE on all gateways, or on none.
+    """Load the policy FILE on all gateways, or on none if a gateway refuses it.
 
-    Each gateway first tests the policy in its kernel, and then stores it, with all files that it
-    names, so that it survives a reboot. A gateway that is down loads the policy before it forwards
-    again. --node implies --local, but HAFW_NODE does not.
+    Each gateway first tests the policy in its kernel. It then stores the policy and all files that
+    the policy names, so that they survive a reboot. A gateway that is down loads the policy before
+    it forwards again. --node implies --local, but HAFW_NODE does not.
 
-    Each gateway updates its policy.yaml and the files that it names, unless they were edited. An
-    edit that would revert the changes of a newer generation is refused.
+    Each gateway updates its policy.yaml and the files that it names, unless someone has edited
+    them there. The command refuses a FILE that is based on an older generation and would undo
+    newer changes.
     """
     scope = find_scope(node, config_file)
     file = _policy_path(scope, file)
@@ -161,7 +162,8 @@ def apply(
 def confirm(flush: bool, node: str | None, config_file: Path | None, fmt: str, **how: Any) -> None:
     """Keep the policy generation that is on trial.
 
-    Run the command in a new ssh session, because an established session survives any policy.
+    Run the command in a new ssh session, to prove that you can still log in. An established
+    session keeps working even if the policy locks you out.
     """
     scope = find_scope(node, config_file)
     _report_change(scope, _change(scope, verb="confirm", **how), fmt, flush=flush)

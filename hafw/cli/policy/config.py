@@ -132,13 +132,14 @@ def diff(
 @_force
 @_revision_options
 def apply(path: Path | None, node: str | None, config_file: Path | None, **how: Any) -> None:
-    """Bring the files at PATH into force on all nodes, or on none.
+    """Apply cluster.yaml and its policy on all nodes, or on none if a node refuses them.
 
-    Every node tests the revision first. Most changes are made live. If one needs a restart, the
-    command asks, and then restarts one node at a time and stops at the first failure.
+    PATH is a cluster.yaml or its directory, and defaults to this gateway's own. Every node tests
+    the revision first. Most changes need no restart. If one does, the command asks for
+    confirmation. It then restarts one node at a time and stops at the first failure.
 
-    Each node updates its own files, unless they were edited. An edit that would revert the changes
-    of a newer revision is refused.
+    Each node updates its own copies of the files, unless someone has edited those copies. The
+    command refuses files that are based on an older revision and would undo newer changes.
     """
     scope = find_scope(node, config_file)
     _check_logins(scope, apply_revision(scope, path, **how))
@@ -192,7 +193,8 @@ def edit(node: str | None, config_file: Path | None, yes: bool, **how: Any) -> N
 def confirm_(node: str | None, config_file: Path | None, **how: Any) -> None:
     """Keep the revision that is on trial.
 
-    Run the command in a new ssh session, because an established session survives any policy.
+    Run the command in a new ssh session, to prove that you can still log in. An established
+    session keeps working even if the policy locks you out.
     """
     scope = find_scope(node, config_file)
     _check_logins(scope, change_revision(scope, "confirm", yes=True, **how))
@@ -202,7 +204,7 @@ def confirm_(node: str | None, config_file: Path | None, **how: Any) -> None:
 @_number
 @_revision_options
 def rollback(revision: int | None, node: str | None, config_file: Path | None, **how: Any) -> None:
-    """End a trial, or return to the previous revision or to REVISION."""
+    """Undo the revision that is on trial, or return to the previous revision or to REVISION."""
     scope = find_scope(node, config_file)
     _check_logins(scope, change_revision(scope, "rollback", number=revision, **how))
 

@@ -54,7 +54,8 @@ def _parse_pairs(
     multiple=True,
     metavar="OLD=NEW",
     callback=_parse_pairs,
-    help="Map an old device to a segment, one of `devices`, or none (eth0=wan).",
+    help="Map an interface of the old router to a segment (eth0=wan), to an entry of `devices`, "
+    "or to `none`.",
 )
 @click.option(
     "--address",
@@ -62,7 +63,8 @@ def _parse_pairs(
     multiple=True,
     metavar="OLD=NEW",
     callback=_parse_pairs,
-    help="Map an address of the old router to a VIP, or to a segment for its VIP.",
+    help="Map an address of the old router to a VIP. If NEW is a segment, that segment's VIP is "
+    "used.",
 )
 @click.option("--nft", "only_nft", is_flag=True, help="Keep all chains as they are, in nft.")
 @click.option("--force", is_flag=True, help="Replace files that exist.")

@@ -107,7 +107,7 @@ _except_local_option = click.option(
 )
 @change_options
 def add(timeout: int | None, node: str | None, config_file: Path | None, **what: Any) -> None:
-    """Add entries to a list. An entry that is already listed for longer keeps its timeout."""
+    """Add entries to a list. Adding an entry again never shortens its timeout."""
     until = now_ms() + 1000 * timeout if timeout else FOREVER
     _change(find_scope(node, config_file), until, **what)
 
@@ -127,8 +127,8 @@ def replace(timeout: int | None, node: str | None, config_file: Path | None, **w
     """Replace all entries of a list in one step.
 
     Use this for a feed that you download yourself. An address that is in both the old and the new
-    content stays listed throughout. As with `add`, an entry that is already listed for longer
-    keeps its timeout.
+    content stays listed throughout. As with `add`, the timeout of an entry that is already listed
+    is never shortened.
     """
     until = now_ms() + 1000 * timeout if timeout else FOREVER
     _change(find_scope(node, config_file), until, replaces=True, **what)
@@ -182,7 +182,10 @@ def refresh(names: Sequence[str], node: str | None, config_file: Path | None) ->
 def list_(
     name: str | None, entries: Sequence[str], node: str | None, config_file: Path | None, fmt: str
 ) -> None:
-    """Show the live lists, or the entries added to NAME, optionally only those within ENTRY."""
+    """Show the address lists that can change at run time, or the entries added to list NAME.
+
+    With ENTRY, only the entries within that address or network are shown.
+    """
     paths = local_gateway(find_scope(node, config_file))
     now, stored = now_ms(), read_lists(PolicyStore(paths))
     lists = {set_name: active_spans(spans, now) for set_name, spans in stored.items()}
@@ -272,7 +275,10 @@ def _change(
         for set_name, spans in wanted.items()
     ):
         count = 0
-        warn(f"none of it was added to {name}; what policy.yaml or nft has put there stays")
+        warn(
+            f"nothing was removed: these addresses are not among the entries added to {name}. "
+            "This command does not remove entries that come from policy.yaml or nft"
+        )
     if replaces:
         wanted = _replacement_changes(read_lists(PolicyStore(paths)), wanted, until, now)
     give_result(list=name, entries=count)

@@ -111,7 +111,10 @@ def list_(fmt: str, **given: Any) -> None:
 @conntrack.command()
 @_options
 def get(fmt: str, **given: Any) -> None:
-    """Show one flow by its complete tuple in either direction. Exit 1 if there is none."""
+    """Show one flow, given its protocol, addresses and ports.
+
+    Either direction of the flow matches. The exit code is 1 if there is no such flow.
+    """
     if _build_filter(**given).key() is None:
         raise click.UsageError(
             "name -p, -s, -d, and --sport and --dport or --icmp-id; or search: "
@@ -154,8 +157,8 @@ def delete(yes: bool, fmt: str, **given: Any) -> None:
 def flush(yes: bool, fmt: str, **given: Any) -> None:
     """End all forwarded flows, or those that match, after confirmation.
 
-    The gateways' own connections, such as your ssh session, are kept. Unlike a plain `conntrack
-    -F`, this flush is not undone by hafw.
+    The gateways' own connections, such as your ssh session, are kept. hafw restores flows after a
+    plain `conntrack -F`, but not after this command.
     """
     cluster, wanted = _prepare(**given)
     _confirm_and_end(cluster, replace(wanted, spared=frozenset(cluster.addresses())), yes, fmt)

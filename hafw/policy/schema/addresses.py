@@ -325,8 +325,9 @@ NamedAddresses = Annotated[
                         "hosts": {
                             "type": "array",
                             "items": {"type": "string"},
-                            "description": "Host names and addresses. A plain list can contain "
-                            "host names too, and uses the defaults of `refresh_s` and `keep_s`.",
+                            "description": "Host names and addresses. You can also list host "
+                            "names directly under the list's name, without `hosts`. Such a list "
+                            "uses the defaults of `refresh_s` and `keep_s`.",
                         },
                         "refresh_s": _seconds_schema(
                             "refresh_s",
@@ -335,15 +336,16 @@ NamedAddresses = Annotated[
                         ),
                         "keep_s": _seconds_schema(
                             "keep_s",
-                            "With `hosts`: how long an address stays after DNS has stopped giving "
-                            "it.",
+                            "With `hosts`: how long an address stays in the list after DNS has "
+                            "stopped returning it.",
                         )
                         | {"default": KEEP_S},
                         "except_local": {
                             "type": "boolean",
                             "default": True,
-                            "description": "With `url`: leave out the site's own networks, and "
-                            "refuse content that has a large part of all addresses in one entry.",
+                            "description": "With `url`: leave out the site's own networks. Also "
+                            "refuse a download in which one entry is as large as an IPv4 /2 or "
+                            "an IPv6 /3.",
                         },
                     },
                     "minProperties": 1,

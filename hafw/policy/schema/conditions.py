@@ -82,7 +82,9 @@ def unknown_name(path: str, kind: str, name: str, known: Sequence[str]) -> Viola
 
 
 class Service(Model):
-    """A service: ports, ICMP types or IP protocols. A packet belongs to it if any key matches."""
+    """A service: ports, ICMP types or IP protocols. A packet belongs to the service if it matches
+    at least one of the keys.
+    """
 
     tcp: AnyPorts = Field(default=[], description="Destination ports.")
     udp: AnyPorts = Field(default=[], description="Destination ports.")
@@ -124,8 +126,8 @@ def optional_field(description: str, default: Any = None) -> Any:
 def disabled_field() -> Any:
     """Declare the key `disabled`, which all rules, NAT rules and marks have."""
     return optional_field(
-        "Keep the entry and its number in the file, but [do not load it]"
-        "(../operating/policy.md#switch-a-rule-off).",
+        "[Do not load this entry](../operating/policy.md#switch-a-rule-off). It stays in the "
+        "file, so the later entries keep their numbers.",
         default=False,
     )
 

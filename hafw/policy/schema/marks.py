@@ -38,7 +38,8 @@ class Uplink(Model):
         description="The uplink's router, one per address family. A tunnel or PPP needs none.",
     )
     id: Annotated[Annotated[int, Field(ge=1, le=UPLINK_ID_MAX)] | None, *ValueIfGiven] = Field(
-        None, description="The uplink's number in the ct mark; derived from its name if omitted."
+        None,
+        description="The uplink's number in the conntrack mark; derived from its name if omitted.",
     )
 
 
@@ -65,12 +66,13 @@ class Mark(Conditions):
     mark: Annotated[Annotated[int, Field(ge=1, le=65535)] | None, *ValueIfGiven] = Field(
         None,
         description="The value that a rule's `mark` matches. It is also set on each packet, for "
-        "tc and `ip rule`. At most 255 if there are uplinks.",
+        "tc and `ip rule`. If the policy has `uplinks`, the highest allowed mark is 255.",
     )
     uplink: Annotated[Shares | None, *ValueIfGiven] = Field(
         None,
-        description="One uplink, a list, or uplinks with weights for new flows. An uplink with "
-        "weight 0 is used only when the others are down.",
+        description="The uplink for new flows. To spread the flows, give a list of uplinks, or "
+        "weights such as `{fibre: 3, cable: 1}`. An uplink with weight 0 is used only when the "
+        "others are down.",
     )
     sticky: bool = Field(False, description="All flows of a source take the same uplink.")
     comment: Comment | None = Field(None, description="Shown in `nft list`.")

@@ -82,29 +82,30 @@ RELATIONS = (
     "have `limit_per_source`.",
     "`owner` and `handoff` require a rule that accepts forwarded flows and has `sync: always`. A "
     "gateway that `owner` names must be in a group's `order` and have an id of at most 32. The "
-    "rule's flows are handed to that gateway at once.",
+    "rule's flows are handed off at once to the gateway in `owner`.",
     "A rule with `ask` must have `action: accept`, must name a declared classifier, and must not "
     "have `self` in `from` or `to`.",
     "`inspect` requires a rule that accepts forwarded flows and has `sync: always`. The rule must "
     "not have `owner`, `handoff` or `synproxy`.",
-    "A NAT rule must not use a node's own address. An `snat` entry may have only one address or "
-    "pool per address family.",
-    "In a pool or a netmap's `outside`, either all addresses are VIPs of one group, or none is "
-    "a VIP.",
-    "`inside` and `outside` must have the same family and prefix length. `weights` must have one "
-    "number per entry of `to`.",
+    "A NAT rule must not use a node's own address. An `snat` entry may have only one address, "
+    "range or network per address family.",
+    "The address range of an `snat` entry must either consist entirely of one group's VIPs, or "
+    "contain no VIP. The same applies to the `outside` network of a `netmap` entry.",
+    "In a `netmap` entry, `inside` and `outside` must have the same family and prefix length. In "
+    "a `dnat` or `redirect` entry, `weights` must have one number per entry of `to`.",
     "An uplink may have one router per address family, which must be on the uplink's segment. "
     "Uplinks must have different ids.",
     "If the `to` of a `dnat` or `redirect` entry includes a port, `ports` must be a single port.",
-    "A disabled entry must still be valid within policy.yaml. It is not compared with "
-    "cluster.yaml.",
+    "A disabled entry must still be valid within policy.yaml. hafw does not check a disabled "
+    "entry against cluster.yaml.",
     "The segments that the policy names must exist in cluster.yaml. A group needs a VIP on each "
     "outgoing segment of a masquerade.",
     "The `vip` of a `dnat` entry must list VIPs of the cluster, at least one for each address "
     "family of the targets. Without `vip`, the entry uses all VIPs of the segments in `on`.",
-    "Each segment, zone and address in a NAT rule must have an effect on some gateway. Some group "
-    "must therefore receive packets from each segment or zone that the rule translates. If the "
-    "new source address is a VIP, it must belong to that group.",
+    "A NAT rule must not name a segment, zone or address that no gateway would ever use for it. "
+    "Each segment or zone that the rule's packets come from must therefore be served by a group. "
+    "If the rule translates the source to a VIP, the VIP must belong to the group that receives "
+    "the packets.",
 )
 """The checks of `policy_problems`, `site_problems` and `hafw.policy.compiler.nat_coverage`, as
 listed on the reference page.
@@ -455,7 +456,9 @@ class Inspection(Model):
 
 
 class Log(Model):
-    """Settings for logging the first packet of a flow. `true` selects these defaults."""
+    """Settings for logging the first packet of a flow. Write `true` instead of a mapping to use
+    the defaults of all keys.
+    """
 
     prefix: Comment | None = Field(
         None, description="The log prefix; by default `hafw` and the rule's comment or position."
@@ -489,7 +492,7 @@ class Log(Model):
 class Synproxy(Model):
     """The TCP options that SYNPROXY announces on behalf of the servers. They must match the
     servers' own, which `tcpdump -v` shows in a SYN-ACK. The servers need timestamps and SACK.
-    `true` selects these defaults.
+    Write `true` instead of a mapping to use the defaults of all keys.
     """
 
     mss: int = Field(1440, ge=536, le=65535, description="Maximum segment size.")
@@ -497,8 +500,8 @@ class Synproxy(Model):
 
 
 class Notrack(Conditions):
-    """Traffic that is forwarded without a conntrack entry, before all rules and without NAT. In
-    the reverse direction, anything that looks like a reply is accepted.
+    """Traffic that is forwarded without a conntrack entry. Neither the filter rules nor NAT apply
+    to it. From the servers to the clients, any packet that looks like a reply is accepted.
     """
 
     from_: Names = Field(alias="from", description="Zones of the clients.")
@@ -514,24 +517,25 @@ class Rule(Conditions):
     from_: Names = Field(
         default=["any"],
         alias="from",
-        description="Zones the packet comes from; `any` is every segment and device, `self` the "
-        "node.",
+        description="Zones the packet comes from. `any` is every segment and device, and `self` "
+        "is the gateway itself.",
     )
     to: Names = Field(
         default=["any"],
         description="Zones the packet goes to. `any` is every segment and device, but not the "
-        "node, which is `self` (its own addresses and its VIPs).",
+        "gateway itself. `self` is the gateway's own addresses and its VIPs.",
     )
     except_services: OnlyServices = optional_field("Services to exclude.")
     mark: Annotated[Annotated[int, Field(ge=1, le=65535)] | None, *ValueIfGiven] = optional_field(
         "Match only flows with this mark."
     )
     limit: Annotated[RateLimit | None, *LimitIfGiven] = optional_field(
-        "Match first packets only up to this rate; the others continue to the next rule."
+        "Match new flows only up to this rate. Flows above the rate continue to the next rule."
     )
     action: Literal["accept", "drop", "reject", "continue"] = Field(
         description="`reject` answers with a TCP reset or an ICMP error, but a packet to a VIP "
-        "gets no answer. `continue` counts, logs or jumps, and goes on to the next rule."
+        "gets no answer. `continue` applies only the rule's `counter`, `log` and `jump`, and the "
+        "packet then goes on to the next rule."
     )
     jump: Annotated[Annotated[str, Field(pattern=CHAIN_PATTERN)] | None, *ValueIfGiven] = (
         optional_field(
@@ -539,7 +543,9 @@ class Rule(Conditions):
             "gives no verdict."
         )
     )
-    log: Annotated[Log | bool, OrTrue(Log)] = Field(False, description="Log first packets.")
+    log: Annotated[Log | bool, OrTrue(Log)] = Field(
+        False, description="Log the first packet of each matching flow."
+    )
     counter: bool = Field(True, description="Count packets and bytes.")
     sync: SyncClass = Field(
         "always",
@@ -555,20 +561,23 @@ class Rule(Conditions):
     )
     owner: Annotated[Name | None, *ValueIfGiven] = Field(
         None,
-        description="In a balanced group, the node that forwards these flows: `director`, or a "
-        "gateway, which gets them at once.",
+        description="In a balanced group, the gateway that forwards these flows. `director` keeps "
+        "them on the ACTIVE gateway. If you name a gateway, the flows are handed off to it at "
+        "once.",
         exclude_if=operator.not_,
     )
     handoff: Annotated[Handoff | None, *ValueIfGiven] = Field(
         None,
-        description="In a balanced group, when these flows are handed off; overrides the group's "
+        description="In a balanced group, when the director hands these flows off to another "
+        "gateway. `{after: 10}` means after 10 packets. This key overrides the group's "
         "`handoff_packets`. Packet counts are rounded up to 1, 2, 5, 10, 20, 50 and so on, up to "
         "a billion.",
         exclude_if=operator.not_,
     )
     ask: Annotated[Name | None, *ValueIfGiven] = Field(
         None,
-        description="With `action: accept`: the classifier that makes the final decision.",
+        description="With `action: accept`: the entry of `classifiers` that makes the final "
+        "decision about each flow.",
         exclude_if=operator.not_,
     )
     inspect: bool = optional_field(
@@ -593,8 +602,8 @@ class Rule(Conditions):
     )
     nft: Snippets = Field(
         default_factory=list,
-        description="Further conditions, in [nft syntax](nft.md) or as `match` and `limit` of "
-        "libnftables-json(5).",
+        description="Further conditions, in [nft syntax](nft.md) or as JSON `match` and `limit` "
+        "statements (see libnftables-json(5)).",
     )
 
     @property
@@ -614,25 +623,27 @@ class Policy(Model):
 
     zones: dict[Name, Segments] = Field(
         min_length=1,
-        description="Zones and their segments and devices. `any` and `self` are built in.",
+        description="The zones, each a named set of segments and devices. The zones `any` (all "
+        "segments and devices) and `self` (the gateway) are built in.",
     )
     services: dict[Name, Service] = Field(
         default={}, description="Additional services; they can override the built-in ones."
     )
     addresses: dict[Name, NamedAddresses] = Field(
         default={},
-        description="Named lists of addresses, networks, ranges and host names, usable "
-        "wherever addresses are. An empty list matches nothing.",
+        description="Named lists of addresses, networks, ranges and host names, which you can use "
+        "in place of addresses. An empty list matches nothing.",
         exclude_if=operator.not_,
     )
     rules: list[Rule] = Field(
         default=[],
         max_length=200_000,
-        description="Filter rules, in order. Traffic that none accepts is dropped.",
+        description="Filter rules, in order. Traffic that no rule accepts is dropped.",
     )
     log_refused: Annotated[Log | bool, OrTrue(Log)] = optional_field(
-        "Log first packets that no rule accepts, forwarded or to the node. Takes the same "
-        "values as a rule's `log`.",
+        "Log the first packet of each flow that no rule accepts. This covers both forwarded "
+        "traffic and traffic to the gateway itself. The key takes the same values as a rule's "
+        "`log`.",
         default=False,
     )
     notrack: list[Notrack] = optional_field(
@@ -649,7 +660,7 @@ class Policy(Model):
     )
     nat: Nat = Field(Nat(), description="Sources and destinations to translate.")
     uplinks: dict[Name, Uplink] = optional_field(
-        "Connections to the Internet that `marks` chooses from.", {}
+        "Connections to the Internet. The entries of `marks` choose an uplink for each flow.", {}
     )
     marks: list[Mark] = optional_field(
         "Entries that set the mark and uplink of flows, in order.", []
@@ -665,12 +676,14 @@ class Policy(Model):
     classifiers: dict[Name, Classifier] = Field(
         default={},
         max_length=16,
-        description="The classifiers that rules can `ask`.",
+        description="Python functions that decide about new flows. A rule names one with its "
+        "`ask` key.",
         exclude_if=operator.not_,
     )
     inspection: Inspection = Field(
         Inspection(),
-        description="The engine for rules with `inspect`.",
+        description="How packets reach the inspection engine, such as Suricata, if their rule has "
+        "`inspect`.",
         exclude_if=lambda engine: engine.model_dump() == Inspection().model_dump(),
     )
 

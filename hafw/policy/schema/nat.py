@@ -118,8 +118,9 @@ class Snat(Masquerade):
     """
 
     address: Annotated[list[AddressPool], *OneOrMore] = Field(
-        description="One per address family: a VIP, an address routed to a VIP, or a range or "
-        "network of either. A host always gets the same address from a range."
+        description="The new source address, one per address family. It must be a VIP, or an "
+        "address whose route has a VIP as its next hop. You can also give a range or network of "
+        "such addresses. A host always gets the same address from a range."
     )
 
 
@@ -138,8 +139,9 @@ class _ToServers(Model):
         None, description="Destination ports. If left out, `protocol` must be given."
     )
     to: Annotated[list[Target], *OneOrMore] = Field(
-        description="Targets, as address or address:port. Targets of one address family share "
-        "the flows. A VIP means a service on the gateway."
+        description="Targets, as address or address:port. New flows are spread over the targets "
+        "of their address family. To reach a service on the gateway itself, give a VIP as the "
+        "target."
     )
     weights: Annotated[list[Weight] | None, *ValueIfGiven] = optional_field(
         "Weights for new flows, one per entry of `to`; equal if omitted."
@@ -158,32 +160,39 @@ class _ToServers(Model):
 
 
 class Dnat(_ToServers):
-    """A port forward: translates the destination of traffic to a VIP, and accepts it. Filter rules
-    are tried first and can still drop or reject it.
+    """A port forward, which sends traffic that arrives for a VIP on to a server. The traffic needs
+    no filter rule to accept it. Filter rules are tried first, however, and can drop or reject it.
     """
 
     vip: OnlyAddresses = Field(
-        None, description="VIPs on those segments; all of them if left out."
+        None,
+        description="The VIPs whose traffic is translated. The default is all VIPs of the "
+        "segments in `on`.",
     )
-    destination: Only = optional_field("Instead of `vip`: addresses that are routed to a VIP.")
+    destination: Only = optional_field(
+        "Instead of `vip`: the original destination addresses. Their routes must have a VIP as "
+        "the next hop."
+    )
     owner: Annotated[Name | None, *ValueIfGiven] = optional_field(
-        "See `owner` of a rule. If a rule accepts the flow and has `owner`, `handoff` or "
-        "`sync`, the rule's keys apply."
+        "The gateway that forwards these flows, like `owner` in a filter rule. If a filter rule "
+        "accepts the flow and has `owner`, `handoff` or `sync`, that rule's keys apply instead."
     )
     handoff: Annotated[Handoff | None, *ValueIfGiven] = optional_field(
-        "See `handoff` of a rule, and `owner` above."
+        "When these flows are handed off, like `handoff` in a filter rule. A filter rule can "
+        "override it, as described for `owner`."
     )
     inspect: bool = optional_field(
-        "See `inspect` of a rule. It applies whichever rule accepts the flow, and overrides "
-        "that rule's `owner`, `handoff` and `sync`.",
+        "Send these flows to the inspection engine, no matter which filter rule accepts them. "
+        "This key overrides the accepting rule's `owner`, `handoff` and `sync`.",
         default=False,
     )
 
 
 class Redirect(_ToServers):
-    """A rule that sends traffic for a port at any destination to one server, and accepts it: for
-    DNS, NTP or a web proxy. It skips traffic to the gateways (use `dnat`) and from the server
-    itself.
+    """A rule that sends all traffic for a port to one server, whatever the original destination.
+    Use it for DNS, NTP or a web proxy. The traffic needs no filter rule to accept it. Traffic from
+    the server itself is not redirected. Neither is traffic addressed to the gateways, for which
+    you use `dnat`.
     """
 
     except_destination: Only = Field(None, description="Destinations to exclude.")
@@ -191,13 +200,17 @@ class Redirect(_ToServers):
 
 class Netmap(Model):
     """A 1:1 mapping between two networks, for flows in both directions. The mapping accepts no
-    traffic, so you also need a rule. Rules see the inside addresses.
+    traffic, so you also need a filter rule. Filter rules match the `inside` addresses.
     """
 
-    on: Segments = Field(description="Segments or devices where the outside addresses are seen.")
+    on: Segments = Field(
+        description="Segments or devices on which the hosts appear under their `outside` "
+        "addresses."
+    )
     inside: Network = Field(description="The hosts' own addresses.")
     outside: Network = Field(
-        description="A network of the same size: VIPs, or addresses routed to a VIP."
+        description="The translated addresses, a network of the same size as `inside`. They must "
+        "be VIPs, or addresses whose routes have a VIP as the next hop."
     )
     destination: Only = Field(
         None, description="Translate only traffic with these remote addresses, in both directions."
@@ -215,10 +228,11 @@ class Nat(Model):
     )
     masquerade: list[Masquerade] = Field(default=[], description="Source NAT to the group's VIP.")
     dnat: list[Dnat] = Field(
-        default=[], description="Port forwards: destination NAT of traffic to a VIP."
+        default=[],
+        description="Port forwards: destination NAT for traffic that is addressed to a VIP.",
     )
     redirect: list[Redirect] = optional_field(
-        "Destination NAT of traffic to any address. Tried after dnat.", []
+        "Destination NAT regardless of the original destination. Tried after dnat.", []
     )
     netmap: list[Netmap] = optional_field(
         "1:1 NAT of whole networks. Tried before snat, and after redirect.", []
