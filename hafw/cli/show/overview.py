@@ -346,7 +346,8 @@ def _silent_segments(document: StatusDocument) -> list[str]:
     """Return the segments that lose heartbeats. The ACTIVE node may be on their dead side."""
     code = status.LINK_UNREACHABLE.code
     paths = {str(row["fields"]["link"]) for row in document["problems"] if row.get("code") == code}
-    return sorted(paths & {row["segment"] for row in document["devices"]})
+    segments = {row["losing"] for row in document["survival"] if row["kind"] == "segment"}
+    return sorted(paths & segments)
 
 
 def survival_sentence(document: StatusDocument) -> str:
