@@ -549,6 +549,10 @@ class MoveRequest(Message, frozen=True, omit_defaults=True):
     dry_run: bool = False
 
 
+POSITION_LATE = "the holder's syncd did not report its position in time"
+"""The reason of a `MoveReply` that clients retry. Older daemons send the same text."""
+
+
 class MoveReply(Message, frozen=True):
     """The outcome of a `MoveRequest`.
 

@@ -45,7 +45,7 @@ from cluster.lease.role import Role
 from cluster.lease.view import NodeView
 from cluster.lease.wire import LeaseRelease, Message, MoveAnswer
 from hafw.human import epoch_node
-from hafw.messages import MoveReply, Position, PositionReply
+from hafw.messages import POSITION_LATE, MoveReply, Position, PositionReply
 
 TARGET_LEASES = 3
 """For how many leases the target waits for the position, and the old holder for the target."""
@@ -358,8 +358,7 @@ class HandOver:
         self._view.counters["moves_without_position"] += 1
         if move.origin is None or move.force:  # Forced, or escaping a fault.
             return self._release(move, None, now_ns)
-        reason = "the holder's syncd did not report its position in time"
-        effects = self._end(move, moved=False, released=False, epoch=0, reason=reason)
+        effects = self._end(move, moved=False, released=False, epoch=0, reason=POSITION_LATE)
         # The lease was renewed meanwhile, so the gate may open again.
         return [*self._group.store_gate(held.deadline_ns), *effects]
 

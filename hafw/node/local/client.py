@@ -26,6 +26,7 @@ from hafw.flow import FlowKey
 from hafw.instance import process_state, running_pid
 from hafw.messages import (
     DATAGRAM_BYTES_MAX,
+    POSITION_LATE,
     Blocked,
     ConfigOffered,
     FastPathPermit,
@@ -64,6 +65,9 @@ ALIVE_S = 10.0
 """Before a request with a longer timeout, hafwd must answer a ping within this time."""
 MOVE_MARGIN_S = 5.0
 """The time for the hand-over itself, in addition to `MoveRequest.wait_s`."""
+MOVE_RETRIES, MOVE_PAUSE_S, RETRY_WAIT_S = 2, 0.2, 1.0
+"""A move is cancelled if hafw-syncd stalls for two heartbeats. Nothing has changed then, so it is
+tried again after a pause, with a short wait for the target."""
 
 VERIFY_S = 120.0
 """The timeout of a verification, which walks the whole conntrack table, possibly twice."""
@@ -133,6 +137,12 @@ def _is_stopped(pid: int) -> bool:
     return state is not None and state[0] in "Tt"
 
 
+def _move_attempts(request: MoveRequest) -> list[tuple[float, MoveRequest]]:
+    """Return the attempts of a move, each with the pause before it."""
+    retry = msgspec.structs.replace(request, wait_s=RETRY_WAIT_S)
+    return [(0.0, request), *[(MOVE_PAUSE_S, retry)] * MOVE_RETRIES]
+
+
 class LocalClient:
     """A client for one node's hafw-leased and hafw-syncd, with blocking and asyncio methods.
 
@@ -162,7 +172,12 @@ class LocalClient:
 
     def move(self, request: MoveRequest) -> MoveReply | Unavailable:
         """Ask hafw-leased for a planned move, and wait until it is done or refused."""
-        return self._ask(self._move_question(request), request.wait_s + MOVE_MARGIN_S)
+        for pause_s, attempt in _move_attempts(request):
+            time.sleep(pause_s)
+            reply = self._ask(self._move_question(attempt), attempt.wait_s + MOVE_MARGIN_S)
+            if reply.reason != POSITION_LATE:
+                break
+        return reply
 
     def ask_voters(self, request: VotersRequest) -> VotersReply | Unavailable:
         """Ask hafw-leased to change to another voter set."""
@@ -250,7 +265,15 @@ class LocalClient:
 
     async def move_async(self, request: MoveRequest) -> MoveReply | Unavailable:
         """Ask hafw-leased for a planned move and wait for its result, in asyncio."""
-        return await self._ask_async(self._move_question(request), request.wait_s + MOVE_MARGIN_S)
+        import asyncio  # Imported late: blocking callers do not need it.
+
+        for pause_s, attempt in _move_attempts(request):
+            await asyncio.sleep(pause_s)
+            question = self._move_question(attempt)
+            reply = await self._ask_async(question, attempt.wait_s + MOVE_MARGIN_S)
+            if reply.reason != POSITION_LATE:
+                break
+        return reply
 
     def _leased_question(self) -> _Question[LeasedStatus]:
         """Build a status request for hafw-leased."""
