@@ -10,7 +10,9 @@ x-host: &host
 
 x-node: &node
   <<: *host
-  cap_add: [NET_ADMIN, SYS_PTRACE]  # hafwd finds its hafw-raftd, which runs as another user.
+  # SYS_PTRACE lets hafwd find its hafw-raftd, which runs as another user. The last two make the lease loop
+  # real-time. The witness needs that too: while one gateway is down, each renewal waits for its vote.
+  cap_add: [NET_ADMIN, SYS_PTRACE, SYS_NICE, IPC_LOCK]
   volumes:
     - keys:/etc/hafw
     - state:/var/lib/hafw
