@@ -343,9 +343,13 @@ def _source_sentence(document: StatusDocument) -> str:
 
 
 def _silent_segments(document: StatusDocument) -> list[str]:
-    """Return the segments that lose heartbeats. The ACTIVE node may be on their dead side."""
-    code = status.LINK_UNREACHABLE.code
-    paths = {str(row["fields"]["link"]) for row in document["problems"] if row.get("code") == code}
+    """Return the segments that lose heartbeats although no gateway reports a fault there.
+
+    The ACTIVE node may be on the dead side of such a segment.
+    """
+    code, problems = status.LINK_UNREACHABLE.code, document["problems"]
+    paths = {str(row["fields"]["link"]) for row in problems if row.get("code") == code}
+    paths -= {str(row["fields"].get("segment")) for row in problems if row.get("code") in UNFIT}
     segments = {row["losing"] for row in document["survival"] if row["kind"] == "segment"}
     return sorted(paths & segments)
 
