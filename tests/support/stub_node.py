@@ -38,6 +38,7 @@ from hafw.messages import (
     StatusRequest,
     SyncdStatus,
     decode_leased,
+    decode_syncd,
     encode,
     encode_raft,
 )
@@ -143,13 +144,13 @@ def daemon(role, paths):
             datagram, sender = bound.recvfrom(65536)
             # A client that asked while this process was stopped may be gone.
             with suppress(FileNotFoundError, ConnectionRefusedError):
-                if role == "syncd" and datagram == encode(ConfigOffered()):
+                request = decode_leased(datagram) if role == "leased" else decode_syncd(datagram)
+                if role == "syncd" and isinstance(request, ConfigOffered):
                     ConfigOffers(paths, role).take()
-                    continue
-                if isinstance(decode_leased(datagram), StatusRequest):
+                elif isinstance(request, StatusRequest):
                     answer = leased_status() if role == "leased" else syncd_status()
                     bound.sendto(encode(answer), sender)
-                elif isinstance(request := decode_leased(datagram), ConfigureRequest):
+                elif isinstance(request, ConfigureRequest):
                     bound.sendto(encode(ConfigureReply(request.digest)), sender)
                 elif isinstance(request, MoveRequest):
                     with (STUBS / "moves").open("a") as moves:
