@@ -1071,8 +1071,8 @@ class StandIn(Model):
 
 class SegmentPort(Model):
     """A gateway's connection to a segment: its interface and its own addresses. A gateway needs
-    addresses of its own, because it sends packets from its own MAC address and uses its own IP
-    address in ARP and ND requests.
+    addresses of its own, because it sends ARP and ND requests from them, also while it is a
+    BACKUP.
     """
 
     device: Device = Field(description="The network interface on the segment.")
