@@ -12,7 +12,7 @@ UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,bird2 frr keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help bench-balance api-fuzz install debian bpf drill drill-all drill-fast-path drill-balance drill-shards drill-routed compose-drill box vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
+.PHONY: help bench-balance api-fuzz install debian bpf drill drill-all drill-slow-path drill-balance drill-shards drill-routed compose-drill box vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -79,10 +79,10 @@ drill: install ## the main drills once, default timers, IPv4 and IPv6 (drill-all
 drill-all: install
 	$(BIN)/hafwctl drill run all
 
-drill-fast-path: install ## every drill with the fast path on (8 minutes)
-	mkdir -p build/fast-path && cp hafw/lab/policy.yaml build/fast-path/
-	{ cat hafw/lab/cluster.yaml; echo 'fast_path: {enabled: true}'; } >build/fast-path/cluster.yaml
-	$(BIN)/hafwctl drill run all --lab-config build/fast-path/cluster.yaml
+drill-slow-path: install ## every drill with the fast path off (8 minutes)
+	mkdir -p build/slow-path && cp hafw/lab/policy.yaml build/slow-path/
+	{ cat hafw/lab/cluster.yaml; echo 'fast_path: {enabled: false}'; } >build/slow-path/cluster.yaml
+	$(BIN)/hafwctl drill run all --lab-config build/slow-path/cluster.yaml
 
 drill-routed: install ## every drill that needs no Ethernet, between routers with FRR and with BIRD (ROUTING=)
 	failed=0; for routing in $(or $(ROUTING),frr bird); do \

@@ -14,7 +14,7 @@ class FastPathConfig(Model):
     """
 
     enabled: bool | Literal["auto"] = Field(
-        False,
+        "auto",
         description="With `auto`, hafw uses the fast path where the kernel and the ruleset allow "
         "it. The fast path stays off if any group has `balance`, if `vrf` is on, or if "
         "`sync.enabled` is off. With `true`, a balanced group does not keep the other groups off "

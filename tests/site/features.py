@@ -337,7 +337,7 @@ key("edit", "groups.main.segment_weights", {"lan": 500, "dmz": 50}, unreleased=T
 key("edit", "groups.main.addresses", [{"address": "10.0.7.1/32"}])
 key("edit", "groups.main.on_role", [{"run": "true"}])
 key("edit", "api.enabled", True, chance=0.1, unreleased=True)
-key("edit", "fast_path.enabled", True, chance=0.5, unreleased=True)
+key("edit", "fast_path.enabled", False, chance=0.5, unreleased=True)
 key("edit", "fast_path.flows_max", 4, unreleased=True)
 key("edit", "devices.mgmt", {"device": "mgmt*"})
 key("edit", "lease.heartbeat_ms", 150)

@@ -75,7 +75,7 @@ def test_no_first_neighbour_message_is_a_change(kind, body):
         ("input", "counter", "{enabled: true}", False),
         ("forward", "counter", "{enabled: true, bypass_rules: true}", False),
         ("forward", "counter", "{enabled: false}", False),
-        ("forward", "counter", "{enabled: auto}", True),
+        ("forward", "counter", "{}", True),
     ],
 )
 def test_a_rule_that_established_flows_meet_keeps_it_off(tmp_path, hook, rules, settings, blocks):
@@ -128,7 +128,7 @@ def test_syncd_restarts_only_for_what_it_reads_at_its_start(tmp_path):
     on, accounting = "fast_path: {enabled: true}", "accounting: {folder: /var/log/flows}"
     off = "fast_path: {enabled: false, flows_max: 5}"
     assert settings(off) == settings(f"fast_path: {{enabled: false}}\n{accounting}")
-    assert settings("fast_path: {enabled: auto}") == settings(on)
+    assert settings("") == settings(on)
     assert settings(on) == settings("fast_path: {enabled: true, bypass_rules: true}")
     assert settings(off) != settings(on) != settings(f"{on}\n{accounting}")
 
