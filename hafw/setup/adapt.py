@@ -129,7 +129,7 @@ def allow_ssh(text: str, clients: Iterable[Address], ports: Iterable[int] = ()) 
 
     Lines that differ from what setup writes are left unchanged.
     """
-    match = re.search(r"(?m)^ssh_from: \[(.*)\]$", text)
+    match = re.search(r"(?m)^ssh_from: \[([^]\n]*)\]([ \t]+#.*)?$", text)
     if match is None:
         return text
     entries = [entry.strip().strip('"') for entry in match[1].split(",") if entry.strip()]
@@ -138,7 +138,7 @@ def allow_ssh(text: str, clients: Iterable[Address], ports: Iterable[int] = ()) 
     admin = re.search(r"(?m)^  admin: \{tcp: \[(\d+(?:, \d+)*)\]\}", text)
     open_ports = [int(port) for port in admin[1].split(",")] if admin else []
     old_head = "\n".join([match[0], *rules_head(entries, open_ports), "  - "])
-    line = ssh_line([*entries, *new]) if new else match[0]
+    line = ssh_line([*entries, *new]) + (match[2] or "") if new else match[0]
     if old_head not in text or len(re.findall(r"(?m)^services:", text)) > bool(admin):
         return text.replace(match[0], line)
     head = "\n".join([line, *rules_head([*entries, *new], [*open_ports, *ports]), "  - "])

@@ -378,6 +378,9 @@ def test_who_is_logged_in_on_the_other_gateway_is_let_in_too():
     assert allow_ssh(text, [ip_address("192.0.2.9")]) == text
     changed = allow_ssh(text, [ip_address("203.0.113.8")])
     assert "ssh_from: [192.0.2.0/24, 203.0.113.8]" in changed
+    commented = text.replace("[192.0.2.0/24]", "[192.0.2.0/24]  # The office [first floor]")
+    changed = allow_ssh(commented, [ip_address("203.0.113.8")])
+    assert "ssh_from: [192.0.2.0/24, 203.0.113.8]  # The office [first floor]\n" in changed
     own = text.replace("ssh_from: [192.0.2.0/24]", "ssh_from: 192.0.2.0/24")
     assert allow_ssh(own, [ip_address("203.0.113.8")]) == own
 
