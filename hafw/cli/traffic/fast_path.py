@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing
+from pathlib import Path
 
 from hafw import flow
 from hafw.conditions import syncd
@@ -12,6 +13,8 @@ from hafw.kernel.fast_flows import FastCounts, FastFlows
 from hafw.messages import SyncdStatus
 from hafw.node.local.client import LocalClient
 from hafw.paths import NodePaths
+from hafw.policy.lint.fast_path import fast_path_blocker
+from hafw.policy.reader import load_policy
 from sync.conntrack.requests import tcp_is_offloaded
 from sync.groups.table_pass import is_liberal
 
@@ -64,11 +67,17 @@ def _why_off(node: str) -> str:
     return ""
 
 
-def predict(config: ClusterConfig, node: str, entry: FlowEntry | None) -> str | None:
-    """Say whether a traced flow would go fast. Return None if the fast path is not enabled."""
+def predict(
+    config: ClusterConfig, node: str, entry: FlowEntry | None, candidate: Path | None = None
+) -> str | None:
+    """Say whether a traced flow would go fast. Return None if the fast path is not enabled.
+
+    `candidate` is the file of the traced policy, if that is not the one in force.
+    """
     if not config.uses_fast_path or entry is None:
         return None
-    if reason := why_never_fast(config, entry) or _why_off(node):
+    blocker = candidate and fast_path_blocker(load_policy(candidate, config), config)
+    if reason := why_never_fast(config, entry) or blocker or _why_off(node):
         return f"no: {reason}"
     return "yes, once the flow is established and busy"
 

@@ -138,7 +138,7 @@ def trace(
             notes.append("the destination is in the list `blocked`, so its replies are dropped")
     if twin.left_out:
         notes.append(f"{twin.left_out} addresses, routes or routing rules could not be copied")
-    row = _row(cluster, node, of, way, journey) | {"notes": notes}
+    row = _row(cluster, node, of, way, journey, candidate=file) | {"notes": notes}
     if steered and (why := why_steered(cluster.config, steered, of)):
         row["steered"] = why
     if fmt == "pretty":
@@ -272,7 +272,15 @@ def _ingress_device(twin: Sandbox, of: Tuple, name: str | None, group: str | Non
     return name
 
 
-def _row(cluster: ClusterTables, node: str, of: Tuple, way: str, journey: PacketTrace) -> FlowRow:
+def _row(
+    cluster: ClusterTables,
+    node: str,
+    of: Tuple,
+    way: str,
+    journey: PacketTrace,
+    *,
+    candidate: Path | None,
+) -> FlowRow:
     """Build the JSON result of a trace: verdict, devices, NAT, owner and steps."""
     entry = journey.entry if journey.passes else None
     row = flow_row(None, node, FlowEntry(FlowKey(0, of), inverse(journey.left), 0))
@@ -286,7 +294,7 @@ def _row(cluster: ClusterTables, node: str, of: Tuple, way: str, journey: Packet
         "verdict": journey.verdict, "why": journey.why, "node": node, "in": way,
         "out": journey.way_out, **row, **_ownership(cluster, node, entry),
         "mark": entry and journey.mark, "helper": entry and entry.helper,
-        "fast_path": fast_path.predict(cluster.config, here, entry), "steps": steps,
+        "fast_path": fast_path.predict(cluster.config, here, entry, candidate), "steps": steps,
     }  # fmt: skip
 
 

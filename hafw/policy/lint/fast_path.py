@@ -17,15 +17,15 @@ from hafw.policy.schema.nft_text import Line
 _DECLARATION = re.compile(r"$|type\s+\w+\s+hook\b|policy\s+accept\b")
 
 
-def _first_obstacle(policy: Policy, cluster: ClusterConfig) -> tuple[Line, str] | None:
-    """Return the first line that keeps an enabled fast path off, and what the line does."""
+def _first_obstacle(policy: Policy, cluster: ClusterConfig) -> tuple[Line, str, str] | None:
+    """Return the first line that keeps an enabled fast path off, its effect, and the remedy."""
     if not cluster.uses_fast_path or cluster.fast_path.bypass_rules:
         return None
     for line, text in NftChains(policy.nft_text).later_packets():
         if not _DECLARATION.match(text.strip()):
-            return line, "applies to established flows"
+            return line, "applies to established flows", "limit it to ct state new"
     if found := policy.nft_text.find(r"\bct\s+timeout\b"):
-        return found[0], "sets conntrack timeouts"
+        return found[0], "sets conntrack timeouts", "remove it"
     return None
 
 
@@ -33,15 +33,15 @@ def fast_path_blocker(policy: Policy, cluster: ClusterConfig) -> str:
     """Return why the policy keeps the fast path off, or an empty string."""
     if (found := _first_obstacle(policy, cluster)) is None:
         return ""
-    line, effect = found
+    line, effect, _ = found
     return f"the rule at {PurePath(line.file).name}:{line.number} {effect}"
 
 
 def fast_path_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
     """Yield a warning if an nft file keeps off a fast path that cluster.yaml asks for."""
     if cluster.fast_path.enabled is True and (found := _first_obstacle(policy, cluster)):
-        line, effect = found
+        line, effect, remedy = found
         yield (
-            f"{line.file}:{line.number}: this rule {effect}, so the fast path is not used; limit "
-            "it to ct state new, or set fast_path.bypass_rules in cluster.yaml"
+            f"{line.file}:{line.number}: this rule {effect}, so the fast path is not used; "
+            f"{remedy}, or set fast_path.bypass_rules in cluster.yaml"
         )

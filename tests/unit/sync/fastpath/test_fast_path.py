@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hafw.cli.traffic.fast_path import why_never_fast, why_slow_now
+from hafw.cli.traffic.fast_path import predict, why_never_fast, why_slow_now
 from hafw.config.changes import replication_settings
 from hafw.config.load import load_cluster
 from hafw.flow import (
@@ -87,6 +87,19 @@ def test_a_rule_that_established_flows_meet_keeps_it_off(tmp_path, hook, rules, 
     assert ("own.nft:4" in fast_path_blocker(policy, cluster)) == blocks
     warns = any("bypass_rules" in text for text in policy_warnings(policy, cluster))
     assert warns == (blocks and "true" in settings)
+
+
+def test_a_candidate_policy_that_sets_timeouts_is_predicted_to_stay_slow(tmp_path):
+    cluster = cluster_with(tmp_path, "fast_path: {enabled: true}")
+    timeout = "ct timeout short { protocol tcp; l3proto ip; policy = { established: 60 } }"
+    (tmp_path / "own.nft").write_text(f"table inet own {{\n{timeout}\n}}\n")
+    file = tmp_path / "policy.yaml"
+    file.write_text("zones: {lan: [lan], wan: [wan]}\nnft: [own.nft]\n")
+    warnings = policy_warnings(load_policy(file, cluster), cluster)
+    [warning] = [text for text in warnings if "fast path" in text]
+    assert "ct state new" not in warning
+    prediction = predict(cluster, "gw1", ENTRY, file)
+    assert prediction == "no: the rule at own.nft:2 sets conntrack timeouts"
 
 
 @pytest.mark.parametrize(
