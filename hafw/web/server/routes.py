@@ -189,7 +189,7 @@ ROUTES = (
     ),
     Route(
         "POST", "/api/v1/groups/{name}/switchover", "switchover",
-        "Move a group to another gateway, with its flows.", "write", model.Changed,
+        "Move a group and its flows to another gateway.", "write", model.Changed,
         contract.MoveGroup, body=contract.Switchover,
     ),
     Route(
