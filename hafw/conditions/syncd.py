@@ -37,7 +37,7 @@ CONNTRACK_FLUSHED = Kind(
     "conntrack_flushed",
     FAILURE,
     "the conntrack table was flushed (conntrack -F?): {count} flows were put back. To end flows "
-    "use conntrack -D, with a filter",
+    "use hafwctl conntrack delete",
 )
 EVENT_FILTER_FAILED = Kind(
     "event_filter_failed",

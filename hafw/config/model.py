@@ -1128,7 +1128,7 @@ class NodeConfig(Model):
     segments: dict[SegmentName, SegmentPort] = Field(
         default_factory=dict,
         description="The segments that a gateway is connected to. They also carry heartbeats, "
-        "unless they are routed or listed in `quiet_segments`.",
+        "unless they are routed, have no IPv4 address, or are listed in `quiet_segments`.",
     )
     links: dict[Name, LinkConfig] = Field(
         min_length=1,

@@ -523,7 +523,8 @@ class Rule(Conditions):
     to: Names = Field(
         default=["any"],
         description="Zones the packet goes to. `any` is every segment and device, but not the "
-        "gateway itself. `self` is the gateway's own addresses and its VIPs.",
+        "gateway itself. `self` is the gateway's own addresses and its VIPs. A rule from `any` "
+        "to `any` also covers interfaces that cluster.yaml does not declare.",
     )
     except_services: OnlyServices = optional_field("Services to exclude.")
     mark: Annotated[Annotated[int, Field(ge=1, le=65535)] | None, *ValueIfGiven] = optional_field(
