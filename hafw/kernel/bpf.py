@@ -48,6 +48,7 @@ ADMIT_NAME = "hafw_admit_"
 """The prefix of the names of the admit programs, which hafw-syncd leaves attached to links."""
 
 NAME_LENGTH_MAX = 15
+_TEST_RUN = struct.Struct("=IiIIQQIIIIQQ")
 _TEST_OUTPUT_BYTES = 4096
 _PROGRAMS_MAX = 64
 _MAPS_MAX = 8
@@ -451,19 +452,39 @@ def run_program(fd: int, frame: bytes, *, context: bytes = b"", repeat: int = 1)
     context_in = ctypes.create_string_buffer(context, len(context))
     frame_out = ctypes.create_string_buffer(_TEST_OUTPUT_BYTES)
     context_out = ctypes.create_string_buffer(_TEST_OUTPUT_BYTES)
-    layout = struct.Struct("=IiIIQQIIIIQQ")
     contexts = (len(context_out), _address(context_in), _address(context_out))
     attr = bytearray(
-        layout.pack(
+        _TEST_RUN.pack(
             *(fd, 0, len(frame), len(frame_out), _address(frame_in), _address(frame_out)),
             *(repeat, 0, len(context), *(contexts if context else (0, 0, 0))),
         )
     )
     _bpf(_PROG_TEST_RUN, attr, "a test run of a BPF program", f"fd {fd}")
-    _, verdict, _, frame_bytes, _, _, _, duration_ns, _, context_bytes, _, _ = layout.unpack(attr)
+    _, verdict, _, frame_bytes, _, _, _, duration_ns, _, context_bytes, *_ = _TEST_RUN.unpack(attr)
     return RunResult(
         verdict, frame_out.raw[:frame_bytes], context_out.raw[:context_bytes], duration_ns
     )
+
+
+class RepeatedRun:
+    """A program that is run often on one frame, which it changes in place. For one thread.
+
+    Unlike `run_program`, it builds its buffers only once. They cost more than the system call.
+    """
+
+    def __init__(self, fd: int, frame_bytes: int) -> None:
+        self.frame = ctypes.create_string_buffer(frame_bytes)
+        at = _address(self.frame)
+        attr = _TEST_RUN.pack(fd, 0, frame_bytes, frame_bytes, at, at, 1, 0, 0, 0, 0, 0)
+        self._attr = ctypes.create_string_buffer(attr, len(attr))
+        self._number = _SYSCALL[platform.machine()]
+        self._target = f"fd {fd}"
+
+    def run(self) -> None:
+        """Run the program on `frame`, whose length it must keep. Raises KernelError."""
+        if _libc.syscall(self._number, _PROG_TEST_RUN, self._attr, _TEST_RUN.size) < 0:
+            code = ctypes.get_errno()
+            raise KernelError(code, "a test run of a BPF program", self._target, HINTS.get(code))
 
 
 def probe_tcx() -> bool:

@@ -15,7 +15,8 @@ from hafw.kernel import bpf
 from hafw.kernel.bpf_tuple import pack_tuple
 from hafw.paths import NodePaths
 
-_QUERY = struct.Struct("=16x40sII4Q")
+_QUERY = struct.Struct("=16x40sI36x")
+_ANSWER = struct.Struct("=60xI4Q")
 _BOTH_DIRECTIONS = 0b11
 
 
@@ -40,6 +41,7 @@ class FastFlows:
 
     def __init__(self, program_fd: int) -> None:
         self._fd = program_fd
+        self._query = bpf.RepeatedRun(program_fd, _QUERY.size)
 
     @classmethod
     def open(cls, paths: NodePaths) -> FastFlows | None:
@@ -49,9 +51,11 @@ class FastFlows:
 
     def counts(self, original: Tuple, *, reset: bool = False) -> FastCounts:
         """Return a flow's counts since they were last reset. Raises KernelError."""
-        query = _QUERY.pack(pack_tuple(original), reset, 0, 0, 0, 0, 0)
-        _, _, directions, *counts = _QUERY.unpack(bpf.run_program(self._fd, query).frame)
-        return FastCounts._make((*counts, directions))
+        query = self._query
+        _QUERY.pack_into(query.frame, 0, pack_tuple(original), reset)
+        query.run()
+        directions, packets, replies, octets, reply_octets = _ANSWER.unpack(query.frame)
+        return FastCounts(packets, replies, octets, reply_octets, directions)
 
     def close(self) -> None:
         """Close the program's descriptor."""
