@@ -383,6 +383,24 @@ def survival_sentence(document: StatusDocument) -> str:
                 f"Heartbeats do not cross {_join_some(silent)}, which causes no failover. If "
                 "traffic does not pass there either, switch over with `hafwctl group move`."
             )
+        if behind := _unsynced_successors(document):
+            return f"A failover may lose connections until {' or '.join(behind)} is synced."
         return f"The loss of any one node, link or segment would be survived{more}."
     text = "; ".join(f"{' or '.join(what)} ({why})" for why, what in lost.items())
     return f"Would NOT survive the loss of {text}"
+
+
+def _unsynced_successors(document: StatusDocument) -> list[str]:
+    """Return the BACKUPs of a group if all of them report that they are not synced.
+
+    Survival is predicted from heartbeats, which can be older or newer than the reports.
+    """
+    backups: dict[str, list[ReportRow]] = {}
+    for report in newest_reports(document):
+        for group, role in report["roles"].items():
+            if role == "BACKUP":
+                backups.setdefault(group, []).append(report)
+    for group, reports in backups.items():
+        if all(group in report["not_synced"] for report in reports):
+            return [report["of"] for report in reports]
+    return []

@@ -69,6 +69,17 @@ def test_no_survival_is_promised_while_a_segment_may_be_dead(path, reassures):
     assert (f"Heartbeats do not cross {path}" in screen) != reassures
 
 
+@pytest.mark.parametrize("has_spare", [False, True])
+def test_no_survival_is_promised_while_every_backup_reports_that_it_is_not_synced(has_spare):
+    result = asked_on_gw1(report("gw2"))
+    [gw2] = [row for row in result["reports"] if row["of"] == "gw2"]
+    if has_spare:
+        result["reports"].append(gw2 | {"of": "gw3"})
+    gw2.update(synced=False, not_synced={"main": "fetching a snapshot"})
+    assert ("would be survived" in shown(result)) == has_spare
+    assert ("until gw2 is synced" in shown(result)) != has_spare
+
+
 def test_a_slow_codec_is_named_on_the_screen():
     slow = facts("gw1", active=True)
     slow = replace(slow, syncd=structs.replace(slow.syncd, codec="reference (not built)"))
