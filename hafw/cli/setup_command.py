@@ -163,6 +163,8 @@ def setup(
         if not plan.routed:
             plan = replace(plan, vrid=_choose_vrid(plan, given.vrid, force=force))
         files = _write(plan, yes=yes, force=force)
+    if no_start:
+        say("Pass --no-start to the other nodes too, or hafwd starts there when they join.")
     files = distribute(files, by_hand=by_hand, minutes=minutes)
     if not no_start:
         _start(ctx, files.node, ask=not yes)

@@ -164,7 +164,7 @@ class _ClusterView:
         if not candidates:
             return SurvivalVerdict(False, "no successor: the group has no other candidate")
         reasons = (
-            f"{name} is in maintenance or otherwise out of service"
+            f"{name} is in maintenance, not yet a voter, or otherwise out of service"
             if name == self._node or self._peer(name)
             else f"{name} is unreachable"
             for name in candidates

@@ -83,7 +83,7 @@ def test_an_unsynced_successor_would_lose_flows():
     assert told["node wit"] == (True, "gw1 stays ACTIVE")
     away = ask("gw1", view("gw1", changed("gw1", "gw2", able=False, synced={1: False})))
     assert away["node gw1"] == (
-        False, "no successor: gw2 is in maintenance or otherwise out of service"
+        False, "no successor: gw2 is in maintenance, not yet a voter, or otherwise out of service"
     )  # fmt: skip
     own = view("gw2")
     own = structs.replace(own, groups=[structs.replace(at, synced=False) for at in own.groups])
