@@ -19,7 +19,7 @@ from hafw.accounting.flows import FlowAccountingRecord
 from hafw.conditions import Condition, services
 from hafw.config.accounting import Collector
 from hafw.kernel import netlink, uapi
-from hafw.kernel.rtnetlink import lookup_interface
+from hafw.kernel.rtnetlink import lookup_route
 from hafw.kernel.rules import uplink_mark
 
 DATAGRAM_BYTES = 1232
@@ -115,8 +115,9 @@ class EgressInterfaces:
 
     def _look_up(self, address: bytes, uplink: int) -> int:
         """Ask the kernel for the interface towards an address by an uplink. 0 means no route."""
+        mark = netlink.u32(uapi.RTA_MARK, uplink_mark(uplink))
         try:
-            return lookup_interface(self.socket, address, uplink_mark(uplink))
+            return lookup_route(self.socket, address, mark).ifindex
         except OSError:
             return 0
 

@@ -10,22 +10,16 @@ import socket
 import struct
 import sys
 from collections.abc import Iterator, Sequence
-from functools import cache
 from ipaddress import ip_interface
 
 import msgspec
 
 from hafw.kernel import uapi
 from hafw.kernel.netlink import (
-    ATTRIBUTE_HEADER_BYTES,
-    HEADER_BYTES,
     Attributes,
     attribute,
-    attribute_spans,
     attributes,
     host_number,
-    message,
-    message_type,
     messages,
     open_socket,
     request,
@@ -290,28 +284,6 @@ def lookup_route(
     route = parse_route(request(sock, uapi.RTM_GETROUTE, body + selectors))
     assert route is not None, "the kernel replies with a route or an error"
     return route
-
-
-def lookup_interface(sock: socket.socket, to: bytes, mark: int) -> int:
-    """Return the interface index of `lookup_route`, or 0 without a route. Raises OSError.
-
-    It is for callers that ask for each flow, and parses nothing else of the reply."""
-    sock.send(_route_request_head(len(to), mark) + to)
-    reply = sock.recv(1024)
-    if message_type(reply) == uapi.RTM_NEWROUTE:
-        for kind, at, length in attribute_spans(reply, HEADER_BYTES + RTMSG.size, len(reply)):
-            if kind == uapi.RTA_OIF:
-                return host_number(reply[at + ATTRIBUTE_HEADER_BYTES : at + length])
-    return 0
-
-
-@cache
-def _route_request_head(address_bytes: int, mark: int) -> bytes:
-    """Return a request for a route, which lacks only the destination address at its end."""
-    to = bytes(address_bytes)
-    body = RTMSG.pack(_family_of(to), 8 * address_bytes, 0, 0, 0, 0, 0, 0, 0)
-    body += u32(uapi.RTA_MARK, mark) + attribute(uapi.RTA_DST, to)
-    return message(uapi.RTM_GETROUTE, uapi.NLM_F_REQUEST, body)[:-address_bytes]
 
 
 def matching_prefixes(addresses: Sequence[bytes], vrf_index: int = 0) -> list[int | None]:
