@@ -19,9 +19,9 @@ HEAD = """\
 
 Generated from the catalogue (`python -m hafw.cli.conditions_reference`); do not edit.
 
-Every problem, alarm and note of [`hafwctl status`](status.md) is one of these conditions. Its
-`code` and the names in its `fields` are stable. Its text is for people and may change with any
-release, so programs should compare the code:
+Every problem, alarm and note of [`hafwctl status`](status.md) is one of these conditions. In JSON,
+a condition has a `code`, and `fields` with details such as the interface. Codes and field names
+stay the same between releases. The text may change, so programs should compare the code:
 
 ```sh
 hafwctl status --json | jq '.problems[] | select(.code == "segment_no_carrier") | .fields'
@@ -32,13 +32,14 @@ log as the events `condition_raised` and `condition_cleared`.
 
 - A **failure** means that something is broken now, either forwarding or the ability to fail
   over. `hafwctl status` lists it as a problem.
-- A **warning** means that everything works, but should be checked. JSON and the metrics call
-  it `look`.
+- A **warning** means that everything works, but should be checked. In JSON and in the metrics,
+  this severity is named `look`.
 - A **note** does not make the cluster unhealthy. `hafwctl status -v` lists the notes.
 
-A condition is about a node unless its row names a group or the cluster. If a condition is
-caused by one in its column "follows from", `status` shows it as a consequence below that cause.
-In the texts, capitals stand for fields, `[A]` is optional, and `[A or B]` is a choice.
+A condition is about a node unless the column "severity" says "(group)" or "(cluster)". The
+column "follows from" lists other conditions that can cause it. When one of those is the cause,
+`hafwctl status` shows the cause first and the consequence below it. In the texts, capitals stand
+for fields, `[A]` is optional, and `[A or B]` is a choice.
 """
 _COLUMNS = "| code | severity | text | what to do | fields | follows from |"
 
@@ -51,7 +52,8 @@ def page() -> str:
     lines += _section("From other releases", [model.UNCLASSIFIED])
     lines += [
         "During an upgrade, a peer or a daemon of another release may send a message whose code",
-        "is missing or unknown. It counts as a failure, unless a peer marks it as a warning.",
+        "is missing or unknown. hafw shows such a message as a failure, unless the peer that sent",
+        "it marked it as a warning.",
     ]
     return "\n".join(lines) + "\n"
 

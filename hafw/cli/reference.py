@@ -25,8 +25,8 @@ go to standard output, messages to standard error. The exit code is 0 for succes
 was refused, has failed or has found a problem, and 2 for a wrong command line. `status` and
 `doctor` exit with 3 if they cannot determine the health.
 
-All commands take `--help`. Many also take some of the following options, which their sections
-list as "Common options":
+All commands take `--help`. Many also take some of the following options. The line "Common
+options" in each command's section says which ones:
 """
 COMMON_OPTION_THRESHOLD = 10
 """An identical option that more commands than this share is explained only once."""

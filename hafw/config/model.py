@@ -72,12 +72,13 @@ CONSTRAINTS = (
     "refresh.",
     "`damping.quiet_s` must not exceed `damping.quiet_s_max`.",
     "`lease.port`, `sync.port` and `raft.port` must differ. `cpus.lease` and `cpus.policy` must "
-    "differ too.",
+    "be different CPUs.",
     "Node ids, group indexes and VRIDs must be unique.",
     "A gateway must have segments, and a witness must have none.",
     "An interface may belong to only one segment or link, and the networks of a node's segments "
     "must not overlap. Routed segments and routed links may, however, share an interface and its "
-    "addresses. Exactly one of the segments on that interface must then omit `networks`.",
+    "addresses. Exactly one of the segments on that interface must then omit `networks`. "
+    "Addresses that no other segment lists belong to that segment.",
     "`quorum: two-node` requires exactly two nodes, both of them gateways. `lease.lease_ms` must "
     "then be at least four times `lease.heartbeat_ms`.",
     "The nodes' addresses must be unique. An address may be a /32 or /128 only on a routed "
@@ -96,21 +97,21 @@ CONSTRAINTS = (
     "used for anything else.",
     "A group's `aws` may name only that group's routed segments and VIPs. Each route or Elastic "
     "IP may appear only once.",
-    "`announce` needs `routed.daemon`, and may name only routed segments of its group. Each "
-    "prefix may be in only one `announce`: that of one group, or that of `shards`.",
+    "`announce` needs `routed.daemon`, and may name only routed segments of its group. Two "
+    "groups, or a group and `shards`, must not announce the same prefix.",
     "Any two nodes must share a link. Any two gateways of a group with `balance` must share a "
     "link that is not routed.",
     "`sync.segments` may list only segments that the gateways have, and none of them twice.",
     "`self_test.skip` may list only segments that the gateways have. `self_test.port` and "
     "`self_test.probe_port` must not be used for anything else.",
     "`api.port` must differ from `metrics.port`, `sync.snapshot_port` and `raft.port`.",
-    "A group's `order` may list only gateways that have all of the group's segments, and none of "
-    "them twice.",
+    "A group's `order` may list only gateways that have all of the group's segments. It must not "
+    "list a gateway twice.",
     "A group's `weights` may name only gateways in its `order`, and at least one weight must be "
     "above 0.",
     "A gateway needs an IPv4 address of its own on each segment where its group has an IPv4 VIP.",
     "A VIP must be a unique unicast address, and must not be a node's own address. An IPv6 "
-    "link-local VIP may be used once on each segment.",
+    "link-local VIP, such as fe80::1, has to be unique only within its segment.",
     "A host in `proxy_arp` may be on only one segment, and must not have one of the cluster's "
     "addresses. The group needs a VIP of the host's address family on `segment` and on "
     "`answer_on`.",
@@ -128,12 +129,12 @@ CONSTRAINTS = (
     "cluster. Every gateway of the group needs its own address on that segment, in the same "
     "family as the pinged address.",
     "`optional_segments` and `segment_weights` may name only segments of the group, and no "
-    "segment may be in both. At least one segment must not be optional.",
-    "A group's `addresses` must be outside the networks of all segments and links, and its "
-    "`routes` must not override the routes to those networks. Each address or route may appear "
-    "only once in the file.",
-    "The `groups` and `nodes` of a check must exist, and every gateway that runs the check must "
-    "have its `segment`.",
+    "segment may be in both. `optional_segments` must not list all of the group's segments.",
+    "A group's `addresses` must be outside the networks of all segments and links. The group's "
+    "`routes` must not override the routes to those networks. Each entry of `addresses` or "
+    "`routes` may appear only once in the file.",
+    "The `groups` and `nodes` of a check must exist. If the check names a `segment`, every "
+    "gateway that runs the check must have that segment.",
 )
 """The constraints that `cluster_problems` and the models check, for the reference page."""
 
@@ -1138,9 +1139,9 @@ class NodeConfig(Model):
 
 
 class UpstreamConfig(Model):
-    """A ping check of a router or always-on host behind a segment. If the ACTIVE gateway gets no
-    replies and another gateway does, the group moves to that gateway. If no gateway gets replies,
-    there is no failover.
+    """A ping check of a router or always-on host that the gateways reach through the segment NAME.
+    If the ACTIVE gateway gets no replies and another gateway does, the group moves to that
+    gateway. If no gateway gets replies, there is no failover.
     """
 
     address: Address = Field(
@@ -1704,12 +1705,12 @@ class ClusterConfig(Model):
         description="The Raft protocol, with which the nodes store the members and settings.",
     )
     cpus: CpuConfig = Field(
-        CpuConfig(), description="The CPUs that renew the lease and load the policy."
+        CpuConfig(), description="Which CPU runs the lease loop, and which CPU loads the policy."
     )
     damping: DampingConfig = Field(
         DampingConfig(),
-        description="Flap damping: a gateway that fails repeatedly is damped, so other "
-        "gateways are preferred.",
+        description="Flap damping: if a gateway fails repeatedly, hafw prefers the other gateways "
+        "for a while. That gateway is then called damped.",
     )
     may_differ: MayDifferConfig = Field(
         MayDifferConfig(),

@@ -17,8 +17,8 @@ Announcements = dict[SegmentName, Annotated[list[Network], Field(min_length=1, m
 
 
 class RoutedSegment(Model):
-    """A segment on which routers send to the gateways' own addresses. Each gateway may be in a
-    subnet of its own there.
+    """A segment on which routers use a gateway's own address as their next hop, instead of a VIP.
+    Each gateway may be in a subnet of its own there.
     """
 
     networks: list[Network] = Field(

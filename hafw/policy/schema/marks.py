@@ -58,8 +58,9 @@ Shares = Annotated[
 
 
 class Mark(Conditions):
-    """An entry that sets the mark and uplink of a flow for its whole life. The first entry that
-    matches the first packet applies. It does not accept the flow; a rule must do that.
+    """An entry that gives a new flow a firewall mark or an uplink, which the flow keeps until it
+    ends. The first entry that matches the flow's first packet applies. The entry does not accept
+    the flow; a filter rule must do that.
     """
 
     from_: Names = Field(default=["any"], alias="from", description="Zones the packet comes from.")

@@ -78,8 +78,8 @@ RELATIONS = (
     "built in.",
     "The source, destination and services of a rule must have an address family in common.",
     "NAT rules cannot translate the packets that a gateway sends itself.",
-    "Only a rule that accepts forwarded packets can have `sync`; only a rule that accepts can "
-    "have `limit_per_source`.",
+    "`sync` requires a rule that accepts forwarded packets. `limit_per_source` requires a rule "
+    "with `action: accept`.",
     "`owner` and `handoff` require a rule that accepts forwarded flows and has `sync: always`. A "
     "gateway that `owner` names must be in a group's `order` and have an id of at most 32. The "
     "rule's flows are handed off at once to the gateway in `owner`.",
@@ -96,16 +96,16 @@ RELATIONS = (
     "An uplink may have one router per address family, which must be on the uplink's segment. "
     "Uplinks must have different ids.",
     "If the `to` of a `dnat` or `redirect` entry includes a port, `ports` must be a single port.",
-    "A disabled entry must still be valid within policy.yaml. hafw does not check a disabled "
-    "entry against cluster.yaml.",
+    "hafw still checks a disabled entry for errors, such as an undeclared zone. It does not check "
+    "the entry against cluster.yaml.",
     "The segments that the policy names must exist in cluster.yaml. A group needs a VIP on each "
     "outgoing segment of a masquerade.",
     "The `vip` of a `dnat` entry must list VIPs of the cluster, at least one for each address "
-    "family of the targets. Without `vip`, the entry uses all VIPs of the segments in `on`.",
-    "A NAT rule must not name a segment, zone or address that no gateway would ever use for it. "
-    "Each segment or zone that the rule's packets come from must therefore be served by a group. "
-    "If the rule translates the source to a VIP, the VIP must belong to the group that receives "
-    "the packets.",
+    "family that occurs in `to`. Without `vip`, the entry uses all VIPs of the segments in `on`.",
+    "hafw refuses a NAT rule if one of the rule's segments, zones or addresses would have no "
+    "effect on any gateway. For example, a rule for packets from zone `dmz` needs a group that "
+    "forwards traffic from `dmz`. If the rule translates the source to a VIP, the VIP must belong "
+    "to the group that receives the packets.",
 )
 """The checks of `policy_problems`, `site_problems` and `hafw.policy.compiler.nat_coverage`, as
 listed on the reference page.
@@ -402,7 +402,7 @@ def _segment_problems(policy: Policy, cluster: ClusterConfig) -> Iterator[Violat
 
 
 class Classifier(Model):
-    """A Python function that decides about the first packet of a flow
+    """A Python function that inspects the first packet of a flow, and accepts or drops the flow
     ([classifiers](classifier.md)).
     """
 
@@ -456,8 +456,8 @@ class Inspection(Model):
 
 
 class Log(Model):
-    """Settings for logging the first packet of a flow. Write `true` instead of a mapping to use
-    the defaults of all keys.
+    """Settings for logging the first packet of a flow. Write `log: true` to use the defaults of
+    all keys.
     """
 
     prefix: Comment | None = Field(
@@ -490,9 +490,9 @@ class Log(Model):
 
 
 class Synproxy(Model):
-    """The TCP options that SYNPROXY announces on behalf of the servers. They must match the
-    servers' own, which `tcpdump -v` shows in a SYN-ACK. The servers need timestamps and SACK.
-    Write `true` instead of a mapping to use the defaults of all keys.
+    """The TCP options that SYNPROXY announces on behalf of the servers. Set them to the values
+    that `tcpdump -v` shows in a SYN-ACK from the servers. The servers must have TCP timestamps and
+    SACK enabled. Write `synproxy: true` to use the defaults of all keys.
     """
 
     mss: int = Field(1440, ge=536, le=65535, description="Maximum segment size.")
@@ -501,7 +501,8 @@ class Synproxy(Model):
 
 class Notrack(Conditions):
     """Traffic that is forwarded without a conntrack entry. Neither the filter rules nor NAT apply
-    to it. From the servers to the clients, any packet that looks like a reply is accepted.
+    to it. A packet in the reply direction is accepted if its addresses and ports match, even if no
+    client sent a request. The exception is a TCP SYN that opens a connection.
     """
 
     from_: Names = Field(alias="from", description="Zones of the clients.")
@@ -683,8 +684,8 @@ class Policy(Model):
     )
     inspection: Inspection = Field(
         Inspection(),
-        description="How packets reach the inspection engine, such as Suricata, if their rule has "
-        "`inspect`.",
+        description="How rules with `inspect` pass packets to the inspection engine, such as "
+        "Suricata.",
         exclude_if=lambda engine: engine.model_dump() == Inspection().model_dump(),
     )
 

@@ -191,8 +191,8 @@ class Dnat(_ToServers):
 class Redirect(_ToServers):
     """A rule that sends all traffic for a port to one server, whatever the original destination.
     Use it for DNS, NTP or a web proxy. The traffic needs no filter rule to accept it. Traffic from
-    the server itself is not redirected. Neither is traffic addressed to the gateways, for which
-    you use `dnat`.
+    the server itself is not redirected. For traffic that is addressed to the gateways, use `dnat`,
+    because `redirect` does not match it.
     """
 
     except_destination: Only = Field(None, description="Destinations to exclude.")
