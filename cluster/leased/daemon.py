@@ -136,6 +136,12 @@ HOUSEKEEPING_NS = 1_000_000_000
 ALLOW_REST_NS = 1_000_000_000
 REFUSED_NS = 2_000_000_000
 """How long the status remembers a datagram with the wrong key or protocol version."""
+BACKLOG_DATAGRAMS = 32
+"""With this many datagrams waiting, the loop lets other loops on its CPU run between them.
+
+The backlog after a pause can take longer than a lease to handle. SCHED_FIFO has no time slices, so
+other nodes on the same machine, as in a lab or in containers, would lose their leases meanwhile.
+"""
 _GATEWAY_CAPABILITIES = (Capability.NET_RAW, Capability.NET_ADMIN)
 """NET_RAW is for announcements and upstream checks, and NET_ADMIN for checking that the policy's
 tables exist.
@@ -481,6 +487,8 @@ class Leased:
                 if by_multicast:
                     self._multicast.on_multicast(first.sender, first.ordinal_to_all, path)
                 continue
+            if len(datagrams) >= BACKLOG_DATAGRAMS:
+                os.sched_yield()
             now_ns = now_boottime_ns()  # Read after receiving: see the module's docstring.
             if datagram.startswith(PULSE_MAGIC):
                 if (link := self._links.link_numbers.get(path)) is not None:

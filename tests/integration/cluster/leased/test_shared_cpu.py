@@ -1,0 +1,48 @@
+"""Test that a lease loop leaves time to the loops of other nodes on the same CPU."""
+
+import os
+import signal
+import time
+from pathlib import Path
+
+import pytest
+
+from cluster.leased.realtime import FIFO_PRIORITY, leave_realtime
+from tests.support.running import Running
+from tests.support.waiting import wait_for
+
+pytestmark = [pytest.mark.integration, pytest.mark.timed]
+
+
+def test_a_loop_gives_up_its_cpu_before_it_has_read_a_backlog(shared_lab):
+    cluster = Running(shared_lab)
+    pids = shared_lab.pids(cluster.backup())
+    leased, port = pids["leased"], f":{shared_lab.config.lease.port:04X}"
+
+    def waiting_bytes():
+        rows = map(str.split, Path(f"/proc/{leased}/net/udp").read_text().splitlines())
+        return sum(int(row[4].split(":")[1], 16) for row in rows if row[1].endswith(port))
+
+    cpus = os.sched_getaffinity(0)
+    try:
+        os.kill(pids["hafwd"], signal.SIGSTOP)
+        os.kill(leased, signal.SIGSTOP)
+        time.sleep(4)
+        backlog = waiting_bytes()
+        assert backlog > 100_000
+        # This process stands for another node's loop, and looks at the backlog in each turn.
+        os.sched_setaffinity(0, os.sched_getaffinity(leased))
+        os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(FIFO_PRIORITY))
+        os.kill(leased, signal.SIGCONT)
+        seen = []
+        for _ in range(20):
+            os.sched_yield()
+            seen.append(waiting_bytes())
+        leave_realtime()
+        assert backlog / 10 < seen[-1] < backlog, seen
+        wait_for("the end of the backlog", lambda: waiting_bytes() < backlog / 10)
+    finally:
+        leave_realtime()
+        os.sched_setaffinity(0, cpus)
+        cluster.thaw()
+    cluster.heal()
