@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import zmq
 
 from hafw.conditions import Condition, syncd
-from hafw.config.cpus import lease_cpu, usable_cpus
+from hafw.config.cpus import lease_cpu, off_the_lease_cpu, usable_cpus
 from hafw.config.model import ClusterConfig
 from hafw.config.replicas import omitted_groups, replicated_groups
 from hafw.config.running import ConfigOffers
@@ -147,8 +147,9 @@ class SyncdParts:
             timeouts_s=self.timeouts_s,
             ports=self._holder_ports(),
         )
-        balanced = self._open_balance(config, node_name)
-        self.fast_path = self._open_fast_path(config, node_name, paths)
+        with off_the_lease_cpu(config.cpus):
+            balanced = self._open_balance(config, node_name)
+            self.fast_path = self._open_fast_path(config, node_name, paths)
         before_threads()
         self._open_snapshots(config, node_name, ring)
         self._open_follower(config)

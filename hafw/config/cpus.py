@@ -96,7 +96,8 @@ def usable_cpus() -> frozenset[int]:
 def off_the_lease_cpu(cpus: CpuConfig) -> Iterator[None]:
     """Keep the calling thread off the lease loop's CPU for the duration of the context.
 
-    Use it to dump the conntrack table, which can block a CPU for longer than a lease.
+    Use it to dump the conntrack table or to create a large BPF map. Either can block a CPU for
+    longer than a lease.
     """
     mine = os.sched_getaffinity(0)
     with suppress(OSError, StateError):

@@ -3,11 +3,13 @@
 import json
 import os
 import signal
+import time
 from contextlib import ExitStack, closing
 
 import pytest
 
 from hafw.cli.live.flow_stats import FlowCounter, TopFilter
+from hafw.config.cpus import plan_cpus, usable_cpus
 from hafw.flow import TCP_FLAG_OFFLOADED
 from hafw.kernel.fast_flows import FastFlows
 from hafw.lab.drills.faults import ClusterObserver
@@ -123,6 +125,20 @@ def test_flows_survive_the_death_of_syncd_while_they_are_idle(lab, stack):
     until(flows, holder, lambda entry: not tcp_is_offloaded(entry), talking=False)
     wait_until_fast(lab, flows)
     lab.wait_ready(30)
+
+
+def test_syncd_avoids_the_lease_cpu_while_it_starts(lab):
+    """The kernel allocates a large BPF map without giving up the CPU."""
+    holder, _ = holder_and_backup(lab)
+    plan, old = plan_cpus(lab.config.cpus, usable_cpus()), lab.pids(holder)["syncd"]
+    os.kill(old, signal.SIGKILL)
+    pid = wait_20s("a new syncd", lambda: (new := lab.pids(holder).get("syncd")) != old and new)
+    end = time.monotonic() + 20
+    while os.sched_getaffinity(pid) != plan.hafwd:
+        assert time.monotonic() < end, "it never left the lease CPU"
+        time.sleep(0.001)
+    lab.wait_ready(30)
+    assert os.sched_getaffinity(pid) == plan.syncd
 
 
 def test_a_hung_syncd_sends_all_packets_the_slow_way(lab, stack):
