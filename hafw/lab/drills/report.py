@@ -362,6 +362,8 @@ def checker_lines(result: DrillResult) -> list[str]:
             line += f"; accept overlap in commanded moves {in_ms(gate.allowed_ms)} (allowed)"
         if gate.unguarded_ms:
             line += f"; virtual MAC devices up without the gate for {gate.unguarded_ms:.0f} ms"
+        if gate.lease_cpu_stalled:
+            line += "; the CPU of the lease loops stalled for more than half a lease"
         lines.append(line)
     frames = result.frames
     if frames is not None:

@@ -192,7 +192,8 @@ def packets_lost(
         if probe.spec.kind == "udp":
             requests, answers = flow.sent - flow.arrived, flow.arrived - flow.exchanges
             words += f" ({requests} requests, {answers} answers)"
-        times = ", ".join(_when(at_ns, steps) for at_ns in flow.missing_ns[:SHOWN_MAX])
+        distinct = dict.fromkeys(_when(at_ns, steps) for at_ns in flow.missing_ns)
+        times = ", ".join([*distinct][:SHOWN_MAX])
         found.append(f"{probe.name} IPv{probe.spec.family}: {words}; sent {times}")
     return found
 

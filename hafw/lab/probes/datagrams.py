@@ -6,10 +6,12 @@ import os
 import socket
 import struct
 from array import array
+from contextlib import suppress
 
 import msgspec
 
 from cluster.checksum import checksum
+from hafw.kernel.uapi import SO_RCVBUFFORCE
 from hafw.lab.probes.flows import MS, BaseFlow, FlowSpec, family_of
 from hafw.lab.probes.loop import Loop, now_ns
 from hafw.lab.probes.record import FlowReport
@@ -26,6 +28,15 @@ _ICMP_ECHO, _ICMP_ECHOREPLY = 8, 0
 _ICMP6_ECHO, _ICMP6_ECHOREPLY = 128, 129
 
 
+def enlarge_receive_buffer(sock: socket.socket) -> None:
+    """Make room for several seconds of datagrams, so that a late agent does not drop any itself.
+
+    The default buffer is full after a quarter of a second. It stays if CAP_NET_ADMIN is missing.
+    """
+    with suppress(PermissionError):
+        sock.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 4 << 20)
+
+
 class DatagramFlow(BaseFlow):
     """A UDP probe that sends requests at a fixed rate and detects wrong or duplicate answers."""
 
@@ -33,6 +44,7 @@ class DatagramFlow(BaseFlow):
         if sock is None:
             sock = socket.socket(family_of(spec), socket.SOCK_DGRAM)
         sock.setblocking(False)
+        enlarge_receive_buffer(sock)
         sock.bind((spec.local, 0))
         sock.connect((spec.remote, spec.port))
         super().__init__(loop, spec, sock, max(RESOLUTION_NS, 3 * spec.interval_ms * MS // 2))

@@ -11,7 +11,7 @@ import socket
 
 import msgspec
 
-from hafw.lab.probes.datagrams import RESOLUTION_NS
+from hafw.lab.probes.datagrams import RESOLUTION_NS, enlarge_receive_buffer
 from hafw.lab.probes.flows import error_name
 from hafw.lab.probes.loop import Loop, now_ns
 from hafw.lab.probes.record import FlowRecorder, FlowReport
@@ -29,7 +29,7 @@ from hafw.lab.probes.stream import (
 )
 from hafw.lab.probes.tcp import READ_BYTES, StreamSource, stream_resolution_ns, tune_receiver
 
-_READ_BURST = 8
+_READ_BURST = 64
 """Datagrams read per event. With only one, a busy agent would fall behind and drop requests."""
 _ACCEPTED_MAX = 256
 """The most connections per server. Further connections are closed at once."""
@@ -43,6 +43,7 @@ class DatagramServer:
         self._loop = loop
         self._peers = peers
         self._socket = socket.socket(family, socket.SOCK_DGRAM)
+        enlarge_receive_buffer(self._socket)
         self._socket.setblocking(False)
         self._socket.bind((address, port))
         self._records: dict[int, FlowRecorder] = {}

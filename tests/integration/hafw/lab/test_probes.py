@@ -1,6 +1,7 @@
 """Test what probe agents measure and detect between two directly connected namespaces."""
 
 import os
+import signal
 import subprocess
 import time
 from pathlib import Path
@@ -157,6 +158,18 @@ def test_a_cut_is_an_outage_of_its_length_and_no_flow_is_lost(probes, tmp_path):
         if probe.spec.kind in ("udp", "icmp"):
             assert flow.sent > flow.exchanges
             assert before.flows[probe.spec.flow].exchanges < flow.exchanges
+
+
+def test_an_agent_that_pauses_loses_no_datagram(probes):
+    flow = udp_v4(probes).spec.flow
+    before = wait_for(probes, "flows open", all_open).flows[flow].sent
+    server = probes._agents["server"].pid
+    os.kill(server, signal.SIGSTOP)
+    time.sleep(1)
+    os.kill(server, signal.SIGCONT)
+    wait_for(probes, "more answers", lambda now: now.flows[flow].exchanges > before + 2000)
+    last = probes.final().flows[flow]
+    assert last.exchanges == last.sent
 
 
 def drop_file(folder):

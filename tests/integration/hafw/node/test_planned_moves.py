@@ -8,6 +8,7 @@ import signal
 import pytest
 
 from cluster.leased.placement_file import read_placement
+from hafw.lab.drills.report import render_drill
 from hafw.lab.drills.run import run_with_retry
 from hafw.lab.namespaces import kill_all_in, namespace_of
 from hafw.paths import NodePaths
@@ -190,7 +191,7 @@ def lossless(lab, drill, times):
     """Run the drill `times` times, and require that no packet is lost."""
     for _ in range(times):
         for result in run_with_retry(lab, drill, "", lambda _text: None):
-            assert [probe.missing for probe in result.probes] == [0] * 16, result.reasons
+            assert [probe.missing for probe in result.probes] == [0] * 16, render_drill(result)
         assert result.reasons == []
 
 

@@ -185,6 +185,7 @@ def test_a_stall_of_the_lease_cpu_explains_only_a_new_epoch_and_delays():
     assert is_inconclusive(evaluate_drill(changed(GOOD, gate=stalled, steps=[moved])))
     assert not is_inconclusive(evaluate_drill(changed(GOOD, steps=[moved])))
     assert not is_inconclusive(evaluate_drill(changed(GOOD, gate=stalled))), "it passed"
+    assert "the CPU of the lease loops stalled" in render_drill(changed(GOOD, gate=stalled))
     worse: list[dict[str, Any]] = [
         {"steps": [changed(moved, epoch_after=moved.epoch_before)]},
         {"probes": [changed(PROBE, lost="gone")]},

@@ -142,11 +142,11 @@ def test_a_lost_packet_is_told_with_its_direction_and_its_moment():
     ill = {
         **well,
         udp: report(udp, arrived=999, answered=997, missing=[2, 12_500_000, 13_000_000]),
-        icmp: report(icmp, arrived=0, answered=999, missing=[9]),
+        icmp: report(icmp, arrived=0, answered=998, missing=[8, 9]),
         tcp: report(tcp, arrived=0, answered=1, missing=[]),
     }
     assert packets_lost(plan, ill, steps) == [
         "snat udp IPv4: 3 of 1000 packets lost (1 requests, 2 answers); sent before anything was "
         "done, 2.5 ms after move to gw2, 3.0 ms after move to gw2",
-        "snat icmp IPv4: 1 of 1000 packets lost; sent before anything was done",
+        "snat icmp IPv4: 2 of 1000 packets lost; sent before anything was done",
     ]
