@@ -91,8 +91,8 @@ class _Page:
             "## Names",
             "",
             *(
-                f"- *{PATTERN_NAMES[pattern]}*: {PATTERN_DESCRIPTIONS[pattern]}"
-                for pattern in PATTERN_NAMES
+                f"- *{name}*: {PATTERN_DESCRIPTIONS[pattern].removeprefix(f'a {name}: ')}"
+                for pattern, name in PATTERN_NAMES.items()
             ),
             "",
             "## What must agree",
