@@ -115,7 +115,8 @@ def diff(
     scope = find_scope(node, config_file)
     both = (None, *(sides or [str(scope.config_file)]))[-2:]
     old, new = (_read_side(scope, side) for side in both)
-    text = _differences(old, new, f"({both[0] or 'in force'})", f"({both[1]})")
+    new_name = sides[-1] if sides else scope.config_file.parent
+    text = _differences(old, new, f"({both[0] or 'in force'})", f"({new_name})")
     changes = [change._asdict() for change in compare_configs(old.config, new.config)]
     give_result(*text.splitlines(), *([""] if changes else []))
     print_changes(changes)

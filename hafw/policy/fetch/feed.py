@@ -99,7 +99,10 @@ def parse_feed(content: bytes, local: AddressList) -> FetchResult:
         raise RefusedError(f"an entry is a large part of all IPv{wide} addresses; {_IF_INTENDED}")
     kept = read.addresses.without(local)
     if not kept.count:
-        raise RefusedError(f"all its entries are the site's own addresses; {_IF_INTENDED}")
+        raise RefusedError(
+            "all its entries are the site's own addresses, which include private networks with "
+            f"a static route; {_IF_INTENDED}"
+        )
     if kept.count > ENTRIES_MAX:
         raise RefusedError(f"it has more than {ENTRIES_MAX:,} entries")
     ranges = {

@@ -63,6 +63,7 @@ def test_diff_apply_history_and_rollback(world):
     assert [(at["path"], at["effect"]) for at in found["changes"]] == [
         ("groups.main.vips.lan", "live")
     ]
+    assert "cluster.yaml)" not in found["diff"], "the policy's header names the wrong file"
     assert {"+# A second VIP.", "+# needs 192.0.2.253"} <= {*found["diff"].splitlines()}
     assert config(gw1, "apply", "--dry-run")["changed"]
     assert world.in_force() == BEFORE
