@@ -1653,7 +1653,7 @@ class VoterSet(Model):
 
 
 class ClusterConfig(Model):
-    """The whole of cluster.yaml, which is the same on every node."""
+    """The whole of cluster.yaml, which describes all nodes and is the same on every gateway."""
 
     name: Name = Field(
         description="The cluster's name. A node refuses messages from a cluster with another name."

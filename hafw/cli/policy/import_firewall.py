@@ -117,6 +117,7 @@ def import_(
             f"{output} may allow more than the original: the comment at its top says where"
         )
     click.echo(f"read it, then: hafwctl policy apply {output} --confirm 60s", err=True)
+    click.echo("if hafw does not run yet, put it into /etc/hafw for hafwctl setup", err=True)
 
 
 def _write(texts: dict[Path, str], originals: tuple[Path, ...], *, force: bool) -> None:
