@@ -176,8 +176,9 @@ def test_what_it_does_to_a_machine(deb, machine):
     install = ("dpkg", "--force-unsafe-io", "--no-triggers", "-i", deb)
     said = machine.run(*install)
     for word in ("Docker", "keepalived", "nftables.service", "hides the package's"):
-        assert word in said
+        assert word in said.partition("next: ")[0]
     assert "next: hafwctl setup" in said
+    assert "from-keepalived.md" in said
     assert "firewalld" not in said
     assert (
         machine.run("hafwctl", "--version")
