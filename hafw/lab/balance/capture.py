@@ -21,7 +21,8 @@ from contextlib import ExitStack, suppress
 
 import msgspec
 
-from hafw.lab.balance.load import MAGIC, PORT, SO_RCVBUFFORCE
+from hafw.lab.balance.load import MAGIC, PORT
+from hafw.lab.probes.datagrams import SO_RCVBUFFORCE
 from hafw.lab.probes.loop import write_line
 from hafw.socket_filter import Line, assemble, attach_filter
 

@@ -30,6 +30,7 @@ from hafw.config.model import ClusterConfig
 from hafw.kernel.netns import entered
 from hafw.lab import topology
 from hafw.lab.namespaces import namespace_of
+from hafw.lab.probes.datagrams import SO_RCVBUFFORCE
 from hafw.lab.probes.flows import error_name
 from hafw.lab.probes.loop import TICK_NS, Loop, now_ns, write_line
 from hafw.lab.probes.plan import Addresses, lab_addresses
@@ -42,7 +43,6 @@ TURNS_PER_TICK_MIN = 2
 """The lowest sending rate. A small load must cycle faster than once a second to time an outage."""
 SHARDED_ROUND_S = 5.0
 """The time between two requests of a flow with shards, whose many nodes need the CPUs too."""
-SO_RCVBUFFORCE = 33
 _TICKS_MADE_UP_MAX = 10
 _BUFFER_BYTES = 8 << 20
 

@@ -11,7 +11,6 @@ from contextlib import suppress
 import msgspec
 
 from cluster.checksum import checksum
-from hafw.kernel.uapi import SO_RCVBUFFORCE
 from hafw.lab.probes.flows import MS, BaseFlow, FlowSpec, family_of
 from hafw.lab.probes.loop import Loop, now_ns
 from hafw.lab.probes.record import FlowReport
@@ -21,6 +20,7 @@ RESOLUTION_NS = 2_000_000
 """The longest gap that is not recorded. At one frame per millisecond, such gaps are normal."""
 MISSING_MAX = 100
 """The most unanswered frames whose send times are reported."""
+SO_RCVBUFFORCE = 33
 _ICMP_FILTER = 1  # linux/icmp.h, level SOL_RAW
 _SOL_RAW = 255
 _ICMP6_FILTER = 1  # linux/icmpv6.h, level SOL_ICMPV6
