@@ -191,7 +191,7 @@ test: install ## unit tests, short simulations, kernel tests and one lab (10 min
 
 test-system: install ## the other tests that CI runs: clusters, labs, packages, fuzzing, 10,000 simulations
 	$(PYTEST) -m "not long and system and not timed and not alone" --tx "2*$(WORLD)" $(WORLDS) tests/simulation tests/unit
-	$(PYTEST) -m "not long and system and timed" --tx "$(WORLD)" $(WORLDS)
+	$(PYTEST) -m "not long and system and timed and not alone" --tx "$(WORLD)" $(WORLDS)
 	$(PYTEST) -m "not long and alone" tests/integration
 
 site-test: install ## random features, operations and faults on examples/site (SEED=, SEEDS=, ROUTED=, STEPS=, PLAN=, SHRINK=, REVERT=)

@@ -191,6 +191,7 @@ class TestWithAWitness:
         wait_for("the way back", lambda: cluster.all_have(before))
         assert "not confirmed in 4 s" in cluster.type("gw2", "policy confirm", 1)
 
+    @pytest.mark.alone  # A policy load blocks one CPU, and the gate checker needs the other.
     def test_apply_confirm_and_roll_back_cost_no_lease_and_no_packet(self, cluster):
         before, file = cluster.has("gw1"), cluster.file("new", "  office: {file: office.txt}\n")
         file.with_name("office.txt").write_text("198.18.0.0/24\n")
