@@ -195,6 +195,7 @@ def lossless(lab, drill, times):
         assert result.reasons == []
 
 
+@pytest.mark.alone
 def test_no_packet_is_lost_in_a_planned_move(cluster):
     lossless(cluster.lab, "planned-move", 2)
 
