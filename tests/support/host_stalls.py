@@ -1,53 +1,33 @@
-"""A pytest plugin that repeats a failed integration test if the hypervisor stalled a CPU in it.
+"""A pytest plugin that repeats an integration test once if a stalled CPU made it miss a deadline.
 
-The lab's lease lasts 100 ms. A busy host can stop a virtual CPU for longer than that, and then the
-test says nothing about hafw. The kernel counts that time as `steal` in /proc/stat. A test that
-fails without such a stall is never repeated, and each repetition is reported as STALLED.
+The lab's lease lasts 100 ms, and a busy host can stop a virtual CPU for longer. A test is repeated
+only if its sole failure is a `TimeBoundError`, and the kernel counted such a stall as steal time.
+Drills can repeat themselves, but the two retries never add up. The summary prints every failure
+that either of them has excused.
 """
 
-import os
-import threading
-from os import pread  # Bound here, like `monotonic`, because tests patch the modules.
-from time import monotonic
+import time
 
 import pytest
 from _pytest.runner import runtestprotocol
 
-REPEATS_MAX = 2
-SAMPLE_S = 0.05
-STALL_S = 0.05
-"""Half of the default lease."""
-STAT = os.open("/proc/stat", os.O_RDONLY)
-"""It stays open, because some tests use up all descriptors while the thread takes samples."""
-TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+from hafw.lab.steal_time import StallWatch
+from tests.support.time_bounds import TimeBoundError, excused
+
+LEASE_MS = 100
+KERNEL_TICK_S = 0.01
+MISSED_TIME_BOUND = pytest.StashKey[bool]()
 
 
-def stolen_s():
-    """Return the time that the hypervisor has taken from each CPU since boot."""
-    rows = [line.split() for line in pread(STAT, 1 << 16, 0).splitlines()]
-    return [int(row[8]) / TICKS_PER_S for row in rows[1:] if row[0].startswith(b"cpu")]
+def is_only_late(error):
+    """Return True for a missed time bound that has not replaced another exception."""
+    return isinstance(error, TimeBoundError) and error.__context__ is None
 
 
-def stall_s(before, after, elapsed_s):
-    """Return the stall between two samples, or 0 if only a small part of that time was stolen."""
-    stolen = max(now - then for then, now in zip(before, after, strict=False))
-    return stolen if stolen >= max(STALL_S, elapsed_s / 2) else 0.0
-
-
-class StallWatch(threading.Thread):
-    """A thread that records the longest stall of any CPU while it runs."""
-
-    def __init__(self):
-        super().__init__(daemon=True)
-        self.longest_s = 0.0
-        self.done = threading.Event()
-
-    def run(self):
-        before, began = stolen_s(), monotonic()
-        while not self.done.wait(SAMPLE_S):
-            after, now = stolen_s(), monotonic()
-            self.longest_s = max(self.longest_s, stall_s(before, after, now - began))
-            before, began = after, now
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_makereport(item, call):
+    if call.when == "call":
+        item.stash[MISSED_TIME_BOUND] = bool(call.excinfo) and is_only_late(call.excinfo.value)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -55,30 +35,28 @@ def pytest_runtest_protocol(item, nextitem):
     if not item.nodeid.startswith("tests/integration/"):
         return None
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
-    for repeats_left in range(REPEATS_MAX, -1, -1):
-        watch = StallWatch()
-        watch.start()
-        try:
-            reports = runtestprotocol(item, nextitem=nextitem, log=False)
-        finally:
-            watch.done.set()
-            watch.join()
+    excused.clear()
+    with StallWatch(LEASE_MS) as watch:
+        reports = runtestprotocol(item, nextitem=nextitem, log=False)
         failed = [report for report in reports if report.failed]
-        if not (repeats_left and watch.longest_s and [r.when for r in failed] == ["call"]):
-            break
-        failed[0].outcome = "stalled"
-        item.ihook.pytest_runtest_logreport(report=failed[0])
+        late = len(failed) == 1 and item.stash.get(MISSED_TIME_BOUND, False)
+        if late:
+            time.sleep(KERNEL_TICK_S)  # The kernel adds up steal time at its next tick.
+    if late and watch.longest_ms and not excused:
+        excused.append(f"steal time: {watch.longest_ms} ms\n{failed[0].longreprtext}")
+        reports = runtestprotocol(item, nextitem=nextitem, log=False)
+    reports[-1].user_properties += [("excused", text) for text in excused]
     for report in reports:
         item.ihook.pytest_runtest_logreport(report=report)
     item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
     return True
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_report_teststatus(report):
-    return ("stalled", "R", "STALLED") if report.outcome == "stalled" else None
-
-
 def pytest_terminal_summary(terminalreporter):
-    for report in terminalreporter.stats.get("stalled", ()):
-        terminalreporter.line(f"STALLED by the hypervisor, and repeated: {report.nodeid}")
+    reports = [report for reports in terminalreporter.stats.values() for report in reports]
+    for report in reports:
+        for name, text in getattr(report, "user_properties", ()):
+            if name == "excused":
+                title = f"STALLED by the hypervisor, and repeated: {report.nodeid}"
+                terminalreporter.section(title, "-", yellow=True)
+                terminalreporter.line(text)

@@ -9,9 +9,11 @@ from ipaddress import ip_address
 
 from cluster.gate.deadlines import GateReader
 from hafw.errors import StateError
-from hafw.lab.drills.run import run_with_retry
+from hafw.lab.drills.report import is_inconclusive, render_drill
+from hafw.lab.drills.run import run_drill
 from hafw.lab.namespaces import SWITCH, namespace_of
 from hafw.node.local.client import LocalClient, Unavailable
+from tests.support.time_bounds import excused
 from tests.support.waiting import wait_15s as wait_for
 
 GROUP = 1
@@ -134,5 +136,9 @@ def big_policy(cluster, rules):
 
 
 def run(lab, drill, variant):
-    """Run a drill with retries, and return the last result."""
-    return [*run_with_retry(lab, drill, variant, lambda _text: None)][-1]
+    """Run a drill and return its result. An inconclusive drill uses up the test's only retry."""
+    result = run_drill(lab, drill, variant, print)
+    if is_inconclusive(result) and not excused:
+        excused.append(render_drill(result))
+        result = run_drill(lab, drill, variant, print)
+    return result

@@ -42,7 +42,9 @@ from hafw.lab.drills.steps import (
     Takeover,
     allowed_ms,
     cold_start_ns,
+    expiry_outages,
     fault_windows,
+    lost_only_during,
     packets_lost,
     probe_result,
     released_lease_early,
@@ -60,6 +62,7 @@ from hafw.lab.probes.plan import (
     tuple_of,
 )
 from hafw.lab.probes.record import lost_reason
+from hafw.lab.steal_time import StallWatch
 from hafw.lab.timeouts import WAIT_S_MAX, wait_until
 from hafw.report.charts import Timeline
 from hafw.report.lag import sample_lag
@@ -127,6 +130,7 @@ class Conductor:
             # Registered first, so that faults are undone after probes and checkers have stopped.
             self._stack.callback(self.faults.undo_all)
             self._stack.callback(self.machine.undo_all)
+            self._stalls = self._stack.enter_context(StallWatch(self.lab.config.lease.lease_ms))
             config_file = self.lab.config_file
             self.gate_checker = GateChecker(config_file, DRILL_GROUP)
             self._stack.callback(self.gate_checker.close)
@@ -404,8 +408,8 @@ class Conductor:
         self._strict += self.observer.strict("at the end")
         record = self.gate_checker.take()
         last = self.probes.final()
-        if self._lossless:
-            self._problems += packets_lost(self._plan, last.flows, self._steps)
+        losses, expiry_losses = self._packets_lost(record, last) if self._lossless else ([], [])
+        self._problems += losses
         self._problems += [f"unexpected traffic at {words}" for words in last.strangers]
         windows = fault_windows([step.fault_ns for step in self._steps], last.taken_ns)
         opened = [probe for probe in self._plan if probe.spec.flow in last.flows]
@@ -438,8 +442,21 @@ class Conductor:
             strict=self._strict,
             agent_late_ms=last.late_ms,
             timeline=self._timeline(record, last) if self._with_timeline else UNSET,
+            stolen_ms=self._stalls.longest_ms,
         )
-        return evaluate_drill(result, [problem, *self._problems] if problem else self._problems)
+        problems = [problem, *self._problems] if problem else self._problems
+        return evaluate_drill(result, problems, expiry_losses)
+
+    def _packets_lost(self, record: GateRecord, last: Snapshot) -> tuple[list[str], list[str]]:
+        """Describe the flows' lost packets: the unexplained ones, and those of expired leases."""
+        gateways = [record.changes(node) for node in record.deadlines.changes]
+        outages = expiry_outages(gateways, record.lease_ns)
+        unexplained: list[str] = []
+        expired: list[str] = []
+        for number, flow in last.flows.items():
+            losses = expired if lost_only_during(flow, outages) else unexplained
+            losses += packets_lost(self._plan, {number: flow}, self._steps)
+        return unexplained, expired
 
     def _timeline(self, record: GateRecord, last: Snapshot) -> Timeline:
         """Build the report's timeline: UDP answers, ACTIVE periods, faults and replication lag."""

@@ -68,6 +68,11 @@ class ActiveNode:
     counters: Counter[str] = field(default_factory=Counter, compare=False)
     """The counters of the node's hafw-leased."""
 
+    def has_lost_lease_since(self, before: ActiveNode) -> bool:
+        """Return True if hafw-leased has counted an expired lease since `before`."""
+        answered = before.epoch != 0
+        return answered and self.counters["leases_lost"] > before.counters["leases_lost"]
+
     def has_held_since(self, before: ActiveNode) -> bool:
         """Return True if this node has held its lease without a break since `before`.
 

@@ -65,6 +65,8 @@ class StepResult(msgspec.Struct, frozen=True):
     note: str = ""
     within_ms: float | None = None
     taken_within_ms: float | None = None
+    only_lease_lost: bool = False
+    """True if the only problem is that the ACTIVE node did not keep its lease."""
 
 
 class StrictReading(msgspec.Struct, frozen=True):
@@ -92,6 +94,10 @@ class DrillResult(msgspec.Struct, frozen=True):
     reasons: list[str] = []
     timeline: Timeline | msgspec.UnsetType = msgspec.UNSET
     """The data for charts, present only if an HTML report was requested."""
+    timing_reasons: list[str] = []
+    """The `reasons` that are missed time bounds, which a stall of the machine could explain."""
+    stolen_ms: int = 0
+    """The longest time for which the hypervisor stopped a CPU, or 0 if under half a lease."""
 
     @property
     def title(self) -> str:
@@ -124,14 +130,22 @@ def title_of(drill: str, variant: str) -> str:
     return f"{drill} ({variant})" if variant else drill
 
 
-def evaluate_drill(result: DrillResult, problems: Sequence[str] = ()) -> DrillResult:
+def evaluate_drill(
+    result: DrillResult, problems: Sequence[str] = (), expiry_losses: Sequence[str] = ()
+) -> DrillResult:
     """Evaluate a drill's measurements, and return the result with `reasons` and `passed` set.
 
     `problems` has failures that the conductor already found, such as a node that did not return.
+    `expiry_losses` describes the packets that a lossless drill lost while a lease had expired.
     """
-    reasons = list(problems)
+    reasons = [*problems, *expiry_losses]
     reasons += [f"{step.what}: {step.problem}" for step in result.steps if step.problem]
-    reasons += _delays(result)
+    timing = _delays(result)
+    reasons += timing
+    if result.gate is not None and result.gate.lease_cpu_stalled:
+        # The lease loops of a lab share one CPU, so its stall makes their leases expire.
+        timing += expiry_losses
+        timing += [f"{step.what}: {step.problem}" for step in result.steps if step.only_lease_lost]
     reasons += [
         f"flow lost: {probe.name} IPv{probe.family}: {probe.lost}"
         for probe in result.probes
@@ -142,7 +156,9 @@ def evaluate_drill(result: DrillResult, problems: Sequence[str] = ()) -> DrillRe
     if result.gate is None:
         reasons.append("checker (a) gave no verdict")
     elif result.gate.problem:
-        reasons.append(f"checker (a) could not decide: {result.gate.problem}")
+        paused = f"checker (a) could not decide: {result.gate.problem}"
+        reasons.append(paused)
+        timing.append(paused)
     if result.gate is not None and result.gate.dual_ms > 0:
         reasons.append(f"dual-ACTIVE for {in_ms(result.gate.dual_ms)} by the gates' deadlines")
     if result.frames is not None and result.frames.problem:
@@ -157,7 +173,9 @@ def evaluate_drill(result: DrillResult, problems: Sequence[str] = ()) -> DrillRe
     ]
     if not result.strict:
         reasons.append("strict TCP tracking was not checked")
-    return msgspec.structs.replace(result, passed=not reasons, reasons=reasons)
+    return msgspec.structs.replace(
+        result, passed=not reasons, reasons=reasons, timing_reasons=timing
+    )
 
 
 def _delays(result: DrillResult) -> list[str]:
@@ -188,20 +206,13 @@ def _too_long(step: StepResult, late_ms: float) -> list[str]:
 
 
 def is_inconclusive(result: DrillResult) -> bool:
-    """Return True if a drill failed only in ways that a measured stall of the machine explains.
+    """Return True if a drill only missed time bounds, and the hypervisor stalled a CPU in it.
 
-    The gate checker samples on two CPUs at real-time priority. If it took no sample for half a
-    lease, it has no verdict, and time limits are missed as well. The lease loops of a lab share
-    one CPU, so if that CPU alone stalls, their leases expire and any node may win the next epoch.
-    No stall explains a split brain or a lost flow.
+    A pause of the checker is no evidence by itself, because hafw's daemons can cause one. No stall
+    explains a split brain, an unexpected packet, a wrong byte or a lost flow.
     """
-    gate = result.gate
-    if gate is None or not result.reasons or not (gate.stalled or gate.lease_cpu_stalled):
-        return False
-    explained = int(gate.stalled) + len(_delays(result))
-    if gate.lease_cpu_stalled:
-        explained += sum(bool(s.problem) and s.epoch_after > s.epoch_before for s in result.steps)
-    return len(result.reasons) == explained
+    only_late = bool(result.reasons) and sorted(result.reasons) == sorted(result.timing_reasons)
+    return only_late and result.stolen_ms > 0
 
 
 def failed_to_start(drill: str, variant: str, seconds: float, reason: str) -> DrillResult:
@@ -378,6 +389,8 @@ def checker_lines(result: DrillResult) -> list[str]:
             line += f"; {frames.apart} forwarded twice at different moments (allowed)"
         lines.append(line)
     lines.append(f"agents' ticks were at most {result.agent_late_ms:.1f} ms late")
+    if result.stolen_ms:
+        lines.append(f"the hypervisor stopped a CPU for {result.stolen_ms} ms (steal time)")
     return lines
 
 

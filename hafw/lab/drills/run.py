@@ -186,7 +186,7 @@ def run_with_retry(
     result = run_drill(lab, drill, variant, say, drills, timeline)
     yield result
     if is_inconclusive(result):
-        say("no verdict: this machine stalled; repeating the drill")
+        say(f"no verdict after {result.stolen_ms} ms of steal time; repeating the drill")
         yield run_drill(lab, drill, variant, say, drills, timeline)
 
 

@@ -7,9 +7,10 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Literal
 
-from hafw.lab.checkers.overlap import DeadlineChange
+from hafw.lab.checkers.overlap import DeadlineChange, Span, taken_over_ns
 from hafw.lab.drills.faults import ActiveNode
 from hafw.lab.drills.report import ProbeResult, StepResult
+from hafw.lab.probes.loop import TICK_NS
 from hafw.lab.probes.plan import DrillProbe
 from hafw.lab.probes.record import FlowReport, outage_ns
 
@@ -19,7 +20,7 @@ Takeover = Literal["must", "anew", "stays", "never"]
 - `must`: another node becomes ACTIVE.
 - `anew`: any node, possibly the same one, becomes ACTIVE in a new epoch.
 - `stays`: the ACTIVE node stays, but may win a new epoch, as it must when its voters have
-  restarted (`cluster.lease.acceptor`).
+  restarted (`cluster.lease.acceptor`). Its lease must not expire meanwhile.
 - `never`: the ACTIVE node keeps its lease without a break (`ActiveNode.has_held_since`).
 """
 HELD_UP_T, GIVEN_UP_T, TAKEN_T = 2, 3, 4
@@ -103,6 +104,9 @@ def step_result(
     took_ms = None
     if taken_ns is not None and taken_ns < window[1]:
         took_ms = (taken_ns - step.fault_ns) / 1e6
+    move_problems = _move_problems(step, taken_over=took_ms is not None, given=given)
+    must_stay = step.takeover in ("stays", "never")
+    lease_lost = must_stay and bool(move_problems) and step.after.epoch > step.before.epoch
     return StepResult(
         what=step.what,
         at_s=(step.fault_ns - began_ns) / 1e9,
@@ -113,13 +117,12 @@ def step_result(
         takeover_ms=took_ms,
         outage_ms=outage_ms,
         ready_s=step.ready_s,
-        problem="; ".join(
-            [*step.problems, *_move_problems(step, taken_over=took_ms is not None, given=given)]
-        ),
+        problem="; ".join([*step.problems, *move_problems]),
         note="; ".join(step.notes),
         within_ms=step.within_ms,
         # A commanded step is timed from before the command, so it has no failover bound.
         taken_within_ms=None if step.commanded else step.within_ms,
+        only_lease_lost=lease_lost and not step.problems,
     )
 
 
@@ -133,7 +136,8 @@ def _move_problems(step: DrillStep, *, taken_over: bool, given: bool) -> list[st
         return []
     if taken_over or step.after.node != step.before.node:
         return [f"the group left {step.before.node}, where it should have stayed"]
-    if step.takeover == "never" and not step.after.has_held_since(step.before):
+    interrupted = step.takeover == "never" and not step.after.has_held_since(step.before)
+    if interrupted or step.after.has_lost_lease_since(step.before):
         return [f"{step.before.node} lost its lease and took it again"]
     return []
 
@@ -196,6 +200,29 @@ def packets_lost(
         times = ", ".join([*distinct][:SHOWN_MAX])
         found.append(f"{probe.name} IPv{probe.spec.family}: {words}; sent {times}")
     return found
+
+
+def expiry_outages(gateways: Sequence[Sequence[DeadlineChange]], lease_ns: int) -> list[Span]:
+    """Return the time from the last renewal of each expired lease until a lease after takeover."""
+    outages = []
+    for changes in gateways:
+        for old, new in pairwise(changes):
+            if not old.seen_ns < old.announce_ns < new.seen_ns:
+                continue  # The gate was closed, or the lease was renewed or released in time.
+            openings = [taken_over_ns(other, old.announce_ns) for other in gateways]
+            if opened_ns := min(filter(None, openings), default=0):
+                outages.append(Span(old.seen_ns, opened_ns + lease_ns))
+    return outages
+
+
+def lost_only_during(flow: FlowReport, outages: Sequence[Span]) -> bool:
+    """Return True if the outages account for all unanswered datagrams of a flow."""
+    # A report has the times of the first losses only, so their number must fit as well.
+    most = sum(outage.end_ns - outage.start_ns for outage in outages) // TICK_NS
+    return flow.sent - flow.exchanges <= most and all(
+        any(outage.start_ns <= sent_ns < outage.end_ns for outage in outages)
+        for sent_ns in flow.missing_ns
+    )
 
 
 def _when(at_ns: int, steps: Sequence[DrillStep]) -> str:

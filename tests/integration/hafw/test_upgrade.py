@@ -8,6 +8,7 @@ from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.steps import all_restarted
 from hafw.lab.probes.loop import now_ns
 from tests.support.earlier_release import RELEASES, TODAY, first_release_lab
+from tests.support.time_bounds import assert_drill_passed
 
 pytestmark = [pytest.mark.integration, pytest.mark.alone, pytest.mark.timeout(300)]
 OCTETS_S = 500_000
@@ -83,20 +84,13 @@ def leave_out_own_packets(judge):
     judge.take = taken
 
 
-def judged(folder, *arguments):
-    result = changed_over(folder / "once", *arguments)
-    # Retry if the machine stalled and the leases with it, but never after a proven split brain.
-    if result.gate.problem and not result.gate.dual_ms:
-        result = changed_over(folder / "again", *arguments)
-    return result.reasons
-
-
 @pytest.mark.parametrize("commit", RELEASES)
 def test_an_upgrade_node_by_node_loses_no_packet(lab_alone, tmp_path, commit):
-    assert judged(tmp_path, commit, ["today"]) == []
+    assert_drill_passed(changed_over(tmp_path / "lab", commit, ["today"]))
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("commit", RELEASES)
 def test_a_downgrade_and_a_second_upgrade_lose_no_packet(lab_alone, tmp_path, commit):
-    assert judged(tmp_path, commit, ["today", "first", "today"], None, (4, 6)) == []
+    releases = ["today", "first", "today"]
+    assert_drill_passed(changed_over(tmp_path / "lab", commit, releases, None, (4, 6)))

@@ -18,6 +18,7 @@ from sync.groups.synced import SILENT_S
 from tests.support.ct_namespaces import inside
 from tests.support.helper_fixture import FAMILY, OUTSIDE, helper_world, listener
 from tests.support.plain_flows import Flow, IdleTcp, Ping, TwoWayUdp, broken
+from tests.support.time_bounds import assert_in_time
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
@@ -115,14 +116,16 @@ def test_a_syn_flood_replicates_nothing_and_harms_nothing():
         assert other.table().keys() == replicas
         # A UDP flow causes one more delta when it becomes a stream.
         assert deltas(one) - said <= len(flows)
+        silent_s = 0
         for gateway in (one, other):
             assert all(beacon.synced[1] for beacon in gateway.beacons)
             gaps = zip(gateway.heard_at, gateway.heard_at[1:], strict=False)
-            assert max(after - heard for heard, after in gaps) < SILENT_S
+            silent_s = max(silent_s, *(after - heard for heard, after in gaps))
         assert one.counter("event_overruns") == 0
         world.refuse_new(2)
         world.power_cut()
         assert broken(flows) == {}
+        assert_in_time(silent_s < SILENT_S, f"no beacon for {silent_s:.2f} s")
         assert other.table().keys() <= replicas
 
 

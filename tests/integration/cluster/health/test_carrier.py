@@ -10,6 +10,7 @@ from hafw.lab.drills.faults import ClusterObserver
 from hafw.lab.probes.plan import ProbeSet, lab_addresses, plan_probes
 from hafw.lab.probes.record import lost_reason, outage_ns
 from tests.support.running import Running, boottime_ns
+from tests.support.time_bounds import assert_in_time, assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
@@ -57,11 +58,12 @@ def test_group_leaves_a_node_without_carrier_and_its_flows_go_on(cluster):
             flow = probe.spec.flow
             reason = lost_reason(before.flows[flow], after.flows[flow], exchanges=5, bound_s=2)
             assert not reason, f"{probe.name}: {reason}"
-            outage_ms = outage_ns(after.flows[flow], begun_ns, after.taken_ns) / 1e6
-            assert outage_ms < 1000, f"{probe.name}: {outage_ms:.0f} ms"
+        for probe in probes.probes:
+            outage_ms = outage_ns(after.flows[probe.spec.flow], begun_ns, after.taken_ns) / 1e6
+            assert_in_time(outage_ms < 1000, f"{probe.name}: {outage_ms:.0f} ms")
         ip("hafw-sw", f"link set {node}-lan0 up")
         time.sleep(1)
-        assert cluster.holders() == [other], "no fail-back"
+        assert_still_holder(cluster.holders(), other)  # There is no failback.
     finally:
         ip("hafw-sw", f"link set {node}-lan0 up")
         probes.close()
@@ -76,8 +78,8 @@ def test_holder_stays_when_no_node_has_carrier(cluster):
         ip("hafw-sw", f"link set {node}-lan0 down")
         wait_for("it has none", lambda: "no carrier" in str(cluster.leased(node).unfit), 0.3)
         time.sleep(1)
-        assert cluster.holders() == [node]
-        assert ClusterObserver(cluster.lab).holder().has_held_since(held)
+        assert_still_holder(cluster.holders(), node)
+        assert_lease_kept(ClusterObserver(cluster.lab).holder().has_held_since(held))
     finally:
         for gateway in cluster.gateways:
             ip("hafw-sw", f"link set {gateway}-lan0 up")

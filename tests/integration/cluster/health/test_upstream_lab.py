@@ -10,6 +10,7 @@ import pytest
 from hafw.lab.drills.faults import ClusterObserver
 from hafw.lab.timeouts import wait_until
 from tests.support.own_lab import own_lab
+from tests.support.time_bounds import assert_lease_kept
 
 pytestmark = [
     pytest.mark.integration, pytest.mark.timed, pytest.mark.long, pytest.mark.timeout(600),
@@ -42,9 +43,9 @@ def test_a_router_that_answers_nobody_moves_nothing(lab):
     try:
         assert wait_until(10, lambda: all(alarmed(sight, lab.gateways)))
         time.sleep(LOOK_S)
-        assert sight.holder() == before
+        assert_lease_kept(sight.holder() == before)
     finally:
         mute(lab, False)
     assert wait_until(10, lambda: not any(alarmed(sight, lab.gateways)))
     time.sleep(LOOK_S)
-    assert sight.holder() == before
+    assert_lease_kept(sight.holder() == before)

@@ -12,6 +12,7 @@ import time
 import pytest
 
 from hafw.config.cpus import lease_cpu, usable_cpus
+from hafw.lab import steal_time
 from hafw.lab.drills.catalogue import rows
 from hafw.lab.drills.run import run_with_retry
 from tests.support.running import run
@@ -210,20 +211,24 @@ while time.monotonic() < end:
 
 
 @pytest.mark.long  # It would make the leases of any other lab on the machine expire.
-def test_a_row_is_repeated_if_the_lease_cpu_stalls(lab, monkeypatch):
+@pytest.mark.parametrize("stolen", [True, False])
+def test_a_row_is_repeated_only_if_the_hypervisor_took_the_lease_cpu(lab, monkeypatch, stolen):
     from hafw.lab.drills.faults import FaultInjector
 
     cut = FaultInjector.cut
+    stolen_ms = [0]
+    monkeypatch.setattr(steal_time, "read_stolen_ms", lambda _fd: list(stolen_ms))
 
     def cut_and_stall_once(self, *words):
-        monkeypatch.undo()
+        monkeypatch.setattr(FaultInjector, "cut", cut)
         at_ns = cut(self, *words)
         cpu = lease_cpu(lab.config.cpus, usable_cpus())
         subprocess.run([sys.executable, "-c", OCCUPY_CPU, str(cpu)], check=True)
+        stolen_ms[0] = 120 if stolen else 0
         return at_ns
 
     monkeypatch.setattr(FaultInjector, "cut", cut_and_stall_once)
     first, *others = run_with_retry(lab, "sync-links", "active", lambda _text: None)
     assert first.steps[0].epoch_after > first.steps[0].epoch_before
     assert not first.passed
-    assert [result.reasons for result in others] == [[]], first.reasons
+    assert [result.reasons for result in others] == ([[]] if stolen else []), first.reasons

@@ -25,6 +25,7 @@ from hafw.lab.timeouts import IdleTimeout
 from hafw.node.local.client import LocalClient, Unavailable
 from tests.support.paths import SUPPORT
 from tests.support.running import GROUP, Running, big_policy, boottime_ns
+from tests.support.time_bounds import assert_in_time, assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
@@ -156,7 +157,7 @@ def renewals_during(cluster, action):
     action()
     time.sleep(0.3)
     after = cluster.group(node)
-    assert cluster.holders() == [node]
+    assert_still_holder(cluster.holders(), node)
     return before.epoch, after.epoch
 
 
@@ -174,7 +175,7 @@ def test_20000_rules_by_our_own_path_do_not_cost_the_lease(cluster, tmp_path):
 
     try:
         before, after = renewals_during(cluster, load)
-        assert before == after
+        assert_lease_kept(before == after)
     finally:
         code, output = cluster.run(node, hafwctl, "policy", "apply", original, timeout_s=120)
         assert code == 0, output
@@ -194,7 +195,7 @@ def test_20000_rules_by_a_bare_nft_on_the_policy_cpu_do_not_cost_the_lease(clust
 
     try:
         before, after = renewals_during(cluster, load)
-        assert before == after
+        assert_lease_kept(before == after)
     finally:
         cluster.run(node, *nft, "delete", "table", "inet", "foreign", timeout_s=120)
 
@@ -213,7 +214,8 @@ def test_power_cut_with_a_dead_syncd_moves_the_group_within_ten_leases(cluster, 
     wait_for(f"{new} takes over", lambda: cluster.announces(new), 5)
     if how == "stopped":
         os.kill(pid, signal.SIGCONT)
-    assert won_after(cut, cluster.lab) <= 10 * LEASE_S
+    took_s = won_after(cut, cluster.lab)
+    assert_in_time(took_s <= 10 * LEASE_S, f"{took_s:.2f} s")
 
 
 def test_death_of_the_active_node_during_the_others_snapshot(cluster):
@@ -241,7 +243,8 @@ def test_death_of_the_active_node_during_the_others_snapshot(cluster):
     cut = datetime.now(UTC)
     cluster.lab.silence(old)
     wait_for(f"{new} takes over", lambda: cluster.announces(new), 5)
-    assert won_after(cut, cluster.lab) <= 10 * LEASE_S
+    took_s = won_after(cut, cluster.lab)
+    assert_in_time(took_s <= 10 * LEASE_S, f"{took_s:.2f} s")
     for node in (old, new):
         cluster.run(node, "conntrack", "-D", "-p", "udp", "--dport", "7")
 
@@ -259,7 +262,7 @@ def test_cold_start_gives_an_active_node_within_the_restart_wait_plus_three_seco
     wait_for("somebody is ACTIVE", lambda: len(cluster.holders()) == 1, 30)
     lab.wait_ready(30)
     took_s = (min(times("lease_won", lab)) - max(times("started", lab))).total_seconds()
-    assert took_s <= RESTART_WAIT_MS / 1000 + 3, f"{took_s:.1f} s"
+    assert_in_time(took_s <= RESTART_WAIT_MS / 1000 + 3, f"{took_s:.1f} s")
 
 
 def won_after(cut, lab):

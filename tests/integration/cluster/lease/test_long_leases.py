@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.own_lab import own_lab
 from tests.support.running import Running, big_policy
+from tests.support.time_bounds import assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = [
@@ -47,9 +48,11 @@ def test_a_large_policy_on_the_active_node_moves_nothing(cluster, tmp_path):
     assert loaded[0][0] == 0, loaded[0][1]
     assert max(left) > 500, "held by a long lease meanwhile"
     after = cluster.leased(node)
-    assert cluster.holders() == [node]
-    assert after.groups[0].epoch == before.groups[0].epoch
-    assert after.counters.get("leases_lost", 0) == before.counters.get("leases_lost", 0)
+    assert_still_holder(cluster.holders(), node)
+    assert_lease_kept(after.groups[0].epoch == before.groups[0].epoch)
+    assert_lease_kept(
+        after.counters.get("leases_lost", 0) == before.counters.get("leases_lost", 0)
+    )
     wait_for("the usual lease", lambda: cluster.group(node).lease_left_ms <= LEASE_MS, 5)
     assert cluster.leased(node).lease_ms == LEASE_MS
-    assert cluster.group(node).epoch == before.groups[0].epoch
+    assert_lease_kept(cluster.group(node).epoch == before.groups[0].epoch)

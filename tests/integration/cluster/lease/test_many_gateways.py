@@ -13,6 +13,7 @@ from hafw.node.local.client import LocalClient, Unavailable
 from hafw.paths import NodePaths
 from tests.support.commands import table, well
 from tests.support.running import boottime_ns
+from tests.support.time_bounds import assert_lease_kept
 from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
@@ -128,7 +129,7 @@ def test_a_dead_nodes_group_goes_to_its_next_and_the_other_stays(cluster):
         lab.silence("gw2")
         wait_for("the next of its order", lambda: cluster.held(main="gw1", group2="gw3"), BOUND_S)
         lives_on(probes)
-        assert _epoch("main") == epoch, "the other group noticed nothing"
+        other_group_undisturbed = _epoch("main") == epoch
         lab.heal("gw2")
         lab.wait_ready(30)
         lives_on(probes)
@@ -150,6 +151,7 @@ def test_a_dead_nodes_group_goes_to_its_next_and_the_other_stays(cluster):
         for judge in judges:
             judge.close()
     assert [verdict.dual_ms for verdict in verdicts] == [0] * len(judges)
+    assert_lease_kept(other_group_undisturbed)
 
 
 def _replicated(lab, active):

@@ -19,6 +19,7 @@ from hafw.messages import LeasedStatus
 from hafw.node.local.client import LocalClient
 from hafw.node.network.setup import prepare_node, teardown_node
 from tests.support.gate_env import CONFIG_TEXT, GROUP, built_net, now_ns
+from tests.support.time_bounds import assert_still_holder
 from tests.support.waiting import wait_5s as wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
@@ -95,7 +96,7 @@ class Pair:
 
     def stays(self, node, looks):
         for _ in range(looks):
-            assert self.active() == [node]
+            assert_still_holder(self.active(), node)
 
 
 @pytest.fixture

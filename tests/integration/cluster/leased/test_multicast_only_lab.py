@@ -3,6 +3,7 @@
 import pytest
 
 from tests.support.running import Running, dropped_in_switch
+from tests.support.time_bounds import assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
@@ -46,5 +47,6 @@ def test_unicast_copies_are_sent_only_while_multicast_is_lost(shared_lab, lossy)
     with dropped_in_switch(f"{match} ip daddr {shared_lab.config.lease.multicast}"):
         both = {name: 1 if name in lossy else 2 for name in single}
         wait_for_copies("unicast copies arrive on every path", both)
-    assert (cluster.holders(), lost_leases()) == ([active], lost)
+    assert_still_holder(cluster.holders(), active)
+    assert_lease_kept(lost_leases() == lost)
     wait_for_copies("the unicast copies stop again", single)

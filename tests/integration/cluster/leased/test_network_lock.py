@@ -12,6 +12,7 @@ import pytest
 
 from hafw.kernel.netns import empty_namespace, entered
 from tests.support.running import Running
+from tests.support.time_bounds import assert_lease_kept, assert_still_holder
 
 pytestmark = [pytest.mark.integration, pytest.mark.alone]
 CPU = str(min(os.sched_getaffinity(0)))
@@ -35,4 +36,5 @@ def test_the_lease_holds_while_somebody_has_the_lock(shared_lab):
     node = cluster.active()
     epoch = cluster.epoch(node)
     assert any(hold_the_lock(30 << n) > HELD_S for n in range(10))
-    assert (cluster.holders(), cluster.epoch(node)) == ([node], epoch)
+    assert_still_holder(cluster.holders(), node)
+    assert_lease_kept(cluster.epoch(node) == epoch)

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.support.running import Running, dropped_in_switch
+from tests.support.time_bounds import assert_lease_kept
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
@@ -43,4 +44,4 @@ def test_a_silent_path_ends_the_rest_and_not_the_lease(shared_lab, cut):
         wait_for("the silent paths", lambda: silent() == {*cut})
         assert not rests(cluster, active)
     wait_for("the next rest", lambda: rests(cluster, active), PATIENCE_S)
-    assert cluster.epoch(active) == epoch
+    assert_lease_kept(cluster.epoch(active) == epoch)

@@ -24,6 +24,7 @@ from tests.support.aws_lab import DEVICE, checked_load, mock_cloud
 from tests.support.aws_load import IPV4
 from tests.support.commands import hafwctl, well
 from tests.support.mock_ec2 import ENIS, INSIDE, PUBLIC, ROUTES
+from tests.support.time_bounds import assert_in_time
 from tests.support.waiting import wait_20s, wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.usefixtures("lab_alone")]
@@ -209,7 +210,8 @@ class TestWithWitness:
             f"{len(lost)} lost, outage {outage_s:.2f} s\n"
         )
         assert lost == []
-        assert delay_s < outage_s <= lease_s + delay_s + MARGIN_S
+        assert outage_s > delay_s
+        assert_in_time(outage_s <= lease_s + delay_s + MARGIN_S, f"{outage_s:.2f} s")
 
 
 @pytest.mark.parametrize("flows", [400, pytest.param(10_000, marks=long)])

@@ -24,6 +24,7 @@ from hafw.lab.probes.loop import now_ns
 from hafw.lab.probes.plan import Addresses
 from hafw.node.network.setup import prepare_node, teardown_node
 from tests.support.gate_env import CONFIG_TEXT, GROUP, Renewal, built_net
+from tests.support.time_bounds import assert_gates_clean, assert_in_time
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed]
@@ -104,9 +105,9 @@ def test_shut_gates_and_one_holder_after_the_other_are_clean(nodes, judge):
     over_ns = now_ns()
     record = judge.take()
     found = record.verdict([])
-    assert found.clean, found
     assert found.unguarded_ms == 0
-    assert found.samples > 300
+    assert_gates_clean(found)
+    assert_in_time(found.samples > 300, f"only {found.samples} samples")
     takeover_ns = record.takeover_ns(start_ns, "gw1")
     assert takeover_ns is not None
     assert second_ns < takeover_ns < over_ns
@@ -122,7 +123,8 @@ def test_a_busy_cpu_does_not_blind_the_judge_of_the_gates(nodes, judge):
     assert held.returncode == 0, held.stderr
     held_ms = float(held.stdout)
     assert held_ms >= 200
-    assert verdict(judge).sample_gap_max_ms < held_ms / 2
+    gap_ms = verdict(judge).sample_gap_max_ms
+    assert_in_time(gap_ms < held_ms / 2, f"no sample for {gap_ms} ms")
 
 
 def test_two_holders_at_once_are_dual(nodes, judge):
@@ -181,8 +183,8 @@ def test_a_device_that_lost_a_program_is_open_until_it_is_down(nodes, judge):
         discard_until_checked_again(judge)
         time.sleep(LOOK_S)
     found = verdict(judge)
-    assert found.clean, found
     assert found.unguarded_ms == 0
+    assert_gates_clean(found)
 
 
 def test_processes_that_do_not_look_do_not_acquit(nodes, judge):
@@ -199,7 +201,7 @@ def test_processes_that_do_not_look_do_not_acquit(nodes, judge):
     assert "no sample of the gates was taken for" in found.problem
     assert "the interfaces were not checked for" in found.problem
     time.sleep(LOOK_S)
-    assert verdict(judge).problem == "", "the gap was judged already"
+    assert_gates_clean(verdict(judge))  # The gap has been reported already.
 
 
 def test_a_wiped_node_is_shut_and_followed_when_it_returns(nodes, judge):
@@ -217,7 +219,7 @@ def test_a_wiped_node_is_shut_and_followed_when_it_returns(nodes, judge):
         time.sleep(0.1)
     record = judge.take()
     found = record.verdict([])
-    assert found.clean, found
+    assert_gates_clean(found)
     back_ns = record.takeover_ns(gone_ns, "gw2")
     assert back_ns is not None, "the new page of gw1 was not found"
 

@@ -11,9 +11,11 @@ import pytest
 from hafw.errors import RefusedError
 from hafw.human import epoch_era
 from hafw.lab.drills.faults import ClusterObserver, FaultInjector
-from hafw.lab.drills.run import lab_for_drills, run_with_retry
+from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import call_in, namespace_of
+from tests.support.running import run
+from tests.support.time_bounds import excused
 from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.drills]
@@ -50,6 +52,8 @@ def test_drills_pass_and_leave_the_lab_up(lab, tmp_path):
     reasons = [line for line in done.stdout.splitlines() if "FAILED" in line]
     assert done.returncode == 0, "\n".join([*reasons, done.stdout, done.stderr])
     report = read(file)
+    if report["unjudged"]:
+        excused.append(done.stdout)
     assert report["passed"]
     assert [(d["drill"], d["variant"]) for d in report["drills"]] == [
         ("power-cut", "restart"), ("power-cut", "heal"), ("freeze", ""), ("kill", ""),
@@ -97,6 +101,8 @@ def test_ten_times_all_drills_lose_nothing(lab, tmp_path):
         "drill", "run", *CLASSIC, "--repeat", "10", "--json", str(file), wait_s=10 * ALL_WAIT_S
     )
     report = read(file)
+    if report["unjudged"]:
+        excused.append(done.stdout)
     assert len(report["drills"]) == 10 * 5
     for drill in report["drills"]:
         assert drill["reasons"] == [], drill["drill"]
@@ -175,6 +181,6 @@ def test_a_new_epoch_for_a_voter_that_restarted_earlier_is_not_a_lost_lease(lab)
     backup = observer.others(before.node)[0]
     FaultInjector(lab).kill(backup, "leased")
     wait_for("the BACKUP votes again", lambda: observer.may_vote(backup), 30)
-    *_, result = run_with_retry(lab, "witness", "gone", print)
+    result = run(lab, "witness", "gone")
     assert result.reasons == []
     assert epoch_era(observer.holder().epoch) > epoch_era(before.epoch)

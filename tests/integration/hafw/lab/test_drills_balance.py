@@ -5,6 +5,7 @@ from click.testing import CliRunner
 
 from hafw.cli.main import cli
 from hafw.lab.bench.dispatch import measure_dispatch, render_dispatch
+from tests.support.time_bounds import excused
 
 pytestmark = [
     pytest.mark.integration,
@@ -19,6 +20,8 @@ def test_flows_are_shared_and_outlive_their_owner():
     words = "drill balance owner-cut --gateways 2 --flows 1000 --heartbeat-ms 100 --lease-ms 500"
     done = CliRunner().invoke(cli, words)
     assert done.exit_code == 0, done.output
+    if "had no verdict" in done.output:
+        excused.append(done.output)
     assert "flows shared 50/0 (gw1 1000, gw2 0)" in done.output
     assert ", 0 retransmitted" not in done.output, "the capture sees what a cut causes"
 

@@ -11,11 +11,11 @@ import pytest
 
 from hafw.kernel.netns import entered
 from hafw.lab.config_files import routed_config_file
-from hafw.lab.drills.run import run_with_retry
 from hafw.lab.namespaces import namespace_path
 from hafw.lab.probes.plan import lab_addresses
 from tests.support.own_lab import own_lab
 from tests.support.routed_layouts import LAYOUTS
+from tests.support.running import run
 
 pytestmark = [
     pytest.mark.integration,
@@ -79,7 +79,7 @@ def test_an_invalid_policy_is_refused_before_anything_is_built(tmp_path):
 def test_flows_survive_a_power_cut_and_late_routers_lose_no_packet(tmp_path):
     with own_lab(tmp_path, LEASE, cluster=routed_config_file().read_text()) as lab:
         for name, variant in (("late-routers", ""), ("power-cut", "heal")):
-            *_, result = run_with_retry(lab, name, variant, print)
+            result = run(lab, name, variant)
             assert result.passed, result.reasons
 
 
@@ -89,7 +89,7 @@ def test_without_the_relay_late_routers_lose_packets(tmp_path):
         for router in ("r-sync0", "r-sync1"):
             rule = f"ip rule add ipproto udp dport {lab.config.routed.relay_port} blackhole"
             assert lab.spawn(router, rule.split()).wait() == 0
-        *_, result = run_with_retry(lab, "late-routers", "", print)
+        result = run(lab, "late-routers", "")
     assert not result.passed
     assert all(step.outage_ms > 4000 for step in result.steps)
     assert all(probe.missing for probe in result.probes if "udp" in probe.name)

@@ -28,6 +28,7 @@ from hafw.policy.store.files import PolicyStore
 from tests.support.earlier_release import TODAY, first_release_lab
 from tests.support.own_lab import FOLDER, own_lab
 from tests.support.running import Running
+from tests.support.time_bounds import assert_drill_passed, assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_20s as wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed]
@@ -162,8 +163,9 @@ class Cluster(Running):
         ) as run:
             run.establish()
             run.fault("policy", step, takeover="never")
-            assert "\n".join(run.finish("policy", "").reasons) == ""
-        assert (self.holders(), self.epoch(active)) == ([active], epoch)
+            assert_drill_passed(run.finish("policy", ""))
+        assert_still_holder(self.holders(), active)
+        assert_lease_kept(self.epoch(active) == epoch)
 
 
 @pytest.fixture(scope="class")
@@ -542,7 +544,8 @@ class TestKills:
         time.sleep(1)  # hafwd polls Raft once a second.
         wait_for(f"{allowed}: {said}", lambda: any(map(cluster.all_have, allowed)))
         wait_for("its end", lambda: not self.workers(cluster))
-        assert (cluster.holders(), cluster.epoch(active)) == ([active], epoch)
+        assert_still_holder(cluster.holders(), active)
+        assert_lease_kept(cluster.epoch(active) == epoch)
 
     def workers(self, cluster):
         found = []

@@ -18,6 +18,7 @@ from hafw.instance import running_pid
 from hafw.lab.drills.faults import ClusterObserver
 from tests.support.commands import hafwctl
 from tests.support.running import Running
+from tests.support.time_bounds import assert_in_time, assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
@@ -172,8 +173,8 @@ def test_a_killed_hafwd_on_the_active_node_disturbs_nothing(cluster):
     wait_for("another hafwd", lambda: running_pid(paths, "hafwd") not in (None, pid))
     settled_status()
     assert children(cluster, active) == before
-    assert cluster.active() == active
-    assert ClusterObserver(cluster.lab).holder().has_held_since(held)
+    assert_still_holder(cluster.holders(), active)
+    assert_lease_kept(ClusterObserver(cluster.lab).holder().has_held_since(held))
     row = rows(status(), "policy", node=active)[0]
     assert row["generation"] == generation, "the policy was loaded again for nothing"
     assert rows(status(), "counters", node=active, counter="devices_set_up")[0]["value"] == 0
@@ -218,7 +219,7 @@ def test_a_deleted_device_on_the_backup_comes_back_gated_and_silent(cluster):
     assert cluster.run(backup, "ip", "link", "del", "hv1-lan")[0] == 0
 
     def mended():
-        assert cluster.holders() == [active]
+        assert_still_holder(cluster.holders(), active)
         (row,) = rows(status(), "devices", node=backup, segment="lan")
         return bool(row["present"] and row["up"] and row["gated"])
 
@@ -267,7 +268,7 @@ def test_a_move_says_what_moves_and_asks(cluster):
     assert f"moves from {active} to {backup}" in result.stderr
     assert "192.0.2.254" in result.stderr
     assert result.stderr.endswith("hafwctl: aborted\n")
-    assert cluster.active() == active
+    assert_still_holder(cluster.holders(), active)
 
 
 def test_a_move_from_outside_finds_the_holder(cluster):
@@ -340,9 +341,9 @@ def test_raft_may_die_on_every_node_and_no_lease_notices(cluster):
         os.kill(pid, signal.SIGKILL)
     until = time.monotonic() + 1.5
     while time.monotonic() < until:
-        assert cluster.announces(active), "the gate was shut for a moment"
+        assert_in_time(cluster.announces(active), "the gate was shut for a moment")
         time.sleep(0.001)
-    assert ClusterObserver(cluster.lab).holder().has_held_since(held)
+    assert_lease_kept(ClusterObserver(cluster.lab).holder().has_held_since(held))
     cluster.lab.wait_ready(20)  # This includes a Raft leader on every node.
     assert all(cluster.lab.pids(node)["raftd"] != pids[node] for node in nodes)
     # A node that knows the leader may not have applied its log yet.

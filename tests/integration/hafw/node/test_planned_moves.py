@@ -14,6 +14,7 @@ from hafw.lab.namespaces import kill_all_in, namespace_of
 from hafw.paths import NodePaths
 from tests.support.commands import hafwctl, table, well
 from tests.support.running import Running
+from tests.support.time_bounds import excused
 from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
@@ -190,8 +191,9 @@ def test_with_preempt_and_an_order_the_group_goes_where_it_should(cluster):
 def lossless(lab, drill, times):
     """Run the drill `times` times, and require that no packet is lost."""
     for _ in range(times):
-        for result in run_with_retry(lab, drill, "", lambda _text: None):
-            assert [probe.missing for probe in result.probes] == [0] * 16, render_drill(result)
+        *stalled, result = run_with_retry(lab, drill, "", lambda _text: None)
+        excused.extend(map(render_drill, stalled))
+        assert [probe.missing for probe in result.probes] == [0] * 16, render_drill(result)
         assert result.reasons == []
 
 

@@ -11,6 +11,7 @@ from hafw.lab.lab import Lab
 from hafw.node.membership.voters import redundancy_warning
 from tests.support.commands import hafwctl, told
 from tests.support.running import Running, in_force
+from tests.support.time_bounds import assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
@@ -44,9 +45,9 @@ def held_throughout(cluster):
     epoch = cluster.epoch(active)
     lost = cluster.leased(active).counters.get("leases_lost", 0)
     yield active
-    assert cluster.holders() == [active]
-    assert cluster.epoch(active) == epoch
-    assert cluster.leased(active).counters.get("leases_lost", 0) == lost
+    assert_still_holder(cluster.holders(), active)
+    assert_lease_kept(cluster.epoch(active) == epoch)
+    assert_lease_kept(cluster.leased(active).counters.get("leases_lost", 0) == lost)
 
 
 def members(node):

@@ -29,6 +29,7 @@ from hafw.policy.loader.client import (
 )
 from hafw.policy.loader.kernel_state import kernel_contents, loaded_marker
 from tests.support.policy_namespaces import LAB, SERVER
+from tests.support.time_bounds import assert_in_time
 
 pytestmark = pytest.mark.integration
 
@@ -531,11 +532,8 @@ def test_a_load_leaves_the_lease_cpu_alone(site):
     if len(online) < 2:
         pytest.skip("one CPU: nothing to keep apart")
     file = many_rules(site.run_root, 10_000)
-    worst_ms = [_worst_tick_ms(site, file, online[-1])]
-    while worst_ms[-1] >= 40 and len(worst_ms) < 3:
-        # Retry, because other kernel work can delay that CPU too. Our load would do so every time.
-        worst_ms.append(_worst_tick_ms(site, file, online[-1]))
-    assert worst_ms[-1] < 40, worst_ms
+    worst_ms = _worst_tick_ms(site, file, online[-1])
+    assert_in_time(worst_ms < 40, f"a tick was {worst_ms} ms late")
 
 
 def _worst_tick_ms(site, policy, cpu):

@@ -1,7 +1,6 @@
 """Test that each kind of failure fails a drill, and how the verdict is displayed."""
 
 import json
-from typing import Any
 
 import msgspec
 import pytest
@@ -156,49 +155,58 @@ def test_repeated_rows_are_one_line_each_with_all_their_packets():
     assert last.startswith("5 drills, all passed")
 
 
-def test_a_run_without_a_verdict_is_told_from_one_that_failed():
-    stood = changed(
-        GATE, problem="no sample of the gates was taken for 80.0 ms, which is more", stalled=True
-    )
-    run = evaluate_drill(changed(GOOD, gate=stood))
-    assert is_inconclusive(run)
-    assert not run.passed
-    # A stalled machine also makes the step late, so only another run can decide.
-    assert is_inconclusive(
-        evaluate_drill(changed(GOOD, gate=stood, steps=[changed(STEP, within_ms=9.0)]))
-    )
-    assert not is_inconclusive(evaluate_drill(changed(GOOD, steps=[changed(STEP, within_ms=9.0)])))
-    assert not is_inconclusive(evaluate_drill(GOOD))
-    worse: list[dict[str, Any]] = [{"probes": [changed(PROBE, lost="gone")]}, {"strict": []}]
-    for changes in worse:
-        assert not is_inconclusive(evaluate_drill(changed(GOOD, gate=stood, **changes)))
-    assert not is_inconclusive(evaluate_drill(changed(GOOD, gate=stood), ["1 packet lost"]))
-    assert not is_inconclusive(evaluate_drill(changed(GOOD, gate=changed(stood, dual_ms=1.0))))
+PAUSED = changed(GATE, problem=f"{NO_SAMPLE} for 80.0 ms", stalled=True, lease_cpu_stalled=True)
+MOVED = changed(STEP, problem="the group left gw1", only_lease_lost=True)
+STALLED = changed(GOOD, gate=PAUSED, steps=[MOVED], stolen_ms=80)
+
+
+@pytest.mark.parametrize(
+    ("changes", "expiry_losses"),
+    [
+        ({"gate": PAUSED}, []),
+        ({"steps": [changed(STEP, within_ms=9.0)]}, []),
+        ({"gate": PAUSED, "steps": [MOVED]}, ["90 packets lost"]),
+    ],
+)
+def test_a_missed_time_bound_is_excused_only_by_steal_time(changes, expiry_losses):
+    result = evaluate_drill(changed(GOOD, **changes), [], expiry_losses)
+    assert not result.passed
+    assert not is_inconclusive(result)
+    assert is_inconclusive(changed(result, stolen_ms=80))
+
+
+def test_a_stall_of_another_cpu_explains_no_expired_lease():
+    assert not is_inconclusive(evaluate_drill(changed(STALLED, gate=GATE)))
+    assert not is_inconclusive(evaluate_drill(changed(GOOD, stolen_ms=80), [], ["1 packet lost"]))
+
+
+@pytest.mark.parametrize(
+    ("changes", "problems"),
+    [
+        ({"gate": changed(PAUSED, dual_ms=0.1)}, []),
+        ({"frames": changed(FRAMES, dual_ms=1.0)}, []),
+        ({"probes": [changed(PROBE, lost="gone")]}, []),
+        ({"steps": [changed(STEP, problem="requirement not met: no flow lost")]}, []),
+        ({"strict": []}, []),
+        ({}, ["unexpected traffic at the server"]),
+        ({}, ["1 packet lost"]),
+    ],
+)
+def test_no_stall_excuses_anything_else(changes, problems):
+    assert is_inconclusive(evaluate_drill(STALLED))
+    assert not is_inconclusive(evaluate_drill(changed(STALLED, **changes), problems))
+
+
+def test_a_stall_and_the_repeats_are_shown():
+    assert "the CPU of the lease loops stalled" in render_drill(STALLED)
+    assert "80 ms (steal time)" in render_drill(STALLED)
     shown = render_report(changed(report(evaluate_drill(GOOD)), unjudged=2))
     assert "2 more had no verdict" in shown
 
 
-def test_a_stall_of_the_lease_cpu_explains_only_a_new_epoch_and_delays():
-    stalled = changed(GATE, lease_cpu_stalled=True)
-    moved = changed(STEP, problem="the group left gw1", taken_within_ms=9.0)
-    assert moved.epoch_after > moved.epoch_before
-    assert is_inconclusive(evaluate_drill(changed(GOOD, gate=stalled, steps=[moved])))
-    assert not is_inconclusive(evaluate_drill(changed(GOOD, steps=[moved])))
-    assert not is_inconclusive(evaluate_drill(changed(GOOD, gate=stalled))), "it passed"
-    assert "the CPU of the lease loops stalled" in render_drill(changed(GOOD, gate=stalled))
-    worse: list[dict[str, Any]] = [
-        {"steps": [changed(moved, epoch_after=moved.epoch_before)]},
-        {"probes": [changed(PROBE, lost="gone")]},
-        {"gate": changed(stalled, dual_ms=1.0)},
-    ]
-    for changes in worse:
-        run = changed(GOOD, **{"gate": stalled, "steps": [moved], **changes})
-        assert not is_inconclusive(evaluate_drill(run))
-
-
 def test_a_run_without_a_verdict_is_made_again_once(monkeypatch):
-    stood = changed(GATE, problem=f"{NO_SAMPLE} for 80.0 ms", stalled=True)
-    blind, good = evaluate_drill(changed(GOOD, gate=stood)), evaluate_drill(GOOD)
+    blind = evaluate_drill(STALLED)
+    good = evaluate_drill(changed(GOOD, stolen_ms=80))
     bad = evaluate_drill(changed(GOOD, strict=[]))
     for made, wanted in (
         ([good, bad], [good]),
@@ -220,7 +228,7 @@ def test_the_json_keys_are_a_contract():
     (drill,) = document["drills"]
     assert set(drill) == {
         "drill", "variant", "seconds", "probes", "steps", "gate", "frames", "strict",
-        "agent_late_ms", "passed", "reasons",
+        "agent_late_ms", "passed", "reasons", "timing_reasons", "stolen_ms",
     }  # fmt: skip
     assert set(drill["probes"][0]) == {
         "name", "family", "outage_ms", "resolution_ms", "before", "after", "unit", "missing",
@@ -229,7 +237,7 @@ def test_the_json_keys_are_a_contract():
     assert set(drill["steps"][0]) == {
         "what", "at_s", "holder_before", "holder_after", "epoch_before", "epoch_after",
         "takeover_ms", "outage_ms", "ready_s", "problem", "note",
-        "within_ms", "taken_within_ms",
+        "within_ms", "taken_within_ms", "only_lease_lost",
     }  # fmt: skip
     assert set(drill["gate"]) == {
         "dual_ms", "possible_ms", "allowed_ms", "unguarded_ms", "samples", "sample_gap_p99_ms",

@@ -1,18 +1,21 @@
 """Test how a drill attributes moves, delays and lost packets to each injected fault."""
 
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
 from hafw.human import make_epoch
-from hafw.lab.checkers.overlap import DeadlineChange
+from hafw.lab.checkers.overlap import DeadlineChange, Span
 from hafw.lab.drills.faults import ActiveNode
 from hafw.lab.drills.steps import (
     NO_NODE,
     DrillStep,
     allowed_ms,
     cold_start_ns,
+    expiry_outages,
     fault_windows,
+    lost_only_during,
     packets_lost,
     released_lease_early,
     step_result,
@@ -51,6 +54,8 @@ def in_era(era, **counters):
         # The group moved and returned between two polls, but the checker saw the other gate open.
         ("never", GW1, 40, "the group left gw1"),
         ("stays", AGAIN, None, ""),
+        ("stays", in_era(1, reclaims=1, takeovers=1), None, ""),
+        ("stays", in_era(1, takeovers=1, leases_lost=1), None, "lost its lease"),
         ("stays", GW2, 40, "the group left gw1"),
         ("must", GW2, 40, ""),
         ("anew", AGAIN, None, ""),
@@ -63,6 +68,35 @@ def test_what_moved_and_must_not(takeover, after, taken_ns, problem):
     result = step_result(step, (10, 50), began_ns=0, taken_ns=taken_ns, outage_ms=1.0)
     assert bool(result.problem) == bool(problem)
     assert problem in result.problem
+
+
+@pytest.mark.parametrize(
+    ("takeover", "problems", "expected"),
+    [("stays", [], True), ("stays", ["a flow was lost"], False), ("must", [], False)],
+)
+def test_a_new_epoch_hides_no_other_problem_of_its_step(takeover, problems, expected):
+    step = DrillStep("a fault", 10, GW1, GW2, takeover, problems=problems)
+    result = step_result(step, (10, 50), began_ns=0, taken_ns=40, outage_ms=1.0)
+    assert result.only_lease_lost is expected
+
+
+def test_only_an_expired_lease_is_an_outage_that_explains_lost_packets():
+    renewed = [DeadlineChange(9, 10, 110, 110), DeadlineChange(29, 30, 130, 130)]
+    successor = [DeadlineChange(0, 1, 0, 0), DeadlineChange(199, 200, 300, 300)]
+    released = [*renewed, DeadlineChange(49, 50, 0, 130)]
+    expired = [*renewed, DeadlineChange(179, 180, 0, 0)]
+    assert expiry_outages([released, successor], 100) == []
+    assert expiry_outages([expired, successor], 100) == [Span(30, 300)]
+
+
+@pytest.mark.parametrize(
+    ("lost", "missing_ns", "expected"),
+    [(2, [20, 30], True), (2, [5, 30], False), (500, [20, 30], False)],
+)
+def test_an_outage_explains_only_the_packets_sent_during_it(lost, missing_ns, expected):
+    flow = SimpleNamespace(sent=1000, exchanges=1000 - lost, missing_ns=missing_ns)
+    assert lost_only_during(flow, [Span(10, 200_000_000)]) is expected
+    assert not lost_only_during(flow, [])
 
 
 def test_a_takeover_after_the_next_fault_is_that_ones():

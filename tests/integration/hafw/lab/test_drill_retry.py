@@ -1,0 +1,73 @@
+"""Test in a real lab that a stall excuses a paused checker, and never a split brain."""
+
+import os
+import signal
+import time
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+
+from cluster.gate.deadlines import GateWriter
+from hafw.lab import steal_time
+from hafw.lab.drills.catalogue import DRILLS_BY_NAME
+from hafw.lab.drills.run import run_with_retry
+from tests.support.own_lab import own_lab
+from tests.support.running import GROUP, boottime_ns
+
+pytestmark = [pytest.mark.integration, pytest.mark.drills]
+STALL_MS = 700
+
+
+@pytest.fixture(scope="module")
+def lab(lab_alone, tmp_path_factory):
+    timers = "lease: {heartbeat_ms: 100, lease_ms: 1000}"
+    with own_lab(tmp_path_factory.mktemp("lab"), timers) as lab:
+        yield lab
+
+
+def attempts(lab, monkeypatch, *, stolen, split_brain=False):
+    """Run a drill whose gate checker is stopped in the first attempt, and return all results."""
+    stolen_ms = [0]
+    monkeypatch.setattr(steal_time, "read_stolen_ms", lambda _fd: list(stolen_ms))
+    conductors = []
+
+    def stall_once(conductor, _variant):
+        conductors.append(conductor)
+        if len(conductors) > 1:
+            return
+        for pid in conductor.gate_checker.pids:
+            os.kill(pid, signal.SIGSTOP)
+        stolen_ms[0] = STALL_MS if stolen else 0
+        time.sleep(STALL_MS / 1000)
+        for pid in conductor.gate_checker.pids:
+            os.kill(pid, signal.SIGCONT)
+        if split_brain:
+            (backup,) = conductor.observer.others(conductor.observer.holder().node)
+            until_ns = boottime_ns() + 300_000_000
+            with closing(GateWriter.open(lab.paths(backup))) as gate:
+                gate.store(GROUP, announce_ns=until_ns, accept_ns=until_ns)
+        time.sleep(0.3)
+
+    drills = {"stall": replace(DRILLS_BY_NAME["freeze"], script=stall_once)}
+    return list(run_with_retry(lab, "stall", "", print, drills))
+
+
+def test_a_pause_with_steal_time_is_repeated(lab, monkeypatch):
+    first, second = attempts(lab, monkeypatch, stolen=True)
+    assert first.gate.stalled
+    assert second.reasons == []
+
+
+def test_a_pause_without_steal_time_fails(lab, monkeypatch):
+    (result,) = attempts(lab, monkeypatch, stolen=False)
+    assert result.gate.stalled
+    assert not result.passed
+
+
+def test_a_split_brain_in_a_stalled_drill_fails(lab, monkeypatch):
+    (result,) = attempts(lab, monkeypatch, stolen=True, split_brain=True)
+    assert result.gate.stalled
+    assert result.stolen_ms == STALL_MS
+    assert result.gate.dual_ms > 0
+    assert not result.passed
