@@ -64,15 +64,19 @@ class KernelChanges:
                 socket.SOL_SOCKET, uapi.SO_RCVBUFFORCE, _NEIGHBOUR_QUEUE_BYTES
             )
             ends = _end_of_transaction_filter()
-            self._others = [subscribe(uapi.NETLINK_NETFILTER, uapi.NFNLGRP_NFTABLES, program=ends)]
+            self._rules = subscribe(uapi.NETLINK_NETFILTER, uapi.NFNLGRP_NFTABLES, program=ends)
+            self.sockets = [self._routes, self._neighbours, self._rules]
+            self._ipsec: socket.socket | None = None
             try:
-                self._others.append(subscribe(uapi.NETLINK_XFRM, *_IPSEC_GROUPS))
+                self._ipsec = subscribe(uapi.NETLINK_XFRM, *_IPSEC_GROUPS)
+                self.sockets.append(self._ipsec)
             except OSError as error:
                 if error.errno != errno.EPROTONOSUPPORT:
                     raise
             self._macs: NeighbourMacs | None = _read_neighbours()
             self._stack = stack.pop_all()
-        self.sockets = [self._routes, self._neighbours, *self._others]
+        self.has_ipsec_changes = False
+        """True after an IPsec policy may have changed, until the caller resets it."""
         self.has_link_changes = False
         """True after an interface has changed, until the caller resets it."""
 
@@ -83,8 +87,10 @@ class KernelChanges:
         """
         kinds = netlink.notification_types(self._routes)
         self.has_link_changes |= not kinds.isdisjoint(_LINK_MESSAGES)
-        others = [netlink.notification_types(sock) for sock in self._others]
-        return self._read_neighbour_messages() or bool(kinds) or any(others)
+        kinds |= netlink.notification_types(self._rules)
+        if self._ipsec is not None and netlink.notification_types(self._ipsec):
+            self.has_ipsec_changes = True
+        return self._read_neighbour_messages() or bool(kinds) or self.has_ipsec_changes
 
     def _read_neighbour_messages(self) -> bool:
         """Return whether a neighbour's MAC address has changed, or messages were lost."""

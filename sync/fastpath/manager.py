@@ -5,6 +5,8 @@ The BPF programs learn and forward by themselves. This module does what they can
 * It says which groups may use the cache, and renews a deadline, so that a hung hafw-syncd cannot
   leave outdated decisions in use.
 * It discards all cached decisions when the kernel reports a change (`sync.fastpath.changes`).
+* It keeps the fast path off while an IPsec policy exists. The programs cannot tell a decrypted
+  packet from cleartext with the same addresses and ports, which the IPsec policy would drop.
 * It changes the conntrack entries of TCP flows, as the programs' reports ask.
 * It has all flows reviewed in turn, which frees those that have ended.
 """
@@ -31,6 +33,7 @@ from hafw.flow import (
     FlowKey,
     Tuple,
 )
+from hafw.kernel.xfrm import has_ipsec_policy
 from hafw.messages import FastPathStatus
 from hafw.paths import NodePaths
 from sync.conntrack.applier import Applier
@@ -93,7 +96,8 @@ class FastPath:
         self._page = self.programs.page
         self._page.udp_sample, self._page.tcp_sample = UDP_SAMPLE - 1, TCP_SAMPLE - 1
         self.life_s_max = LIFE_S_MAX
-        self._why_not = _UNDECIDED
+        self._ruleset_obstacle = _UNDECIDED
+        self._ipsec_obstacle = ""
         self._timeouts_s = dict(_TIMEOUTS_S)
         self._sweep: Iterator[int] | None = None
         self._packets = deque([(0, 0)], maxlen=SHARE_SAMPLES + 1)
@@ -104,6 +108,7 @@ class FastPath:
         self._counters: Counter[str] = Counter()
         self.use(config, node_name)
         self.read_timeouts()
+        self._read_ipsec()
 
     def use(self, config: ClusterConfig, node_name: str) -> None:
         """Take the groups and segments of a configuration. Balanced groups stay slow."""
@@ -115,7 +120,30 @@ class FastPath:
 
     def permit(self, why_not: str) -> None:
         """Take hafwd's reason why the fast path must be off, or an empty string."""
-        self._why_not = why_not
+        self._ruleset_obstacle = why_not
+
+    @property
+    def _why_not(self) -> str:
+        """Why the fast path must be off, or an empty string."""
+        return self._ipsec_obstacle or self._ruleset_obstacle
+
+    def _read_ipsec(self) -> None:
+        """Stop the fast path unless the kernel confirms that it has no IPsec policy."""
+        self._changes.has_ipsec_changes = False
+        try:
+            self._ipsec_obstacle = "an IPsec policy exists" if has_ipsec_policy() else ""
+        except KernelError as error:
+            self._ipsec_obstacle = f"the IPsec policies cannot be read: {error}"
+        if self._ipsec_obstacle:
+            self._allow_groups(0)
+
+    def _allow_groups(self, mask: int) -> None:
+        """Let only these groups use the cache."""
+        removed = self._page.groups & ~mask
+        # Learning must stop first, or a flow could be cached again in the new generation.
+        self._page.groups = mask
+        if removed:
+            self.invalidate()
 
     def invalidate(self) -> None:
         """Discard all cached decisions. The next packet of each flow takes the slow path."""
@@ -128,15 +156,15 @@ class FastPath:
             has_changed = self._changes.read()
         except KernelError:
             has_changed = True
+        if self._changes.has_ipsec_changes:
+            self._read_ipsec()
         if has_changed:
             self.invalidate()
 
     def work(self, groups: Collection[int], *, now: float) -> None:
         """Do one bounded slice of work. `groups` are the held groups that are fully adopted."""
         mask = 0 if self._why_not else sum(1 << index for index in self._groups & set(groups))
-        if self._page.groups & ~mask:
-            self.invalidate()
-        self._page.groups = mask
+        self._allow_groups(mask)
         self._page.deadline_ns = int((now + DEADLINE_S) * 1e9)
         self.next_at = now + POLL_S
         if now >= self._second_at:
@@ -163,8 +191,10 @@ class FastPath:
         return self._must_attach
 
     def _every_second(self, now: float) -> None:
-        """Sample the counters from which the status is computed."""
+        """Sample the counters from which the status is computed, and recheck IPsec."""
         self._second_at = now + 1.0
+        if self._ipsec_obstacle:  # No event follows a read that has failed.
+            self._read_ipsec()
         self._packets.append(self.programs.packets())
         if self._page.no_room != self._no_room and self.programs.tuples >= 2 * self._flows_max:
             self._full_until = now + FULL_ALARM_S

@@ -6,20 +6,15 @@ unencrypted, or drop them. The structures are those of linux/xfrm.h.
 
 from __future__ import annotations
 
-import errno
-import struct
 from collections import defaultdict
 from collections.abc import Iterable
 from itertools import product
 from typing import NamedTuple
 
-from hafw.errors import KernelError
 from hafw.flow import AF_INET, Tuple
 from hafw.kernel import uapi
-from hafw.kernel.netlink import attributes, dump
-
-_POLICY = struct.Struct("=16s16s8xHBB116xBB6x")
-"""xfrm_userpolicy_info: destination, source, family, their prefix lengths, direction, action."""
+from hafw.kernel.netlink import attributes
+from hafw.kernel.xfrm import POLICY_INFO, dump_policies
 
 
 class Selector(NamedTuple):
@@ -43,9 +38,9 @@ def parse_policy(body: bytes) -> Selector | None:
     The policy of an xfrm interface applies only to packets that are routed to that interface.
     """
     destination, source, family, destination_bits, source_bits, direction, blocks = (
-        _POLICY.unpack_from(body)
+        POLICY_INFO.unpack_from(body)
     )
-    found = attributes(body[_POLICY.size :])
+    found = attributes(body[POLICY_INFO.size :])
     bypasses = not blocks and uapi.XFRMA_TMPL not in found
     # Higher directions belong to the policies of single sockets.
     if direction >= uapi.XFRM_POLICY_MAX or bypasses or any(found.get(uapi.XFRMA_IF_ID, b"")):
@@ -62,14 +57,7 @@ def parse_policy(body: bytes) -> Selector | None:
 
 def read_selectors() -> frozenset[Selector]:
     """Read the selectors of the calling thread's network namespace. Raises KernelError."""
-    try:
-        policies = list(dump(uapi.NETLINK_XFRM, uapi.XFRM_MSG_GETPOLICY, b"", "IPsec policies"))
-    except KernelError as error:
-        if error.errno != errno.EPROTONOSUPPORT:
-            raise
-        return frozenset()  # The kernel has no IPsec.
-    selectors = (parse_policy(body) for kind, body in policies if kind == uapi.XFRM_MSG_NEWPOLICY)
-    return frozenset(filter(None, selectors))
+    return frozenset(filter(None, map(parse_policy, dump_policies())))
 
 
 class IpsecPolicies:

@@ -49,9 +49,7 @@ def why_slow_now(entry: FlowEntry, counts: FastCounts) -> str:
         return "its TCP windows are not known yet"
     if counts.packets or counts.reply_packets or tcp_is_offloaded(entry):
         return "it has been idle, and goes fast again after its next packet"
-    return (
-        "it has had too few packets, or passes a tunnel or IPsec, or is not sent to a virtual MAC"
-    )
+    return "it has had too few packets, or passes a tunnel, or is not sent to a virtual MAC"
 
 
 def _why_off(node: str) -> str:

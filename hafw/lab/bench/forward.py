@@ -345,7 +345,8 @@ class ForwardingTestbed:
             fast_path.work([_GROUP], now=time.monotonic())
             while fast_path.next_at <= time.monotonic():
                 fast_path.work([_GROUP], now=time.monotonic())
-            fast_path.programs.page.groups = 1 << self._fast_group
+            if fast_path.programs.page.groups:
+                fast_path.programs.page.groups = 1 << self._fast_group
             return time.thread_time_ns() - began_ns
 
     @contextmanager
