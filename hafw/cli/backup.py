@@ -248,7 +248,8 @@ def _install(
     if not force:
         prints = node_files.key_fingerprints(files.keys)
         node_files.refuse_to_overwrite(node, files.cluster, files.policy, prints, files.named)
-    for warning in node_files.check_texts(files.cluster, files.policy, files.named).warnings:
+    report = node_files.check_texts(files.cluster, files.policy, files.named, is_installed=True)
+    for warning in report.warnings:
         say(f"warning: {warning}")
     check_ssh(files.policy, machine, refuse=not force)
     for line in (f"this machine is {node}", *changes):

@@ -37,11 +37,11 @@ class Scope:
 
     def config(self) -> ClusterConfig:
         """Load cluster.yaml, or the revision that runs in its place. Raises ConfigError."""
-        from hafw.config.load import load_cluster, parse_cluster
+        from hafw.config.load import load_installed_cluster, parse_cluster
 
         paths = NodePaths(self.nodes[0]) if self.nodes else None
         if paths is None or not os.path.exists(paths.generations):
-            return load_cluster(self.config_file)
+            return load_installed_cluster(self.config_file)
         from hafw.policy.store.cluster_text import current_text
 
         return parse_cluster(self.config_file, current_text(paths, self.config_file))

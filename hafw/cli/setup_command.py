@@ -206,14 +206,14 @@ def _warn_if_nothing_is_forwarded(cluster: str, policy: str) -> None:
     access.
     """
     from hafw.check import forwards_nothing
-    from hafw.config.document import parse_document
+    from hafw.config.document import parse_installed
     from hafw.policy.reader import validate_policy
     from hafw.setup.adapt import read_cluster
     from hafw.setup.node_files import POLICY, config_directory
     from hafw.setup.templates import outbound_rules
 
     file = config_directory() / POLICY
-    if not forwards_nothing(validate_policy(parse_document(str(file), policy))):
+    if not forwards_nothing(validate_policy(parse_installed(str(file), policy))):
         return
     say("NOTHING IS FORWARDED YET: no rule leads from one segment to another.")
     nodes = read_cluster(cluster).nodes.values()
@@ -286,7 +286,8 @@ def existing_files(name: str | None, *, for_others: bool = False, yes: bool = Fa
         )
     else:
         policy, named = _first_policy(config, node, yes=yes), {}
-    for warning in node_files.check_texts(cluster, policy, named).warnings:
+    report = node_files.check_texts(cluster, policy, named, is_installed=for_others)
+    for warning in report.warnings:
         say(f"warning: {warning}")
     if for_others or with_keys:
         node_files.require_keys(node, role)
@@ -427,7 +428,10 @@ def join(given: str | None, force: bool, no_start: bool) -> None:
             if not force:
                 node_files.refuse_to_overwrite(*new)
             node_files.refuse_if_hafwd_runs(texts.node)
-        for warning in node_files.check_texts(texts.cluster, texts.policy, texts.named).warnings:
+        report = node_files.check_texts(
+            texts.cluster, texts.policy, texts.named, is_installed=True
+        )
+        for warning in report.warnings:
             say(f"warning: {warning}")
         check_ssh(texts.policy, machine, refuse=not force)
 

@@ -51,12 +51,12 @@ def timers(
     and contacts no daemon. The exit code is 1 if the timers are too short for each other or for
     the network, and 0 otherwise.
     """
-    from hafw.config.load import load_cluster
+    from hafw.config.load import load_installed_cluster
     from hafw.status.document import empty_tables
 
     status = empty_tables()
     if file is not None:
-        config = load_cluster(file)
+        config = load_installed_cluster(file)
     else:
         from hafw.cli.status import collect
 

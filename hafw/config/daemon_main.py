@@ -21,7 +21,7 @@ def load_cluster(file: Path) -> ClusterConfig:
         return inherited_cluster()
     from hafw.config import load  # Imported late: the YAML parser takes 50 ms.
 
-    return load.load_cluster(file)
+    return load.load_installed_cluster(file)
 
 
 def daemon_main(

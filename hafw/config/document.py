@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
-from hafw.config.parsed import DEPTH_MAX, Path_, SourcePosition
+from hafw.config.parsed import DEPTH_MAX, NEGATION_HINT, IgnoredInput, Path_, SourcePosition
 from hafw.config.plain_yaml import read_plain
 from hafw.config.text_file import FILE_BYTES_MAX, read_text
 from hafw.errors import ConfigError, ConfigProblem, KeyMessage
@@ -52,6 +52,14 @@ class Document:
     value: Any
     marks: dict[Path_, SourcePosition] = field(default_factory=dict)
     problems: list[ConfigProblem] = field(default_factory=list)
+    is_installed: bool = False
+    """True for a file that is in force already. It is valid in spite of `IgnoredInput`."""
+
+    @property
+    def ignored_lines(self) -> tuple[int, ...]:
+        """The numbers of the lines that have `IgnoredInput`."""
+        ignored = (problem for problem in self.problems if isinstance(problem, IgnoredInput))
+        return tuple(sorted({problem.line or 1 for problem in ignored}))
 
     def mark(self, path: Path_) -> SourcePosition | None:
         """Return the source position of `path`, or of its nearest ancestor in the file."""
@@ -66,6 +74,13 @@ class Document:
 def read_document(file: Path, *, bytes_max: int = FILE_BYTES_MAX) -> Document:
     """Read and parse a YAML or JSON file. Raises ConfigError unless it holds a mapping."""
     return parse_document(str(file), read_text(file, bytes_max=bytes_max))
+
+
+def parse_installed(name: str, text: str) -> Document:
+    """Parse the text of a file that is in force already. Raises ConfigError."""
+    document = parse_document(name, text)
+    document.is_installed = True
+    return document
 
 
 def parse_document(name: str, text: str) -> Document:
@@ -134,7 +149,11 @@ def _parse_json(name: str, text: str) -> Document | None:
 
 def validate(document: Document, model: type[M]) -> M:
     """Build `model` from the document. Raises ConfigError with all problems, in file order."""
-    problems = list(document.problems)
+    problems = [
+        problem
+        for problem in document.problems
+        if not (document.is_installed and isinstance(problem, IgnoredInput))
+    ][:PROBLEMS_MAX]
     made: M | None = None
     try:
         made = model.model_validate_json(json.dumps(document.value), strict=True)
@@ -156,6 +175,8 @@ def locate(document: Document, path: Path_, message: str, hint: str | None) -> C
     mark = document.mark(path)
     exact = document.marks.get(path)
     text = None if exact is None or isinstance(message, KeyMessage) else exact.text
+    if text is not None and text.startswith('"!'):
+        hint = f"{hint}; {NEGATION_HINT}" if hint else NEGATION_HINT
     if text is not None and "://" in text:  # A URL may have a password or a token.
         text = None
     if text is not None and len(text) > 60:

@@ -1,20 +1,59 @@
 """Parse any YAML 1.2 into plain values with line numbers, using ruamel.yaml. Pure.
 
 The text is composed into nodes, which know their lines. These are converted to plain dicts, lists,
-strings, numbers and booleans, and duplicate keys are noted.
+strings, numbers and booleans, and duplicate keys and ignored tags are noted.
 """
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 from ruamel.yaml import YAML
+from ruamel.yaml.composer import Composer
 from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 from ruamel.yaml.reader import ReaderError
 
-from hafw.config.parsed import DEPTH_MAX, VALUES_MAX, ParsedYaml, Path_, SourcePosition
+from hafw.config.parsed import (
+    DEPTH_MAX,
+    NEGATION_HINT,
+    VALUES_MAX,
+    IgnoredInput,
+    ParsedYaml,
+    Path_,
+    SourcePosition,
+)
 from hafw.errors import ConfigError, ConfigProblem
+
+_STANDARD = "tag:yaml.org,2002:"
+_TAG_TYPES = {
+    f"{_STANDARD}null": type(None),
+    f"{_STANDARD}bool": bool,
+    f"{_STANDARD}int": int,
+    f"{_STANDARD}float": float,
+    f"{_STANDARD}str": str,
+    f"{_STANDARD}timestamp": str,
+    f"{_STANDARD}seq": list,
+    f"{_STANDARD}map": dict,
+}
+_NULLS = ("", "~", "null", "Null", "NULL")
+
+
+class _TagComposer(Composer):
+    """A composer that records the tags in the text. A node does not show that it had a bare !."""
+
+    def __init__(self, loader: Any = None) -> None:
+        super().__init__(loader)
+        self.written_tags: dict[Node, str] = {}
+
+    def compose_node(self, parent: Any, index: Any) -> Any:
+        """Compose the next node, and record its tag if it has one."""
+        tag = getattr(self.parser.peek_event(), "tag", None)
+        node = super().compose_node(parent, index)
+        if tag is not None:
+            self.written_tags[node] = str(tag)
+        return node
 
 
 class FullYamlParser:
@@ -23,6 +62,8 @@ class FullYamlParser:
     def __init__(self, file: str) -> None:
         self._file = file
         self._yaml = YAML(typ="safe", pure=True)
+        self._yaml.Composer = _TagComposer
+        self._tags: dict[Node, str] = self._yaml.composer.written_tags
         self._marks: dict[Path_, SourcePosition] = {}
         self._problems: list[ConfigProblem] = []
         self._open: set[int] = set()
@@ -52,7 +93,7 @@ class FullYamlParser:
             mark = error.problem_mark or error.context_mark
             line = None if mark is None else mark.line + 1
             words = " ".join(part for part in (error.problem, error.context) if part)
-            words += _whitespace_hint(text, line)
+            words += _whitespace_hint(text, line) or _negation_hint(text, line)
             raise self._error(f"is not valid YAML: {words}", line) from None
         except ReaderError as error:
             line = text.count("\n", 0, error.position) + 1
@@ -80,7 +121,9 @@ class FullYamlParser:
         if len(path) > DEPTH_MAX:
             raise self._error(f"is nested deeper than {DEPTH_MAX} levels", line)
         if isinstance(node, ScalarNode):
-            return self._scalar(node, path, line)
+            scalar = self._scalar(node, path, line)
+            self._check_tag(node, scalar, path)
+            return scalar
         self._marks[path] = SourcePosition(line)
         if id(node) in self._open:
             raise self._error("has a recursive alias", line)
@@ -93,7 +136,25 @@ class FullYamlParser:
         else:
             value = self._mapping(node, path)
         self._open.discard(id(node))
+        self._check_tag(node, value, path)
         return value
+
+    def _check_tag(self, node: Node, value: object, path: Path_) -> None:
+        """Note a problem if the conversion of a node to `value` has ignored its tag or text."""
+        tag = self._tags.pop(node, None)
+        if tag is None:
+            return
+        hint = None
+        if tag not in _TAG_TYPES:
+            # The tag is not quoted, because it may be a password that begins with the mark.
+            message = "begins with `!`, which YAML reads as a tag"
+            hint = f"{NEGATION_HINT}; if the mark belongs to a text, put the text in quotes"
+        elif type(value) is not _TAG_TYPES[tag] or (value is None and node.value not in _NULLS):
+            message = f"does not fit its tag !!{tag.removeprefix(_STANDARD)}"
+        else:
+            return
+        dotted = ".".join(str(part) for part in path)
+        self._problems.append(IgnoredInput(dotted, message, node.start_mark.line + 1, hint=hint))
 
     def _mapping(self, node: Node, path: Path_) -> dict[str, Any]:
         """Convert a mapping node to a dict, noting duplicate and non-scalar keys as problems."""
@@ -104,6 +165,7 @@ class FullYamlParser:
                 self._problem(path, "a key must be a plain word", line)
                 continue
             key = str(key_node.value)
+            self._check_tag(key_node, key, (*path, key))
             if key in made:
                 first = self._marks[(*path, key)].line
                 self._problem((*path, key), f"is given twice; first in line {first}", line)
@@ -118,7 +180,7 @@ class FullYamlParser:
         self._marks[path] = SourcePosition(line, f'"{text}"' if quoted else text)
         construct = self._yaml.constructor
         try:
-            match str(node.tag).removeprefix("tag:yaml.org,2002:"):
+            match str(node.tag).removeprefix(_STANDARD):
                 case "null":
                     return None
                 case "bool":
@@ -127,7 +189,7 @@ class FullYamlParser:
                     return int(construct.construct_yaml_int(node))
                 case "float":
                     return float(construct.construct_yaml_float(node))
-        except (ValueError, KeyError, OverflowError):
+        except (ValueError, LookupError, OverflowError):
             pass  # The text does not fit its tag, so the model validates it as text.
         return text
 
@@ -143,6 +205,12 @@ def _whitespace_hint(text: str, line: int | None) -> str:
     if "\u00a0" in here:
         return "; there is a no-break space: write a plain one"
     return "; there is a tab: indent with spaces" if "\t" in here else ""
+
+
+def _negation_hint(text: str, line: int | None) -> str:
+    """Return a hint if the faulty line has an exclamation mark at the start of a word."""
+    here = "" if line is None else "".join(text.split("\n", line)[line - 1 : line])
+    return f"; {NEGATION_HINT}" if re.search(r"(?:^|[\s\[{,])!(?!!)", here) else ""
 
 
 def _code(character: str | int) -> int:

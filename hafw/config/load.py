@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from hafw.config.document import parse_document, validate
+from hafw.config.document import parse_document, parse_installed, validate
 from hafw.config.model import ClusterConfig
 from hafw.config.text_file import read_text
 
@@ -14,6 +14,11 @@ CLUSTER_BYTES_MAX = 4 << 20
 
 def load_cluster(file: Path) -> ClusterConfig:
     """Read and validate cluster.yaml. Raises ConfigError."""
+    return parse_new_cluster(file, read_cluster_text(file))
+
+
+def load_installed_cluster(file: Path) -> ClusterConfig:
+    """Read the cluster.yaml that a node runs, as `parse_cluster` does. Raises ConfigError."""
     return parse_cluster(file, read_cluster_text(file))
 
 
@@ -23,5 +28,13 @@ def read_cluster_text(file: Path) -> str:
 
 
 def parse_cluster(file: Path, text: str) -> ClusterConfig:
-    """Parse and validate the text that was read from `file`. Raises ConfigError."""
+    """Parse and validate the text of an installed file or a stored revision. Raises ConfigError.
+
+    It may have `hafw.config.parsed.IgnoredInput`, which must not keep a node from starting.
+    """
+    return validate(parse_installed(str(file), text), ClusterConfig)
+
+
+def parse_new_cluster(file: Path, text: str) -> ClusterConfig:
+    """Parse and validate a text that an operator has supplied. Raises ConfigError."""
     return validate(parse_document(str(file), text), ClusterConfig)

@@ -13,6 +13,10 @@ from hafw.errors import ConfigProblem
 VALUES_MAX = 1_000_000
 """The most values that a document may have after its aliases are expanded."""
 DEPTH_MAX = 64
+NEGATION_HINT = (
+    "`!` does not negate: a rule has except_from, except_to, except_source, except_destination "
+    "and except_services"
+)
 
 Path_ = tuple[str | int, ...]
 
@@ -23,6 +27,16 @@ class SourcePosition:
 
     line: int
     text: str | None = None
+
+
+class IgnoredInput(ConfigProblem):
+    """A part of a file that has no effect on its values, such as an unknown YAML tag.
+
+    A new file with such a part is refused. Earlier releases accepted these files, so one that is
+    already installed still loads with the meaning that it had, and the status reports it.
+    """
+
+    __slots__ = ()
 
 
 class ParsedYaml(NamedTuple):

@@ -53,10 +53,10 @@ def is_witness(node: str, config_file: Path) -> bool:
     role = role_by_keys(NodePaths(node))
     if role != "unknown":
         return role == "witness"
-    from hafw.config.load import load_cluster
+    from hafw.config.load import load_installed_cluster
 
     try:
-        own = load_cluster(config_file).nodes.get(node)
+        own = load_installed_cluster(config_file).nodes.get(node)
     except HafwError:
         return False
     return own is not None and own.role == "witness"

@@ -48,6 +48,7 @@ def read_policy(
     """
     sources = sources or Sources(file)
     document = parse_document(sources.shown(sources.policy), sources.text(sources.policy))
+    document.is_installed = sources.is_installed
     return document, validate_policy(document, cluster, sources)
 
 
@@ -136,13 +137,14 @@ def validate_policy(
     return policy
 
 
-def pack(file: Path) -> bytes:
+def pack(file: Path, *, is_installed: bool = False) -> bytes:
     """Return a policy and all files that it names as one compressed pack. Raises ConfigError.
 
     The rules are not validated, because they name no files.
     """
     sources = Sources(file)
     document = parse_document(sources.shown(sources.policy), sources.text(sources.policy))
+    document.is_installed = is_installed or sources.is_installed
     document.value.pop("rules", None)
     validate_policy(document, None, sources)
     return sources.packed()

@@ -62,6 +62,8 @@ class Sources:
                     if stream.read(len(MAGIC)) == MAGIC:
                         self._texts = unpack(MAGIC + stream.read(), str(file))
         self._packed = bool(self._texts)
+        self.is_installed = self._packed
+        """True if the policy is or was in force, and so may have input that is ignored."""
         self._directory = Path() if self._packed else file.parent
         self._includes = 0
         self.policy = next(iter(self._texts), file.name)

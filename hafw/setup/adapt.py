@@ -15,7 +15,7 @@ from ipaddress import ip_network
 
 from ruamel.yaml import YAML
 
-from hafw.config.document import parse_document, validate
+from hafw.config.document import parse_installed, validate
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands
 from hafw.errors import ConfigError, RefusedError
@@ -27,7 +27,7 @@ from hafw.setup.templates import link_line, rules_head, segment_line, ssh_line
 
 def read_cluster(text: str) -> ClusterConfig:
     """Parse and validate the text of a cluster.yaml. Raises ConfigError."""
-    return validate(parse_document("cluster.yaml", text), ClusterConfig)
+    return validate(parse_installed("cluster.yaml", text), ClusterConfig)
 
 
 def adapt_cluster(
@@ -148,7 +148,7 @@ def allow_ssh(text: str, clients: Iterable[Address], ports: Iterable[int] = ()) 
 def closed_ssh_ports(text: str, ports: Iterable[int]) -> list[int]:
     """Return those ports of sshd, other than 22, that certainly no rule of policy.yaml opens."""
     try:
-        policy = validate(parse_document("policy.yaml", text), Policy)
+        policy = validate(parse_installed("policy.yaml", text), Policy)
     except ConfigError:
         return []  # The validation of the files reports this error.
     rules = [r for r in policy.enabled_rules if "self" in r.to and r.action == "accept"]
@@ -168,7 +168,7 @@ def for_witness(text: str) -> str:
     """
     if not has_commands(read_cluster(text)):
         return text
-    value = json.loads(json.dumps(parse_document("cluster.yaml", text).value))
+    value = json.loads(json.dumps(parse_installed("cluster.yaml", text).value))
     value.pop("checks", None)
     for group in value["groups"].values():
         group.pop("on_role", None)

@@ -19,6 +19,7 @@ from pathlib import Path
 
 from hafw.check import CheckReport, check_file
 from hafw.config.on_role_file import has_commands
+from hafw.config.parsed import IgnoredInput
 from hafw.config.text_file import read_text
 from hafw.durable import fsync_directory
 from hafw.errors import ConfigError, ConfigProblem, RefusedError, StateError
@@ -66,9 +67,12 @@ def config_directory() -> Path:
     return NodePaths("node").etc.parent
 
 
-def check_texts(cluster: str, policy: str, named: IncludedFiles = None) -> CheckReport:
+def check_texts(
+    cluster: str, policy: str, named: IncludedFiles = None, *, is_installed: bool = False
+) -> CheckReport:
     """Validate the texts of cluster.yaml and policy.yaml as `hafwctl check` would.
 
+    `is_installed` says that a cluster has run them, so that ignored input is only a warning.
     Raises ConfigError, with the names that the files will have once they are installed.
     """
     with tempfile.TemporaryDirectory(prefix="hafw-setup-") as name:
@@ -79,7 +83,11 @@ def check_texts(cluster: str, policy: str, named: IncludedFiles = None) -> Check
         report = check_file(directory / CLUSTER)
     for part in (report, report.also):
         if part is not None and part.problems:
-            if (name := Path(part.file).name) in (CLUSTER, POLICY):
+            name = Path(part.file).name
+            if is_installed and all(isinstance(found, IgnoredInput) for found in part.problems):
+                report.warnings += str(ConfigError(name, part.problems)).splitlines()
+                continue
+            if name in (CLUSTER, POLICY):
                 raise ConfigError(name, part.problems)
             # An older release does not send the files that a policy names.
             report.warnings.append(
@@ -87,6 +95,7 @@ def check_texts(cluster: str, policy: str, named: IncludedFiles = None) -> Check
             )
     if named:
         config, sources = read_cluster(cluster), Sources(Path(POLICY), {POLICY: policy, **named})
+        sources.is_installed = is_installed
         check_nft_syntax(*read_policy(Path(POLICY), config, sources), config)
         report.warnings += [
             f"{POLICY} names {name}, and setup writes nothing outside of {config_directory()}: "
@@ -99,7 +108,7 @@ def check_texts(cluster: str, policy: str, named: IncludedFiles = None) -> Check
 
 def read_included_files(policy: str = POLICY) -> dict[str, str]:
     """Return the texts of the files that the local policy names. Raises ConfigError."""
-    _, *named = unpack(pack(config_directory() / policy)).items()
+    _, *named = unpack(pack(config_directory() / policy, is_installed=True)).items()
     return dict(named)
 
 

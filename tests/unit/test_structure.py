@@ -105,6 +105,7 @@ def test_the_cores_stand_apart(top):
             "rtnetlink",
             "tap",
             "uapi",
+            "xfrm",
         )
     }
     for path in modules(top):

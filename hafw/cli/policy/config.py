@@ -32,7 +32,7 @@ from hafw.cli.show.outcome import (
 )
 from hafw.cli.show.render import format_option, render
 from hafw.config.changes import compare_configs
-from hafw.config.load import parse_cluster, read_cluster_text
+from hafw.config.load import parse_cluster, parse_new_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands
 from hafw.errors import ConfigError, RefusedError, StateError
@@ -293,7 +293,7 @@ def _read_side(scope: Scope, side: str | None) -> RevisionFiles:
 def _read_files(file: Path) -> RevisionFiles:
     """Read a cluster.yaml with its policy. Raises ConfigError."""
     text = read_cluster_text(file)
-    parsed = parse_cluster(file, text)
+    parsed = parse_new_cluster(file, text)
     return RevisionFiles(text, parsed, by_name(unpack(pack(file.parent / parsed.policy))))
 
 
@@ -360,7 +360,7 @@ def _write(
         targets = targets | {base_note(cluster_file): f"{number}\n{base.cluster}"}
     try:
         if cluster_file.exists() and has_commands(
-            parse_cluster(cluster_file, targets[cluster_file])
+            parse_new_cluster(cluster_file, targets[cluster_file])
         ):
             cluster_file.chmod(cluster_file.stat().st_mode & 0o660)
         for file, text in targets.items():

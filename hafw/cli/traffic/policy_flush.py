@@ -10,7 +10,7 @@ import click
 from hafw.cli.scope import Scope
 from hafw.cli.traffic.gateways import ClusterTables, end_flows
 from hafw.cli.traffic.rows import format_flow_count
-from hafw.config.load import load_cluster
+from hafw.config.load import load_installed_cluster
 from hafw.flow import FlowEntry
 from hafw.paths import NodePaths
 from hafw.policy.trace.changed import changed_flows
@@ -30,7 +30,7 @@ def flush_changed(
     cluster = ClusterTables(scope)
     with node_namespace(cluster.local[0], NodePaths(cluster.local[0])):
         lists = live_elements()
-    before = load_cluster(old_cluster) if old_cluster else None
+    before = load_installed_cluster(old_cluster) if old_cluster else None
     unclear: dict[str, int] = {}
 
     def choose(cluster: ClusterTables, node: str) -> list[FlowEntry]:

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from hafw.config.load import load_cluster
+from hafw.config.load import load_installed_cluster
 from hafw.errors import HafwError
 from hafw.instance import running_pid
 from hafw.kernel import sysctl
@@ -92,7 +92,7 @@ def main(argv: list[str] | None = None) -> int:
         lambda: iter(
             ["removed the routes of uplinks"] if update_uplink_routes([]).changed else []
         ),
-        lambda: iter(teardown_node(load_cluster(options.config), options.node)),
+        lambda: iter(teardown_node(load_installed_cluster(options.config), options.node)),
         lambda: iter(restore_sysctls(NodePaths(options.node).run)),
     ]
     code = 0

@@ -70,6 +70,7 @@ class PolicyRecord(msgspec.Struct, frozen=True):
     flows_stay: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     list_sources: dict[str, ListSource] | msgspec.UnsetType = msgspec.UNSET
     stays_slow: str | msgspec.UnsetType = msgspec.UNSET
+    ignored_lines: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 @cache
@@ -291,7 +292,7 @@ class PolicyManager:
         except TimeoutError:
             raise RefusedError("another policy is being loaded right now; try again") from None
         try:
-            return await self._load(file or self.configured, by_hand=by_hand)
+            return await self._load(file or self.configured, by_hand=by_hand, is_new=by_hand)
         finally:
             self._load_lock.release()
 
@@ -432,10 +433,13 @@ class PolicyManager:
             source=loaded.source if loaded else "",
         )
 
-    async def _load(self, file: Path, *, by_hand: bool) -> PolicyRecord:
+    async def _load(self, file: Path, *, by_hand: bool, is_new: bool = False) -> PolicyRecord:
         """Run the worker that loads a file, and record the result. Raises RefusedError."""
         source = self._source_hash(file)
-        result = await self._run_worker(file, f"--staged={self._staged_file(source)}")
+        options = [f"--staged={self._staged_file(source)}"]
+        if is_new:
+            options.append("--new")
+        result = await self._run_worker(file, *options)
         report = parse_result(result.stdout)
         error = (report.error if report is not None else "") or result.error
         if not error and (report is None or not report.ok):
@@ -466,6 +470,7 @@ class PolicyManager:
                 least_packets=report.least_packets,
                 flows_stay=report.flows_stay,
                 stays_slow=report.stays_slow,
+                ignored_lines=report.ignored_lines,
                 classifiers=report.classifiers,
                 list_sources=report.list_sources,
             )

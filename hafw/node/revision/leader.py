@@ -21,7 +21,7 @@ import structlog
 from msgspec.structs import replace
 
 from hafw.config.changes import Effect, compare_configs
-from hafw.config.load import parse_cluster, read_cluster_text
+from hafw.config.load import parse_cluster, parse_new_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import write_access_problem
 from hafw.errors import ConfigError, HafwError, RefusedError, StateError
@@ -227,7 +227,7 @@ class RevisionLeader(Reconciler):
         manager, file = self._manager, Path(request.file)
         try:
             text = await asyncio.to_thread(read_cluster_text, file)
-            config = await asyncio.to_thread(parse_cluster, file, text)
+            config = await asyncio.to_thread(parse_new_cluster, file, text)
             if problem := write_access_problem(file, config):
                 raise RefusedError(problem)
             policy = (file.parent / config.policy).resolve()

@@ -29,7 +29,7 @@ class PolicyResult(msgspec.Struct, frozen=True):
     compilation, and is in the name of the marker chain. `foreign` describes base chains that other
     programs own, or says why they cannot be listed. `foreign_drops` are those that can drop what
     the policy accepts. `flows_stay` says, per balanced group, why flows cannot be handed off.
-    `stays_slow` says why the fast path cannot be used.
+    `stays_slow` says why the fast path cannot be used. `ignored_lines` have unknown YAML tags.
     """
 
     ok: bool
@@ -47,6 +47,7 @@ class PolicyResult(msgspec.Struct, frozen=True):
     flows_stay: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     list_sources: dict[str, ListSource] | msgspec.UnsetType = msgspec.UNSET
     stays_slow: str | msgspec.UnsetType = msgspec.UNSET
+    ignored_lines: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class RulesetRecord(msgspec.Struct, frozen=True):

@@ -28,7 +28,7 @@ from msgspec.structs import replace
 from hafw.classifier.protocol import ClassifierSpec
 from hafw.classifier.startup import check_startup
 from hafw.config.model import ClusterConfig
-from hafw.errors import KernelError, StateError
+from hafw.errors import ConfigError, KernelError, StateError
 from hafw.instance import claim_instance, write_atomically
 from hafw.kernel.nfqueue import read_queues
 from hafw.kernel.nft.batch import delete_tables_batch, make_batch, send_batch
@@ -101,27 +101,36 @@ class PreparedPolicy(msgspec.Struct, frozen=True):
 
 
 def prepare(
-    cluster: ClusterConfig, node: str, file: Path, *, merged: bool = True, logged: bool = True
+    cluster: ClusterConfig,
+    node: str,
+    file: Path,
+    *,
+    merged: bool = True,
+    logged: bool = True,
+    is_installed: bool = False,
 ) -> PreparedPolicy:
     """Read, compile and dry-run a policy without changing the node's ruleset. Raises HafwError.
 
     With `logged`, the ruleset gets the log points for `hafwctl log`, if the kernel takes them.
+    With `is_installed`, the file may have input that is ignored, as a pack always may.
     """
+    sources = Sources(file)
+    sources.is_installed |= is_installed
     gc.disable()  # Millions of objects, none of them garbage.
     try:
         if logged:
             with suppress(NftError):  # A kernel without NFLOG must still get its firewall.
-                return _prepare(cluster, node, file, merged=merged, logged=True)
-        return _prepare(cluster, node, file, merged=merged, logged=False)
+                return _prepare(cluster, node, file, sources, merged=merged, logged=True)
+        return _prepare(cluster, node, file, sources, merged=merged, logged=False)
     finally:
         gc.enable()
 
 
 def _prepare(
-    cluster: ClusterConfig, node: str, file: Path, *, merged: bool, logged: bool
+    cluster: ClusterConfig, node: str, file: Path, sources: Sources, *, merged: bool, logged: bool
 ) -> PreparedPolicy:
     """Do the work of `prepare`: read, compile and dry-run a policy, and build its transaction."""
-    source, policy = read_policy(file, cluster, sources := Sources(file))
+    source, policy = read_policy(file, cluster, sources)
     if policy.asked and find_spec("netfilterqueue") is None:
         raise StateError("`ask` needs NetfilterQueue: pip install -r requirements-classifier.txt")
     document = with_listable_masks(compile_policy(policy, cluster, node, merged=merged))
@@ -142,6 +151,7 @@ def _prepare(
         least_packets=min_handoff_packets(policy, cluster) or UNSET,
         flows_stay=handoff_blockers(policy, cluster) or UNSET,
         stays_slow=fast_path_blocker(policy, cluster) or UNSET,
+        ignored_lines=source.ignored_lines or UNSET,
         classifiers=classifier_specs(policy, cluster) or UNSET,
         list_sources=guarded_sources(policy, cluster) or UNSET,
     )
@@ -306,19 +316,33 @@ def _unread_queue_warnings(paths: NodePaths, prepared: PreparedPolicy) -> list[s
     ]
 
 
+def _is_edited(paths: NodePaths, file: Path) -> bool:
+    """Return True if a policy is in force, and is known to have another text than `file`."""
+    try:
+        loaded = Sources(paths.loaded_pack)
+        wanted = Sources(file)
+        return loaded.text(loaded.policy) != wanted.text(wanted.policy) and bool(loaded_marker())
+    except (ConfigError, KernelError):
+        return False
+
+
 def load_staged(
     cluster: ClusterConfig,
     paths: NodePaths,
     file: Path,
     staged: Path | None,
     is_awaited: Callable[[], bool],
+    *,
+    is_new: bool = False,
 ) -> PolicyResult:
     """Load a policy and the live lists into the kernel, reusing the `staged` file if it exists.
 
-    The load is abandoned if `is_awaited` says that the caller has gone. Raises HafwError.
+    The load is abandoned if `is_awaited` says that the caller has gone. `is_new` says that an
+    operator has just supplied the file. Raises HafwError.
     """
     if (prepared := _take_staged(staged)) is None:
-        prepared = prepare(cluster, paths.node, file)
+        is_installed = not is_new and not _is_edited(paths, file)
+        prepared = prepare(cluster, paths.node, file, is_installed=is_installed)
         # The cluster has decided on a generation: no classifier may block the end of a trial.
         if not _is_generation(file):
             check_classifiers(paths, prepared)

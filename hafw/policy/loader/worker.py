@@ -9,6 +9,7 @@ result is one line of JSON on stdout (`hafw.policy.loader.client.PolicyResult`),
 - ``--check`` stops after the dry run.
 - ``--verify`` compares the kernel with the ruleset loaded last.
 - ``--staged`` names the file in which a check leaves its work for the load.
+- ``--new`` says that an operator has just supplied the file, so unknown YAML tags are refused.
 - ``--pack`` only packs the files into the store; `hash` is then the pack's name.
 
 A load writes ``RUN/ruleset.json`` for ``--verify``, and ``RUN/ruleset.batch`` so that hafwd can
@@ -69,6 +70,7 @@ def run(
     check: bool = False,
     verify: bool = False,
     staged: Path | None = None,
+    is_new: bool = False,
 ) -> PolicyResult:
     """Load, check or verify a node's policy in this process, and return the result. Raises
     HafwError.
@@ -87,7 +89,7 @@ def run(
     if check:
         result = check_policy(cluster, paths, file, staged)
     else:
-        result = load_staged(cluster, paths, file, staged, _is_awaited)
+        result = load_staged(cluster, paths, file, staged, _is_awaited, is_new=is_new)
     return msgspec.structs.replace(result, seconds=round(time.monotonic() - started, 3))
 
 
@@ -177,13 +179,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     what.add_argument("--verify", action="store_true", help="compare the kernel with the record")
     what.add_argument("--pack", action="store_true", help="bring --policy into the store")
     parser.add_argument("--staged", type=Path, help="what --check has made")
+    parser.add_argument("--new", action="store_true", help="refuse unknown YAML tags")
     given = parser.parse_args(arguments)
     try:
         if given.pack:
             result = _pack(given.node, given.policy)
         else:
             how = {"check": given.check, "verify": given.verify, "staged": given.staged}
-            result = run(given.node, given.config, given.policy, **how)
+            result = run(given.node, given.config, given.policy, is_new=given.new, **how)
     except HafwError as error:
         result = PolicyResult(ok=False, error=str(error))
     if not (given.check or given.pack):

@@ -40,6 +40,7 @@ from hafw.policy.schema.conditions import Service as Service
 from hafw.policy.schema.conditions import families_of as families_of
 from hafw.policy.schema.fields import (
     Handoff,
+    IfGiven,
     LimitIfGiven,
     OneOrMany,
     OrTrue,
@@ -76,6 +77,8 @@ RELATIONS = (
     "`self` (the node) are built in.",
     "Zones, services and lists of addresses that a rule names must be declared in the file, or be "
     "built in.",
+    "`except_from` and `except_to` must leave at least one zone. A policy that uses them must "
+    "have every segment and device in a zone.",
     "The source, destination and services of a rule must have an address family in common.",
     "NAT rules cannot translate the packets that a gateway sends itself.",
     "`sync` requires a rule that accepts forwarded packets. `limit_per_source` requires a rule "
@@ -141,6 +144,7 @@ def site_problems(policy: Policy, cluster: ClusterConfig) -> list[Violation]:
     """
     return [
         *_segment_problems(policy, cluster),
+        *_unzoned_problems(policy, cluster),
         *nat_site_problems(policy, cluster),
         *marks_site_problems(policy, cluster),
     ]
@@ -202,6 +206,7 @@ def _rule_problems(policy: Policy) -> Iterator[Violation]:
         if "self" in rule.from_ and "self" in rule.to:
             yield Violation(f"{path}.to", "from self to self never leaves the node")
         if not rule.model_fields_set <= PLAIN_KEYS:
+            yield from _zone_exception_problems(path, rule, policy)
             yield from _accept_key_problems(path, rule)
             yield from _sync_problems(path, rule)
             yield from mark_problems(path, rule.mark, policy)
@@ -259,6 +264,44 @@ def _name_problems(
         if rule.source_ports and _protocols(policy, rule.services or ()) - {"tcp", "udp", "sctp"}:
             yield Violation(
                 f"{path}.source_ports", "some of the services have no ports; give them a rule"
+            )
+
+
+def _remaining_zones(policy: Policy, zones: list[str], excepted: list[str] | None) -> list[str]:
+    """Return `zones` without the excepted ones. If there are any, `any` is spelled out."""
+    if not excepted:
+        return zones
+    named = {*zones, *policy.zones} if "any" in zones else set(zones)
+    return sorted(named - {"any", *excepted})
+
+
+def _zone_exception_problems(path: str, rule: Rule, policy: Policy) -> Iterator[Violation]:
+    """Yield errors if `except_from` or `except_to` names an undeclared zone, or leaves none."""
+    for key, zones, excepted in (
+        ("except_from", rule.from_, rule.except_from),
+        ("except_to", rule.to, rule.except_to),
+    ):
+        for name in excepted or ():
+            if name in RESERVED_ZONES:
+                yield Violation(f"{path}.{key}", f"{name} is built in and cannot be excluded")
+            elif name not in policy.zones:
+                yield unknown_name(f"{path}.{key}", "zone", name, list(policy.zones))
+        if not _remaining_zones(policy, zones, excepted):
+            yield Violation(f"{path}.{key}", "leaves no zone, so the rule would match nothing")
+
+
+def _unzoned_problems(policy: Policy, cluster: ClusterConfig) -> Iterator[Violation]:
+    """Yield an error for each zone exception that would also exclude a place without a zone."""
+    places = {segment for node in cluster.nodes.values() for segment in node.segments}
+    unzoned = sorted(places.union(cluster.devices).difference(*policy.zones.values()))
+    if not unzoned:
+        return
+    for number, rule in enabled(policy.rules):
+        if rule.except_from or rule.except_to:
+            key = "except_from" if rule.except_from else "except_to"
+            yield Violation(
+                f"rules.{number}.{key}",
+                f"matches the other zones, but {unzoned[0]} is in no zone; add it to one",
             )
 
 
@@ -527,6 +570,12 @@ class Rule(Conditions):
         "gateway itself. `self` is the gateway's own addresses and its VIPs. A rule from `any` "
         "to `any` also covers interfaces that cluster.yaml does not declare.",
     )
+    except_from: Annotated[Names | None, *IfGiven] = optional_field(
+        "Zones to exclude from `from`, in which `any` then means all declared zones."
+    )
+    except_to: Annotated[Names | None, *IfGiven] = optional_field(
+        "Zones to exclude from `to`, in which `any` then means all declared zones."
+    )
     except_services: OnlyServices = optional_field("Services to exclude.")
     mark: Annotated[Annotated[int, Field(ge=1, le=65535)] | None, *ValueIfGiven] = optional_field(
         "Match only flows with this mark."
@@ -754,4 +803,16 @@ class Policy(Model):
     def _relations(self) -> Self:
         """Refuse a policy whose parts contradict each other."""
         raise_problems(policy_problems(self))
+        return self
+
+    @model_validator(mode="after")
+    def _resolve_zone_exceptions(self) -> Self:
+        """Remove excepted zones from `from` and `to`, the keys that compiler and lints read."""
+        for number, rule in enumerate(self.rules):
+            if rule.except_from or rule.except_to:
+                zones = {
+                    "from_": _remaining_zones(self, rule.from_, rule.except_from),
+                    "to": _remaining_zones(self, rule.to, rule.except_to),
+                }
+                self.rules[number] = rule.model_copy(update=zones)
         return self
