@@ -11,6 +11,7 @@ paths in its state directory, because it may not traverse the parent directories
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import pwd
@@ -21,6 +22,7 @@ from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, assert_never
 
+from cluster.raft.journal import DISK_ERRORS
 from cluster.raft.local import Connection, LocalServer
 from cluster.raft.log import ProposalOutcome, RaftLog
 from cluster.raft.network import LinkPlan, RaftTransport
@@ -36,6 +38,7 @@ from cluster.raft.state import (
     digest,
     encode,
 )
+from cluster.raft.suspended import SuspendedLog
 from cluster.raft.wire import RaftCodec
 from cluster.refusals import RAFTD_REFUSALS, RefusalLogLimiter
 from hafw.conditions import raftd
@@ -84,13 +87,15 @@ def enter_state_directory(folder: Path) -> None:
     try:
         folder.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
         folder.mkdir(mode=0o700, exist_ok=True)
-        os.chown(folder, who.pw_uid, who.pw_gid)
-        folder.chmod(0o700)
         os.chdir(folder)
+        os.chown(".", who.pw_uid, who.pw_gid)
+        Path().chmod(0o700)
         for entry in os.scandir("."):
             if entry.is_file(follow_symlinks=False):
                 os.chown(entry.name, who.pw_uid, who.pw_gid, follow_symlinks=False)
     except OSError as error:
+        if error.errno == errno.EROFS and folder.is_dir():
+            return  # Opening the journal fails next, and the daemon then only carries reports.
         raise StateError(f"cannot use {folder}: {error.strerror}") from None
 
 
@@ -189,15 +194,19 @@ class Raftd:
         enter_state_directory(paths.raft_folder)
         self._uid = become_unprivileged()
         self._bridge_logs()
-        self._raft = RaftLog(
-            node.id,
-            [member.id for member in config.nodes.values()],
-            Path(),
-            paths.raft_folder,
-            send=lambda to, message: self._net.send(to, message, time.monotonic()),
-            tell=log.info,
-            counters=self._counters,
-        )
+        self._raft: RaftLog | SuspendedLog
+        try:
+            self._raft = RaftLog(
+                node.id,
+                [member.id for member in config.nodes.values()],
+                Path(),
+                paths.raft_folder,
+                send=lambda to, message: self._net.send(to, message, time.monotonic()),
+                tell=log.info,
+                counters=self._counters,
+            )
+        except OSError as error:
+            self._suspend(error)
         self._leader_at = self._agreed_at = time.monotonic()
         self._leader_id = 0
         self._stopping = False
@@ -217,40 +226,53 @@ class Raftd:
     # ---- the loop -----------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Run until SIGTERM or SIGINT. Raises StateError if the journal cannot be written."""
+        """Run until SIGTERM or SIGINT. Raises StateError if the daemon needs a restart."""
         wake_in, wake_out = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(wake_out, warn_on_full_buffer=False)
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, self._on_signal)
         self._log.info("raftd_started", uid=self._uid, entries=self._raft.facts().entries)
-        keep_at = periodic_at = 0.0
         try:
             while not self._stopping:
-                now = time.monotonic()
-                wait_s = min(self._raft.wait_s(), max(0.0, keep_at - now))
-                readers: list[Any] = [wake_in, *self._local.sockets(), *self._net.sockets()]
-                ready, _, _ = select.select(readers, [], [], wait_s)
-                if ready:
-                    time.sleep(GATHER_S)
-                now = time.monotonic()
-                self._net.receive_from(now)
-                if now >= keep_at:
-                    keep_at = now + KEEPALIVE_CHECK_S
-                    self._net.keep_alive(now)
-                if len(ready) > 0 or now >= periodic_at:
-                    for connection, message in self._local.receive(now):
-                        self._answer(connection, message)
-                self._raft.tick(may_pause=self._net.all_support_pauses())
-                if now >= periodic_at:
-                    periodic_at = now + PERIODIC_S
-                    self._run_periodic(now)
-            self._raft.close()
-        except OSError as error:
-            raise StateError(f"hafw-raftd cannot write its journal: {error.strerror}") from None
+                try:
+                    self._serve(wake_in)
+                except OSError as error:
+                    self._suspend(error)
         finally:
             self._net.close()
             self._local.close()
         self._log.info("raftd_stopped")
+
+    def _serve(self, wake_in: int) -> None:
+        """Serve peers and local clients until a signal, then close the log. Raises OSError."""
+        keep_at = periodic_at = 0.0
+        while not self._stopping:
+            now = time.monotonic()
+            wait_s = min(self._raft.wait_s(), max(0.0, keep_at - now))
+            readers: list[Any] = [wake_in, *self._local.sockets(), *self._net.sockets()]
+            ready, _, _ = select.select(readers, [], [], wait_s)
+            if ready:
+                time.sleep(GATHER_S)
+            now = time.monotonic()
+            self._net.receive_from(now)
+            if now >= keep_at:
+                keep_at = now + KEEPALIVE_CHECK_S
+                self._net.keep_alive(now)
+            if len(ready) > 0 or now >= periodic_at:
+                for connection, message in self._local.receive(now):
+                    self._answer(connection, message)
+            self._raft.tick(may_pause=self._net.all_support_pauses())
+            if now >= periodic_at:
+                periodic_at = now + PERIODIC_S
+                self._run_periodic(now)
+        self._raft.close()
+
+    def _suspend(self, error: OSError) -> None:
+        """Leave Raft after an error of the disk. Raises StateError if a restart may cure it."""
+        if error.errno not in DISK_ERRORS:
+            raise StateError(f"hafw-raftd cannot write its journal: {error.strerror}") from None
+        self._log.error("raft_suspended", error=error.strerror)
+        self._raft = SuspendedLog(Path(), str(error.strerror))
 
     def _on_signal(self, _number: int, _frame: object) -> None:
         """Ask the main loop to stop."""
@@ -366,7 +388,9 @@ class Raftd:
         if self._raft.removed():
             directory = NodePaths(name(self._node_id)).raft_folder
             alarms.append(raftd.JOURNAL_REMOVED(directory=str(directory), pid=os.getpid()))
-        if not facts.leader_id and now - self._leader_at > LEADERLESS_ALARM_S:
+        if isinstance(self._raft, SuspendedLog):
+            alarms.append(raftd.JOURNAL_UNWRITABLE(error=self._raft.error))
+        elif not facts.leader_id and now - self._leader_at > LEADERLESS_ALARM_S:
             alarms.append(raftd.NO_LEADER(age_s=now - self._leader_at))
         alarms += [raftd.DUPLICATE_PEER(peer=name(peer.id)) for peer in peers if peer.twin]
         alarms += key_conditions(

@@ -46,6 +46,9 @@ _COMMIT = struct.Struct("<QI")
 RECORD_BYTES_MAX = 1 << 20
 DAMAGED_MAX = 8
 """How many damaged copies of each file are kept. After that, the last one is replaced."""
+DISK_ERRORS = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO))
+"""The errors that a restart of hafw-raftd does not cure."""
+_PROBE_BYTES = 128 << 10
 
 
 class DamageError(Exception):
@@ -292,6 +295,19 @@ def _replace(path: Path, content: bytes) -> None:
         os.fsync(file.fileno())
     os.replace(fresh, path)
     fsync_directory(path.parent)
+
+
+def disk_still_fails(folder: Path) -> bool:
+    """Return True if writing a test file fails with one of `DISK_ERRORS`."""
+    try:
+        _replace(folder / "probe", os.urandom(_PROBE_BYTES))  # Zeros might be compressed.
+    except OSError as error:
+        return error.errno in DISK_ERRORS
+    finally:
+        for name in ("probe", "probe.new"):
+            with suppress(OSError):
+                (folder / name).unlink()
+    return False
 
 
 def write_dump(path: Path, state: bytes, last: Entry, before: Entry) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from hafw.conditions.model import FAILURE, NOTE, WARNING, Follows, Kind, Subject
-from hafw.conditions.status import RESTART_HAFWD
 
 SPLIT_BRAIN = Kind(
     "split_brain",
@@ -27,9 +26,17 @@ HOLDER_DISPUTED = Kind(
 REPORTS_MISSING = Kind(
     "reports_missing",
     FAILURE,
-    "its hafwd has not reported for {age_s:.0f} s",
-    RESTART_HAFWD,
+    "it has not reported for {age_s:.0f} s: its hafwd or hafw-raftd is not working, or packets "
+    "are dropped on the links",
+    "on {node}: `hafwctl status`",
     follows=[Follows("sync_links_cut", peer="node")],  # Reports use only the sync links.
+)
+NO_REPORTS_ARRIVE = Kind(
+    "no_reports_arrive",
+    FAILURE,
+    "it receives heartbeats, but no reports from any peer",
+    "on {node}: `nft list ruleset`; check that the links work and that Raft's port is open",
+    follows=[Follows("sync_links_cut", node="node"), Follows("other_keys", peer="node")],
 )
 MORE_PROBLEMS = Kind(
     "more_problems", FAILURE, "{count} more problem[s{several}]", "on {node}: `hafwctl status`"

@@ -26,6 +26,13 @@ JOURNAL_REMOVED = Kind(
     "nodes are up, run: kill {pid} (hafwd starts it again, and it fetches everything from "
     "them); do this on one node at a time",
 )
+JOURNAL_UNWRITABLE = Kind(
+    "raft_journal_unwritable",
+    FAILURE,
+    "hafw-raftd cannot write its journal ({error}): this node takes no part in Raft until the "
+    "disk works again",
+    "on {node}: `df /var/lib/hafw; dmesg`",
+)
 DUPLICATE_PEER = Kind(
     "raft_duplicate_peer",
     FAILURE,

@@ -11,7 +11,8 @@ _BY_LEASED = {"daemon": "leased"}
 
 _START_VOTERS = (
     "[a majority of the {voters} voters is needed, and {observer} receives no heartbeats from "
-    "{peers: and }: start them, or repair the links to them]"
+    "{peers: and }: if they run, check the links and the packet filter of {observer}; otherwise "
+    "start them]"
 )
 
 NO_ACTIVE_NODE = Kind(

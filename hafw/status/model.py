@@ -286,6 +286,8 @@ class SurvivalRow(TypedDict):
     """`why` without the remark on what becomes of a segment."""
     differs: NotRequired[bool]
     """True if the successor's settings differ from the holder's."""
+    unconfirmed: NotRequired[bool]
+    """True if `survives` is false only because a peer's report is missing."""
 
 
 # ---- hafw-raftd --------------------------------------------------------------------------------

@@ -21,7 +21,7 @@ from hafw.conditions.leased import (
     VOTER_SET_CHANGING,
 )
 from hafw.conditions.model import as_condition, received
-from hafw.conditions.status import SEGMENT_OPTIONAL
+from hafw.conditions.status import PEER_UNREACHABLE, SEGMENT_OPTIONAL
 from hafw.conditions.syncd import KEY_ROTATION_UNDER_WAY, KEY_ROTATIONS_CONFLICT, SLOW_CODEC
 from hafw.config.model import ClusterConfig
 from hafw.human import format_epoch
@@ -54,7 +54,7 @@ from hafw.status.model import (
 from hafw.status.raft_rows import assigned_node, last_move_rows, member_state, raft_row
 from hafw.status.report import BalanceReport, NodeReport, OwnerReport
 from hafw.status.report_rows import own_report, report_row
-from hafw.status.survival import survival_rows
+from hafw.status.survival import Hearing, survival_rows
 from hafw.status.verdict import REPORT_MS_MAX, find_problems, newest_reports
 from hafw.status.weights import weights_in_force, why_not_online
 
@@ -82,8 +82,26 @@ def build_tables(config: ClusterConfig, facts: NodeFacts) -> StatusTables:
             facts.leased,
             unfit,
             lambda successor, holder: differences_of(reports, successor, holder),
+            _hearing(config, facts),
         )
     return tables
+
+
+def _hearing(config: ClusterConfig, facts: NodeFacts) -> Hearing:
+    """Return whom the peers do not hear, and of which peers that is not known."""
+    current = [heard.report for heard in facts.heard if heard.age_ms <= REPORT_MS_MAX]
+    cuts = [
+        (report.node, str(problem.fields["peer"]))
+        for report in current
+        for problem in report.problems
+        if problem.code == PEER_UNREACHABLE.code
+    ]
+    # A release without reports can show only that it has completed Raft's handshake.
+    raft_peers = facts.raft.peers if facts.raft else []
+    known = {config.node_name(peer.node_id) for peer in raft_peers if peer.connected}
+    known -= {heard.report.node for heard in facts.heard}
+    known |= {report.node for report in current}
+    return Hearing(cuts, config.nodes.keys() - known - {facts.node})
 
 
 def build_report(config: ClusterConfig, facts: NodeFacts) -> NodeReport:

@@ -1,15 +1,15 @@
 """Predict whether the cluster would survive losing one node, link or segment now. Pure.
 
 The prediction uses one node's view: which peers its hafw-leased reaches, which of them vote, and
-which could carry each group without losing flows. The peers' reports add why they are unfit and
-how they differ from the holder. A loss is survived if no published flow is lost, and some node
-that is no worse than the holder forwards the group afterwards. Simultaneous losses are not
-considered.
+which could carry each group without losing flows. The peers' reports add whom they hear, why they
+are unfit and how they differ from the holder. A loss is survived if no published flow is lost, and
+some node that is no worse than the holder forwards the group afterwards. Simultaneous losses are
+not considered.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from cluster.lease.burden import EXTENT_BITS
@@ -27,18 +27,32 @@ class SurvivalVerdict(NamedTuple):
     """Whether a loss would be survived, and why.
 
     `differs` is True if the successor differs from the holder. `dead` is True if the holder would
-    keep the group on a segment without carrier.
+    keep the group on a segment without carrier. `unconfirmed` is True if the outcome depends on a
+    peer whose report is missing.
     """
 
     survives: bool
     cause: str
     differs: bool = False
     dead: bool = False
+    unconfirmed: bool = False
 
     @property
     def why(self) -> str:
         """The cause, with what would become of the segment."""
         return ("dead there: " if self.dead else "") + self.cause
+
+
+class Hearing(NamedTuple):
+    """What the peers have reported about the heartbeats that they receive.
+
+    A heartbeat that arrives here does not show that its sender receives any.
+    """
+
+    cuts: Collection[tuple[str, str]] = ()
+    """Each pair of a peer and a node that the peer does not hear."""
+    unknown: Collection[str] = ()
+    """The peers without a current report."""
 
 
 def survival_rows(
@@ -47,6 +61,7 @@ def survival_rows(
     leased: LeasedStatus,
     unfit: Mapping[str, Sequence[Condition | str]] | None = None,
     differ: Callable[[str, str], Sequence[Difference]] = lambda _successor, _holder: (),
+    hearing: Hearing | None = None,
 ) -> list[SurvivalRow]:
     """Return a row of the table ``survival`` for each group and each possible single loss.
 
@@ -54,7 +69,12 @@ def survival_rows(
     differs from the holder.
     """
     view = _ClusterView(
-        config, node, leased, {**(unfit or {}), node: unfit_of_leased(leased)}, differ
+        config,
+        node,
+        leased,
+        {**(unfit or {}), node: unfit_of_leased(leased)},
+        differ,
+        hearing or Hearing(),
     )
     rows: list[SurvivalRow] = []
     for status in leased.groups:
@@ -64,7 +84,7 @@ def survival_rows(
                 {
                     "node": node, "group": name, "kind": kind, "losing": losing,
                     "survives": verdict.survives, "why": verdict.why, "cause": verdict.cause,
-                    "differs": verdict.differs,
+                    "differs": verdict.differs, "unconfirmed": verdict.unconfirmed,
                 }
                 for kind, losing, verdict in view.losses(config.groups[name], status)
             ]  # fmt: skip
@@ -86,8 +106,10 @@ class _ClusterView:
         leased: LeasedStatus,
         unfit: Mapping[str, Sequence[Condition | str]],
         differ: Callable[[str, str], Sequence[Difference]],
+        hearing: Hearing,
     ) -> None:
         self._differ = differ
+        self._hearing = hearing
         self._unfit = {name: [*map(as_condition, found)] for name, found in unfit.items() if found}
         self._compared = {(at.group, config.node_name(at.node_id)): at for at in leased.candidates}
         self._config = config
@@ -132,25 +154,57 @@ class _ClusterView:
                 "optional",
             )
         if holder and holder not in lost:
-            return SurvivalVerdict(True, f"{holder} stays ACTIVE")
-        return self._successor(group, index, holder, lambda name: name not in lost)
+            return self._lacks_votes(holder, lost) or SurvivalVerdict(
+                True, f"{holder} stays ACTIVE"
+            )
+        return self._successor(group, index, holder, lambda name: name not in lost, lost)
+
+    def _lacks_votes(self, name: str, lost: Collection[str]) -> SurvivalVerdict | None:
+        """Return a verdict unless a node and a majority have shown that they hear each other."""
+        if self._majority == 1:
+            return None
+        voters = {voter for voter in self._members if voter not in lost and self._can_vote(voter)}
+        involved = voters | {name}
+        cuts = sorted(cut for cut in self._hearing.cuts if name in cut and involved >= set(cut))
+        voters -= {node for cut in cuts for node in cut if node != name}
+        if cuts and len(voters) < self._majority:
+            deaf, unheard = cuts[0]
+            return SurvivalVerdict(
+                False, f"no quorum: {deaf} receives no heartbeats from {unheard}"
+            )
+        unknown = involved.intersection(self._hearing.unknown)
+        if name in unknown or (unknown and len(voters - unknown) < self._majority):
+            cause = f"no current report from {' or '.join(sorted(unknown))}"
+            return SurvivalVerdict(False, cause, unconfirmed=True)
+        return None
 
     def _successor(
-        self, group: GroupConfig, index: int, holder: str, stays: Callable[[str], bool]
+        self,
+        group: GroupConfig,
+        index: int,
+        holder: str,
+        stays: Callable[[str], bool],
+        gone: Collection[str] = (),
     ) -> SurvivalVerdict:
         """Return whether a candidate for which `stays` is true could take the group over."""
         candidates = [name for name in group.order if stays(name)]
         costs = {
             name: at.cost for (at_group, name), at in self._compared.items() if at_group == index
         }
+        without_votes: list[SurvivalVerdict] = []
         for name in sorted(candidates, key=lambda name: costs.get(name, 0)):
             if self._synced(name, index) and not self._why_worse(name, index, holder):
+                if verdict := self._lacks_votes(name, gone):
+                    without_votes.append(verdict)
+                    continue
                 found = self._differ(name, holder)
                 if lost := [one.text for one in found if one.loses]:
                     return SurvivalVerdict(False, lost[0])
                 what = " and ".join(one.what for one in found)
                 but = f", which differs from the ACTIVE node in {what}" if what else ""
                 return SurvivalVerdict(True, f"{name} takes over{but}", differs=bool(what))
+        if without_votes:
+            return without_votes[0]
         for name in candidates:
             if self._is_available(name, index) and (why := self._why_worse(name, index, holder)):
                 if why == NO_UPSTREAM:
@@ -235,7 +289,7 @@ class _ClusterView:
         leaves = own and any(
             at.worse and at.synced and at.cost <= own.cost + cost for at in others.values()
         )
-        return moved._replace(dead=not moved.survives and not leaves)
+        return moved._replace(dead=not (moved.survives or moved.unconfirmed or leaves))
 
     # ---- facts --------------------------------------------------------------------------------
 

@@ -438,13 +438,22 @@ def _lacks_holder(report: ReportRow, problem: ProblemRow) -> bool:
 
 
 def _missing_reports(tables: StatusTables, asked: set[str]) -> list[ProblemRow]:
-    """Return the nodes whose hafwd has stopped reporting, although their heartbeats arrive."""
+    """Return the nodes whose heartbeats arrive without reports, unless the fault is local."""
+    carriers = [row for row in tables["daemons"] if row["daemon"] == "raftd"]
+    if carriers and all(row["state"] != "up" for row in carriers):
+        return []  # No report can arrive, and the local daemon is a problem already.
     ages: dict[str, float] = {}
     for row in tables["reports"]:
         ages[row["of"]] = min(ages.get(row["of"], row["age_ms"]), row["age_ms"])
     alive = {row["peer"] for row in tables["peers"] if row["alive"]}
+    connected = max((row["connected"] for row in tables["raft"]), default=None)
+    listened_ms = 1e3 * max((row["up_s"] or 0 for row in carriers), default=0)
+    # A peer that is connected in Raft and has never reported may run a release without reports.
+    if len(asked) == 1 and connected is not None and connected <= len(alive & ages.keys()):
+        ages = dict.fromkeys(alive, listened_ms) | ages
+    silent = sorted(node for node in alive - asked if ages.get(node, 0) > REPORT_MS_MAX)
+    if len(silent) > 1 and connected == 0:
+        return [problem_row(node, comparison.NO_REPORTS_ARRIVE()) for node in sorted(asked)]
     return [
-        problem_row(node, comparison.REPORTS_MISSING(age_s=age_ms / 1e3))
-        for node, age_ms in sorted(ages.items())
-        if age_ms > REPORT_MS_MAX and node in alive - asked
+        problem_row(node, comparison.REPORTS_MISSING(age_s=ages[node] / 1e3)) for node in silent
     ]

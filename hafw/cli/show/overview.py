@@ -387,6 +387,8 @@ def survival_sentence(document: StatusDocument) -> str:
             return f"A failover may lose connections until {' or '.join(behind)} is synced."
         return f"The loss of any one node, link or segment would be survived{more}."
     text = "; ".join(f"{' or '.join(what)} ({why})" for why, what in lost.items())
+    if all(row["survives"] or row.get("unconfirmed") for row in rows):
+        return f"May not survive the loss of {text}"
     return f"Would NOT survive the loss of {text}"
 
 

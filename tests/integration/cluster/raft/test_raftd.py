@@ -31,7 +31,7 @@ from cluster.raft.wire import RaftCodec, RaftFragment, encode_message
 from hafw.conditions.keys import OTHER_KEYS
 from hafw.config.load import load_cluster
 from hafw.kernel.netns import entered
-from hafw.messages import ProposeReply, RaftStatus
+from hafw.messages import ProposeReply, RaftStatus, ReportsRequest
 from tests.support.conditions import codes
 from tests.support.raft_fixture import KEY, Member, World, raft_world
 from tests.support.waiting import wait_15s as wait_for
@@ -253,6 +253,55 @@ def test_a_removed_folder_is_an_alarm_and_what_it_says_mends_it(world):
     wait_for("gw2 has fetched it", lambda: gw2.status() is not None and has(gw2, command))
     wait_for(lambda: f"no alarm: {gw2.must().alarms}", lambda: gw2.must().alarms == [])
     assert (gw2.folder / "journal").exists()
+
+
+@pytest.mark.parametrize("fault", ["full", "read-only"])
+def test_reports_flow_while_the_journal_cannot_be_written(world, fault, tmp_path):
+    gw1, gw2 = world["gw1"], world["gw2"]
+
+    def suspended():
+        status = gw2.status()
+        return status and [alarm.code for alarm in status.conditions] == [
+            "raft_journal_unwritable"
+        ]
+
+    def exchanged():
+        request = ReportsRequest(fault.encode(), len(fault))
+        replies = [member._client().reports(request) for member in (gw1, gw2)]
+        return all(fault.encode() in [got.report for got in reply.reports] for reply in replies)
+
+    def mount(*options):
+        subprocess.run(["mount", *options, gw2.folder], check=True)
+
+    gw2.stop()
+    shutil.copytree(gw2.folder, tmp_path / "copy")
+    mount("-t", "tmpfs", "-o", "size=1m", "tmpfs")
+    try:
+        shutil.copytree(tmp_path / "copy", gw2.folder, dirs_exist_ok=True)
+        gw2.start()
+        world.wait_agreed()
+        if fault == "full":
+            with pytest.raises(OSError, match="No space"):
+                (gw2.folder / "filler").write_bytes(bytes(1 << 20))
+        else:
+            gw2.stop()
+            mount("-o", "remount,ro")
+            gw2.start()
+        record(world, gw1)
+        wait_for(lambda: gw2.log, suspended)
+        wait_for("reports pass in both directions", exchanged)
+        assert not gw2.propose(move(999)).ok
+        missed = record(world, gw1)
+
+        mount("-o", "remount,rw,size=2m")
+        gw2.process.wait(15)
+        gw2.start()
+        wait_for("gw2 has caught up", lambda: has(gw2, missed))
+    finally:
+        gw2.stop()
+        shutil.copytree(gw2.folder, tmp_path / "after", ignore=shutil.ignore_patterns("filler"))
+        subprocess.run(["umount", gw2.folder], check=True)
+        shutil.copytree(tmp_path / "after", gw2.folder, dirs_exist_ok=True)
 
 
 def test_a_wrong_key_is_a_stranger(world):

@@ -137,7 +137,8 @@ def test_what_two_daemons_say_of_one_thing_is_one_problem():
 def test_a_node_that_fell_silent_is_not_shown_from_memory():
     old = replace(report("gw2"), age_ms=240_000.0)
     text = " ".join(shown(asked_on_gw1(old)).split())
-    assert "gw2: its hafwd has not reported for 240 s -> on gw2: systemctl restart" in text
+    assert "gw2: it has not reported for 240 s" in text
+    assert "May not survive the loss of node gw1" in text
     assert "gw2 silent for 4 min" in text
     assert "gw2 no report yet - - - - " in " ".join(shown(asked_on_gw1()).split())
 
