@@ -6,6 +6,7 @@ from types import ModuleType
 
 from hafw.conditions import (
     aws,
+    capacity,
     checks,
     comparison,
     fitness,
@@ -14,19 +15,22 @@ from hafw.conditions import (
     keys,
     leased,
     lists,
+    notifications,
     raftd,
     self_test,
     services,
     status,
     syncd,
 )
-from hafw.conditions.model import KINDS, NOTE, Kind
+from hafw.conditions.model import KINDS, NOTE, WARNING, Kind
 
 MODULES = {
     fitness: "Reasons why a node cannot forward",
     status: "Groups, daemons, peers and policy",
     comparison: "Comparisons between nodes",
     hafwd: "hafwd",
+    capacity: "Disks, memory and kernel tables",
+    notifications: "Notifications and acknowledgements",
     checks: "Checks",
     inspection: "Inspection",
     lists: "Refreshed address lists",
@@ -46,6 +50,7 @@ def codes_of(*modules: ModuleType) -> list[str]:
     return [at.code for module in modules for at in vars(module).values() if isinstance(at, Kind)]
 
 
+WARNINGS = frozenset(code for code, kind in KINDS.items() if kind.severity is WARNING)
 UNFIT = frozenset(codes_of(fitness))
 FROM_LEASED = frozenset(codes_of(fitness, leased, keys))
 FROM_SYNCD = frozenset(codes_of(syncd, keys))

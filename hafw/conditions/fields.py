@@ -36,7 +36,7 @@ _PATTERNS = {
 _NAMES = {
     FieldType.NAME: "check classifier counter daemon device digest group link links list mode "
     "node observer other other_digest peer peers program protocol role segment state stored_by "
-    "action eni region sysctl",
+    "action eni receiver region sysctl warning",
     FieldType.INTERFACE: "interface interfaces",
     FieldType.ADDRESS: "address mac network router",
     FieldType.FOREIGN_CHAIN: "chain",

@@ -32,6 +32,7 @@ JOURNAL_UNWRITABLE = Kind(
     "hafw-raftd cannot write its journal ({error}): this node takes no part in Raft until the "
     "disk works again",
     "on {node}: `df /var/lib/hafw; dmesg`",
+    follows=[Follows("disk_full", node="node"), Follows("disk_read_only", node="node")],
 )
 DUPLICATE_PEER = Kind(
     "raft_duplicate_peer",

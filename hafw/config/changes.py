@@ -136,6 +136,7 @@ RULES: dict[str, Rule] = {
     "cpus": _AT_START,
     "damping": _AT_START,
     "may_differ": _LIVE,
+    "acknowledged": _LIVE,
     "metrics": _LIVE,
     "api": _LIVE,
     "accounting": _LIVE,

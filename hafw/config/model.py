@@ -44,6 +44,7 @@ from hafw.config.fields import (
     raise_problems,
 )
 from hafw.config.metrics import MetricsConfig
+from hafw.config.notifications import Acknowledgement
 from hafw.config.proxy_arp import PROXIED_HOSTS_MAX, ProxiedHost
 from hafw.config.pydantic_shim import Field, model_validator
 from hafw.config.roles import (
@@ -163,6 +164,7 @@ def cluster_problems(cluster: ClusterConfig) -> list[Violation]:
         *_segment_weight_problems(cluster),
         *role_problems(cluster),
         *_check_problems(cluster),
+        *_acknowledgement_problems(cluster),
         *_routed_problems(cluster),
         *_routed_group_problems(cluster),
         *_handoff_link_problems(cluster),
@@ -801,6 +803,15 @@ def _upstream_problems(cluster: ClusterConfig) -> Iterator[Violation]:
                             f"its own on {segment} to ping from",
                         )
                     )
+
+
+def _acknowledgement_problems(cluster: ClusterConfig) -> Iterator[Violation]:
+    """Yield errors for acknowledgements that name unknown nodes."""
+    for place, entry in enumerate(cluster.acknowledged):
+        for name in entry.nodes:
+            if name not in cluster.nodes:
+                message = f"no node is named {name}; there are {', '.join(cluster.nodes)}"
+                yield Violation(f"acknowledged.{place}.nodes", message)
 
 
 def _check_problems(cluster: ClusterConfig) -> Iterator[Violation]:
@@ -1715,6 +1726,12 @@ class ClusterConfig(Model):
     may_differ: MayDifferConfig = Field(
         MayDifferConfig(),
         description="Routes and sysctls that may differ between the gateways without a warning.",
+    )
+    acknowledged: list[Acknowledgement] = Field(
+        default=[],
+        max_length=64,
+        description="Warnings that you accept, each with a reason.",
+        exclude_if=operator.not_,
     )
     metrics: MetricsConfig = Field(
         MetricsConfig(),

@@ -21,6 +21,7 @@ from hafw.conditions.leased import (
     VOTER_SET_CHANGING,
 )
 from hafw.conditions.model import as_condition, received
+from hafw.conditions.notifications import ACKNOWLEDGED
 from hafw.conditions.status import PEER_UNREACHABLE, SEGMENT_OPTIONAL
 from hafw.conditions.syncd import KEY_ROTATION_UNDER_WAY, KEY_ROTATIONS_CONFLICT, SLOW_CODEC
 from hafw.config.model import ClusterConfig
@@ -31,6 +32,7 @@ from hafw.messages import (
     LeasedStatus,
     LinkStatus,
     PeerStatus,
+    PolicyFacts,
     RaftStatus,
     SyncdStatus,
     SyncGroupStatus,
@@ -47,6 +49,7 @@ from hafw.status.model import (
     GroupRow,
     LinkRow,
     PeerRow,
+    PolicyRow,
     ProblemRow,
     StatusTables,
     SyncRow,
@@ -57,6 +60,7 @@ from hafw.status.report_rows import own_report, report_row
 from hafw.status.survival import Hearing, survival_rows
 from hafw.status.verdict import REPORT_MS_MAX, find_problems, newest_reports
 from hafw.status.weights import weights_in_force, why_not_online
+from hafw.untrusted import one_line
 
 WHY_CHARS = 120
 
@@ -164,6 +168,7 @@ def _node_tables(config: ClusterConfig, facts: NodeFacts) -> StatusTables:
     alarms = [at for at in facts.conditions if at.severity is not Severity.NOTE]
     notes = [at for at in facts.conditions if at.severity is Severity.NOTE]
     add_counters_and_alarms(tables, facts.node, "hafwd", facts.counters, [*facts.alarms, *alarms])
+    notes += _acknowledgements(config)
     tables["notes"] = [
         note_row(facts.node, "hafwd", note) for note in (*map(as_condition, facts.notes), *notes)
     ]
@@ -178,16 +183,7 @@ def _node_tables(config: ClusterConfig, facts: NodeFacts) -> StatusTables:
         if not config.has_segment_heartbeats:
             tables["notes"].append(note_row(facts.node, "quorum", TWO_NODE_LINKS_ONLY()))
     if facts.policy is not None:
-        policy = facts.policy
-        tables["policy"].append(
-            {
-                "node": facts.node, "state": policy.state, "hash": policy.hash,
-                "generation": policy.generation, "rules": policy.rules, "file": policy.file,
-                "loaded_at": policy.loaded_at, "error": policy.error,
-                "cluster_generation": policy.cluster_generation,
-                "confirm_left_s": policy.confirm_left_s, "live_entries": policy.live_entries,
-            }
-        )  # fmt: skip
+        tables["policy"].append(_policy_row(facts.node, facts.policy))
     if facts.leased is not None:
         add_leased(tables, config, facts.node, facts.leased, facts.raft)
     if facts.syncd is not None:
@@ -198,6 +194,27 @@ def _node_tables(config: ClusterConfig, facts: NodeFacts) -> StatusTables:
         alarms = received(facts.raft.alarms, facts.raft.conditions, FROM_RAFTD)
         add_counters_and_alarms(tables, facts.node, "raftd", facts.raft.counters, alarms)
     return tables
+
+
+def _policy_row(node: str, policy: PolicyFacts) -> PolicyRow:
+    """Return a gateway's row of the table ``policy``."""
+    return {
+        "node": node, "state": policy.state, "hash": policy.hash,
+        "generation": policy.generation, "rules": policy.rules, "file": policy.file,
+        "loaded_at": policy.loaded_at, "error": policy.error,
+        "cluster_generation": policy.cluster_generation,
+        "confirm_left_s": policy.confirm_left_s, "live_entries": policy.live_entries,
+    }  # fmt: skip
+
+
+def _acknowledgements(config: ClusterConfig) -> list[Condition]:
+    """Return a note for each acknowledged warning. `find_problems` leaves those warnings out."""
+    return [
+        ACKNOWLEDGED(
+            warning=entry.warning, peers=entry.nodes, reason=one_line(entry.reason).strip()
+        )
+        for entry in config.acknowledged
+    ]
 
 
 def _group_row(config: ClusterConfig, facts: NodeFacts, name: str) -> GroupRow:

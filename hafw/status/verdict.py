@@ -15,6 +15,7 @@ from typing import NamedTuple
 from hafw.conditions import Condition, comparison, fitness, hafwd, leased, status
 from hafw.conditions.fields import FIELD_TYPES, FieldType
 from hafw.conditions.model import UNCLASSIFIED
+from hafw.conditions.notifications import ACKNOWLEDGED
 from hafw.status.condition_rows import (
     CANNOT_FORWARD,
     condition_columns,
@@ -101,7 +102,19 @@ def find_problems(tables: StatusTables, *, alone: bool = False) -> list[ProblemR
     found = [*_with_optional_segments(found, tables)]
     found = [*_without_repeated_errors(found), *_difference_problems(tables)]
     problems = [problem_row(*each) for each in found]
-    return problems if alone else problems + _reported_problems(tables, problems)
+    if not alone:
+        problems += _reported_problems(tables, problems)
+    return [row for row in problems if not _is_acknowledged(row, tables)]
+
+
+def _is_acknowledged(problem: ProblemRow, tables: StatusTables) -> bool:
+    """Return True if cluster.yaml accepts this warning, on all nodes or on the one that has it."""
+    for note in tables["notes"]:
+        if note.get("code") == ACKNOWLEDGED.code and note["fields"]["warning"] == problem["code"]:
+            nodes = note["fields"]["peers"]
+            if not nodes or (isinstance(nodes, list) and problem["scope"] in nodes):
+                return True
+    return False
 
 
 def _with_optional_segments(found: list[_Found], tables: StatusTables) -> Iterator[_Found]:

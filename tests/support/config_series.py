@@ -90,6 +90,13 @@ def _services(n):
         "self_test": {"enabled": n == 2, "skip": ["wan"]},
         "may_differ": {"routes": [f"10.{n}.0.0/16"]},
         "repair_policy": n == 2,
+        "acknowledged": [
+            {
+                "warning": ["disk_low", "memory_low"][n - 1],
+                "nodes": [f"gw{n}"],
+                "reason": f"case {n}",
+            }
+        ],
         "fast_path": {"enabled": n == 1, "flows_max": 1000 * n, "bypass_rules": n == 1},
         "vrf": n == 1,
         "policy": f"policy{n}.yaml",

@@ -14,6 +14,7 @@ from hafw.cli.show.shares import engine_lines, newest_shares, share_lines
 from hafw.conditions import aws, fitness, hafwd, status, syncd
 from hafw.conditions.catalogue import UNFIT
 from hafw.conditions.model import FAILURE
+from hafw.conditions.notifications import ACKNOWLEDGED
 from hafw.human import format_ago_s
 from hafw.report.text import drill_lines
 from hafw.status.condition_rows import condition_of, headline
@@ -56,6 +57,9 @@ def render_overview(
     for row in document["notes"]:
         if row.get("code") in (syncd.SLOW_CODEC.code, aws.POINTS_HERE.code, aws.POINTS_AWAY.code):
             lines += paragraph(f"{row['node']}: {row['note']}", width)
+    accepted = [row["note"] for row in document["notes"] if row.get("code") == ACKNOWLEDGED.code]
+    for note in dict.fromkeys(accepted):
+        lines += paragraph(f"Note: {note}", width)
     if document["notes"] and not verbose:
         count = len(document["notes"])
         lines.append(
