@@ -53,13 +53,21 @@ def find_dead_ends(config: ClusterConfig, node: str) -> Sequence[BlockingChain]:
     """Return the foreign chains that drop all new flows, or heartbeats. Raises KernelError."""
     ours, own = (*OWN_TABLES, ANCHOR_TABLE), config.nodes[node]
     receiving = [port.device for port in own.segments.values()]
+    hairpins = [
+        device for device in receiving if receiving.count(device) > 1 or len(receiving) == 1
+    ]
+    versions = {link.address.version for link in own.links.values()} or {4}
     receiving += [link.device for link in own.links.values()]
     sync = (config.sync.port, config.sync.snapshot_port)
-    ports = (config.lease.port, *sync, config.raft.port)
+    ports: tuple[int, ...] = (config.lease.port, *sync, config.raft.port)
     gateway = own.role == "gateway"
+    if gateway and config.self_test.enabled:
+        ports += (config.self_test.port, config.self_test.probe_port)
     return [
-        *(chains_blocking_flows(ours, devices_used(config, node)) if gateway else ()),
-        *chains_blocking_heartbeats(ours, receiving, ports, tracked=not gateway),
+        *(chains_blocking_flows(ours, devices_used(config, node), hairpins) if gateway else ()),
+        *chains_blocking_heartbeats(
+            ours, receiving, ports, tracked=not gateway, versions=versions
+        ),
     ]
 
 

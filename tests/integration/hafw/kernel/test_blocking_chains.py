@@ -2,6 +2,9 @@
 heartbeats.
 """
 
+import random
+import select
+import socket
 import subprocess
 
 import pytest
@@ -120,6 +123,47 @@ def test_a_chain_that_may_let_flows_through_is_none(ruleset):
     assert found(ruleset) == []
 
 
+ZONES = """
+table inet zones {
+  chain refusing { %s; }
+  chain open { accept; }
+  chain zones { %s; }
+  chain f {
+    type filter hook forward priority 10
+    ct state { established, related } accept
+    ct status dnat accept
+    jump zones
+    reject with icmpx admin-prohibited
+  }
+}
+"""
+
+
+@pytest.mark.usefixtures("space")
+@pytest.mark.parametrize(
+    ("refusing", "zones", "blocks"),
+    [
+        ("reject", "goto refusing", True),
+        ("reject", "jump refusing; accept", True),
+        ("counter", "goto refusing; accept", True),
+        ("counter", "jump refusing; accept", False),
+        ("reject", "iifname wan0 goto refusing; goto open", False),
+        ("reject", "iifname { docker0, virbr0 } goto open", True),
+        ("reject", 'iifname { docker0, "hv*" } goto open', False),
+        ("reject", "iifname vmap { docker0 : goto open, lan0 : goto refusing }", True),
+        ("reject", "iifname vmap { lan0 : goto open, wan0 : drop }", False),
+        ("reject", "iifname vmap { wan0 : drop, * : accept }", False),
+        ("reject", "iifname . oifname { lan0 . wan0, wan0 . lan0 } accept", False),
+        ("oifname lan0 accept", "iifname lan0 goto refusing", True),
+        ("oifname wan0 accept", "iifname lan0 goto refusing", False),
+        ("oifname lan0 accept", "iifname != lan0 reject; goto refusing", True),
+        ("limit rate 1/second drop", "jump refusing; accept", False),
+    ],
+)
+def test_zones_like_those_of_firewalld_are_followed(refusing, zones, blocks):
+    assert bool(found(ZONES % (refusing, zones))) == blocks
+
+
 INPUT = "table inet x { chain i { type filter hook input priority 0; policy drop; %s; }\n}"
 PORTS = (7410, 7411, 7412, 7413)
 
@@ -187,3 +231,69 @@ def test_iptables_has_a_remedy_of_its_own():
     assert remedy.startswith("for p in udp tcp; do iptables -I INPUT -p $p ")
     subprocess.run(["sh", "-c", remedy.replace("iptables", "iptables-nft")], check=True)
     assert deaf("") == []
+
+
+@pytest.mark.usefixtures("space")
+@pytest.mark.parametrize(
+    ("rule", "blocks"),
+    [
+        ("-p udp --sport 67 --dport 68", True),
+        ("-p udp -m multiport --dports 53,7000:7409,7411", True),
+        ("-p udp -m multiport --dports 53,7400:7420", False),
+        ("-p udp -m multiport ! --dports 53,123", False),
+        ("-m conntrack --ctstate UNTRACKED", False),
+        ("-m conntrack --ctstate ESTABLISHED,DNAT,SNAT", True),
+    ],
+)
+def test_the_matches_of_iptables_are_understood(rule, blocks):
+    for command in ("-P INPUT DROP", f"-A INPUT {rule} -j ACCEPT"):
+        subprocess.run(["iptables-nft", *command.split()], check=True)
+    assert bool(deaf("")) == blocks
+
+
+UNDERSTOOD = [
+    f"{key} {operator} {value}"
+    for key, values in {
+        "udp dport": ("7410", "53", "7000-7410", "{ 53, 7410 }", "{ 1-7409, 7411-65535 }"),
+        "iifname": ("lo", '"l*"', "eth0", "{ lo, eth0 }", '{ "e*", wan0 }'),
+        "ct state": ("untracked", "{ established, related }", "{ new, untracked }"),
+        "meta l4proto": ("udp", "{ tcp, icmp }"),
+    }.items()
+    for value in values
+    for operator in ("", "!=")
+] + ["ct status dnat", "udp sport 67 udp dport 68", "udp dport > 7410", "iif lo"]
+UNKNOWN = ["ip saddr 127.0.0.1", "ip ttl 1", "meta mark 0", "udp sport 9", "ct status ! dnat"]
+
+
+@pytest.mark.usefixtures("space")
+@pytest.mark.parametrize("unknown", [[], UNKNOWN * 4], ids=["exact", "never a false alarm"])
+def test_random_rules_are_judged_as_the_kernel_judges_a_heartbeat(unknown):
+    rng = random.Random(1)
+
+    def rules(*jumps):
+        verdicts = ["accept", "accept", "drop", "return", "counter", *jumps]
+        mapped = f"ct state vmap {{ untracked : {rng.choice(['continue', *jumps])}, new : drop }}"
+        return "; ".join(
+            f"{rng.choice(UNDERSTOOD + unknown)} {rng.choice([*verdicts, mapped])}"
+            for _ in range(4)
+        )
+
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    results = set()
+    with socket.socket(type=socket.SOCK_DGRAM) as sock:
+        sock.bind(("127.0.0.1", PORTS[0]))
+        for _ in range(60):
+            ruleset = f"""flush ruleset; table inet x {{
+                chain o {{ type filter hook output priority raw; notrack; }}
+                chain inner {{ {rules()}; }}
+            }}
+            {INPUT % rules("jump inner", "goto inner")}"""
+            subprocess.run(["nft", "-f", "-"], input=ruleset, text=True, check=True)
+            blocked = bool(chains_blocking_heartbeats((), ["lo"], PORTS, tracked=False))
+            sock.sendto(b"x", sock.getsockname())
+            wait_s = 0.005 if blocked or unknown else 2
+            arrived = bool(select.select([sock], [], [], wait_s)[0] and sock.recv(1))
+            assert not (blocked and arrived), ruleset
+            assert blocked or arrived or unknown, ruleset
+            results.add(blocked)
+    assert results == {True, False}
