@@ -213,6 +213,13 @@ REVISION_NOT_TAKEN = Kind(
 )
 POLICY_DRIFTED = Kind("policy_drifted", FAILURE, "policy: {text}")
 """The tables in the kernel differ from the policy that was loaded."""
+POLICY_TAG_IGNORED = Kind(
+    "policy_tag_ignored",
+    FAILURE,
+    "the policy in force ignores the ! in line {what}, so a rule may mean its opposite",
+    "remove the mark, or use a key such as except_to or except_source; then "
+    "`hafwctl policy apply`",
+)
 POLICY_CHANNEL_FAILED = Kind("policy_channel_failed", FAILURE, "{error}")
 """hafwd cannot listen for the other gateways' policies and live lists."""
 LIVE_LISTS_REFUSED = Kind("live_lists_refused", FAILURE, "{error}")
@@ -301,6 +308,12 @@ CLUSTER_FILE_NOT_TAKEN = Kind(
     WARNING,
     "the node runs only a part of its new cluster.yaml, and waits for {what}",
     "repair that, or drain {node} and restart its hafwd",
+)
+CLUSTER_TAG_IGNORED = Kind(
+    "cluster_tag_ignored",
+    FAILURE,
+    "the cluster.yaml in force ignores the ! in line {what}",
+    "remove the mark, or put the text in quotes; then `hafwctl config apply`",
 )
 CLUSTER_FILE_INVALID = Kind(
     "cluster_file_invalid",

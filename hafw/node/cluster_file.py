@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
+from functools import lru_cache
 from pathlib import Path
 
 import structlog
 
 from hafw.conditions import Condition, hafwd
+from hafw.config.document import parse_document
 from hafw.config.load import parse_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import without_commands
 from hafw.errors import ConfigError
+from hafw.human import first_few
 from hafw.node.runtime.component import ON_TICK, NextPass, NodeEvent, Reconciler, ReloadRequested
 
 
@@ -39,11 +42,18 @@ def compare_with_file(
     return hafwd.CLUSTER_FILE_EDITED(file=str(file), what=", ".join(keys)) if keys else None
 
 
+@lru_cache(maxsize=1)
+def _ignored_lines(text: str) -> tuple[int, ...]:
+    """Return the lines of a valid cluster.yaml that have an ignored YAML tag."""
+    return parse_document("cluster.yaml", text).ignored_lines if "!" in text else ()
+
+
 class ClusterFile(Reconciler):
     """The component that compares cluster.yaml on the disk with the one that hafwd has read.
 
     While the file stays as it is, this costs one stat(2) per tick. While `is_on_trial` returns
-    True, the file is expected to differ.
+    True, the file is expected to differ. `revised_text` returns the text of the revision in force,
+    which hafwd takes without a restart if it has the same meaning.
     """
 
     def __init__(
@@ -55,6 +65,7 @@ class ClusterFile(Reconciler):
         *,
         is_witness: bool = False,
         is_on_trial: Callable[[], bool] = bool,
+        revised_text: Callable[[], str] = str,
     ) -> None:
         super().__init__()
         self._is_witness, self._is_on_trial = is_witness, is_on_trial
@@ -62,6 +73,7 @@ class ClusterFile(Reconciler):
         self._seen: object = None
         self._compared: object = None
         self._condition: Condition | None = None
+        self._revised_text = revised_text
         self._copy = os.memfd_create("cluster.yaml")
         os.write(self._copy, text.encode())
         self.running = Path(f"/proc/{os.readlink('/proc/self')}/fd/{self._copy}")
@@ -102,8 +114,11 @@ class ClusterFile(Reconciler):
             self.wake()
 
     def conditions(self) -> list[Condition]:
-        """Return a warning if the file on the disk is not what hafwd runs."""
-        return [self._condition] if self._condition else []
+        """Return a warning if the file on the disk is not what hafwd runs, and ignored tags."""
+        found = [self._condition] if self._condition else []
+        if lines := _ignored_lines(self._revised_text() or self._text):
+            found.append(hafwd.CLUSTER_TAG_IGNORED(what=first_few(lines)))
+        return found
 
     def is_edited(self) -> bool:
         """Return True if the file on the disk is valid, but not what hafwd runs."""

@@ -140,6 +140,7 @@ class Node:
             ClusterFile(
                 config, config_file, self._text, log, is_witness=not self._is_gateway,
                 is_on_trial=lambda: self._cluster.record.on_trial,
+                revised_text=lambda: self._cluster.record.text,
             )
         )  # fmt: skip
         self._add_components(own, notifier or Notifier({}), unsafe_gate=unsafe_gate)

@@ -27,6 +27,7 @@ import structlog
 
 from hafw.conditions import Condition, hafwd
 from hafw.errors import RefusedError
+from hafw.human import first_few
 from hafw.node.network.forwarding import ForwardingSwitch
 from hafw.node.policy.manager import PolicyManager
 from hafw.node.runtime.component import (
@@ -111,9 +112,11 @@ class PolicyReconciler(Reconciler):
         self.wake()
 
     def conditions(self) -> list[Condition]:
-        """Return whether somebody has changed the policy's tables, and the foreign chains."""
+        """Return changes of the policy's tables, its ignored tags, and the foreign chains."""
         policy = self._policy
         found = [hafwd.POLICY_DRIFTED(text=policy.drift)] if policy.drift else []
+        if policy.record and (lines := policy.record.ignored_lines):
+            found.append(hafwd.POLICY_TAG_IGNORED(what=first_few(lines)))
         if policy.foreign_drops:
             found.append(hafwd.FOREIGN_CHAINS_MAY_DROP(text="; ".join(policy.foreign_drops)))
         return found + [hafwd.FOREIGN_CHAIN(text=chain) for chain in policy.foreign]
