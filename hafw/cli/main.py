@@ -34,6 +34,7 @@ _COMMANDS: dict[str, tuple[str, str]] = {
         "hafw.cli.live.commands:metrics",
         "Print Prometheus metrics, alerts or a dashboard.",
     ),
+    "notify": ("hafw.cli.notify:notify", "Test the receivers of notifications."),
     "flows": (
         "hafw.cli.traffic.flows:flows",
         "List flows and the gateway that forwards each.",

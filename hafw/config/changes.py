@@ -136,6 +136,7 @@ RULES: dict[str, Rule] = {
     "cpus": _AT_START,
     "damping": _AT_START,
     "may_differ": _LIVE,
+    "notify": _LIVE,
     "acknowledged": _LIVE,
     "metrics": _LIVE,
     "api": _LIVE,
@@ -148,7 +149,7 @@ RULES: dict[str, Rule] = {
 """The rule of each key, where ``*`` stands for a name. A rule covers all keys below it, except
 that one which ends in ``*`` covers only adding and removing the whole entry.
 """
-_UNQUOTED = ("on_role", "command", "http")
+_UNQUOTED = ("on_role", "command", "http", "webhook")
 """The keys whose values often hold a secret."""
 
 

@@ -177,7 +177,7 @@ def locate(document: Document, path: Path_, message: str, hint: str | None) -> C
     text = None if exact is None or isinstance(message, KeyMessage) else exact.text
     if text is not None and text.startswith('"!'):
         hint = f"{hint}; {NEGATION_HINT}" if hint else NEGATION_HINT
-    if text is not None and "://" in text:  # A URL may have a password or a token.
+    if text is not None and ("://" in text or "webhook" in path):  # A URL may hold a secret.
         text = None
     if text is not None and len(text) > 60:
         text = text[:57] + "..."

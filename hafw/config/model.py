@@ -44,7 +44,7 @@ from hafw.config.fields import (
     raise_problems,
 )
 from hafw.config.metrics import MetricsConfig
-from hafw.config.notifications import Acknowledgement
+from hafw.config.notifications import RECEIVERS_MAX, Acknowledgement, ReceiverConfig
 from hafw.config.proxy_arp import PROXIED_HOSTS_MAX, ProxiedHost
 from hafw.config.pydantic_shim import Field, model_validator
 from hafw.config.roles import (
@@ -1726,6 +1726,12 @@ class ClusterConfig(Model):
     may_differ: MayDifferConfig = Field(
         MayDifferConfig(),
         description="Routes and sysctls that may differ between the gateways without a warning.",
+    )
+    notify: dict[Name, ReceiverConfig] = Field(
+        default={},
+        max_length=RECEIVERS_MAX,
+        description="The receivers of notifications about failovers and conditions, by name.",
+        exclude_if=operator.not_,
     )
     acknowledged: list[Acknowledgement] = Field(
         default=[],

@@ -1,4 +1,4 @@
-"""Protect a cluster.yaml that has `on_role` or `checks`.
+"""Protect a cluster.yaml that has `on_role`, `checks` or `notify`.
 
 Their commands can run as root, and they often hold a secret, such as the URL of a webhook.
 """
@@ -12,22 +12,24 @@ from hafw.config.model import ClusterConfig
 
 
 def has_commands(config: ClusterConfig) -> bool:
-    """Return True if any group has `on_role` commands, or a check has a command or a URL."""
-    return _runs_commands(config) or any(check.http for check in config.checks.values())
+    """Return True if `on_role`, a check or a receiver has a command or a URL."""
+    has_urls = bool(config.notify) or any(check.http for check in config.checks.values())
+    return has_urls or _runs_commands(config)
 
 
 def _runs_commands(config: ClusterConfig) -> bool:
-    """Return True if `on_role` or a check has a command."""
+    """Return True if `on_role`, a check or a receiver has a command."""
     in_checks = any(check.command for check in config.checks.values())
-    return in_checks or any(group.on_role for group in config.groups.values())
+    in_notify = any(receiver.command for receiver in config.notify.values())
+    return in_checks or in_notify or any(group.on_role for group in config.groups.values())
 
 
 def without_commands(config: ClusterConfig) -> ClusterConfig:
-    """Return a copy of the configuration without `on_role` and `checks`, for a witness."""
+    """Return the configuration without `on_role`, `checks` and `notify`, for a witness."""
     groups = {
         name: group.model_copy(update={"on_role": []}) for name, group in config.groups.items()
     }
-    return config.model_copy(update={"groups": groups, "checks": {}})
+    return config.model_copy(update={"groups": groups, "checks": {}, "notify": {}})
 
 
 def write_access_problem(file: Path, config: ClusterConfig) -> str:

@@ -15,6 +15,7 @@ from hafw.node.drill_scheduler import DrillScheduler
 from hafw.node.group_move import move_group
 from hafw.node.local import api
 from hafw.node.local.client import Unavailable
+from hafw.node.notifications import NotificationSender
 from hafw.node.own_status import DaemonClients, StatusCollector
 from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.generations import GenerationManager
@@ -47,7 +48,9 @@ class ApiHandler:
         restarts: RestartManager,
         cluster: ClusterFollower,
         revisions: RevisionLeader,
+        notifications: NotificationSender,
     ) -> None:
+        self._notifications = notifications
         self._restarts, self._cluster, self._revisions = restarts, cluster, revisions
         self._config, self._node, self._status, self._daemons = config, node, status, daemons
         self._generations, self._reporter, self._drills = generations, reporter, drills
@@ -95,6 +98,8 @@ class ApiHandler:
             case api.RefreshSet(name, dry_run):
                 self._require_gateway()
                 return await self._generations.refresher.refresh_now(name, dry_run=dry_run)
+            case api.SendTestMessage(receiver):
+                return {"errors": await self._notifications.send_test(receiver)}
             case api.Move():
                 return await move_group(config, self._node, request)
             case api.DrillsChanged(ended):

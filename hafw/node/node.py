@@ -41,6 +41,7 @@ from hafw.metrics.exporter import MetricsExporter
 from hafw.node.api_handler import ApiHandler
 from hafw.node.auxiliary import AccountingDaemon, ClassifierDaemon, RoleDaemon
 from hafw.node.aws import AwsDaemon
+from hafw.node.capacity import CapacityMonitor
 from hafw.node.checks import CheckMonitor
 from hafw.node.children import Children
 from hafw.node.cluster_file import ClusterFile
@@ -69,6 +70,7 @@ from hafw.node.network.strict_routers import ArpResolver
 from hafw.node.network.tunnels import TunnelTakeover
 from hafw.node.network.uplinks import UplinkRouting
 from hafw.node.network.upstream_checks import FallbackUpstreamChecks
+from hafw.node.notifications import NotificationSender
 from hafw.node.notify import Notifier, ServiceStatus
 from hafw.node.own_status import DaemonClients, StatusCollector
 from hafw.node.policy.cluster_follower import ClusterFollower
@@ -245,11 +247,22 @@ class Node:
         revisions = RevisionLeader(generations, self._cluster, restarts, self._log)
         self.components.add(revisions)
         metrics = self._add_metrics_and_web(generations)
+        notifications = self._add_alerting(daemons, reporter)
         self.api_handler = ApiHandler(
             self._config, self._name, self.status, daemons, generations, reporter, drills, metrics,
-            self.components.publish, restarts, self._cluster, revisions,
+            self.components.publish, restarts, self._cluster, revisions, notifications,
         )  # fmt: skip
         return self.components.add(ApiServer(self._paths, self.api_handler.handle))
+
+    def _add_alerting(
+        self, daemons: DaemonClients, reporter: ReportExchange
+    ) -> NotificationSender:
+        """Add the components that watch the machine's resources and that notify the operator."""
+        self.components.add(CapacityMonitor(self._paths))
+        sender = NotificationSender(
+            self._config, self._paths, self.status, daemons, reporter, self._cpus.hafwd, self._log
+        )
+        return self.components.add(sender)
 
     def _add_generations(
         self,

@@ -11,6 +11,8 @@ import asyncio
 import time
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from hafw.config.model import ClusterConfig
 from hafw.kernel.counters import conntrack_size
 from hafw.messages import ReportsReply, ReportsRequest
@@ -45,6 +47,8 @@ class ReportExchange(Component):
         self._host_due = 0.0
         self.host = HostFacts()
         self.conntrack_peak = 0
+        self.receipts: list[int] = []
+        """The receipts of notifications, which go out with the next report."""
         self.refused = 0
         """The number of reports that were malformed, or that named another node than their
         sender.
@@ -73,6 +77,7 @@ class ReportExchange(Component):
 
     async def send(self, report: NodeReport) -> None:
         """Give this node's report to hafw-raftd, and store the new reports of the other nodes."""
+        report = replace(report, receipts=self.receipts)
         await self._exchange(
             ReportsRequest(encode_report(report), change_checksum(report), self._numbers)
         )

@@ -162,7 +162,7 @@ def closed_ssh_ports(text: str, ports: Iterable[int]) -> list[int]:
 
 
 def for_witness(text: str) -> str:
-    """Return cluster.yaml without `on_role` and `checks`, whose commands may hold secrets.
+    """Return cluster.yaml without `on_role`, `checks` and `notify`, which may hold secrets.
 
     The file is regenerated from its values, so that no comment or anchor keeps a command.
     """
@@ -170,6 +170,7 @@ def for_witness(text: str) -> str:
         return text
     value = json.loads(json.dumps(parse_installed("cluster.yaml", text).value))
     value.pop("checks", None)
+    value.pop("notify", None)
     for group in value["groups"].values():
         group.pop("on_role", None)
     writer, written = YAML(typ="safe", pure=True), io.StringIO()

@@ -100,6 +100,7 @@ def accept_report(config: ClusterConfig, sender_id: int, packed: bytes) -> NodeR
             for name, group in report.balance.items()
             if name in config.groups
         },
+        receipts=report.receipts if sender.role == "gateway" else [],
         traffic=report.traffic and _traffic(report.traffic),
         fast_path=_fast_path(report.fast_path) if sender.role == "gateway" else None,
     )

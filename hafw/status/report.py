@@ -154,6 +154,8 @@ class NodeReport(_Part, frozen=True):
     """`unfit` as conditions, in the same order. Older releases send none."""
     fast_path: FastPathReport | None = None
     """None if the fast path is not in use."""
+    receipts: list[int] = []
+    """The notifications that have been delivered (`hafw.notifications.outbox`)."""
 
 
 _encoder = msgspec.msgpack.Encoder()

@@ -359,6 +359,8 @@ key("edit", "metrics.port", 7424)
 key("edit", "metrics.rules_max", 2)
 key("edit", "accounting.folder", "/var/lib/hafw/flows")
 key("edit", "repair_policy", False)
+key("edit", "notify", {"slow": {"command": "sleep 5"}})
+key("edit", "acknowledged", [{"warning": "memory_low", "reason": "a shared machine"}])
 
 # ---- policy.yaml --------------------------------------------------------------------------------
 

@@ -90,6 +90,10 @@ def _services(n):
         "self_test": {"enabled": n == 2, "skip": ["wan"]},
         "may_differ": {"routes": [f"10.{n}.0.0/16"]},
         "repair_policy": n == 2,
+        "notify": {
+            "hook": {"webhook": f"http://127.0.0.1:{7500 + n}/"},
+            f"command{n}": {"command": f"true {n}", "user": ["root", "daemon"][n - 1]},
+        },
         "acknowledged": [
             {
                 "warning": ["disk_low", "memory_low"][n - 1],

@@ -37,6 +37,8 @@ ALLOWED = (
     "message.endswith(os.strerror(n))",
     "re.findall(f'^{name}:",
     "'does not appear to be an IP' in str(error)",
+    # URLs are removed from the output of an operator's command.
+    "'(URL)', result.error)",
     # Messages of netlink and Raft.
     "message.find(value",
     "(message, rest)",

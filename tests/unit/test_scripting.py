@@ -20,7 +20,7 @@ READS = {
     "check", "cluster groups", "cluster history", "cluster members", "conntrack count",
     "conntrack events", "conntrack get", "conntrack list", "drill list", "drill schedule list",
     "explain", "flows", "key show", "policy check", "policy diff", "policy history", "set list",
-    "status", "sync status", "sync verify", "timers", "trace", "watch", "log",
+    "status", "sync status", "sync verify", "timers", "trace", "watch", "log", "notify test",
     # These write only the files that the operator names, and no daemon reads them.
     "import", "policy import", "backup",
 }  # fmt: skip

@@ -18,6 +18,7 @@ hafw.cli.bench hafw.report.scheduled
 hafw.lab.balance hafw.lab.bench hafw.node
 hafw.node.restart
 hafw.cli.show hafw.doctor hafw.lab.drills hafw.metrics hafw.node.revision hafw.web
+hafw.notifications
 hafw.node.inspection hafw.setup hafw.status
 hafw.check hafw.lab.checkers hafw.node.policy hafw.policy.trace
 hafw.checks hafw.lab hafw.migrate.firewall hafw.policy.fetch hafw.policy.loader sync

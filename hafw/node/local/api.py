@@ -158,8 +158,15 @@ class RestartNodes(_Request, frozen=True):
     dry_run: bool = False
 
 
+class SendTestMessage(_Request, frozen=True):
+    """A request to notify one receiver, or all. The result has ``errors`` by receiver."""
+
+    receiver: str = ""
+
+
 Request = (
     Ping
+    | SendTestMessage
     | RunningFile
     | RestartNodes
     | Status

@@ -60,11 +60,12 @@ async def run_worker(
     timeout_s: float,
     cpus: frozenset[int],
     cluster: ClusterConfig | None = None,
+    task: bytes | None = None,
 ) -> WorkerResult:
     """Run a command to its end, and return its output and error without raising.
 
     The process is killed at the timeout, or if the caller is cancelled. If `cluster` is given, the
-    process gets it on stdin and need not read cluster.yaml.
+    process gets it on stdin and need not read cluster.yaml. Otherwise it gets `task` there.
     """
     name = command[-1] if len(command) < 3 else command[2]  # python -m MODULE ...
     stdin = os.open(os.devnull, os.O_RDONLY) if cluster is None else cluster_memfd(cluster)
@@ -72,7 +73,7 @@ async def run_worker(
         with temporary_affinity(cpus):
             process = await asyncio.create_subprocess_exec(
                 *command,
-                stdin=stdin,
+                stdin=stdin if task is None else asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.PIPE,
                 cwd="/",
@@ -86,7 +87,7 @@ async def run_worker(
         os.close(stdin)
     try:
         async with asyncio.timeout(timeout_s):
-            stdout, stderr = await process.communicate()
+            stdout, stderr = await process.communicate(task)
     except TimeoutError:
         return WorkerResult(b"", f"{name} did not end within {timeout_s:g} s and was killed")
     finally:

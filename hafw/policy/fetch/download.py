@@ -10,7 +10,8 @@ import re
 import socket
 import ssl
 from base64 import b64encode
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
 from urllib.parse import SplitResult, unquote_to_bytes, urljoin, urlsplit
 
@@ -28,8 +29,16 @@ _PORTS = {"http": 80, "https": 443}
 
 def download(url: str, known: Validators, tls: ssl.SSLContext) -> tuple[bytes, Validators] | None:
     """Return the content at a URL, or None if it is the `known` one. Raises RefusedError."""
-    try:
+    with explained_errors():
         return _follow(urlsplit(url), known, tls)
+
+
+@contextmanager
+def explained_errors() -> Iterator[None]:
+    """Turn the failure of an HTTP request into a RefusedError that does not quote the URL."""
+    try:
+        yield
+        return
     except ssl.SSLCertVerificationError as error:
         why = f"bad certificate ({error.verify_message})"
     except ssl.SSLError as error:
@@ -54,12 +63,10 @@ def _follow(
     url = first
     for _ in range(1 + REDIRECTS_MAX):
         headers = {"User-Agent": "hafw", "Connection": "close", **conditions}
-        if first.username is not None and _origin(url) == _origin(first):
-            secret = unquote_to_bytes(f"{first.username}:{first.password or ''}")
-            headers["Authorization"] = f"Basic {b64encode(secret).decode()}"
-        with closing(_connection(url, tls)) as connection:
-            target = (url.path or "/") + (f"?{url.query}" if url.query else "")
-            connection.request("GET", target, headers=headers)
+        if _origin(url) == _origin(first):
+            headers |= authorization(first)
+        with closing(connection_to(url, tls)) as connection:
+            connection.request("GET", target_of(url), headers=headers)
             if isinstance(connection.sock, ssl.SSLSocket):  # Otherwise a cut counts as the end.
                 connection.sock.suppress_ragged_eofs = False  # type: ignore[attr-defined]
             with connection.getresponse() as response:
@@ -93,7 +100,20 @@ def _origin(url: SplitResult) -> tuple[str, str, int]:
     return url.scheme, url.hostname or "", url.port or _PORTS[url.scheme]
 
 
-def _connection(url: SplitResult, tls: ssl.SSLContext) -> HTTPConnection:
+def authorization(url: SplitResult) -> dict[str, str]:
+    """Return the header for the user and password in a URL, if it has any (RFC 7617)."""
+    if url.username is None:
+        return {}
+    secret = unquote_to_bytes(f"{url.username}:{url.password or ''}")
+    return {"Authorization": f"Basic {b64encode(secret).decode()}"}
+
+
+def target_of(url: SplitResult) -> str:
+    """Return the path and query of a URL, for the request line."""
+    return (url.path or "/") + (f"?{url.query}" if url.query else "")
+
+
+def connection_to(url: SplitResult, tls: ssl.SSLContext) -> HTTPConnection:
     """Return a connection to the server of a URL, which is opened by the first request."""
     scheme, host, port = _origin(url)
     if scheme == "https":

@@ -119,6 +119,10 @@ def test_timers_reckon_with_what_the_nodes_measure(cluster):
 
 def test_a_stopped_witness_is_the_last_loss_that_is_survived(cluster):
     active, backup = cluster.active(), cluster.backup()
+    wait_for(
+        "the peers have reported whom they hear",
+        lambda: all(row["survives"] for row in status()["survival"]),
+    )
     before = rows(settled_status(), "survival", node=active)
     assert [row["losing"] for row in before if not row["survives"]] == []
     assert len(before) == 7, "three nodes, two links, two segments"

@@ -1,0 +1,38 @@
+"""Hand a message to a worker process, so that no receiver can delay hafwd. Shell."""
+
+from __future__ import annotations
+
+import re
+import sys
+
+import msgspec
+
+from hafw.config.notifications import ReceiverConfig
+from hafw.node.runtime.worker import run_worker
+from hafw.notifications.message import Notification
+from hafw.untrusted import one_line
+
+DELIVERY_S = 15
+"""The longest time for one attempt, including the worker's start."""
+
+
+class DeliveryTask(msgspec.Struct, frozen=True):
+    """The worker's standard input. Arguments would show a secret in the process list."""
+
+    message: Notification
+    webhook: str
+    command: str
+    user: str
+
+
+async def deliver(receiver: ReceiverConfig, message: Notification, cpus: frozenset[int]) -> str:
+    """Make one attempt, and return why it has failed or an empty string."""
+    task = DeliveryTask(message, receiver.webhook or "", receiver.command or "", receiver.user)
+    result = await run_worker(
+        [sys.executable, "-m", "hafw.notifications.worker"],
+        timeout_s=DELIVERY_S,
+        cpus=cpus,
+        task=msgspec.msgpack.encode(task),
+    )
+    # A command such as curl may quote its URL.
+    return one_line(re.sub(r"\w+://\S+", "(URL)", result.error), 200)

@@ -1,0 +1,120 @@
+"""Test which events two gateways deliver, on a fake clock."""
+
+import json
+import random
+
+import msgspec
+import pytest
+
+from hafw.conditions import capacity
+from hafw.notifications.episodes import ASSESS_S, REMIND_S, Episodes
+from hafw.notifications.message import EVENTS_MAX, Notice, compose
+from hafw.notifications.outbox import RECEIPTS_MAX, WAITING_MAX, ReceiverOutbox
+from hafw.status.condition_rows import problem_row
+
+
+class Pair:
+    def __init__(self):
+        self.now = 0.0
+        self.gateways = [(Episodes(), ReceiverOutbox("chat")) for _ in range(2)]
+        self.sent = []
+        self.attempts = 0
+
+    def run(self, seconds, *, fault, offline=(), cut=False, silent=()):
+        for _ in range(int(seconds / ASSESS_S)):
+            self.now += ASSESS_S
+            now = self.now
+            problems = [problem_row("wit", capacity.MEMORY_LOW(count=int(now)))] if fault else []
+            for turn, (episodes, outbox) in enumerate(self.gateways):
+                for event in episodes.update(problems, silent, now=now, time=str(now)):
+                    outbox.add(event, now=now)
+                if not cut:
+                    outbox.on_receipts(self.gateways[1 - turn][1].receipts(now=now), now=now)
+                if due := outbox.due(turn, now=now):
+                    self.attempts += 1
+                    outbox.on_attempt(due, "down" if turn in offline else "", now=now)
+                    self.sent += [(turn, event.event) for event in due if turn not in offline]
+
+
+@pytest.fixture
+def pair():
+    return Pair()
+
+
+def test_a_condition_is_raised_recalled_daily_and_cleared_once(pair):
+    pair.run(2 * REMIND_S + 100, fault=True)
+    pair.run(200, fault=False)
+    assert pair.sent == [(0, "raised"), (0, "reminder"), (0, "reminder"), (0, "cleared")]
+
+
+def test_a_short_fault_is_not_reported_and_a_flapping_one_once(pair):
+    pair.run(10, fault=True)
+    pair.run(100, fault=False)
+    assert pair.sent == []
+    for _ in range(20):
+        pair.run(5, fault=True)
+        pair.run(30, fault=False)
+    assert pair.sent == [(0, "raised")]
+
+
+def test_the_second_gateway_stands_in_and_the_first_does_not_repeat_it(pair):
+    pair.run(60, fault=True, offline=[0])
+    pair.run(600, fault=True)
+    assert pair.sent == [(1, "raised")]
+    assert pair.gateways[0][1].failures == 0
+
+
+def test_each_side_of_a_partition_sends(pair):
+    pair.run(60, fault=True, cut=True)
+    assert pair.sent == [(0, "raised"), (1, "raised")]
+
+
+def test_events_wait_for_a_receiver_that_is_down(pair):
+    pair.run(60, fault=True, offline=[0, 1])
+    pair.run(3600, fault=False, offline=[0, 1])
+    pair.run(600, fault=False)
+    assert [event for _, event in pair.sent] == ["raised", "cleared"]
+    assert pair.attempts < 40
+
+
+def test_neither_a_reboot_nor_a_new_hafwd_repeats_a_standing_condition(pair):
+    pair.run(60, fault=True)
+    pair.gateways[0] = Episodes(), ReceiverOutbox("chat")
+    saved = msgspec.msgpack.encode(pair.gateways[1])
+    pair.gateways[1] = msgspec.msgpack.decode(saved, type=tuple[Episodes, ReceiverOutbox])
+    pair.run(200, fault=True)
+    assert pair.sent == [(0, "raised")]
+
+
+def test_the_fault_of_a_node_that_falls_silent_is_not_cleared(pair):
+    pair.run(60, fault=True)
+    pair.run(600, fault=False, silent=["wit"])
+    assert pair.sent == [(0, "raised")]
+
+
+def test_the_last_message_is_true_after_random_faults():
+    for seed in range(200):
+        rng = random.Random(seed)
+        pair = Pair()
+        pair.run(60, fault=True)
+        for _ in range(10):
+            fault = rng.random() < 0.5
+            pair.run(
+                rng.randint(5, 150), fault=fault, offline=rng.sample([0, 1], rng.randint(0, 2))
+            )
+        pair.run(700, fault=fault)
+        assert pair.sent[-1][1] == ("raised" if fault else "cleared"), seed
+
+
+def test_queue_message_and_receipts_are_bounded():
+    outbox = ReceiverOutbox("chat")
+    long = "\N{FIRE}" * 5000
+    for number in range(WAITING_MAX + 7):
+        outbox.add(Notice("raised", str(number), "now", "gw1", long, do=long), now=0)
+    assert (len(outbox.waiting), outbox.dropped) == (WAITING_MAX, 7)
+    while due := outbox.due(0, now=0):
+        document = compose("lab", "gw1", due).json
+        assert len(json.loads(document)["events"]) == EVENTS_MAX
+        assert len(document.encode()) < 120 << 10
+        outbox.on_attempt(due, "", now=0)
+    assert len(outbox.receipts(now=0)) == RECEIPTS_MAX
