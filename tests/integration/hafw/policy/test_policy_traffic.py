@@ -265,6 +265,24 @@ def test_an_end_with_a_source_of_another_segment_ends_no_flow(site, family, flag
     assert " ESTABLISHED " not in flow
 
 
+@both
+def test_an_invalid_packet_is_not_forwarded(site, family):
+    """It would leave without NAT. The valid packet after it must be the first to arrive."""
+    ends = CLIENT[family], SERVER[family]
+    with entered(site.server):
+        capture = socket.socket(FAMILY[family], socket.SOCK_RAW, socket.IPPROTO_TCP)
+    with capture:
+        capture.settimeout(WAIT_S)
+        for flags in (SYN | FIN, SYN):
+            segment = tcp_segment(family, *ends, 40001, 5099, flags)
+            send_frame(site.client, family, *ends, socket.IPPROTO_TCP, segment)
+        header = b""
+        while header[2:4] != segment[2:4]:  # Skip packets for other ports.
+            header = capture.recv(2048)[20 if family == 4 else 0 :]
+    assert header[13] == SYN
+    assert site.counter("invalid") >= 1
+
+
 def _was_reset(stream):
     with pytest.raises(ConnectionResetError):
         stream.recv(1)

@@ -91,6 +91,14 @@ def test_an_older_version_of_a_flow_does_not_count(bench):
     assert bench.table.counters["delta_old_version"] == 1
 
 
+def test_an_older_version_within_the_same_epoch_does_not_count(bench):
+    newer = Upsert(tcp(state=CLOSING), 5, Version(E1, 2))
+    older = Upsert(tcp(), 5, Version(E1, 1))
+    assert list(bench.table.on_delta(newer, 1)) == [Create(newer.entry)]
+    assert list(bench.table.on_delta(older, 1)) == []
+    assert bench.table.counters["delta_old_version"] == 1
+
+
 def test_another_life_replaces(bench):
     bench.upsert(udp(), incarnation=5)
     assert bench.upsert(reborn(udp()), incarnation=6) == [Replace(reborn(udp()))]

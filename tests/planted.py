@@ -1,0 +1,216 @@
+"""Plant mistakes in a copy of the tree, one at a time, and require that a test of CI catches each.
+
+Run `python -m tests.planted [NAME]...` as root in an installed checkout. A mistake counts as
+caught only if a test fails in its body, and the same test passes once the mistake is removed.
+The logs are in build/planted.
+"""
+
+import argparse
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from xml.etree import ElementTree
+
+from hafw.lab.drills.report import table
+from tests.support.paths import ROOT
+
+LOGS = ROOT / "build/planted"
+
+
+@dataclass(frozen=True)
+class Mistake:
+    """The replacement of `right` by `wrong` in `file`, and the tests that must notice it."""
+
+    area: str
+    name: str
+    file: str
+    right: str
+    wrong: str
+    tests: str
+
+    def apply(self, source):
+        count = source.count(self.right)
+        if count != 1:
+            raise ValueError(f"{self.name}: {self.file} has {self.right!r} {count} times")
+        return source.replace(self.right, self.wrong)
+
+
+MISTAKES = (
+    Mistake(
+        "lease",
+        "lease-counts-from-the-grant",
+        "cluster/lease/proposer.py",
+        "return request.sent_ns + self._view.params.shorter(",
+        "return now_ns + self._view.params.shorter(",
+        "tests/unit/cluster/lease/test_core.py",
+    ),
+    Mistake(
+        "lease",
+        "renewal-shortens-a-long-grant",
+        "cluster/lease/acceptor.py",
+        "until_ns = max(until_ns, self.until_ns)",
+        "pass",
+        "tests/unit/cluster/lease/test_acceptor.py",
+    ),
+    Mistake(
+        "gate",
+        "old-holder-sends-in-a-handover",
+        "bpf/gate.bpf.c",
+        "announce_ns)) {\n\t\tcount(&gate->dropped_out);",
+        "accept_ns)) {\n\t\tcount(&gate->dropped_out);",
+        "tests/integration/cluster/gate/test_gate_programs.py",
+    ),
+    Mistake(
+        "gate",
+        "backup-sends-from-an-ipv6-vip",
+        "bpf/own_packets.bpf.c",
+        "offsetof(struct ipv6hdr, saddr)",
+        "offsetof(struct ipv6hdr, daddr)",
+        "tests/integration/cluster/gate/test_gate_programs.py",
+    ),
+    Mistake(
+        "replication",
+        "older-delta-replaces-a-newer",
+        "sync/groups/replica.py",
+        "if record is not None and version < record.version:",
+        "if record is not None and version.epoch < record.version.epoch:",
+        "tests/unit/sync/groups/test_replica.py",
+    ),
+    Mistake(
+        "replication",
+        "replica-lacks-the-nat-port",
+        "sync/conntrack/requests.py",
+        "reply.sport if _has_icmp(orig) else reply.dport",
+        "reply.sport if _has_icmp(orig) else orig.sport",
+        "tests/integration/sync/conntrack/test_ctnetlink.py",
+    ),
+    Mistake(
+        "compiler",
+        "exception-tests-the-wrong-address",
+        "hafw/policy/compiler/matches.py",
+        'none_of("daddr", rule.except_destination',
+        'none_of("saddr", rule.except_destination',
+        "tests/integration/hafw/policy/test_policy_rules.py",
+    ),
+    Mistake(
+        "compiler",
+        "invalid-packets-are-only-counted",
+        "hafw/policy/compiler/cluster_rules.py",
+        'count("invalid"), DROP)',
+        'count("invalid"))',
+        "tests/integration/hafw/policy/test_policy_traffic.py"
+        "::test_an_invalid_packet_is_not_forwarded",
+    ),
+    Mistake(
+        "fast path",
+        "cache-outlives-a-change",
+        "bpf/fast_path.bpf.c",
+        "self->generation == READ_ONCE(page.generation) &&",
+        "",
+        "tests/integration/sync/fastpath/test_fast_path_frames.py",
+    ),
+    Mistake(
+        "fast path",
+        "hop-limit-is-not-decremented",
+        "bpf/fast_path.bpf.c",
+        "ip6->hop_limit--;",
+        "",
+        "tests/integration/sync/fastpath/test_fast_path_frames.py",
+    ),
+)
+
+
+def run_in(tree, log, *argv):
+    """Run a command that imports from the copy, as its children do, and return its exit code."""
+    environment = os.environ | {"PYTHONPATH": str(tree)}
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)
+    done = subprocess.run(argv, cwd=tree, env=environment, stdout=log, stderr=log, check=False)
+    return done.returncode
+
+
+def write_source(file, text):
+    file.write_text(text)
+    # Python would not notice a change of equal size within the same second.
+    for bytecode in file.parent.glob(f"__pycache__/{file.stem}.*"):
+        bytecode.unlink()
+
+
+@contextmanager
+def planted(tree, mistake):
+    file = tree / mistake.file
+    source = file.read_text()
+    write_source(file, mistake.apply(source))
+    try:
+        yield
+    finally:
+        write_source(file, source)
+
+
+def run_tests(tree, log, tests):
+    """Build and test the copy. Return "passed", "failed" or an error, and the failed test."""
+    if run_in(tree, log, sys.executable, "bpf/build.py"):
+        return "BUILD ERROR", ""
+    results = tree / "results.xml"
+    results.unlink(missing_ok=True)
+    python = tree / "tests/world" if tests.startswith("tests/integration/") else sys.executable
+    options = ["-xq", "--tb=short", "-m", "not long", f"--junitxml={results}"]
+    code = run_in(tree, log, python, "-m", "pytest", *options, tests)
+    if code == 0:
+        return "passed", ""
+    # JUnit reports a problem in the collection or in a fixture as an `error`, not as a `failure`.
+    case = ElementTree.parse(results).find(".//testcase[failure]") if results.exists() else None
+    if code != 1 or case is None:
+        return "TEST ERROR", ""
+    file = Path(tests.partition("::")[0])
+    classes = case.get("classname").split(".")[len(file.parts) :]
+    return "failed", "::".join([str(file), *classes, case.get("name")])
+
+
+def check(tree, log, mistake):
+    """Return "caught" or what happened instead, and the test that failed."""
+    with planted(tree, mistake):
+        outcome, test = run_tests(tree, log, mistake.tests)
+    if outcome != "failed":
+        return "SURVIVED" if outcome == "passed" else outcome, ""
+    control, _ = run_tests(tree, log, test)
+    return "caught" if control == "passed" else "FAILS WITHOUT IT", test
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="python -m tests.planted", description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="NAME")
+    mistakes = {mistake.name: mistake for mistake in MISTAKES}
+    names = parser.parse_args().names or list(mistakes)
+    if not set(names) <= set(mistakes):
+        parser.error(f"unknown mistake; choose from {', '.join(mistakes)}")
+    LOGS.mkdir(parents=True, exist_ok=True)
+    rows = []
+    caught = 0
+    with tempfile.TemporaryDirectory(prefix="hafw-planted-") as scratch:
+        tree = Path(scratch)
+        ignored = shutil.ignore_patterns(".*", "build", "dist")
+        shutil.copytree(ROOT, tree, symlinks=True, ignore=ignored, dirs_exist_ok=True)
+        (tree / ".venv").symlink_to(sys.prefix)
+        (tree / ".git").symlink_to(ROOT / ".git")  # Some tests read earlier releases.
+        for name in names:
+            began = time.monotonic()
+            with (LOGS / f"{name}.log").open("w") as log:
+                outcome, test = check(tree, log, mistakes[name])
+            sys.stderr.write(f"{name}: {outcome}\n")
+            caught += outcome == "caught"
+            seconds = f"{time.monotonic() - began:.0f}"
+            rows.append((mistakes[name].area, name, outcome, seconds, test))
+    lines = table(("area", "mistake", "result", "seconds", "failed test"), rows)
+    lines.append(f"{caught} of {len(rows)} caught; the logs are in {LOGS}")
+    sys.stdout.write("\n".join(lines) + "\n")
+    return 0 if caught == len(rows) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
