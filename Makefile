@@ -4,15 +4,21 @@ VENV := .venv
 BIN := $(VENV)/bin
 # Debian's is built with all optimizations, what lies before it in PATH often is not.
 PYTHON ?= /usr/bin/python3
-DEBIAN_PACKAGES := python3 python3-venv git adduser binutils man-db nftables iproute2 iputils-ping netbase conntrack kmod procps util-linux \
-  clang libbpf-dev libbpf1 gcc libc6-dev python3-dev libnetfilter-cthelper0 libnetfilter-queue1 libnetfilter-queue-dev libnfnetlink-dev \
-  iptables sip-tester dnsmasq-base curl ethtool wireguard-go wireguard-tools
+LAB_PACKAGES := python3 python3-venv python3-dev git clang gcc libc6-dev libbpf-dev libbpf1 \
+  conntrack ethtool iproute2 iputils-ping kmod netbase nftables procps util-linux
+TEST_PACKAGES := adduser binutils curl dnsmasq-base iptables libnetfilter-cthelper0 libnetfilter-queue1 libnetfilter-queue-dev \
+  libnfnetlink-dev man-db sip-tester wireguard-go wireguard-tools
+DEBIAN_PACKAGES := $(LAB_PACKAGES) $(TEST_PACKAGES)
+PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --no-build-isolation --no-deps
+MAKEFLAGS += --no-print-directory
+# Without bytecode files, each run of pip, setuptools and pytest would compile its own sources again.
+unexport PYTHONDONTWRITEBYTECODE
 
 UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,bird2 frr keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help bench-balance api-fuzz install debian bpf drill drill-all drill-slow-path drill-balance drill-shards drill-routed compose-drill box vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
+.PHONY: help bench-balance api-fuzz install install-lab peers debian bpf drill drill-all drill-slow-path drill-balance drill-shards drill-routed compose-drill box vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -26,38 +32,63 @@ debian:
 	  apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $$missing; \
 	fi
 
-$(VENV)/.installed: requirements.txt pyproject.toml | debian
-	$(PYTHON) -c 'import sys; sys.exit("hafw needs Python 3.11 or newer") if sys.version_info < (3, 11) else None'
-	$(PYTHON) -m venv --clear $(VENV)  # Another Python may have made it.
-	$(BIN)/pip install --quiet --disable-pip-version-check --require-hashes -r requirements.txt
-	$(BIN)/pip install --quiet --disable-pip-version-check --no-build-isolation --no-deps -e .
+# The build tools come first, so that the native modules can compile while the other packages download.
+$(VENV)/.created: requirements.txt
+	@echo "creating $(VENV)"
+	@$(PYTHON) -c 'import sys; sys.exit("hafw needs Python 3.11 or newer") if sys.version_info < (3, 11) else None'
+	@$(PYTHON) -m venv --clear $(VENV)  # Another Python may have made it.
+	@awk '/^[a-z]/ { wanted = /^(cython|packaging|setuptools|wheel)==/ } wanted' requirements.txt >$(VENV)/build-tools.txt
+	@$(PIP_INSTALL) --no-compile --require-hashes -r $(VENV)/build-tools.txt
 	@touch $@
 
-install: debian $(VENV)/.installed bpf $(VENV)/.bytecode $(VENV)/.codec $(UNPACKED) $(UNPACKED_WITH_LIBRARIES) ## Debian packages and the .venv
+$(VENV)/.runtime: $(VENV)/.created requirements-run.txt pyproject.toml
+	@echo "installing hafw and the Python packages that it needs"
+	@$(PIP_INSTALL) --require-hashes -r requirements-run.txt
+	@HAFW_SKIP_NATIVE=1 $(PIP_INSTALL) -e .
+	@touch $@
 
-# Half of a daemon's start, where Python is told not to write it by itself (containers often do).
-$(VENV)/.bytecode: $(VENV)/.installed $(shell find hafw cluster sync -name '*.py')
-	$(BIN)/python -m compileall -q hafw cluster sync $(VENV)/lib/python3*/site-packages/pysyncobj
+# The native modules, in place for the editable install.
+$(VENV)/.codec: $(VENV)/.created setup.py $(shell find sync/native cluster/native -name '*.pyx' -o -name '*.pxi')
+	@echo "compiling the native modules, which can take a minute"
+	@CYTHON_FORCE_REGEN=1 $(BIN)/python setup.py --quiet build_ext --inplace --force --parallel 2
 	@touch $@
 
 # The BPF objects, in place for the editable install. The script compiles only what is outdated.
-bpf: $(VENV)/.installed
+bpf: $(VENV)/.runtime
 	@$(BIN)/python bpf/build.py
 
-# The native codec, in place for the editable install. Where it cannot be built, the reference runs.
-$(VENV)/.codec: $(VENV)/.installed setup.py $(shell find sync/native cluster/native -name '*.pyx' -o -name '*.pxi')
-	CYTHON_FORCE_REGEN=1 $(BIN)/python setup.py --quiet build_ext --inplace --force
+# Compiling is half of a daemon's start, and a daemon without root cannot store the result.
+$(VENV)/.bytecode: $(VENV)/.runtime $(shell find hafw cluster sync -name '*.py')
+	@$(BIN)/python -m compileall -q hafw cluster sync
 	@touch $@
 
+$(VENV)/.installed: $(VENV)/.runtime | debian
+	@echo "installing the Python packages for tests and checks"
+	@$(PIP_INSTALL) --require-hashes -r requirements.txt
+	@touch $@
+
+install-lab: ## only what the lab and its drills need
+	@$(MAKE) debian DEBIAN_PACKAGES="$(LAB_PACKAGES)"
+	@$(MAKE) -s -j2 $(VENV)/.codec bpf $(VENV)/.bytecode
+
+install: debian ## everything that tests and benchmarks need: Debian packages and the .venv
+	@$(MAKE) -s -j3 $(VENV)/.codec bpf $(VENV)/.bytecode $(VENV)/.installed peers
+
+# One after the other, because each may have to update apt's lists.
+peers: $(VENV)/.created
+	@for stamp in $(UNPACKED) $(UNPACKED_WITH_LIBRARIES); do $(MAKE) $$stamp || exit; done
+
 # To measure beside, and to read what hafw exports. Unpacked, not installed: each package would start a daemon on this machine.
-$(UNPACKED): $(VENV)/.%: $(VENV)/.installed
+$(UNPACKED): $(VENV)/.%: $(VENV)/.created
+	@echo "unpacking $*"
 	rm -rf $(VENV)/$* && mkdir $(VENV)/$*
 	cd $(VENV)/$* && { $(APT_DOWNLOAD) $* || { apt-get update -qq && $(APT_DOWNLOAD) $*; }; } \
 	  && dpkg -x $*_*.deb . && rm $*_*.deb
 	@touch $@
 
 # The same, with the libraries that only they need.
-$(UNPACKED_WITH_LIBRARIES): $(VENV)/.%: $(VENV)/.installed
+$(UNPACKED_WITH_LIBRARIES): $(VENV)/.%: $(VENV)/.created
+	@echo "unpacking $*"
 	rm -rf $(VENV)/$* && mkdir $(VENV)/$*
 	cd $(VENV)/$* && names() { apt-get install -s --no-install-recommends $* | awk '/^Inst/ { print $$2 }'; }; \
 	  { $(APT_DOWNLOAD) $* $$(names) || { apt-get update -qq && $(APT_DOWNLOAD) $* $$(names); }; } \
@@ -73,13 +104,13 @@ $(VENV)/.docker: $(VENV)/.installed
 	  && for deb in *.deb; do dpkg -x $$deb . || exit 1; done && rm *.deb
 	@touch $@
 
-drill: install ## the main drills once, default timers, IPv4 and IPv6 (drill-all: every one, 8 minutes)
+drill: install-lab ## the main drills once, default timers, IPv4 and IPv6 (drill-all: every one, 8 minutes)
 	$(BIN)/hafwctl drill run power-cut freeze kill there-and-back
 
-drill-all: install
+drill-all: install-lab
 	$(BIN)/hafwctl drill run all
 
-drill-slow-path: install ## every drill with the fast path off (8 minutes)
+drill-slow-path: install-lab ## every drill with the fast path off (8 minutes)
 	mkdir -p build/slow-path && cp hafw/lab/policy.yaml build/slow-path/
 	{ cat hafw/lab/cluster.yaml; echo 'fast_path: {enabled: false}'; } >build/slow-path/cluster.yaml
 	$(BIN)/hafwctl drill run all --lab-config build/slow-path/cluster.yaml
@@ -90,10 +121,10 @@ drill-routed: install ## every drill that needs no Ethernet, between routers wit
 	  $(BIN)/hafwctl drill run planned-move drain rolling-restart --routed --routing $$routing || failed=1; \
 	done; exit $$failed
 
-drill-balance: install ## a balanced group under 10,000 checked flows, with two and three gateways
+drill-balance: install-lab ## a balanced group under 10,000 checked flows, with two and three gateways
 	$(BIN)/hafwctl drill balance
 
-drill-shards: install ## shards behind ECMP routers under 10,000 checked flows, with four and eight gateways
+drill-shards: install-lab ## shards behind ECMP routers under 10,000 checked flows, with four and eight gateways
 	$(BIN)/hafwctl drill shards
 
 compose-drill: install ## the cluster of docker-compose.yml, in containers: built, drilled and removed
@@ -293,7 +324,7 @@ requirements: ## export the pinned requirements again (needs uv)
 	echo ansible-core | uv pip compile --universal --generate-hashes --no-header --no-annotate --no-emit-index-url \
 	  --no-strip-extras --python-version 3.11 - -o requirements-ansible.txt
 
-wheel: install ## dist/hafw-*.whl
+wheel: debian $(VENV)/.created ## dist/hafw-*.whl
 	$(BIN)/pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist .
 
 deb: debian $(VENV)/.installed ## dist/hafw_*.deb, for this release of Debian and this architecture

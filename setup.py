@@ -15,9 +15,9 @@ from setuptools.command.build_py import build_py
 
 ROOT = Path(__file__).resolve().parent
 SECURE = ["-U_FORTIFY_SOURCE", "-D_FORTIFY_SOURCE=3", "-fstack-protector-strong"]
-COMPILE = ["-std=gnu11", "-O2", "-fPIC", "-fvisibility=hidden", "-Wall", "-Wextra", *SECURE]
-# The code that Cython generates triggers these two warnings.
-QUIET = ["-Wno-unused-parameter", "-Wno-missing-field-initializers"]
+COMPILE = ["-std=gnu11", "-O2", "-g0", "-fPIC", "-fvisibility=hidden", *SECURE]
+# The code that Cython generates triggers the last two warnings.
+WARNINGS = ["-Wall", "-Wextra", "-Wno-unused-parameter", "-Wno-missing-field-initializers"]
 LINK = ["-Wl,-z,relro,-z,now", "-Wl,-z,noexecstack"]
 SLOW = """
 ************************************************************************
@@ -48,6 +48,8 @@ class BuildCodec(build_ext):
 
 def extensions() -> list[Extension]:
     """Return the native modules as optional extensions, or none if Cython is missing."""
+    if os.environ.get("HAFW_SKIP_NATIVE"):  # The Makefile builds them in a step of their own.
+        return []
     try:
         from Cython.Build import cythonize
     except ImportError:
@@ -57,7 +59,7 @@ def extensions() -> list[Extension]:
         Extension(
             name,
             [name.replace(".", "/") + ".pyx"],
-            extra_compile_args=[*COMPILE, *QUIET],
+            extra_compile_args=[*COMPILE, *WARNINGS],
             extra_link_args=LINK,
         )
         for name in ("sync.native._codec", "cluster.native._pulses")

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadScopeScheduling
 
-pytest_plugins = ["tests.support.host_stalls"]
+pytest_plugins = ["tests.support.durations", "tests.support.host_stalls"]
 settings.register_profile("hafw", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("hafw")
 os.environ["HAFW_SYSLOG"] = ""  # The daemons under test do not write to the machine's syslog.

@@ -20,7 +20,8 @@ def built(tmp_path_factory, worker_id):
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not out.exists():
             parts = out.with_suffix(".parts")
-            build_wheel(build_sdist(tmp_path_factory.mktemp("tree"), parts), parts)
+            sdist = build_sdist(tmp_path_factory.mktemp("tree"), parts)
+            build_wheel(sdist, parts, f"CC={ROOT / 'tests/quick-cc'}")
             parts.rename(out)
     return out
 

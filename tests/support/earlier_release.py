@@ -19,6 +19,7 @@ from hafw.lab.lab import Lab
 RELEASES = ("17b8730", "52ede1a")
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build" / "releases"
+QUICK_CC = ROOT / "tests/quick-cc"
 TODAY = Path(sys.executable).parent
 READY_S = 60.0
 
@@ -52,7 +53,7 @@ def _build(tree, commit):
     subprocess.run(["tar", "-x", "-C", tree], input=archive.stdout, check=True)
     if commit != RELEASES[0]:
         build = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
-        subprocess.run(build, cwd=tree, env={**os.environ, "CFLAGS": "-O0 -g0"}, check=True)
+        subprocess.run(build, cwd=tree, env={**os.environ, "CC": str(QUICK_CC)}, check=True)
     compiler = [sys.executable, "-m", "compileall", "-q", "-x", "/(hafw/lab|tests)/", tree]
     subprocess.run(compiler, check=True)
 

@@ -1,0 +1,99 @@
+"""A pytest plugin that stores how long each test takes, and a program that ranks the results.
+
+Every run appends to `MEASURED`. ``python -m tests.support.durations`` prints the slowest files and
+tests. With ``--store`` it also updates `STORED`, from which `tests.support.scheduling` plans.
+"""
+
+import argparse
+import os
+import sys
+from collections import defaultdict
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+MEASURED = ROOT / "build/durations.tsv"
+STORED = ROOT / "tests/durations.tsv"
+TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+IN_WORLD = Path("/run/world").exists()
+"""True under `tests/world`, where /proc shows only the processes of this worker's tests."""
+
+
+class Duration(NamedTuple):
+    """The elapsed time and the CPU time of a test, including its fixtures."""
+
+    seconds: float = 0.0
+    cpu_s: float = 0.0
+
+    def plus(self, other):
+        return Duration(self.seconds + other.seconds, self.cpu_s + other.cpu_s)
+
+
+def read(file):
+    """Return the durations in a file by name. The last line for a name counts."""
+    rows = (line.split("\t", 2) for line in file.read_text().splitlines())
+    return {name: Duration(float(seconds), float(cpu_s)) for seconds, cpu_s, name in rows}
+
+
+def summed(durations, separator):
+    """Add up the durations whose names are equal up to `separator`."""
+    totals = defaultdict(Duration)
+    for name, duration in durations.items():
+        prefix = name.partition(separator)[0]
+        totals[prefix] = totals[prefix].plus(duration)
+    return dict(totals)
+
+
+def line_of(name, duration, digits):
+    return f"{duration.seconds:.{digits}f}\t{duration.cpu_s:.{digits}f}\t{name}\n"
+
+
+def used_cpu_s():
+    """Return the CPU time of this process and its ended children, or of the whole world."""
+    if not IN_WORLD:
+        return sum(os.times()[:4])
+    ticks = 0
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        with suppress(OSError), open(f"/proc/{pid}/stat", "rb") as file:
+            # These are utime, stime, cutime and cstime (proc_pid_stat(5)).
+            ticks += sum(map(int, file.read().rpartition(b")")[2].split()[11:15]))
+    return ticks / TICKS_PER_S
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item):
+    began_s = os.times().elapsed
+    began_cpu_s = used_cpu_s()
+    result = yield
+    duration = Duration(os.times().elapsed - began_s, max(used_cpu_s() - began_cpu_s, 0.0))
+    MEASURED.parent.mkdir(exist_ok=True)
+    with MEASURED.open("a") as file:
+        file.write(line_of(item.nodeid[:300], duration, 2))
+    return result
+
+
+def main():
+    parser = argparse.ArgumentParser(description="List the slowest tests of the latest runs.")
+    parser.add_argument("--top", type=int, default=20, help="how many to list")
+    parser.add_argument("--store", action="store_true", help="update tests/durations.tsv")
+    arguments = parser.parse_args()
+    if not MEASURED.exists():
+        sys.exit("no test has run in this checkout yet")
+    measured = read(MEASURED)
+    files = summed(measured, "::")
+    for title, totals in (("file", files), ("test", summed(measured, "["))):
+        sys.stdout.write(f"seconds\tCPU\t{title}\n")
+        for name in sorted(totals, key=totals.get, reverse=True)[: arguments.top]:
+            sys.stdout.write(line_of(name, totals[name], 1))
+    if arguments.store:
+        known = read(STORED) | files
+        slow = [name for name in sorted(known) if known[name].seconds >= 1]
+        kept = [name for name in slow if (ROOT / name).exists()]
+        STORED.write_text("".join(line_of(name, known[name], 0) for name in kept))
+
+
+if __name__ == "__main__":
+    main()
