@@ -23,8 +23,8 @@ from hafw.kernel.netns import entered
 from hafw.kernel.nft.dump import INET
 from hafw.kernel.nft.libnftables import Nftables
 from hafw.policy.compiler.names import TABLES
-from hafw.policy.loader.client import apply_policy
 from hafw.policy.loader.kernel_state import kernel_contents
+from tests.support.forked_worker import ForkedWorker
 from tests.support.waiting import wait_for
 
 LAB = Path(__file__).resolve().parents[2] / "hafw/lab"
@@ -67,6 +67,7 @@ class Site:
         self.client, self.gateway, self.server = (f"{_PREFIX}-{n}" for n in "cgs")
         self.run_root = run_root
         self.cluster = LAB / "cluster.yaml"
+        self.worker = ForkedWorker()
         self._open: list[Any] = []
 
     def ip(self, space, text):
@@ -102,7 +103,7 @@ class Site:
             file.write_text(policy)
             policy = file
         with entered(self.gateway):
-            result = apply_policy(self.cluster, "gw1", policy, **options)
+            result = self.worker.apply_policy(self.cluster, "gw1", policy, **options)
             if reset and result.ok and not (options.get("check") or options.get("verify")):
                 list(dump_nftables(NFT_MSG_GETOBJ_RESET, INET, string(1, "hafw_policy")))
         return result
@@ -216,6 +217,7 @@ def policy_site(run_root):
             patch.setenv("HAFW_RUN_ROOT", str(run_root))
             yield site
     finally:
+        site.worker.close()
         for space in (site.client, site.gateway, site.server):
             subprocess.run(["ip", "netns", "del", space], capture_output=True, timeout=90)
 
