@@ -93,6 +93,10 @@ def run_with_idle_timeout(
 
 
 def _idle_s() -> float:
-    """Return the idle time of all CPUs since boot, in seconds, from /proc/stat."""
+    """Return the seconds since boot in which a CPU was idle or did work of low priority.
+
+    Such work yields to the lab, so it explains no delay.
+    """
     with Path("/proc/stat").open() as file:
-        return int(file.readline().split()[4]) / os.sysconf("SC_CLK_TCK")
+        _name, _user, nice, _system, idle, *_others = file.readline().split()
+    return (int(nice) + int(idle)) / os.sysconf("SC_CLK_TCK")
