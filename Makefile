@@ -18,7 +18,7 @@ UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,bird2 frr keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help bench-balance api-fuzz install install-lab peers debian bpf drill drill-all drill-slow-path drill-balance drill-shards drill-routed compose-drill box vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all schedules check format docs requirements wheel deb bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
+.PHONY: help bench-balance api-fuzz install install-lab peers debian bpf drill drill-all drill-slow-path drill-balance drill-shards drill-routed compose-drill box vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all test-release install-system durations planted-test schedules check format docs requirements wheel deb bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -146,7 +146,7 @@ vm-test: install box chromium ## package, systemd, ifupdown, cloud-init, reboots
 
 # What docs/reference/roles.md shows. Only fetched: the tests install them in copies of this machine.
 PROGRAMS := systemd busybox charon-systemd dhcpcd-base dnsmasq frr isc-dhcp-server libcharon-extra-plugins libstrongswan-standard-plugins radvd strongswan-swanctl tayga
-$(VENV)/.programs: $(VENV)/.installed Makefile
+$(VENV)/.programs: $(VENV)/.created Makefile
 	rm -rf $(VENV)/programs && mkdir $(VENV)/programs
 	cd $(VENV)/programs && apt-get update -qq \
 	  && $(APT_DOWNLOAD) dhcpcd-base isc-dhcp-server radvd tayga $$(apt-get install -s --no-upgrade --no-install-recommends $(PROGRAMS) | awk '/^Inst/ { print $$2 }')
@@ -172,9 +172,9 @@ $(ANSIBLE_VENV)/.installed: requirements-ansible.txt | debian
 	$(ANSIBLE_VENV)/bin/pip install --quiet --disable-pip-version-check --require-hashes --only-binary :all: -r requirements-ansible.txt
 	@touch $@
 
-ansible-test: install deb $(ANSIBLE_VENV)/.installed ## the role of examples/ansible builds a cluster from the package, under systemd
+ansible-test: install $(ANSIBLE_VENV)/.installed ## the role of examples/ansible builds a cluster from the package, under systemd
 	$(MAKE) debian DEBIAN_PACKAGES="systemd python3-apt"
-	tests/world -m pytest tests/ansible
+	tests/world --online -m pytest tests/ansible
 
 pppoe-test: install box ## the ACTIVE node alone dials, in one virtual machine
 	tests/vm/package
@@ -192,19 +192,12 @@ rows-test: install box ## each match and target of iptables with real packets, i
 	tests/vm/package
 	tests/world -m pytest -s tests/vm/test_iptables_rows.py
 
+BROWSER_PACKAGES := $(if $(CHROMIUM),,chromium fonts-dejavu-core)
 chromium:
-	$(if $(CHROMIUM),,$(MAKE) debian DEBIAN_PACKAGES="chromium fonts-dejavu-core")
+	$(MAKE) debian DEBIAN_PACKAGES="$(BROWSER_PACKAGES)"
 
 browser-test: install chromium ## the web page in Chromium, also against a lab; screenshots in build/screenshots (CHROMIUM=)
 	tests/world -m pytest tests/browser
-
-# Most kernel tests wait for something, so three processes run them on two CPUs. Tests that measure time, or whose leases
-# last milliseconds, run two at a time. Each process has private namespaces (tests/world) with room for a lab of its own.
-# One process keeps the machine's network, for the tests that download packages (tests/conftest.py).
-PYTEST := $(BIN)/pytest --durations 15
-WORLD := popen//python=tests/world
-SPREAD := --dist loadscope --no-loadscope-reorder
-WORLDS := $(SPREAD) --tx "$(WORLD) --online" tests/packaging tests/fuzz tests/integration
 
 # A file for each block of the long simulations that has passed, until a source of theirs changes.
 PASSED := build/schedules
@@ -216,14 +209,22 @@ $(BLOCKS): $(PASSED)/%: $(VENV)/.installed $(wildcard cluster/lease/*.py cluster
 
 schedules: install $(BLOCKS) ## the long simulations (-j2: on two CPUs); goes on where it was interrupted
 
-test: install ## unit tests, short simulations, kernel tests and one lab (10 minutes)
-	$(PYTEST) -m "not long and not system and not smoke" $(SPREAD) --tx "3*$(WORLD)" tests/integration tests/simulation tests/unit
-	tests/world -m pytest -m smoke tests/integration/hafw/lab/test_drills_fail.py tests/integration/hafw/test_smoke.py
+test: install ## unit tests, a few seeds of each simulation, quick kernel tests and one lab (2 to 4 minutes)
+	tests/tiers quick smoke
 
-test-system: install ## the other tests that CI runs: clusters, labs, packages, fuzzing, 10,000 simulations
-	$(PYTEST) -m "not long and system and not timed and not alone" --tx "2*$(WORLD)" $(WORLDS) tests/simulation tests/unit
-	$(PYTEST) -m "not long and system and timed and not alone" --tx "$(WORLD)" $(WORLDS)
-	$(PYTEST) -m "not long and alone" tests/integration
+# apt runs first and by itself, because it locks its database.
+install-system: install
+	@$(MAKE) debian DEBIAN_PACKAGES="debootstrap python3-apt systemd $(BROWSER_PACKAGES)"
+	@$(MAKE) -s -j2 build/suricata/.installed $(VENV)/.programs $(ANSIBLE_VENV)/.installed
+
+test-system: install-system ## the other tests that CI runs: clusters, labs, packages, the browser, fuzzing, simulations
+	tests/tiers computing parallel timed alone
+
+durations: install ## the slowest files and tests of the runs in this checkout (STORE=1: after a whole .ci/run)
+	@$(BIN)/python -m tests.support.durations $(if $(STORE),--store)
+
+planted-test: install ## plant ten mistakes one at a time, and require that a test of CI catches each
+	$(BIN)/python -m tests.planted
 
 site-test: install ## random features, operations and faults on examples/site (SEED=, SEEDS=, ROUTED=, STEPS=, PLAN=, SHRINK=, REVERT=)
 	tests/world -m tests.site.main $(if $(ROUTED),--routed) $(if $(SEED),--seed $(SEED)) $(if $(SEEDS),--seeds $(SEEDS)) \
@@ -235,12 +236,19 @@ site-seeds: install ## many seeds of site-test side by side, each with a log in 
 	seq $(or $(SEED),1) inf | head -n $(or $(SEEDS),200) | xargs -P $(or $(JOBS),$$(nproc)) -I@ sh -c \
 	  'tests/world -m tests.site.main $(if $(ROUTED),--routed) --seed @ --shrink 0 >build/site-test/seed-@.log 2>&1 && echo seed @ passed || ! echo seed @ FAILED'
 
-test-all: install $(VENV)/.programs build/suricata/.installed ## everything, long simulations and fuzzing included
-	$(BIN)/pytest -n auto -k "not many_more_schedules" tests/unit tests/simulation
+# The tests marked `long`, with one target for each directory, so that an interrupted release run loses little.
+LONG_DIRECTORIES := unit simulation fuzz integration/cluster integration/hafw integration/sync
+LONG_TARGETS := $(addprefix test-long-,$(subst /,-,$(LONG_DIRECTORIES)))
+$(LONG_TARGETS): test-long-%: install-system
+	tests/world --online -m pytest -m long -k "not many_more_schedules" tests/$(subst -,/,$*)
+
+test-all: test test-system $(LONG_TARGETS) ## the tests of CI, the tests marked `long`, and the long simulations
 	$(MAKE) -k -O -j$$(nproc) schedules
-	$(BIN)/pytest -m "not long and not timed and not alone" --tx "2*$(WORLD)" $(WORLDS)
-	$(BIN)/pytest -m "not long and timed" --tx "$(WORLD)" $(WORLDS)
-	$(BIN)/pytest -m "long or alone" tests/fuzz tests/integration
+
+RELEASE_TARGETS := planted-test api-fuzz drill-all drill-slow-path drill-balance drill-routed drill-shards compose-drill \
+  $(LONG_TARGETS) site-seeds fast-path-test pppoe-test rows-test vrf-test vm-test schedules
+test-release: ## all that CI leaves out, target by target; resumes, and prints a table (TARGETS=, REPEAT=, TABLE=1)
+	@$(PYTHON) -m tests.release $(or $(TARGETS),$(RELEASE_TARGETS)) $(if $(TABLE),--table) $(if $(REPEAT),--repeat $(REPEAT))
 
 # Schemathesis has an environment of its own, which nothing else needs.
 build/schemathesis/.installed: | debian
@@ -248,8 +256,8 @@ build/schemathesis/.installed: | debian
 	$(@D)/bin/pip install --quiet --disable-pip-version-check schemathesis==4.32.5
 	@touch $@
 
-api-fuzz: install build/schemathesis/.installed ## requests generated from the OpenAPI document, on loopback (EXAMPLES=100)
-	$(BIN)/python -m tests.fuzz.http_api build/schemathesis/bin/st --max-examples $(or $(EXAMPLES),100)
+api-fuzz: install build/schemathesis/.installed ## requests generated from the OpenAPI document, on loopback (EXAMPLES=100, SEED=)
+	$(BIN)/python -m tests.fuzz.http_api build/schemathesis/bin/st --max-examples $(or $(EXAMPLES),100) $(if $(SEED),--seed $(SEED))
 
 check: install ## format, lint, types
 	$(BIN)/ruff format --check .

@@ -16,7 +16,7 @@ from tests.support.booted_lab import NOTHING_ENABLED, booted_lab
 from tests.support.own_lab import FOLDER
 from tests.support.paths import ROOT
 
-pytestmark = [pytest.mark.integration, pytest.mark.long]
+pytestmark = [pytest.mark.integration, pytest.mark.online]
 PLAYBOOK = ROOT / "build/ansible-venv/bin/ansible-playbook"
 NODES = ("gw1", "gw2", "wit")
 QUICK_APT = "rm -rf /var/lib/apt/lists/*_* /var/lib/man-db/auto-update\n"
@@ -56,10 +56,9 @@ def play(folder, lists, *options):
     return [int(changed[name]) for name in NODES]
 
 
-def test_the_role_builds_a_cluster_and_then_changes_only_what_differs(tmp_path):
+def test_the_role_builds_a_cluster_and_then_changes_only_what_differs(lab_alone, deb, tmp_path):
     folder = shutil.copytree(ROOT / "examples/ansible", tmp_path / "ansible")
-    package = max(ROOT.glob("dist/hafw_*.deb"), key=os.path.getmtime)
-    shutil.copy(package, folder / "hafw.deb")
+    shutil.copy(deb, folder / "hafw.deb")
     timers = "lease: {heartbeat_ms: 100, lease_ms: 1000}\n"
     (folder / "cluster.yaml").write_text((FOLDER / "cluster.yaml").read_text() + timers)
     policy = (FOLDER / "policy.yaml").read_text() + "addresses:\n  banned: {live: true}\n"

@@ -15,14 +15,14 @@ from tests.support.commands import well
 from tests.support.own_lab import own_lab
 from tests.support.running import Running
 
-pytestmark = [pytest.mark.integration, pytest.mark.long]
+pytestmark = [pytest.mark.integration]
 MORE = """\
 lease: {heartbeat_ms: 100, lease_ms: 1000}
 api: {enabled: true}"""
 SERVERS = ("198.51.100.10", "2001:db8:2::10")
 
 
-def test_the_page_follows_a_failover(tmp_path):
+def test_the_page_follows_a_failover(lab_alone, tmp_path):
     with ExitStack() as stack:
         lab = stack.enter_context(own_lab(tmp_path, MORE))
         token = well("api", "token", "add", "page").strip()

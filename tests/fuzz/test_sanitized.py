@@ -11,9 +11,6 @@ from tests.fuzz.sanitizers import ROOT, build, run
 ASAN_FOUND, UBSAN_FOUND = 99, 98
 
 
-pytestmark = pytest.mark.long  # The build alone takes most of a minute.
-
-
 @pytest.fixture(scope="module")
 def codec(tmp_path_factory):
     return build(ROOT / "sync/native/_codec.pyx", tmp_path_factory.mktemp("codec"))
@@ -34,6 +31,11 @@ def fuzz(codec, corpora, seed, rounds):
     assert done.stdout.split("\n")[:-1] == [f"{name}: done" for name in NATIVE_TARGETS]
 
 
+def test_a_few_mutations(codec, corpora):
+    fuzz(codec, corpora, 99, 3000)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_many_mutations(codec, corpora, seed):
     fuzz(codec, corpora, seed, 100_000)

@@ -1,9 +1,7 @@
 """Fixtures for all integration tests. Without root, these tests fail instead of being skipped."""
 
-import fcntl
 import os
 import subprocess
-from pathlib import Path
 
 import pytest
 
@@ -25,25 +23,6 @@ from tests.support.syncd_fixture import syncd_world
 def _root():
     if os.geteuid() != 0:
         pytest.fail("integration tests need root: they build network namespaces")
-
-
-@pytest.fixture(scope="session")
-def _lab_lock():
-    """Hold the lock on the lab's names, because a machine can run only one lab."""
-    with Path("/run/hafw-test-lab.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if Lab().state() is not None:
-            pytest.fail("a lab is up on this machine; `hafwctl lab down` before the tests")
-        yield
-        Lab().down()
-
-
-@pytest.fixture(scope="module")
-def lab_alone(_lab_lock):
-    """Ensure that no lab is up, and that no other test process starts one."""
-    Lab().down()
-    yield
-    Lab().down()
 
 
 @pytest.fixture(scope="module")

@@ -34,9 +34,11 @@ def wheel(built):
 
 @pytest.fixture(scope="session")
 def deb(wheel, tmp_path_factory):
-    out = tmp_path_factory.mktemp("deb")
-    done = run(sys.executable, ROOT / "debian/build.py", wheel, "--into", out)
-    assert done.returncode == 0, done.stderr
+    out = tmp_path_factory.getbasetemp() / "package"
+    if not out.exists():  # The tests of the Ansible role may have built it.
+        out.mkdir()
+        done = run(sys.executable, ROOT / "debian/build.py", wheel, "--into", out)
+        assert done.returncode == 0, done.stderr
     (file,) = out.glob("*.deb")
     return file
 

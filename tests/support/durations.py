@@ -1,7 +1,7 @@
 """A pytest plugin that stores how long each test takes, and a program that ranks the results.
 
 Every run appends to `MEASURED`. ``python -m tests.support.durations`` prints the slowest files and
-tests. With ``--store`` it also updates `STORED`, from which `tests.support.scheduling` plans.
+tests. With ``--store`` it also replaces `STORED`, by which tests are put into tiers and ordered.
 """
 
 import argparse
@@ -9,14 +9,17 @@ import os
 import sys
 from collections import defaultdict
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests.support.paths import ROOT
+
 MEASURED = ROOT / "build/durations.tsv"
 STORED = ROOT / "tests/durations.tsv"
+STORED_S_MIN = 1.0
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 IN_WORLD = Path("/run/world").exists()
 """True under `tests/world`, where /proc shows only the processes of this worker's tests."""
@@ -45,6 +48,16 @@ def summed(durations, separator):
         prefix = name.partition(separator)[0]
         totals[prefix] = totals[prefix].plus(duration)
     return dict(totals)
+
+
+@cache
+def _stored():
+    return read(STORED)
+
+
+def stored_s(name):
+    """Return the stored seconds of a file or of all cases of a test, or 0 if it is quick."""
+    return _stored().get(name, Duration()).seconds
 
 
 def line_of(name, duration, digits):
@@ -78,21 +91,21 @@ def pytest_runtest_protocol(item):
 def main():
     parser = argparse.ArgumentParser(description="List the slowest tests of the latest runs.")
     parser.add_argument("--top", type=int, default=20, help="how many to list")
-    parser.add_argument("--store", action="store_true", help="update tests/durations.tsv")
+    parser.add_argument("--store", action="store_true", help="after a whole run of .ci/run")
     arguments = parser.parse_args()
     if not MEASURED.exists():
         sys.exit("no test has run in this checkout yet")
     measured = read(MEASURED)
     files = summed(measured, "::")
-    for title, totals in (("file", files), ("test", summed(measured, "["))):
+    functions = summed(measured, "[")
+    for title, totals in (("file", files), ("test", functions)):
         sys.stdout.write(f"seconds\tCPU\t{title}\n")
         for name in sorted(totals, key=totals.get, reverse=True)[: arguments.top]:
             sys.stdout.write(line_of(name, totals[name], 1))
     if arguments.store:
-        known = read(STORED) | files
-        slow = [name for name in sorted(known) if known[name].seconds >= 1]
-        kept = [name for name in slow if (ROOT / name).exists()]
-        STORED.write_text("".join(line_of(name, known[name], 0) for name in kept))
+        totals = files | functions
+        slow = [name for name in sorted(totals) if totals[name].seconds > STORED_S_MIN]
+        STORED.write_text("".join(line_of(name, totals[name], 1) for name in slow))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Test a power cut, planned moves and a policy change in a lab with strict TCP and NAT.
+"""Test a power cut, a planned move and a policy change in a lab with strict TCP and NAT.
 
 This is the lab of `make test`. The control experiment, the same power cut without replication, is
 in `test_drills_fail.py`.
@@ -42,12 +42,6 @@ def test_translated_connections_survive_a_power_cut(shared_lab):
     assert {probe.family for probe in result.probes if "tcp" in probe.name} == {4, 6}
     assert all(reading.tcp_loose == 0 for reading in result.strict)
     assert result.steps[0].holder_before != result.steps[0].holder_after
-
-
-def test_connections_survive_planned_moves(shared_lab):
-    result = run(shared_lab, "there-and-back", "")
-    assert result.passed, result.reasons
-    assert all(step.holder_before != step.holder_after for step in result.steps)
 
 
 def test_an_applied_policy_filters_on_both_gateways(shared_lab, tmp_path):

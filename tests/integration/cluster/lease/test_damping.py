@@ -10,7 +10,7 @@ import pytest
 
 from cluster.raft.state import SetGroup
 from hafw.lab.drills.faults import FaultInjector
-from hafw.lab.timeouts import wait_until
+from hafw.lab.timeouts import WAIT_S_MAX, wait_until
 from hafw.messages import ProposeReply
 from hafw.node.local.raft import RaftClient
 from tests.support.commands import hafwctl
@@ -19,9 +19,10 @@ from tests.support.running import Running
 from tests.support.waiting import wait_15s as wait_for
 
 pytestmark = [
-    pytest.mark.integration, pytest.mark.timed, pytest.mark.long, pytest.mark.timeout(600),
+    pytest.mark.integration, pytest.mark.long, pytest.mark.timeout(600),
     pytest.mark.usefixtures("lab_alone"),
 ]  # fmt: skip
+TIMERS = "lease: {heartbeat_ms: 100, lease_ms: 1000}"
 FLAPS = 4
 BACK_S = 10.0
 
@@ -29,7 +30,7 @@ BACK_S = 10.0
 @contextmanager
 def falling_back(folder, damping):
     """Yield a cluster whose group fails back to gw1 once gw1 has been healthy for a second."""
-    with own_lab(folder, f"damping: {damping}") as lab:
+    with own_lab(folder, f"damping: {damping}\n{TIMERS}") as lab:
         cluster = Running(lab)
         raft = RaftClient(lab.paths("gw1"))
         wait_for("preempt", lambda: agreed(raft.propose(SetGroup("main", True, 1.0))), 20)
@@ -41,19 +42,20 @@ def agreed(answer):
     return isinstance(answer, ProposeReply) and answer.ok
 
 
-def flap(cluster, faults):
+def flap(cluster, faults, most_s=WAIT_S_MAX):
     """Unplug and replug gw1's segment once, and return True if the group fails back."""
     faults.unplug("gw1", "lan0")
     wait_for("gw2 has it", lambda: cluster.holders() == ["gw2"], 15)
     faults.plug_in("gw1", "lan0")
-    return wait_until(BACK_S, lambda: cluster.holders() == ["gw1"])
+    return wait_until(BACK_S, lambda: cluster.holders() == ["gw1"], poll_s=0.05, most_s=most_s)
 
 
+@pytest.mark.sample
 def test_it_goes_back_a_bounded_number_of_times_until_it_is_said_to_be_mended(tmp_path):
     with falling_back(tmp_path, "{losses: 2, quiet_s: 600}") as cluster:
         faults = FaultInjector(cluster.lab)
-        went_back = [flap(cluster, faults) for _ in range(FLAPS)]
-        assert went_back == [True] + [False] * (FLAPS - 1)
+        assert flap(cluster, faults)
+        assert not any(flap(cluster, faults, most_s=BACK_S) for _ in range(FLAPS - 1))
         told = " ".join(hafwctl("status", "--node", "gw2").stdout.split())
         assert " losses (segment lan: no carrier on " in told
         assert "hafwctl node undamp gw1" in told

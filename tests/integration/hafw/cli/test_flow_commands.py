@@ -16,7 +16,6 @@ from tests.support.waiting import wait_20s as wait_for
 
 pytestmark = [
     pytest.mark.integration,
-    pytest.mark.timed,
     pytest.mark.timeout(600),
     pytest.mark.usefixtures("lab_alone"),
 ]

@@ -52,7 +52,6 @@ def nothing_left():
     )
 
 
-@pytest.mark.smoke
 def test_without_sync_tcp_flows_are_lost(tmp_path):
     result, words = failed(tmp_path, "power-cut", "--variant", "heal", "--without", "sync")
     lost = {(probe["name"], probe["family"]) for probe in result["probes"] if probe["lost"]}

@@ -93,7 +93,13 @@ def edits(tmp_path):
     return tmp_path / "edits"
 
 
-@pytest.mark.parametrize("series", LIVE_SERIES)
+@pytest.mark.parametrize(
+    "series",
+    [
+        pytest.param(name, marks=[pytest.mark.sample] if name == "services" else [])
+        for name in LIVE_SERIES
+    ],
+)
 def test_live_changes_lose_no_packet(tmp_path, edits, series):
     with changing_lab(tmp_path, KINDS) as cluster:
         before, holder = cluster.undisturbed(), cluster.active()

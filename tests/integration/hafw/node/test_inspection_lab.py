@@ -46,6 +46,7 @@ def connect(cluster):
         yield opens
 
 
+@pytest.mark.sample
 def test_a_split_signature_is_blocked_late_in_a_connection_and_in_either_direction(connect):
     inspected = connect() + [(server, client) for client, server in connect()]
     plain = connect(["snat"], PLAIN_PORT)
@@ -108,6 +109,7 @@ def test_connections_return_to_an_engine_that_has_missed_a_part_of_them(cluster,
     assert_silent(connections)
 
 
+@pytest.mark.sample
 def test_connections_are_still_inspected_after_a_power_cut(cluster, connect):
     old, new = cluster.active(), cluster.backup()
     exchange(connections := connect())

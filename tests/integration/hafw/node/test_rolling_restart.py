@@ -9,7 +9,7 @@ from tests.support.commands import hafwctl, table, well
 from tests.support.own_lab import FOLDER, own_lab
 from tests.support.waiting import wait_20s
 
-pytestmark = [pytest.mark.integration, pytest.mark.long]
+pytestmark = [pytest.mark.integration]
 
 
 def test_handed_off_flows_outlive_the_restart_of_their_owner(lab_alone, tmp_path):

@@ -98,6 +98,7 @@ def all_goes_on(site):
         site.wait_healthy()
 
 
+@pytest.mark.sample
 def test_all_works_at_first(site):
     client = site.hosts["client"]
     own = wait_for("the client has an address", lambda: delegated_address(client), 40)
@@ -108,6 +109,7 @@ def test_all_works_at_first(site):
     all_goes_on(site)
 
 
+@pytest.mark.sample
 def test_a_planned_move(site):
     site.move()
     all_goes_on(site)

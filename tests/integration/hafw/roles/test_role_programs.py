@@ -211,6 +211,7 @@ def wait_sessions(site):
     site.hosts["server"].wait("[ $(vtysh -c 'show bfd peers brief' | grep -cw up) = 4 ]")
 
 
+@pytest.mark.sample
 def test_all_works_at_first(site):
     wait_sessions(site)
     site.active.wait("swanctl --list-sas | grep INSTALLED")
@@ -229,6 +230,7 @@ def test_all_works_at_first(site):
     all_goes_on(site)
 
 
+@pytest.mark.sample
 def test_a_power_cut(site):
     site.power_cut()
     all_goes_on(site)

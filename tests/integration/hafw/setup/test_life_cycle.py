@@ -65,6 +65,7 @@ def test_all_daemons_restart_under_traffic_also_where_the_command_was_typed(site
         site.wait_healthy("gw1", "gw2", "wit")
 
 
+@pytest.mark.sample
 def test_a_cluster_is_rebuilt_from_one_file_with_its_live_lists_and_orders(site):
     site.set_up(THREE, "gw2", "wit")
     etc, file = site.machines["gw1"].etc, site.folder / "site.backup"
@@ -101,6 +102,7 @@ def test_a_cluster_is_rebuilt_from_one_file_with_its_live_lists_and_orders(site)
             site.wait_healthy("gw1", "gw2", "wit")
 
 
+@pytest.mark.sample
 def test_a_gateway_and_the_witness_are_replaced_under_traffic(site):
     site.set_up(THREE, "gw2", "wit")
     site.run("gw1", "set", "add", "blocked", "100.64.0.7")

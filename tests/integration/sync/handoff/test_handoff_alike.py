@@ -32,7 +32,7 @@ from tests.support.commands import well
 from tests.support.own_lab import own_lab
 from tests.support.waiting import wait_20s
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed]
+pytestmark = [pytest.mark.integration]
 MORE = """\
     balance: syn-owner
     weights: {gw1: 0}

@@ -10,7 +10,7 @@ from hafw.node.local.client import LocalClient
 from tests.integration.sync.handoff.test_handoff import TCP, UDP, direct, handed, who_forwards
 from tests.support.own_lab import FOLDER, own_lab
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed]
+pytestmark = [pytest.mark.integration]
 MORE = """\
     balance: syn-owner
     weights: {gw1: 0}

@@ -1,0 +1,98 @@
+"""A pytest plugin that puts each test into exactly one tier, and selects a tier with ``--tier``.
+
+docs/internals/testing.md describes the tiers. Stored durations only choose between `make test` and
+`make test-system`, and CI runs both. A test without a stored duration counts as quick.
+"""
+
+import re
+from collections import Counter
+from functools import cache
+
+import pytest
+
+from tests.support import durations
+from tests.support.paths import ROOT
+
+TIERS = ("quick", "smoke", "computing", "parallel", "timed", "alone", "long")
+FUNCTION_S_MAX = 1.0
+"""The tier `quick` has as many cases of a unit test or simulation as fit into this time."""
+KERNEL_FILE_S_MAX = 4.0
+"""The tier `quick` has the files of kernel tests that take at most this long."""
+COMPUTING_DIRECTORIES = ("tests/fuzz/", "tests/simulation/")
+CLUSTER_FIXTURES = {"_lab_lock", "pair"}
+CLUSTER_IMPORT = re.compile(
+    r"^from tests\.support\.(\w+_lab|\w+_fixture|stub_node|syncd_\w+) import", re.MULTILINE
+)
+"""The helper modules that start hafw's daemons, in a lab or in a smaller cluster."""
+
+
+@cache
+def source_of(file):
+    return (ROOT / file).read_text()
+
+
+def file_may_have(file, tier):
+    """Return False if a file has no test of this tier, so that it need not be imported."""
+    if tier in ("smoke", "timed", "alone"):
+        return f"pytest.mark.{tier}" in source_of(file)
+    if tier == "computing":
+        return file.startswith(COMPUTING_DIRECTORIES)
+    if tier == "quick" and file.startswith("tests/integration/"):
+        is_short = durations.stored_s(file) <= KERNEL_FILE_S_MAX
+        return is_short and not CLUSTER_IMPORT.search(source_of(file))
+    if tier == "quick":
+        return file.startswith(("tests/simulation/", "tests/unit/"))
+    return True
+
+
+def tier_of(item, cases_s):
+    """Return a test's tier. `cases_s` is the time of its function's cases up to this one."""
+    file = item.nodeid.partition("::")[0]
+    markers = {marker.name for marker in item.iter_markers()}
+    if "long" in markers and "sample" not in markers:
+        return "long"
+    for tier in ("smoke", "alone", "timed"):
+        if tier in markers:
+            return tier
+    if file.startswith("tests/integration/"):
+        is_quick = CLUSTER_FIXTURES.isdisjoint(item.fixturenames)
+    else:
+        is_quick = cases_s <= FUNCTION_S_MAX
+    if is_quick and file_may_have(file, "quick") and not markers & {"long", "online", "system"}:
+        return "quick"
+    return "computing" if file_may_have(file, "computing") else "parallel"
+
+
+def tiers_of(items):
+    """Yield each test with its tier."""
+    functions = [item.nodeid.partition("[")[0] for item in items]
+    case_counts = Counter(functions)
+    seen = Counter()
+    for item, function in zip(items, functions, strict=True):
+        seen[function] += 1
+        share = seen[function] / case_counts[function]
+        yield item, tier_of(item, durations.stored_s(function) * share)
+
+
+def pytest_addoption(parser):
+    parser.addoption("--tier", choices=TIERS, help="run only the tests of this tier")
+
+
+def pytest_ignore_collect(collection_path, config):
+    if (tier := config.getoption("tier")) and collection_path.match("test_*.py"):
+        return not file_may_have(str(collection_path.relative_to(ROOT)), tier) or None
+    return None
+
+
+@pytest.hookimpl(tryfirst=True)  # Before `-k` changes the numbers of cases.
+def pytest_collection_modifyitems(config, items):
+    if not (wanted := config.getoption("tier")):
+        return
+    tiers = dict(tiers_of(items))
+    for item, tier in tiers.items():
+        if not file_may_have(item.nodeid.partition("::")[0], tier):
+            raise pytest.UsageError(
+                f"{item.nodeid} would never run: write pytest.mark.{tier} in its own file"
+            )
+    config.hook.pytest_deselected(items=[item for item in items if tiers[item] != wanted])
+    items[:] = [item for item in items if tiers[item] == wanted]
