@@ -352,6 +352,15 @@ class SyncBeacon(Message, frozen=True):
     stale_entries: int
 
 
+class NearlySynced(Message, frozen=True):
+    """The unsynced groups of which this node lacks only a few flows. It expires like a beacon.
+
+    This is not a field of `SyncBeacon`, because an older hafw-leased would reject the beacon.
+    """
+
+    groups: frozenset[int]
+
+
 class PositionReply(Message, frozen=True):
     """The reply to `PositionRequest`: a stream position that covers all events read so far."""
 
@@ -877,6 +886,7 @@ class ResyncReply(Message, frozen=True):
 
 LeasedMessage = (
     SyncBeacon
+    | NearlySynced
     | PositionReply
     | NewEpochRequest
     | StatusRequest

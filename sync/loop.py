@@ -36,6 +36,7 @@ from hafw.messages import (
     Fitness,
     FlowReply,
     FlowRequest,
+    NearlySynced,
     Position,
     PositionReply,
     PositionRequest,
@@ -542,6 +543,8 @@ class Syncd:
         if due or changed or (moved and now - self._reported_at >= APPLIED_REPORT_S):
             self._last_report, self._reported_at = news, now
             self._bus.to_leased(news)
+        if (due or changed) and (nearly_synced := self._reporter.nearly_synced()):
+            self._bus.to_leased(NearlySynced(nearly_synced))
         self._report_at = (
             self._reported_at + APPLIED_REPORT_S
             if moved and self._last_report is not news

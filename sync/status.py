@@ -24,7 +24,7 @@ from sync.flows.digests import FAILURES_MAX
 from sync.flows.registry import Flag
 from sync.groups.replica import ReplicaGroup
 from sync.groups.roles import RoleState
-from sync.groups.synced import FollowFacts, VacantGroups, why_holder_unsynced
+from sync.groups.synced import FollowFacts, SmallLosses, VacantGroups, why_holder_unsynced
 
 HEARD_S = 3.0
 """A peer whose last beacon is older than this counts as unreachable, as in `hafwctl key show`."""
@@ -50,6 +50,7 @@ class SyncStatusBuilder:
         self._detour = parts.reach.detour
         self._clean_epochs = parts.clean_epochs
         self._vacant = VacantGroups()
+        self._small_losses = SmallLosses(config.lease.lease_ms / 1e3)
         self._peer_ids = sorted(
             node.id
             for node in config.nodes.values()
@@ -72,6 +73,10 @@ class SyncStatusBuilder:
             applied=applied,
             stale_entries=sum(map(self._stale_count, self._groups)),
         )
+
+    def nearly_synced(self) -> frozenset[int]:
+        """Return the groups that lacked only a few flows when the last beacon was built."""
+        return frozenset(self._small_losses.groups & self._roles.keys())
 
     def status(
         self,
@@ -231,6 +236,7 @@ class SyncStatusBuilder:
         """Return why a group is not synced on this node, or an empty string if it is synced."""
         state, replica = self._roles[number], self._groups[number]
         if state.active:
+            self._small_losses.forget(number)
             return why_holder_unsynced(self._holder.facts(number))
         holder_id = state.last_holder_id
         if not holder_id and self._clean_epochs.was_clean(number, state.epoch):
@@ -246,33 +252,36 @@ class SyncStatusBuilder:
         gap_age_s = 0.0
         if view is not None and view.gap_since is not None:
             gap_age_s = view.heard_at - view.gap_since
-        return self._vacant.judge(
-            number,
-            FollowFacts(
-                holder=self._config.node_name(holder_id) if holder_id else "",
-                holder_is_self=holder_id == self._node_id,
-                holder_lives=state.holder_id == holder_id,
-                session_accepted=view is not None,
-                snapshot_done=done,
-                caught_up=done
-                and view is not None
-                and source is not None
-                and view.applied_seq >= source.seq,
-                stale=self._stale_count(number),
-                heard_age_s=0.0 if view is None else now - view.heard_at,
-                gap_age_at_contact_s=gap_age_s,
-                lag=0 if view is None else view.high_water - view.applied_seq,
-                beacon_s=self._config.sync.beacon_ms / 1e3,
-                repair=self._follower.reconciler.watches[number].reason(
-                    self._config.node_name(holder_id) if holder_id else ""
-                ),
-                table_full=number in self._follower.retries.table_full_until,
-                refusal=self._follower.refusals.get(number, ""),
-                unanswered_over=self._unanswered_over(holder_id),
-            ),
-            epoch=state.epoch,
-            session=None if view is None else view.session,
+        watch = self._follower.reconciler.watches[number]
+        facts = FollowFacts(
+            holder=self._config.node_name(holder_id) if holder_id else "",
+            holder_is_self=holder_id == self._node_id,
+            holder_lives=state.holder_id == holder_id,
+            session_accepted=view is not None,
+            snapshot_done=done,
+            caught_up=done
+            and view is not None
+            and source is not None
+            and view.applied_seq >= source.seq,
+            stale=self._stale_count(number),
+            heard_age_s=0.0 if view is None else now - view.heard_at,
+            gap_age_at_contact_s=gap_age_s,
+            lag=0 if view is None else view.high_water - view.applied_seq,
+            beacon_s=self._config.sync.beacon_ms / 1e3,
+            repair=watch.reason(self._config.node_name(holder_id) if holder_id else ""),
+            table_full=number in self._follower.retries.table_full_until,
+            refusal=self._follower.refusals.get(number, ""),
+            unanswered_over=self._unanswered_over(holder_id),
         )
+        self._small_losses.observe(
+            number,
+            facts,
+            replicas=self._registry.count(number),
+            missing=max(watch.missing, watch.open_buckets),
+            now=now,
+        )
+        session = None if view is None else view.session
+        return self._vacant.judge(number, facts, epoch=state.epoch, session=session)
 
     def _unanswered_over(self, holder_id: int) -> str:
         """Return the names of the links to the holder if snapshot requests have gone unanswered on

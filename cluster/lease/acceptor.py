@@ -49,6 +49,8 @@ class Acceptor:
         opened.
         """
         self._dead_epoch = 0
+        self._waived_epoch = 0
+        """The last epoch that was first granted without the check of its era."""
 
     def live(self, now_ns: int) -> bool:
         """Return True if the granted lease has not expired yet, even if it was released."""
@@ -80,7 +82,7 @@ class Acceptor:
             last_epoch=self.accepted_epoch,
             last_holder=self.holder,
             last_opened=self.opened,
-            last_in_set=self.in_set,
+            last_in_set=self.in_set and self.accepted_epoch != self._waived_epoch,
             given=self.given,
         )
 
@@ -109,6 +111,20 @@ class Acceptor:
             self.given = None
         self.until_ns = until_ns
         return LeaseAccepted(group=self.group, epoch=ask.epoch, request=ask.request)
+
+    def propose_in_any_era(
+        self, sender: int, ask: Propose, *, now_ns: int
+    ) -> LeaseAccepted | LeaseNack:
+        """Answer as `propose` does, but without comparing eras (`NodeView.waives_era`).
+
+        An earlier process of this voter may have granted a higher epoch, so later promises do not
+        offer this grant as evidence that a lease is contiguous.
+        """
+        known_epoch = self.accepted_epoch
+        answer = self.propose(sender, ask, era=0, now_ns=now_ns)
+        if self.accepted_epoch != known_epoch:
+            self._waived_epoch = self.accepted_epoch
+        return answer
 
     def would_renew(self, epoch: int, now_ns: int) -> bool:
         """Return True if a renewal of `epoch` would be granted, and change only `until_ns`."""

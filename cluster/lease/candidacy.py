@@ -4,10 +4,13 @@ Synced candidates claim in the order of their rank, one heartbeat apart. Competi
 therefore rare, and nobody waits for a node that does not answer. A candidate counts as synced here
 only if no other synced one outdoes it by having lighter faults (`cluster.lease.burden`).
 
-An unsynced candidate claims only after a majority of voters has reported neither a holder nor a
-synced candidate for `UNSYNCED_LEASES` leases. Such candidates also go in order, one lease apart.
-So a cold start always elects the first available node, and a dead hafw-syncd never loses flows
-while another node has them.
+A candidate that lacks only a few flows (`NearlySynced`) claims one heartbeat later than its rank
+allows, or one lease later if a synced candidate is reachable.
+
+Any other unsynced candidate claims only after a majority of voters has reported neither a holder
+nor a synced candidate for `UNSYNCED_LEASES` leases. Such candidates also go in order, one lease
+apart. So a cold start always elects the first available node, and a dead hafw-syncd never loses
+flows while another node has them.
 
 A synced candidate may fail to claim, because it receives nothing or its disk hangs. An unsynced
 node waits for it until the group has been claimable for `LAST_RESORT_LEASES` leases.
@@ -55,6 +58,8 @@ def rank(
 def ranked_successors(view: NodeView, group: GroupParams, now_ns: int) -> list[int]:
     """Return the other nodes to which this one could hand the group over, best first."""
     index, own = group.index, view.params.node_id
+    if view.disks_prevent_election(index, now_ns):
+        return []
     fit = [
         node
         for node in view.order(group)
@@ -99,6 +104,8 @@ class Candidacy:
         self._last_resort_timer = ConditionTimer(max(LAST_RESORT_LEASES * step_ns, 2 * lease_ns))
         self._free_since_ns: int | None = None
         self._forced_until_ns = 0
+        self.nearly_synced_until_ns = 0
+        """Until when this node is known to lack only a few of the group's flows."""
         self.at_ns: int | None = None
         """When a claim will be due if nothing changes."""
 
@@ -167,6 +174,9 @@ class Candidacy:
             return max(free_since_ns, retry_ns)
         if self._own in synced or (given and self._all_lack_carrier(alive, now_ns)):
             return at_ns
+        if now_ns < self.nearly_synced_until_ns and not view.fitness.lacks_policy(index):
+            head_start_ns = view.params.step_ns if synced else view.params.heartbeat_ns
+            return max(free_since_ns + place * view.params.heartbeat_ns + head_start_ns, retry_ns)
         unsynced_ns, last_resort_ns = (
             self._unsynced_timer.expires_ns(),
             self._last_resort_timer.expires_ns(),

@@ -22,7 +22,8 @@ heartbeat, which shows how the sets succeed each other (`voters`), and releases,
 sender's own gate.
 
 An epoch of a higher era than ours is answered only after that era is on our disk. The era is
-raised as soon as a heartbeat shows a higher one, so a claim seldom waits for a disk.
+raised as soon as a heartbeat shows a higher one, so a claim seldom waits for a disk. The renewal
+of a running lease never does (`NodeView.waives_era`, ADR 0056).
 """
 
 from __future__ import annotations
@@ -82,9 +83,11 @@ from cluster.lease.wire import (
     advertised_files,
 )
 from hafw.human import epoch_era
-from hafw.messages import NewEpochRequest, Placement, PositionReply, SyncBeacon
+from hafw.messages import NearlySynced, NewEpochRequest, Placement, PositionReply, SyncBeacon
 
 ERA_RETRY_MS = 1000
+ERA_STALL_MS = 2000
+"""A write of the era file that takes longer counts as failed until it ends."""
 BEATS_SENT_MAX = 64
 SESSION_ID_BITS = 63
 
@@ -143,6 +146,7 @@ class LeaseCore:
         self.duplicate_id_ns: int | None = None
         """When another process with this node's id last sent a datagram."""
         self._persisting = False
+        self._era_stalls_ns = now_ns
         self._era_retry_ns = now_ns
         self._beats_sent: dict[int, int] = {}
         self._awaiting_era: dict[tuple[int, int], LeasePrepare | Propose] = {}
@@ -171,11 +175,8 @@ class LeaseCore:
                 effects += self._on_era(era, now_ns)
             case EraFailed(_, error):
                 self._persisting = False
-                self.view.era_durable = False
-                self.era_error = error
                 self._era_retry_ns = now_ns + ERA_RETRY_MS * NS_PER_MS
-                self.view.counters["era_write_failed"] += 1
-                effects.append(LogEvent("era_write_failed", (("error", error),)))
+                effects += self._on_era_failed(error)
             case VotersPersisted(record):
                 self.voters.on_persisted(record)
             case VotersFailed(error):
@@ -490,11 +491,12 @@ class LeaseCore:
                 if isinstance(message, LeasePrepare | Propose) and (
                     epoch_era(message.epoch) > view.era or not view.era_durable
                 ):
-                    # Answered once the era is durable here (`_on_era`).
                     view.want_era(epoch_era(message.epoch))
-                    view.counters["votes_awaiting_era"] += 1
-                    self._awaiting_era[sender, message.group] = message
-                    return []
+                    if not view.waives_era(message, now_ns):
+                        # Answered once the era is durable here (`_on_era`).
+                        view.counters["votes_awaiting_era"] += 1
+                        self._awaiting_era[sender, message.group] = message
+                        return []
                 if isinstance(message, LeaseRelease):
                     # Ignore earlier heartbeats, which still show the sender as ACTIVE.
                     peer = view.peers[sender]
@@ -509,12 +511,22 @@ class LeaseCore:
     def _raise_era(self, now_ns: int) -> list[Effect]:
         """Request a write of the era file if one is needed and none is in progress."""
         view = self.view
+        if self._persisting and view.era_durable and now_ns >= self._era_stalls_ns:
+            return self._on_era_failed("the disk does not respond")
         if self._persisting or now_ns < self._era_retry_ns:
             return []
         if view.era_durable and view.era_wanted <= view.era:
             return []
         self._persisting = True
+        self._era_stalls_ns = now_ns + ERA_STALL_MS * NS_PER_MS
         return [PersistEra(max(view.era_wanted, view.era))]
+
+    def _on_era_failed(self, error: str) -> list[Effect]:
+        """Stay out of elections until an era is stored. Running leases are still renewed."""
+        self.view.era_durable = False
+        self.era_error = error
+        self.view.counters["era_write_failed"] += 1
+        return [LogEvent("era_write_failed", (("error", error),))]
 
     def _on_era(self, era: int, now_ns: int) -> list[Effect]:
         """Adopt an era that is now on disk, and answer the vote requests that waited for it."""
@@ -534,12 +546,16 @@ class LeaseCore:
     # ---- syncd --------------------------------------------------------------------------------
 
     def _on_syncd(
-        self, message: SyncBeacon | PositionReply | NewEpochRequest, now_ns: int
+        self, message: SyncBeacon | NearlySynced | PositionReply | NewEpochRequest, now_ns: int
     ) -> list[Effect]:
         """Handle a message from this node's hafw-syncd."""
         match message:
             case SyncBeacon():
                 self.view.on_beacon(message, now_ns)
+                return []
+            case NearlySynced():
+                for index, known in self.groups.items():
+                    known.set_nearly_synced(index in message.groups, now_ns)
                 return []
             case PositionReply():
                 group = self.groups.get(message.group)

@@ -22,6 +22,7 @@ from hafw.messages import (
     Fault,
     MoveReply,
     MoveRequest,
+    NearlySynced,
     NewEpochRequest,
     Placement,
     PositionReply,
@@ -68,6 +69,8 @@ class GroupParams(msgspec.Struct, frozen=True):
     """The (segment, interface) pairs of the interfaces that hafwd creates for the group."""
     subjects: Subjects = ()
     """What this node watches for the group, to tell what a new file changes."""
+    heartbeat_segments: frozenset[str] = frozenset()
+    """The group's segments that carry heartbeats between all its candidates."""
 
     @property
     def label(self) -> str:
@@ -113,6 +116,16 @@ def is_unicast_link(config: ClusterConfig, node_name: str, link: str) -> bool:
     return link in config.routed.links or config.nodes[node_name].links[link].address.version == 6
 
 
+def _heartbeat_segments(config: ClusterConfig, group_name: str) -> frozenset[str]:
+    """Return the group's segments that are not silent and have IPv4 on each candidate."""
+    group = config.groups[group_name]
+    segments = frozenset(group.segments) - config.silent_segments
+    for candidate in group.order:
+        ports = config.nodes[candidate].segments
+        segments &= {name for name, port in ports.items() if port.ipv4 is not None}
+    return segments
+
+
 class LeaseParams(msgspec.Struct, frozen=True):
     """The configuration of the lease core, with times in nanoseconds of the node's own clock.
 
@@ -147,6 +160,8 @@ class LeaseParams(msgspec.Struct, frozen=True):
     """The longest lease that an earlier process of this node may have granted or held."""
     unicast: bool = False
     """True if no link carries multicast, so that each peer gets a heartbeat of its own."""
+    longest_is_stored: bool = True
+    """False if `longest_ns` could not be stored for the next process at the start."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeaseParams:
@@ -178,6 +193,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
                         (at.segment, at.name) for at in created if at.group == group_name
                     ),
                     subjects=group_subjects(config, group_name, node_name),
+                    heartbeat_segments=_heartbeat_segments(config, group_name),
                 )
                 for group_name, group in config.groups.items()
             ),
@@ -243,7 +259,7 @@ class EnvelopeReceived(msgspec.Struct, frozen=True):
 class SyncdMessageReceived(msgspec.Struct, frozen=True):
     """The event that a message has arrived from the local hafw-syncd."""
 
-    message: SyncBeacon | PositionReply | NewEpochRequest
+    message: SyncBeacon | NearlySynced | PositionReply | NewEpochRequest
 
 
 class EraPersisted(msgspec.Struct, frozen=True):

@@ -205,7 +205,8 @@ class GroupCore:
         if epoch_node(ask.epoch) != sender or sender not in self.params.order:
             view.counters["not_a_candidate"] += 1
             return []
-        if not view.may_vote(now_ns):
+        waives_era = view.waives_era(ask, now_ns)
+        if not (waives_era or view.may_vote(now_ns)):
             view.counters["votes_withheld"] += 1
             return []
         answer: Message
@@ -217,7 +218,10 @@ class GroupCore:
             view.counters["lease_too_long"] += 1
             return []
         else:
-            answer = self.acceptor.propose(sender, ask, era=view.era, now_ns=now_ns)
+            if waives_era:
+                answer = self.acceptor.propose_in_any_era(sender, ask, now_ns=now_ns)
+            else:
+                answer = self.acceptor.propose(sender, ask, era=view.era, now_ns=now_ns)
             if isinstance(answer, LeaseAccepted):
                 self._granted_to = view.peers[sender].session
                 if ask.opened:
@@ -257,6 +261,11 @@ class GroupCore:
     def force(self, until_ns: int) -> None:
         """Until `until_ns`, claim the group as soon as it is free, whatever our rank or sync."""
         self._candidacy.force(until_ns)
+
+    def set_nearly_synced(self, nearly_synced: bool, now_ns: int) -> None:
+        """Record whether hafw-syncd reports that only a few of the group's flows are missing."""
+        until_ns = now_ns + self._view.beacon_lifetime_ns() if nearly_synced else 0
+        self._candidacy.nearly_synced_until_ns = until_ns
 
     def grant_alone(self, now_ns: int) -> list[Effect]:
         """Advance the claim or renewal by our own vote, if that is enough for a majority."""

@@ -245,6 +245,8 @@ class HandOver:
             return (
                 f"{name} cannot carry groups now (in maintenance, stopping, or its era file fails)"
             )
+        if view.disks_prevent_election(group.index, now_ns):
+            return f"too few voters can write their era files to elect {name}"
         beat = view.peers[target].groups.get(group.index)
         replaces = force or view.may_replace(target, view.params.node_id, group.index, now_ns)
         if beat is not None and not replaces:

@@ -20,7 +20,7 @@ detail:
 
 - Only promises that remember a lease count, because a restarted voter has forgotten its grants. A
   voter that remembers epoch e never granted a higher one before its restart, or its era would have
-  made it refuse e.
+  made it refuse e. A grant for which the era was waived does not count.
 - An earlier claim of this node that never opened passes on its own contiguity.
 - Grants from an earlier voter set do not count, because majorities of sets that are two changes
   apart may share no voter.
@@ -117,6 +117,10 @@ class Proposer:
 
     def start(self, now_ns: int, *, unsynced: bool = False) -> list[Effect]:
         """Start a claim above every known epoch. Do nothing if our era must be raised first."""
+        if not self._view.era_durable:
+            return []
+        if self.held is not None and self._view.era_wanted > self._view.era:
+            return []  # The claim might fail, and voters that had promised would stop renewing.
         epoch = self._view.next_epoch(self._group, max(self._floor, self._acceptor.promised))
         if epoch is None:
             return []
@@ -290,12 +294,12 @@ class Proposer:
         own = view.params.node_id
         others = len(request.voters) - (own in request.voters)
         needed = self._needed(now_ns)
-        if others >= needed - 1 and own not in request.voters and view.may_vote(now_ns):
+        if others >= needed - 1 and own not in request.voters:
             ask = Propose(self._group, claim.epoch, number, request.lease_ns, claim.opened)
-            answer = self._acceptor.propose(own, ask, era=view.era, now_ns=now_ns)
+            answer = self._own_answer(ask, now_ns)
             if isinstance(answer, LeaseAccepted):
                 request.voters.add(own)
-            elif answer.promised > claim.epoch or answer.era > epoch_era(claim.epoch):
+            elif answer and (answer.promised > claim.epoch or answer.era > epoch_era(claim.epoch)):
                 # We were outbid, or won while our acceptor was in its start-up wait and the era
                 # has risen since.
                 claim.refused = True
@@ -319,6 +323,16 @@ class Proposer:
             self.claim = None
             self.held = claim
         return claim
+
+    def _own_answer(self, ask: Propose, now_ns: int) -> LeaseAccepted | LeaseNack | None:
+        """Return our own acceptor's answer to our request, or None if it may not vote."""
+        view = self._view
+        own = view.params.node_id
+        if view.waives_era(ask, now_ns):
+            return self._acceptor.propose_in_any_era(own, ask, now_ns=now_ns)
+        if view.may_vote(now_ns):
+            return self._acceptor.propose(own, ask, era=view.era, now_ns=now_ns)
+        return None
 
     def _needed(self, now_ns: int) -> int:
         """Return the number of votes needed now: a majority, or 1 for a node that is alone."""

@@ -16,7 +16,7 @@ Silence is evidence only if the peer causes it. The silence timer restarts:
 
 1. With every authentic envelope of any session but a retired one, proven or not. The exception is
    a peer that reports that it does not vote and that its gates are closed. It started less than M
-   ago or cannot write its disk, and can neither win nor keep a lease.
+   ago, and can neither win nor keep a lease.
 2. When our own loop woke or worked more than `late_ns` too long, or one of our carriers changed. A
    node that was frozen has a socket full of unread datagrams, and one without cables receives
    nothing.
@@ -38,7 +38,23 @@ from typing import TYPE_CHECKING
 from cluster.lease.wire import Beat, Envelope
 
 if TYPE_CHECKING:
-    from cluster.lease.events import LeaseParams
+    from collections.abc import Set
+
+    from cluster.lease.events import GroupParams, LeaseParams
+
+
+def would_hear_peer(group: GroupParams, dead: Set[str]) -> bool:
+    """Return True if a node may act alone for the group although the `dead` segments are down.
+
+    Two nodes that both pass this test either have carrier on a common segment with heartbeats, and
+    so hear each other, or have no segment in common on which they could both answer.
+    """
+    live = {name for name, _ in group.segments} - dead
+    if live and live <= group.heartbeat_segments:
+        return True
+    optional = {name for name, weight in group.weights if not weight}
+    required = group.heartbeat_segments - optional
+    return 2 * len(required & live) > len(required)
 
 
 class PeerSilenceTimer:

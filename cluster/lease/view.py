@@ -21,7 +21,7 @@ from cluster.lease.events import (
 from cluster.lease.fitness import FitnessTracker
 from cluster.lease.heartbeat_timer import HeartbeatTimer
 from cluster.lease.session import SessionTable, SessionVerdict
-from cluster.lease.two_node import PeerSilenceTimer
+from cluster.lease.two_node import PeerSilenceTimer, would_hear_peer
 from cluster.lease.unicast import messages_for
 from cluster.lease.wire import (
     ECHOES_MAX,
@@ -30,7 +30,9 @@ from cluster.lease.wire import (
     Beat,
     Envelope,
     GroupBeat,
+    LeasePrepare,
     Message,
+    Propose,
     advertised_burdens,
     advertised_files,
     advertised_limits,
@@ -212,13 +214,16 @@ class NodeView:
     def alone(self, group: int, now_ns: int, *, holding: bool) -> bool:
         """Return True if, in two-node mode, this node's own vote is enough for the group.
 
-        The only peer must have been silent long enough, and all the group's segments must have
-        carrier here.
+        The only peer must have been silent long enough, and missing carriers must not explain
+        the silence.
         """
         return (
             self.pair is not None
             and len(self.peers) == 1
-            and not self.fitness.carrier(group)
+            and (
+                not self.fitness.carrier(group)
+                or would_hear_peer(self.fitness.groups[group], self.fitness.faults.dead)
+            )
             and self.pair.alone(now_ns, holding=holding)
         )
 
@@ -238,9 +243,43 @@ class NodeView:
     # ---- voting -------------------------------------------------------------------------------
 
     def may_vote(self, now_ns: int) -> bool:
-        """Return True if this node is a voter with intact state files, past its start-up wait."""
-        knows = self.era_durable and not self.voters_lost
-        return knows and self.is_voter and now_ns >= self.votes_from_ns
+        """Return True if this node may vote for a new lease.
+
+        That needs a stored era, except in two-node mode: there the claimant, which has stored the
+        era, is part of every later majority.
+        """
+        return (self.era_durable or self.pair is not None) and self.may_renew(now_ns)
+
+    def may_renew(self, now_ns: int) -> bool:
+        """Return True if this node is a voter that knows its voter set, past its start-up wait."""
+        if not (self.era_durable or self.params.longest_is_stored):
+            return False  # The next process would not wait until this one's grants have ended.
+        return self.is_voter and not self.voters_lost and now_ns >= self.votes_from_ns
+
+    def waives_era(self, ask: LeasePrepare | Propose, now_ns: int) -> bool:
+        """Return True if this node answers the request whatever its own era is (ADR 0056).
+
+        Eras only make the epochs of new leases grow. While some disk lags, the holder may be
+        unable to win a new epoch, so its running lease is renewed under the old one.
+        """
+        if isinstance(ask, Propose) and ask.opened:
+            is_needed = self._some_era_lags(now_ns)
+        else:
+            is_needed = self.pair is not None and not self.era_durable
+        return is_needed and self.may_renew(now_ns) and self.credible(epoch_era(ask.epoch))
+
+    def _some_era_lags(self, now_ns: int) -> bool:
+        """Return True if this node or a reachable peer has not stored the newest era."""
+        if not self.era_durable or self.era_wanted > self.era:
+            return True
+        for peer in self.peers.values():
+            if peer.beat and peer.beat.era < self.era and self._is_reachable(peer, now_ns):
+                return True
+        return False
+
+    def disks_prevent_election(self, group: int, now_ns: int) -> bool:
+        """Return True if failed disks leave too few voters to elect the group's next holder."""
+        return self._some_era_lags(now_ns) and not self.voters_ready(group, now_ns)
 
     def able(self) -> bool:
         """Return True if this node may hold groups: a voting gateway that is in service."""
@@ -528,8 +567,11 @@ class NodeView:
 
     def beacon_overdue_ns(self) -> int:
         """Return the first instant at which hafw-syncd counts as silent without a new beacon."""
-        params = self.params
-        return self.beacon_ns + params.rest_beacon_ns + BEACONS_STALE * params.beacon_ns + 1
+        return self.beacon_ns + self.beacon_lifetime_ns()
+
+    def beacon_lifetime_ns(self) -> int:
+        """Return for how long a report of hafw-syncd counts."""
+        return self.params.rest_beacon_ns + BEACONS_STALE * self.params.beacon_ns + 1
 
     def on_beacon(self, beacon: SyncBeacon, now_ns: int) -> None:
         """Store hafw-syncd's beacon, and send a heartbeat soon if the sync state has changed."""

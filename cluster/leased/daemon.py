@@ -71,6 +71,8 @@ from cluster.lease.group import BATCH_GAP_NS, GroupCore
 from cluster.lease.wire import PULSE_MAGIC, VERSION, Codec, DatagramError, derive_key
 from cluster.leased.disk_writer import DiskWriter
 from cluster.leased.heartbeat_paths import MulticastTracker
+from cluster.leased.input_budget import InputBudget
+from cluster.leased.longest_file import read_longest_ms
 from cluster.leased.meters import ClockRate, DelayMeter, FirstCopy, LinkMeter
 from cluster.leased.placement_file import read_placement
 from cluster.leased.plan import LeasedPlan, PlanLoader
@@ -84,12 +86,18 @@ from cluster.leased.realtime import (
     set_helper_priority,
 )
 from cluster.leased.role_publisher import RolePublisher
-from cluster.leased.sockets import AnnouncementSender, DuplicateCache, LinkSockets
+from cluster.leased.sockets import (
+    AnnouncementSender,
+    Copy,
+    DuplicateCache,
+    LinkSockets,
+    heartbeat_filter,
+)
 from cluster.leased.status import GateFacts, leased_status, readable_log_fields
 from cluster.refusals import LEASED_REFUSALS, RefusalLogLimiter
 from hafw.attraction import group_interfaces
 from hafw.conditions import Condition
-from hafw.conditions.leased import HEARTBEAT_VERSION_DIFFERS
+from hafw.conditions.leased import HEARTBEAT_PATH_FLOODED, HEARTBEAT_VERSION_DIFFERS
 from hafw.conditions.model import accept
 from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.config.daemon_main import daemon_main
@@ -111,6 +119,7 @@ from hafw.messages import (
     LeasedStatus,
     MoveReply,
     MoveRequest,
+    NearlySynced,
     NewEpochRequest,
     Placement,
     PositionReply,
@@ -184,7 +193,7 @@ def local_event(message: LeasedMessage, sender: str, now_ns: int) -> Event | Non
     Return None for what the shell answers, and for replies, which nobody sends to hafw-leased.
     """
     match message:
-        case SyncBeacon() | PositionReply() | NewEpochRequest():
+        case SyncBeacon() | NearlySynced() | PositionReply() | NewEpochRequest():
             return SyncdMessageReceived(message)
         case MoveRequest():
             return MoveRequested(sender, message)
@@ -269,6 +278,9 @@ class Leased:
         self._pulses = PulseWaiter(self._core, self._links, self._local, self._gate, self._delay)
         self._housekeeping_at_ns = 0
         self._recent = DuplicateCache()
+        self._budget = InputBudget(self._core.params, now_boottime_ns())
+        self._flooded: set[int] = set()
+        """The flooded descriptors that have been logged, and filtered if they carry heartbeats."""
         self._refusals = RefusalLogLimiter(LEASED_REFUSALS)
         self._other_key_ns: dict[int, int] = {}
         """When each peer last sent a datagram with the wrong key over a link."""
@@ -298,9 +310,14 @@ class Leased:
             self._log.error("voters_file_lost", reason=disk.wrong)
         if error := disk.begin():
             self._log.error("era_write_failed", path=str(self._paths.era), error=error)
-        params = LeaseParams.from_config(self._config, node_name)
+        stored_ms = read_longest_ms(self._paths.longest_lease)
+        params = replace(
+            LeaseParams.from_config(self._config, node_name),
+            earlier_lease_ns=disk.longest_ms * NS_PER_MS,
+            longest_is_stored=stored_ms >= self._config.lease.longest_ms,
+        )
         return LeaseCore(
-            replace(params, earlier_lease_ns=disk.longest_ms * NS_PER_MS),
+            params,
             era=disk.era,
             era_durable=not error,
             rng=random.SystemRandom(),
@@ -349,6 +366,7 @@ class Leased:
             faults = _own_faults(self._seen)
         event = Reconfigured(plan.groups, plan.damping, plan.files_digest, faults)
         self._execute(self._core.handle(event, now_ns=now_boottime_ns()))
+        self._budget.configure(self._core.params)
         took_ms = round((now_boottime_ns() - begun_ns) / NS_PER_MS, 2)
         self._log_event("reconfigured", config=self._loader.digest, took_ms=took_ms)
 
@@ -405,6 +423,7 @@ class Leased:
 
     def _iterate(self, collector: GcSchedule) -> str:
         """Run one iteration of the loop. Return why the daemon must stop, or "" to continue."""
+        cpu_ns = time.thread_time_ns()
         now_ns = now_boottime_ns()
         if not self._core.steady.rests:  # A recreated interface ends the rest.
             self._links.check(now_ns)
@@ -415,23 +434,31 @@ class Leased:
         if self._machine is not None:
             readers += self._machine.descriptors()
         local = self._local.socket.fileno()
-        if not self._local_waits or awaits_syncd(self._core.groups.values()):
+        polls_local = self._local_waits and local not in self._flooded
+        if not polls_local or awaits_syncd(self._core.groups.values()):
             readers.append(local)
         wait_ns = max(0, deadline_ns - now_ns)
         if announcing := [at for at in self._announcers.values() if at.pending]:
             wait_ns = min(wait_ns, BATCH_GAP_NS)
         if self._core.steady.renewer is None:
-            ready, _, _ = select.select(readers, [], [], wait_ns / 1e9)
+            readers, wait_ns = self._budget.limit_wait(readers, wait_ns, now_ns)
+            ready = self._budget.admit(select.select(readers, [], [], wait_ns / 1e9)[0])
         else:
             ready = self._wait_with_pulses(readers, now_ns, wait_ns)
-        if self._local_waits or local in ready:
+            pulses_ns = time.thread_time_ns() - cpu_ns
+            self._budget.charge_pulses(pulses_ns, now_boottime_ns())
+            cpu_ns += pulses_ns
+        if polls_local or local in ready:
             self._handle_local(self._local.receive())
+        counts: dict[int, int] = {}
+        rejected: set[str] = set()
         if ready:
-            self._receive_datagrams(ready)
+            rejected = self._handle_datagrams(self._links.receive_copies(ready, counts))
             if wake in ready:
                 self._handle_wakeups()
         now_ns = now_boottime_ns()
         self._poll_health(ready, now_ns)
+        self._charge_input(ready, counts, rejected, time.thread_time_ns() - cpu_ns)
         if self._has_syncd and now_ns >= self._allow_rest_at_ns:
             self._allow_rest_at_ns = now_ns + ALLOW_REST_NS
             self._local.send(encode(RestAllowed()), self._syncd)
@@ -450,11 +477,41 @@ class Leased:
             self._take_plan(old)
         return "" if self._gate_watch is None else self._gate_watch.poll(now_ns)
 
+    def _charge_input(
+        self, ready: list[int], counts: dict[int, int], rejected: set[str], work_ns: int
+    ) -> None:
+        """Charge an iteration's input to the budget, and act on floods that began or ended."""
+        self._budget.charge(
+            ready,
+            datagrams=counts,
+            rejected=[fd for fd in counts if self._links.name_of(fd) in rejected]
+            if rejected
+            else (),
+            work_ns=work_ns,
+            now_ns=now_boottime_ns(),
+        )
+        flooded = self._budget.flooded.keys()
+        if flooded == self._flooded:
+            return
+        self._links.filter_only(flooded, heartbeat_filter(self._config.cluster_id))
+        for descriptor in flooded - self._flooded:
+            self._core.view.counters["input_floods"] += 1
+            self._log_event("input_flooded", path=self._input_name(descriptor))
+        self._flooded = set(flooded)
+
+    def _input_name(self, descriptor: int) -> str:
+        """Name the source of a descriptor's input, for the log."""
+        if descriptor in (self._local.socket.fileno(), self._wake_in.fileno()):
+            return "local messages"
+        if descriptor in self._upstream.descriptors():
+            return "upstream checks"
+        return self._links.name_of(descriptor) or "kernel notifications"
+
     def _allow_pulses(self, now_ns: int) -> None:
         """Allow pulses while all paths work, unless a balanced group needs its segments tested."""
         alive_ns = 2 * self._core.params.heartbeat_ns
         allowed = not self._loader.plan.balanced and self._link_meter.all_alive(now_ns, alive_ns)
-        settings = self._pulse_settings if allowed else None
+        settings = self._pulse_settings if allowed and self._budget.allows_pulses(now_ns) else None
         if settings is not self._core.steady.settings:
             self._execute(self._core.handle(PulsesAllowed(settings), now_ns=now_ns))
 
@@ -475,10 +532,14 @@ class Leased:
         self._handle_local(messages)
         return ready
 
-    def _receive_datagrams(self, ready: Iterable[int]) -> None:
-        """Receive and authenticate the peers' datagrams, and pass each to the core once."""
+    def _handle_datagrams(self, datagrams: list[Copy]) -> set[str]:
+        """Authenticate the peers' datagrams, and pass each to the core once.
+
+        Return the names of the paths that delivered an invalid datagram.
+        """
         counters, find, again = self._core.view.counters, self._recent.find, self._link_meter.again
-        datagrams = self._links.receive_copies(ready)
+        rejected: set[str] = set()
+        reported_unreadable = False
         now_ns = now_boottime_ns()
         for datagram, path, by_multicast in datagrams:
             first = find(datagram)
@@ -498,13 +559,16 @@ class Leased:
                 sender, envelope = self._codec.open(datagram)
             except DatagramError as error:
                 counters[error.reason] += 1
+                rejected.add(path)
                 if self._links.is_from_peer(path, error.reason):
                     if error.reason == "bad_tag":
                         self._other_key_ns[datagram[3]] = now_ns
                     elif error.reason == "wrong_version":
                         self._other_version_ns[datagram[3]] = now_ns
                         self._versions[datagram[3]] = datagram[2]
-                    self._execute(self._core.handle(UnreadableDatagram(), now_ns=now_ns))
+                    if not reported_unreadable:
+                        reported_unreadable = True
+                        self._execute(self._core.handle(UnreadableDatagram(), now_ns=now_ns))
             else:
                 self._execute(self._core.handle(EnvelopeReceived(sender, envelope), now_ns=now_ns))
                 first = FirstCopy(sender, now_ns, self._core.view.round_trip_at(sender, now_ns))
@@ -524,6 +588,7 @@ class Leased:
         if (peers := self._multicast.trusted()) != self._multicast_peers:
             self._multicast_peers = peers
             self._execute(self._core.handle(MulticastReceived(peers), now_ns=now_boottime_ns()))
+        return rejected
 
     def _handle_local(self, messages: Iterable[tuple[LeasedMessage, str]]) -> None:
         """Handle messages from this node's other daemons and from hafwctl."""
@@ -680,6 +745,7 @@ class Leased:
             dropped_in, dropped_out = gate.dropped(group)
             return deadlines.announce_ns, deadlines.accept_ns, dropped_in, dropped_out
 
+        flooded = sorted(map(self._links.name_of, self._flooded))
         return leased_status(
             self._core,
             now_ns=now_ns,
@@ -690,6 +756,7 @@ class Leased:
                 *self._clock_rate.alarms(),
                 *self._disk.conditions(),
                 *self._refused_alarms(now_ns),
+                *(HEARTBEAT_PATH_FLOODED(link=path) for path in flooded if path),
             ],
             delay=self._delay.read(now_ns),
             links=self._link_meter,

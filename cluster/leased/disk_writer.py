@@ -25,7 +25,7 @@ from cluster.lease.events import (
     VotersFailed,
     VotersPersisted,
 )
-from cluster.leased.era_file import had_voters, read_era, write_durable, write_era
+from cluster.leased.era_file import had_voters, read_era, reserve_space, write_durable, write_era
 from cluster.leased.longest_file import read_longest_ms, write_longest_ms
 from cluster.leased.realtime import set_helper_priority
 from cluster.leased.voters_file import encode_voters, read_voters, write_voters
@@ -162,6 +162,7 @@ class DiskWriter:
             write_durable(self._paths.voters, voters)
         if era is not None:
             write_era(self._paths.era, era)
+            reserve_space(self._paths.voters)  # An older release may have written that file.
 
     def _store_longest_file(self, longest_ms: int) -> None:
         """Write the longest lease."""

@@ -11,7 +11,10 @@ restarts.
 
 from __future__ import annotations
 
+import ctypes
+import errno
 import os
+from contextlib import suppress
 from pathlib import Path
 
 from hafw.durable import fsync_directory
@@ -24,6 +27,10 @@ reached the end of the range would stop the cluster permanently.
 """
 _FILE_BYTES_MAX = 32
 _HAD_VOTERS = b" voters"
+_SECTOR_BYTES = 512
+_AT_FDCWD = -100
+_RENAME_EXCHANGE = 2
+_libc = ctypes.CDLL(None)
 
 
 def read_era(path: Path) -> int:
@@ -83,17 +90,59 @@ def write_era(path: Path, era: int) -> None:
 
 
 def write_durable(path: Path, content: bytes) -> None:
-    """Replace a file atomically, and fsync both the file and its directory.
+    """Replace a small file atomically and durably, even if the file system is full.
 
-    Raises OSError, after which the file holds either the old or the new content.
+    The content goes into a spare file that already owns a block, and the two files then exchange
+    their names. Raises OSError, after which the file holds either the old or the new content.
     """
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-    temporary = path.with_name(f".{path.name}.new")
-    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
+    spare = _spare_of(path)
+    # After an interrupted call, the disk may still know the spare by the file's name.
+    fsync_directory(path.parent)
     try:
-        os.write(fd, content)
+        _overwrite(spare, content)
+        if not (path.is_file() and _exchange(spare, path)):
+            os.rename(spare, path)
+    except OSError as error:
+        # Older releases left no spare. A write within one sector is atomic if it keeps the size.
+        is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+        if not (
+            is_full and path.is_file() and path.stat().st_size == len(content) <= _SECTOR_BYTES
+        ):
+            raise
+        _overwrite(path, content)
+    fsync_directory(path.parent)
+    reserve_space(path)
+
+
+def reserve_space(path: Path) -> None:
+    """Allocate the spare file for the next `write_durable`, if it is missing and there is room."""
+    spare = _spare_of(path)
+    with suppress(OSError):
+        if not spare.exists() or not spare.stat().st_size:
+            _overwrite(spare, b"\n")
+
+
+def _spare_of(path: Path) -> Path:
+    """Return the path of a file's spare. Older releases use it for their temporary file."""
+    return path.with_name(f".{path.name}.new")
+
+
+def _overwrite(path: Path, content: bytes) -> None:
+    """Write a file and fsync it, without first freeing its block as O_TRUNC would."""
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    try:
+        if os.write(fd, content) < len(content):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        if os.fstat(fd).st_size > len(content):
+            os.ftruncate(fd, len(content))
         os.fsync(fd)
     finally:
         os.close(fd)
-    os.rename(temporary, path)
-    fsync_directory(path.parent)
+
+
+def _exchange(first: Path, second: Path) -> bool:
+    """Swap two names atomically (rename(2)). Return False if that fails or is not supported."""
+    if not hasattr(_libc, "renameat2"):
+        return False
+    return not _libc.renameat2(_AT_FDCWD, bytes(first), _AT_FDCWD, bytes(second), _RENAME_EXCHANGE)

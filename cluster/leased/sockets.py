@@ -27,15 +27,21 @@ from functools import cache
 
 from cluster.blocking_calls import BlockingCallExecutor
 from cluster.lease.group import AnnounceQueue
-from cluster.lease.wire import DATAGRAM_BYTES_MAX
+from cluster.lease.wire import DATAGRAM_BYTES_MAX, MAGIC
 from cluster.leased.heartbeat_paths import PathPlan, PathRotation
 from cluster.leased.meters import FirstCopy
 from hafw.kernel.device_list import index_of
+from hafw.socket_filter import assemble, attach_filter
 
 _REBIND_NS = 200_000_000
 _DRAIN_MAX = 64
 """Datagrams read from one socket per wake-up, so that a flood cannot stall the loop."""
 _SO_BINDTODEVICE = 25
+_SO_DETACH_FILTER = 27
+_LOAD_WORD = 0x20
+_LOAD_HALF = 0x28
+_IF_EQUAL = 0x15
+_UDP_HEADER_BYTES = 8
 _IP_PKTINFO = 8
 _IP_FREEBIND = 15
 _PKTINFO_SPACE = socket.CMSG_SPACE(12)
@@ -51,6 +57,18 @@ _libc = ctypes.CDLL(None)
 
 Copy = tuple[bytes, str, bool]
 """A received datagram, the name of its path, and whether it came by multicast."""
+
+
+def heartbeat_filter(cluster_id: int) -> bytes:
+    """Return a socket filter that passes only datagrams with this cluster's heartbeat header."""
+    return assemble(
+        [
+            (_LOAD_HALF, "", "", _UDP_HEADER_BYTES),
+            (_IF_EQUAL, "", "drop", int.from_bytes(MAGIC)),
+            (_LOAD_WORD, "", "", _UDP_HEADER_BYTES + 4),
+            (_IF_EQUAL, "pass", "drop", cluster_id),
+        ]
+    )
 
 
 def _join(opened: socket.socket, request: bytes) -> bool:
@@ -81,6 +99,7 @@ class _PathSocket:
         self._port = port
         self.socket: socket.socket | None = None
         self._ifindex = 0
+        self._filter = b""
         self.use(plan)
 
     def use(self, plan: PathPlan) -> None:
@@ -179,11 +198,26 @@ class _PathSocket:
             by_multicast = bool(control) and control[0][2][_DESTINATION_AT:] == self._group
             into.append((datagram, name, by_multicast))
 
+    def set_filter(self, program: bytes, counters: Counter[str]) -> None:
+        """Attach a socket filter, or detach it if `program` is empty."""
+        if self.socket is None or program == self._filter:
+            return
+        try:
+            if program:
+                attach_filter(self.socket, program)
+            else:
+                self.socket.setsockopt(socket.SOL_SOCKET, _SO_DETACH_FILTER, 0)
+        except OSError:  # For example ENOMEM. Reading is paced with or without the filter.
+            counters["receive_errors"] += 1
+        else:
+            self._filter = program
+
     def close(self) -> None:
         """Close this heartbeat path's socket in the background, since closing may block."""
         if self.socket is not None:
             self._executor.submit(self.socket.close)
             self.socket = self._joined = None
+            self._filter = b""
 
 
 class LinkSockets:
@@ -245,6 +279,16 @@ class LinkSockets:
         """Return the file descriptors of the sockets that were open at the last `check`."""
         return self._by_fd
 
+    def name_of(self, descriptor: int) -> str:
+        """Return the name of a descriptor's path, or "" if it is no heartbeat socket."""
+        path = self._by_fd.get(descriptor)
+        return "" if path is None else path.plan.name
+
+    def filter_only(self, descriptors: Collection[int], program: bytes) -> None:
+        """Attach a socket filter to these descriptors, and detach it from all others."""
+        for descriptor, path in self._by_fd.items():
+            path.set_filter(program if descriptor in descriptors else b"", self._counters)
+
     def plans(self) -> list[PathPlan]:
         """Return the plan of each path, which includes the peers on it."""
         return [path.plan for path in self._paths]
@@ -292,13 +336,21 @@ class LinkSockets:
         """Read the `ready` sockets and return (datagram, path name) pairs. Ignore foreign fds."""
         return [(datagram, path) for datagram, path, _ in self.receive_copies(ready)]
 
-    def receive_copies(self, ready: Iterable[int]) -> list[Copy]:
-        """Read the `ready` sockets like `receive`, and also tell multicast from unicast."""
+    def receive_copies(
+        self, ready: Iterable[int], counts: dict[int, int] | None = None
+    ) -> list[Copy]:
+        """Read the `ready` sockets like `receive`, and also tell multicast from unicast.
+
+        The number of datagrams from each heartbeat socket is stored in `counts`.
+        """
         datagrams: list[Copy] = []
         for descriptor in ready:
             path = self._by_fd.get(descriptor)
             if path is not None:
+                before = len(datagrams)
                 path.receive(datagrams, self._counters)
+                if counts is not None:
+                    counts[descriptor] = len(datagrams) - before
         return datagrams
 
     def close(self) -> None:

@@ -131,7 +131,8 @@ TWO_NODE_LINKS_ONLY = Kind(
 ERA_FILE_UNWRITABLE = Kind(
     "era_file_unwritable",
     FAILURE,
-    "the era file cannot be written, this node does not vote: {error}",
+    "the era file cannot be written, so this node renews leases but cannot take over or elect: "
+    "{error}",
 )
 VOTERS_FILE_UNWRITABLE = Kind(
     "voters_file_unwritable", FAILURE, "the voters file cannot be written: {error}"
@@ -165,6 +166,12 @@ LOOP_NOT_PINNED = Kind(
     "loop_not_pinned",
     WARNING,
     "the lease loop cannot be bound to CPU {cpu} ({error}): policy loads may delay it",
+)
+HEARTBEAT_PATH_FLOODED = Kind(
+    "heartbeat_path_flooded",
+    WARNING,
+    "the heartbeat port is flooded over {link}, so heartbeats on that path may be late or lost",
+    "look for a switch loop on {link}, or for a host that sends to `lease.port`",
 )
 LOOP_MEMORY_UNLOCKED = Kind(
     "loop_memory_unlocked",

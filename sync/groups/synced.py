@@ -10,11 +10,16 @@ tools hide.
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
 SILENT_S = 1.0
 """If a live holder's beacons are missing for this long, its replication counts as silent."""
 GAP_LAG_MAX = 512
 """The number of datagrams by which a synced follower may lag behind the sender."""
+SMALL_LOSS_S = 5.0
+SMALL_LOSS_FLOWS = 16
+SMALL_LOSS_SHARE = 0.1
+"""A loss is small up to this many seconds of the stream, and this number or share of the flows."""
 
 
 class HoldFacts(msgspec.Struct, frozen=True):
@@ -92,6 +97,44 @@ class VacantGroups:
         else:
             self._synced[group] = epoch, session
         return reason
+
+
+class SmallLosses:
+    """The groups in which this follower is unsynced, but has nearly all flows.
+
+    Only the holder can repair a loss. If the holder dies first, waiting would interrupt all flows
+    and save none, so hafw-leased claims these groups almost as early as synced ones.
+    """
+
+    def __init__(self, lease_s: float) -> None:
+        self.groups: set[int] = set()
+        # A dead holder may count as alive until its lease ends.
+        self._window_s = SMALL_LOSS_S + lease_s
+        self._in_step: dict[int, tuple[str, float]] = {}
+        """Whose stream this node last followed without a gap since a snapshot, and when."""
+
+    def observe(
+        self, group: int, facts: FollowFacts, *, replicas: int, missing: int, now: float
+    ) -> None:
+        """Update `groups`. `missing` is the number of flows that are known to be lost or wrong."""
+        is_synced = not why_follower_unsynced(facts)
+        if is_synced or not why_follower_unsynced(replace(facts, repair="")):
+            self._in_step[group] = facts.holder, now
+        if is_synced or group not in self._in_step:
+            self.groups.discard(group)
+            return
+        holder, in_step_at = self._in_step[group]
+        is_outdated = facts.holder_lives and now - in_step_at > self._window_s
+        missing_max = max(min(SMALL_LOSS_FLOWS, replicas), SMALL_LOSS_SHARE * replicas)
+        if holder != facts.holder or facts.stale or is_outdated or missing > missing_max:
+            self.forget(group)
+        else:
+            self.groups.add(group)
+
+    def forget(self, group: int) -> None:
+        """Count no loss in the group as small until this node has been in step again."""
+        self.groups.discard(group)
+        self._in_step.pop(group, None)
 
 
 def why_follower_unsynced(facts: FollowFacts) -> str:

@@ -316,8 +316,10 @@ class Judged:
         waits.
 
         The check applies only if those nodes and the whole network have long been undisturbed, and
-        no node has closed its gate for a hand-over. A slow disk is no excuse, nor is a fault in
-        another node's process. A voter that was in its restart wait when the lease was won, or had
+        no node has closed its gate for a hand-over. A slow or failed disk is no excuse, nor is a
+        fault in another node's process.
+
+        A voter that was in its restart wait when the lease was won, or had
         not yet written its era, counts only if disks are fast: a new claim needs an era on disk.
         """
         calm_from, network = self.now - CALM_NS, self.network
@@ -326,6 +328,7 @@ class Judged:
                 lane.lost_in = None
             elif lane.lost_in is None:
                 lane.lost_in = self._numbers_in_play()
+                lane.lost_at = self.now
         if self.network_disturbed_at > calm_from or network.loss or network.slow or network.cut:
             return
         for lane in self.lanes.values():
@@ -342,7 +345,8 @@ class Judged:
             node.disk_ns <= 50 * MS and node.disk_slow_until < self.now
             for node in self.nodes.values()
         )
-        if not quick and self.asked_sets:
+        failed = any(node.disk_fails or node.disk_hangs for node in self.nodes.values())
+        if (failed or not quick) and self.asked_sets:
             return  # A node that cannot store the next voter set in time stays in the old one.
         calm = [
             node.id
@@ -350,7 +354,9 @@ class Judged:
             if node.core is not None
             and max(node.disturbed_at, node.unanswered_at) < calm_from
             and (quick or (node.started_at + RESTART_WAIT_NS < won_at and node.disk_era >= era))
-            and not (node.late or node.disk_fails or node.disk_hangs)
+            and not node.late
+            # Keeping a lease needs no disk, but winning it back after another fault does.
+            and (lane.lost_at == self.now or not (node.disk_fails or node.disk_hangs))
             and node.faults == OwnFaults()
         ]
         if 2 * len({*calm} & {*lane.renewed_by}) <= len(lane.renewed_by):
@@ -422,7 +428,7 @@ class Judged:
             if other.core is not None
             and other.disturbed_at < calm_from
             and other.id not in cut
-            and not other.disk_hangs
+            and not (other.disk_hangs or other.core.era_error)
         ]
         better = [
             n for n in calm if n in self.gateways and self.nodes[n].synced and self.in_all_sets(n)

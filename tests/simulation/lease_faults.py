@@ -147,6 +147,18 @@ class Faults:
 
         self.world.at(self.world.now + 6 * LEASE_NS, heal)
 
+    def _disks_break(self):
+        """Make any number of disks fail until the schedule ends, and restart a node.
+
+        This is no excuse for losing a lease.
+        """
+        world = self.world
+        nodes = list(world.nodes.values())
+        for node in self.rng.sample(nodes, self.rng.randint(1, len(nodes))):
+            world.say(f"the disk of node {node.id} fails")
+            node.disk_fails = True
+        self._quick_restart()
+
     def _power_cut(self):
         node = self._holder_or_any()
         self.world.power_cut(node)

@@ -42,6 +42,9 @@ FOCUS: dict[str, tuple[str, ...]] = {
     "unsynced_at_once": ("power_cut", "unsynced"),
     "release_after_restart": ("kill_then_stop", "kill_then_stop", "pause"),
     "renewals_of_old_era_refused": ("slow_disk_and_restart",),
+    "renewal_needs_a_disk": ("disks_break",),
+    "claim_needs_no_disk": ("disks_break", "all_restart", "new_epoch", "isolate_holder"),
+    "failed_disks_and_cuts": ("disks_break", "isolate_holder", "cut_one_way", "quick_restart"),
     "deaf": ("deaf", "unsynced", "kill"),
     "ballot_reused": ("kill", "isolate", "new_epoch"),
     "epoch_unchecked": ("cut_one_way", "slow_network", "clean_stop", "pause", "new_epoch"),
@@ -136,6 +139,7 @@ FOCUS_PACE = {
     **dict.fromkeys(PULSE_FOCUS, (1_500 * MS, 400 * MS)),
     "unsynced_at_once": (2_400 * MS, 1_100 * MS),
     "renewals_of_old_era_refused": (2_400 * MS, 1_100 * MS),
+    "renewal_needs_a_disk": (2_400 * MS, 1_100 * MS),
     "era_told_early": (1_500 * MS, 150 * MS),
     "drift_ignored": (2_000 * MS, 200 * MS),
     "voter_not_rejoined": (2_400 * MS, 1_100 * MS),
@@ -253,6 +257,10 @@ def _votes_anyway(self, now_ns):
     return self.era_durable and now_ns >= self.votes_from_ns
 
 
+def _waives_for_all(self, _ask, now_ns):
+    return self.may_renew(now_ns)
+
+
 def _in_any_set(self, peer):
     return peer.node_id in self.voters.members
 
@@ -359,6 +367,8 @@ MISTAKES: dict[str, str] = {
     "pulse_lease_too_long": "the holder uses the grant of a pulse for longer than it lasts",
     "pulse_without_majority": "one voter's pulse renews a lease",
     "pulses_forgotten": "a voter forgets what it has granted by pulses",
+    "renewal_needs_a_disk": "a voter that cannot store its era renews no lease",
+    "claim_needs_no_disk": "the era is waived for new leases too",
     "no_restart_wait": "a restarted voter votes at once",
     "lease_from_receipt": "the lease counts from when the grant came, not from the request",
     "relative_deadline": "the gate takes durations instead of absolute deadlines",
@@ -438,6 +448,7 @@ def planted(mistake, world=None):
         "release_after_restart": (Proposer, "drop", _release_after_restart),
         "renewals_of_old_era_refused": (Acceptor, "_refuses", _refuses_old_era),
         "release_while_open": (Proposer, "drop", _release_while_open),
+        "claim_needs_no_disk": (NodeView, "waives_era", _waives_for_all),
         "ballot_reused": (NodeView, "next_epoch", _same_epoch),
         "epoch_unchecked": (Acceptor, "_refuses", _refuses_no_epoch),
         "opened_before_position": (NodeView, "applied", lambda _self, _position: True),
@@ -481,6 +492,10 @@ def planted(mistake, world=None):
             stack.enter_context(patched(NodeView, "in_set", _in_any_set))
         if mistake == "given_to_anybody":  # The shortcut for equal faults would hide it.
             stack.enter_context(patched(NodeView, "all_share", lambda *_: False))
+        if mistake in ("renewal_needs_a_disk", "renewals_of_old_era_refused"):
+            stack.enter_context(patched(NodeView, "waives_era", lambda *_: False))
+        if mistake == "claim_needs_no_disk":
+            stack.enter_context(patched(NodeView, "may_vote", NodeView.may_renew))
         if mistake == "opening_unproven":
             stack.enter_context(patched(Acceptor, "release", _releases_unopened))
         if mistake == "anybody_votes":

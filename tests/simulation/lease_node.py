@@ -80,6 +80,7 @@ class Lane:
     """The members of the voter set in which the lease was last renewed."""
     lost_in: frozenset[int] | None = None
     """While the group has no holder: the voter sets in play when it was lost."""
+    lost_at: int = 0
 
 
 @dataclass(frozen=True, slots=True)

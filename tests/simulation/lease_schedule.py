@@ -91,6 +91,8 @@ WIRE_SHARE = 0.1
 sealed datagrams. Heavy work and changes use separate random generators, so that they do not change
 the other schedules.
 """
+DISKS_SHARE = 0.15
+"""The share of schedules in which disks fail for good."""
 UNICAST_SHARE = 0.2
 """The share of schedules in which each peer gets a heartbeat of its own."""
 PULSES_SHARE = 0.25
@@ -147,6 +149,8 @@ class Schedule(Courses):
             self.kinds.append(self._heavy)
         if Random(f"files {seed}").random() < FILES_SHARE:
             self.kinds += [self._reconfigure, self._regroup]
+        if Random(f"disks {seed}").random() < DISKS_SHARE:
+            self.kinds.append(self._disks_break)
         if focus in PULSE_FOCUS or (
             not focus and Random(f"pulses {seed}").random() < PULSES_SHARE
         ):

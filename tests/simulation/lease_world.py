@@ -138,7 +138,15 @@ class World(Engine):
         """Return the cluster.yaml that the node has until it is reconfigured."""
         segments = self.segments if node.gateway else ()
         groups = (
-            GroupParams(at.index, at.order, segments, UPSTREAM_NS, FAMILIES, weights=self.weights)
+            GroupParams(
+                at.index,
+                at.order,
+                segments,
+                UPSTREAM_NS,
+                FAMILIES,
+                weights=self.weights,
+                heartbeat_segments=frozenset(name for name, _ in segments),
+            )
             for at in self.lanes.values()
         )
         return File(tuple(groups), digest=1)

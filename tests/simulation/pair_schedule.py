@@ -32,6 +32,7 @@ KINDS = (
     "cut_one_way",
     "cut_one_way",
     "disk",
+    "disks_break",
     "flicker",
     "kill",
     "kill_then_stop",

@@ -89,11 +89,12 @@ class PairWorld(World):
             self._check_apart()
 
     def _check_apart(self):
-        """Check that a split brain is allowed: both directions are cut and all carriers are up."""
+        """Check that a split brain is allowed: both directions are cut and both have a carrier."""
         self.both_at = self.now
         self.both_ns += HEARTBEAT_NS // 10
         for node in self.nodes.values():
-            if node.segments_down and self.now - self.carriers_at[node.id] > APART_NS:
+            unplugged = len(node.segments_down) == len(self.segments)
+            if unplugged and self.now - self.carriers_at[node.id] > APART_NS:
                 raise ViolationError(f"both announce, and {node.id} has no carrier")
         if self.network.slow:
             return

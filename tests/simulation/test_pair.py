@@ -161,3 +161,18 @@ def test_single_node_that_starts_while_the_other_is_gone_takes_the_group(seed):
 @pytest.mark.parametrize("first", range(SEEDS, SEEDS_LONG, BLOCK_LONG))
 def test_many_more_schedules(first):
     run_block(first, BLOCK_LONG)
+
+
+@pytest.mark.parametrize("unplugged_first", [False, True])
+def test_survivor_with_one_dead_segment_serves_the_other(unplugged_first):
+    world, holder, other = settled(0)
+    if unplugged_first:
+        world.carrier(other, frozenset({"wan"}))
+    world.power_cut(holder)
+    until(world, "active", other, 2 * LEASE_NS)
+    world.carrier(other, frozenset({"wan"}))
+    for _ in range(400):
+        world.run(world.now + MS)
+        assert world.announces(other)
+    world.carrier(other, frozenset({"lan", "wan"}))
+    until(world, "silent", other, 2 * LEASE_NS)

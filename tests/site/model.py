@@ -237,13 +237,17 @@ class State:
         ]
 
     def _lacks_carrier_alone(self, gateway, group):
-        """Return True if a gateway has only its own vote, and a required segment is unplugged."""
-        required = self.groups[group]["vips"].keys() - self.groups[group].get(
-            "optional_segments", ()
-        )
-        return self.present == [gateway] and not all(
-            self.has_carrier(gateway, segment) for segment in required
-        )
+        """Return True if a lone gateway's unplugged segments could hide a running peer from it."""
+        segments = self.groups[group]["vips"].keys()
+        required = segments - self.groups[group].get("optional_segments", ())
+        live = {segment for segment in segments if self.has_carrier(gateway, segment)}
+        if self.present != [gateway] or required <= live:
+            return False
+        silent = {*_cluster(self.features).get("quiet_segments", ()), *self.routed_segments}
+        if live and not live & silent:
+            return False
+        audible = required - silent
+        return len(audible & live) <= len(audible - live)
 
     def uplinks(self, holder, group):
         """Return the uplinks that a new flow may take."""

@@ -18,6 +18,7 @@ from hafw.human import make_epoch
 from hafw.kernel.netns import entered
 from hafw.messages import (
     DATAGRAM_BYTES_MAX,
+    NearlySynced,
     NewEpochRequest,
     PositionReply,
     PositionRequest,
@@ -139,6 +140,8 @@ class Gateway:
                     self.new_epochs.append(message)
                     if self.on_new_epoch is not None:
                         self.on_new_epoch(message)
+                case NearlySynced():
+                    pass
                 case _:
                     raise AssertionError(message)
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 from hafw.conditions.leased import ERA_FILE_UNWRITABLE
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.steps import NO_NODE, all_restarted
@@ -39,7 +37,7 @@ def cpu(conductor: Conductor, _variant: str) -> None:
 def disk(conductor: Conductor, _variant: str) -> None:
     """Fill the ACTIVE node's disk and require no failover, then kill its hafw-leased.
 
-    The restarted daemon must refuse to vote while the disk is full, and report why.
+    The restarted daemon must store its era and vote again, although the disk is still full.
     """
     lab, observer, machine = conductor.lab, conductor.observer, conductor.machine
     active = observer.holder().node
@@ -57,12 +55,13 @@ def disk(conductor: Conductor, _variant: str) -> None:
         DAEMONS_BOUND_S,
         lambda: lab.pids(active).get("leased") not in (None, old),
     )
-    # Wait until M has passed, after which only the full disk keeps the node from voting.
-    time.sleep(VOTE_BOUND_S / 2)
-    conductor.require(
-        f"{active} does not vote while its disk is full, and says why",
-        bool(observer.leased_conditions(active, ERA_FILE_UNWRITABLE.code))
-        and not observer.may_vote(active),
+    conductor.await_claim(
+        f"{active} stores its era and votes while its disk is full",
+        VOTE_BOUND_S,
+        lambda: (
+            observer.may_vote(active)
+            and not observer.leased_conditions(active, ERA_FILE_UNWRITABLE.code)
+        ),
     )
     machine.free_disks()
     conductor.await_recovery()

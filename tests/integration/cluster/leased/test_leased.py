@@ -507,6 +507,28 @@ def test_state_that_is_removed_under_it_is_there_for_the_next_start(daemon):
         time.sleep(0.01)
 
 
+@pytest.mark.parametrize("kind", ["foreign", "forged", "repeated"])
+def test_flood_costs_bounded_time_and_is_reported(daemon, kind):
+    def cpu_s():
+        return int(Path(f"/proc/{daemon.process.pid}/schedstat").read_text().split()[0]) / 1e9
+
+    good = daemon.envelope(heard=[])
+    datagram = {"foreign": bytes(100), "forged": good + b"x", "repeated": good}[kind]
+    before_s = cpu_s()
+    until = time.monotonic() + 1
+    while time.monotonic() < until:
+        daemon.send(datagram)
+    assert cpu_s() - before_s < 0.35
+    assert "heartbeat_path_flooded" in codes(daemon.status())
+    if kind == "foreign":  # The kernel drops these, so they take no room from a heartbeat.
+        with daemon.stopped():
+            for _ in range(5000):
+                daemon.send(datagram)
+            daemon.send(good)
+        wait_for("the heartbeat is read", daemon.received)
+    daemon.prove()
+
+
 def test_local_nonsense_is_counted(daemon):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as other:
         other.sendto(b"\xc1 nonsense", str(daemon.bed.root / "run/wit/leased.sock"))

@@ -15,12 +15,12 @@ from cluster.lease.candidacy import (
     ranked_successors,
 )
 from cluster.lease.core import LeaseCore
-from cluster.lease.events import GroupParams
+from cluster.lease.events import GroupParams, SyncdMessageReceived
 from cluster.lease.view import COUNTER_MAX
-from cluster.lease.wire import AdvertisedVoters, Beat, GroupBeat
+from cluster.lease.wire import AdvertisedVoters, Beat, GroupBeat, LeasePrepare
 from hafw.config.model import VoterSet
 from hafw.human import make_epoch
-from hafw.messages import Placement, SyncBeacon
+from hafw.messages import NearlySynced, Placement, SyncBeacon
 from tests.support.lease_fixture import HEARTBEAT, MS, START, VOTED, Bench, T, params, sent
 
 ORDER = (1, 2, 3)
@@ -240,3 +240,22 @@ def test_a_change_of_sync_is_told_before_the_next_heartbeat():
     bench.synced = False
     [beat] = sent(bench.beacon(), Beat)
     assert not beat.groups[0].synced
+
+
+@pytest.mark.parametrize(
+    ("groups", "peer_synced", "waits_ns"),
+    [({1}, False, HEARTBEAT), ({1}, True, HEARTBEAT + T), (set(), False, 5 * T)],
+)
+def test_nearly_synced_candidate_waits_only_for_a_synced_one(groups, peer_synced, waits_ns):
+    bench = Bench()
+    bench.synced = False
+
+    def report(**state):
+        message = SyncdMessageReceived(NearlySynced(frozenset(groups)))
+        effects = bench.beacon() + bench.core.handle(message, now_ns=bench.now)
+        effects += bench.beat(2, synced=peer_synced, **state)
+        return effects + bench.beat(9, synced=peer_synced, holder=state.get("holder", 0))
+
+    bench.pass_time(2100 * MS, lambda: report(active=make_epoch(3, 1, 2), holder=2))
+    assert not sent(bench.pass_time(waits_ns - MS, report), LeasePrepare)
+    assert sent(bench.pass_time(2 * MS, report), LeasePrepare)

@@ -3,6 +3,7 @@
 These are the cases that the simulation does not cover.
 """
 
+from itertools import combinations, product
 from random import Random
 
 import pytest
@@ -12,12 +13,13 @@ from cluster.lease.core import LeaseCore
 from cluster.lease.events import (
     EnvelopeReceived,
     EraFailed,
+    GroupParams,
     HeavyWorkUntil,
     OwnFaults,
     SetGate,
     UnreadableDatagram,
 )
-from cluster.lease.two_node import PeerSilenceTimer
+from cluster.lease.two_node import PeerSilenceTimer, would_hear_peer
 from cluster.lease.wire import AdvertisedVoters, Beat, GroupBeat, LeaseAccepted
 from tests.support.lease_fixture import (
     BOTH,
@@ -172,11 +174,11 @@ def test_unproven_words_of_a_voter_end_the_lease_and_of_a_starter_do_not():
     assert not alone.active
 
 
-def test_a_node_that_cannot_write_is_not_active_alone():
+def test_a_node_that_cannot_write_stays_active_alone():
     alone = Alone()
     alone.core.handle(EraFailed(4, "disk full"), now_ns=alone.now)
     alone.run(2 * T)
-    assert not alone.active
+    assert alone.active
 
 
 def test_heavy_work_makes_no_lease_longer_than_silence_is_weighed_against():
@@ -215,3 +217,17 @@ def test_upstream_checks_that_flap_are_no_news_of_the_peer():
     both = OwnFaults(frozenset({"dmz"}), frozenset({(1, "lan")}))
     alone.core.handle(both, now_ns=alone.now)
     assert not alone.core.view.alone(1, alone.now, holding=True), "a carrier went as well"
+
+
+def test_nodes_that_may_both_act_alone_hear_each_other_or_share_no_segment():
+    names = frozenset("abcd")
+    subsets = [frozenset(subset) for size in range(5) for subset in combinations(names, size)]
+    ports = tuple((name, name) for name in names)
+    for heartbeats, optional in product(subsets, repeat=2):
+        weights = tuple((name, 0) for name in optional)
+        group = GroupParams(1, (1, 2), ports, weights=weights, heartbeat_segments=heartbeats)
+        damaged = [names - dead for dead in subsets if would_hear_peer(group, dead)]
+        intact = [names - dead for dead in subsets if dead <= optional]
+        assert frozenset() not in damaged
+        for own, other in product(damaged, damaged + intact):
+            assert own & other & heartbeats or not own & other

@@ -10,12 +10,12 @@ def test_missing_is_zero(tmp_path):
     assert read_era(tmp_path / "era") == 0
 
 
-def test_round_trip_makes_the_folder_and_leaves_one_file(tmp_path):
+def test_round_trip_makes_the_folder_and_leaves_a_spare(tmp_path):
     path = tmp_path / "gw1" / "era"
     write_era(path, 1)
     write_era(path, ERA_SANE)
     assert read_era(path) == ERA_SANE
-    assert [entry.name for entry in path.parent.iterdir()] == ["era"]
+    assert {entry.name for entry in path.parent.iterdir()} == {"era", ".era.new"}
 
 
 @pytest.mark.parametrize(
@@ -57,6 +57,7 @@ def test_write_refuses_what_no_epoch_can_hold(tmp_path, era):
 def test_failing_write_leaves_the_old_era(tmp_path):
     path = tmp_path / "era"
     write_era(path, 4)
+    (tmp_path / ".era.new").unlink()
     (tmp_path / ".era.new").mkdir()
     with pytest.raises(OSError):
         write_era(path, 5)

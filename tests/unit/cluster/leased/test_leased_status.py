@@ -63,7 +63,7 @@ def test_other_alarms():
     bench.core.wrong_voters_ns = bench.now
     slow = LoopDelay(p50_ms=0, p99_ms=95, max_ms=120)
     era, voters, slow_machine = status(bench, slow).alarms
-    assert "does not vote: Read-only file system" in era
+    assert "Read-only file system" in era
     assert "names other founders" in voters
     assert "too short for this machine" in slow_machine
     bench.now += 11_000 * MS

@@ -20,7 +20,7 @@ def test_what_is_written_is_read(tmp_path, follows, lost):
     record = VoterRecord(CURRENT, follows, lost)
     write_voters(path, record)
     assert read_voters(path, FOUNDERS, first_start=False) == (record, "")
-    assert [entry.name for entry in path.parent.iterdir()] == ["voters"]
+    assert {entry.name for entry in path.parent.iterdir()} == {"voters", ".voters.new"}
 
 
 def test_a_new_node_goes_by_its_cluster_yaml_until_it_knows_a_set(tmp_path):

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from sync.groups.synced import (
     FollowFacts,
     HoldFacts,
+    SmallLosses,
     VacantGroups,
     why_follower_unsynced,
     why_holder_unsynced,
@@ -94,3 +95,31 @@ def test_a_new_stream_needs_a_snapshot_if_the_holder_lived_or_flows_were_missing
     vacant.judge(1, last, epoch=5, session=100)
     restarted = replace(IN_STEP, holder_lives=False, snapshot_done=False)
     assert vacant.judge(1, restarted, epoch=5, session=101)
+
+
+@pytest.mark.parametrize(
+    ("changes", "replicas", "missing", "after_s", "is_small"),
+    [
+        ({}, 100, 0, 1, False),
+        ({"repair": "a replica disappeared"}, 100, 1, 60, True),
+        ({"repair": "replicas disappeared"}, 100, 50, 1, False),
+        ({"repair": "the table was flushed"}, 0, 3, 1, False),
+        ({"gap_age_at_contact_s": 0.2}, 100, 0, 1, True),
+        ({"snapshot_done": False}, 100, 0, 1, True),
+        ({"snapshot_done": False}, 100, 0, 60, False),
+        ({"snapshot_done": False, "holder_lives": False}, 100, 0, 60, True),
+        ({"snapshot_done": False, "holder": "gw7"}, 100, 0, 1, False),
+        ({"stale": 5}, 100, 0, 1, False),
+    ],
+)
+def test_which_losses_are_small(changes, replicas, missing, after_s, is_small):
+    losses = SmallLosses(lease_s=0.1)
+    losses.observe(1, IN_STEP, replicas=100, missing=0, now=0)
+    losses.observe(1, replace(IN_STEP, **changes), replicas=replicas, missing=missing, now=after_s)
+    assert (1 in losses.groups) is is_small
+
+
+def test_unfinished_first_snapshot_is_no_small_loss():
+    losses = SmallLosses(lease_s=0.1)
+    losses.observe(1, replace(IN_STEP, snapshot_done=False), replicas=100, missing=0, now=0)
+    assert not losses.groups
