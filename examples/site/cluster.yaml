@@ -1,6 +1,9 @@
 # The reference site: two gateways and a witness. This file is the same on all three nodes.
 name: office
 
+# The gateways send probes through each other, and so notice a port that drops all frames.
+self_test: {enabled: true}
+
 nodes:
   gw1:
     id: 1

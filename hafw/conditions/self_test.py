@@ -9,12 +9,20 @@ from hafw.conditions.model import FAILURE, NOTE, Follows, Kind
 
 _PROBES = "self-test of {group}: [IPv{family} ]probes"
 
+PORT_DEAD = Kind(
+    "self_test_port",
+    FAILURE,
+    "self-test: hosts on {segment} answer another gateway, but not this one",
+    "check the cable, switch port and VLAN of {node} on {segment}",
+)
 SEGMENT_LOSES = Kind(
     "self_test_segment",
     FAILURE,
     _PROBES + " to or from {peer} do not cross segment {segment}",
     "check both gateways' cables, switch ports and VLANs on {segment}",
     follows=[
+        Follows("self_test_port", node="node", segment="segment"),
+        Follows("self_test_port", node="peer", segment="segment"),
         Follows("link_unreachable", node="node", peer="peer", link="segment"),
         Follows("address_missing", node="node", segment="segment"),
         Follows("address_missing", node="peer", segment="segment"),

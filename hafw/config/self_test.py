@@ -17,8 +17,8 @@ class SelfTestConfig(Model):
     )
     failover: bool = Field(
         True,
-        description="Hand a group over if its ACTIVE node drops probes that a BACKUP forwards. "
-        "With `false`, a failure only raises an alarm.",
+        description="Hand a group over if its ACTIVE node drops probes that a BACKUP forwards, "
+        "or if hosts answer only a BACKUP. With `false`, a failure only raises an alarm.",
     )
     port: Port = Field(
         7415,

@@ -55,9 +55,9 @@ class SelfTestDaemon(Reconciler):
         self._wanted = config.self_test.enabled and config.nodes[paths.node].role == "gateway"
         self._report = ProbedReport()
         is_held = settled is not None and not settled.is_set()
-        self._carried = read_report(paths).unfit if is_held and self._wanted else {}
+        self._carried = read_report(paths) if is_held and self._wanted else ProbedReport()
         self._carried_until = time.monotonic() + RECOVERY_S
-        self._report_resignations()
+        self._report_faults()
         command = [sys.executable, "-m", "hafw.selftest.daemon", *arguments]
         children.add_auxiliary(DAEMON, command, TIMERS, self._remove_report)
 
@@ -78,22 +78,29 @@ class SelfTestDaemon(Reconciler):
         await super().run()
 
     async def reconcile(self) -> NextPass:
-        """Read the daemon's report, and tell hafw-leased the groups that it has resigned from."""
+        """Read the daemon's report, and tell hafw-leased its faults."""
         if not self._wanted:
             return WHEN_WOKEN
         self._report = read_report(self._paths)
-        self._report_resignations()
+        self._report_faults()
         return ON_TICK
 
-    def _report_resignations(self) -> None:
-        """Tell hafw-leased the groups that the self-test has resigned from."""
+    def _report_faults(self) -> None:
+        """Tell hafw-leased the groups that the self-test has resigned from, and the dead ports."""
         groups, code = self._config.groups, fitness.SELF_TEST_FAILED.code
-        carried = self._carried if time.monotonic() < self._carried_until else {}
-        self._faults.report(
+        carried = self._carried if time.monotonic() < self._carried_until else ProbedReport()
+        faults = [
             Fault(groups[name].index, code, accept(reason, code, [code]))
-            for name, reason in (carried | self._report.unfit).items()
+            for name, reason in (carried.unfit | self._report.unfit).items()
             if name in groups
-        )
+        ]
+        if self._config.self_test.failover:
+            dead = {*carried.dead_segments, *self._report.dead_segments}
+            for group in groups.values():
+                for segment in sorted(dead.intersection(group.segments)):
+                    why = self_test.PORT_DEAD(segment=segment)
+                    faults.append(Fault(group.index, why.code, why, segment=segment, soft=True))
+        self._faults.report(faults)
 
     def conditions(self) -> list[Condition]:
         """Return the self-test's findings, or why hafw-probed does not report any."""

@@ -34,6 +34,8 @@ class ProbedReport(msgspec.Struct):
     conditions: list[Condition] = []
     unfit: dict[str, Condition] = {}
     """The reason for each group that the node has resigned from, by the group's name."""
+    dead_segments: list[str] = []
+    """The segments on which the node's port drops all frames."""
 
 
 def read_report(paths: NodePaths) -> ProbedReport:

@@ -14,13 +14,13 @@ Each gateway tests itself, and a peer lends it a place on the wire (ADR 0033)::
 A probe counts as lost only if the peer says so, so a slow or missing daemon raises no alarm. A
 lost probe makes its path suspected. The following rounds on that path are diagnoses: they add the
 packets of `hafw.selftest.wire.Diagnosis`, and the node taps its own interfaces.
-`hafw.selftest.verdict` draws the conclusions.
+`hafw.selftest.verdict` draws the conclusions, and `hafw.selftest.ports` finds a dead port.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
 from typing import NamedTuple, assert_never
@@ -29,9 +29,12 @@ from hafw.conditions import Condition, self_test
 from hafw.config.model import ClusterConfig
 from hafw.selftest.contract import BACKUP_BIT
 from hafw.selftest.paths import FAMILIES, Ip, ProbePath, entrances, probe_address, probe_paths
+from hafw.selftest.ports import HostAnswered, PortTest, SolicitHosts
 from hafw.selftest.verdict import (
+    CONDITIONS_MAX,
     RESIGN_ROUNDS,
     Evidence,
+    Hop,
     PathRecord,
     Resignation,
     alarm_conditions,
@@ -41,7 +44,9 @@ from hafw.selftest.verdict import (
 from hafw.selftest.wire import (
     PACKET_BYTES_MAX,
     SMALL_BYTES,
+    AskHosts,
     Diagnosis,
+    HostsHeard,
     Invite,
     Outcome,
     ProbeMessage,
@@ -122,7 +127,15 @@ class EffectFailed:
     ticket: int = 0
 
 
-Event = HostRead | TermsRead | MessageReceived | TicketReceived | PacketTapped | EffectFailed
+Event = (
+    HostRead
+    | TermsRead
+    | MessageReceived
+    | TicketReceived
+    | PacketTapped
+    | HostAnswered
+    | EffectFailed
+)
 
 
 # ---- effects -----------------------------------------------------------------------------------
@@ -163,7 +176,7 @@ class SendDatagram:
     destination: Ip
 
 
-Effect = AdmitTickets | SendMessage | SendProbe | SendDatagram
+Effect = AdmitTickets | SendMessage | SendProbe | SendDatagram | SolicitHosts
 
 
 @dataclass(slots=True)
@@ -195,9 +208,19 @@ class _Served:
 
 
 class SelfTest:
-    """One gateway's self-test. `draw_ticket` returns a random 31-bit number other than 0."""
+    """One gateway's self-test. `draw_ticket` returns a random 31-bit number other than 0.
 
-    def __init__(self, cluster: ClusterConfig, node: str, draw_ticket: Callable[[], int]) -> None:
+    `draw_hosts` returns some of the neighbours on a segment.
+    """
+
+    def __init__(
+        self,
+        cluster: ClusterConfig,
+        node: str,
+        draw_ticket: Callable[[], int],
+        draw_hosts: Callable[[str], Sequence[Ip]] = lambda _: (),
+    ) -> None:
+        self._port_test = PortTest(cluster, node, draw_ticket, draw_hosts)
         self._cluster, self._node, self._draw_ticket = cluster, node, draw_ticket
         self._entrances = entrances(cluster, node)
         self._addresses = {
@@ -238,6 +261,8 @@ class SelfTest:
                 self._on_ticket(ticket)
             case PacketTapped():
                 self._on_tapped(event)
+            case HostAnswered():
+                self._port_test.on_answer(event, now=now)
             case EffectFailed(ticket):
                 self._served.pop(ticket, None)
                 for known in [at for at in self._rounds if ticket in (0, at)]:
@@ -251,7 +276,7 @@ class SelfTest:
         times = [at.query_at or at.expires_at for at in self._rounds.values()]
         if len(self._rounds) < ROUNDS_MAX:
             times += self._due.values()
-        return min([self._rotate_at, *times])
+        return min([self._rotate_at, self._port_test.deadline(), *times])
 
     def tick(self, *, now: float) -> list[Effect]:
         """Ask for the outcomes that are due, and begin the next rounds."""
@@ -268,6 +293,7 @@ class SelfTest:
             if due_at <= now and len(self._rounds) < ROUNDS_MAX:
                 del self._due[path]
                 effects += self._begin(path, now)
+        effects += self._port_test.tick(self._doubted_segments(), self._host.ports, now=now)
         return effects
 
     # ---- what the shell reads ------------------------------------------------------------------
@@ -285,25 +311,36 @@ class SelfTest:
 
     def conditions(self, *, now: float) -> list[Condition]:
         """Return the failures, and a note on how many paths pass."""
+        dead = [self_test.PORT_DEAD(segment=segment) for segment in self.dead_segments()]
+        del dead[CONDITIONS_MAX:]
         if self._answered_at is None or now - self._answered_at > STALE_S:
-            return [self_test.IDLE()]
+            return [*dead, self_test.IDLE()]
         alarms = alarm_conditions(
             (path, record.alarm, path.group in self._terms)
             for path, record in self._records.items()
             if record.alarm is not None
         )
         passing = sum(at.passes for at in self._records.values())
-        return [*alarms, self_test.PASSES(count=passing, limit=len(self._records))]
+        return [*dead, *alarms, self_test.PASSES(count=passing, limit=len(self._records))]
 
     def failing_paths(self) -> int:
         """Return the number of paths with an alarm."""
         return sum(record.alarm is not None for record in self._records.values())
+
+    def dead_segments(self) -> list[str]:
+        """Return the segments whose hosts have answered only other gateways."""
+        return self._port_test.dead_segments()
 
     def unfit(self) -> dict[str, Condition]:
         """Return the reason for each group that this node has resigned from."""
         return {group: one.reason for group, one in self._resignations.items()}
 
     # ---- as the tested node --------------------------------------------------------------------
+
+    def _doubted_segments(self) -> set[str]:
+        """Return the segments on which the latest diagnosis of a path has found a cut."""
+        findings = (record.latest for record in self._records.values())
+        return {finding.segment for finding in findings if finding and finding.hop is Hop.SEGMENT}
 
     def _diagnoses(self) -> list[tuple[_Round, Diagnosis]]:
         """Return the running rounds that are diagnoses."""
@@ -371,6 +408,10 @@ class SelfTest:
                 return self._serve(peer, message, now)
             case Query():
                 return self._answer(peer, message.ticket, now)
+            case AskHosts():
+                return [*self._port_test.on_request(peer, message, now=now)]
+            case HostsHeard():
+                self._port_test.on_report(message)
             case Sent(size=size):
                 if one and one.path.peer == peer and not one.size:
                     one.size, one.query_at = size, now + TRANSIT_S
@@ -512,7 +553,8 @@ class SelfTest:
         A resignation outweighs a dead segment, and must not send the group to a worse node.
         """
         config = self._cluster.groups[group]
-        return self._host.ports.keys() >= set(config.segments) - set(config.optional_segments)
+        working = self._host.ports.keys() - self.dead_segments()
+        return working >= set(config.segments) - set(config.optional_segments)
 
     # ---- addresses -----------------------------------------------------------------------------
 

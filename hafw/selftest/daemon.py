@@ -45,6 +45,8 @@ from hafw.selftest.core import (
     SendProbe,
     TermsRead,
 )
+from hafw.selftest.hosts import SegmentHosts
+from hafw.selftest.ports import SolicitHosts
 from hafw.selftest.sockets import ProbeSockets
 from hafw.selftest.wire import TICKET, MessageCodec
 
@@ -65,7 +67,8 @@ class Probed:
         self._log = configure_logs(DAEMON, node)
         key = read_key(paths.lease_key)
         self._codec = MessageCodec(key, cluster_id=cluster.cluster_id, node=node)
-        self._core = SelfTest(cluster, node, _draw_ticket)
+        self._hosts = SegmentHosts(cluster, node)
+        self._core = SelfTest(cluster, node, _draw_ticket, self._hosts.draw)
         self._sockets = ProbeSockets(cluster, node)
         self._report = ProbedReport(os.getpid(), probed_config_id(cluster))
         self._refused = 0
@@ -89,7 +92,8 @@ class Probed:
                 self._read_host(own)
             self._receive()
             self._carry_out(self._core.tick(now=time.monotonic()))
-            if ticks or self._core.unfit() != self._report.unfit:
+            verdict = (self._core.unfit(), self._core.dead_segments())
+            if ticks or verdict != (self._report.unfit, self._report.dead_segments):
                 self._sockets.close_idle_tap()
                 self._publish()
             wait_s = min(tick_at, self._core.deadline()) - time.monotonic()
@@ -108,6 +112,8 @@ class Probed:
         datagrams = self._sockets.read_messages()
         for event in self._sockets.read_packets():
             self._submit(event)
+        for answer in self._hosts.read_answers():
+            self._submit(answer)
         if self._sockets.tap_has_overflowed():
             self._submit(EffectFailed())
         with suppress(OSError):  # The root helper has ended, and the daemon is stopping.
@@ -144,10 +150,18 @@ class Probed:
                         failed.add(effect.ticket)
                 case SendDatagram():
                     self._sockets.send_datagram(effect)
+                case SolicitHosts():
+                    self._solicit(effect)
                 case _:
                     assert_never(effect)
         for ticket in failed:
             self._submit(EffectFailed(ticket))
+
+    def _solicit(self, effect: SolicitHosts) -> None:
+        """Ask hosts, and tell the peers. A node that cannot listen must not collect evidence."""
+        if self._hosts.solicit(effect):
+            for peer in effect.peers:
+                self._sockets.send_message(peer, self._codec.encode(peer, effect.message))
 
     def _read_host(self, own: Instance) -> None:
         """Read the interfaces and the conntrack table's size, and restore the gate and lock."""
@@ -173,6 +187,7 @@ class Probed:
         """Write the report for hafwd, and log a change of its failures."""
         core, report, now = self._core, self._report, time.monotonic()
         report.at, report.conditions, report.unfit = now, core.conditions(now=now), core.unfit()
+        report.dead_segments = core.dead_segments()
         more = {"paths_failing": core.failing_paths(), "messages_refused": self._refused}
         report.counters = {**core.counters, **more}
         failures = sentences(at for at in report.conditions if at.severity is not NOTE)

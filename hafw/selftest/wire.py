@@ -26,10 +26,13 @@ SMALL_BYTES = 128
 PACKET_BYTES_MAX = 65535
 MESSAGE_BYTES_MAX = 1024
 HOP_LIMIT = 255
+HOSTS_MAX = 8
+"""The most hosts in one message."""
 _TAG_BYTES = 32
 _UDP, _DONT_FRAGMENT, _PORT_MIN = 17, 0x4000, 1024
 
 Ticket = Annotated[int, msgspec.Meta(ge=1, le=0xFFFFFFFF)]
+Hosts = Annotated[tuple[bytes, ...], msgspec.Meta(max_length=HOSTS_MAX)]
 
 
 class Diagnosis(msgspec.Struct, frozen=True):
@@ -80,7 +83,20 @@ class Outcome(_Message, frozen=True, tag="outcome"):
     """True if the peer has given up the group because of its own self-test."""
 
 
-ProbeMessage = Invite | Sent | Query | Outcome
+class AskHosts(_Message, frozen=True, tag="ask_hosts"):
+    """A request to ask these hosts, and any others of the segment, for their MAC addresses."""
+
+    segment: str
+    hosts: Hosts
+
+
+class HostsHeard(_Message, frozen=True, tag="hosts_heard"):
+    """The answer to `AskHosts`: the hosts that have answered since the request before."""
+
+    hosts: Hosts
+
+
+ProbeMessage = Invite | Sent | Query | Outcome | AskHosts | HostsHeard
 
 
 class MessageCodec:

@@ -7,12 +7,15 @@ from collections.abc import Iterable, Iterator
 from hafw.kernel.logins import SSH_PORT
 from hafw.setup.plan import ClusterPlan, FoundDevice, NodePlan
 
+_SELF_TEST = "self_test: {enabled: true}      # the gateways send probes through each other"
+
 
 def cluster_text(plan: ClusterPlan) -> str:
     """Return the text of cluster.yaml for a plan."""
     lines = [
         "# The same file on every node. All keys: /usr/share/doc/hafw/reference/cluster.md",
         f"name: {plan.name}",
+        *(() if plan.routed else (_SELF_TEST,)),  # Routed segments carry no probes.
         "nodes:",
     ]
     for number, node in enumerate(plan.nodes):

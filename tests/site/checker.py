@@ -28,7 +28,9 @@ _NO_HEARTBEATS = {"link_cut", "node_link_cut", "optional_link_unreachable"}
 SIGNS = {
     "cut": _NO_CARRIER | _NO_HEARTBEATS,
     "dead": _NO_CARRIER | _NO_HEARTBEATS,
-    "mute": _NO_HEARTBEATS | {"upstream_check_fails", "self_test_segment"} | _OPTIONAL,
+    "mute": _NO_HEARTBEATS
+    | {"upstream_check_fails", "self_test_segment", "self_test_port"}
+    | _OPTIONAL,
     "remove": {"segment_no_interface", "interface_missing"} | _OPTIONAL,
     "fail": {"check_fails"},
     "off": {"peer_unreachable"},

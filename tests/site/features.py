@@ -129,6 +129,7 @@ def key(changed_by, name, value, **keys):
 def files_of(features):
     """Return the reference site's files with these features."""
     files = Files(copy.deepcopy(_CLUSTER | TEST_SETTINGS), copy.deepcopy(_POLICY))
+    del files.cluster["self_test"]  # It is a feature here, because an old release lacks the key.
     for each in FEATURES.values():
         if each.name in features:
             each.configure(files)

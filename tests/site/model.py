@@ -158,9 +158,38 @@ class State:
         muted = {at for at in self.segments if is_alone and self.has("mute", gateway, at)}
         return muted - self.known_dead(gateway, group)
 
+    def probed_segments(self, group):
+        """Return the segments of a group that the self-test covers."""
+        if "self-test" not in self.features:
+            return set()
+        return set(self.groups[group]["vips"]).difference(
+            self.routed_segments,
+            _cluster(self.features).get("quiet_segments", ()),
+            self.groups[group].get("optional_segments", ()),
+        )
+
+    def muted_ports(self, gateway, group):
+        """Return the probed segments on which a gateway's port drops all frames."""
+        return {name for name in self.probed_segments(group) if self.has("mute", gateway, name)}
+
+    def exposed_ports(self, gateway, group):
+        """Return the muted ports whose hosts answer a peer, so that the self-test must find them.
+
+        Probes pair a segment with its two neighbours in a ring, and one of these must work.
+        """
+        probed = self.probed_segments(group)
+        exposed = set()
+        for peer in self.present_gateways:
+            reached = {name for name in probed if self.works(peer, name)}
+            shared = {name for name in reached if self.passes(gateway, name)}
+            if self.linked(gateway, peer) and shared and len(probed - shared) <= 2:
+                exposed |= reached & self.muted_ports(gateway, group)
+        return exposed
+
     def handicap(self, gateway, group):
         """Return the dead segments and failing checks that count against a gateway in a group."""
         dead = self.known_dead(gateway, group) - {*self.groups[group].get("optional_segments", ())}
+        dead |= self.exposed_ports(gateway, group)
         return dead | {SERVICE} if self.has("fail", gateway, SERVICE) else dead
 
     def is_better(self, one, other, group):
@@ -169,6 +198,7 @@ class State:
         No check, not even an upstream check, moves a group to a drained gateway.
         """
         own, others = self.handicap(one, group), self.handicap(other, group)
+        own |= self.muted_ports(one, group)  # An earlier step may have exposed them.
         if not self.has("drain", one):
             return own < others
         has_more_carriers = self.unplugged(one, group) < self.unplugged(other, group)

@@ -2,8 +2,10 @@
 
 import os
 import re
+import select
 import signal
 import socket
+from contextlib import contextmanager
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -16,19 +18,24 @@ from hafw.lab.lab import Lab
 from hafw.privileges import Capability
 from hafw.selftest.wire import probe_packet
 from tests.support.commands import hafwctl, table, well
-from tests.support.own_lab import own_lab
+from tests.support.own_lab import FOLDER, own_lab
 from tests.support.probed_lab import MORE, ProbedLab, in_switch, on, planted
 from tests.support.waiting import wait_20s
 
 VIRTUAL_MAC = "00:00:5e:00:01:01"
 ETHERTYPES = {4: 0x0800, 6: 0x86DD}
+UNREPLICATED_PORT = 7999
+MUTE = ("bridge link set dev gw1-lan0 state 0", "bridge link set dev gw1-lan0 state 3")
 
 
 @pytest.fixture(scope="module")
 def running(lab_alone, tmp_path_factory):
     Lab().down()
     folder = tmp_path_factory.mktemp("self_test")
-    with own_lab(folder, f"{MORE}\naccounting: {{folder: {folder}, interim_s: 1}}") as lab:
+    rule = f"  - {{from: lan, to: wan, tcp: {UNREPLICATED_PORT}, action: accept, sync: never}}\n"
+    policy = (FOLDER / "policy.yaml").read_text().replace("rules:\n", f"rules:\n{rule}")
+    more = f"{MORE}\naccounting: {{folder: {folder}, interim_s: 1}}"
+    with own_lab(folder, more, policy) as lab:
         yield ProbedLab(lab), folder
 
 
@@ -90,11 +97,51 @@ def test_a_copied_or_forged_probe_is_not_forwarded(cluster, family, ends):
     assert not cluster.failures("gw1")
 
 
+@contextmanager
+def connection(port):
+    """Open a TCP connection through NAT, and yield a function that says whether it has data."""
+
+    def carries(timeout_s):
+        client.sendall(b"x")
+        return bool(select.select([server], [], [], timeout_s)[0]) and server.recv(1) == b"x"
+
+    with entered("hafw-server"):
+        listener = socket.create_server(("198.51.100.10", port))
+    with listener, entered("hafw-client"):
+        client = socket.create_connection(listener.getsockname(), timeout=20)
+        server, (source, _) = listener.accept()
+    with client, server:
+        assert source == "198.51.100.254"
+        assert carries(20)
+        yield carries
+
+
+@pytest.mark.parametrize("version", [4, pytest.param(6, marks=pytest.mark.long)])
+def test_a_dead_port_of_the_active_node_moves_the_group(cluster, version):
+    other_version = {4: "icmpv6 type nd-neighbor-solicit", 6: "arp operation request"}[version]
+    assert on("gw2", "cat /proc/sys/net/netfilter/nf_conntrack_tcp_loose") == "0\n"
+    on("client", "ping -c1 -w5 2001:db8:2::10")
+    observer = ClusterObserver(cluster.lab)
+    with (
+        connection(0) as carries,
+        connection(UNREPLICATED_PORT) as control_carries,
+        planted("sw", *MUTE),
+    ):
+        with in_switch(f"iifname gw2-lan0 {other_version} drop"):
+            wait_20s("a failover", lambda: observer.open_gateways() == ["gw2"])
+        assert carries(20)
+        assert not control_carries(1)
+        wait_20s("status", lambda: "self_test_port" in cluster.problems("gw1"))
+        assert not cluster.report("gw2").dead_segments
+    wait_20s("the recovery", lambda: not cluster.report("gw1").dead_segments)
+
+
 def test_a_fault_of_the_active_node_alone_moves_the_group(cluster):
     rule = "rule {} to 2001:db8:2::/64 from 2001:db8:1::/64 blackhole"
     with planted("gw1", "ip -6 " + rule.format("add"), "ip -6 " + rule.format("del")):
         wait_20s("a failover", lambda: ClusterObserver(cluster.lab).open_gateways() == ["gw2"])
         cluster.alarm("gw1", "self_test_forwarding", segment="lan", other="wan", family=6)
+        cluster.rounds("gw1", "lost", 8)  # Unless it fails as a BACKUP too, it recovers slowly.
         wait_20s("status", lambda: "self_test_failed" in cluster.problems("gw1"))
         assert hafwctl("status").returncode == 1
         assert not cluster.failures("gw2")

@@ -4,6 +4,8 @@ import heapq
 import itertools
 import random
 from collections import Counter
+from functools import partial
+from ipaddress import ip_address
 
 import pytest
 
@@ -25,6 +27,7 @@ from hafw.selftest.core import (
     TicketReceived,
 )
 from hafw.selftest.paths import probe_paths
+from hafw.selftest.ports import HostAnswered, SolicitHosts
 from hafw.selftest.wire import TICKET_OFFSETS, Invite
 from tests.support.own_lab import FOLDER
 
@@ -47,11 +50,18 @@ class Site:
         self.cluster, self.rng = cluster or cluster_of(), random.Random(seed)
         self.names = self.cluster.groups["main"].order
         self.cores = {
-            name: SelfTest(self.cluster, name, lambda: self.rng.randrange(1, 1 << 31))
+            name: SelfTest(
+                self.cluster,
+                name,
+                lambda: self.rng.randrange(1, 1 << 31),
+                partial(self._known_hosts, name),
+            )
             for name in self.names
         }
         self.now, self.moves, self.loss = 0.0, 0, 0.0
         self.faults: set[tuple[object, ...]] = set()
+        self.neighbours = {}
+        """The hosts of the LAN that each gateway knows."""
         self.frozen_until = dict.fromkeys(self.names, 0.0)
         self.holders = dict.fromkeys(self.cluster.groups, "gw1")
         self.ever: set[str] = set()
@@ -120,6 +130,19 @@ class Site:
                         self._post(peer, TicketReceived(ticket))
                 case SendProbe():
                     self._forward(name, effect)
+                case SolicitHosts(segment, hosts, peers, message):
+                    self._carry_out(name, [SendMessage(peer, message) for peer in peers])
+                    for host in hosts:
+                        is_beside = ("beside", name, host) in self.faults
+                        if is_beside or self._crosses(segment, name, f"gw{host.packed[-1]}", 0):
+                            self._post(name, HostAnswered(segment, host))
+
+    def _known_hosts(self, name, segment):
+        hosts = self.neighbours.get(name, []) if segment == "lan" else []
+        return self.rng.sample(hosts, len(hosts))
+
+    def dead_ports(self):
+        return {(name, dead) for name in self.names for dead in self.cores[name].dead_segments()}
 
     def _crosses(self, segment, one, other, size):
         drops = {("cut", one, segment), ("cut", other, segment)}
@@ -394,3 +417,49 @@ def test_a_skipped_segment_carries_nothing():
     cluster = cluster_of(skip=("wan",))
     assert probe_paths(cluster, "gw1") == []
     assert Site(cluster).cores["gw2"].handle(MessageReceived("gw1", invite()), now=0) == []
+
+
+HOSTS = [ip_address("192.0.2.10"), ip_address("2001:db8:1::10")]
+
+
+@pytest.mark.parametrize("node", ["gw1", "gw2"])
+@pytest.mark.parametrize("informed", ["gw1", "gw2"])
+def test_a_port_is_dead_while_hosts_answer_only_the_peer(site, node, informed):
+    site.neighbours[informed] = HOSTS
+    site.faults.add(("cut", node, "lan"))
+    site.run(6)
+    assert site.dead_ports() == {(node, "lan")}
+    assert "self_test_port" in site.codes(node)
+    site.move("main", "gw2")
+    site.frozen_until["gw2" if node == "gw1" else "gw1"] = site.now + 60
+    site.run(30)
+    assert site.dead_ports() == {(node, "lan")}, "the loss of the peer repairs nothing"
+    site.faults.clear()
+    site.run(4)
+    assert not site.dead_ports()
+
+
+@pytest.mark.parametrize(
+    ("hosts", "fault"),
+    [
+        ([], ()),
+        ([ip_address("192.0.2.254"), ip_address("192.0.2.2")], ()),
+        (HOSTS, ("cut", "gw2", "lan")),
+        (HOSTS, ("beside", "gw1", HOSTS[0])),
+    ],
+    ids=["no hosts", "only the cluster's addresses", "dead switch", "hosts on both sides"],
+)
+def test_no_port_is_blamed_without_evidence(site, hosts, fault):
+    site.neighbours["gw1"] = hosts
+    site.faults |= {("cut", "gw1", "lan"), fault}
+    for _ in range(30):
+        site.run(1)
+        assert not site.dead_ports()
+
+
+def test_no_port_is_blamed_for_random_loss(site):
+    site.neighbours["gw1"] = HOSTS
+    site.loss = 0.4
+    for _ in range(200):
+        site.run(0.5)
+        assert not site.dead_ports()
