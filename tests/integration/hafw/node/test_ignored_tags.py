@@ -1,5 +1,7 @@
 """Test a gateway that boots with YAML tags which an earlier release has accepted."""
 
+import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -41,6 +43,13 @@ def test_installed_files_load_with_a_problem_until_they_are_corrected(tmp_path, 
             code, output = run(lab, "gw2", HAFWCTL, *words.split())
             assert code != 0
             assert "except_to" in output
+
+        policy.write_text(marked.replace("from: any", "from: ! lan"))
+        os.kill(lab.pids("gw2")["hafwd"], signal.SIGHUP)
+        wait_for(
+            "the reload of an edited file is refused",
+            lambda: '"kept"' in run(lab, "gw2", HAFWCTL, "policy", "show", "--json")[1],
+        )
 
         lab.config_file.write_text(cluster)
         policy.write_text(marked.replace("to: ! wan", "except_to: wan"))
