@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from hafw.conditions import comparison, fitness, hafwd, leased, syncd
+from hafw.conditions import capacity, comparison, fitness, hafwd, leased, syncd
 from hafw.conditions.model import Command, Kind
 from hafw.doctor.aws import AWS_CHECKS
 from hafw.doctor.findings import Finding
@@ -21,6 +21,7 @@ _CHECKS: dict[str, tuple[Kind, ...]] = {
     "path-mtu": (syncd.SYNC_PATH_MTU,),
     "snooping": (syncd.SYNC_MULTICAST_LOST,),
     "clock-rate": (leased.CLOCK_RATE,),
+    "table-full": (capacity.CONNECTIONS_NEAR_LIMIT, capacity.CONNECTIONS_DROPPED),
     "may-drop": (hafwd.FOREIGN_CHAINS_MAY_DROP,),
     "drops-all": (
         fitness.RULE_DROPS_FLOWS,
@@ -43,7 +44,7 @@ _CHECKS: dict[str, tuple[Kind, ...]] = {
 }
 """The conditions that belong to each check. All others belong to the check ``status``."""
 _CHECK_OF = {kind: check for check, kinds in _CHECKS.items() for kind in kinds}
-_CHECKED_DIRECTLY = ("may-drop", "drops-all", *AWS_CHECKS)
+_CHECKED_DIRECTLY = ("may-drop", "drops-all", "table-full", *AWS_CHECKS)
 _COMMANDS = {
     "path-mtu": (
         "ip link set PORT mtu 1500",
@@ -65,8 +66,8 @@ def findings_from_status(
 ) -> Iterator[tuple[str, Finding]]:
     """Yield the findings in a status document, each with the node or group that it is about.
 
-    Problems with the nftables rules and the AWS settings of `examined` nodes are left out: the
-    doctor has just read those itself.
+    Problems with the nftables rules, the connection table and the AWS settings of `examined` nodes
+    are left out: the doctor has just read those itself.
     """
     for row in status["problems"]:
         scope, finding = _finding(row)

@@ -185,7 +185,9 @@ class NotificationSender(Component):
         known = {outbox.receiver: outbox for outbox in saved}
         for name in self._config.notify:
             outbox = known.get(name) or ReceiverOutbox(name)
-            outbox.retry_at = 0.0  # The receiver's settings may just have been corrected.
+            if outbox.waiting:
+                # Retry soon, as the settings may be new, but first get the peers' receipts.
+                outbox.retry_at = time.monotonic() + ROUTINE_S
             if name not in known:
                 for notice in self._episodes.standing():
                     outbox.add(notice, now=time.monotonic())

@@ -75,7 +75,7 @@ def test_the_backup_stands_in_and_nothing_is_sent_twice(site):
     wait_for("the warning", lambda: "notification_fails" in hafwctl("status", "--json").stdout, 40)
     assert "s3cret" not in hafwctl("status", "--json").stdout
 
-    # A new hafwd retries at once, and must still know what it has to clear.
+    # A new hafwd must wait for the receipts before it retries, and know what it has to clear.
     server.status_for = lambda message: 200
     os.kill(cluster.lab.pids(active)["hafwd"], signal.SIGKILL)
     assert wait_for("the end", lambda: senders(server, "cleared", "disk_full"), 120) == [active]

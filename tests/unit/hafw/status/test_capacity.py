@@ -1,9 +1,13 @@
 """Test the thresholds for disks, memory and kernel tables."""
 
 import pytest
+from msgspec.structs import replace
 
+from hafw.conditions.capacity import CONNECTIONS_DROPPED
+from hafw.doctor.status_findings import findings_from_status
 from hafw.kernel.capacity import DiskUsage, Supply, TableUsage
 from hafw.status.capacity import CapacityReading, CapacityTracker
+from tests.support.node_facts import document, healthy
 
 MIB = 1 << 20
 GIB = 1 << 30
@@ -62,3 +66,10 @@ def test_memory():
     for drops, (free, expected) in enumerate(steps):
         table = TableUsage(1, 1000, drops)
         assert codes(tracker, memory=Supply(free, 64 * GIB), connections=table) == expected
+
+
+def test_doctor_does_not_repeat_a_full_table_that_it_has_read_itself():
+    nodes = healthy()
+    nodes["gw1"] = replace(nodes["gw1"], conditions=[CONNECTIONS_DROPPED(limit=9)])
+    assert [node for node, _ in findings_from_status(document(nodes), ["gw2"])] == ["gw1"]
+    assert list(findings_from_status(document(nodes), ["gw1"])) == []
