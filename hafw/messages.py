@@ -588,6 +588,12 @@ class VotersRequest(Message, frozen=True):
     ]
 
 
+class RunAloneRequest(Message, frozen=True):
+    """A request that hafw-leased hold groups without a majority. `VotersReply` answers it."""
+
+    dry_run: bool = False
+
+
 class VotersReply(Message, frozen=True):
     """The reply to `VotersRequest`: why it was refused, or empty if the set is being stored."""
 
@@ -655,6 +661,14 @@ class LeasedStatus(Message, frozen=True, omit_defaults=True):
     """The candidates of the groups in which any of them has a fault. Sent with `conditions`."""
     config: str = ""
     """The digest of the configuration that the daemon runs. Sent with `conditions`."""
+
+    @property
+    def sole_voter(self) -> str:
+        """The name of the reachable gateway that needs no other node's vote, or empty."""
+        for condition in self.conditions:
+            if condition.code in ("sole_voter", "runs_alone"):
+                return str(condition.fields["peer"])
+        return ""
 
 
 class SyncGroupStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -896,6 +910,7 @@ LeasedMessage = (
     | HeavyWork
     | Blocked
     | VotersRequest
+    | RunAloneRequest
     | VotersReply
     | ConfigureRequest
     | ConfigureReply

@@ -239,7 +239,7 @@ class Candidacy:
             reports += view.in_set(peer) and view.alive(node, now_ns)
         # In two-node mode a silent peer reports nothing, so our own report must be enough.
         unheard = view.pair is not None and not view.alive_peers(now_ns)
-        needed = 1 if unheard else view.needed(index, now_ns, holding=False)
+        needed = 1 if unheard or view.pledge.sole else view.needed(index, now_ns, holding=False)
         if reports + 1 < needed:
             return False
         own = view.is_voter and not self._acceptor.running_for(now_ns)

@@ -12,6 +12,7 @@ At most one node is ACTIVE for each group (ADR 0005), for these reasons:
 6. A group that leaves cluster.yaml keeps its acceptor, so a voter that gets the group back still
    honours its grants and promises (this module).
 7. Native renewals follow rules 1 and 2, and are applied before anything else happens (`steady`).
+8. A gateway's own vote is enough only while every majority must include it (`pledges`).
 
 `handle` applies one event and `tick` the passing of time. Both return effects in the order in
 which they must be carried out, and `deadline` says when to tick next.
@@ -54,6 +55,7 @@ from cluster.lease.events import (
     Reconfigured,
     ReplyVoters,
     Rng,
+    RunAloneRequested,
     StopRequested,
     SyncdMessageReceived,
     UnreadableDatagram,
@@ -64,6 +66,7 @@ from cluster.lease.events import (
 )
 from cluster.lease.group import GroupCore
 from cluster.lease.move_requests import MoveRouter
+from cluster.lease.pledges import Pledges
 from cluster.lease.session import SessionTable, SessionVerdict
 from cluster.lease.steady import SteadyState
 from cluster.lease.view import NodeView
@@ -139,6 +142,11 @@ class LeaseCore:
         self._acceptors = [group.acceptor for group in self.groups.values()]
         """The acceptors of all groups, including the removed ones."""
         self.voters = VoterChange(record, self.view, self._acceptors)
+        self._pledges: Pledges | None = None
+        if params.pledges is not None:
+            self._pledges = Pledges(
+                params.pledges, self.view, self.groups, self._acceptors, self.voters, now_ns
+            )
         self.era_error = ""
         """Why the era file could not be written, or empty."""
         self.wrong_voters_ns: int | None = None
@@ -179,11 +187,14 @@ class LeaseCore:
                 effects += self._on_era_failed(error)
             case VotersPersisted(record):
                 self.voters.on_persisted(record)
+                self._wake_pledges()
             case VotersFailed(error):
                 self.voters.on_failed(error, now_ns)
                 effects.append(LogEvent("voters_write_failed", (("error", error),)))
             case VoterChangeRequested(token, voters):
                 effects.append(ReplyVoters(token, self.voters.ask(voters)))
+            case RunAloneRequested():
+                effects.append(ReplyVoters(event.token, self._run_alone(event, now_ns)))
             case MoveRequested(token, request):
                 effects += self._asks.on_move(token, request, now_ns)
             case OwnFaults() | BlockedReported():
@@ -203,12 +214,7 @@ class LeaseCore:
                 self.view.heavy_until_ns = until_ns
                 self.view.beat_soon = True  # Renew now, with the new lease duration.
             case StopRequested():
-                self.view.stopping = True
-                for group in self.groups.values():
-                    effects += group.stop(now_ns)
-                self.steady.review(now_ns)
-                effects += self._beat(now_ns)
-                return effects
+                return effects + self._stop(now_ns)
             case _:
                 assert_never(event)
         return effects + self._tick(now_ns)
@@ -222,7 +228,8 @@ class LeaseCore:
         """Advance the timers, once the native renewals have been applied."""
         view, pace = self.view, self.view.pace
         view.turn(now_ns)
-        effects = self._change_voters(now_ns)
+        effects = [] if self._pledges is None else self._pledges.tick(now_ns)
+        effects += self._change_voters(now_ns)
         for group in self.groups.values():
             effects += group.tick(now_ns)
         if view.beat_soon:
@@ -253,6 +260,39 @@ class LeaseCore:
             else:
                 first_ns = group.deadline(now_ns, first_ns)
         return first_ns
+
+    def may_exit(self, *, now_ns: int) -> bool:
+        """Return True once a node that was asked to stop is no longer needed by the others.
+
+        The caller then passes `StopRequested` again, which sends the last heartbeat.
+        """
+        return self._pledges is None or self._pledges.may_exit(now_ns)
+
+    def _stop(self, now_ns: int) -> list[Effect]:
+        """Release all leases, and tell the peers that this node is stopping."""
+        effects: list[Effect] = []
+        self.view.stopping = True
+        for group in self.groups.values():
+            effects += group.stop(now_ns)
+        if self._pledges is not None:
+            self._pledges.leave(now_ns)
+            effects += self._pledges.tick(now_ns)
+        self.steady.review(now_ns)
+        return effects + self._beat(now_ns)
+
+    def _run_alone(self, request: RunAloneRequested, now_ns: int) -> str:
+        """Make this node the sole voter. Return why that is refused, or an empty string."""
+        if self._pledges is None:
+            return "with quorum: two-node, a gateway continues alone without a command"
+        refusal = self._pledges.force_refusal(now_ns)
+        if not (refusal or request.dry_run):
+            self._pledges.force()
+        return refusal
+
+    def _wake_pledges(self) -> None:
+        """Have the pledges reviewed in this tick."""
+        if self._pledges is not None:
+            self._pledges.wake()
 
     def _change_voters(self, now_ns: int) -> list[Effect]:
         """Advance a change of the voter set, and restart pending claims if the set switched."""
@@ -374,6 +414,7 @@ class LeaseCore:
         if peer.beat is not None and advertised_files(beat) != advertised_files(peer.beat):
             peer.files_changed_ns = now_ns
             view.on_files_changed(now_ns)
+        known_pledge = peer.pledge
         if not peer.take(beat, seq, now_ns):
             view.counters["beats_overtaken"] += 1
             return
@@ -381,7 +422,10 @@ class LeaseCore:
         view.want_era(beat.era)
         if view.voters.id == NEWCOMER:
             view.wait_like_peers(now_ns)
-        self.voters.on_beat(beat)
+        self.voters.on_beat(beat, sole=peer.pledge.sole)
+        if peer.pledge != known_pledge:
+            self._wake_pledges()
+            view.beat_soon = True  # A stopping peer waits for the acknowledgement.
         for node, echoed_seq, held_ns in beat.echoes:
             if node == self.params.node_id and echoed_seq in self._beats_sent:
                 sent_ns = self._beats_sent[echoed_seq]

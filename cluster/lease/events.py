@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Protocol
+from typing import Annotated, Protocol
 
 import msgspec
 
 from cluster.lease.settling import SETTLE_MS, Subjects, files_digest, group_subjects
-from cluster.lease.wire import AdvertisedVoters, Envelope
+from cluster.lease.wire import TERM_MAX, AdvertisedVoters, Envelope, NodeId
 from hafw.attraction import group_interfaces
 from hafw.conditions import Condition
 from hafw.config.model import (
@@ -33,6 +33,8 @@ from hafw.messages import (
 NS_PER_MS = 1_000_000
 PPM = 1_000_000
 UPSTREAM_BEATS = 3
+REBOOT_WAITS = 10
+"""A gateway that may be rebooting is awaited for this many times `lease.alone_after_s`."""
 NEWCOMER = 0
 """The id of a new node's provisional voter set, taken from cluster.yaml. Nobody votes in it."""
 FIRST_SET = 1
@@ -86,6 +88,45 @@ def is_valid_voter_set(voters: VoterSet | AdvertisedVoters) -> bool:
     return members[0] > 0 and members[-1] <= VOTER_ID_MAX and 0 <= voters.id <= SET_ID_MAX
 
 
+class PledgeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a node stores about pledged votes (`cluster.lease.pledges`).
+
+    - `term`: the node's term as a gateway.
+    - `giver`: the voter that has pledged its vote to this node for that term, or 0.
+    - `forced`: True if an operator has told this node to run alone.
+    - `to`, `to_term`: the gateway and the term for which this node has pledged its vote, or 0.
+    - `voters_id`: the voter set in which `giver` and `to` are valid.
+    - `agreed`: True if all nodes allowed pledges when they were last heard.
+    """
+
+    term: Annotated[int, msgspec.Meta(ge=1, le=TERM_MAX)] = 1
+    giver: NodeId = 0
+    forced: bool = False
+    to: NodeId = 0
+    to_term: Annotated[int, msgspec.Meta(ge=0, le=TERM_MAX)] = 0
+    voters_id: int = 0
+    agreed: bool = False
+
+    @property
+    def is_engaged(self) -> bool:
+        """True if the node does not vote by the ordinary rules."""
+        return bool(self.giver or self.forced or self.to)
+
+
+class PledgeParams(msgspec.Struct, frozen=True):
+    """The settings for pledged votes. An operator can force a node even without `enabled`."""
+
+    enabled: bool
+    absent_ns: int
+    """How long a voter must be absent before the ACTIVE gateway asks for a pledge."""
+    reboot_ns: int
+    """The same wait for a gateway that has stopped in an orderly way."""
+    leave_ns_max: int = 2000 * NS_PER_MS
+    """The longest that a stopping node waits to hand over its vote."""
+    linger_ns: int = 500 * NS_PER_MS
+    """How long a stopping node with a pledged vote waits to see whether its gateway stops too."""
+
+
 class VoterRecord(msgspec.Struct, frozen=True):
     """The voter state that a node stores on disk: the current set and the pending one.
 
@@ -96,6 +137,7 @@ class VoterRecord(msgspec.Struct, frozen=True):
     current: VoterSet
     next: VoterSet | None = None
     lost: bool = False
+    pledge: PledgeRecord = PledgeRecord()
 
     @classmethod
     def newcomer(cls, founders: VoterSet) -> VoterRecord:
@@ -124,6 +166,14 @@ def _heartbeat_segments(config: ClusterConfig, group_name: str) -> frozenset[str
         ports = config.nodes[candidate].segments
         segments &= {name for name, port in ports.items() if port.ipv4 is not None}
     return segments
+
+
+def _pledge_params(config: ClusterConfig) -> PledgeParams | None:
+    """Return the settings for pledged votes, or None in two-node mode."""
+    if config.quorum == "two-node":
+        return None
+    absent_ns = config.lease.alone_after_s * 1000 * NS_PER_MS
+    return PledgeParams(not config.lease.strict_majority, absent_ns, REBOOT_WAITS * absent_ns)
 
 
 class LeaseParams(msgspec.Struct, frozen=True):
@@ -162,6 +212,8 @@ class LeaseParams(msgspec.Struct, frozen=True):
     """True if no link carries multicast, so that each peer gets a heartbeat of its own."""
     longest_is_stored: bool = True
     """False if `longest_ns` could not be stored for the next process at the start."""
+    pledges: PledgeParams | None = None
+    """None if this node takes no part in pledges, as in two-node mode."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeaseParams:
@@ -206,6 +258,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
             unicast=all(is_unicast_link(config, node_name, link) for link in node.links),
             two_node=config.quorum == "two-node",
             files_digest=files_digest(config),
+            pledges=_pledge_params(config),
             damping=DampingParams(
                 config.damping.losses,
                 config.damping.quiet_s * 1000 * NS_PER_MS,
@@ -297,6 +350,13 @@ class VoterChangeRequested(msgspec.Struct, frozen=True):
     voters: VoterSet
 
 
+class RunAloneRequested(msgspec.Struct, frozen=True):
+    """An operator's request to make this node the sole voter. `ReplyVoters` returns `token`."""
+
+    token: str
+    dry_run: bool = False
+
+
 class MoveRequested(msgspec.Struct, frozen=True):
     """A local request to move a group. `ReplyMove` returns `token`."""
 
@@ -305,7 +365,10 @@ class MoveRequested(msgspec.Struct, frozen=True):
 
 
 class StopRequested(msgspec.Struct, frozen=True):
-    """A request to stop cleanly: close the gates, release the leases and claim no more."""
+    """A request to stop cleanly: close the gates, release the leases and claim no more.
+
+    The node still votes until `LeaseCore.may_exit` is True.
+    """
 
 
 class OwnFaults(msgspec.Struct, frozen=True):
@@ -407,6 +470,7 @@ Event = (
     | VotersPersisted
     | VotersFailed
     | VoterChangeRequested
+    | RunAloneRequested
     | MoveRequested
     | StopRequested
     | OwnFaults

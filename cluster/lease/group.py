@@ -206,7 +206,7 @@ class GroupCore:
             view.counters["not_a_candidate"] += 1
             return []
         waives_era = view.waives_era(ask, now_ns)
-        if not (waives_era or view.may_vote(now_ns)):
+        if not (waives_era or view.may_vote(now_ns)) or not view.may_vote_for(sender):
             view.counters["votes_withheld"] += 1
             return []
         answer: Message
@@ -406,7 +406,7 @@ class GroupCore:
         self.role.update(now_ns)
         if not self._view.params.gateway:
             return effects  # A witness only votes.
-        if self._view.pair is not None:
+        if self._view.pair is not None or self._view.pledge.sole:
             effects += self.grant_alone(now_ns)
         if self.proposer.claim is not None:
             effects += self._advance_claim(now_ns)

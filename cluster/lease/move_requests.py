@@ -246,7 +246,7 @@ class MoveRouter:
             return (
                 "no majority of the voters is reachable and may vote (unreachable, or just "
                 f"started: nodes {', '.join(map(str, silent)) or 'none'}), and without it two "
-                "nodes could be ACTIVE; nothing overrides that"
+                "nodes could be ACTIVE. If the other gateways are off: hafwctl node run-alone"
             )
         return ""
 

@@ -221,7 +221,7 @@ class Proposer:
 
     def grant_alone(self, now_ns: int) -> Claim | None:
         """Grant our latest request if our own vote is enough. Return the claim if it extends."""
-        if self._needed(now_ns) > 1:
+        if not self._own_vote_suffices(now_ns):
             return None
         for claim in (self.claim, self.held):
             if claim is not None and claim.requests:
@@ -234,7 +234,9 @@ class Proposer:
     def promise_alone(self, now_ns: int) -> list[Effect]:
         """Complete the prepare phase if our own vote has become enough since the claim began."""
         claim = self.claim
-        if claim is None or claim.phase is not ClaimPhase.PREPARE or self._needed(now_ns) > 1:
+        if claim is None or claim.phase is not ClaimPhase.PREPARE:
+            return []
+        if not self._own_vote_suffices(now_ns):
             return []
         return self._count_promises(claim, now_ns)
 
@@ -269,16 +271,16 @@ class Proposer:
         """Add our own promise if it completes a majority, and then start the propose phase."""
         view = self._view
         own = view.params.node_id
-        others = len(claim.promises) - (own in claim.promises)
+        with_own = view.votes({*claim.promises, own})
         needed = self._needed(now_ns)
-        if others >= needed - 1 and own not in claim.promises and view.may_vote(now_ns):
+        if with_own >= needed and own not in claim.promises and view.may_vote(now_ns):
             ask = LeasePrepare(self._group, claim.epoch)
             answer = self._acceptor.prepare(own, ask, era=view.era, now_ns=now_ns)
             if isinstance(answer, Promise):
                 claim.promises[own] = answer
             elif answer.promised > claim.epoch:
                 claim.refused = True
-        if len(claim.promises) < needed:
+        if view.votes(claim.promises) < needed:
             return []
         claim.succeeds = max(promise.last_epoch for promise in claim.promises.values())
         claim.contiguous = self._is_contiguous(claim)
@@ -292,9 +294,9 @@ class Proposer:
         """Add our own grant if it completes a majority. Return the claim if its lease extends."""
         view = self._view
         own = view.params.node_id
-        others = len(request.voters) - (own in request.voters)
+        with_own = view.votes({*request.voters, own})
         needed = self._needed(now_ns)
-        if others >= needed - 1 and own not in request.voters:
+        if with_own >= needed and own not in request.voters:
             ask = Propose(self._group, claim.epoch, number, request.lease_ns, claim.opened)
             answer = self._own_answer(ask, now_ns)
             if isinstance(answer, LeaseAccepted):
@@ -303,7 +305,7 @@ class Proposer:
                 # We were outbid, or won while our acceptor was in its start-up wait and the era
                 # has risen since.
                 claim.refused = True
-        if len(request.voters) < needed:
+        if view.votes(request.voters) < needed:
             return None
         deadline_ns = self.deadline_of(request, now_ns)
         # This request makes all earlier ones obsolete.
@@ -333,6 +335,10 @@ class Proposer:
         if view.may_vote(now_ns):
             return self._acceptor.propose(own, ask, era=view.era, now_ns=now_ns)
         return None
+
+    def _own_vote_suffices(self, now_ns: int) -> bool:
+        """Return True if this node needs no other vote than its own."""
+        return self._view.pledge.sole or self._needed(now_ns) == 1
 
     def _needed(self, now_ns: int) -> int:
         """Return the number of votes needed now: a majority, or 1 for a node that is alone."""
@@ -377,13 +383,14 @@ class Proposer:
 
     def _is_contiguous(self, claim: Claim) -> bool:
         """Return True if the promises show that no other node has held the group since we did."""
-        if len(claim.promises) < self._view.majority:
+        if self._view.votes(claim.promises) < self._view.majority:
             return False
         if self.held is not None and self.held.opened and not self.held.alone:
             return True  # Our gate is open and a majority promised, so nobody succeeded us.
-        remembering = [p for p in claim.promises.values() if p.last_epoch and p.last_in_set]
-        if len(remembering) < self._view.majority:
+        voters = [node for node, p in claim.promises.items() if p.last_epoch and p.last_in_set]
+        if self._view.votes(voters) < self._view.majority:
             return False
+        remembering = [claim.promises[node] for node in voters]
         top = max(remembering, key=lambda promise: promise.last_epoch)
         if top.last_epoch in self._was_own:
             return self._was_own[top.last_epoch]

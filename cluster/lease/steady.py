@@ -210,6 +210,7 @@ class SteadyState:
         return (
             view.pair is None  # Two-node mode acts on silence, so it needs all paths.
             and view.may_vote(now_ns)
+            and not view.pledge.is_engaged  # Pulses count votes by the ordinary rules.
             and view.era_wanted <= view.era
             and now_ns >= view.heavy_until_ns
             and self._voters.idle

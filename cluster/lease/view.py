@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 import msgspec
 
@@ -25,6 +25,7 @@ from cluster.lease.two_node import PeerSilenceTimer, would_hear_peer
 from cluster.lease.unicast import messages_for
 from cluster.lease.wire import (
     ECHOES_MAX,
+    NO_PLEDGE,
     REASON_CHARS_MAX,
     AdvertisedVoters,
     Beat,
@@ -32,14 +33,17 @@ from cluster.lease.wire import (
     GroupBeat,
     LeasePrepare,
     Message,
+    PledgeReport,
     Propose,
     advertised_burdens,
     advertised_files,
     advertised_limits,
+    advertised_pledge,
     advertised_routes,
     burden_echo,
     limits_echo,
     multicast_echo,
+    pledge_echo,
     receives_multicast_of,
     routes_echo,
 )
@@ -79,6 +83,8 @@ class PeerView(msgspec.Struct):
     """True if the peer gets a unicast copy of each datagram that is sent to all nodes."""
     pulse_number: int = 0
     """The number of this session's last pulse. Lower ones are replays."""
+    pledge: PledgeReport = NO_PLEDGE
+    """The peer's part in pledges, from its last heartbeat."""
 
     def saw_round_trip(self, took_ns: int, now_ns: int) -> None:
         """Record the latest round-trip time to this peer."""
@@ -92,6 +98,7 @@ class PeerView(msgspec.Struct):
         self.beat_seq = -1
         self.echoed_ns = None
         self.pulse_number = 0
+        self.pledge = NO_PLEDGE
         self.groups = {}
         self.burdens = {}
 
@@ -106,6 +113,7 @@ class PeerView(msgspec.Struct):
         self.beat_ns = now_ns
         self.groups = {group.group: group for group in beat.groups}
         self.routes = advertised_routes(beat)
+        self.pledge = advertised_pledge(beat, sender=self.node_id)
         # Most heartbeats have only one entry for node 0, and so no burdens to decode.
         if self.burdens or (len(beat.echoes) > 1 and not beat.echoes[-2][0]):
             self.burdens = advertised_burdens(beat)
@@ -171,6 +179,8 @@ class NodeView:
         self.pair = PeerSilenceTimer(params, now_ns) if params.two_node else None
         self.flaps = FlapWatch(self)
         self._request = 0
+        self.pledge = NO_PLEDGE
+        """This node's part in pledges, which `cluster.lease.pledges` keeps up to date."""
 
     def use_voters(self, voters: VoterSet) -> None:
         """Make `voters` the current voter set, for requesting, counting and casting votes."""
@@ -178,7 +188,12 @@ class NodeView:
         self.advertised_voters = AdvertisedVoters(voters.id, voters.members)
         self.voters_hash = voters.hash
         self.majority = voters.majority
-        self.is_voter = self.params.node_id in voters.members and voters.id > NEWCOMER
+
+    @property
+    def is_voter(self) -> bool:
+        """True if this node is a member of the current voter set."""
+        voters = self.advertised_voters
+        return self.params.node_id in voters.members and voters.id > NEWCOMER
 
     # ---- alone with one peer ------------------------------------------------------------------
 
@@ -242,6 +257,20 @@ class NodeView:
 
     # ---- voting -------------------------------------------------------------------------------
 
+    def votes(self, voters: Collection[int]) -> int:
+        """Return how many votes these voters have for a lease of this node (ADR 0054)."""
+        pledge = self.pledge
+        if self.params.node_id in voters:
+            if pledge.sole:
+                return max(len(voters), self.majority)
+            if pledge.to and pledge.to not in voters:
+                return len(voters) - 1
+        return len(voters)
+
+    def may_vote_for(self, peer: int) -> bool:
+        """Return False if this node's vote is pledged to another gateway than `peer`."""
+        return self.pledge.to in (0, peer)
+
     def may_vote(self, now_ns: int) -> bool:
         """Return True if this node may vote for a new lease.
 
@@ -285,7 +314,9 @@ class NodeView:
         """Return True if this node may hold groups: a voting gateway that is in service."""
         if not (self.params.gateway and self.is_voter and self.era_durable):
             return False
-        return not (self.stopping or self.params.node_id in self.standing.out)
+        # Without a majority, Raft cannot end the maintenance of a gateway that must run alone.
+        is_out = self.params.node_id in self.standing.out and not self.pledge.forced
+        return not (self.stopping or is_out)
 
     def order(self, group: GroupParams) -> tuple[int, ...]:
         """Return the group's candidates, best first: the order from Raft, else the configured."""
@@ -294,11 +325,13 @@ class NodeView:
 
     def voters_ready(self, group: int, now_ns: int) -> bool:
         """Return True if enough reachable voters are ready to vote to grant the group's lease."""
-        ready = int(self.may_vote(now_ns))
+        own = self.params.node_id
+        ready = [own] if self.may_vote(now_ns) else []
         for peer in self.peers.values():
-            if peer.beat is not None and peer.beat.votes and self._is_reachable(peer, now_ns):
-                ready += self.in_set(peer)
-        return ready >= self.needed(group, now_ns, holding=False)
+            votes = peer.beat is not None and peer.beat.votes and peer.pledge.to in (0, own)
+            if votes and self._is_reachable(peer, now_ns) and self.in_set(peer):
+                ready.append(peer.node_id)
+        return self.votes(ready) >= self.needed(group, now_ns, holding=False)
 
     def counts(self, node: int) -> bool:
         """Return True if `node` is a member of the current voter set."""
@@ -687,10 +720,16 @@ class NodeView:
         heard = [peer.node_id for peer in self.peers.values() if peer.multicast_arrives]
         wait_ns = self.own_wait_ns(now_ns)
         has_long_leases = wait_ns > self.params.restart_wait_ns
-        if heard or terms or has_long_leases:
+        has_room = len(self.peers) + 4 + len(self.params.groups) <= ECHOES_MAX
+        has_pledge = has_room and self.pledge != NO_PLEDGE
+        if heard or terms or has_long_leases or has_pledge:
             echoes.append(multicast_echo(self.params.node_id, heard, terms))
         if has_long_leases:
             echoes.append(limits_echo(self.params.node_id, self.params.longest_ns, wait_ns))
+        elif has_pledge:
+            echoes.append(limits_echo(self.params.node_id, 0, 0))
+        if has_pledge:
+            echoes.append(pledge_echo(self.params.node_id, self.pledge))
         if self.params.gateway:
             echoes.append(routes_echo(self.fitness.routes, self.params.files_digest))
             if self.fitness.burdens and self._has_room_for_burdens():

@@ -37,6 +37,9 @@ moves up from a set that has one. Two sets with a majority each are therefore im
 voter in both could not have moved from either to the other. While too many voters of n are
 unreachable, neither (a) nor (b) may apply, and the current set stays until they return.
 
+A node that gives or counts a pledge stores no next set until the pledge has ended, and a sole
+voter readmits a `lost` node (`cluster.lease.pledges`).
+
 Raft and the operator decide which change is wanted. None of the above depends on them.
 
 Founding: how set 1 is created
@@ -85,6 +88,7 @@ from cluster.lease.events import (
     NS_PER_MS,
     Effect,
     PersistVoters,
+    PledgeRecord,
     VoterRecord,
     is_valid_voter_set,
 )
@@ -110,7 +114,10 @@ def founders_missing(view: NodeView, now_ns: int) -> list[int]:
 
 
 def _agrees_to_found(peer: PeerView, members: tuple[int, ...]) -> bool:
-    """Return True if the peer advertises set 0 or 1 with these members and no next set."""
+    """Return True if the peer advertises set 0 or 1 with these members and no next set.
+
+    A peer that may count a pledge does not agree, because this node may have forgotten making it.
+    """
     beat = peer.beat
     return (
         beat is not None
@@ -118,6 +125,8 @@ def _agrees_to_found(peer: PeerView, members: tuple[int, ...]) -> bool:
         and beat.voters.id in (NEWCOMER, FIRST_SET)
         and beat.voters.members == members
         and beat.next is None
+        and peer.pledge.term > 0
+        and not peer.pledge.sole
     )
 
 
@@ -201,6 +210,8 @@ class VoterChange:
     def __init__(self, record: VoterRecord, view: NodeView, acceptors: list[Acceptor]) -> None:
         self.record = record
         """The content of the voters file."""
+        self.pledge = record.pledge
+        """The part of the file that `cluster.lease.pledges` wants to be stored."""
         self.error = ""
         """Why the file could not be written, or empty."""
         self.settles_ns: int | None = None
@@ -226,6 +237,16 @@ class VoterChange:
     def next(self) -> VoterSet | None:
         """The pending voter set that this node has stored on disk, or None."""
         return self._view.voters_next
+
+    @property
+    def is_stable(self) -> bool:
+        """True if the current set is on disk, and no other set is stored, requested or known."""
+        return self._free() and self._higher is None and self.record.current == self._view.voters
+
+    @property
+    def is_writing(self) -> bool:
+        """True while a write of the voters file is in progress."""
+        return self._writing
 
     def _find_next(self) -> None:
         """Recompute the view's pending set after the stored record or the current set changed."""
@@ -270,8 +291,16 @@ class VoterChange:
         self._asked, self.idle = voters, False
         return ""
 
-    def on_beat(self, beat: Beat) -> None:
-        """Learn a newer, pending or rival voter set from a verified peer's heartbeat."""
+    def store_pledge(self, pledge: PledgeRecord) -> None:
+        """Have the next write of the voters file include this record."""
+        self.pledge = pledge
+        self.idle = False
+
+    def on_beat(self, beat: Beat, *, sole: bool = False) -> None:
+        """Learn a newer, pending or rival voter set from a verified peer's heartbeat.
+
+        `sole` is True if that peer is the sole voter.
+        """
         own = self._view.voters
         if (beat.voters, beat.next) == self.advertised():
             return  # The peer's sets equal ours.
@@ -285,6 +314,7 @@ class VoterChange:
             own.id == NEWCOMER
             and beat.voters.id in (NEWCOMER, FIRST_SET)
             and beat.voters.members == own.members
+            and not sole
         ):
             return  # The peer may found set 1 with us.
         if beat.voters.id > own.id:
@@ -316,7 +346,7 @@ class VoterChange:
         self._find_next()
         self._writing, self.error, self.idle = False, "", False
         self._view.beat_soon = True
-        if self._asked is not None and self._asked.id <= record.current.id + 1:
+        if self._asked is not None and self._asked.id <= (record.next or record.current).id:
             self._asked = None
 
     def on_failed(self, error: str, now_ns: int) -> None:
@@ -331,9 +361,11 @@ class VoterChange:
         """Advance the change. Return whether the current set just switched, and any write."""
         switched = self._follow() or self._settle(now_ns) or self._found()
         wanted = self._wanted(now_ns)
+        if wanted.pledge != self.pledge:
+            wanted = replace(wanted, pledge=self.pledge)
         as_wanted = wanted is self.record or wanted == self.record
         rests = self.next is None and self._higher is None and self._view.voters.id > NEWCOMER
-        self.idle = as_wanted and rests
+        self.idle = as_wanted and rests and self._asked is None
         if as_wanted or self._writing or now_ns < self._retry_ns:
             return switched, []
         self._writing = True
@@ -503,12 +535,16 @@ class VoterChange:
             if self._founding_set is None and self._may_found(now_ns):
                 self._founding_set = first_set(view)
             return self.record if self._founding_set is None else VoterRecord(self._founding_set)
-        follows = self._asked or self._winning_rival()
+        follows = None if self._awaits_pledge() else self._asked or self._winning_rival()
         if follows is not None and is_valid_successor(view.voters, follows):
             return VoterRecord(view.voters, follows, lost)
         if self.record.current is not view.voters and self.record.current != view.voters:
             return VoterRecord(view.voters, None, lost)
         return self.record if self.record.lost == lost else replace(self.record, lost=lost)
+
+    def _awaits_pledge(self) -> bool:
+        """Return True if a pledge must end before this node stores a next set."""
+        return self.pledge.is_engaged or self._view.pledge.sole
 
     def _winning_rival(self) -> VoterSet | None:
         """Return the rival set that must replace our pending set (rule 6), or None."""

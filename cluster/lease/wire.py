@@ -20,6 +20,7 @@ import hashlib
 import hmac
 import struct
 from collections.abc import Collection, Iterable
+from functools import lru_cache
 from typing import Annotated
 
 import msgspec
@@ -39,6 +40,8 @@ DATAGRAM_BYTES_MAX = 8192
 """Larger datagrams are dropped unread. 15 groups with reasons need less than 2,500 bytes."""
 REASON_CHARS_MAX = 80
 ECHOES_MAX = 64
+TERM_BITS = 48
+TERM_MAX = (1 << TERM_BITS) - 1
 _COST_BITS = WEIGHT_BITS + EXTENT_BITS + DIGEST_BITS
 _ROUTE_BITS = {4: 1, 6: 2}
 _ROUTES = tuple(
@@ -104,7 +107,8 @@ class Beat(LeaseMessageBase, frozen=True, tag="b"):
     acceptor may vote, and `able` if it may hold groups. `echoes` measures round trips: each entry
     is (node, seq of that node's last heartbeat, nanoseconds since it arrived). An entry for the
     sender itself names the peers whose multicast it receives (`multicast_echo`), and a second one
-    its limits for long leases (`limits_echo`). The entries for node 0 come last.
+    its limits for long leases (`limits_echo`). A third has its part in pledges (`pledge_echo`).
+    The entries for node 0 come last.
     The first of them carries the sender's default routes (`routes_echo`), and each further one
     its faults in one group (`burden_echo`).
     """
@@ -155,6 +159,63 @@ def advertised_limits(beat: Beat | None, *, sender: int) -> tuple[int, int]:
     """Return the durations in a heartbeat's `limits_echo`, or zeros if there is none."""
     own = [echo for echo in beat.echoes if echo[0] == sender] if beat else []
     return own[1][1:] if len(own) > 1 else (0, 0)
+
+
+class PledgeReport(msgspec.Struct, frozen=True, gc=False):
+    """A node's part in pledges (`cluster.lease.pledges`). The defaults describe an older release.
+
+    - `term`: its term as a gateway, or 0 while leases of an earlier term may still run.
+    - `to`: the gateway to which its vote is pledged, or 0.
+    - `to_term`: that gateway's term, or 0 while the pledge may not be counted yet.
+    - `willing`: whether its cluster.yaml allows pledges.
+    - `asks`: whether it wants to become or stay the sole voter.
+    - `sole`: whether its own vote is enough. `forced` is True if an operator has decided that.
+    - `wants_back`: whether it asks for the end of its pledge.
+    - `leaving`: whether it is stopping in an orderly way.
+    """
+
+    term: int = 1
+    to: int = 0
+    to_term: int = 0
+    willing: bool = False
+    asks: bool = False
+    sole: bool = False
+    forced: bool = False
+    wants_back: bool = False
+    leaving: bool = False
+
+    @property
+    def is_engaged(self) -> bool:
+        """True if the node gives, wants or counts a pledge, or is giving one back."""
+        return bool(self.to or self.asks or self.sole or not self.term)
+
+
+NO_PLEDGE = PledgeReport()
+_PLEDGE_FLAGS = ("willing", "asks", "sole", "forced", "wants_back", "leaving")
+
+
+@lru_cache(maxsize=16)
+def pledge_echo(sender: int, report: PledgeReport) -> tuple[int, int, int]:
+    """Encode a `PledgeReport` as a `Beat.echoes` entry, which older releases ignore.
+
+    The entry must follow `limits_echo`. Each number has a term above its lowest byte. That byte
+    holds the flags in the first number, and the gateway in the second.
+    """
+    flags = sum(getattr(report, name) << bit for bit, name in enumerate(_PLEDGE_FLAGS))
+    return sender, report.term << 8 | flags, report.to_term << 8 | report.to
+
+
+def advertised_pledge(beat: Beat, *, sender: int) -> PledgeReport:
+    """Return the report in a heartbeat's `pledge_echo`, or `NO_PLEDGE` if there is none."""
+    own = [echo for echo in beat.echoes if echo[0] == sender]
+    return _decode_pledge(own[2][1], own[2][2]) if len(own) > 2 else NO_PLEDGE
+
+
+@lru_cache(maxsize=64)
+def _decode_pledge(first: int, second: int) -> PledgeReport:
+    """Return the report in the two numbers of a `pledge_echo`."""
+    flags = {name: bool(first >> bit & 1) for bit, name in enumerate(_PLEDGE_FLAGS)}
+    return PledgeReport(first >> 8 & TERM_MAX, second & 0xFF, second >> 8 & TERM_MAX, **flags)
 
 
 def routes_echo(families: Collection[int], files_digest: int = 0) -> tuple[int, int, int]:

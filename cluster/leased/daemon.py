@@ -59,6 +59,7 @@ from cluster.lease.events import (
     ReplyMove,
     ReplyVoters,
     RequestPosition,
+    RunAloneRequested,
     SendEnvelope,
     SendPulse,
     SetGate,
@@ -125,6 +126,7 @@ from hafw.messages import (
     PositionReply,
     PositionRequest,
     RestAllowed,
+    RunAloneRequest,
     StatusRequest,
     SyncBeacon,
     VotersReply,
@@ -211,6 +213,8 @@ def local_event(message: LeasedMessage, sender: str, now_ns: int) -> Event | Non
             return HeavyWorkUntil(now_ns + int(for_s * 1000) * NS_PER_MS)
         case VotersRequest(number, members):
             return VoterChangeRequested(sender, VoterSet(id=number, members=tuple(members)))
+        case RunAloneRequest(dry_run):
+            return RunAloneRequested(sender, dry_run)
         case StatusRequest() | ConfigureRequest():
             return None
         case MoveReply() | VotersReply() | ConfigureReply() | LeasedStatus():
@@ -373,7 +377,7 @@ class Leased:
     # ---- the loop -----------------------------------------------------------------------------
 
     def run(self, before_threads: Callable[[], None] = lambda: None) -> None:
-        """Run the loop until SIGTERM or SIGINT, then release the leases.
+        """Run the loop until SIGTERM or SIGINT, then release the leases and hand over the vote.
 
         `before_threads` is called as soon as nothing needs root any longer. If the gate
         disappears, the leases are released and StateError is raised.
@@ -397,6 +401,9 @@ class Leased:
             self._executor.start(set_helper_priority)
             wrong = ""
             while not self._stopping and not wrong:
+                wrong = self._iterate(collector)
+            self._execute(self._core.handle(StopRequested(), now_ns=now_boottime_ns()))
+            while not wrong and not self._core.may_exit(now_ns=now_boottime_ns()):
                 wrong = self._iterate(collector)
             self._execute(self._core.handle(StopRequested(), now_ns=now_boottime_ns()))
             self._log_event("stopped", reason=wrong)

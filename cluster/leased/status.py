@@ -192,6 +192,7 @@ def _conditions(core: LeaseCore, now_ns: int, delay: LoopDelay) -> Iterator[Cond
     if core.era_error:
         yield leased.ERA_FILE_UNWRITABLE(error=core.era_error)
     yield from _voter_conditions(core, now_ns)
+    yield from _pledge_conditions(core, now_ns)
     yield from view.fitness.conditions()
     yield from dict.fromkeys(
         leased.OPTIONAL_SEGMENT_FAULT(segment=fault.segment, reason=fault.condition.text)
@@ -227,6 +228,20 @@ def _voter_conditions(core: LeaseCore, now_ns: int) -> Iterator[Condition]:
         yield leased.VOTERS_FILE_UNWRITABLE(error=change.error)
     if change.rival is not None and change.next is not None:
         yield leased.VOTER_SETS_CONFLICT(next_voter_set=change.rival.id, voter_set=voter_set)
+
+
+def _pledge_conditions(core: LeaseCore, now_ns: int) -> Iterator[Condition]:
+    """Yield the sole voter, and any unreachable gateway that a reachable node's vote waits for."""
+    view = core.view
+    label = core.params.label
+    reports = {peer.node_id: peer.pledge for peer in view.alive_peers(now_ns)}
+    reports[core.params.node_id] = view.pledge
+    for node, report in reports.items():
+        if report.sole:
+            kind = leased.RUNS_ALONE if report.forced else leased.SOLE_VOTER
+            yield kind(peer=label(node))
+        if report.to and report.to not in reports:
+            yield leased.VOTE_PLEDGED(observer=label(node), peer=label(report.to))
 
 
 def _group_conditions(core: LeaseCore, index: int, now_ns: int) -> Iterator[Condition]:

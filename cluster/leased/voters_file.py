@@ -15,11 +15,13 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.lease.events import NEWCOMER, VoterRecord, is_valid_voter_set
+from cluster.lease.events import NEWCOMER, PledgeRecord, VoterRecord, is_valid_voter_set
 from cluster.leased.era_file import write_durable
 from hafw.config.model import VoterSet
 
-VERSION = 1
+VERSION = 2
+"""The version of a file with a pledge, which an older release must not ignore."""
+_PLAIN_VERSION = 1
 _FILE_BYTES_MAX = 4096
 
 
@@ -33,7 +35,7 @@ class _Set(msgspec.Struct, frozen=True):
 class _Version(msgspec.Struct, frozen=True):
     """Only the version field of the file, which is decoded before the rest."""
 
-    version: int = VERSION
+    version: int = _PLAIN_VERSION
 
 
 class _File(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -46,7 +48,8 @@ class _File(msgspec.Struct, frozen=True, omit_defaults=True):
     current: _Set
     next: _Set | None
     lost: bool
-    version: int = VERSION
+    version: int = _PLAIN_VERSION
+    pledge: PledgeRecord = PledgeRecord()
 
 
 def read_voters(path: Path, founders: VoterSet, *, first_start: bool) -> tuple[VoterRecord, str]:
@@ -89,7 +92,9 @@ def encode_voters(record: VoterRecord) -> bytes:
         return _Set(voters.id, list(voters.members))
 
     follows = None if record.next is None else plain(record.next)
-    text = msgspec.json.encode(_File(plain(record.current), follows, record.lost))
+    version = VERSION if record.pledge.is_engaged else _PLAIN_VERSION
+    file = _File(plain(record.current), follows, record.lost, version, record.pledge)
+    text = msgspec.json.encode(file)
     return b"%s\n%08x\n" % (text, zlib.crc32(text))
 
 
@@ -115,4 +120,4 @@ def _decode(content: bytes) -> VoterRecord:
         return found
 
     follows = None if file.next is None else checked(file.next)
-    return VoterRecord(checked(file.current), follows, file.lost)
+    return VoterRecord(checked(file.current), follows, file.lost, file.pledge)

@@ -118,7 +118,8 @@ class Newcomer:
 
     def bring_in(self, *, by_hand: bool, minutes: int) -> None:
         """Give the machine its files, and make it an online voter. Raises HafwError."""
-        if self._has_fixed_voters:  # Raft has no leader until both gateways run.
+        if self._has_fixed_voters or self._is_readmitted():
+            # Raft may have no leader until the new machine runs.
             self._hand_over_files(by_hand=by_hand, minutes=minutes)
             self._set_online()
             return
@@ -130,6 +131,10 @@ class Newcomer:
         # The vote comes last, because a node that votes is taken to be complete.
         self._set_online()
         self._change_vote("yes")
+
+    def _is_readmitted(self) -> bool:
+        """Return True if a sole voter will readmit this voter's new machine (ADR 0054)."""
+        return self.is_voter() and ask_leased(self._scope)[1].sole_voter not in ("", self.name)
 
     def _peer(self) -> PeerStatus | None:
         """Return what the node's heartbeats say, or None if none arrive."""

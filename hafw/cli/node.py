@@ -238,6 +238,36 @@ def leave(
         wait_for_change(scope, voting, add=False, wait_s=wait_s)
 
 
+@node.command("run-alone")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option(
+    "--listen",
+    "listen_s",
+    type=click.IntRange(0, 600),
+    metavar="SECONDS",
+    help="Listen this long for another ACTIVE gateway. The default is one second more than "
+    "`lease.announce_interval_s`.",
+)
+@scope_options
+@change_options
+def run_alone(yes: bool, listen_s: int | None, node: str | None, config_file: Path | None) -> None:
+    """Let this gateway forward without a majority, in an emergency.
+
+    Use the command only if the other gateways are switched off or destroyed. If one of them is
+    merely cut off, both forward (split brain). The command first listens for an ACTIVE gateway,
+    and asks for confirmation. Replicated connections continue. The gateway runs alone, also after
+    a reboot, until it reaches a majority of the voters again.
+    """
+    require_root()
+    from hafw.cli import run_alone as steps
+    from hafw.cli.members import running_config
+
+    scope = find_scope(node, config_file)
+    own_node(scope)
+    running_gateway(scope)
+    steps.run_alone(scope, running_config(scope), listen_s=listen_s, yes=yes)
+
+
 @node.command()
 @click.argument("name", metavar="NODE")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")

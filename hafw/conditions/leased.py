@@ -114,6 +114,27 @@ VOTER_SET_CHANGING = Kind(
     "voter set {voter_set} ({peers}) follows, stored by {stored_by}: [{settled}in force in "
     "{left_s:.1f} s|majorities of both sets have not stored it yet]",
 )
+SOLE_VOTER = Kind(
+    "sole_voter",
+    WARNING,
+    "a voter is absent, so {peer} may forward without a majority; no gateway takes over by itself "
+    "if {peer} fails",
+    "start or replace the absent node; full voting then returns by itself",
+)
+RUNS_ALONE = Kind(
+    "runs_alone",
+    WARNING,
+    "{peer} was told to run alone: if other nodes run where it cannot reach them, two gateways "
+    "may forward (split brain)",
+    "connect the other nodes before you start them; full voting then returns by itself",
+)
+VOTE_PLEDGED = Kind(
+    "vote_pledged",
+    FAILURE,
+    "{observer} has pledged its vote to {peer}, which is unreachable and may be forwarding alone",
+    "start {peer}; if it stays off and no gateway forwards, on a gateway: "
+    "`hafwctl node run-alone`",
+)
 TWO_NODE_QUORUM = Kind(
     "two_node_quorum",
     NOTE,

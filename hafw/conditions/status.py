@@ -12,7 +12,7 @@ _BY_LEASED = {"daemon": "leased"}
 _START_VOTERS = (
     "[a majority of the {voters} voters is needed, and {observer} receives no heartbeats from "
     "{peers: and }: if they run, check the links and the packet filter of {observer}; otherwise "
-    "start them]"
+    "start them. If they are lost, on a gateway: `hafwctl node run-alone`]"
 )
 
 NO_ACTIVE_NODE = Kind(
@@ -25,7 +25,7 @@ NO_ACTIVE_NODE = Kind(
 NO_MAJORITY = Kind(
     "no_majority",
     FAILURE,
-    "not known who is ACTIVE: {peer} cannot reach a majority of the voters",
+    "not known who is ACTIVE: {peer} cannot reach a majority of the voters, and is not forwarding",
     _START_VOTERS,
     subject=Subject.GROUP,
 )

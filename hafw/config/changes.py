@@ -121,6 +121,8 @@ RULES: dict[str, Rule] = {
     "lease.port": _APART,
     "lease.multicast": _AT_START,
     "lease.announce_interval_s": _AT_START,
+    "lease.alone_after_s": _AT_START,
+    "lease.strict_majority": _AT_START,
     "sync.port": _APART,
     "sync.snapshot_port": _APART,
     "sync.multicast": _AT_START,

@@ -1410,6 +1410,19 @@ class LeaseConfig(Model):
         le=60,
         description="The interval at which the ACTIVE node announces the virtual MAC.",
     )
+    alone_after_s: int = Field(
+        60,
+        ge=1,
+        le=86_400,
+        description="When one of three voters has been absent for this long, the other two agree "
+        "that the ACTIVE gateway may continue alone. A gateway that was stopped in an orderly way "
+        "gets ten times as long, because it may be rebooting.",
+    )
+    strict_majority: bool = Field(
+        False,
+        description="Always require a majority of the voters. Traffic then stops when two of "
+        "three nodes are down, but any two nodes restore it without a command.",
+    )
 
     @property
     def longest_ms(self) -> int:

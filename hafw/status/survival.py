@@ -120,6 +120,7 @@ class _ClusterView:
         voters = config.voters.members if leased.voters is None else leased.voters.members
         self._members = [config.node_name(node_id) for node_id in voters]
         self._two_node = leased.two_node
+        self._sole_voter = leased.sole_voter
         self._majority = 1 if self._two_node else len(voters) // 2 + 1
 
     def losses(
@@ -142,7 +143,9 @@ class _ClusterView:
     ) -> SurvivalVerdict:
         """Return whether the group would survive the loss of these nodes."""
         left = [name for name in self._members if name not in lost and self._can_vote(name)]
-        if len(left) < self._majority:
+        if self._sole_voter in lost:
+            return SurvivalVerdict(False, f"no quorum without {self._sole_voter}, the sole voter")
+        if len(left) < self._majority and self._sole_voter not in left:
             there = ", ".join(left) or "nobody"
             return SurvivalVerdict(
                 False, f"no quorum: {there} of {len(self._members)} voters would vote"
@@ -161,7 +164,7 @@ class _ClusterView:
 
     def _lacks_votes(self, name: str, lost: Collection[str]) -> SurvivalVerdict | None:
         """Return a verdict unless a node and a majority have shown that they hear each other."""
-        if self._majority == 1:
+        if self._majority == 1 or name == self._sole_voter:
             return None
         voters = {voter for voter in self._members if voter not in lost and self._can_vote(voter)}
         involved = voters | {name}

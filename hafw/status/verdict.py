@@ -247,12 +247,14 @@ def _no_holder(tables: StatusTables) -> Condition:
 
 def _minorities(tables: StatusTables) -> list[_Minority]:
     """Return the asked nodes, best connected first, if none reaches a majority of the voters."""
+    if any(row.get("code") == leased.TWO_NODE_QUORUM.code for row in tables["notes"]):
+        return []
     found = []
     for row in tables["lease"]:
         voters = row["voters"] or []
         peers = {at["peer"] for at in tables["peers"] if at["node"] == row["node"] and at["alive"]}
         missing = [name for name in voters if name != row["node"] and name not in peers]
-        if len(voters) <= 2 or 2 * len(missing) < len(voters):
+        if not voters or 2 * len(missing) < len(voters):
             return []
         found.append(_Minority(row["node"], len(voters), missing))
     return sorted(found, key=lambda at: (len(at.unreachable), at.node))

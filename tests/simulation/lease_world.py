@@ -51,6 +51,8 @@ class World(Engine):
     """Whether the nodes may renew their leases with pulses."""
     unicast = False
     """Whether each peer gets a heartbeat of its own."""
+    pledges = None
+    """The settings for pledged votes, for the nodes that start from now on."""
     no_restart_wait = False
     loss_of_voters_unnoticed = False
 
@@ -100,6 +102,7 @@ class World(Engine):
             unicast=self.unicast,
             two_node=self.two_node,
             damping=self.damping,
+            pledges=self.pledges,
             earlier_lease_ns=node.disk_longest_ns,
         )
         now_ns = node.local(self.now)

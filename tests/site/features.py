@@ -215,6 +215,7 @@ def public_server(files):
 # A node cannot talk to a peer that uses other ports or addresses, so these are never edited.
 key(None, "name", "branch-office")
 key(None, "lease.port", 7420)
+key(None, "lease.strict_majority", True, chance=0.4, unreleased=True)
 key(None, "lease.multicast", "224.0.0.142")
 key(None, "sync.port", 7421)
 key(None, "sync.snapshot_port", 7422)

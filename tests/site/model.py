@@ -231,11 +231,23 @@ class State:
         It cannot if a gateway returns with an old policy and finds no peer that has the new one.
         Nor can it if routed gateways have no link between them, over which they relay and vote.
         """
+        if self._depends_on_a_pledge:
+            return False
         pairs = combinations(self.present_gateways if self.routed_segments else (), 2)
         if not all(self.linked(*pair) for pair in pairs):
             return False
         can_catch_up = self.is_manageable and not self.behind & {*self.present}
         return len(self.failures) <= FAULTS_MAX and (can_catch_up or not self.behind)
+
+    @property
+    def _depends_on_a_pledge(self):
+        """True if no two of three nodes hear each other, so that only a sole voter could forward.
+
+        Whether there is one depends on the time between the faults, which the model does not know.
+        """
+        if len(self.nodes) != 3 or "lease.strict_majority" in self.features:
+            return False
+        return not any(self.hears(*pair) for pair in combinations(self.present, 2))
 
     def caught_up(self):
         """Return the state after the gateways that have returned have fetched the policy."""

@@ -194,6 +194,8 @@ def _timers(n):
             "lease_ms": 1000 - 50 * n,
             "multicast": f"224.0.0.15{n}",
             "announce_interval_s": 5 + n,
+            "alone_after_s": 60 + n,
+            "strict_majority": n == 1,
         },
         "sync": {
             "multicast": f"239.192.74.2{n}",

@@ -35,7 +35,7 @@ CHANGES = {
     "node drain", "node join", "node leave", "node maintenance", "node online", "node undamp",
     "policy apply", "policy confirm", "policy rollback", "policy show", "set add", "set del",
     "set refresh", "set replace", "sync resync",
-    "cluster restart", "node add", "node replace", "restore",
+    "cluster restart", "node add", "node replace", "node run-alone", "restore",
 }  # fmt: skip
 """The commands that can change something. They use `hafw.cli.show.outcome.changing`."""
 EXEMPT = {

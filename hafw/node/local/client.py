@@ -40,6 +40,7 @@ from hafw.messages import (
     Placement,
     ResyncReply,
     ResyncRequest,
+    RunAloneRequest,
     StatusRequest,
     SyncdStatus,
     VerifyReply,
@@ -179,8 +180,8 @@ class LocalClient:
                 break
         return reply
 
-    def ask_voters(self, request: VotersRequest) -> VotersReply | Unavailable:
-        """Ask hafw-leased to change to another voter set."""
+    def ask_voters(self, request: VotersRequest | RunAloneRequest) -> VotersReply | Unavailable:
+        """Ask hafw-leased to change to another voter set, or to run alone."""
         question = _Question(
             "hafw-leased", self._paths.leased_socket, encode(request), decode_leased, VotersReply
         )

@@ -180,6 +180,12 @@ class GenerationManager(Component):
         peers = self._leased.peers if self._leased else []
         return [self.config.node_name(peer.node_id) for peer in peers if peer.alive]
 
+    @property
+    def may_decide_alone(self) -> bool:
+        """True if this gateway needs no majority to forward, and so none to change its policy."""
+        is_sole = self._leased is not None and self._leased.sole_voter == self.paths.node
+        return is_sole or self.config.quorum == "two-node"
+
     def _active_first(self) -> list[str]:
         """Return the gateways, beginning with those that hold a group and so have its routes."""
         holders = {group.holder_id for group in self._leased.groups} if self._leased else ()

@@ -44,9 +44,9 @@ async def change_policy(
     if may_apply_alone and not keeper.channel.has_keys:
         return {"alone": "sync.key or raft.key is missing"}
     names = [name for name in keeper.names if name not in request.without]
-    two_node = keeper.config.quorum == "two-node"
+    alone = keeper.may_decide_alone
     change = GenerationChange(
-        keeper.gateway, names, uuid4().hex, now_ms() / 1e3, two_node, dry_run=request.dry_run
+        keeper.gateway, names, uuid4().hex, now_ms() / 1e3, alone, dry_run=request.dry_run
     )
     warnings: list[str] = []
     try:

@@ -148,7 +148,7 @@ class RevisionLeader(Reconciler):
             raise RefusedError(f"sync.key or raft.key is missing {UNCHANGED}")
         change = GenerationChange(
             self._gateway, [name for name in manager.names if name not in request.without],
-            uuid4().hex, now_ms() / 1e3, manager.config.quorum == "two-node", request.dry_run,
+            uuid4().hex, now_ms() / 1e3, manager.may_decide_alone, request.dry_run,
             command="config",
         )  # fmt: skip
         if request.verb == "confirm":

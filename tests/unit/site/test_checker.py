@@ -69,9 +69,9 @@ def status(*problems, **tables):
         ("self-test: mute gw1 lan; mute gw2 lan", ["gw1", "gw2"]),
         ("self-test: mute gw1 lan; off gw2", ["gw1"]),
         (": off gw2; cut gw1 lan", ["gw1"]),
-        (": off gw2; off wit", []),
+        ("lease.strict_majority: off gw2; off wit", []),
         (": isolate gw2; cut wit sync0", ["gw1"]),
-        (": isolate gw2; cut wit sync0; cut gw1 sync1", []),
+        ("lease.strict_majority: isolate gw2; cut wit sync0; cut gw1 sync1", []),
         (": maintenance gw2; off gw1", []),
         (": drain gw2; off gw1", ["gw2"]),
         ("two-node: off gw1", ["gw2"]),
@@ -109,7 +109,7 @@ def test_which_address_a_server_sees(plan, probe, sources):
 
 def test_connections_are_lost_only_with_the_last_gateway_that_has_them():
     assert state_after(": off gw1").keeps_connections("gw1")
-    assert state_after(": off gw2; off wit").keeps_connections("gw1")
+    assert state_after("lease.strict_majority: off gw2; off wit").keeps_connections("gw1")
     assert not state_after("two-node: off gw2; off gw1").keeps_connections("gw1")
 
 
@@ -147,7 +147,7 @@ def test_a_holder_that_keeps_its_group_beside_a_better_gateway_is_caught():
 
 
 def test_a_holder_without_a_majority_is_caught():
-    state = state_after(": off gw2; off wit")
+    state = state_after("lease.strict_majority: off gw2; off wit")
     assert rules(check_packets(state, correct(state), state.allowed)) == {"holder"}
 
 

@@ -152,7 +152,7 @@ def test_forced_an_unsynced_node_is_active_and_never_without_a_majority(cluster)
     wait_for("it is alone", lambda: not any(p.alive for p in cluster.leased(backup).peers))
     refused = hafwctl("group", "force-active", "main", backup, "--yes")
     assert refused.returncode == 1
-    assert "two nodes could be ACTIVE; nothing overrides that" in refused.stderr
+    assert "hafwctl node run-alone" in refused.stderr
     assert cluster.holders() == [active]
     cluster.lab.heal(backup)
     wait_for(

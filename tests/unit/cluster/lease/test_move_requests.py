@@ -43,7 +43,7 @@ def test_without_a_majority_nothing_is_forced():
     effects = force(bench)
     [reply] = replies(effects)
     assert not reply.moved
-    assert "two nodes could be ACTIVE; nothing overrides that" in reply.reason
+    assert "hafwctl node run-alone" in reply.reason
     assert "nodes 2, 9" in reply.reason
     assert sent(effects + bench.pass_time(FORCE_MS * MS), LeasePrepare) == []
 

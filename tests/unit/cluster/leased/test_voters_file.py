@@ -68,10 +68,10 @@ def test_what_a_later_release_has_added_is_passed_over(tmp_path):
 
 def test_another_version_is_no_damage(tmp_path):
     path = tmp_path / "voters"
-    write_sealed(path, b'{"version":2,"sets":[]}')
+    write_sealed(path, b'{"version":3,"sets":[]}')
     record, wrong = read_voters(path, FOUNDERS, first_start=False)
     assert record == VoterRecord(FOUNDERS, lost=True)
-    assert wrong == f"{path} was written by a newer hafw (version 2, here 1)"
+    assert wrong == f"{path} was written by a newer hafw (version 3, here 2)"
 
 
 @pytest.mark.parametrize("members", [(), (2, 1), (1, 1), (0, 1), (1, 63)])

@@ -97,7 +97,9 @@ def alone(*heard):
 
 def test_a_node_that_is_cut_off_does_not_say_that_nobody_is_active():
     found = [row["problem"] for row in alone()["problems"] if row["scope"] == "main"]
-    assert found == ["not known who is ACTIVE: gw1 cannot reach a majority of the voters"]
+    assert found == [
+        "not known who is ACTIVE: gw1 cannot reach a majority of the voters, and is not forwarding"
+    ]
     assert "OUTAGE" not in first_line(alone())
 
 

@@ -2,6 +2,7 @@
 
 from msgspec import structs
 
+from hafw.conditions.leased import SOLE_VOTER
 from hafw.messages import LinkStatus
 from hafw.status.differences import Difference
 from hafw.status.survival import survival_rows
@@ -65,6 +66,13 @@ def test_without_the_witness_nothing_more_may_be_lost():
     assert told["node gw2"] == (False, "no quorum: gw1 of 3 voters would vote")
     assert told["node wit"] == (True, "gw1 stays ACTIVE")
     assert told["link sync0"][0]
+
+
+def test_a_sole_voter_survives_every_node_but_itself():
+    degraded = view("gw1", changed("gw1", "wit", alive=False))
+    told = ask("gw1", structs.replace(degraded, conditions=[SOLE_VOTER(peer="gw1")]))
+    assert told["node gw1"] == (False, "no quorum without gw1, the sole voter")
+    assert told["node gw2"] == (True, "gw1 stays ACTIVE")
 
 
 def test_a_voter_that_does_not_vote_yet_is_no_quorum():

@@ -1,0 +1,469 @@
+r"""Let the last gateway keep forwarding, with a vote that another voter has pledged to it. Pure.
+
+Of two or three voters, one may *pledge* its vote to a gateway. Every majority then includes that
+gateway, so its own vote is enough: it is the *sole* voter (ADR 0054). A pledge is made for one
+*term*, a number that the gateway stores and raises to give the pledge back. ::
+
+    gateway   asks(t)                        sole ... stores t + 1, waits   shows t + 1
+    voter        \-> stores, waits, shows(t) -/                                \-> free
+
+Safety rests on these rules, and not on when a pledge is requested or given back:
+
+1. A pledged voter grants only to its gateway. For its own leases, its vote counts only together
+   with the gateway's (`NodeView.votes`).
+2. It shows the pledge only when that is on its disk, and its earlier grants to others have ended.
+3. A gateway counts only a pledge for its current term.
+4. It shows a higher term only when that is on its disk, and the leases that it held alone have
+   ended. Only a higher term frees the voter.
+5. Promises and the era move with the vote, in both directions, so that epochs still grow.
+6. Neither node stores a next voter set while the pledge lasts, and no pledge begins during a
+   change. No other set can therefore take effect, and a later set shows that the pledge is over.
+7. A node that has lost its files may have forgotten a pledge. Beside a sole voter it does not
+   found set 1, and it votes again only after it has pledged itself to that node.
+
+An operator can also make a gateway the sole voter without a pledge (ADR 0055). That is safe only
+if no other gateway forwards, and it ends as soon as the gateway reaches a majority.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from msgspec.structs import replace
+
+from cluster.lease.acceptor import Acceptor
+from cluster.lease.events import Effect, LogEvent, PledgeParams, PledgeRecord
+from cluster.lease.group import GroupCore
+from cluster.lease.view import NodeView, PeerView
+from cluster.lease.voters import VoterChange
+from cluster.lease.wire import TERM_MAX, PledgeReport
+
+VOTER_COUNTS = (2, 3)
+"""The sizes of the voter sets in which a gateway and one pledge are a majority."""
+
+
+class Pledges:
+    """One node's part in pledges, both as the voter that gives one and as the gateway."""
+
+    def __init__(
+        self,
+        params: PledgeParams,
+        view: NodeView,
+        groups: Mapping[int, GroupCore],
+        acceptors: Sequence[Acceptor],
+        voters: VoterChange,
+        now_ns: int,
+    ) -> None:
+        self._params = params
+        self._view = view
+        self._groups = groups
+        self._acceptors = acceptors
+        self._voters = voters
+        self._own = view.params.node_id
+        stored = voters.record.pledge
+        self._term = stored.term
+        self._giver = stored.giver
+        """The voter whose pledge this node counts, or 0."""
+        self._pledged_to = stored.to
+        self._asks = False
+        self._wants_back = False
+        self._grants_end_ns = view.votes_from_ns
+        """When the grants from before this node's pledge end, or 0 once they have ended."""
+        self._leases_end_ns = view.votes_from_ns if stored.term > 1 else 0
+        """When the leases of earlier terms end, or 0 once they have ended."""
+        self._overdue_ns = dict.fromkeys(view.peers, now_ns + params.absent_ns)
+        """When each peer will have been absent for too long."""
+        self._leaving_ns: int | None = None
+        self._review_ns = now_ns
+        self._drop_outdated()
+        view.pledge = self._report()
+
+    # ---- for the core -------------------------------------------------------------------------
+
+    def wake(self) -> None:
+        """Make the next tick review the pledges. Otherwise that happens once per heartbeat."""
+        self._review_ns = 0
+
+    def tick(self, now_ns: int) -> list[Effect]:
+        """Take the next step, and return the changes to log. `VoterChange` writes the file."""
+        view = self._view
+        if now_ns < self._review_ns and not view.stopping:
+            return []
+        self._review_ns = now_ns + view.params.heartbeat_ns // 2
+        contacts = self._contacts(now_ns)
+        present = [peer for peer in contacts if self._is_present(peer)]
+        self._observe(contacts, present, now_ns)
+        self._drop_outdated()
+        self._act_as_voter(contacts, now_ns)
+        self._act_as_gateway(contacts, present, now_ns)
+        before = view.pledge
+        view.pledge = self._report()
+        if view.pledge == before:
+            return []
+        view.beat_soon = True
+        return _changes_to_log(before, view.pledge)
+
+    def force_refusal(self, now_ns: int) -> str:
+        """Return why an operator may not make this node the sole voter, or an empty string."""
+        view = self._view
+        if not view.params.gateway:
+            return "it is a witness"
+        if not view.is_voter:
+            return "it is not a voter"
+        if not view.era_durable:
+            return "it cannot write its era file"
+        if view.stopping or now_ns < view.votes_from_ns:
+            return "its hafw-leased is starting or stopping"
+        for peer in view.alive_peers(now_ns):
+            for beat in peer.groups.values():
+                holder = peer.node_id if beat.active else beat.holder
+                if holder not in (0, self._own):
+                    return f"{view.params.label(holder)} is ACTIVE"
+        present = [peer for peer in self._contacts(now_ns) if self._is_present(peer)]
+        ready = [peer.node_id for peer in present]
+        if view.may_vote(now_ns):
+            ready.append(self._own)
+        if not view.pledge.sole and view.votes(ready) >= view.majority:
+            return "it reaches a majority of the voters"
+        return ""
+
+    def force(self) -> None:
+        """Make this node the sole voter on an operator's word, without waiting for the disk."""
+        self._view.voters_lost = False
+        self._pledged_to = 0
+        self._store(replace(self._wanted, forced=True, to=0, to_term=0))
+        self._forget_history()
+        self.wake()
+
+    def leave(self, now_ns: int) -> None:
+        """Tell the peers that this node is stopping, so that they can ask for its vote."""
+        if self._leaving_ns is None:
+            self._leaving_ns = now_ns
+
+    def may_exit(self, now_ns: int) -> bool:
+        """Return True if a stopping node has handed over what the others need, or time is up."""
+        view = self._view
+        since_ns = self._leaving_ns
+        if since_ns is None or now_ns >= since_ns + self._params.leave_ns_max:
+            return True
+        if not (self._is_enabled() and view.may_vote(now_ns)):
+            return True
+        is_writing = self._wanted != self._voters.record.pledge
+        if is_writing or self._leases_end_ns:
+            return bool(self._voters.error)
+        lingers = now_ns < since_ns + self._params.linger_ns
+        if self._pledged_to and lingers and view.alive(self._pledged_to, now_ns):
+            return False  # If the whole cluster is stopping, the pledge is about to come back.
+        staying = [peer for peer in self._contacts(now_ns) if not peer.pledge.leaving]
+        if not any(_is_able(peer) for peer in staying):
+            return True
+        # Of two nodes that stop at once, at least one learns of the other by waiting for this.
+        if any((peer.echoed_ns or 0) < since_ns for peer in staying):
+            return False
+        if asking := [peer for peer in staying if peer.pledge.asks]:
+            return any(peer.pledge.sole for peer in asking)
+        free = [peer for peer in staying if _votes(peer) and peer.pledge.to != self._own]
+        return len(free) >= view.majority
+
+    # ---- facts --------------------------------------------------------------------------------
+
+    @property
+    def _wanted(self) -> PledgeRecord:
+        """What the voters file holds, or will hold after the pending write."""
+        return self._voters.pledge
+
+    def _store(self, record: PledgeRecord) -> None:
+        """Have the record written to the voters file."""
+        self._voters.store_pledge(replace(record, voters_id=self._view.voters.id))
+
+    def _is_sole(self) -> bool:
+        """Return True if this node's own vote is enough."""
+        return bool(self._giver) or self._wanted.forced
+
+    def _is_enabled(self) -> bool:
+        """Return True if the voter set and all nodes allow pledges."""
+        view = self._view
+        return self._wanted.agreed and view.is_voter and len(view.voters.members) in VOTER_COUNTS
+
+    def _contacts(self, now_ns: int) -> list[PeerView]:
+        """Return the other voters of this node's set that acknowledge its heartbeats."""
+        view = self._view
+        since_ns = now_ns - view.params.step_ns - view.params.heartbeat_ns
+        return [
+            peer
+            for peer in view.peers.values()
+            if peer.echoed_ns is not None and peer.echoed_ns >= since_ns and view.in_set(peer)
+        ]
+
+    def _is_present(self, peer: PeerView) -> bool:
+        """Return True if a contact could vote for this node, and is not stopping."""
+        return _votes(peer) and not peer.pledge.leaving and peer.pledge.to in (0, self._own)
+
+    def _observe(self, contacts: list[PeerView], present: list[PeerView], now_ns: int) -> None:
+        """Record when the voters were last present, and whether all nodes allow pledges."""
+        view = self._view
+        for peer in present:
+            self._overdue_ns[peer.node_id] = now_ns + self._params.absent_ns
+        for peer in contacts:
+            orders = (group.order for group in view.params.groups)
+            if peer.pledge.leaving and any(peer.node_id in order for order in orders):
+                self._overdue_ns[peer.node_id] = now_ns + self._params.reboot_ns
+        agreed = self._wanted.agreed or len(contacts) + 1 == len(view.voters.members)
+        agreed = agreed and self._params.enabled and self._peers_are_willing()
+        if agreed != self._wanted.agreed and view.is_voter:
+            self._voters.store_pledge(replace(self._wanted, agreed=agreed))
+
+    def _peers_are_willing(self) -> bool:
+        """Return False if a peer's last heartbeat came from an older release or a strict node."""
+        return all(peer.pledge.willing for peer in self._view.peers.values() if peer.beat)
+
+    def _report(self) -> PledgeReport:
+        """Return the state by which this node votes, and which its heartbeats show."""
+        is_binding = self._pledged_to and not self._grants_end_ns
+        return PledgeReport(
+            term=0 if self._leases_end_ns else self._term,
+            to=self._pledged_to,
+            to_term=self._wanted.to_term if is_binding else 0,
+            willing=self._params.enabled,
+            asks=self._asks,
+            sole=self._is_sole(),
+            forced=self._wanted.forced,
+            wants_back=self._wants_back,
+            leaving=self._leaving_ns is not None,
+        )
+
+    def _drop_outdated(self) -> None:
+        """Forget the pledges of an earlier voter set (rule 6)."""
+        wanted = self._wanted
+        if wanted.voters_id != self._view.voters.id and (wanted.to or self._giver):
+            self._giver = 0
+            self._pledged_to = 0
+            self._store(replace(wanted, giver=0, to=0, to_term=0))
+
+    def _inherit_promises(self, peer: PeerView) -> bool:
+        """Promise all that the peer has promised (rule 5). Return False if the era lags."""
+        view = self._view
+        beat = peer.beat
+        if beat is None or not 0 < beat.era <= view.advertised_era():
+            return False
+        promised = {group.group: group.promised for group in beat.groups}
+        for acceptor in self._acceptors:
+            acceptor.promised = max(acceptor.promised, promised.get(acceptor.group, 0))
+        self._forget_history()
+        return True
+
+    def _forget_history(self) -> None:
+        """Keep earlier grants from making a lease contiguous, since they may not be the last."""
+        for acceptor in self._acceptors:
+            acceptor.in_set = False
+
+    # ---- the voter ----------------------------------------------------------------------------
+
+    def _act_as_voter(self, contacts: list[PeerView], now_ns: int) -> None:
+        """Pledge this node's vote, bring the pledge into force, or take the vote back."""
+        view = self._view
+        if self._wanted.to and not self._pledged_to and self._is_pledge_stored():
+            self._pledged_to = self._wanted.to
+            self._grants_end_ns = max(view.votes_from_ns, self._last_grant_ns())
+        if self._pledged_to and self._grants_have_ended(now_ns):
+            self._grants_end_ns = 0
+        for peer in contacts:
+            if self._wanted.to and self._is_freed_by(peer) and self._inherit_promises(peer):
+                self._pledged_to = 0
+                self._store(replace(self._wanted, to=0, to_term=0))
+            if view.voters_lost and self._pledged_to == peer.node_id and peer.pledge.sole:
+                view.voters_lost = False  # Rule 7.
+                self._store(self._wanted)
+        staying = [peer for peer in contacts if _votes(peer) and not peer.pledge.leaving]
+        sees_all = len(staying) + 1 == len(view.voters.members) and not view.stopping
+        objects = sees_all or not (self._is_enabled() and self._voters.is_stable)
+        self._wants_back = bool(self._pledged_to) and objects and not view.stopping
+        if not self._may_pledge():
+            return
+        for peer in contacts:
+            report = peer.pledge
+            is_needed = report.asks and not (report.sole or objects)
+            # Two gateways that cannot hear each other may both ask.
+            is_needed = is_needed and self._first_holder(contacts) in (0, peer.node_id)
+            if report.term and (report.sole if view.voters_lost else is_needed):
+                self._store(replace(self._wanted, to=peer.node_id, to_term=report.term))
+                return
+
+    def _may_pledge(self) -> bool:
+        """Return True if this voter has no part in a pledge, and none is left on its disk."""
+        is_engaged = self._wanted.to or self._asks or self._is_sole() or self._leases_end_ns
+        is_stored = self._wanted == self._voters.record.pledge and not self._voters.is_writing
+        return self._view.is_voter and is_stored and not is_engaged
+
+    def _is_pledge_stored(self) -> bool:
+        """Return True if the wanted pledge is on disk (rule 2)."""
+        stored = self._voters.record.pledge
+        return (stored.to, stored.to_term) == (self._wanted.to, self._wanted.to_term)
+
+    def _last_grant_ns(self) -> int:
+        """Return when the last of this process's grants so far ends."""
+        return max((acceptor.until_ns for acceptor in self._acceptors), default=0)
+
+    def _grants_have_ended(self, now_ns: int) -> bool:
+        """Return True if no other node can hold a lease from before the pledge (rule 2)."""
+        if now_ns >= self._grants_end_ns:
+            return True
+        blocks = any(acceptor.blocks(self._pledged_to, now_ns) for acceptor in self._acceptors)
+        return now_ns >= self._view.votes_from_ns and not blocks
+
+    def _is_freed_by(self, peer: PeerView) -> bool:
+        """Return True if the peer has ended the pledge's term, or an operator has replaced it."""
+        if peer.node_id == self._wanted.to:
+            return peer.pledge.term > self._wanted.to_term
+        return peer.pledge.forced
+
+    # ---- the gateway --------------------------------------------------------------------------
+
+    def _act_as_gateway(
+        self, contacts: list[PeerView], present: list[PeerView], now_ns: int
+    ) -> None:
+        """Ask for a pledge, count it, or give it back."""
+        view = self._view
+        if self._is_sole() and self._is_overruled(contacts, present):
+            self._giver = 0
+            self._forget_history()
+            self._end_term(self._term)
+        self._enter_stored_term(now_ns)
+        is_ending = self._wanted.term > self._term
+        self._asks = not is_ending and self._wants_pledge(contacts, present, now_ns)
+        if is_ending or self._leases_end_ns:
+            return
+        if self._is_sole():
+            if not self._asks and self._may_give_back(contacts, present, now_ns):
+                self._end_term(self._term)
+            return
+        for peer in contacts:
+            if peer.pledge.to != self._own or not self._is_current(peer.pledge.to_term):
+                continue
+            if self._asks and peer.pledge.to_term <= self._term:
+                if self._inherit_promises(peer):
+                    self._giver = peer.node_id
+                    self._store(replace(self._wanted, giver=peer.node_id))
+            elif now_ns >= view.votes_from_ns:
+                # The pledge's term is above this node's if this node has lost its voters file.
+                self._end_term(peer.pledge.to_term)
+            return
+
+    def _is_current(self, term: int) -> bool:
+        """Return True unless this node has ended the term of a pledge (rule 3)."""
+        return term >= self._term
+
+    def _end_term(self, term: int) -> None:
+        """Start storing the term after `term`. A pledge still counts until that is done."""
+        following = min(max(self._wanted.term, term + 1), TERM_MAX)
+        self._asks = False
+        self._store(replace(self._wanted, term=following, giver=0, forced=False))
+
+    def _enter_stored_term(self, now_ns: int) -> None:
+        """Stop counting a pledge once the next term is on disk, and then wait (rule 4)."""
+        if self._stored_term() > self._term:
+            self._term = self._stored_term()
+            self._giver = 0
+            self._leases_end_ns = max(self._view.votes_from_ns, self._last_grant_ns())
+        if self._leases_have_ended(now_ns):
+            self._leases_end_ns = 0
+
+    def _stored_term(self) -> int:
+        """Return the term that is on disk."""
+        return self._voters.record.pledge.term
+
+    def _leases_have_ended(self, now_ns: int) -> bool:
+        """Return True if no lease of this node can rest on a pledge of an earlier term."""
+        if now_ns >= self._leases_end_ns:
+            return True
+        holds = any(acceptor.running_for(now_ns) == self._own for acceptor in self._acceptors)
+        return now_ns >= self._view.votes_from_ns and not holds
+
+    def _wants_pledge(
+        self, contacts: list[PeerView], present: list[PeerView], now_ns: int
+    ) -> bool:
+        """Return True if this node should be the sole voter."""
+        view = self._view
+        if self._wanted.forced:
+            return True
+        absent = set(view.voters.members) - {self._own} - {peer.node_id for peer in present}
+        if not absent or view.stopping or view.voters_lost or self._wanted.to:
+            return False
+        if not (self._is_enabled() and self._voters.is_stable and self._is_preferred(contacts)):
+            return False
+        if any(peer.pledge.wants_back for peer in present):
+            return False
+        is_urgent = len(present) + 1 < view.majority and any(
+            peer.pledge.leaving for peer in contacts
+        )
+        is_overdue = any(now_ns >= self._overdue_ns.get(node, 0) for node in absent)
+        return self._is_sole() or is_urgent or is_overdue
+
+    def _is_preferred(self, contacts: list[PeerView]) -> bool:
+        """Return True if this gateway holds the first group, or no other has a better right."""
+        if holder := self._first_holder(contacts):
+            return holder == self._own
+        return self._view.able() and (self._is_sole() or not any(map(_is_able, contacts)))
+
+    def _first_holder(self, contacts: list[PeerView]) -> int:
+        """Return the holder of the first group that this node or a contact holds, or 0."""
+        others = {peer.node_id for peer in contacts if _is_able(peer)}
+        for index in sorted(self._groups):
+            holder = self._groups[index].role.holder
+            if holder == self._own or holder in others:
+                return holder
+        return 0
+
+    def _may_give_back(
+        self, contacts: list[PeerView], present: list[PeerView], now_ns: int
+    ) -> bool:
+        """Return True if ending the term costs no lease, and can help another node."""
+        view = self._view
+        if view.stopping:
+            return any(peer.node_id == self._giver or _is_able(peer) for peer in contacts)
+        # A voter that has restarted grants only an epoch of its own era.
+        can_claim = view.may_vote(now_ns) and view.era_wanted <= view.era
+        return can_claim and len(present) + 1 >= view.majority
+
+    def _is_overruled(self, contacts: list[PeerView], present: list[PeerView]) -> bool:
+        """Return True if an emergency is over, or an operator has replaced this sole voter."""
+        view = self._view
+        if self._wanted.forced and (len(present) + 1 >= view.majority or not view.is_voter):
+            return True
+        held = {index for index, group in self._groups.items() if group.active}
+        for peer in contacts:
+            if peer.node_id == self._giver and _votes(peer) and peer.pledge.to != self._own:
+                return True
+            is_rival = any(beat.active for beat in peer.groups.values() if beat.group in held)
+            if is_rival and self._is_newer(peer):
+                return True
+        return False
+
+    def _is_newer(self, peer: PeerView) -> bool:
+        """Return True if the peer's heartbeat was sent after this node had claimed its leases."""
+        leases = (group.proposer.held for group in self._groups.values())
+        return all((peer.echoed_ns or 0) > lease.started_ns for lease in leases if lease)
+
+
+def _votes(peer: PeerView) -> bool:
+    """Return True if the peer's last heartbeat says that it votes."""
+    return peer.beat is not None and peer.beat.votes
+
+
+def _is_able(peer: PeerView) -> bool:
+    """Return True if the peer's last heartbeat says that it may hold groups."""
+    return peer.beat is not None and peer.beat.able
+
+
+def _changes_to_log(before: PledgeReport, after: PledgeReport) -> list[Effect]:
+    """Return the log events for a change of this node's part in pledges."""
+    events: list[Effect] = []
+    if before.to and before.to != after.to:
+        events.append(LogEvent("vote_taken_back", (("peer_id", before.to),)))
+    if after.to and before.to != after.to:
+        events.append(LogEvent("vote_pledged", (("peer_id", after.to),)))
+    if after.sole and not before.sole:
+        events.append(LogEvent("sole_voting_began", (("forced", after.forced),)))
+    if before.sole and not after.sole:
+        events.append(LogEvent("sole_voting_ended"))
+    return events

@@ -1,0 +1,97 @@
+"""The steps of `hafwctl node run-alone`, which lets a gateway forward without a majority."""
+
+from __future__ import annotations
+
+import time
+
+import click
+
+from hafw.cli.scope import Scope
+from hafw.cli.show.outcome import changing, confirm
+from hafw.cli.voters import ask_leased
+from hafw.conditions.leased import VOTERS_FILE_UNWRITABLE
+from hafw.config.model import ClusterConfig
+from hafw.errors import RefusedError, StateError
+from hafw.messages import RunAloneRequest
+from hafw.node.local.client import LocalClient, Unavailable
+from hafw.paths import NodePaths
+from hafw.setup.vrid import listen_for_vrids
+from hafw.status.gather import node_namespace
+
+POLL_S = 0.1
+ACTIVE_S = 30.0
+"""How long the gateway may take to become ACTIVE, in addition to two leases."""
+
+
+def run_alone(scope: Scope, config: ClusterConfig, *, listen_s: float | None, yes: bool) -> None:
+    """Check, ask, and make the scope's only gateway the sole voter. Raises HafwError."""
+    (name,) = scope.nodes
+    if ask_leased(scope)[1].sole_voter == name:
+        click.echo(f"{name} already needs no other node's vote", err=True)
+        return
+    _request(name, dry_run=True)
+    if listen_s is None:
+        listen_s = config.lease.announce_interval_s + 1
+    if listen_s:
+        click.echo(f"listening for another ACTIVE gateway for {listen_s:g} s", err=True)
+        _listen(config, name, listen_s)
+        _request(name, dry_run=True)
+    click.echo(
+        f"{name} hears no ACTIVE gateway, but it cannot tell a dead gateway from one that is cut "
+        "off. If another gateway still runs, both will forward (split brain). Make sure that the "
+        f"unreachable gateways are switched off, and connect them to {name} before they start "
+        f"again. {name} will run alone, also after a reboot, until it reaches a majority.",
+        err=True,
+    )
+    confirm(f"Let {name} run alone?", yes=yes)
+    with changing():
+        _request(name, dry_run=False)
+    _wait_until_active(scope, config, name)
+
+
+def _request(name: str, *, dry_run: bool) -> None:
+    """Send the request to hafw-leased. Raises HafwError unless that accepts it."""
+    reply = LocalClient(NodePaths(name)).ask_voters(RunAloneRequest(dry_run))
+    if isinstance(reply, Unavailable):
+        raise StateError(f"{reply.reason}; if hafw was upgraded, restart hafwd first")
+    if reply.reason:
+        raise RefusedError(f"{name} may not run alone: {reply.reason}; nothing was changed")
+
+
+def _listen(config: ClusterConfig, name: str, seconds: float) -> None:
+    """Raise RefusedError if another machine announces the virtual MAC of one of the groups."""
+    devices = [port.device for port in config.nodes[name].segments.values()]
+    try:
+        with node_namespace(name, NodePaths(name)):
+            vrids = listen_for_vrids(devices, seconds)
+    except OSError as error:
+        raise StateError(
+            f"cannot listen on the segments: {error.strerror}; --listen 0 skips this check"
+        ) from None
+    for group_name, group in config.groups.items():
+        if name in group.order and group.vrid in vrids:
+            raise RefusedError(
+                f"another machine uses VRID {group.vrid} of group {group_name}, so a gateway is "
+                "probably ACTIVE; nothing was changed. If that machine is an unrelated router, "
+                "--listen 0 skips this check"
+            )
+
+
+def _wait_until_active(scope: Scope, config: ClusterConfig, name: str) -> None:
+    """Wait until the gateway's groups have a holder. Raises StateError if that takes too long."""
+    wanted = {group.index for group in config.groups.values() if name in group.order}
+    deadline = time.monotonic() + ACTIVE_S + 2 * config.lease.lease_ms / 1000
+    while True:
+        time.sleep(POLL_S)
+        leased = ask_leased(scope)[1]
+        if wanted <= {group.group for group in leased.groups if group.holder_id}:
+            break
+        if time.monotonic() >= deadline:
+            raise StateError(f"{name} may run alone, but is not ACTIVE yet: see hafwctl status")
+    for group_name, group in config.groups.items():
+        for status in leased.groups:
+            if status.group == group.index and status.holder_id:
+                holder = config.node_name(status.holder_id)
+                click.echo(f"group {group_name} is ACTIVE on {holder}", err=True)
+    if any(condition.kind is VOTERS_FILE_UNWRITABLE for condition in leased.conditions):
+        click.echo("the voters file cannot be written: repeat this after a reboot", err=True)

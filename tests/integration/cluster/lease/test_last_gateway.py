@@ -1,0 +1,108 @@
+"""Test that the last gateway keeps forwarding, with real daemons and NAT connections."""
+
+import os
+import signal
+
+import pytest
+
+from hafw.lab.lab import Lab
+from hafw.node.local.client import LocalClient
+from hafw.paths import NodePaths
+from tests.support.busy_connections import connections
+from tests.support.operated_site import FOLDER, POLICY, Site
+from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.integration
+TIMERS = "lease: {heartbeat_ms: 100, lease_ms: 1000, announce_interval_s: 0.5, alone_after_s: 5}\n"
+CLUSTER = (FOLDER / "cluster.yaml").read_text() + TIMERS
+
+
+@pytest.fixture
+def site(lab_alone, tmp_path):
+    file = tmp_path / "cluster.yaml"
+    file.write_text(CLUSTER)
+    lab = Lab(file)
+    lab.up(bare=True)
+    made = Site(lab, tmp_path)
+    try:
+        made.set_up(CLUSTER, "gw2", "wit")
+        made.run("gw1", "group", "move", "main", "gw1", "--yes")
+        yield made
+    finally:
+        made.close()
+        lab.down()
+
+
+def is_active(node):
+    status = LocalClient(NodePaths(node)).ask_leased()
+    return any(group.active for group in getattr(status, "groups", ()))
+
+
+def codes(site, node):
+    return {row["code"] for row in site.ask(node, "status")["problems"]}
+
+
+def reboot(site, node):
+    site.lab.power_off(node)
+    site.lab.start(node)
+    site.start_hafwd(node)
+
+
+def test_the_active_gateway_stops_while_the_witness_is_down(site):
+    with connections():
+        site.run("gw2", "node", "run-alone", "--yes", code=1)
+        site.lab.power_off("wit")
+        os.kill(site.pids("hafwd")["gw1", "hafwd"], signal.SIGTERM)
+        wait_for("gw1 has stopped", lambda: ("gw1", "hafwd") not in site.pids("hafwd"), 30)
+        assert "sole_voter" in codes(site, "gw2")
+    reboot(site, "gw2")
+    wait_for("gw2 forwards alone", lambda: is_active("gw2"), 30)
+
+    # The control: the other two are a majority, but gw2 may be forwarding.
+    site.lab.power_off("gw2")
+    reboot(site, "gw1")
+    reboot(site, "wit")
+    wait_for("both run", lambda: len(site.pids("raftd")) == 2, 30)
+    wait_for("both vote", lambda: "vote_pending" not in codes(site, "gw1"), 30)
+    assert "vote_pledged" in codes(site, "gw1")
+    assert not is_active("gw1")
+    site.run("gw1", "node", "run-alone", "--yes")
+    assert is_active("gw1")
+
+
+@pytest.mark.long
+def test_a_forced_gateway_changes_its_policy_and_takes_on_new_machines(site):
+    def apply_policy(network):
+        text = f"{POLICY}addresses: {{guests: [{network}]}}\n"
+        (site.machines["gw2"].etc / "policy.yaml").write_text(text)
+        site.run("gw2", "policy", "apply")
+
+    apply_policy("192.0.2.64/26")
+    with connections():
+        site.wait_healthy("gw1", "gw2", "wit")
+        site.lose("wit", "gw1")
+        site.wait_silent("gw2", "gw1")
+        assert site.ask("gw2", "node", "run-alone", "--dry-run")["changed"] is True
+        assert not is_active("gw2")
+        site.run("gw2", "node", "run-alone", "--yes", "--listen", "0")
+        assert site.ask("gw2", "node", "run-alone", "--yes")["changed"] is False
+        assert "runs_alone" in codes(site, "gw2")
+        apply_policy("192.0.2.128/26")
+        site.run("gw2", "set", "add", "blocked", "100.64.0.7")
+        site.bring_in("gw2", "replace", "wit")
+        site.bring_in("gw2", "replace", "gw1")
+        site.wait_healthy("gw1", "gw2", "wit")
+        assert not {"runs_alone", "sole_voter"} & codes(site, "gw2")
+        assert "192.0.2.128/26" in str(site.ask("gw1", "policy", "show", "--text"))
+        apply_policy("192.0.2.192/26")
+        site.run("gw2", "group", "move", "main", "gw1", "--yes")
+
+
+@pytest.mark.long
+def test_the_command_finds_an_active_gateway_whose_heartbeats_are_filtered(site):
+    rules = "table inet t { chain c { type filter hook input priority 0; udp dport 7410 drop; }; }"
+    assert site.lab.spawn("gw2", ["nft", rules]).wait() == 0
+    site.wait_silent("gw2", "gw1")
+    site.run("gw2", "node", "run-alone", "--dry-run", "--listen", "0")
+    site.run("gw2", "node", "run-alone", "--yes", code=1)
+    assert not is_active("gw2")

@@ -1,0 +1,214 @@
+"""The last gateway keeps forwarding: pledged votes and the emergency command, on real cores."""
+
+from itertools import permutations
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from hafw.config.model import VoterSet
+from hafw.messages import Placement
+from tests.simulation.lease_node import LEASE_NS, MS
+from tests.simulation.pledge_schedule import MISTAKES, PARAMS, PLEDGES, PledgeWorld
+
+GW1, GW2, WITNESS = 1, 2, 9
+SETTLE_NS = 10 * LEASE_NS
+PATIENT = replace(PARAMS, absent_ns=10**12, reboot_ns=10**13)
+"""Settings under which only an orderly stop causes a pledge."""
+CAUGHT_BY = {"voters_change": 23, "pledge_forgotten": 24}
+"""The seed that catches a mistake if seed 0 does not, from `pledge_schedule --table`."""
+
+
+class Site(PledgeWorld):
+    """Two gateways and a witness that have elected gw1."""
+
+    def __init__(self, params=PARAMS, *, groups=1, witness_params=...):
+        super().__init__(Random(1), gateways=(GW1, GW2), witnesses=(WITNESS,), groups=groups)
+        self.pledges = params if witness_params is ... else witness_params
+        self.start(self.nodes[WITNESS])
+        self.pledges = params
+        self.do(self.start, GW1)
+        self.do(self.start, GW2)
+        assert self.served_by([GW1])
+
+    def do(self, action, *nodes):
+        """Apply an action to the nodes at once, and return for how long a group had no holder."""
+        for node in nodes:
+            action(self.nodes[node])
+        return self.outage_ns(SETTLE_NS)
+
+    def outage_ns(self, duration_ns):
+        outage_ns = 0
+        for _ in range(duration_ns // MS):
+            self.run(self.now + MS)
+            outage_ns += 0 if self.served_by(self.gateways) else MS
+        return outage_ns
+
+
+def test_random_schedules_show_no_split_brain():
+    assert len(list(PLEDGES.run_many(range(20)))) == 20
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_a_planted_mistake_is_caught(mistake):
+    count, message = PLEDGES.first_caught(mistake, 2000, CAUGHT_BY.get(mistake, 0))
+    assert count
+    assert any(words in message for words in ("both a", "opened under", "contiguous")), message
+
+
+@pytest.mark.parametrize(("first", "second"), list(permutations((GW2, WITNESS))))
+def test_the_active_gateway_outlives_both_other_nodes_and_its_own_reboot(first, second):
+    site = Site()
+    assert site.do(site.power_cut, first) == 0
+    assert site.do(site.power_cut, second) == 0
+    site.do(site.power_cut, GW1)
+    site.do(site.start, GW1)
+    assert site.served_by([GW1])
+    assert site.do(site.start, first) == 0
+    assert site.do(site.start, second) == 0
+    assert site.votes_in_full()
+    assert site.do(site.power_cut, GW1) < 2 * LEASE_NS
+
+
+@pytest.mark.parametrize("params", [None, replace(PARAMS, enabled=False)], ids=["old", "strict"])
+def test_one_older_or_strict_node_keeps_the_rules_off_even_while_it_is_absent(params):
+    site = Site(witness_params=params)
+    site.do(site.power_cut, GW1, GW2, WITNESS)
+    site.do(site.start, GW1, GW2)
+    assert site.votes_in_full()
+    site.do(site.stop, GW2)
+    assert not site.served_by([GW1])
+
+
+@pytest.mark.parametrize("params", [PARAMS, PATIENT], ids=["pledged", "not pledged"])
+@pytest.mark.parametrize(("stops", "stays"), list(permutations((GW1, GW2))))
+def test_either_gateway_may_stop_while_the_witness_is_down(params, stops, stays):
+    site = Site(params, groups=2)
+    site.move(site.nodes[GW1], GW2, 0, group=2)
+    site.outage_ns(SETTLE_NS)
+    assert site.do(site.power_cut, WITNESS) == 0
+    assert site.do(site.stop, stops) < LEASE_NS / 2
+    assert site.nodes[stops].core is None
+    assert site.served_by([stays])
+
+
+@pytest.mark.parametrize("how", ["stop", "power_cut"])
+def test_the_backup_may_stop_just_as_the_witness_goes(how):
+    site = Site(PATIENT)
+    getattr(site, how)(site.nodes[WITNESS])
+    assert site.do(site.stop, GW2) == 0
+
+
+def test_a_stopping_witness_chooses_the_holder_of_two_gateways_that_are_cut_apart():
+    site = Site()
+    site.move(site.nodes[GW1], GW2, 0)
+    site.outage_ns(SETTLE_NS)
+    site.cut({(GW1, GW2), (GW2, GW1)})
+    assert site.outage_ns(SETTLE_NS) == 0
+    assert site.do(site.stop, WITNESS) == 0
+    assert site.sole_voters() == [GW2]
+
+
+def test_a_stop_in_a_whole_cluster_takes_less_than_a_heartbeat():
+    site = Site()
+    site.stop(site.nodes[GW2])
+    site.run(site.now + site.heartbeat_ns)
+    assert site.nodes[GW2].core is None
+
+
+def test_the_right_follows_a_switchover():
+    site = Site()
+    site.do(site.power_cut, WITNESS)
+    site.move(site.nodes[GW1], GW2, 0)
+    site.outage_ns(SETTLE_NS)
+    assert site.sole_voters() == [GW2]
+    assert site.do(site.power_cut, GW1) == 0
+
+
+def test_a_rebooting_gateway_gets_more_time():
+    site = Site()
+    site.do(site.stop, GW2)
+    assert site.votes_in_full()
+    site.outage_ns(PARAMS.reboot_ns)
+    assert site.sole_voters() == [GW1]
+
+
+@pytest.mark.parametrize(
+    ("order", "gap_ns"),
+    [(order, 20 * MS) for order in permutations((GW1, GW2, WITNESS))]
+    + [((GW2, GW1, WITNESS), 2 * PARAMS.reboot_ns)],
+)
+def test_a_planned_stop_of_all_nodes_keeps_the_ordinary_majority(order, gap_ns):
+    site = Site()
+    for node in order:
+        site.stop(site.nodes[node])
+        site.run(site.now + gap_ns)
+    site.run(site.now + 2 * LEASE_NS)
+    assert not site.reports()
+    assert not any(node.record.pledge.is_engaged for node in site.nodes.values())
+
+
+def test_a_dead_voter_can_be_removed_during_a_pledge():
+    site = Site()
+    site.do(site.power_cut, GW2)
+    wanted = VoterSet(id=2, members=(GW1, WITNESS))
+    site.ask_voters(site.nodes[WITNESS], wanted)
+    assert site.outage_ns(SETTLE_NS) == 0
+    assert site.nodes[GW1].core.view.voters == wanted
+
+
+def test_the_command_is_refused_while_a_voter_hears_an_active_gateway():
+    site = Site()
+    site.cut({(GW1, GW2), (GW2, GW1)})
+    site.outage_ns(SETTLE_NS)
+    site.do(site.run_alone, GW2, WITNESS)
+    assert not site.sole_voters()
+    assert site.served_by([GW1])
+
+
+def test_the_command_frees_a_vote_that_is_pledged_to_a_dead_gateway():
+    site = Site()
+    site.do(site.power_cut, GW2)
+    site.do(site.power_cut, GW1)
+    site.do(site.start, GW2)
+    assert not site.served_by([GW2])
+    site.do(site.run_alone, GW2)
+    assert site.served_by([GW2])
+    assert site.do(site.start, GW1) == 0
+    assert site.votes_in_full()
+
+
+@pytest.mark.parametrize(("first", "second"), list(permutations((GW1, WITNESS))))
+def test_a_forced_gateway_survives_a_reboot_and_takes_on_new_machines(first, second):
+    site = Site()
+    site.do(site.reinstall, GW1, WITNESS)
+    site.stand(site.nodes[GW2], Placement({}, [], [GW2]))
+    site.do(site.run_alone, GW2)
+    assert site.served_by([GW2])
+    site.do(site.stop, GW2)
+    site.do(site.start, GW2)
+    assert site.do(site.start, first) == 0
+    assert not site.reports()[GW2].forced
+    assert site.do(site.start, second) == 0
+    assert site.votes_in_full()
+    assert site.do(site.power_cut, GW2) < 2 * LEASE_NS
+
+
+@pytest.mark.parametrize("witness_lives", [True, False])
+def test_a_split_brain_after_a_wrong_command_ends_on_contact(witness_lives):
+    site = Site()
+    site.eras_lost = True
+    site._check_exclusive = lambda _node, _group: None
+    site.isolate(GW2)
+    site.outage_ns(SETTLE_NS)
+    if not witness_lives:
+        site.power_cut(site.nodes[WITNESS])
+    site.do(site.run_alone, GW2)
+    assert site.served_by([GW1])
+    assert site.served_by([GW2])
+    site.cut(())
+    site.run(site.now + 2 * LEASE_NS)
+    assert not (site.served_by([GW1]) and site.served_by([GW2]))
+    del site._check_exclusive
+    site.outage_ns(SETTLE_NS)
+    assert site.served_by([GW1, GW2])
