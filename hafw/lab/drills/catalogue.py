@@ -21,7 +21,14 @@ from hafw.lab.drills import relay as drill_relay
 from hafw.lab.drills import routing as drill_routing
 from hafw.lab.drills import unfit as drill_unfit
 from hafw.lab.drills.conductor import Conductor
-from hafw.lab.drills.steps import COMMAND_T, GIVEN_UP_T, HELD_UP_T, TAKEN_T, UPSTREAM_T
+from hafw.lab.drills.steps import (
+    COMMAND_T,
+    GIVEN_UP_T,
+    HELD_UP_T,
+    SMALL_LOSS_T,
+    TAKEN_T,
+    UPSTREAM_T,
+)
 from hafw.lab.files import RoutingKind
 
 STREAM_OCTETS_S = 2_000_000
@@ -97,6 +104,17 @@ DRILLS: tuple[Drill, ...] = (
         "freeze",
         drill_processes.freeze,
         (Row("", "the ACTIVE node hangs (SIGSTOP) until 1 s after the takeover", _TAKEN),),
+    ),
+    Drill(
+        "small-loss",
+        drill_processes.small_loss,
+        (
+            Row(
+                "",
+                "the BACKUP loses one replica, and then the ACTIVE node loses power",
+                f"takeover within {SMALL_LOSS_T} T",
+            ),
+        ),
     ),
     Drill(
         "kill",

@@ -325,8 +325,8 @@ class Conductor:
         else:
             step.problems.append(f"requirement not met within {bound_s:g} s: {what}")
 
-    def expect_replica(self, when: str) -> None:
-        """Start a new ping flow and require that it is replicated to every other gateway."""
+    def expect_replica(self, when: str) -> set[Tuple]:
+        """Start a ping flow, require its replica on every other gateway, and return its tuple."""
         active = self.observer.holder().node
         old = self.observer.conntrack(active).keys()
         place = self._addresses[0]
@@ -346,6 +346,7 @@ class Conductor:
             poll_s=POLL_S,
         )
         self.require(f"a flow that began {when} has its replica", held)
+        return fresh
 
     def wait_ready_and_voting(self, bound_s: float) -> None:
         """Wait until the cluster is ready and every voter may vote. Raises StateError on

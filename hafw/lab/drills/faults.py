@@ -38,6 +38,7 @@ from hafw.messages import LeasedStatus, MoveRequest
 from hafw.node.local.client import LocalClient, Unavailable
 from hafw.node.local.raft import RaftClient
 from hafw.paths import NodePaths
+from sync.conntrack.requests import build_delete
 from sync.conntrack.sockets import RequestSocket
 
 DRILL_GROUP = "main"
@@ -397,6 +398,17 @@ class FaultInjector:
         process = self._lab.spawn(node, command.split(), stdout=subprocess.DEVNULL)
         if process.wait(COMMAND_S):
             raise StateError(f"{command} failed on {node}")
+        return before_ns
+
+    def delete_entries(self, node: str, entries: Collection[FlowEntry]) -> int:
+        """Delete conntrack entries from a gateway's kernel."""
+
+        def delete() -> None:
+            with RequestSocket() as requests:
+                requests.execute([build_delete(entry.key) for entry in entries])
+
+        before_ns = now_ns()
+        call_in(namespace_of(node), delete)
         return before_ns
 
     def _pid_of(self, node: str, daemon: str, what: str) -> int:

@@ -6,11 +6,13 @@ import time
 from collections.abc import Callable
 
 from hafw.lab.drills.conductor import Conductor
-from hafw.lab.drills.steps import Takeover
+from hafw.lab.drills.steps import SMALL_LOSS_T, Takeover
+from hafw.lab.probes.loop import now_ns
 from hafw.lab.timeouts import wait_until
 
 THAW_AFTER_S = 1.0
 BACK_AFTER_S = 0.5
+NOTICED_BOUND_S = 3.0
 LEADER_BOUND_S = 10.0
 """How long to wait for a new Raft leader, or for the nodes to notice that there is none."""
 
@@ -37,6 +39,35 @@ def power_cut(conductor: Conductor, variant: str) -> None:
     else:
         time.sleep(BACK_AFTER_S)
         faults.heal(cut[0])
+    conductor.await_recovery()
+
+
+def small_loss(conductor: Conductor, _variant: str) -> None:
+    """Delete one replica on the BACKUP, and cut the ACTIVE node off before it is synced again."""
+    observer = conductor.observer
+    faults = conductor.faults
+    active = observer.holder().node
+    backup = observer.others(active)[0]
+    # A requirement belongs to a step, so the extra flow is opened in a step of its own.
+    conductor.fault("one more flow", lambda _: now_ns(), takeover="never", hold_s=0)
+    flows = conductor.expect_replica("before the power cut")
+
+    def act(node: str) -> int:
+        replicas = [entry for key, entry in observer.conntrack(backup).items() if key in flows]
+        faults.delete_entries(backup, replicas)
+        conductor.await_claim(
+            f"{backup} is not synced", NOTICED_BOUND_S, lambda: not observer.is_synced(backup)
+        )
+        return faults.silence(node)
+
+    conductor.fault(
+        f"power cut of {active} while {backup} lacks a replica",
+        act,
+        takeover="must",
+        within_t=SMALL_LOSS_T,
+    )
+    time.sleep(BACK_AFTER_S)
+    faults.heal(active)
     conductor.await_recovery()
 
 

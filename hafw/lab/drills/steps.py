@@ -31,6 +31,8 @@ unsynced node waits five leases before it claims, and a restarted voter waits M 
 """
 UPSTREAM_T, COMMAND_T = 20, 10
 """The allowed outage in leases until an upstream check fails, and until a command takes effect."""
+SMALL_LOSS_T = 2
+"""The allowed outage in leases if the lease expires while the BACKUP lacks a few flows."""
 T_MS_MIN = 100
 """The shortest lease used to compute outage bounds. Scheduling noise does not shrink with it."""
 SHOWN_MAX = 6

@@ -29,7 +29,7 @@ QUICK = frozenset(
         ("carrier", "lan"), ("segment", "unchecked"), ("sync-links", "active"),
         ("sync-links-power", ""), ("one-way", "from-active"), ("one-way", "to-active"),
         ("witness", "gone"), ("witness", "slow"), ("raft", "leader"), ("clock", "ahead"),
-        ("cold-start", ""), ("unfit", "policy"), ("unfit-backup", "route"),
+        ("cold-start", ""), ("unfit", "policy"), ("unfit-backup", "route"), ("small-loss", ""),
     }
 )  # fmt: skip
 HELD_UP_S = 1.0
