@@ -16,6 +16,8 @@ A synced candidate may fail to claim, because it receives nothing or its disk ha
 node waits for it until the group has been claimable for `LAST_RESORT_LEASES` leases.
 
 A lease counts as at most one second here, but an unsynced candidate waits at least a whole lease.
+Only at a cold start with all candidates present is there nobody to wait for. The first of them
+then claims after `COLD_START_NS`, however long the lease is.
 """
 
 from __future__ import annotations
@@ -28,6 +30,8 @@ from cluster.lease.view import NodeView
 
 UNSYNCED_LEASES = 5
 LAST_RESORT_LEASES = 5 * UNSYNCED_LEASES
+COLD_START_NS = 500_000_000
+"""As long as `UNSYNCED_LEASES` default leases. It begins when a majority may vote."""
 
 
 def rank(
@@ -101,6 +105,7 @@ class Candidacy:
         self._own = view.params.node_id
         step_ns, lease_ns = view.params.step_ns, view.params.lease_ns
         self._unsynced_timer = ConditionTimer(max(UNSYNCED_LEASES * step_ns, lease_ns))
+        self._cold_start_timer = ConditionTimer(COLD_START_NS)
         self._last_resort_timer = ConditionTimer(max(LAST_RESORT_LEASES * step_ns, 2 * lease_ns))
         self._free_since_ns: int | None = None
         self._forced_until_ns = 0
@@ -132,10 +137,14 @@ class Candidacy:
         self.at_ns = None
         if self._own not in self._group.order or busy:
             self._free_since_ns = None
+            self._cold_start_timer.observe(False, now_ns)
             self._last_resort_timer.observe(False, now_ns)
             return False
-        self._unsynced_timer.observe(self._nobody_synced(now_ns), now_ns)
+        nobody_synced = self._nobody_synced(now_ns)
+        self._unsynced_timer.observe(nobody_synced, now_ns)
         claimable = self._claimable(now_ns)
+        is_cold_start = nobody_synced and claimable and self._is_cold_start(now_ns)
+        self._cold_start_timer.observe(is_cold_start, now_ns)
         self._last_resort_timer.observe(claimable, now_ns)
         if not claimable:
             self._free_since_ns = None
@@ -177,18 +186,26 @@ class Candidacy:
         if now_ns < self.nearly_synced_until_ns and not view.fitness.lacks_policy(index):
             head_start_ns = view.params.step_ns if synced else view.params.heartbeat_ns
             return max(free_since_ns + place * view.params.heartbeat_ns + head_start_ns, retry_ns)
-        unsynced_ns, last_resort_ns = (
-            self._unsynced_timer.expires_ns(),
-            self._last_resort_timer.expires_ns(),
+        # The nodes' waits can start a heartbeat or a disk write apart, so spacing them by one
+        # heartbeat per rank would not preserve the order.
+        spacing_ns = place * view.params.step_ns
+        waits = (
+            (self._unsynced_timer.expires_ns(), spacing_ns),
+            (self._cold_start_timer.expires_ns(), spacing_ns),
+            (self._last_resort_timer.expires_ns(), 0),
         )
-        if unsynced_ns is not None:
-            # The nodes' waits can start a heartbeat or a disk write apart, so spacing them by one
-            # heartbeat per rank would not preserve the order.
-            unsynced_ns += place * view.params.step_ns
-        expires_ns = min(
-            (due for due in (unsynced_ns, last_resort_ns) if due is not None), default=None
-        )
-        return None if expires_ns is None else max(at_ns, expires_ns)
+        ends_ns = [end_ns + delay_ns for end_ns, delay_ns in waits if end_ns is not None]
+        return max(at_ns, min(ends_ns)) if ends_ns else None
+
+    def _is_cold_start(self, now_ns: int) -> bool:
+        """Return True if all candidates are present, and no node remembers a claim or a flow."""
+        view = self._view
+        if self._acceptor.promised or self.synced_seen(now_ns):
+            return False
+        beats = [peer.groups.get(self._group.index) for peer in view.alive_peers(now_ns)]
+        if any(beat is None or beat.promised for beat in beats):
+            return False
+        return all(view.can_carry(node, now_ns) for node in self._group.order)
 
     def _all_lack_carrier(self, alive: list[int], now_ns: int) -> bool:
         """Return True if we are synced but lack a carrier, and no other node can forward either.

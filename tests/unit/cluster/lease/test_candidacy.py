@@ -7,6 +7,7 @@ from msgspec import structs
 from msgspec.structs import replace
 
 from cluster.lease.candidacy import (
+    COLD_START_NS,
     LAST_RESORT_LEASES,
     UNSYNCED_LEASES,
     Candidacy,
@@ -76,8 +77,9 @@ def test_a_drained_node_ranks_behind_those_that_keep_the_flows(node, synced, las
 class Free:
     """The candidacy of node 2, second in the order of a free group, with scripted peers."""
 
-    def __init__(self, *, synced=True):
-        core = LeaseCore(params(2), era=3, era_durable=True, rng=Random(1), now_ns=START)
+    def __init__(self, *, synced=True, lease_ns=T):
+        settings = replace(params(2), lease_ns=lease_ns)
+        core = LeaseCore(settings, era=3, era_durable=True, rng=Random(1), now_ns=START)
         self.now = START + 3000 * MS
         self.view = core.view
         self.voter = core.groups[1].acceptor
@@ -157,6 +159,19 @@ def test_an_unsynced_node_gives_each_before_it_a_lease_and_not_for_ever():
     despairing.say(1, synced=True)
     despairing.say(9, synced_seen=True)
     assert despairing.claims_after(2 * LAST_RESORT_LEASES * T) == LAST_RESORT_LEASES * T
+
+
+def test_a_long_lease_delays_a_cold_start_only_while_a_gateway_may_have_flows():
+    lease_ns = 10 * T
+    whole_wait_ns = UNSYNCED_LEASES * lease_ns
+    cold = Free(synced=False, lease_ns=lease_ns)
+    assert cold.claims_after(2 * whole_wait_ns) == COLD_START_NS + lease_ns
+    without_peer = Free(synced=False, lease_ns=lease_ns)
+    del without_peer.said[1]
+    assert without_peer.claims_after(2 * whole_wait_ns) == whole_wait_ns
+    held_before = Free(synced=False, lease_ns=lease_ns)
+    held_before.say(9, promised=make_epoch(1, 1, 1))
+    assert held_before.claims_after(2 * whole_wait_ns) == whole_wait_ns + lease_ns
 
 
 def test_an_unsynced_node_waits_for_as_long_as_a_majority_knows_of_nobody():
