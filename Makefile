@@ -7,7 +7,7 @@ PYTHON ?= /usr/bin/python3
 LAB_PACKAGES := python3 python3-venv python3-dev git clang gcc libc6-dev libbpf-dev libbpf1 \
   conntrack ethtool iproute2 iputils-ping kmod netbase nftables procps util-linux
 TEST_PACKAGES := adduser binutils curl dnsmasq-base iptables libnetfilter-cthelper0 libnetfilter-queue1 libnetfilter-queue-dev \
-  libnfnetlink-dev man-db sip-tester wireguard-go wireguard-tools
+  libnfnetlink-dev man-db sip-tester spin wireguard-go wireguard-tools
 DEBIAN_PACKAGES := $(LAB_PACKAGES) $(TEST_PACKAGES)
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --no-build-isolation --no-deps
 MAKEFLAGS += --no-print-directory
@@ -202,7 +202,7 @@ browser-test: install chromium ## the web page in Chromium, also against a lab; 
 # A file for each block of the long simulations that has passed, until a source of theirs changes.
 PASSED := build/schedules
 BLOCKS := $(addprefix $(PASSED)/,$(shell seq -f lease-%.0f 10000 10000 999999) \
-  $(shell seq -f pair-%.0f 200 2500 99999))
+  $(shell seq -f pair-%.0f 200 2500 99999) $(shell seq -f pledges-%.0f 0 1000 29999))
 $(BLOCKS): $(PASSED)/%: $(VENV)/.installed $(wildcard cluster/lease/*.py cluster/native/renewer.pxi tests/simulation/*.py)
 	$(BIN)/pytest -q 'tests/simulation/test_$(subst -,.py::test_many_more_schedules[,$*)]'
 	@mkdir -p $(PASSED) && touch $@

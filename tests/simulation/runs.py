@@ -166,3 +166,5 @@ class Simulation(Generic[W]):
                     gc.collect()
         took_ms = (time.process_time() - begun) * 1000 / many
         sys.stdout.write(f"{many} schedules, {found} found something, {took_ms:.1f} ms each\n")
+        if found:
+            sys.exit(1)

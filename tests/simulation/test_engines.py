@@ -96,6 +96,10 @@ def run(seeds, kind=EngineShares):
     return sum(EngineWorld(seed, kind).run().remote_packets for seed in seeds)
 
 
+def test_a_few_schedules():
+    assert run(range(5)) > 0
+
+
 def test_schedules():
     assert run(range(60)) > 100_000
 

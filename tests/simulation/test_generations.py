@@ -13,6 +13,11 @@ from hafw.policy.store.generations import AnnounceDecision, Decision, OfferDecis
 from tests.simulation.generation_world import simulate
 
 
+@pytest.mark.parametrize("seed", range(5))
+def test_one_schedule(seed):
+    assert simulate(seed)
+
+
 @pytest.mark.parametrize("seeds", [100, pytest.param(1000, marks=pytest.mark.long)])
 def test_all_end_with_the_old_or_the_new_generation(seeds):
     seen = sum(map(simulate, range(seeds)), Counter())

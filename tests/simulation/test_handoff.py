@@ -20,6 +20,10 @@ def run(seeds, **cores):
     return dispatched
 
 
+def test_a_few_schedules():
+    assert run(range(5)) > 0
+
+
 def test_schedules():
     assert run(range(100)) > 500_000
 

@@ -55,10 +55,13 @@ def run_block(seeds):
     return takeovers, moved
 
 
-@pytest.mark.parametrize(
-    "first",
-    [0, *(pytest.param(first, marks=pytest.mark.system) for first in range(BLOCK, SEEDS, BLOCK))],
-)
+@pytest.mark.parametrize("seed", range(20))
+def test_one_schedule(seed):
+    LEASE.run_seed(seed)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("first", range(0, SEEDS, BLOCK))
 def test_exclusive_and_live_under_mixed_faults(first):
     takeovers, moved = run_block(range(first, first + BLOCK))
     # The schedules must exercise takeovers and successful moves.

@@ -36,6 +36,11 @@ def run_block(first, many):
     return takeovers, both_ns
 
 
+@pytest.mark.parametrize("seed", range(10))
+def test_one_schedule(seed):
+    PAIR_ALONE.run_seed(seed)
+
+
 @pytest.mark.parametrize("first", range(0, SEEDS, BLOCK))
 def test_promise_is_kept_under_mixed_faults(first):
     takeovers, both_ns = run_block(first, BLOCK)

@@ -45,8 +45,18 @@ class Site(PledgeWorld):
         return outage_ns
 
 
-def test_random_schedules_show_no_split_brain():
-    assert len(list(PLEDGES.run_many(range(20)))) == 20
+@pytest.mark.parametrize("seed", range(20))
+def test_one_schedule(seed):
+    PLEDGES.run_seed(seed)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("first", range(0, 30_000, 1000))
+def test_many_more_schedules(first):
+    assert (
+        sum(len(world.takeovers) for world in PLEDGES.run_many(range(first, first + 1000))) > 1000
+    )
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)

@@ -37,7 +37,7 @@ class MinuteIdleTcp(IdleTcp):
 
 @pytest.mark.long
 def test_tcp_that_is_silent_for_a_minute_survives_a_power_cut_in_it():
-    """In `make test`, the connection is idle for only a second (`IdleTcp`)."""
+    """In CI, the connection is idle for only a second (`IdleTcp`)."""
     with helper_world() as world, ExitStack() as stack:
         flows = opened(world, stack, [MinuteIdleTcp])
         time.sleep(20)

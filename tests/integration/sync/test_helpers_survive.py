@@ -2,7 +2,7 @@
 
 FTP is tested against pyftpdlib, which connects as soon as it gets PORT. Where the timing of the
 data connection matters, a minimal server that waits is used instead. Each guarantee has a control
-in `make test-all`: the same run must fail with a hafw-syncd that omits expectations or sequence
+marked `long`: the same run must fail with a hafw-syncd that omits expectations or sequence
 adjustment.
 """
 

@@ -1,6 +1,6 @@
 """Test that a replica lives at least as long as its owner's flow, and not much longer.
 
-The kernel sends no event when packets refresh a flow. In `make test` all timers are a few seconds.
+The kernel sends no event when packets refresh a flow. In CI all timers are a few seconds.
 The long test uses the kernel's default UDP timeouts and ten minutes of traffic.
 """
 

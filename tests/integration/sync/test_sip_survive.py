@@ -3,7 +3,7 @@
 The INVITE is sent before the fault. RTP begins after the fault in both directions, and BYE
 follows. Another test calls a telephone that registered before the fault.
 
-The failback, and the controls that must fail without expectations, are in `make test-all`.
+The failback, and the controls that must fail without expectations, are marked `long`.
 """
 
 import signal
