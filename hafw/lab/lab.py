@@ -57,7 +57,7 @@ from hafw.lab.topology import Topology
 from hafw.paths import NodePaths
 
 DAEMONS = ("hafwd", "leased", "syncd", "raftd")
-READY_POLL_S = 0.05
+READY_POLL_S = 0.1
 
 
 class Lab:
