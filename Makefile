@@ -201,7 +201,7 @@ browser-test: install chromium ## the web page in Chromium, also against a lab; 
 
 # A file for each block of the long simulations that has passed, until a source of theirs changes.
 PASSED := build/schedules
-BLOCKS := $(addprefix $(PASSED)/,$(shell seq -f lease-%.0f 10000 10000 999999) \
+BLOCKS := $(addprefix $(PASSED)/,$(shell seq -f lease-%.0f 0 10000 999999) \
   $(shell seq -f pair-%.0f 200 2500 99999) $(shell seq -f pledges-%.0f 0 1000 29999))
 $(BLOCKS): $(PASSED)/%: $(VENV)/.installed $(wildcard cluster/lease/*.py cluster/native/renewer.pxi tests/simulation/*.py)
 	$(BIN)/pytest -q 'tests/simulation/test_$(subst -,.py::test_many_more_schedules[,$*)]'
@@ -245,7 +245,7 @@ $(LONG_TARGETS): test-long-%: install-system
 test-all: test test-system $(LONG_TARGETS) ## the tests of CI, the tests marked `long`, and the long simulations
 	$(MAKE) -k -O -j$$(nproc) schedules
 
-RELEASE_TARGETS := planted-test api-fuzz drill-all drill-slow-path drill-balance drill-routed drill-shards compose-drill \
+RELEASE_TARGETS := deb planted-test api-fuzz drill-all drill-slow-path drill-balance drill-routed drill-shards compose-drill \
   $(LONG_TARGETS) site-seeds fast-path-test pppoe-test rows-test vrf-test vm-test schedules
 test-release: ## all that CI leaves out, target by target; resumes, and prints a table (TARGETS=, REPEAT=, TABLE=1)
 	@$(PYTHON) -m tests.release $(or $(TARGETS),$(RELEASE_TARGETS)) $(if $(TABLE),--table) $(if $(REPEAT),--repeat $(REPEAT))

@@ -10,6 +10,8 @@ import pytest
 
 from tests.packaging.building import ROOT, build_sdist, build_wheel, run
 
+QUICK_COMPRESSOR = "DPKG_DEB_COMPRESSOR_TYPE=zstd"
+
 
 @pytest.fixture(scope="session")
 def built(tmp_path_factory, worker_id):
@@ -37,7 +39,9 @@ def deb(wheel, tmp_path_factory):
     out = tmp_path_factory.getbasetemp() / "package"
     if not out.exists():  # The tests of the Ansible role may have built it.
         out.mkdir()
-        done = run(sys.executable, ROOT / "debian/build.py", wheel, "--into", out)
+        done = run(
+            "env", QUICK_COMPRESSOR, sys.executable, ROOT / "debian/build.py", wheel, "--into", out
+        )
         assert done.returncode == 0, done.stderr
     (file,) = out.glob("*.deb")
     return file

@@ -10,7 +10,7 @@ from tests.simulation.lease_schedule import LEASE
 from tests.simulation.lease_world import World
 
 BLOCK = 250
-SEEDS = 10_000
+SEEDS = 2_000
 BLOCK_LONG = 10_000
 SEEDS_LONG = 1_000_000
 CATCH_MAX = 1_000
@@ -177,7 +177,7 @@ def test_planted_mistake_is_caught(mistake):
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("first", range(SEEDS, SEEDS_LONG, BLOCK_LONG))
+@pytest.mark.parametrize("first", range(0, SEEDS_LONG, BLOCK_LONG))
 def test_many_more_schedules(first):
     run_block(range(first, first + BLOCK_LONG))
     for place, focus in enumerate(sorted(FOCUS)):

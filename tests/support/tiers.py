@@ -45,11 +45,15 @@ def file_may_have(file, tier):
     return True
 
 
+def is_long(item):
+    return bool(item.get_closest_marker("long")) and not item.get_closest_marker("sample")
+
+
 def tier_of(item, cases_s):
     """Return a test's tier. `cases_s` is the time of its function's cases up to this one."""
     file = item.nodeid.partition("::")[0]
     markers = {marker.name for marker in item.iter_markers()}
-    if "long" in markers and "sample" not in markers:
+    if is_long(item):
         return "long"
     for tier in ("smoke", "alone", "timed"):
         if tier in markers:
@@ -65,7 +69,7 @@ def tier_of(item, cases_s):
 
 def tiers_of(items):
     """Yield each test with its tier."""
-    functions = [item.nodeid.partition("[")[0] for item in items]
+    functions = ["" if is_long(item) else item.nodeid.partition("[")[0] for item in items]
     case_counts = Counter(functions)
     seen = Counter()
     for item, function in zip(items, functions, strict=True):

@@ -1,8 +1,7 @@
 """Run every command that the README and the docs show (``$ `` in a console block).
 
-``make drill``, ``make check`` and ``make test`` are exceptions: `test_drills.py` covers the
-drills, and CI calls the other two. For these, the test only checks that the targets exist and
-resolve.
+For the targets in `NOT_INSIDE_A_TEST`, the test only checks that they exist and resolve.
+`test_drills.py` covers the drills, `tests/packaging` the package, and CI calls the others.
 """
 
 import re
@@ -14,12 +13,12 @@ import pytest
 from tests.support.paths import ROOT
 
 pytestmark = [
-    pytest.mark.integration, pytest.mark.timed, pytest.mark.online,
+    pytest.mark.integration, pytest.mark.alone,
     pytest.mark.usefixtures("lab_alone"),
 ]  # fmt: skip
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 HEADS = {"node", "probe", "fault", "drill", "group", "member"}
-NOT_INSIDE_A_TEST = {"make drill", "make check", "make test", "make test-system"}
+NOT_INSIDE_A_TEST = {"make drill", "make check", "make deb", "make test", "make test-system"}
 
 
 def commands(page):

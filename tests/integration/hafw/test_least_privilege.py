@@ -33,7 +33,7 @@ KEPT = {
 @pytest.fixture(scope="module")
 def lab(lab_alone, tmp_path_factory):
     directory = tmp_path_factory.mktemp("privileges")
-    more = "    balance: syn-owner\nlease: {lease_ms: 1000}\n"
+    more = "    balance: syn-owner\nlease: {heartbeat_ms: 100, lease_ms: 1000}\n"
     with own_lab(directory, more + f"accounting: {{folder: {directory}/log}}") as lab:
         wait_20s("hafw-acctd", lambda: read_report(lab.paths("gw1")).at)
         yield lab

@@ -19,8 +19,7 @@ from tests.support.running import run
 
 pytestmark = [
     pytest.mark.integration,
-    pytest.mark.timed,
-    pytest.mark.drills,
+    pytest.mark.alone,
     pytest.mark.timeout(600),
 ]
 

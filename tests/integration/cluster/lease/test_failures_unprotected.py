@@ -42,7 +42,6 @@ def test_without_sync_a_row_with_a_takeover_loses_flows(lab_without_sync, drill,
     assert result.gate.dual_ms == 0
 
 
-@pytest.mark.sample
 def test_where_no_segment_may_carry_deltas_the_flows_of_a_cut_are_lost(lab_alone):
     lab = Lab()
     lab.down()

@@ -24,7 +24,7 @@ from tests.support.commands import hafwctl, well
 from tests.support.own_lab import own_lab
 from tests.support.waiting import wait_20s
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed]
+pytestmark = pytest.mark.integration
 POLICY = """
 zones: {lan: [lan], wan: [wan]}
 rules: [{from: lan, to: any, action: accept, comment: way out}]
@@ -89,7 +89,7 @@ def once(folder, flow, ended_on, carried_by, talks=None):
 
 
 def test_through_a_move_and_a_power_cut(lab_alone, tmp_path):
-    more = f"lease: {{lease_ms: 1000}}\naccounting: {{folder: {tmp_path}}}"
+    more = f"lease: {{heartbeat_ms: 100, lease_ms: 1000}}\naccounting: {{folder: {tmp_path}}}"
     with own_lab(tmp_path, more, POLICY) as lab, ExitStack() as stack:
         hafwctl("group", "move", "main", "gw1", "--yes")
         lab.wait_ready(60)

@@ -18,7 +18,7 @@ from tests.support.running import run
 from tests.support.time_bounds import excused
 from tests.support.waiting import wait_15s as wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.drills]
+pytestmark = [pytest.mark.integration, pytest.mark.alone]
 HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 ALL_WAIT_S = 180
 """The timeout for all drills, not counting setup."""
@@ -160,7 +160,7 @@ def test_lax_tcp_on_one_gateway_is_read(lab, name):
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [
-        (("dance",), 1, "there is no drill dance; there are power-cut, freeze, kill"),
+        (("dance",), 1, "there is no drill dance; there are power-cut, freeze, small-loss, kill"),
         (("freeze", "--variant", "heal"), 1, "freeze has no variant heal: it has none"),
         (("freeze", "--repeat", "0"), 2, "0 is not in the range"),
         (("freeze", "--json", "/nowhere/at/all.json"), 2, "is not a directory"),

@@ -14,13 +14,13 @@ from tests.support.running import Running, in_force
 from tests.support.time_bounds import assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_15s as wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")
 def cluster(lab_alone):
     lab = Lab()
-    lab.up()
+    lab.up(heartbeat_ms=100, lease_ms=1000)
     lab.wait_ready(30)
     return Running(lab)
 

@@ -36,7 +36,7 @@ MORE = """\
     balance: syn-owner
     weights: {gw1: 0}
     handoff_packets: 6
-lease: {lease_ms: 1000}"""
+lease: {heartbeat_ms: 100, lease_ms: 1000}"""
 POLICY = """
 zones: {lan: [lan], wan: [wan]}
 services: {kept: {udp: 7001}, late: {udp: 7002}, soon: {udp: 7003}, pinned: {udp: 7004}}

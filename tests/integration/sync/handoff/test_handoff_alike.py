@@ -41,7 +41,7 @@ MORE = """\
       - {to: 10.88.1.0/24, via: 198.51.100.10}
       - {to: "fd00:88::/64", via: "2001:db8:2::10"}
 may_differ: {routes: [198.51.100.10/32, "2001:db8:2::10/128"]}
-lease: {lease_ms: 1000}"""
+lease: {heartbeat_ms: 100, lease_ms: 1000}"""
 POLICY = """
 zones: {lan: [lan], wan: [wan]}
 rules:

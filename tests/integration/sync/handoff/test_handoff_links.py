@@ -16,7 +16,7 @@ MORE = """\
     weights: {gw1: 0}
     handoff_packets: 6
 routed: {links: [sync0]}
-lease: {lease_ms: 1000}"""
+lease: {heartbeat_ms: 100, lease_ms: 1000}"""
 
 
 def test_flows_are_dispatched_over_the_ipv6_link_alone(lab_alone, tmp_path):

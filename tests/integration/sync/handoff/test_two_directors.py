@@ -28,7 +28,7 @@ def test_two_directors_give_no_port_twice_when_they_run_out(lab_alone, tmp_path)
     keys = "    balance: syn-owner\n    handoff_packets: 1\n    vips:"
     cluster = generate_cluster_yaml(2, 2).replace("    vips:", keys)
     with (
-        own_lab(tmp_path, "lease: {lease_ms: 1000}", cluster=cluster) as lab,
+        own_lab(tmp_path, "lease: {heartbeat_ms: 100, lease_ms: 1000}", cluster=cluster) as lab,
         ExitStack() as stack,
     ):
 
