@@ -212,7 +212,8 @@ def add_files(stage: Path, upstream: str, version: str) -> None:
     write_text(share / "fish/vendor_completions.d/hafwctl.fish", completion.fish())
     hafwd = Path(sys.executable).parent / "hafwd"
     for name, page in manual.pages(hafwd, upstream).items():
-        write_gzipped(share / f"man/man8/{name}.gz", page)
+        section = name.rpartition(".")[2]
+        write_gzipped(share / f"man/man{section}/{name}.gz", page)
     for name in ("hafw-leased", "hafw-syncd", "hafw-raftd"):
         (share / f"man/man8/{name}.8.gz").symlink_to("hafwd.8.gz")
     docs = share / "doc/hafw"

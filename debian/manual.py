@@ -1,4 +1,4 @@
-"""Generate the man pages hafwctl(8) and hafwd(8) from the commands' help texts."""
+"""Generate the man pages from the commands' help texts and the manual's emergency page."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 
 from hafw.cli.reference import help_texts
 
+EMERGENCY = Path(__file__).resolve().parents[1] / "docs/emergency.md"
 WIDTH = 78
 HAFWCTL = """\
 Inspects and controls a cluster of Linux gateways that behave as one stateful firewall.
@@ -42,7 +43,7 @@ def pages(hafwd: Path, version: str) -> dict[str, str]:
         ".SH COMMANDS",
         *(f".SS {_escape(name)}\n{_verbatim(help_text)}" for name, _, help_text in commands),
         f".SH EXIT STATUS\n{_escape(CODES)}",
-        ".SH SEE ALSO\n.BR hafwd (8),\n/usr/share/doc/hafw",
+        ".SH SEE ALSO\n.BR hafwd (8),\n.BR hafw\\-emergency (7),\n/usr/share/doc/hafw",
     ]
     done = subprocess.run(
         [hafwd, "--help"], capture_output=True, text=True, check=True, env={"COLUMNS": str(WIDTH)}
@@ -55,15 +56,54 @@ def pages(hafwd: Path, version: str) -> dict[str, str]:
         f".SH DESCRIPTION\n{_escape(HAFWD)}",
         f".SH SIGNALS\n{_escape(SIGNALS)}",
         f".SH FILES\n{_verbatim(FILES)}",
-        ".SH SEE ALSO\n.BR hafwctl (8),\n/usr/share/doc/hafw",
+        ".SH SEE ALSO\n.BR hafwctl (8),\n.BR hafw\\-emergency (7),\n/usr/share/doc/hafw",
     ]
-    return {"hafwctl.8": "\n".join(parts) + "\n", "hafwd.8": "\n".join(daemon) + "\n"}
+    return {
+        "hafwctl.8": "\n".join(parts) + "\n",
+        "hafwd.8": "\n".join(daemon) + "\n",
+        "hafw-emergency.7": emergency_page(EMERGENCY.read_text(), version),
+    }
 
 
-def _head(names: str, what: str, version: str) -> str:
+def emergency_page(markdown: str, version: str) -> str:
+    """Convert the emergency page to roff. Raises ValueError for a block of an unknown kind."""
+    parts = [
+        _head("hafw-emergency", "restore a firewall cluster's service", version, section=7),
+        ".nh\n.ad l",  # Hyphenation would change the commands and paths in the text.
+        *(_block(block) for block in markdown.strip().split("\n\n")),
+        ".SH SEE ALSO\n.BR hafwctl (8),\n.BR hafwd (8)",
+    ]
+    return "\n".join(parts) + "\n"
+
+
+def _block(block: str) -> str:
+    """Convert a heading, a code block without empty lines, a flat list or a paragraph to roff."""
+    if code := re.fullmatch(r"```\n(.*)\n```", block, re.DOTALL):
+        return f".PP\n.RS 4\n{_verbatim(code[1])}\n.RE\n.nh"  # .EE turns hyphenation on.
+    if re.search(r"^ *(```|###|[|>]|\d+\. | - )", block, re.MULTILINE):
+        raise ValueError(f"cannot convert this Markdown to a man page:\n{block}")
+    if block.startswith("# "):
+        return ".SH DESCRIPTION"
+    if block.startswith("## "):
+        return f".SH {_escape(block.removeprefix('## ').upper())}"
+    if block.startswith("- "):
+        items = block.removeprefix("- ").split("\n- ")
+        return "\n".join(f".IP \\(bu 2\n{_inline(item)}" for item in items)
+    return f".PP\n{_inline(block)}"
+
+
+def _inline(markdown: str) -> str:
+    """Convert running text to roff. A link to another page names the installed file."""
+    text = " ".join(markdown.split())
+    text = re.sub(r"\[([^]]+)\]\(#[^)]+\)", r"**\1**", text)
+    text = re.sub(r"\[([^]]+)\]\(([^)#]+)[^)]*\)", r"\1 (/usr/share/doc/hafw/\2)", text)
+    return re.sub(r"(`|\*\*)(.+?)\1", r"\\fB\2\\fR", _escape(text))
+
+
+def _head(names: str, what: str, version: str, section: int = 8) -> str:
     """Return the title line and the NAME section of a man page."""
     first = names.partition(",")[0]
-    title = f'.TH {first.upper()} 8 "" "hafw {version}"'
+    title = f'.TH {first.upper()} {section} "" "hafw {version}"'
     return f"{title}\n.SH NAME\n{_escape(names)} \\- {_escape(what)}"
 
 

@@ -1,9 +1,10 @@
 """Configure Sphinx for `make docs`, which builds the manual as a site and checks its links.
 
-The pages are plain Markdown that also reads well in the repository. The navigation is the
-README's table of pages, so a page that the table omits fails the build.
+The pages are plain Markdown that also reads well in the repository. The navigation follows the
+tables of the README and of the index pages that it lists. A page that they omit fails the build.
 """
 
+import posixpath
 import re
 import shutil
 from pathlib import Path
@@ -26,37 +27,45 @@ html_use_index = False
 html_sidebars = {"**": ["about.html", "searchfield.html", "navigation.html"]}
 html_theme_options = {"page_width": "1280px", "sidebar_width": "280px", "body_max_width": "none"}
 
-PARENTS = ("docs/internals/overview", "docs/adr/README")
-"""Each of these is the parent of the pages in its directory that the table does not list."""
+PARENTS = ("docs/internals/README", "docs/adr/README")
+"""Each of these is the parent of the pages in its directory that no table lists."""
 
 
-def toctree(pages, *options):
+def toctree(pages):
     """Return a directive that adds pages to the navigation and shows nothing in the text."""
-    return "\n".join(["", "```{toctree}", ":hidden:", *options, "", *pages, "```", ""])
+    entries = [f"/{page}" for page in pages]
+    return "\n".join(["", "```{toctree}", ":hidden:", "", *entries, "```", ""])
 
 
-def table_of_pages(readme):
-    """Return the pages in each row of the README's table. A page belongs to its first row."""
-    rows, seen = {}, set()
-    table = readme.partition("\n## Documentation\n")[2]
-    for caption, cell in re.findall(r"(?m)^\| (.+?) \| (.+) \|$", table):
-        for page in re.findall(r"\]\(([^):#]+)\.md[#)]", cell):
-            if page not in seen:
-                seen.add(page)
-                rows.setdefault(caption, []).append(page)
-    return rows
+def listed_pages(app, index):
+    """Return the pages to which the tables of an index page link without an anchor."""
+    text = Path(app.srcdir, f"{index}.md").read_text()
+    if index == root_doc:
+        text = text.partition("\n## Documentation\n")[2]
+    tables = "\n".join(line for line in text.splitlines() if line.startswith("|"))
+    links = re.findall(r"\]\(([^):#]+)\.md\)", tables)
+    return [posixpath.normpath(Path(index).parent / link) for link in links]
+
+
+def page_parents(app):
+    """Return the parent of each page, in the order of the navigation. The first listing wins."""
+    parts = listed_pages(app, root_doc)
+    parents = dict.fromkeys(parts, root_doc)
+    for part in parts:
+        for page in listed_pages(app, part):
+            parents.setdefault(page, part)
+    for parent in PARENTS:
+        for page in sorted(app.env.found_docs):
+            if Path(page).parent == Path(parent).parent:
+                parents.setdefault(page, parent)
+    return parents
 
 
 def add_navigation(app, name, source):
     """Append to a page's source the entries of the navigation that stand under it."""
-    rows = table_of_pages(Path(app.srcdir, "README.md").read_text())
-    if name == root_doc:
-        for caption, pages in rows.items():
-            source[0] += toctree(pages, f":caption: {caption.capitalize()}")
-    elif name in PARENTS:
-        unlisted = sorted(app.env.found_docs.difference(*rows.values()))
-        directory = Path(name).parent
-        source[0] += toctree(f"/{page}" for page in unlisted if Path(page).parent == directory)
+    children = [page for page, parent in page_parents(app).items() if parent == name]
+    if children:
+        source[0] += toctree(children)
 
 
 def add_front_page(app, error):

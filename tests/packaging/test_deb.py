@@ -133,6 +133,12 @@ def test_the_man_pages_have_all_commands_and_no_mistake(unpacked):
         assert command in done.stdout
 
 
+def test_the_emergency_page_is_a_man_page(unpacked):
+    done = run("man", "--warnings", "-M", unpacked / "usr/share/man", "-Tutf8", "hafw-emergency")
+    assert done.stderr == ""
+    assert "gw2# hafwctl node run-alone" in done.stdout
+
+
 def completed(unpacked, line):
     """Return the completions that bash offers for TAB at the end of `line`."""
     script = unpacked / "usr/share/bash-completion/completions/hafwctl"

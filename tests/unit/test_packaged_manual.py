@@ -33,3 +33,25 @@ def test_it_has_the_examples_and_the_pages_that_the_units_name(docs):
     for name in ("examples/cluster.yaml", "examples/policy.yaml", "operating/operate.md"):
         assert (docs / name).is_file()
     assert not list(docs.rglob("*.py*"))
+
+
+@pytest.fixture
+def to_roff():
+    return runpy.run_path(str(ROOT / "debian/manual.py"))["emergency_page"]
+
+
+def test_the_emergency_man_page_has_every_command_and_names_installed_files(to_roff, docs):
+    markdown = (ROOT / "docs/emergency.md").read_text()
+    roff = to_roff(markdown, "1").replace("\\-", "-")
+    commands = re.compile(r"^gw\d# .+$", re.MULTILINE)
+    assert commands.findall(roff) == commands.findall(markdown) != []
+    assert not re.search(r"`|\*\*|\]\(", roff)
+    files = re.findall(r"\(/usr/share/doc/hafw/(.+?)\)", roff)
+    assert files
+    assert [file for file in files if not (docs / file).is_file()] == []
+
+
+@pytest.mark.parametrize("markdown", ["| a | b |", "1. a", "- a\n  - b", "```\na\n\nb\n```"])
+def test_markdown_that_the_man_page_would_garble_is_refused(to_roff, markdown):
+    with pytest.raises(ValueError, match="cannot convert"):
+        to_roff(markdown, "1")

@@ -216,7 +216,7 @@ def resolve(kind, name):
 
 
 LEFT_OUT = {"sync.reception.Reception.run"}
-"""The members that docs/reference/python-api.md lists as gone."""
+"""The members that docs/reference/older-versions.md lists as gone."""
 
 
 @pytest.mark.parametrize("commit", RELEASES)

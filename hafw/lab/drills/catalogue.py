@@ -1,6 +1,6 @@
 """The catalogue of all drills, with each variant's fault and required outcome.
 
-`hafwctl drill list` and `docs/operating/failures.md` show these texts, and a test keeps the page
+`hafwctl drill list` and `docs/internals/outages.md` show these texts, and a test keeps the page
 in step. A drill without variants has one row with an empty variant name.
 """
 

@@ -1,4 +1,4 @@
-"""Generate the table of `docs/operating/failures.md` from the drill catalogue and measurements.
+"""Generate the table of `docs/internals/outages.md` from the drill catalogue and measurements.
 
 `python -m hafw.lab.drills.failures_table REPORT...` prints it from the files written by `hafwctl
 drill run --json`.

@@ -10,13 +10,15 @@ from pathlib import Path
 
 import click
 import pytest
+from click.testing import CliRunner
 
 from hafw.cli.main import cli
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = [
     ROOT / "README.md",
-    ROOT / "docs/tutorial.md",
+    *sorted((ROOT / "docs").glob("*.md")),
+    ROOT / "docs/reference/older-versions.md",
     *sorted((ROOT / "docs/operating").glob("*.md")),
 ]
 LINE = re.compile(r"^\w+# (?:.* )?hafwctl (.+?)(?: +(?:&&|\||>).*)?$", re.MULTILINE)
@@ -70,3 +72,12 @@ def test_there_are_such_lines_and_a_wrong_one_is_found():
         parse(["cluster", "voters", "--ad", "wit"])
     with pytest.raises(AssertionError):
         parse(["cluster", "voter"])
+
+
+@pytest.mark.parametrize("group", ["group", "node", "policy"])
+def test_the_subcommands_that_the_main_help_names_exist(group):
+    output = CliRunner().invoke(cli, ["--help"]).output
+    (names,) = re.findall(rf"^  {group} .*: ([^.]+)\.", output, re.MULTILINE)
+    for name in names.split(","):
+        with suppress(click.MissingParameter):
+            parse([group, name.strip()])

@@ -1,4 +1,4 @@
-"""Test each row of docs/operating/failures.md by injecting its fault into a running cluster.
+"""Test each row of docs/internals/outages.md by injecting its fault into a running cluster.
 
 The rows run one after another in one lab. The rows in `QUICK` run in CI with those of
 `test_drills.py`; the others take longer than a few seconds.

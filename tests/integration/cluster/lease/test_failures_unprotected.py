@@ -1,4 +1,4 @@
-"""Test that rows of docs/operating/failures.md fail in labs that do not protect their flows.
+"""Test that rows of docs/internals/outages.md fail in labs that do not protect their flows.
 
 These tests have their own module because `test_failures.py` uses the shared lab.
 """

@@ -1,4 +1,4 @@
-"""Test that docs/operating/failures.md has a matching row with figures for every drill."""
+"""Test that docs/internals/outages.md has a matching row with figures for every drill."""
 
 import msgspec
 
@@ -9,7 +9,7 @@ from hafw.lab.drills.report import title_of
 from tests.support.drill_results import FRAMES, GATE, GOOD, PROBE, STEP
 from tests.support.paths import ROOT
 
-PAGE = ROOT / "docs" / "operating" / "failures.md"
+PAGE = ROOT / "docs" / "internals" / "outages.md"
 
 
 def cells(line):
