@@ -19,7 +19,7 @@ from tests.support.paths import ROOT
 
 MEASURED = ROOT / "build/durations.tsv"
 STORED = ROOT / "tests/durations.tsv"
-STORED_S_MIN = 1.0
+STORED_S_MIN = 0.7
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 IN_WORLD = Path("/run/world").exists()
 """True under `tests/world`, where /proc shows only the processes of this worker's tests."""
@@ -81,7 +81,10 @@ def pytest_runtest_protocol(item):
     began_s = os.times().elapsed
     began_cpu_s = used_cpu_s()
     result = yield
-    duration = Duration(os.times().elapsed - began_s, max(used_cpu_s() - began_cpu_s, 0.0))
+    cpu_s = max(used_cpu_s() - began_cpu_s, 0.0)
+    # In the background, the elapsed time says more about the other tests than about this one.
+    is_background = os.sched_getscheduler(0) == os.SCHED_IDLE
+    duration = Duration(cpu_s if is_background else os.times().elapsed - began_s, cpu_s)
     MEASURED.parent.mkdir(exist_ok=True)
     with MEASURED.open("a") as file:
         file.write(line_of(item.nodeid[:300], duration, 2))

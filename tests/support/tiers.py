@@ -14,7 +14,7 @@ from tests.support import durations
 from tests.support.paths import ROOT
 
 TIERS = ("quick", "smoke", "computing", "parallel", "timed", "alone", "long")
-FUNCTION_S_MAX = 1.0
+FUNCTION_S_MAX = 0.7
 """The tier `quick` has as many cases of a unit test or simulation as fit into this time."""
 KERNEL_FILE_S_MAX = 4.0
 """The tier `quick` has the files of kernel tests that take at most this long."""
