@@ -31,6 +31,10 @@ if TYPE_CHECKING:
 Report = TypeVar("Report")
 benchmarks = click.Group()
 """All benchmark commands. `hafwctl drill` adds them as its own."""
+_MARKDOWN_OPTION = click.option(
+    "--markdown", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
+    help="Write the table as Markdown to FILE.",
+)  # fmt: skip
 
 
 def _run_benchmark(
@@ -147,10 +151,7 @@ def bench_failover(
     5,
     "Seconds to measure at rest, and again under 1,000 new connections per second.",
 )
-@click.option(
-    "--markdown", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
-    help="Write the table as Markdown to FILE.",
-)  # fmt: skip
+@_MARKDOWN_OPTION
 @JSON_OPTION
 def bench_peers(
     setups: str, rounds: int, cuts_s: int, cost_s: int, markdown: Path | None,
@@ -184,6 +185,73 @@ def bench_peers(
         if report.columns:
             click.echo(peers.render_peers(report), nl=False)
     if any(result.failed for result in report.columns):
+        sys.exit(1)
+
+
+@benchmarks.command("bench-bad-days")
+@click.option(
+    "--faults",
+    help="Comma-separated standing faults: none, witness-off, backup-off, disks-full, "
+    "backup-read-only, sync-lossy, sync-cut, backup-port-dead. [default: all]",
+)
+@click.option(
+    "--events",
+    help="Comma-separated: active-reboot, backup-reboot, witness-crash, active-cut-off, "
+    "active-dies, late-repair. [default: all]",
+)
+@click.option("--systems", help="Comma-separated: hafw, peer, hafw-strict. [default: all]")
+@_option(
+    "--lasting-s",
+    click.IntRange(2, 120),
+    10,
+    "An outage is lasting if it has not ended this many seconds after the event.",
+)
+@click.option("--slow-timers", is_flag=True, help="Use timeouts of 1 s, for a busy machine.")
+@click.option("--resume", is_flag=True, help="Measure only the pairs that the --json file lacks.")
+@click.option(
+    "--merge",
+    is_flag=True,
+    help="Measure the selected pairs again, and keep the other results of the --json file.",
+)
+@_MARKDOWN_OPTION
+@JSON_OPTION
+def bench_bad_days(
+    faults: str | None, events: str | None, systems: str | None, lasting_s: int,
+    slow_timers: bool, resume: bool, merge: bool, markdown: Path | None, json_file: Path | None,
+) -> None:  # fmt: skip
+    """Cross standing faults with routine events, for hafw and for keepalived with conntrackd.
+
+    Measures the outage, lost connections and split brain of each pair in a new lab, in about 15
+    minutes. Run nothing else meanwhile. Exits 1 only if hafw had two ACTIVE nodes, or if a
+    measurement failed. docs/internals/bad-days.md describes the method.
+    """
+    from hafw.lab.bench import bad_days, bad_days_report
+    from hafw.lab.machine import require_machine
+
+    trials = bad_days_report.select_trials(faults, events, systems)
+    if resume and merge:
+        raise RefusedError("give either --resume or --merge, not both")
+    if (resume or merge) and json_file is None:
+        raise RefusedError("--resume and --merge need --json with the file of the earlier run")
+    check_writable(json_file)
+    check_writable(markdown, "--markdown")
+    require_machine()
+    report = bad_days.new_bad_days_report(lasting_s, slow_timers=slow_timers)
+    if (resume or merge) and json_file is not None and json_file.exists():
+        report.take_results(json_file.read_bytes())
+    if resume:
+        trials = report.missing(trials)
+    try:
+        with ended_by_sigterm(), progress() as say:
+            for number, trial in enumerate(trials, 1):
+                say(f"{number} of {len(trials)}: {trial}")
+                report.add(bad_days.measure_trial(trial, report.setup))
+                _save_report(json_file, report)
+    finally:
+        if report.results:
+            click.echo(bad_days_report.render_bad_days(report), nl=False)
+            write_json(markdown, bad_days_report.render_bad_days(report, markdown=True).encode())
+    if any(result.failed for result in report.results):
         sys.exit(1)
 
 

@@ -504,6 +504,8 @@ class Keepalived:
 
     kinds = frozenset({"snat udp"})
     rules = SNAT_RULES.format(vip=WAN_VIP)
+    scripts = ""
+    """The `vrrp_script` blocks of keepalived.conf."""
 
     def __init__(self, lab: Lab, advert_ms: float, program: Path, folder: Path) -> None:
         self.lab = lab
@@ -525,23 +527,29 @@ class Keepalived:
         """Configure both nodes, start keepalived and wait for one MASTER. Raise StateError on
         timeout.
         """
-        for node, priority in zip(self.lab.gateways, PRIORITIES, strict=True):
-            call_in(namespace_of(node), _enable_routing)
-            load_nft(namespace_of(node), self.rules)
-            file = self._directory / f"{node}.conf"
-            file.write_text(keepalived_config(node, priority, self._advert_s, self.prepare(node)))
-            pids = [f"--{kind}={self._directory}/{node}.{kind}" for kind in ("pid", "vrrp_pid")]
-            words = ["--dont-fork", "--log-console", "--log-detail", "--vrrp", *pids]
-            with self._log(node).open("wb") as log:
-                self._daemons.append(
-                    self.lab.spawn(
-                        node, [str(self._program), *words, f"--use-file={file}"],
-                        stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                        env={**os.environ, "LD_LIBRARY_PATH": library_path(self._program)},
-                    )
-                )  # fmt: skip
+        for node in self.lab.gateways:
+            self.start_node(node)
         wait_healthy(self, poll_s=0.05)
         self.take_findings()
+
+    def start_node(self, node: str) -> subprocess.Popen[bytes]:
+        """Configure one node and start its daemons. Return the process of keepalived."""
+        call_in(namespace_of(node), _enable_routing)
+        load_nft(namespace_of(node), self.rules)
+        priority = PRIORITIES[self.lab.gateways.index(node)]
+        config = keepalived_config(node, priority, self._advert_s, self.prepare(node))
+        file = self._directory / f"{node}.conf"
+        file.write_text(self.scripts + config)
+        pids = [f"--{kind}={self._directory}/{node}.{kind}" for kind in ("pid", "vrrp_pid")]
+        words = ["--dont-fork", "--log-console", "--log-detail", "--vrrp", *pids]
+        with self._log(node).open("ab") as log:
+            daemon = self.lab.spawn(
+                node, [str(self._program), *words, f"--use-file={file}"],
+                stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                env={**os.environ, "LD_LIBRARY_PATH": library_path(self._program)},
+            )  # fmt: skip
+        self._daemons.append(daemon)
+        return daemon
 
     def close(self) -> None:
         """Stop all daemons, and kill those that do not exit in time."""
@@ -593,6 +601,15 @@ class Keepalived:
         return self._directory / f"{node}.log"
 
 
+def require_no_lab() -> None:
+    """Raise RefusedError if a lab is up."""
+    if Lab().exists():
+        raise RefusedError(
+            "a lab is already up, but each system is measured in a new one; "
+            "run `hafwctl lab down` first"
+        )
+
+
 @contextmanager
 def running_cluster(
     spec: SystemSpec, say: Progress, keepalived: type[Keepalived] = Keepalived
@@ -600,12 +617,8 @@ def running_cluster(
     """Build a lab that runs one system, yield its cluster, and remove the lab afterwards.
 
     `keepalived` is the setup to use if `spec` is not hafw. Raise RefusedError if a lab is up."""
+    require_no_lab()
     lab = Lab()
-    if lab.exists():
-        raise RefusedError(
-            "a lab is already up, but each system is measured in a new one; "
-            "run `hafwctl lab down` first"
-        )
     if spec.timers is not None:
         heartbeat_ms, lease_ms = spec.timers
         with (
