@@ -5,18 +5,21 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from hafw.cli.show.causes import causes
-from tests.site.model import PROVIDER
+from tests.site import excuses
+from tests.site.model import ALL_LINKS, DISK, PROVIDER
 from tests.site.paths import Probe
 
 BOUNDS_S = {
     "split-brain": 0,
     "leak": 0,
     "connection-reset": 0,
+    "outage": 0,
     "holder": 10,
     "still-open": 10,
     "served": 10,
+    "connects": 10,
     "tunnel": 25,  # A WireGuard peer replaces a lost session after 15 s, and retries after 5 s.
-    "connection-stalled": 25,
+    "connection-stalled": 10,
     "redundancy": 20,
     "true-cause": 20,
     "healthy": 30,
@@ -25,12 +28,15 @@ BOUNDS_S = {
 _OPTIONAL = {"optional_segment_fault"}
 _NO_CARRIER = {"segment_no_carrier", "interface_down"} | _OPTIONAL
 _NO_HEARTBEATS = {"link_cut", "node_link_cut", "optional_link_unreachable"}
+_NO_ANSWERS = {"upstream_check_fails", "self_test_segment", "self_test_port"}
+_NO_FRAMES = _NO_HEARTBEATS | _NO_ANSWERS | _OPTIONAL
 SIGNS = {
     "cut": _NO_CARRIER | _NO_HEARTBEATS,
     "dead": _NO_CARRIER | _NO_HEARTBEATS,
-    "mute": _NO_HEARTBEATS
-    | {"upstream_check_fails", "self_test_segment", "self_test_port"}
-    | _OPTIONAL,
+    "mute": _NO_FRAMES,
+    "deaf": _NO_FRAMES | {"peer_unreachable"},
+    "lossy": _NO_HEARTBEATS,
+    "fill": {"disk_full"},
     "remove": {"segment_no_interface", "interface_missing"} | _OPTIONAL,
     "fail": {"check_fails"},
     "off": {"peer_unreachable"},
@@ -39,8 +45,10 @@ SIGNS = {
 """The codes with which `status` names each kind of fault."""
 HEADLINES = {"no_active_node", "no_majority"}
 """These state the outage itself, and stand above its cause."""
-LINGERING = {"link_flapping", "repaired", "lease_too_short", "taken_unsynced"}
-"""Warnings about the past or about the test machine, which stay for minutes."""
+LINGERING = {"link_flapping", "lease_too_short"}
+"""Warnings about earlier faults or about the test machine, which stay for minutes."""
+REPAIRED_STEPS = {"flush", "remove"}
+"""The steps that damage something of hafw's. Only they explain the warning `repaired`."""
 
 
 class Finding(NamedTuple):
@@ -73,6 +81,10 @@ class Seen:
     """The probes that reached their server at any time since the step began."""
     overlaps: frozenset[str] = frozenset()
     """The groups that had two open gates at once."""
+    interrupted: frozenset[str] = frozenset()
+    """The groups whose holder has changed or paused since the step began."""
+    outages_s: Mapping[tuple[Probe, bool], float] = field(default_factory=dict)
+    """The step's longest outage of each probe's new flows (False) and connection (True)."""
 
 
 def check_packets(state, seen, permitted):
@@ -94,7 +106,8 @@ def check_packets(state, seen, permitted):
         if connection.is_reset:
             found.append(Finding("connection-reset", f"{probe} was reset"))
         elif holder and state.serves(holder, route) and not connection.is_moving:
-            found.append(Finding("connection-stalled", f"{probe} carries no data"))
+            rule = "tunnel" if excuses.needs_a_new_session(probe) else "connection-stalled"
+            found.append(Finding(rule, f"{probe} carries no data"))
     return sorted(set(found))
 
 
@@ -102,13 +115,13 @@ def _check_new_flows(state, seen, probe, holder):
     routes = state.routes(probe, holder)
     if not all(state.serves(holder, route) for route in routes.values()):
         return
-    rule = "tunnel" if "branch" in (probe.path.client.host, probe.path.server.host) else "served"
+    rule = "tunnel" if excuses.needs_a_new_session(probe) else "served"
     if probe not in seen.answered:
         yield Finding(rule, f"{probe} is not answered")
     elif seen.answered[probe] not in routes:
         yield Finding(rule, f"{probe} arrives from {seen.answered[probe]}")
     elif probe.path.stream and probe not in seen.connections:
-        yield Finding(rule, f"{probe} does not connect")
+        yield Finding("connects" if rule == "served" else rule, f"{probe} does not connect")
 
 
 def check_status(state, seen, statuses: Mapping[str, Any]):
@@ -119,12 +132,20 @@ def check_status(state, seen, statuses: Mapping[str, Any]):
             Finding("healthy", f"{node} reports {row['code']}: {row['scope']}: {row['problem']}")
             for node, status in statuses.items()
             for row in status["problems"]
-            if row["code"] not in LINGERING
+            if row["code"] not in _lingering(state)
         ]
+    for node, status in statuses.items():
+        codes = {row["code"] for row in status["problems"]}
+        if state.has("fill", node, DISK) and "disk_full" not in codes:
+            found.append(Finding("true-cause", f"{node} does not report its full disk"))
     if statuses and (failed := state.usable - seen.answered.keys()):
         node = seen.active.get("main") or next(iter(statuses))
         found += _check_cause(state, seen, failed, node, statuses[node]["problems"])
     return found
+
+
+def _lingering(state):
+    return LINGERING | {"repaired"} if state.past & REPAIRED_STEPS else LINGERING
 
 
 def check_redundancy(state, seen, statuses):
@@ -150,6 +171,8 @@ def check_redundancy(state, seen, statuses):
         ]
         if not all(row["may_vote"] for row in status["lease"]):
             lacking.append(f"{node} does not vote")
+        if not _has_settled_its_votes(state, status):
+            lacking.append(f"{node} waits for a vote to be pledged or given back")
         if state.is_manageable and any(row["read_only"] for row in status["raft"]):
             lacking.append(f"{node} knows no Raft leader")
     if len({row["hash"] for status in statuses.values() for row in status["policy"]}) > 1:
@@ -157,9 +180,20 @@ def check_redundancy(state, seen, statuses):
     return [Finding("redundancy", text) for text in lacking]
 
 
+def _has_settled_its_votes(state, status):
+    """Return True if there is a sole voter when one is due, and none when all nodes are back."""
+    if not state.is_connected or len(state.nodes) != 3:
+        return True
+    codes = {row.get("code") for row in status["problems"]}
+    if state.present == state.nodes or "lease.strict_majority" in state.features:
+        return codes.isdisjoint({"sole_voter", "runs_alone"})
+    is_due = "lease.alone_after_s" in state.features and state.candidates
+    return "runs_alone" not in codes and ("sole_voter" in codes or not is_due)
+
+
 def _check_cause(state, seen, failed, node, problems):
     """Require that the first problem is a real fault, and that each failed probe is explained."""
-    roots = [row for row in causes(problems) if row["code"] not in HEADLINES | LINGERING]
+    roots = [row for row in causes(problems) if row["code"] not in HEADLINES | _lingering(state)]
     roots.sort(key=lambda row: row["severity"] != "failure")  # Warnings are shown last.
     if not roots:
         yield Finding("true-cause", f"{min(map(str, failed))} fails, and {node} names no cause")
@@ -179,10 +213,13 @@ def _check_cause(state, seen, failed, node, problems):
 
 def _names(problem, fault):
     """Return True if a problem has a code for this fault, and mentions its node and network."""
-    words = {problem["scope"], "", PROVIDER}
+    words = {problem["scope"], "", PROVIDER, DISK, ALL_LINKS}
     for value in problem["fields"].values():
         words.update(value if isinstance(value, list | tuple) else [value])
-    if fault.kind in ("cut", "mute", "dead") and problem["code"] in _NO_HEARTBEATS:
+    if (
+        fault.kind in ("cut", "mute", "dead", "deaf", "lossy")
+        and problem["code"] in _NO_HEARTBEATS
+    ):
         words.add(fault.node)  # Missing heartbeats do not show at which end the fault is.
     if (fault.kind, fault.node, problem["code"]) == ("cut", "wit", "peer_unreachable"):
         return fault.node in words  # A witness without its last link looks like a dead one.

@@ -215,7 +215,8 @@ def public_server(files):
 # A node cannot talk to a peer that uses other ports or addresses, so these are never edited.
 key(None, "name", "branch-office")
 key(None, "lease.port", 7420)
-key(None, "lease.strict_majority", True, chance=0.4, unreleased=True)
+key(None, "lease.strict_majority", True, chance=0.15, unreleased=True)
+key(None, "lease.alone_after_s", 1, chance=0.4, unreleased=True)
 key(None, "lease.multicast", "224.0.0.142")
 key(None, "sync.port", 7421)
 key(None, "sync.snapshot_port", 7422)
@@ -282,7 +283,7 @@ def optional_segments(files):
     files.main["optional_segments"] = [at for at in ("guest", "wan2") if at in files.main["vips"]]
 
 
-@feature("edit", chance=0.4, unreleased=True)
+@feature("edit", chance=0.6, unreleased=True)
 def self_test(files):
     files.cluster["self_test"] = {"enabled": True}
 
@@ -361,8 +362,13 @@ key("edit", "metrics.port", 7424)
 key("edit", "metrics.rules_max", 2)
 key("edit", "accounting.folder", "/var/lib/hafw/flows")
 key("edit", "repair_policy", False)
-key("edit", "notify", {"slow": {"command": "sleep 5"}})
-key("edit", "acknowledged", [{"warning": "memory_low", "reason": "a shared machine"}])
+key("edit", "notify", {"slow": {"command": "sleep 5"}}, unreleased=True)
+key(
+    "edit",
+    "acknowledged",
+    [{"warning": "memory_low", "reason": "a shared machine"}],
+    unreleased=True,
+)
 
 # ---- policy.yaml --------------------------------------------------------------------------------
 

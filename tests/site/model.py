@@ -1,10 +1,14 @@
-"""What the manual promises for the site in a given state. Pure, and independent of the product."""
+"""The promise for a given state of the site: if a gateway can forward, one does, and never two.
+
+Pure, and independent of the product. The exceptions are in `tests.site.excuses`.
+"""
 
 from dataclasses import dataclass, replace
 from functools import cache, cached_property
 from itertools import combinations
 from typing import NamedTuple
 
+from tests.site import excuses
 from tests.site.features import FEATURES, SERVICE, files_of
 from tests.site.paths import (
     ALLOWED,
@@ -25,6 +29,8 @@ FAULTS_MAX = 3
 """With so few faults, two running gateways that are not isolated still share a segment."""
 ORDERS = ("drain", "maintenance")
 """The kinds of `Fault` that are an operator's orders, and break nothing."""
+DISK = "disk"
+ALL_LINKS = "links"
 SECOND_SHARD = {LAN.address(6), *GUEST.addresses}
 """The hosts that the hash gives to the second of two shards. No release may change that."""
 _OPTIONAL = [path for each in FEATURES.values() for path in each.opens + each.closes + each.keeps]
@@ -54,10 +60,8 @@ class State:
     """The features of the policy that a rollback restores, if the last change was an apply."""
     behind: frozenset[str] = frozenset()
     """The gateways that were away when the policy or a live list changed."""
-    has_swallowed: bool = False
-    """True after the step `swallow`, from which a gateway recovers more slowly each time."""
-    is_new: bool = True
-    """True before the first step."""
+    past: frozenset[str] = frozenset()
+    """The kinds of the steps so far."""
 
     # ---- the configuration ----------------------------------------------------------------------
 
@@ -81,6 +85,11 @@ class State:
     def routed_segments(self):
         return list(_cluster(self.features).get("routed", {}).get("segments", ()))
 
+    @property
+    def silent_segments(self):
+        """The segments that carry no heartbeats."""
+        return {*_cluster(self.features).get("quiet_segments", ()), *self.routed_segments}
+
     def group_of(self, probe):
         if "shards" in self.features and probe.path.server.segment == UPLINK:
             return "guests" if probe.path.client.address(probe.family) in SECOND_SHARD else "main"
@@ -99,12 +108,10 @@ class State:
 
     @cached_property
     def usable(self):
-        """The allowed probes that are answered when there is no fault.
-
-        Without `uplinks`, a request that arrives on wan2 is answered through the other provider.
-        """
-        lost = "wan2" if "one-uplink" in self.features else ""
-        return frozenset(probe for probe in self.allowed if probe.path.target.network != lost)
+        """The allowed probes that are answered when there is no fault."""
+        return frozenset(
+            probe for probe in self.allowed if not excuses.has_no_way_back(self, probe)
+        )
 
     # ---- the faults -----------------------------------------------------------------------------
 
@@ -121,7 +128,8 @@ class State:
     @property
     def present(self):
         """The nodes that are running and not isolated."""
-        return [n for n in self.nodes if not (self.has("off", n) or self.has("isolate", n))]
+        absences = ("off", "isolate", "deaf")
+        return [node for node in self.nodes if not any(self.has(kind, node) for kind in absences)]
 
     @property
     def present_gateways(self):
@@ -134,9 +142,13 @@ class State:
             or self.has("dead", "", network)
         )
 
+    def is_muted(self, node, network):
+        """Return True if a port keeps its carrier, but drops all frames in some direction."""
+        return self.has("mute", node, network) or self.has("deaf", node, network)
+
     def passes(self, node, network):
         """Return True if a node's port on a segment or link passes frames."""
-        return self.has_carrier(node, network) and not self.has("mute", node, network)
+        return self.has_carrier(node, network) and not self.is_muted(node, network)
 
     def works(self, gateway, segment):
         """Return True if a gateway reaches the hosts of a segment."""
@@ -155,7 +167,7 @@ class State:
     def unnoticed(self, gateway, group):
         """Return the segments whose failure neither a check nor a peer's heartbeats can show."""
         is_alone = self.present_gateways == [gateway]
-        muted = {at for at in self.segments if is_alone and self.has("mute", gateway, at)}
+        muted = {at for at in self.segments if is_alone and self.is_muted(gateway, at)}
         return muted - self.known_dead(gateway, group)
 
     def probed_segments(self, group):
@@ -163,14 +175,13 @@ class State:
         if "self-test" not in self.features:
             return set()
         return set(self.groups[group]["vips"]).difference(
-            self.routed_segments,
-            _cluster(self.features).get("quiet_segments", ()),
+            self.silent_segments,
             self.groups[group].get("optional_segments", ()),
         )
 
     def muted_ports(self, gateway, group):
         """Return the probed segments on which a gateway's port drops all frames."""
-        return {name for name in self.probed_segments(group) if self.has("mute", gateway, name)}
+        return {name for name in self.probed_segments(group) if self.is_muted(gateway, name)}
 
     def exposed_ports(self, gateway, group):
         """Return the muted ports whose hosts answer a peer, so that the self-test must find them.
@@ -188,21 +199,24 @@ class State:
 
     def handicap(self, gateway, group):
         """Return the dead segments and failing checks that count against a gateway in a group."""
-        dead = self.known_dead(gateway, group) - {*self.groups[group].get("optional_segments", ())}
-        dead |= self.exposed_ports(gateway, group)
+        settings = self.groups[group]
+        required = settings["vips"].keys() - settings.get("optional_segments", ())
+        dead = {
+            segment
+            for segment in required
+            if not self.works(gateway, segment)
+            and not excuses.has_no_evidence(self, gateway, group, segment)
+        }
         return dead | {SERVICE} if self.has("fail", gateway, SERVICE) else dead
 
-    def is_better(self, one, other, group):
-        """Return True if `one` has only some of the faults of `other`.
-
-        No check, not even an upstream check, moves a group to a drained gateway.
-        """
-        own, others = self.handicap(one, group), self.handicap(other, group)
-        own |= self.muted_ports(one, group)  # An earlier step may have exposed them.
-        if not self.has("drain", one):
-            return own < others
-        has_more_carriers = self.unplugged(one, group) < self.unplugged(other, group)
-        return has_more_carriers and own - {SERVICE} < others - {SERVICE}
+    def is_better(self, gateway, other, group):
+        """Return True if `gateway` has only some of the faults of `other`."""
+        own = self.handicap(gateway, group)
+        own |= self.muted_ports(gateway, group)  # An earlier step may have exposed them.
+        others = self.handicap(other, group)
+        if self.has("drain", gateway):  # The service's check stops no traffic.
+            return own - {SERVICE} < others - {SERVICE}
+        return own < others
 
     def unplugged(self, gateway, group):
         """Return the part of a gateway's handicap that is worse than a failing check."""
@@ -216,9 +230,26 @@ class State:
         """Return True if heartbeats pass between two present nodes."""
         return "wit" not in (one, other) or self.linked(one, other)
 
+    def has_majority(self, gateway):
+        needed = 1 if "two-node" in self.features else len(self.nodes) // 2 + 1
+        return sum(self.hears(gateway, node) for node in self.present) >= needed
+
+    @property
+    def last_gateway(self):
+        """The gateway that has to forward alone because the other two nodes are off, or None."""
+        running = [node for node in self.nodes if not self.has("off", node)]
+        if len(self.nodes) != 3 or len(running) != 1 or running != self.present_gateways:
+            return None
+        return None if excuses.is_forbidden_to_forward(self, running[0]) else running[0]
+
     @property
     def is_manageable(self):
-        """True if Raft has a majority, and reaches every present node."""
+        """True if the cluster can agree on a change, and every node can store it."""
+        return self.is_connected and not any(fault.kind == "fill" for fault in self.faults)
+
+    @property
+    def is_connected(self):
+        """True if a majority is present, and all present nodes share links."""
         present = self.present
         return 2 * len(present) > len(self.nodes) and all(
             self.linked(one, other) for one in present for other in present
@@ -233,6 +264,10 @@ class State:
         """
         if self._depends_on_a_pledge:
             return False
+        if any(fault.kind == "deaf" and fault.network in LINKS for fault in self.faults) and not (
+            self.is_connected
+        ):
+            return False  # Two one-way links may add up to a working one.
         pairs = combinations(self.present_gateways if self.routed_segments else (), 2)
         if not all(self.linked(*pair) for pair in pairs):
             return False
@@ -244,8 +279,9 @@ class State:
         """True if no two of three nodes hear each other, so that only a sole voter could forward.
 
         Whether there is one depends on the time between the faults, which the model does not know.
+        That does not matter for the last gateway, which the operator may tell to run alone.
         """
-        if len(self.nodes) != 3 or "lease.strict_majority" in self.features:
+        if len(self.nodes) != 3 or "lease.strict_majority" in self.features or self.last_gateway:
             return False
         return not any(self.hears(*pair) for pair in combinations(self.present, 2))
 
@@ -261,35 +297,25 @@ class State:
     @property
     def candidates(self):
         """The gateways that can get a lease."""
-        needed = 1 if "two-node" in self.features else len(self.nodes) // 2 + 1
         return [
             gateway
             for gateway in self.present_gateways
-            if not self.has("maintenance", gateway)
-            and sum(self.hears(gateway, node) for node in self.present) >= needed
+            if not excuses.is_forbidden_to_forward(self, gateway)
+            and (self.has_majority(gateway) or gateway == self.last_gateway)
         ]
 
     def holders(self, group):
         """Return the candidates that may hold a group: no other has only some of their faults."""
-        candidates = [one for one in self.candidates if not self._lacks_carrier_alone(one, group)]
-        return [
-            one
-            for one in candidates
-            if not any(self.is_better(other, one, group) for other in candidates)
+        candidates = [
+            gateway
+            for gateway in self.candidates
+            if not excuses.may_miss_its_peer(self, gateway, group)
         ]
-
-    def _lacks_carrier_alone(self, gateway, group):
-        """Return True if a lone gateway's unplugged segments could hide a running peer from it."""
-        segments = self.groups[group]["vips"].keys()
-        required = segments - self.groups[group].get("optional_segments", ())
-        live = {segment for segment in segments if self.has_carrier(gateway, segment)}
-        if self.present != [gateway] or required <= live:
-            return False
-        silent = {*_cluster(self.features).get("quiet_segments", ()), *self.routed_segments}
-        if live and not live & silent:
-            return False
-        audible = required - silent
-        return len(audible & live) <= len(audible - live)
+        return [
+            gateway
+            for gateway in candidates
+            if not any(self.is_better(other, gateway, group) for other in candidates)
+        ]
 
     def uplinks(self, holder, group):
         """Return the uplinks that a new flow may take."""
@@ -324,7 +350,3 @@ class State:
 
     def serves(self, holder, segments):
         return all(self.works(holder, segment) for segment in segments)
-
-    def keeps_connections(self, holder):
-        """Return True if the flows of a group that `holder` had must outlive this state."""
-        return holder in self.present or bool(self.candidates)

@@ -5,6 +5,7 @@ system and processes. A power cut discards all its namespaces, so only the two d
 """
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -18,7 +19,7 @@ from hafw.lab.namespaces import create_namespace, kill_all_in, namespace_path
 from hafw.lab.timeouts import run_with_idle_timeout
 from hafw.lab.topology import HOST_SYSCTLS, SWITCH_SYSCTLS, remove_namespaces
 from tests.site.features import EXAMPLE, OTHER_VRID, SERVICE, SERVICE_DOWN, files_of
-from tests.site.model import PROBES, PROVIDER
+from tests.site.model import ALL_LINKS, DISK, PROBES, PROVIDER
 from tests.site.paths import (
     INSIDE_ROUTED,
     LINKS,
@@ -78,6 +79,9 @@ add chain inet core output { type filter hook output priority 0; }
 add rule inet core output icmp type redirect drop
 add rule inet core output icmpv6 type nd-redirect drop
 """
+DISK_BYTES = 4 << 30
+LOSS_PERCENT = 10
+SNAPSHOT_PORTS = "{ 7412, 7422 }"
 WIREGUARD = ("env", "GOMAXPROCS=1", "wireguard-go", "-f")
 
 
@@ -133,10 +137,11 @@ class Machine:
     def __init__(self, name, folder, programs):
         self.name, self.folder, self.programs = name, folder, programs
         self.etc = folder / "etc"
+        self.disk = folder / "lib"
         self.pid = None
         self._processes = []
         self._hafwd = self._status_loop = None
-        for directory in (self.etc, folder / "lib"):
+        for directory in (self.etc, self.disk):
             directory.mkdir(parents=True)
 
     @property
@@ -202,6 +207,39 @@ class Machine:
         else:
             file.unlink(missing_ok=True)
 
+    def set_disk(self, *, is_full):
+        """Use up the free space of /var/lib/hafw, or free it again."""
+        ballast = self.disk / "ballast"
+        if is_full:
+            if not ballast.exists():
+                self._resize_disk(shutil.disk_usage(self.disk).used + (1 << 20))
+            with ballast.open("ab", buffering=0) as file, suppress(OSError):
+                while True:
+                    file.write(bytes(4096))
+        elif ballast.exists():
+            ballast.unlink()
+            self._resize_disk(DISK_BYTES)
+
+    def _resize_disk(self, size):
+        _run("mount", "-o", f"remount,size={size}", self.disk)
+
+    def wipe(self):
+        """Delete all files of a machine that is off."""
+        _run("find", self.etc, self.disk, "-mindepth", "1", "-delete")
+
+    def signal_daemon(self, daemon, number):
+        if daemon == "hafwd":
+            os.kill(_child_of(self._hafwd), number)
+            if number == signal.SIGCONT:  # nsenter has stopped along with its child.
+                self._hafwd.send_signal(number)
+            return
+        # During a restart, the daemon may be between two of its runs.
+        script = f"kill -{int(number)} $(cat /run/hafw/{self.name}/{daemon}.pid)"
+        wait_for(
+            f"{daemon} runs on {self.name}",
+            lambda: not self.run("sh", "-c", script, check=False).returncode,
+        )
+
     def spawn(self, *command, name=""):
         with (self.folder / f"{name or Path(command[0]).name}.log").open("a") as log:
             process = subprocess.Popen(
@@ -216,10 +254,13 @@ class Machine:
         self._hafwd = self.spawn(hafwd, "--node", self.name, "--config", "/etc/hafw/cluster.yaml")
 
     def restart_hafwd(self, number=signal.SIGTERM):
+        self.stop_hafwd(number)
+        self.start_hafwd()
+
+    def stop_hafwd(self, number=signal.SIGTERM):
         if self._hafwd.poll() is None:
             os.kill(_child_of(self._hafwd), number)
         wait_for(f"hafwd on {self.name} exits", lambda: self._hafwd.poll() is not None)
-        self.start_hafwd()
 
 
 class Network:
@@ -235,6 +276,8 @@ class Network:
         self._namespaces = [namespace_of(host) for host in (SWITCH, *HOSTS)]
         self._ports = {}
         """The carrier and the bridge of each switch port, by host and network."""
+        self._drops = {}
+        """The rules of each of the switch's nftables tables."""
         self._created = 0
         self._keys = {}
         self._branch = None
@@ -246,6 +289,8 @@ class Network:
         """Create the switches and the hosts."""
         for directory in self._mount_points:
             directory.mkdir()
+        for machine in self.machines.values():
+            _run("mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES},mode=755", "disk", machine.disk)
         for namespace in self._namespaces:
             create_namespace(namespace)
             _set_sysctls(namespace, HOST_SYSCTLS | CLIENT_SYSCTLS)
@@ -265,6 +310,7 @@ class Network:
     def close(self):
         for machine in self.machines.values():
             machine.power_off()
+            _run("umount", "--lazy", machine.disk, check=False)
         if self._branch is not None:
             self._branch.terminate()
             self._branch.wait()
@@ -276,7 +322,9 @@ class Network:
     def follow(self, state):
         """Switch machines on and off, and set all interfaces and cables. Return who has booted."""
         booted = []
+        self._drop("faults", _frames_lost_in(state))
         for name, machine in self.machines.items():
+            machine.set_disk(is_full=state.has("fill", name, DISK))
             if state.has("off", name):
                 machine.power_off(partial(self._follow_interfaces, state, name))
             elif machine.pid is None:
@@ -297,6 +345,28 @@ class Network:
             if machine.name != "wit":
                 self._start_services(machine)
         return booted
+
+    def hold_snapshots(self, *, is_held):
+        """Drop the large segments of snapshots, so that a transfer begins and cannot end."""
+        match = f"tcp sport {SNAPSHOT_PORTS} meta length > 1000"
+        self._drop("snapshots", [match] if is_held else [])
+
+    def has_held_a_snapshot(self):
+        listed = _run(*_enter(SWITCH), "nft", "list", "table", "bridge", "snapshots")
+        return "counter packets 0 " not in listed.stdout
+
+    def _drop(self, table, matches):
+        """Let the switches drop the frames that fit one of these nftables matches."""
+        if matches == self._drops.get(table, []):
+            return
+        self._drops[table] = matches
+        commands = [
+            f"add table bridge {table}",
+            f"add chain bridge {table} frames {{ type filter hook forward priority 0; }}",
+            f"flush table bridge {table}",
+            *(f"add rule bridge {table} frames {match} counter drop" for match in matches),
+        ]
+        _run(*_enter(SWITCH), "nft", "-f", "-", stdin="\n".join(commands) + "\n")
 
     def route(self, host, number):
         """Give a host the default router with this host number."""
@@ -438,6 +508,18 @@ class Network:
             "--no-resolv", "--leasefile-ro", "--pid-file=", "--log-facility=-", "--quiet-dhcp",
             f"--interface=hv{OTHER_VRID}-lan",
         )  # fmt: skip
+
+
+def _frames_lost_in(state):
+    """Return the nftables matches for the one-way cuts and the partial losses of a state."""
+    matches = []
+    for kind, node, network in state.failures:
+        if kind == "deaf":
+            matches.append(f'oifname "{node}-{network or "*"}"')
+        elif (kind, network) == ("lossy", ALL_LINKS):
+            chance = f"numgen random mod 100 < {LOSS_PERCENT}"
+            matches += [f'{port} "{node}-sync*" {chance}' for port in ("iifname", "oifname")]
+    return matches
 
 
 def _configure_tunnel(enter, device, configuration, networks):

@@ -74,13 +74,8 @@ def draw(seed, count, *, routed=False):
 
 
 def _draw_step(rng, state, name):
-    kind = KINDS[name]
-    if not (choices := kind.choices(state)):
-        return None
-    names = sorted(changed_by(kind.switches))
-    weights = [FEATURES[each].weight for each in names]
-    switched = rng.choices(names, weights, k=rng.randint(1, 3)) if names else []
-    return (name, *rng.choice(choices), *sorted(set(switched)))
+    arguments = KINDS[name].draw(rng, state)
+    return None if arguments is None else (name, *arguments)
 
 
 def states_of(plan):

@@ -8,41 +8,52 @@ from pathlib import Path
 from tests.support.paths import ROOT
 
 REVERTS = {
-    "second-vip-change": (
-        "cluster/gate/own_packets.py",
-        {"_PRIORITIES = range(-398, -300)": "_PRIORITIES = range(-400, -398)"},
-    ),
-    "missing-interface": (
-        "cluster/leased/daemon.py",
-        {"if is_up(device.name) and not attached(": "if not attached("},
-    ),
-    "stray-packets": (
-        "hafw/policy/compiler/cluster_rules.py",
-        {'table.rule("forward", not_ours, iifname("@unforwarded"), jump(TO_OWN_MAC))': "pass"},
-    ),
-    "hand-off-without-routes": (
-        "sync/handoff/owner_shell.py",
-        {
+    "second-vip-change": {
+        "cluster/gate/own_packets.py": {
+            "_PRIORITIES = range(-398, -300)": "_PRIORITIES = range(-400, -398)"
+        },
+    },
+    "missing-interface": {
+        "cluster/leased/daemon.py": {
+            "if is_up(device.name) and not attached(": "if not attached("
+        },
+    },
+    "stray-packets": {
+        "hafw/policy/compiler/cluster_rules.py": {
+            'table.rule("forward", not_ours, iifname("@unforwarded"), jump(TO_OWN_MAC))': "pass"
+        },
+    },
+    "hand-off-without-routes": {
+        "sync/handoff/owner_shell.py": {
             "if offer.path and self._routing.path(": "if False and self._routing.path(",
             "if routed is not None and self._routing.path(": "if False and self._routing.path(",
         },
-    ),
-    "outdated-policy-files": (
-        "hafw/node/policy/policy_files.py",
-        {
+    },
+    "outdated-policy-files": {
+        "hafw/node/policy/policy_files.py": {
             "if head.on_trial or current is None or wanted is None:": "if True:",
             "if not head.step or current is None or pack == head.pack:": "if True:",
         },
-    ),
+    },
+    "full-disk": {
+        "cluster/leased/era_file.py": {
+            "os.O_WRONLY | os.O_CREAT |": "os.O_WRONLY | os.O_CREAT | os.O_TRUNC |",
+            "if not (path.is_file() and _exchange(spare, path)):": "if True:",
+            "if not spare.exists() or not spare.stat().st_size:": "if False:",
+            "is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)": "is_full = False",
+        },
+        "cluster/lease/view.py": {
+            "return is_needed and self.may_renew(": "return False and self.may_renew("
+        },
+    },
 }
-"""The source file of each fix, and the replacements that undo it."""
+"""The source files of each fix, and the replacements that undo it."""
 
 
-def source_without(name):
+def source_without(name, file):
     """Return the text of a fix's file without the fix."""
-    file, replacements = REVERTS[name]
     text = (ROOT / file).read_text()
-    for old, new in replacements.items():
+    for old, new in REVERTS[name][file].items():
         assert text.count(old) == 1, f"{file} no longer has exactly one `{old}`"
         text = text.replace(old, new)
     return text
@@ -50,11 +61,12 @@ def source_without(name):
 
 @contextmanager
 def reverted(name):
-    """Mount a file without the fix over the source file, in the namespace of tests/world."""
-    source = ROOT / REVERTS[name][0]
+    """Mount files without the fix over the source files, in the namespace of tests/world."""
     with ExitStack() as stack:
-        copy = Path(stack.enter_context(tempfile.TemporaryDirectory()), source.name)
-        copy.write_text(source_without(name))
-        subprocess.run(["mount", "--bind", copy, source], check=True)
-        stack.callback(subprocess.run, ["umount", source], check=True)
+        for file in REVERTS[name]:
+            source = ROOT / file
+            copy = Path(stack.enter_context(tempfile.TemporaryDirectory()), source.name)
+            copy.write_text(source_without(name, file))
+            subprocess.run(["mount", "--bind", copy, source], check=True)
+            stack.callback(subprocess.run, ["umount", source], check=True)
         yield

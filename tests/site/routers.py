@@ -10,10 +10,10 @@ from collections import deque
 
 from tests.site.model import PROVIDER
 from tests.site.network import EVERYTHING, SITE_PREFIXES
+from tests.site.outages import LATE_ROUTERS_S
 from tests.site.paths import INSIDE_ROUTED, UPLINKS, VIP, Place, prefixes
 
 POLL_S = 0.05
-LATE_S = 3.0
 
 
 def destinations(state):
@@ -47,7 +47,7 @@ class Routers(threading.Thread):
         self.join()
 
     def run(self):
-        late_s = LATE_S * ("late-routers" in self.state.features)
+        late_s = LATE_ROUTERS_S * ("late-routers" in self.state.features)
         pending, decided, in_force = deque(), {}, {}
         while not self._stopping.wait(POLL_S):
             pending.append((time.monotonic() + late_s, dict(self._decide(self.state))))

@@ -1,23 +1,27 @@
 """Run a plan on real daemons: carry out each step as an operator would, and check the result."""
 
+import itertools
 import json
+import re
 import shutil
 import signal
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from hafw.lab.machine import require_machine
+from hafw.lab.machine import CONNTRACK_MAX, require_machine
 from hafw.lab.timeouts import IdleTimeout, wait_until
-from tests.site import checker
+from tests.site import checker, excuses
 from tests.site.checker import BOUNDS_S, Finding
-from tests.site.features import SYNPROXIED, changed_by, cluster_text, features_in, policy_texts
+from tests.site.features import changed_by, cluster_text, features_in, policy_texts
 from tests.site.model import State
-from tests.site.network import PROGRAMS, Network
-from tests.site.paths import UPLINK, VIP, prefixes
+from tests.site.network import COMMAND_S, PROGRAMS, Network
+from tests.site.outages import FAILOVER_S, check_outages
+from tests.site.paths import VIP, prefixes
 from tests.site.plan import Plan, states_of
 from tests.site.routers import Routers
 from tests.site.steps import KINDS
@@ -38,6 +42,12 @@ SELF_TEST_S = 20
 WRITE_BACK_S = 5
 STRAY_S = 0.4
 TRIAL_S = 2
+FREEZE_S = FAILOVER_S + 1
+LEASE_END_S = 1.5
+OLD_KEY_S = 5
+"""How long a rotation must keep the old key."""
+NEVER_SYNCED_MARK = 0x3F0000
+CROWD_ADDRESS = "198.18.0.9"
 HOLD_S = 3
 """How long the site must keep working after the last step."""
 
@@ -95,7 +105,7 @@ class Site:
         self._stack, self._say = stack, say
         self._machines = network.machines
         self._traffic = self._seen = self._routers = None
-        self._last_holders = {}
+        self._has_booted = False
 
     def start(self, state):
         self._stack.callback(self.network.close)
@@ -119,26 +129,41 @@ class Site:
             _write(machine.etc, policy_texts(state.features))
             machine.start_hafwd()
         self.settle(state, state.allowed, time.monotonic(), START_S)
+        self._traffic.end_step()
+
+    @property
+    def active(self):
+        """The holder of each group when the site last settled."""
+        return self._seen.active
+
+    def backup(self, state):
+        return next(name for name in state.present_gateways if name != self.active.get("main"))
 
     def take_step(self, step, before, during, after):
-        kept = {
-            probe
-            for probe in after.usable
-            for holder in [self._last_holders[after.group_of(probe)]]
-            if during.keeps_connections(holder) and after.keeps_connections(holder)
-        }
-        self._traffic.begin_step(after.usable, kept)
-        booted = self.network.follow(during) + self.network.follow(after)
-        if self._routers:
-            self._routers.state = after
-        for machine in booted:
-            machine.start_hafwd()
-        if booted and "synproxy" not in after.features:
-            # The manual does not promise that this gateway can take over such a connection.
-            self._traffic.reconnect(SYNPROXIED.probes)
-        KINDS[step[0]].perform(self, before, *step[1:])
+        name, *arguments = step
+        earlier = self._seen
+        bound_s = KINDS[name].outage_s(before, earlier.active, *arguments)
+        is_lost = excuses.has_lost_all_copies(during) or excuses.has_lost_all_copies(after)
+        self._traffic.begin_step(after.usable, () if is_lost else after.usable)
+        self._has_booted = False
+        KINDS[name].carry_out(self, before, *arguments)
         permitted = before.allowed | during.allowed | after.allowed
-        self.settle(after, permitted, time.monotonic(), START_S * bool(booted))
+        self.settle(after, permitted, time.monotonic(), START_S * self._has_booted)
+        outages_s = self._traffic.outages_s()
+        if excuses.has_no_room(step, earlier.active):
+            outages_s = {key: outage_s for key, outage_s in outages_s.items() if key[1]}
+        seen = replace(self._seen, outages_s=outages_s)
+        if findings := check_outages(bound_s, (before, during, after), earlier, seen):
+            raise BrokenRuleError(*findings)
+        self._traffic.end_step()
+
+    def follow(self, state):
+        """Give the network and the routers the faults of a state, and boot what is to run."""
+        for machine in self.network.follow(state):
+            machine.start_hafwd()
+            self._has_booted = True
+        if self._routers:
+            self._routers.state = state
 
     def hold(self, state):
         """Require that the site keeps working after the last step."""
@@ -168,10 +193,8 @@ class Site:
                 progress_at = time.monotonic() + PROGRESS_S
                 self._say(f"         waiting: {findings[0].text} ({len(findings)} in all)")
         self._seen = again
-        self._last_holders |= again.active
-        self._traffic.end_step()
 
-    def _check_status(self, state, seen):
+    def _check_status(self, state, seen, check=checker.check_status):
         with ThreadPoolExecutor() as pool:
             gateways = state.present_gateways
             statuses = dict(zip(gateways, pool.map(self._status, gateways), strict=True))
@@ -179,7 +202,7 @@ class Site:
             return [Finding("redundancy", f"{name} has no status") for name in silent]
         if self._machines["gw1"].programs != PROGRAMS:  # The release's problems have no codes.
             return checker.check_redundancy(state, seen, statuses)
-        return checker.check_status(state, seen, statuses)
+        return check(state, seen, statuses)
 
     def _status(self, node):
         status = json.loads(self._machines[node].status() or "null")
@@ -194,7 +217,9 @@ class Site:
         """Copy each node's files, logs, status and routes to a directory."""
         shutil.rmtree(logs, ignore_errors=True)
         for name, machine in self._machines.items():
-            shutil.copytree(machine.folder, logs / name, ignore=shutil.ignore_patterns("*.key"))
+            shutil.copytree(
+                machine.folder, logs / name, ignore=shutil.ignore_patterns("*.key", "ballast")
+            )
             if machine.pid is not None:
                 script = (
                     f"{machine.programs}/hafwctl status -v; ip address; ip rule; ip -6 rule;"
@@ -218,17 +243,139 @@ class Site:
         if daemon == "hafwd":
             machine.restart_hafwd(signal.SIGKILL)
             return
-        [pid] = [row["pid"] for row in self._status(node)["daemons"] if row["daemon"] == daemon]
-        machine.run("kill", "-KILL", pid)
+        machine.signal_daemon(daemon, signal.SIGKILL)
+
+    def freeze(self, node, daemon):
+        self._machines[node].signal_daemon(daemon, signal.SIGSTOP)
+        time.sleep(FREEZE_S)
+        self._machines[node].signal_daemon(daemon, signal.SIGCONT)
+
+    def crowd(self, gateway):
+        """Fill a connection table with entries. Its limit cannot be lowered for one namespace."""
+        machine = self._machines[gateway]
+        numbers = itertools.count()
+
+        def add(count):
+            lines = [
+                f"-I -p udp -s 198.18.0.1 -d {CROWD_ADDRESS} --sport {1 + number % 60000} "
+                f"--dport {1 + number // 60000} -t 600 -u ASSURED,SEEN_REPLY "
+                f"-m {NEVER_SYNCED_MARK}\n"
+                for number in itertools.islice(numbers, count)
+            ]
+            machine.run("conntrack", "-R", "-", stdin="".join(lines), check=False)
+
+        def is_reported():
+            add(500)  # Expired flows have made room.
+            return "connection_table_full" in self._codes(gateway)
+
+        add(int(CONNTRACK_MAX.read_text()))
+        if not wait_until(BOUNDS_S["true-cause"], is_reported, poll_s=STATUS_PAUSE_S):
+            raise BrokenRuleError(Finding("true-cause", f"{gateway} hides its full table"))
+        machine.run("sh", "-c", f"conntrack -D -d {CROWD_ADDRESS} >/dev/null")
+
+    def _codes(self, node):
+        return {row["code"] for row in self._status(node)["problems"]}
+
+    def run_alone(self, gateway):
+        """Give the emergency command, unless the gateway turns out not to need it."""
+        time.sleep(LEASE_END_S)
+        if not self._traffic.holders():
+            self.hafwctl(gateway, "node", "run-alone", "--listen", "0.5", "--yes")
+
+    def rotate_key(self, gateways):
+        first, *others = gateways
+        self.hafwctl(first, "key", "rotate", "begin")
+        for name in others:
+            self.hafwctl(
+                name, "key", "rotate", "accept", "--from", self._machines[first].etc / first
+            )
+        for name in gateways:
+            self.hafwctl(name, "key", "rotate", "switch")
+        time.sleep(OLD_KEY_S)
+        for name in gateways:
+            self.hafwctl(name, "key", "rotate", "finish")
+
+    def replace(self, node, state):
+        """Replace a node that is off with an empty machine, by `node replace` and its token."""
+        machine = self._machines[node]
+        helper = self._machines[next(name for name in state.gateways if name != node)]
+        machine.wipe()
+        self.network.follow(state)
+        wait_for(f"{node} is missed", lambda: "peer_unreachable" in self._codes(helper.name))
+        log = helper.folder / "replace.log"
+        log.write_text("")
+        command = helper.spawn(
+            PROGRAMS / "hafwctl", "node", "replace", node, "--yes", name="replace"
+        )
+
+        def invitation():
+            return re.search(rf"(?m)^On {node}:\nhafwctl (.*)\n", log.read_text())
+
+        wait_until(COMMAND_S, lambda: invitation() or command.poll() is not None, poll_s=0.1)
+        if line := invitation():
+            self.hafwctl(node, *line[1].split(), "--no-start")
+            machine.start_hafwd()
+            wait_until(COMMAND_S, lambda: command.poll() is not None, poll_s=0.1)
+        if not line or command.poll() != 0:
+            raise BrokenRuleError(Finding("command", f"node replace: {log.read_text()}"))
+        self.follow(state)
+
+    def interrupt(self, operate, strike, lines):
+        """Strike when an operation has logged some lines. Return True if it succeeds anyway."""
+        with ExitStack() as stack:
+            logs = [
+                stack.enter_context((machine.folder / "hafwd.log").open("rb"))
+                for machine in self._machines.values()
+            ]
+            for log in logs:
+                log.read()
+            operation = stack.enter_context(ThreadPoolExecutor()).submit(operate)
+            while lines > 0 and not operation.done():
+                time.sleep(0.005)
+                lines -= sum(log.read().count(b"\n") for log in logs)
+            if operation.done():
+                operation.result()
+                self._say("         the operation ended before the fault")
+            strike()
+            try:
+                operation.result()
+            except BrokenRuleError as error:
+                self._say(f"         interrupted: {error.args[0].text}")
+                return False
+        return True
+
+    def interrupt_snapshot(self, operate, strike):
+        self.network.hold_snapshots(is_held=True)
+        operate()
+        if not wait_until(BOUNDS_S["redundancy"], self.network.has_held_a_snapshot, poll_s=0.1):
+            raise BrokenRuleError(Finding("redundancy", "no snapshot begins"))
+        strike()
+        self.network.hold_snapshots(is_held=False)
+
+    def recover(self, before, after):
+        """Require that an interrupted operation takes effect on all nodes or on none."""
+        timeout = IdleTimeout(BOUNDS_S["redundancy"] + START_S)
+        permitted = before.allowed | after.allowed
+        while True:
+            seen = self._traffic.observe(time.monotonic())
+            options = [checker.check_packets(state, seen, permitted) for state in (before, after)]
+            # The hosts open only the connections that are wanted after the step.
+            options[0] = [finding for finding in options[0] if finding.rule != "connects"]
+            findings = min(options, key=len)
+            findings = findings or self._check_status(before, seen, checker.check_redundancy)
+            if not findings:
+                return
+            if timeout.is_over:
+                raise BrokenRuleError(*findings)
 
     def stray(self, state):
-        backups = [at for at in state.present_gateways if at != self._seen.active.get("main")]
+        backup = self.backup(state)
         if self._routers:
-            self._routers.misled_to = backups[0]
+            self._routers.misled_to = backup
             time.sleep(2 * STRAY_S)
             self._routers.misled_to = None
             return
-        for number in (state.gateways.index(backups[0]) + 1, VIP["main"]):
+        for number in (state.gateways.index(backup) + 1, VIP["main"]):
             for host in ("lan", "dmz"):
                 self.network.route(host, number)
             time.sleep(STRAY_S)
@@ -251,9 +398,8 @@ class Site:
                 self._machines[holder].run("ip", "rule", verb, *selector, "blackhole", "pref", 1)
 
         def is_explained():
-            codes = {row["code"] for row in self._status(holder)["problems"]}
             # Unless the gateway has seen the fault as a BACKUP too, its recovery takes minutes.
-            return {"self_test_failed", "self_test_forwarding"} <= codes
+            return {"self_test_failed", "self_test_forwarding"} <= self._codes(holder)
 
         def has_moved():
             return self._traffic.observe(0).active.get("main", holder) != holder
@@ -301,15 +447,6 @@ class Site:
         self.apply_copy(node, features, "--confirm", f"{TRIAL_S}s")
         time.sleep(TRIAL_S)
         wait_for("the trial ends", lambda: policies() == before, BOUNDS_S["redundancy"])
-
-    def reopen_on_first_uplink(self, state):
-        """Replace the outgoing connections that use the second uplink."""
-        self._traffic.reconnect(
-            probe
-            for probe, connection in self._seen.connections.items()
-            if probe.path.server.segment == UPLINK
-            and "wan2" in state.route_of_connection(probe, connection.source)
-        )
 
     def apply_revision(self, node, features):
         """Apply a gateway's edited files, and require that the other gateways get them."""

@@ -1,13 +1,16 @@
 """The kinds of step: operations and faults.
 
 A step is a tuple of words, such as `("cut", "gw1", "wan")`. Its kind says when the step is
-possible and what the model expects of it, which is pure. Only `perform` acts on the site.
+possible and what the model expects of it, which is pure. Only `carry_out` and `perform` act.
 """
 
 from dataclasses import replace
+from math import inf
 
+from tests.site import excuses
 from tests.site.features import FEATURES, LISTED, SERVICE, changed_by, compatible
-from tests.site.model import ORDERS, PROVIDER, Fault
+from tests.site.model import ALL_LINKS, DISK, ORDERS, PROVIDER, Fault
+from tests.site.outages import DIAGNOSIS_S, FAILOVER_S, PLANNED_S
 from tests.site.paths import LINKS, UPLINKS
 
 KINDS: dict[str, "Kind"] = {}
@@ -29,6 +32,24 @@ class Kind:
         """Return the possible arguments, apart from features."""
         return [()]
 
+    def accepts(self, state, *arguments):
+        switched = [word for word in arguments if word in changed_by(self.switches)]
+        fixed = arguments[: len(arguments) - len(switched)]
+        return fixed in self.choices(state) and bool(switched) == bool(self.switches)
+
+    def draw(self, rng, state):
+        """Return random arguments, or None if there are none."""
+        if not (choices := self.choices(state)):
+            return None
+        names = sorted(changed_by(self.switches))
+        weights = [FEATURES[name].weight for name in names]
+        switched = rng.choices(names, weights, k=rng.randint(1, 3)) if names else []
+        return (*rng.choice(choices), *sorted(set(switched)))
+
+    def outage_s(self, state, active, *arguments):
+        """Return how long the step may stop traffic. `active` has the holder of each group."""
+        return PLANNED_S
+
     def during(self, state, *arguments):
         """Return the state that the site passes through."""
         return state
@@ -36,23 +57,26 @@ class Kind:
     def after(self, state, *arguments):
         return state
 
+    def carry_out(self, site, state, *arguments):
+        """Give the network the faults of `during` and of `after`, and then perform the step."""
+        site.follow(self.during(state, *arguments))
+        site.follow(self.after(state, *arguments))
+        self.perform(site, state, *arguments)
+
     def perform(self, site, state, *arguments):
-        """Carry out the step. The network has already been given the faults of `after`."""
+        """Do what the step needs beyond the network's faults."""
 
 
 def outcome(state, step):
     """Return the states during and after a step, or None if the step is not possible."""
     name, *arguments = step
-    if (kind := KINDS.get(name)) is None:
-        return None
-    switched = [word for word in arguments if word in changed_by(kind.switches)]
-    fixed = tuple(arguments[: len(arguments) - len(switched)])
-    if fixed not in kind.choices(state) or bool(switched) != bool(kind.switches):
+    kind = KINDS.get(name)
+    if kind is None or not kind.accepts(state, *arguments):
         return None
     during, after = kind.during(state, *arguments), kind.after(state, *arguments)
     if not (compatible(during.features) and compatible(after.features)):
         return None
-    after = replace(after.caught_up(), is_new=False)
+    after = replace(after.caught_up(), past=state.past | {name})
     return (
         (during, after) if after.is_covered and (during.is_covered or not state.behind) else None
     )
@@ -60,6 +84,34 @@ def outcome(state, step):
 
 def _each(values):
     return [(value,) for value in values]
+
+
+def _loss_s(state, active, node, bound_s=FAILOVER_S):
+    """Return the outage for a fault of a node. It is none if the node carries no traffic."""
+    is_shared = node in state.gateways and state.features & {"balance", "ecmp", "late-routers"}
+    return bound_s if node in active.values() or is_shared else PLANNED_S
+
+
+def _voter_loss_s(state, active, node):
+    """Return the outage for the sudden loss of a node with its vote."""
+    without = state.with_fault("off", node)
+    if excuses.looks_like_a_partition(without, _first_holder(state, active)):
+        return inf
+    if not all(without.holders(group) for group in state.groups):
+        return inf
+    if not all(without.has_majority(holder) for holder in {*active.values()} - {node}):
+        return _loss_s(state, active, node) if without.last_gateway else FAILOVER_S
+    return _loss_s(state, active, node)
+
+
+def _first_holder(state, active):
+    return active.get(min(state.groups, key=lambda group: state.groups[group]["index"]))
+
+
+def _can_restart(state):
+    """Return True if every node can be spared in turn. Only single links may have faults."""
+    networks = {fault.network for fault in state.faults}
+    return state.is_manageable and networks <= {*LINKS, ALL_LINKS}
 
 
 def _fittest(state, group):
@@ -93,8 +145,19 @@ class _Lasting(Kind):
         [at] = [at for at in self.faults(state) if tuple(filter(None, at)) == arguments]
         return state.with_fault(type(self).__name__.lower(), *at)
 
+    def port_outage_s(self, state, active, node, network, bound_s):
+        """Return the outage for a dead port. A link matters only to packets that cross it."""
+        if network not in LINKS:
+            return _loss_s(state, active, node, bound_s)
+        is_spare = state.with_fault("cut", node, network).is_connected
+        return PLANNED_S if is_spare and not _forwards_over_links(state) else FAILOVER_S
+
     def _is_new(self, state, node, network):
         return not any((each.node, each.network) == (node, network) for each in state.faults)
+
+
+def _forwards_over_links(state):
+    return bool(state.features & {"balance", "routed"})
 
 
 def _segment_ports(state):
@@ -109,12 +172,18 @@ class Cut(_Lasting):
     def faults(self, state):
         return _segment_ports(state) + [(node, link) for node in state.nodes for link in LINKS]
 
+    def outage_s(self, state, active, node, network):
+        return self.port_outage_s(state, active, node, network, FAILOVER_S)
+
 
 class Dead(_Lasting):
     """Switch off the switch of a segment or link."""
 
     def faults(self, state):
         return [("", network) for network in (*state.segments, *LINKS)]
+
+    def outage_s(self, state, active, network):
+        return FAILOVER_S if network in LINKS and _forwards_over_links(state) else PLANNED_S
 
 
 class Mute(_Lasting):
@@ -128,12 +197,47 @@ class Mute(_Lasting):
         ]
         return ports + [(PROVIDER, uplink) for uplink in UPLINKS if checked]
 
+    def outage_s(self, state, active, node, network):
+        return self.port_outage_s(state, active, node, network, DIAGNOSIS_S)
+
+
+class Deaf(_Lasting):
+    """Cut one direction: a node still sends, but receives nothing on one link or on any port."""
+
+    def faults(self, state):
+        networks = LINKS if excuses.has_no_third_vote(state) else (*LINKS, "")
+        return [(node, network) for node in state.nodes for network in networks]
+
+    def outage_s(self, state, active, node, link=""):
+        if link:
+            return self.port_outage_s(state, active, node, link, FAILOVER_S)
+        return _voter_loss_s(state, active, node)
+
+
+class Lossy(_Lasting):
+    """Drop a part of the frames on all links of a node, in both directions."""
+
+    def faults(self, state):
+        return [(node, ALL_LINKS) for node in state.nodes if not _forwards_over_links(state)]
+
+
+class Fill(_Lasting):
+    """Fill a node's disk."""
+
+    weight = 2
+
+    def faults(self, state):
+        return [(node, DISK) for node in state.nodes]
+
 
 class Remove(_Lasting):
     """Delete a gateway's interface."""
 
     def faults(self, state):
         return _segment_ports(state)
+
+    def outage_s(self, state, active, gateway, segment):
+        return _loss_s(state, active, gateway)
 
 
 class Fail(_Lasting):
@@ -151,14 +255,45 @@ class Off(_Lasting):
     def faults(self, state):
         return [(node, "") for node in state.nodes]
 
+    def outage_s(self, state, active, node):
+        return _voter_loss_s(state, active, node)
+
+    def perform(self, site, state, node):
+        after = self.after(state, node)
+        if excuses.looks_like_a_partition(after, _first_holder(state, site.active)):
+            site.run_alone(after.last_gateway)
+
+
+class Stop(Kind):
+    """Shut a node down in an orderly way. The step `undo off` starts it again."""
+
+    weight = 1.5
+
+    def choices(self, state):
+        return _each(state.present if state.is_connected else ())
+
+    def after(self, state, node):
+        return state.with_fault("off", node)
+
+    def outage_s(self, state, active, node):
+        # No routing protocol tells the test's routers that a gateway is about to stop.
+        return _loss_s(state, active, node) if state.routed_segments else PLANNED_S
+
+    def carry_out(self, site, state, node):
+        site.network.machines[node].stop_hafwd()
+        site.follow(self.after(state, node))
+
 
 class Isolate(_Lasting):
-    """Drop all frames of a node. Without a third vote, that is a documented split brain."""
+    """Drop all frames of a node."""
 
     weight = 0.5
 
     def faults(self, state):
-        return [] if "two-node" in state.features else [(node, "") for node in state.nodes]
+        return [] if excuses.has_no_third_vote(state) else [(node, "") for node in state.nodes]
+
+    def outage_s(self, state, active, node):
+        return _voter_loss_s(state, active, node)
 
 
 class Drain(_Lasting):
@@ -217,6 +352,9 @@ class Reboot(Kind):
     def during(self, state, node):
         return state.with_fault("off", node)
 
+    def outage_s(self, state, active, node):
+        return _voter_loss_s(state, active, node)
+
 
 class Blackout(Kind):
     """Cut the power of all nodes, and start them again."""
@@ -232,10 +370,47 @@ class Kill(Kind):
 
     def choices(self, state):
         daemons = ("hafwd", "leased", "syncd", "raftd")
-        return [(gateway, daemon) for gateway in state.present_gateways for daemon in daemons]
+        pairs = [(node, daemon) for node in state.present for daemon in daemons]
+        return [pair for pair in pairs if pair != ("wit", "syncd")]
 
-    def perform(self, site, state, gateway, daemon):
-        site.kill(gateway, daemon)
+    def outage_s(self, state, active, node, daemon):
+        if daemon == "leased":
+            return _voter_loss_s(state, active, node)
+        return PLANNED_S
+
+    def perform(self, site, state, node, daemon):
+        site.kill(node, daemon)
+
+
+class Freeze(Kill):
+    """Stop a daemon for longer than a failover may take, and let it continue."""
+
+    def perform(self, site, state, node, daemon):
+        site.freeze(node, daemon)
+
+
+class Crowd(Kind):
+    """Fill a gateway's connection table until `status` reports it, and empty it again."""
+
+    weight = 0.3
+
+    def choices(self, state):
+        return _each(state.present_gateways)
+
+    def perform(self, site, state, gateway):
+        site.crowd(gateway)
+
+
+class Resync(Kind):
+    """Make a BACKUP fetch a snapshot, by killing its hafw-syncd."""
+
+    weight = 0.2
+
+    def choices(self, state):
+        return [()] if state.is_connected and len(state.candidates) > 1 else []
+
+    def perform(self, site, state):
+        site.kill(site.backup(state), "syncd")
 
 
 class Flush(Kind):
@@ -246,6 +421,9 @@ class Flush(Kind):
     def choices(self, state):
         return _each(state.present_gateways)
 
+    def outage_s(self, state, active, gateway):
+        return _loss_s(state, active, gateway, DIAGNOSIS_S)
+
     def perform(self, site, state, gateway):
         site.network.machines[gateway].run("nft", "flush", "ruleset")
 
@@ -255,6 +433,11 @@ class Stray(Kind):
 
     def choices(self, state):
         return [()] if len(state.present_gateways) > 1 else []
+
+    def outage_s(self, state, active):
+        return (
+            DIAGNOSIS_S  # The hosts themselves send the wrong way, until the test corrects them.
+        )
 
     def perform(self, site, state):
         site.stray(state)
@@ -267,10 +450,11 @@ class Swallow(Kind):
 
     def choices(self, state):
         is_tested = "self-test" in state.features and not (state.faults or state.routed_segments)
-        return [()] if is_tested and not state.has_swallowed else []
+        # A gateway recovers more slowly each time.
+        return [()] if is_tested and "swallow" not in state.past else []
 
-    def after(self, state):
-        return replace(state, has_swallowed=True)
+    def outage_s(self, state, active):
+        return DIAGNOSIS_S
 
     def perform(self, site, state):
         if "preempt_after_s" in state.groups["main"]:  # A failback would pass for the failover.
@@ -287,7 +471,7 @@ class Move(Kind):
     weight = 2
 
     def choices(self, state):
-        groups = state.groups if state.is_manageable else ()
+        groups = state.groups if state.is_connected else ()
         return [(group, gateway) for group in groups for gateway in _fittest(state, group)]
 
     def perform(self, site, state, group, gateway):
@@ -342,9 +526,6 @@ class Trial(_OnAGateway):
 
     def perform(self, site, state, gateway, *names):
         site.try_policy(gateway, state.features ^ set(names), state.present_gateways)
-        if "both-uplinks" in set(names) - state.features:
-            # The trial would allow them and the restored policy would not, so they are ended.
-            site.reopen_on_first_uplink(state)
 
 
 class Rollback(_OnAGateway):
@@ -376,7 +557,7 @@ class Set(_OnAGateway):
 
 
 class Edit(Kind):
-    """Edit cluster.yaml and restart the nodes in turn, which the manual allows without faults.
+    """Edit cluster.yaml and restart the nodes in turn.
 
     `hafwctl check` must refuse a file that lacks something that the policy in force needs.
     """
@@ -385,7 +566,7 @@ class Edit(Kind):
     switches = "edit"
 
     def choices(self, state):
-        return [] if state.faults else [()]
+        return [()] if _can_restart(state) else []
 
     def after(self, state, *names):
         features = state.features ^ set(names)
@@ -407,7 +588,7 @@ class Configure(Kind):
     switches = "configure"
 
     def choices(self, state):
-        return [] if state.faults else _each(state.gateways)
+        return _each(state.gateways if _can_restart(state) else ())
 
     def after(self, state, gateway, *names):
         return replace(state, features=state.features ^ set(names), earlier_policy=None)
@@ -422,10 +603,38 @@ class Restart(Kind):
     weight = 0.5
 
     def choices(self, state):
-        return [] if state.faults else _each(state.gateways)
+        return _each(state.gateways if _can_restart(state) else ())
 
     def perform(self, site, state, gateway):
         site.hafwctl(gateway, "cluster", "restart", "--yes")
+
+
+class Rotate(Kind):
+    """Rotate the sync key."""
+
+    weight = 0.5
+
+    def choices(self, state):
+        return [()] if state.is_connected and state.present_gateways == state.gateways else []
+
+    def perform(self, site, state):
+        site.rotate_key(state.gateways)
+
+
+class Replace(Reboot):
+    """Destroy a node, and put an empty machine in its place."""
+
+    weight = 0.7
+
+    def choices(self, state):
+        return _each(state.nodes if _can_restart(state) else ())
+
+    def after(self, state, node):
+        return replace(state, earlier_policy=None)
+
+    def carry_out(self, site, state, node):
+        site.follow(self.during(state, node))
+        site.replace(node, state)
 
 
 class Upgrade(Kind):
@@ -435,9 +644,77 @@ class Upgrade(Kind):
 
     def choices(self, state):
         is_released = not any(FEATURES[name].unreleased for name in state.features)
-        # In that release, flows that use the group's routes die when they are handed off.
-        is_safe = not {"balance", "routes"} <= state.features
-        return [()] if state.is_new and is_released and is_safe else []
+        is_safe = not excuses.fails_before_the_upgrade(state)
+        return [()] if is_released and is_safe and not state.past else []
 
     def perform(self, site, state):
         site.upgrade()
+
+
+# ---- a fault during an operation ----------------------------------------------------------------
+
+
+class Strike(Kind):
+    """A fault in the middle of an operation: `strike 2 reboot gw1 during move main gw2`.
+
+    The number says how many lines the nodes log before the fault strikes. Unlike a delay, it means
+    the same on a busy machine. A snapshot is held up until the fault has struck.
+    """
+
+    weight = 5
+    FAULTS = ("reboot", "kill", "freeze")
+    LINES_MAX = (("move", 3), ("deploy", 4), ("configure", 20), ("restart", 60), ("resync", 1))
+
+    def parts(self, *arguments):
+        """Return the fault and the operation."""
+        middle = arguments.index("during")
+        return arguments[1:middle], arguments[middle + 1 :]
+
+    def accepts(self, state, *arguments):
+        if "during" not in arguments[2:-1] or not arguments[0].isdecimal():
+            return False
+        fault, operation = self.parts(*arguments)
+        if not fault or fault[0] not in self.FAULTS or operation[0] not in dict(self.LINES_MAX):
+            return False
+        is_whole = state.is_connected and state.present == state.nodes
+        return is_whole and all(outcome(state, step) for step in (fault, operation))
+
+    def draw(self, rng, state):
+        fault = rng.choice(self.FAULTS)
+        operation, lines_max = rng.choice(self.LINES_MAX)
+        target = KINDS[fault].draw(rng, state)
+        arguments = KINDS[operation].draw(rng, state)
+        if target is None or arguments is None:
+            return None
+        return (str(rng.randint(1, lines_max)), fault, *target, "during", operation, *arguments)
+
+    def during(self, state, *arguments):
+        fault, _ = self.parts(*arguments)
+        return outcome(state, fault)[0]
+
+    def after(self, state, *arguments):
+        _, operation = self.parts(*arguments)
+        # Repeating the operation may add a second generation, which a rollback would undo.
+        return replace(outcome(state, operation)[1], earlier_policy=None)
+
+    def outage_s(self, state, active, *arguments):
+        fault, operation = self.parts(*arguments)
+        alone_s = KINDS[fault[0]].outage_s(state, active, *fault[1:])
+        if operation[0] == "deploy":
+            return alone_s
+        return max(alone_s, FAILOVER_S if operation[0] == "move" else DIAGNOSIS_S)
+
+    def carry_out(self, site, state, *arguments):
+        fault, operation = self.parts(*arguments)
+
+        def strike():
+            KINDS[fault[0]].carry_out(site, state, *fault[1:])
+
+        def operate():
+            KINDS[operation[0]].perform(site, state, *operation[1:])
+
+        if operation[0] == "resync":
+            site.interrupt_snapshot(operate, strike)
+        elif not site.interrupt(operate, strike, int(arguments[0])):
+            site.recover(state, self.after(state, *arguments))
+            operate()

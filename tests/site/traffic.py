@@ -28,6 +28,10 @@ TICK_S = 0.04
 ROUND_TICKS = 8
 """Rounds are counted in ticks, so that replies are read even if this thread gets little CPU."""
 ROUNDS_KEPT = 4
+FEED_TICKS = 2
+"""How often the connections send. Outages are counted in ticks too, so a pause here is none."""
+SPARE_SOCKETS = 12
+"""Sockets are created in batches, because entering a namespace costs more than a probe."""
 WINDOW_BYTES = 16384
 """Small TCP windows, so that a replica whose windows are outdated soon stalls its connection."""
 PATIENCE_MS = 3_600_000
@@ -62,6 +66,18 @@ class _Stream:
     source: str = ""
     is_reset: bool = False
     must_survive: bool = False
+    checked_at: float = 0.0
+    """When both ends were last found to have received data."""
+    silent_ticks: int = 0
+    silent_ticks_max: int = 0
+
+    def count_silence(self, now):
+        if self.moved_since(self.checked_at):
+            self.checked_at = now
+            self.silent_ticks = 0
+        else:
+            self.silent_ticks += FEED_TICKS
+            self.silent_ticks_max = max(self.silent_ticks_max, self.silent_ticks)
 
     def moved_since(self, moment):
         return len(self.received_at) == 2 and min(self.received_at.values()) >= moment
@@ -78,12 +94,16 @@ class Traffic(threading.Thread):
         self._is_stopping = False
         self._selector = selectors.DefaultSelector()
         self._numbers = itertools.count()
+        self._spares = {}
         self._rounds = []
         self._streams = {}
         self._wanted = frozenset()
         self._active, self._changed_at = {}, 0.0
         self._observed = {}
         self._ever_arrived, self._overlaps = set(), set()
+        self._interrupted = set()
+        self._answers = []
+        """The answered probes of each round since the step began."""
         self._dhcp = self._listen()
 
     # ---- for the test ---------------------------------------------------------------------------
@@ -92,9 +112,12 @@ class Traffic(threading.Thread):
         """Keep connections open on the probes `wanted`. Only those in `kept` must survive."""
         with self._lock:
             self._ever_arrived.clear()
+            self._interrupted.clear()
+            self._answers.clear()
             self._wanted = frozenset(probe for probe in wanted if probe.path.stream)
             for probe, stream in self._streams.items():
                 stream.must_survive &= probe in kept
+                stream.silent_ticks_max = 0
 
     def end_step(self):
         """Require from now on that the connections of the last observation survive."""
@@ -102,11 +125,18 @@ class Traffic(threading.Thread):
             for stream in self._observed.values():
                 stream.must_survive = True
 
-    def reconnect(self, probes):
-        """Replace the connections on these probes with new ones."""
+    def outages_s(self):
+        """Return the longest outages since the step began, as `Seen.outages_s` has them."""
+        outages_s = {}
         with self._lock:
-            for probe in self._streams.keys() & probes:
-                self._abort(probe)
+            for probe in PROBES:
+                runs = itertools.groupby(probe in answered for answered in self._answers[:-1])
+                lost = [len(list(run)) for is_answered, run in runs if not is_answered]
+                outages_s[probe, False] = max(lost, default=0) * ROUND_TICKS * TICK_S
+            for probe, stream in self._streams.items():
+                if stream.must_survive:
+                    outages_s[probe, True] = stream.silent_ticks_max * TICK_S
+        return outages_s
 
     def holders(self):
         """Return the gateway whose gate was last seen open, for each group that has one."""
@@ -130,6 +160,8 @@ class Traffic(threading.Thread):
             self._close(key.fileobj)
         for end in (end for stream in self._streams.values() for end in stream.received_at):
             end.close()
+        for spare in itertools.chain(*self._spares.values()):
+            spare.close()
         self._selector.close()
         for gate in self._gates:
             gate.close()
@@ -153,7 +185,7 @@ class Traffic(threading.Thread):
         }
         return Seen(
             dict(self._active), dict(last.answered), frozenset(last.arrived), connections,
-            frozenset(self._ever_arrived), frozenset(self._overlaps),
+            frozenset(self._ever_arrived), frozenset(self._overlaps), frozenset(self._interrupted),
         )  # fmt: skip
 
     # ---- the loop -------------------------------------------------------------------------------
@@ -164,14 +196,15 @@ class Traffic(threading.Thread):
             events = self._selector.select(max(0, next_tick - time.monotonic()))
             with self._lock:
                 for key, _ in events:
-                    if key.fileobj.fileno() >= 0:  # `reconnect` may have closed it since.
-                        with suppress(OSError):
-                            key.data(key.fileobj)
+                    with suppress(OSError):
+                        key.data(key.fileobj)
                 if (now := time.monotonic()) >= next_tick:
                     next_tick = now + TICK_S
                     self._sample_gates(now)
-                    self._feed_streams(now)
-                    if next(ticks) % ROUND_TICKS == 0:
+                    tick = next(ticks)
+                    if tick % FEED_TICKS == 0:
+                        self._feed_streams(now)
+                    if tick % ROUND_TICKS == 0:
                         self._send_round(now)
 
     def _sample_gates(self, now):
@@ -186,11 +219,16 @@ class Traffic(threading.Thread):
             if opened:
                 active[group] = opened[-1].machine.name
         if active != self._active:
+            self._interrupted.update(group for group, _ in active.items() ^ self._active.items())
             self._active, self._changed_at = active, now
 
     def _socket(self, place, family, kind, port, on_readable):
-        with entered(namespace_of(place.host)):
-            made = socket.socket(FAMILY[family], kind | socket.SOCK_NONBLOCK)
+        spares = self._spares.setdefault((place.host, family, kind), [])
+        if not spares:
+            with entered(namespace_of(place.host)):
+                for _ in range(SPARE_SOCKETS if kind == socket.SOCK_DGRAM else 1):
+                    spares.append(socket.socket(FAMILY[family], kind | socket.SOCK_NONBLOCK))
+        made = spares.pop()
         self._selector.register(made, selectors.EVENT_READ, on_readable)
         made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if kind == socket.SOCK_STREAM:
@@ -232,6 +270,7 @@ class Traffic(threading.Thread):
                 self._close(client)
         this = _Round(now)
         self._rounds.append(this)
+        self._answers.append(this.answered)
         for probe in PROBES:
             if probe.path.port == DHCP_PORT:
                 token = struct.pack("!I", next(self._numbers))
@@ -274,6 +313,7 @@ class Traffic(threading.Thread):
             if not stream.must_survive and (is_stuck or probe not in self._wanted):
                 self._abort(probe)
                 continue
+            stream.count_silence(now)
             for end in stream.received_at:
                 try:
                     end.send(stream.token + CHUNK)

@@ -1,13 +1,17 @@
 """Test the site test's model, and that its checker catches planted mistakes."""
 
 from dataclasses import replace
+from math import inf
 
 import pytest
 
+from tests.site import excuses
 from tests.site.checker import BOUNDS_S, Connection, Seen, check_packets, check_status
 from tests.site.model import State
+from tests.site.outages import FAILOVER_S, PLANNED_S, check_outages
 from tests.site.paths import DMZ, GUEST, INTERNET, LAN, Path, Probe
 from tests.site.plan import parse, states_of
+from tests.site.steps import KINDS
 
 WEB = Probe(Path(LAN, INTERNET, 443, stream=True), 4)
 WEB6 = WEB._replace(family=6)
@@ -82,7 +86,11 @@ def status(*problems, **tables):
         ("checks: fail gw1 service", ["gw2"]),
         ("checks: fail gw1 service; cut gw2 lan", ["gw1", "gw2"]),
         ("checks: drain gw2; fail gw1 service", ["gw1", "gw2"]),
-        (": drain gw2; mute gw1 wan", ["gw1", "gw2"]),
+        (": drain gw2; mute gw1 wan", ["gw2"]),
+        (": off wit; stop gw1", ["gw2"]),
+        (": off gw2; off wit; cut gw1 lan", ["gw1"]),
+        (": deaf gw1", ["gw2"]),
+        (": fill gw1 disk; fill gw2 disk; off gw1", ["gw2"]),
         ("checks: drain gw2; fail gw2 service; cut gw1 lan", ["gw2"]),
         ("optional-segments: cut gw1 guest", ["gw1", "gw2"]),
         ("optional-segments: cut gw1 guest; cut gw2 lan", ["gw1"]),
@@ -108,9 +116,56 @@ def test_which_address_a_server_sees(plan, probe, sources):
 
 
 def test_connections_are_lost_only_with_the_last_gateway_that_has_them():
-    assert state_after(": off gw1").keeps_connections("gw1")
-    assert state_after("lease.strict_majority: off gw2; off wit").keeps_connections("gw1")
-    assert not state_after("two-node: off gw2; off gw1").keeps_connections("gw1")
+    assert not excuses.has_lost_all_copies(state_after("lease.strict_majority: off gw1; off wit"))
+    assert excuses.has_lost_all_copies(state_after("two-node: off gw2; off gw1"))
+
+
+@pytest.mark.parametrize(
+    ("plan", "bound_s"),
+    [
+        (": move main gw2", PLANNED_S),
+        (": restart gw1", PLANNED_S),
+        (": fill gw1 disk; reboot gw2", PLANNED_S),
+        (": off wit; stop gw2", PLANNED_S),
+        (": off gw2; undo off gw2", PLANNED_S),
+        (": freeze gw1 hafwd", PLANNED_S),
+        (": strike 1 reboot gw2 during deploy gw1 snat", PLANNED_S),
+        ("lease.alone_after_s: off wit; off gw2", PLANNED_S),
+        (": reboot gw1", FAILOVER_S),
+        ("balance: reboot gw2", FAILOVER_S),
+        ("lease.alone_after_s: off wit; off gw1", inf),
+    ],
+)
+def test_how_long_the_last_step_may_stop_traffic_through_gw1(plan, bound_s):
+    plan = parse(plan)
+    (name, *arguments), before, *_ = list(states_of(plan))[len(plan.steps) - 1]
+    assert KINDS[name].outage_s(before, {"main": "gw1"}, *arguments) == bound_s
+
+
+@pytest.mark.parametrize("is_connection", [False, True])
+@pytest.mark.parametrize(
+    ("plan", "probe", "outage_s", "broken"),
+    [
+        (": apply gw1 snat", WEB, 0.32, set()),
+        (": apply gw1 snat", WEB, 0.64, {"outage"}),
+        (": apply gw1 snat", TUNNEL, 0.64, {"outage"}),
+        (": dead dmz", WEB, 0.64, {"outage"}),
+        (": dead dmz", SSH, 9, set()),
+        (": blackout", WEB, 9, set()),
+    ],
+)
+def test_an_outage_counts_on_paths_that_could_have_worked(
+    plan, probe, outage_s, broken, is_connection
+):
+    _, *states = next(states_of(parse(plan)))
+    seen = replace(correct(states[-1]), outages_s={(probe, is_connection): outage_s})
+    assert rules(check_outages(PLANNED_S, states, correct(states[0]), seen)) == broken
+
+
+def test_status_must_report_a_full_disk_although_traffic_passes():
+    state = state_after(": fill gw1 disk")
+    assert rules(check_status(state, correct(state), status())) == {"true-cause"}
+    assert not check_status(state, correct(state), status(problem("disk_full", "gw1")))
 
 
 @pytest.mark.parametrize("plan", [":", ": dead dmz", "no-smtp two-groups: dead wan; cut gw2 lan"])
@@ -155,11 +210,11 @@ def test_a_flow_on_the_wrong_uplink_and_a_refused_connection_are_caught():
     state = State()
     seen = correct(state)
     others = {at: each for at, each in seen.connections.items() if at != WEB}
-    for wrong in (
-        replace(seen, answered={**seen.answered, WEB: CABLE}),
-        replace(seen, connections=others),
+    for rule, wrong in (
+        ("served", replace(seen, answered={**seen.answered, WEB: CABLE})),
+        ("connects", replace(seen, connections=others)),
     ):
-        assert rules(check_packets(state, wrong, state.allowed)) == {"served"}
+        assert rules(check_packets(state, wrong, state.allowed)) == {rule}
 
 
 def test_a_connection_may_wait_for_its_uplink():
@@ -210,6 +265,8 @@ def test_only_a_fault_that_nothing_shows_may_go_unnamed(plan, broken):
         (status(), set()),
         (status(problem("link_flapping", "gw1", "look")), set()),
         (status(NO_WITNESS), {"healthy"}),
+        (status(problem("repaired", "gw1", "look")), {"healthy"}),
+        (status(problem("taken_unsynced", "gw1", "look")), {"healthy"}),
         (status(problem("routes_differ", "gw2", "look")), {"healthy"}),
         (status(sync=[{"group": "main", "synced": False, "reason": ""}]), {"redundancy"}),
         (status(daemons=[{"daemon": "leased", "state": "down"}]), {"redundancy"}),

@@ -10,5 +10,6 @@ from tests.support.paths import ROOT
 
 @pytest.mark.parametrize("name", REVERTS)
 def test_a_revert_changes_the_code_of_its_file(name):
-    fixed = (ROOT / REVERTS[name][0]).read_text()
-    assert ast.dump(ast.parse(source_without(name))) != ast.dump(ast.parse(fixed))
+    for file in REVERTS[name]:
+        fixed = (ROOT / file).read_text()
+        assert ast.dump(ast.parse(source_without(name, file))) != ast.dump(ast.parse(fixed))

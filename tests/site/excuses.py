@@ -1,0 +1,70 @@
+"""The only cases in which the site test accepts that a working gateway does not forward. Pure.
+
+Each docstring says why no product could do better. That the manual describes an outage is no
+reason to add it here.
+"""
+
+from tests.site.paths import UPLINKS
+
+
+def looks_like_a_partition(state, holder):
+    """A gateway that suddenly hears nobody cannot know whether a peer forwards.
+
+    Unless it was given the vote beforehand, it needs the command `node run-alone`.
+    """
+    has_pledge = "lease.alone_after_s" in state.features and holder == state.last_gateway
+    return bool(state.last_gateway) and not has_pledge
+
+
+def has_no_third_vote(state):
+    """Two nodes that survive each other's death must both forward when they are separated."""
+    return "two-node" in state.features
+
+
+def may_miss_its_peer(state, gateway, group):
+    """Without a third vote, a gateway's own pulled cables could be hiding a peer that forwards."""
+    segments = state.groups[group]["vips"].keys()
+    required = segments - state.groups[group].get("optional_segments", ())
+    live = {segment for segment in segments if state.has_carrier(gateway, segment)}
+    if not has_no_third_vote(state) or state.present != [gateway] or required <= live:
+        return False
+    if live and not live & state.silent_segments:
+        return False
+    audible = required - state.silent_segments
+    return len(audible & live) <= len(audible - live)
+
+
+def is_forbidden_to_forward(state, gateway):
+    """The operator has ruled the gateway out, by maintenance or by requiring a strict majority."""
+    is_strict = "lease.strict_majority" in state.features
+    return state.has("maintenance", gateway) or (is_strict and not state.has_majority(gateway))
+
+
+def has_no_evidence(state, gateway, group, segment):
+    """A dead port with a carrier looks like an idle one, unless a check or a self-test asks."""
+    return segment not in state.known_dead(gateway, group) | state.exposed_ports(gateway, group)
+
+
+def has_no_way_back(state, probe):
+    """The operator routes all replies to the first provider, which drops foreign sources."""
+    return "one-uplink" in state.features and probe.path.target.network == UPLINKS[1]
+
+
+def has_lost_all_copies(state):
+    """Connections are kept in memory, and end when no gateway that knows them is left."""
+    return not state.present_gateways
+
+
+def has_no_room(step, active):
+    """A full connection table could admit a new flow only by ending an established one."""
+    return step[0] == "crowd" and step[1] in active.values()
+
+
+def needs_a_new_session(probe):
+    """WireGuard never reveals its session keys, so another gateway has to shake hands again."""
+    return "branch" in (probe.path.client.host, probe.path.server.host)
+
+
+def fails_before_the_upgrade(state):
+    """The earlier release loses handed-off flows that use group routes, and cannot be changed."""
+    return {"balance", "routes"} <= state.features

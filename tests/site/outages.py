@@ -1,0 +1,75 @@
+"""How long a step may interrupt the traffic that works both before and after it. Pure."""
+
+from math import inf
+
+from tests.site import excuses
+from tests.site.checker import Finding
+
+PLANNED_S = 0.5
+"""One lost probe, or one retransmission by TCP. A lease that runs out takes twice as long."""
+FAILOVER_S = 3.0
+"""Two leases, and the second that TCP may then wait before it retransmits."""
+DIAGNOSIS_S = 10.0
+"""For a fault that only repeated probes reveal, or that costs a voter or a replica as well."""
+ROUTERS_S = 2.0
+LATE_ROUTERS_S = 3.0
+
+
+def check_outages(bound_s, states, earlier, seen):
+    """Return the findings about a finished step.
+
+    `states` are those before, during and after the step, and `earlier` was seen before it.
+    """
+    found = []
+    for (probe, is_connection), outage_s in seen.outages_s.items():
+        group = states[0].group_of(probe)
+        holders = earlier.active.get(group), seen.active.get(group)
+        if not all(holders) or not all(_is_possible(state, probe) for state in states):
+            continue
+        if is_connection:
+            is_served = _keeps_connection(states, probe, holders, earlier)
+        else:
+            is_served = _keeps_path(states, probe, holders)
+        allowed_s = _allowed_s(bound_s, states[-1], probe, seen)
+        if is_served and outage_s > allowed_s:
+            what = "its connection" if is_connection else "new flows"
+            text = f"{probe} stopped {what} for {outage_s:.1f} s, more than {allowed_s:g} s"
+            found.append(Finding("outage", text))
+    return sorted(found)
+
+
+def _allowed_s(bound_s, state, probe, seen):
+    if excuses.needs_a_new_session(probe) and "main" in seen.interrupted:
+        return inf  # The rule `tunnel` still applies.
+    if bound_s > PLANNED_S and state.routed_segments:
+        # The routers send to the failed gateway until they have changed their routes.
+        return bound_s + ROUTERS_S + LATE_ROUTERS_S * ("late-routers" in state.features)
+    return bound_s
+
+
+def _is_possible(state, probe):
+    return probe in state.usable and state.holders(state.group_of(probe))
+
+
+def _keeps_path(states, probe, holders):
+    """Return True if the routes of new flows work before the step and after it."""
+    before, _, after = states
+    routes = [*before.routes(probe, holders[0]).values()]
+    routes += after.routes(probe, holders[1]).values()
+    return all(_keeps_route(states, route, holders) for route in routes)
+
+
+def _keeps_connection(states, probe, holders, earlier):
+    if probe not in earlier.connections:
+        return False
+    route = states[0].route_of_connection(probe, earlier.connections[probe].source)
+    return _keeps_route(states, route, holders)
+
+
+def _keeps_route(states, route, holders):
+    before, during, after = states
+    if not (before.serves(holders[0], route) and after.serves(holders[1], route)):
+        return False
+    if holders[0] in during.present:
+        return True
+    return all(during.serves(gateway, route) for gateway in during.candidates)
