@@ -196,9 +196,9 @@ class RaftTransport:
         return True
 
     def send_report(self, to: int, report: bytes, now: float) -> None:
-        """Send a status report over one link, in round robin. A lost one is repeated soon."""
-        peer = self._peers[to]
-        self._send_parts(peer, REPORT + report, self._next_link(peer, now))
+        """Send a status report over all links: one on which the peer is heard may be one-way."""
+        del now  # Released callers pass it.
+        self._send_parts(self._peers[to], REPORT + report, None)
 
     def _send_parts(self, peer: _Peer, message: bytes, only: str | None) -> None:
         """Fragment a message and send it over the link `only`, or over all links if None."""
