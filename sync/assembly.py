@@ -29,6 +29,7 @@ from sync import codecs as native
 from sync.conntrack.applier import Applier
 from sync.conntrack.dumper import Dumper, Waker
 from sync.conntrack.sockets import CONNTRACK_GROUPS, EXPECTATION_GROUPS, EventSocket, Gather
+from sync.conntrack.synproxy import SynproxyHook
 from sync.conntrack.table import LocalConntrackTable
 from sync.datagram_reader import DatagramReader
 from sync.event_reader import EventReader
@@ -116,7 +117,7 @@ class SyncdParts:
         )
         self.registry, random = native.make_registry(FlowHash(ring.flow_secret))
         hold_s = config.sync.hold_s
-        self.applier = Applier(hold_s=hold_s, expectations_of=self.registry.expectations.of)
+        self.applier = self._make_applier(hold_s, paths)
         self.host_prober = TcpHostProber(in_vrfs=config.vrf)
         self.conditions = self._filter_events()
         """Startup errors that do not prevent running. The status shows them as alarms."""
@@ -364,6 +365,14 @@ class SyncdParts:
         self.reach.detour.use_segments(segments)
         self.transport.set_listeners(self.audience.listeners)
         self.prober.apply_results()
+
+    def _make_applier(self, hold_s: int, paths: NodePaths) -> Applier:
+        """Return the writer of this node's replicas."""
+        return Applier(
+            hold_s=hold_s,
+            expectations_of=self.registry.expectations.of,
+            on_synproxy=SynproxyHook(paths).register,
+        )
 
     def _read_key_file(self) -> bytes:
         """Read the contents of the replication key file."""

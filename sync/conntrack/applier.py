@@ -29,7 +29,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, assert_never
 
-from hafw.errors import KernelError
+from hafw.errors import HafwError, KernelError
 from hafw.flow import (
     IPPROTO_TCP,
     IPS_EXPECTED,
@@ -76,6 +76,7 @@ if TYPE_CHECKING:
 
 OPS_BATCH_MAX = 64
 """The operations per system call, which take about a millisecond of kernel time at most."""
+_WRITES = (Create, Replace, Update)
 
 
 class Applier:
@@ -90,13 +91,18 @@ class Applier:
         hold_s: int,
         requests: RequestSocket | None = None,
         expectations_of: Callable[[FlowKey], Sequence[Expectation]] = lambda _: (),
+        on_synproxy: Callable[[], None] = lambda: None,
     ) -> None:
         """`expectations_of` returns a flow's expectations. They are recreated when the flow is
         replaced, because the kernel deletes them together with their master.
+
+        `on_synproxy` is called once, before the first replica of a SYN-proxied flow is written.
         """
         self._socket = RequestSocket(port=SYNCD_PORT) if requests is None else requests
         self._hold_s = hold_s
         self._expectations_of = expectations_of
+        self._on_synproxy = on_synproxy
+        self._awaits_synproxy = True
         self.counters: Counter[str] = Counter()
         self.refused: dict[FlowKey, int] = {}
         """The errno for each flow whose replica could not be written since the last
@@ -183,6 +189,12 @@ class Applier:
         messages: list[bytes] = []
         owners: list[tuple[KernelOp, int]] = []
         for op in ops:
+            if self._awaits_synproxy and isinstance(op, _WRITES) and op.entry.synproxy is not None:
+                try:
+                    self._on_synproxy()
+                except (HafwError, OSError):
+                    self.counters["synproxy_hook_failed"] += 1
+                self._awaits_synproxy = False
             try:
                 built = self._messages(op)
             except (ValueError, OverflowError, struct.error):

@@ -101,6 +101,7 @@ def test_the_cores_stand_apart(top):
             "bpf",
             "device_list",
             "nft.nat_anchor",
+            "nft.synproxy_anchor",
             "netlink",
             "nft.tables",
             "rtnetlink",

@@ -3,7 +3,8 @@
 The hook shifts the TCP timestamps of every connection that SYNPROXY began, and is registered only
 while a synproxy statement or object exists (nft_synproxy_do_init). Without it the server's
 timestamps jump, and if they jump back the client discards all segments (RFC 7323, PAWS). So a
-gateway that has loaded such a rule keeps an unused object until its next boot::
+gateway that has loaded such a rule, or has received a replica of such a connection, keeps an
+unused object until its next boot::
 
     table inet hafw_synproxy {
         synproxy anchor { }

@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import cast
 
 from hafw.errors import KernelError
-from hafw.flow import FlowEntry
+from hafw.flow import FlowEntry, SynProxy
 from sync.conntrack.applier import Applier
 from sync.conntrack.operations import Create, Update
 from sync.conntrack.requests import build_delete
@@ -97,3 +97,13 @@ def test_both_tuples_taken_by_two_flows_are_set_free():
     one.apply([Create(wanted)])
     assert kernel.asked[-2] == build_delete(before.key)
     assert one.counters["clash_repaired"] == 1, "nobody else had a tuple of it"
+
+
+def test_only_the_first_replica_of_a_proxied_flow_asks_for_the_synproxy_hook():
+    calls = []
+    writer = Applier(hold_s=900, requests=Kernel([0], [0, 0]), on_synproxy=lambda: calls.append(1))
+    writer.apply([Create(tcp())])
+    assert not calls
+    proxied = replace(tcp(), synproxy=SynProxy(1, 2, 3))
+    writer.apply([Create(proxied), Update(proxied)])
+    assert calls == [1]
