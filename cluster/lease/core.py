@@ -208,6 +208,9 @@ class LeaseCore:
             case PulsesAllowed(settings):
                 self.steady.settings = settings
             case PlacementChanged(standing):
+                if set(standing.last) - set(self.view.standing.last):
+                    for group in self.groups.values():
+                        group.handover.on_drain()
                 self.view.standing = standing
                 self.view.flaps.apply_resets(standing.cleared)
             case HeavyWorkUntil(until_ns):

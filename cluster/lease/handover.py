@@ -177,6 +177,8 @@ class HandOver:
         self._silent_since_ns: int | None = None
         self._worse_since_ns: int | None = None
         """Since when a peer that could take the group has had lighter faults than ours."""
+        self._drained_despite: set[str] = set()
+        """The faults that this node has had without a break since a gateway was last drained."""
         self._tolerated: Sequence[WeighedFault] = ()
         """This node's faults when there last was no such peer."""
 
@@ -267,6 +269,8 @@ class HandOver:
 
     def tick(self, now_ns: int) -> list[Effect]:
         """Advance the move in progress, or start one if a local fault requires it."""
+        if self._drained_despite:
+            self._drained_despite &= self._fault_identities()
         move = self._move
         if move is None:
             if self._group.proposer.held is None:
@@ -426,11 +430,21 @@ class HandOver:
 
     # ---- a node that cannot forward, a silent syncd ---------------------------------------------
 
+    def on_drain(self) -> None:
+        """Record that the operator has drained a gateway in spite of this node's faults."""
+        self._drained_despite = self._fault_identities()
+
+    def _fault_identities(self) -> set[str]:
+        """Return the identities of this node's faults in the group."""
+        faults = self._view.fitness.weighed.get(self._group.params.index, ())
+        return {fault.identity for fault in faults}
+
     def _watch_fitness(self, now_ns: int) -> list[Effect]:
         """Start a move if a peer has lighter faults, once the difference has lasted long enough.
 
         The target must rank above this node (`candidacy.rank`), or two nodes would pass the group
-        back and forth. So a drained node is chosen only if it outdoes this one.
+        back and forth. So a drained node is chosen only if it outdoes this one, or if it can serve
+        a segment that has died here since the drain.
         """
         view, group, index = self._view, self._group, self._group.params.index
         faults, held = view.fitness.weighed.get(index, ()), group.proposer.held
@@ -477,7 +491,20 @@ class HandOver:
         if (comparison := view.comparison(group.index, now_ns)) is not None:
             burdens = comparison.burdens
             heirs = [node for node in heirs if burdens[node].total.is_lighter(burdens[own].total)]
+            stays -= {node for node in heirs if self._overrides_drain(node, burdens[node].total)}
         return [node for node in heirs if node not in stays and costs[node] < costs[own]]
+
+    def _overrides_drain(self, node: int, cost: Cost) -> bool:
+        """Return True if a drained peer with this cost should take over from a dead segment.
+
+        Checks without a segment do not count, because traffic still passes while they fail.
+        """
+        faults = self._view.fitness.weighed.get(self._group.params.index, ())
+        blocking = [fault for fault in faults if fault.segment or not fault.soft]
+        is_new = any(fault.identity not in self._drained_despite for fault in blocking)
+        return (
+            is_new and node not in self._view.standing.out and cost.is_lighter(cost_of(blocking))
+        )
 
     def _is_certain(self, settled: Sequence[WeighedFault], peer_cost: Cost) -> bool:
         """Return True if the settled faults alone justify a move, whatever the others turn out as.

@@ -209,3 +209,16 @@ def test_leased_and_hafwd_do_not_undo_each_other(health, preempt, moves, holder)
     world.become(health, preempt=preempt)
     assert world.run(LOOKS) == moves
     assert world.holders() == [holder]
+
+
+@pytest.mark.parametrize(("state", "moves", "holder"), [("draining", 1, 2), ("maintenance", 0, 1)])
+def test_a_drained_gateway_forwards_while_only_it_reaches_the_provider(state, moves, holder):
+    site = Moves(1, (1, 2))
+    site.become({1: Health(), 2: Health(state=state)}, preempt=False)
+    assert site.run(2) == 0
+    site.world.upstream(site.world.nodes[1], WAN)
+    assert site.run(LOOKS) == moves
+    assert site.holders() == [holder]
+    site.world.upstream(site.world.nodes[1], frozenset())
+    assert site.run(LOOKS) == moves
+    assert site.holders() == [1]

@@ -12,7 +12,8 @@ the group's order. Every move goes to a node that ranks above the holder. While 
 changes, a group therefore moves at most once per node:
 
 - A holder that is drained or is to stop voting hands over to the best node that is online and
-  synced. No hafw-leased gives the group back unless that node stops being synced.
+  synced. No hafw-leased gives the group back unless that node stops being synced or loses a
+  segment. A group that has come to a drained node in this way waits for a target that is no worse.
 - Preemption is only a preference, so its target must have nothing against it. That includes lost
   heartbeats on a segment, although they do not show which of the two gateways has the fault.
 
@@ -116,6 +117,8 @@ class MovePlanner:
         """When each group was last handed over from this node."""
         self._state: tuple[str, str] | None = None
         """This node's member state and voting state in Raft, at the last call of `observe`."""
+        self._evacuating: set[str] = set()
+        """The groups that this node has held without a break since its state last changed."""
         self.stuck: dict[str, str] = {}
         """The groups that should leave this node but cannot, with the reason."""
 
@@ -128,6 +131,8 @@ class MovePlanner:
         if own is not None and (own.state, own.votes) != self._state:  # A new reason to move.
             self._state = (own.state, own.votes)
             self._pause, self._given_at = {}, {}
+            self._evacuating = set(held)
+        self._evacuating &= set(held)
         moves = []
         for name in held:
             group = find_group(state, name)
@@ -143,6 +148,7 @@ class MovePlanner:
     def done(self, group: str, *, now: float) -> None:
         """Record that a group was handed over successfully."""
         self._given_at[group] = now
+        self._evacuating.discard(group)
         self.stuck.pop(group, None)
         self._fit_since = {key: at for key, at in self._fit_since.items() if key[0] != group}
 
@@ -174,6 +180,9 @@ class MovePlanner:
         problems = {m.name: move_target_problem(leased, group.index, m) for m in others}
         faults = {m.name: _faults(leased, group.index, m) for m in others}
         worse = {name for name, (_, is_worse) in faults.items() if is_worse}
+        if self._is_last_resort(group.name):
+            for name in worse:
+                problems[name] = problems[name] or f"{name} has a fault that this gateway lacks"
         own = self._config.groups[group.name]
         required = set(own.segments) - set(own.optional_segments)
         worse |= {m.name for m in others if _is_silent_on(leased, m, required)}
@@ -184,6 +193,11 @@ class MovePlanner:
         )
         well = [m.name for m in fit if m.name not in worse and m.id not in damped]
         return _Candidates(members, problems, [member.name for member in fit], well)
+
+    def _is_last_resort(self, group: str) -> bool:
+        """Return True if this node has taken the group although it was drained."""
+        member_state, votes = self._state or ("", "")
+        return member_state == "draining" and votes != "no" and group not in self._evacuating
 
     def _due_move(
         self, group: GroupSettings, own: ClusterMember, others: _Candidates, now: float
