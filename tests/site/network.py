@@ -148,6 +148,11 @@ class Machine:
     def enter(self):
         return ["nsenter", "-t", str(self.pid), "-m", "-n", "-p", "-u"]
 
+    @property
+    def logs(self):
+        """The log files of hafwd and its children."""
+        return [self.folder / "hafwd.log", *self.disk.glob("*/log/*.log")]
+
     def power_on(self):
         unshare = ["unshare", "--mount", "--net", "--pid", "--uts", "--kill-child", "--mount-proc"]
         with (self.folder / "init.log").open("a") as log:

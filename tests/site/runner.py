@@ -46,6 +46,8 @@ FREEZE_S = FAILOVER_S + 1
 LEASE_END_S = 1.5
 OLD_KEY_S = 5
 """How long a rotation must keep the old key."""
+DROPS_SHOWN_S = 30
+"""How long `status` remembers that a full table has dropped packets."""
 NEVER_SYNCED_MARK = 0x3F0000
 CROWD_ADDRESS = "198.18.0.9"
 HOLD_S = 3
@@ -272,6 +274,9 @@ class Site:
         if not wait_until(BOUNDS_S["true-cause"], is_reported, poll_s=STATUS_PAUSE_S):
             raise BrokenRuleError(Finding("true-cause", f"{gateway} hides its full table"))
         machine.run("sh", "-c", f"conntrack -D -d {CROWD_ADDRESS} >/dev/null")
+        wait_until(
+            DROPS_SHOWN_S, lambda: "connection_table_full" not in self._codes(gateway), poll_s=1
+        )
 
     def _codes(self, node):
         return {row["code"] for row in self._status(node)["problems"]}
@@ -280,7 +285,7 @@ class Site:
         """Give the emergency command, unless the gateway turns out not to need it."""
         time.sleep(LEASE_END_S)
         if not self._traffic.holders():
-            self.hafwctl(gateway, "node", "run-alone", "--listen", "0.5", "--yes")
+            self.hafwctl(gateway, "node", "run-alone", "--listen", "1", "--yes")
 
     def rotate_key(self, gateways):
         first, *others = gateways
@@ -322,17 +327,11 @@ class Site:
 
     def interrupt(self, operate, strike, lines):
         """Strike when an operation has logged some lines. Return True if it succeeds anyway."""
-        with ExitStack() as stack:
-            logs = [
-                stack.enter_context((machine.folder / "hafwd.log").open("rb"))
-                for machine in self._machines.values()
-            ]
-            for log in logs:
-                log.read()
-            operation = stack.enter_context(ThreadPoolExecutor()).submit(operate)
-            while lines > 0 and not operation.done():
+        wanted = self._lines_logged() + lines
+        with ThreadPoolExecutor() as pool:
+            operation = pool.submit(operate)
+            while self._lines_logged() < wanted and not operation.done():
                 time.sleep(0.005)
-                lines -= sum(log.read().count(b"\n") for log in logs)
             if operation.done():
                 operation.result()
                 self._say("         the operation ended before the fault")
@@ -343,6 +342,10 @@ class Site:
                 self._say(f"         interrupted: {error.args[0].text}")
                 return False
         return True
+
+    def _lines_logged(self):
+        logs = [log for machine in self._machines.values() for log in machine.logs]
+        return sum(log.read_bytes().count(b"\n") for log in logs)
 
     def interrupt_snapshot(self, operate, strike):
         self.network.hold_snapshots(is_held=True)

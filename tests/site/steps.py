@@ -706,6 +706,10 @@ class Strike(Kind):
 
     def carry_out(self, site, state, *arguments):
         fault, operation = self.parts(*arguments)
+        if operation[0] == "move" and site.active.get(operation[1]) == operation[2]:
+            # A move to the holder would end at once.
+            others = [name for name in _fittest(state, operation[1]) if name != operation[2]]
+            operation = (*operation[:2], others[0]) if others else operation
 
         def strike():
             KINDS[fault[0]].carry_out(site, state, *fault[1:])

@@ -14,7 +14,7 @@ PLANS = {
     # Twice no node may hold the group, and then gw1 returns without flows.
     "vacant": "two-node: dead guest; move main gw1; off gw1; undo off gw1; off gw1; "
     "kill gw2 syncd; undo off gw1",
-    "seed": str(draw(seed=5, count=5)),
+    "seed": str(draw(seed=18, count=5)),
 }
 
 
