@@ -29,7 +29,6 @@ from sync import codecs as native
 from sync.conntrack.applier import Applier
 from sync.conntrack.dumper import Dumper, Waker
 from sync.conntrack.sockets import CONNTRACK_GROUPS, EXPECTATION_GROUPS, EventSocket, Gather
-from sync.conntrack.synproxy import SynproxyHook
 from sync.conntrack.table import LocalConntrackTable
 from sync.datagram_reader import DatagramReader
 from sync.event_reader import EventReader
@@ -52,6 +51,7 @@ from sync.prober import PathProber
 from sync.snapshots.client import SnapshotClient
 from sync.snapshots.server import SnapshotServer, SnapshotServices
 from sync.snapshots.table_server import TableServer
+from sync.synproxy_hook import SynproxyHook
 from sync.verify import Verifier
 from sync.wire.datagram import DatagramSealer
 from sync.wire.delta_codec import reader
