@@ -1,7 +1,7 @@
 """The routers of a routed site. The host of each segment is also its router.
 
 A thread stands in for the routing protocol. It points each destination at its group's holder, or
-with ECMP at every gateway that BFD would find alive.
+with ECMP at every gateway that BFD would find alive and that is ready to announce itself.
 """
 
 import threading
@@ -31,16 +31,38 @@ def destinations(state):
                 yield PROVIDER, uplink, Place(uplink, VIP[group]).addresses, group
 
 
+def _ports(state):
+    """Return the gateway and the segment of each port that passes frames."""
+    return {
+        (gateway, segment)
+        for gateway in state.present_gateways
+        for segment in state.segments
+        if state.passes(gateway, segment)
+    }
+
+
 class Routers(threading.Thread):
     """The thread that sets the routes. `holders` returns the open gate of each group."""
 
     def __init__(self, network, state, holders):
         super().__init__(name="site-routers", daemon=True)
         self.state = state
+        self._ready = _ports(state)
         self.misled_to = None
         """A gateway that gets all traffic for now."""
         self._network, self._holders = network, holders
         self._stopping = threading.Event()
+
+    def follow(self, state):
+        """Stop using the ports that have failed. A repaired one waits for `admit`."""
+        self._ready = self._ready & _ports(state)
+        self.state = state
+
+    def admit(self):
+        """Use all working ports again. Return True if that changes a route."""
+        earlier = self._ready
+        self._ready = _ports(self.state)
+        return "ecmp" in self.state.features and self._ready != earlier
 
     def close(self):
         self._stopping.set()
@@ -65,6 +87,7 @@ class Routers(threading.Thread):
         for host, segment, to, group in destinations(state):
             gateways = [holders[group]] if group in holders else []
             if "ecmp" in state.features:
-                gateways = [at for at in state.present_gateways if state.passes(at, segment)]
+                ready = [name for name in state.gateways if (name, segment) in self._ready]
+                gateways = ready or gateways
             if gateways:
                 yield (host, segment, tuple(to)), gateways

@@ -151,6 +151,8 @@ class Site:
         KINDS[name].carry_out(self, before, *arguments)
         permitted = before.allowed | during.allowed | after.allowed
         self.settle(after, permitted, time.monotonic(), START_S * self._has_booted)
+        if self._routers and self._routers.admit():
+            self.settle(after, permitted, time.monotonic())
         outages_s = self._traffic.outages_s()
         if excuses.has_no_room(step, earlier.active):
             outages_s = {key: outage_s for key, outage_s in outages_s.items() if key[1]}
@@ -165,7 +167,7 @@ class Site:
             machine.start_hafwd()
             self._has_booted = True
         if self._routers:
-            self._routers.state = state
+            self._routers.follow(state)
 
     def hold(self, state):
         """Require that the site keeps working after the last step."""

@@ -22,4 +22,6 @@ PLANS = {
 def test_the_reference_site_keeps_all_rules(name):
     steps, logs = [], BUILD / name
     failure = run(parse(PLANS[name]), logs, steps.append)
-    assert failure is None, "\n".join([*steps, f"The nodes' logs are in {logs}"])
+    assert failure is None, "\n".join(
+        [*steps, *map(str, failure.findings[:8]), f"The nodes' logs are in {logs}"]
+    )
