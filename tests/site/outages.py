@@ -11,6 +11,8 @@ FAILOVER_S = 3.0
 """Two leases, and the second that TCP may then wait before it retransmits."""
 DIAGNOSIS_S = 10.0
 """For a fault that only repeated probes reveal, or that costs a voter or a replica as well."""
+SELF_TEST_S = 20
+"""For a fault of forwarding that the self-test must find and confirm."""
 ROUTERS_S = 2.0
 LATE_ROUTERS_S = 3.0
 

@@ -20,7 +20,7 @@ from tests.site.checker import BOUNDS_S, Finding
 from tests.site.features import changed_by, cluster_text, features_in, policy_texts
 from tests.site.model import State
 from tests.site.network import COMMAND_S, PROGRAMS, Network
-from tests.site.outages import FAILOVER_S, check_outages
+from tests.site.outages import FAILOVER_S, SELF_TEST_S, check_outages
 from tests.site.paths import VIP, prefixes
 from tests.site.plan import Plan, states_of
 from tests.site.routers import Routers
@@ -38,7 +38,6 @@ STATUS_PAUSE_S = 0.3
 """The pause before `status` is asked again."""
 STALE_ALARM_S = 4.0
 """How long the status may still show the alarm that a gateway raised while it was ACTIVE."""
-SELF_TEST_S = 20
 WRITE_BACK_S = 5
 STRAY_S = 0.4
 TRIAL_S = 2

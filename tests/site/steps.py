@@ -10,7 +10,7 @@ from math import inf
 from tests.site import excuses
 from tests.site.features import FEATURES, LISTED, SERVICE, changed_by, compatible
 from tests.site.model import ALL_LINKS, DISK, ORDERS, PROVIDER, Fault
-from tests.site.outages import DIAGNOSIS_S, FAILOVER_S, PLANNED_S
+from tests.site.outages import DIAGNOSIS_S, FAILOVER_S, PLANNED_S, SELF_TEST_S
 from tests.site.paths import LINKS, UPLINKS
 
 KINDS: dict[str, "Kind"] = {}
@@ -454,7 +454,7 @@ class Swallow(Kind):
         return [()] if is_tested and "swallow" not in state.past else []
 
     def outage_s(self, state, active):
-        return DIAGNOSIS_S
+        return SELF_TEST_S
 
     def perform(self, site, state):
         if "preempt_after_s" in state.groups["main"]:  # A failback would pass for the failover.
