@@ -203,7 +203,7 @@ browser-test: install chromium ## the web page in Chromium, also against a lab; 
 PASSED := build/schedules
 BLOCKS := $(addprefix $(PASSED)/,$(shell seq -f lease-%.0f 0 10000 999999) \
   $(shell seq -f pair-%.0f 200 2500 99999) $(shell seq -f pledges-%.0f 0 1000 29999))
-$(BLOCKS): $(PASSED)/%: $(VENV)/.installed $(wildcard cluster/lease/*.py cluster/native/renewer.pxi tests/simulation/*.py)
+$(BLOCKS): $(PASSED)/%: requirements.txt $(wildcard cluster/lease/*.py cluster/native/renewer.pxi tests/simulation/*.py) | install
 	$(BIN)/pytest -q 'tests/simulation/test_$(subst -,.py::test_many_more_schedules[,$*)]'
 	@mkdir -p $(PASSED) && touch $@
 
