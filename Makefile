@@ -18,7 +18,7 @@ UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,bird2 frr keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 
-.PHONY: help bench-balance api-fuzz install install-lab peers debian bpf drill drill-all drill-slow-path drill-balance drill-shards drill-routed compose-drill box vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all test-release install-system durations planted-test schedules check format docs requirements wheel deb bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-watching churn clean
+.PHONY: help bench-balance api-fuzz install install-lab peers debian bpf drill drill-all drill-slow-path drill-balance drill-shards drill-routed compose-drill box vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all test-release install-system durations planted-test schedules check format docs requirements wheel deb bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-bad-days bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -311,6 +311,10 @@ bench-doctor: install ## packets a second on two CPUs, before and after doctor -
 
 bench-peers: install ## hafw beside keepalived with conntrackd: the README's table (5 minutes)
 	$(BIN)/hafwctl drill bench-peers --json bench-peers.json --markdown bench-peers.md
+
+bench-bad-days: install ## standing faults crossed with routine events, beside keepalived with conntrackd (15 minutes)
+	mkdir -p build
+	$(BIN)/hafwctl drill bench-bad-days --json build/bench-bad-days.json --markdown build/bench-bad-days.md
 
 bench-watching: install ## metrics at 1,000,000 flows, accounting at 50,000 a second, the lease beside both (4 minutes)
 	$(BIN)/hafwctl drill bench-watching --json bench-watching.json
