@@ -97,6 +97,7 @@ class PledgeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     - `to`, `to_term`: the gateway and the term for which this node has pledged its vote, or 0.
     - `voters_id`: the voter set in which `giver` and `to` are valid.
     - `agreed`: True if all nodes allowed pledges when they were last heard.
+    - `asks`: True if the node wants a pledge. Storing this shows that it could give one back.
     """
 
     term: Annotated[int, msgspec.Meta(ge=1, le=TERM_MAX)] = 1
@@ -106,6 +107,7 @@ class PledgeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     to_term: Annotated[int, msgspec.Meta(ge=0, le=TERM_MAX)] = 0
     voters_id: int = 0
     agreed: bool = False
+    asks: bool = False
 
     @property
     def is_engaged(self) -> bool:

@@ -14,7 +14,7 @@ Safety rests on these rules, and not on when a pledge is requested or given back
 2. It shows the pledge only when that is on its disk, and its earlier grants to others have ended.
 3. A gateway counts only a pledge for its current term.
 4. It shows a higher term only when that is on its disk, and the leases that it held alone have
-   ended. Only a higher term frees the voter.
+   ended. Only a higher term frees the voter, or a gateway that can no longer count pledges.
 5. Promises and the era move with the vote, in both directions, so that epochs still grow.
 6. Neither node stores a next voter set while the pledge lasts, and no pledge begins during a
    change. No other set can therefore take effect, and a later set shows that the pledge is over.
@@ -34,9 +34,10 @@ from msgspec.structs import replace
 from cluster.lease.acceptor import Acceptor
 from cluster.lease.events import Effect, LogEvent, PledgeParams, PledgeRecord
 from cluster.lease.group import GroupCore
-from cluster.lease.view import NodeView, PeerView
+from cluster.lease.view import COUNTER_MAX, NodeView, PeerView
 from cluster.lease.voters import VoterChange
-from cluster.lease.wire import TERM_MAX, PledgeReport
+from cluster.lease.wire import NO_PLEDGE, TERM_MAX, PledgeReport
+from hafw.human import make_epoch
 
 VOTER_COUNTS = (2, 3)
 """The sizes of the voter sets in which a gateway and one pledge are a majority."""
@@ -67,6 +68,8 @@ class Pledges:
         self._pledged_to = stored.to
         self._asks = False
         self._wants_back = False
+        self._commanded = False
+        """True if an operator has forced this process, and not only an earlier one."""
         self._grants_end_ns = view.votes_from_ns
         """When the grants from before this node's pledge end, or 0 once they have ended."""
         self._leases_end_ns = view.votes_from_ns if stored.term > 1 else 0
@@ -110,8 +113,8 @@ class Pledges:
             return "it is a witness"
         if not view.is_voter:
             return "it is not a voter"
-        if not view.era_durable:
-            return "it cannot write its era file"
+        if not (view.era_durable or view.params.longest_is_stored):
+            return "it cannot write its longer lease.lease_ms to disk"
         if view.stopping or now_ns < view.votes_from_ns:
             return "its hafw-leased is starting or stopping"
         for peer in view.alive_peers(now_ns):
@@ -130,6 +133,7 @@ class Pledges:
     def force(self) -> None:
         """Make this node the sole voter on an operator's word, without waiting for the disk."""
         self._view.voters_lost = False
+        self._commanded = True
         self._pledged_to = 0
         self._store(replace(self._wanted, forced=True, to=0, to_term=0))
         self._forget_history()
@@ -155,7 +159,7 @@ class Pledges:
         if self._pledged_to and lingers and view.alive(self._pledged_to, now_ns):
             return False  # If the whole cluster is stopping, the pledge is about to come back.
         staying = [peer for peer in self._contacts(now_ns) if not peer.pledge.leaving]
-        if not any(_is_able(peer) for peer in staying):
+        if not any(_is_able(peer) or _is_active(peer) for peer in staying):
             return True
         # Of two nodes that stop at once, at least one learns of the other by waiting for this.
         if any((peer.echoed_ns or 0) < since_ns for peer in staying):
@@ -163,7 +167,7 @@ class Pledges:
         if asking := [peer for peer in staying if peer.pledge.asks]:
             return any(peer.pledge.sole for peer in asking)
         free = [peer for peer in staying if _votes(peer) and peer.pledge.to != self._own]
-        return len(free) >= view.majority
+        return len(free) >= view.majority or not any(map(_is_able, staying))
 
     # ---- facts --------------------------------------------------------------------------------
 
@@ -179,6 +183,13 @@ class Pledges:
     def _is_sole(self) -> bool:
         """Return True if this node's own vote is enough."""
         return bool(self._giver) or self._wanted.forced
+
+    def _is_diskless(self) -> bool:
+        """Return True if this node claims without a stored era.
+
+        The voters file is not enough for that: it may name an emergency that has long ended.
+        """
+        return self._commanded and self._wanted.forced and not self._view.era_durable
 
     def _is_enabled(self) -> bool:
         """Return True if the voter set and all nodes allow pledges."""
@@ -230,6 +241,7 @@ class Pledges:
             forced=self._wanted.forced,
             wants_back=self._wants_back,
             leaving=self._leaving_ns is not None,
+            diskless=self._is_diskless(),
         )
 
     def _drop_outdated(self) -> None:
@@ -265,6 +277,8 @@ class Pledges:
         if self._wanted.to and not self._pledged_to and self._is_pledge_stored():
             self._pledged_to = self._wanted.to
             self._grants_end_ns = max(view.votes_from_ns, self._last_grant_ns())
+        if self._wanted.to and not self._pledged_to:
+            self._withdraw_unwanted_pledge(contacts)
         if self._pledged_to and self._grants_have_ended(now_ns):
             self._grants_end_ns = 0
         for peer in contacts:
@@ -288,6 +302,12 @@ class Pledges:
             if report.term and (report.sole if view.voters_lost else is_needed):
                 self._store(replace(self._wanted, to=peer.node_id, to_term=report.term))
                 return
+
+    def _withdraw_unwanted_pledge(self, contacts: list[PeerView]) -> None:
+        """Drop a pledge that still waits for the disk, unless its gateway still wants it."""
+        wanting = [peer.node_id for peer in contacts if peer.pledge.asks or peer.pledge.sole]
+        if self._wanted.to not in wanting:
+            self._store(replace(self._wanted, to=0, to_term=0))
 
     def _may_pledge(self) -> bool:
         """Return True if this voter has no part in a pledge, and none is left on its disk."""
@@ -314,7 +334,9 @@ class Pledges:
     def _is_freed_by(self, peer: PeerView) -> bool:
         """Return True if the peer has ended the pledge's term, or an operator has replaced it."""
         if peer.node_id == self._wanted.to:
-            return peer.pledge.term > self._wanted.to_term
+            # An older release votes only after its restart wait, and if its file has no pledge.
+            is_downgraded = peer.pledge == NO_PLEDGE and _votes(peer)
+            return is_downgraded or peer.pledge.term > self._wanted.to_term
         return peer.pledge.forced
 
     # ---- the gateway --------------------------------------------------------------------------
@@ -330,7 +352,12 @@ class Pledges:
             self._end_term(self._term)
         self._enter_stored_term(now_ns)
         is_ending = self._wanted.term > self._term
-        self._asks = not is_ending and self._wants_pledge(contacts, present, now_ns)
+        wants = not is_ending and self._wants_pledge(contacts, present, now_ns)
+        if wants != self._wanted.asks:
+            self._store(replace(self._wanted, asks=wants))
+        self._asks = wants and (
+            self._is_sole() or self._could_give_back() or self._is_urgent(contacts, present)
+        )
         if is_ending or self._leases_end_ns:
             return
         if self._is_sole():
@@ -341,13 +368,36 @@ class Pledges:
             if peer.pledge.to != self._own or not self._is_current(peer.pledge.to_term):
                 continue
             if self._asks and peer.pledge.to_term <= self._term:
-                if self._inherit_promises(peer):
-                    self._giver = peer.node_id
-                    self._store(replace(self._wanted, giver=peer.node_id))
+                self._count_pledge(peer)
             elif now_ns >= view.votes_from_ns:
                 # The pledge's term is above this node's if this node has lost its voters file.
                 self._end_term(peer.pledge.to_term)
             return
+
+    def _could_give_back(self) -> bool:
+        """Return True if the disk works. A pledge would otherwise outlast the voter's absence."""
+        return self._view.era_durable and self._voters.record.pledge.asks
+
+    def _is_urgent(self, contacts: list[PeerView], present: list[PeerView]) -> bool:
+        """Return True if a stopping node is about to take the majority with it."""
+        staying = [peer for peer in contacts if not peer.pledge.leaving]
+        # Without a stored era this node only renews, for which no voter needs a disk.
+        helping = present if self._view.era_durable else staying
+        return len(staying) < len(contacts) and len(helping) + 1 < self._view.majority
+
+    def _count_pledge(self, peer: PeerView) -> None:
+        """Begin to count the peer's pledge, unless its era is still being stored (rule 5)."""
+        view = self._view
+        if self._inherit_promises(peer):
+            self._giver = peer.node_id
+            self._store(replace(self._wanted, giver=peer.node_id))
+        elif not view.era_durable and peer.beat and 0 < peer.beat.era <= view.era_wanted:
+            # Only this process counts the pledge, and it stores a higher era before it claims.
+            self._giver = peer.node_id
+            self._store(self._wanted)
+            self._forget_history()
+            for group in self._groups.values():
+                group.proposer.start_above(make_epoch(peer.beat.era, COUNTER_MAX, self._own))
 
     def _is_current(self, term: int) -> bool:
         """Return True unless this node has ended the term of a pledge (rule 3)."""
@@ -357,7 +407,7 @@ class Pledges:
         """Start storing the term after `term`. A pledge still counts until that is done."""
         following = min(max(self._wanted.term, term + 1), TERM_MAX)
         self._asks = False
-        self._store(replace(self._wanted, term=following, giver=0, forced=False))
+        self._store(replace(self._wanted, term=following, giver=0, forced=False, asks=False))
 
     def _enter_stored_term(self, now_ns: int) -> None:
         """Stop counting a pledge once the next term is on disk, and then wait (rule 4)."""
@@ -393,11 +443,8 @@ class Pledges:
             return False
         if any(peer.pledge.wants_back for peer in present):
             return False
-        is_urgent = len(present) + 1 < view.majority and any(
-            peer.pledge.leaving for peer in contacts
-        )
         is_overdue = any(now_ns >= self._overdue_ns.get(node, 0) for node in absent)
-        return self._is_sole() or is_urgent or is_overdue
+        return self._is_sole() or is_overdue or self._is_urgent(contacts, present)
 
     def _is_preferred(self, contacts: list[PeerView]) -> bool:
         """Return True if this gateway holds the first group, or no other has a better right."""
@@ -428,7 +475,10 @@ class Pledges:
     def _is_overruled(self, contacts: list[PeerView], present: list[PeerView]) -> bool:
         """Return True if an emergency is over, or an operator has replaced this sole voter."""
         view = self._view
-        if self._wanted.forced and (len(present) + 1 >= view.majority or not view.is_voter):
+        electors = len(present) + 1
+        if self._is_diskless():
+            electors = sum(not peer.pledge.to for peer in present)
+        if self._wanted.forced and (electors >= view.majority or not view.is_voter):
             return True
         held = {index for index, group in self._groups.items() if group.active}
         for peer in contacts:
@@ -453,6 +503,11 @@ def _votes(peer: PeerView) -> bool:
 def _is_able(peer: PeerView) -> bool:
     """Return True if the peer's last heartbeat says that it may hold groups."""
     return peer.beat is not None and peer.beat.able
+
+
+def _is_active(peer: PeerView) -> bool:
+    """Return True if the peer's last heartbeat says that it holds a group."""
+    return any(beat.active for beat in peer.groups.values())
 
 
 def _changes_to_log(before: PledgeReport, after: PledgeReport) -> list[Effect]:

@@ -117,7 +117,7 @@ class Proposer:
 
     def start(self, now_ns: int, *, unsynced: bool = False) -> list[Effect]:
         """Start a claim above every known epoch. Do nothing if our era must be raised first."""
-        if not self._view.era_durable:
+        if not self._view.has_usable_era:
             return []
         if self.held is not None and self._view.era_wanted > self._view.era:
             return []  # The claim might fail, and voters that had promised would stop renewing.
@@ -273,7 +273,7 @@ class Proposer:
         own = view.params.node_id
         with_own = view.votes({*claim.promises, own})
         needed = self._needed(now_ns)
-        if with_own >= needed and own not in claim.promises and view.may_vote(now_ns):
+        if with_own >= needed and own not in claim.promises and view.may_vote_for_itself(now_ns):
             ask = LeasePrepare(self._group, claim.epoch)
             answer = self._acceptor.prepare(own, ask, era=view.era, now_ns=now_ns)
             if isinstance(answer, Promise):
@@ -332,7 +332,7 @@ class Proposer:
         own = view.params.node_id
         if view.waives_era(ask, now_ns):
             return self._acceptor.propose_in_any_era(own, ask, now_ns=now_ns)
-        if view.may_vote(now_ns):
+        if view.may_vote_for_itself(now_ns):
             return self._acceptor.propose(own, ask, era=view.era, now_ns=now_ns)
         return None
 

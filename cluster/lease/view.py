@@ -279,6 +279,15 @@ class NodeView:
         """
         return (self.era_durable or self.pair is not None) and self.may_renew(now_ns)
 
+    def may_vote_for_itself(self, now_ns: int) -> bool:
+        """Return True if this node may vote for a new lease of its own (ADR 0055)."""
+        return self.may_renew(now_ns) if self.pledge.diskless else self.may_vote(now_ns)
+
+    @property
+    def has_usable_era(self) -> bool:
+        """True if this node's era is on disk, or an operator lets it claim without that."""
+        return self.era_durable or self.pledge.diskless
+
     def may_renew(self, now_ns: int) -> bool:
         """Return True if this node is a voter that knows its voter set, past its start-up wait."""
         if not (self.era_durable or self.params.longest_is_stored):
@@ -308,11 +317,18 @@ class NodeView:
 
     def disks_prevent_election(self, group: int, now_ns: int) -> bool:
         """Return True if failed disks leave too few voters to elect the group's next holder."""
-        return self._some_era_lags(now_ns) and not self.voters_ready(group, now_ns)
+        if not self._some_era_lags(now_ns):
+            return False
+        if self.may_vote(now_ns):
+            return not self.voters_ready(group, now_ns)
+        # A vote that is pledged to this node cannot go to a successor.
+        voting = self._voting_peers(now_ns)
+        free = [peer for peer in voting if not peer.pledge.to]
+        return len(free) < self.majority and not any(peer.pledge.sole for peer in free)
 
     def able(self) -> bool:
         """Return True if this node may hold groups: a voting gateway that is in service."""
-        if not (self.params.gateway and self.is_voter and self.era_durable):
+        if not (self.params.gateway and self.is_voter and self.has_usable_era):
             return False
         # Without a majority, Raft cannot end the maintenance of a gateway that must run alone.
         is_out = self.params.node_id in self.standing.out and not self.pledge.forced
@@ -326,12 +342,15 @@ class NodeView:
     def voters_ready(self, group: int, now_ns: int) -> bool:
         """Return True if enough reachable voters are ready to vote to grant the group's lease."""
         own = self.params.node_id
-        ready = [own] if self.may_vote(now_ns) else []
-        for peer in self.peers.values():
-            votes = peer.beat is not None and peer.beat.votes and peer.pledge.to in (0, own)
-            if votes and self._is_reachable(peer, now_ns) and self.in_set(peer):
-                ready.append(peer.node_id)
+        ready = [peer.node_id for peer in self._voting_peers(now_ns) if peer.pledge.to in (0, own)]
+        if self.may_vote_for_itself(now_ns):
+            ready.append(own)
         return self.votes(ready) >= self.needed(group, now_ns, holding=False)
+
+    def _voting_peers(self, now_ns: int) -> list[PeerView]:
+        """Return the reachable peers that vote in this node's voter set."""
+        reachable = self.alive_peers(now_ns)
+        return [peer for peer in reachable if peer.beat and peer.beat.votes and self.in_set(peer)]
 
     def counts(self, node: int) -> bool:
         """Return True if `node` is a member of the current voter set."""
@@ -374,7 +393,7 @@ class NodeView:
         Return None if this node must first raise its era on disk.
         """
         top = floor
-        era = self.era
+        era = self.era_wanted if self.pledge.diskless else self.era
         for peer in self.peers.values():
             if group in peer.groups and self.credible(epoch_era(peer.groups[group].promised)):
                 top = max(top, peer.groups[group].promised)
@@ -386,7 +405,8 @@ class NodeView:
                 era, counter = era + 1, 1
         if era > self.era:
             self.want_era(era)
-            return None
+            if not self.pledge.diskless:
+                return None
         return make_epoch(era, counter, self.params.node_id)
 
     def lease_asked_ns(self, now_ns: int, *, opened: bool) -> int:

@@ -363,7 +363,8 @@ class VoterChange:
         wanted = self._wanted(now_ns)
         if wanted.pledge != self.pledge:
             wanted = replace(wanted, pledge=self.pledge)
-        as_wanted = wanted is self.record or wanted == self.record
+        # After a failed write, the file may hold either record.
+        as_wanted = (wanted is self.record or wanted == self.record) and not self.error
         rests = self.next is None and self._higher is None and self._view.voters.id > NEWCOMER
         self.idle = as_wanted and rests and self._asked is None
         if as_wanted or self._writing or now_ns < self._retry_ns:

@@ -172,6 +172,7 @@ class PledgeReport(msgspec.Struct, frozen=True, gc=False):
     - `sole`: whether its own vote is enough. `forced` is True if an operator has decided that.
     - `wants_back`: whether it asks for the end of its pledge.
     - `leaving`: whether it is stopping in an orderly way.
+    - `diskless`: whether an operator lets this process claim without a stored era. It is not sent.
     """
 
     term: int = 1
@@ -183,6 +184,7 @@ class PledgeReport(msgspec.Struct, frozen=True, gc=False):
     forced: bool = False
     wants_back: bool = False
     leaving: bool = False
+    diskless: bool = False
 
     @property
     def is_engaged(self) -> bool:

@@ -9,10 +9,10 @@ import click
 from hafw.cli.scope import Scope
 from hafw.cli.show.outcome import changing, confirm
 from hafw.cli.voters import ask_leased
-from hafw.conditions.leased import VOTERS_FILE_UNWRITABLE
+from hafw.conditions.leased import ERA_FILE_UNWRITABLE, VOTERS_FILE_UNWRITABLE
 from hafw.config.model import ClusterConfig
 from hafw.errors import RefusedError, StateError
-from hafw.messages import RunAloneRequest
+from hafw.messages import LeasedStatus, RunAloneRequest
 from hafw.node.local.client import LocalClient, Unavailable
 from hafw.paths import NodePaths
 from hafw.setup.vrid import listen_for_vrids
@@ -26,7 +26,8 @@ ACTIVE_S = 30.0
 def run_alone(scope: Scope, config: ClusterConfig, *, listen_s: float | None, yes: bool) -> None:
     """Check, ask, and make the scope's only gateway the sole voter. Raises HafwError."""
     (name,) = scope.nodes
-    if ask_leased(scope)[1].sole_voter == name:
+    leased = ask_leased(scope)[1]
+    if leased.sole_voter == name and not _is_stopped_by_disk(leased):
         click.echo(f"{name} already needs no other node's vote", err=True)
         return
     _request(name, dry_run=True)
@@ -47,6 +48,12 @@ def run_alone(scope: Scope, config: ClusterConfig, *, listen_s: float | None, ye
     with changing():
         _request(name, dry_run=False)
     _wait_until_active(scope, config, name)
+
+
+def _is_stopped_by_disk(leased: LeasedStatus) -> bool:
+    """Return True if a group has no holder, and the gateway cannot store an era to claim it."""
+    is_unwritable = any(condition.kind is ERA_FILE_UNWRITABLE for condition in leased.conditions)
+    return is_unwritable and not all(group.holder_id for group in leased.groups)
 
 
 def _request(name: str, *, dry_run: bool) -> None:
@@ -93,5 +100,6 @@ def _wait_until_active(scope: Scope, config: ClusterConfig, name: str) -> None:
             if status.group == group.index and status.holder_id:
                 holder = config.node_name(status.holder_id)
                 click.echo(f"group {group_name} is ACTIVE on {holder}", err=True)
-    if any(condition.kind is VOTERS_FILE_UNWRITABLE for condition in leased.conditions):
-        click.echo("the voters file cannot be written: repeat this after a reboot", err=True)
+    unwritable = ERA_FILE_UNWRITABLE, VOTERS_FILE_UNWRITABLE
+    if any(condition.kind in unwritable for condition in leased.conditions):
+        click.echo("the state files cannot be written: repeat this after a restart", err=True)

@@ -14,6 +14,8 @@ from typing import NamedTuple
 
 from cluster.lease.burden import EXTENT_BITS
 from cluster.lease.damping import NO_UPSTREAM
+from cluster.lease.events import LeaseParams
+from cluster.lease.two_node import would_hear_peer
 from hafw.conditions import Condition, fitness
 from hafw.conditions.model import as_condition
 from hafw.config.model import ClusterConfig, GroupConfig
@@ -150,11 +152,11 @@ class _ClusterView:
             return SurvivalVerdict(
                 False, f"no quorum: {there} of {len(self._members)} voters would vote"
             )
-        if len(left) == 1 and self._two_node and (dead := self._dead_segments(left[0], group)):
+        if len(left) == 1 and self._two_node and (dead := self._hiding_peer(left[0], group)):
             return SurvivalVerdict(
                 False,
-                f"{left[0]} may not decide alone while segment {dead[0]} is dead there and not "
-                "optional",
+                f"{left[0]} may not decide alone while segment {dead[0]} is dead there: the "
+                "other segments carry too few heartbeats",
             )
         if holder and holder not in lost:
             return self._lacks_votes(holder, lost) or SurvivalVerdict(
@@ -310,6 +312,15 @@ class _ClusterView:
         peer = self._peer(name)
         reason = self._own[index].reason if peer is None else peer.reasons.get(index, "")
         return reason or NO_UPSTREAM
+
+    def _hiding_peer(self, name: str, group: GroupConfig) -> list[str]:
+        """Return a node's dead required segments, if they could explain its peer's silence."""
+        dead = self._dead_segments(name, group)
+        if not dead:
+            return []
+        groups = LeaseParams.from_config(self._config, name).groups
+        params = next(params for params in groups if params.index == group.index)
+        return [] if would_hear_peer(params, set(dead)) else dead
 
     def _dead_segments(self, name: str, group: GroupConfig) -> list[str]:
         """Return the group's required segments on which a node has no carrier or no interface."""

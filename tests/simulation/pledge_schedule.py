@@ -166,6 +166,7 @@ class Openings:
     def gateway_has_missed_an_era(self):
         world = self.world
         self.holder.disk_least_ns = 6 * LEASE_NS
+        self.holder.voters_least_ns = -6 * LEASE_NS  # Only the era file is slow.
         world.isolate(self.holder.id)
         world.restart(self.voter, self.rival)
         world.run_until(lambda: world.served_by([self.rival.id]), 4)

@@ -10,7 +10,7 @@ from hafw.node.policy import changes
 from hafw.node.policy.changes import GenerationChange
 from hafw.node.policy.gateway import GenerationFollower
 from hafw.policy.store.generations import AnnounceDecision, Decision, OfferDecision
-from tests.simulation.generation_world import simulate
+from tests.simulation.generation_world import World, simulate
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -94,3 +94,20 @@ def test_a_planted_mistake_is_caught(monkeypatch, mistake):
     monkeypatch.setattr(*patch)
     with pytest.raises(AssertionError, match=f"^({judge}):"):
         list(map(simulate, range(500)))
+
+
+def test_a_decision_without_raft_does_not_undo_a_later_one_when_its_gateway_returns():
+    world = World(1)
+    world.two_node = True
+    world.done = set()
+    first, second = world.nodes.values()
+    first.cut = True
+    for node, pack in ((first, "earlier"), (second, "later")):
+        world.spawn(world.operate(node, pack, 0, confirms=False), node)
+        world.run(30)
+    first.cut = False
+    world.run(30)
+    for _, _, task, _, _ in world.tasks:
+        task.close()
+    assert world.done == {"earlier", "later"}
+    assert first.kernel == second.kernel == "later"

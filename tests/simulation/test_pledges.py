@@ -222,3 +222,115 @@ def test_a_split_brain_after_a_wrong_command_ends_on_contact(witness_lives):
     del site._check_exclusive
     site.outage_ns(SETTLE_NS)
     assert site.served_by([GW1, GW2])
+
+
+def break_disk(node):
+    node.disk_fails = True
+
+
+def repair_disk(node):
+    node.disk_fails = False
+
+
+@pytest.mark.parametrize("fault", ["disk_fails", "disk_hangs"])
+def test_a_gateway_takes_no_pledge_that_its_disk_could_not_give_back(fault):
+    site = Site()
+    setattr(site.nodes[GW1], fault, True)
+    assert site.do(site.power_cut, WITNESS) == 0
+    assert site.do(site.start, WITNESS) == 0
+    assert site.do(site.power_cut, GW1) < 2 * LEASE_NS
+
+
+def test_the_alarm_about_an_abandoned_write_ends_with_the_repair():
+    site = Site()
+    site.do(break_disk, GW1)
+    site.do(site.power_cut, WITNESS)
+    site.do(site.start, WITNESS)
+    assert site.nodes[GW1].core.voters.error
+    site.do(repair_disk, GW1)
+    assert site.outage_ns(SETTLE_NS) == 0
+    assert not site.nodes[GW1].core.voters.error
+
+
+@pytest.mark.parametrize(("first", "second"), list(permutations((GW2, WITNESS))))
+def test_a_holder_without_a_stored_era_outlasts_the_stop_of_its_last_voter(first, second):
+    site = Site(PATIENT)
+    site.do(break_disk, GW1)
+    assert site.do(site.restart, first) == 0
+    assert site.do(site.power_cut, first) == 0
+    assert site.do(site.stop, second) == 0
+    assert site.do(site.start, first, second) == 0
+    assert site.do(repair_disk, GW1) + site.outage_ns(SETTLE_NS) == 0
+    assert site.votes_in_full()
+
+
+def test_a_sole_voter_that_cannot_vote_for_a_successor_keeps_its_group():
+    site = Site()
+    site.do(site.power_cut, GW2)
+    site.do(break_disk, GW1)
+    site.do(site.start, GW2)
+    site.move(site.nodes[GW1], GW2, 0)
+    assert site.outage_ns(SETTLE_NS) == 0
+    site.carrier(site.nodes[GW1], frozenset({"wan"}))
+    assert site.outage_ns(SETTLE_NS) == 0
+
+
+def test_a_repaired_disk_does_not_bring_an_outdated_pledge_into_force():
+    site = Site()
+    site.do(break_disk, WITNESS)
+    site.isolate(GW2)
+    site.outage_ns(SETTLE_NS)
+    site.cut(())
+    site.outage_ns(SETTLE_NS)
+    site.do(site.power_cut, GW1)
+    assert site.do(repair_disk, WITNESS) + site.outage_ns(SETTLE_NS) == 0
+
+
+def test_a_downgraded_gateway_frees_a_voter_that_missed_the_end_of_its_pledge():
+    site = Site()
+    site.do(site.power_cut, GW2)
+    site.do(site.power_cut, WITNESS)
+    site.pledges = None
+    site.do(site.start, GW2)
+    assert not site.nodes[GW1].record.pledge.is_engaged
+    site.do(site.restart, GW1)
+    site.pledges = PARAMS
+    site.do(site.start, WITNESS)
+    assert site.do(site.power_cut, GW1) < 2 * LEASE_NS
+
+
+@pytest.mark.parametrize("witness_lives", [True, False])
+def test_the_command_needs_no_disk(witness_lives):
+    site = Site(PATIENT)
+    site.do(break_disk, GW2)
+    site.do(site.restart, WITNESS)
+    site.do(site.power_cut, GW1, *([] if witness_lives else [WITNESS]))
+    assert not site.served_by([GW2])
+    assert site.do(site.run_alone, GW2) < LEASE_NS
+    assert site.do(site.start, WITNESS) == 0
+    assert site.do(site.start, GW1) == 0
+    assert site.votes_in_full()
+
+
+def test_the_command_starts_a_sole_voter_that_has_rebooted_with_a_failed_disk():
+    site = Site()
+    site.do(site.power_cut, GW2)
+    site.do(break_disk, GW1)
+    site.do(site.restart, GW1)
+    site.do(site.start, GW2)
+    assert site.do(site.run_alone, GW1) < LEASE_NS
+    assert site.do(repair_disk, GW1) + site.outage_ns(SETTLE_NS) == 0
+    assert site.votes_in_full()
+
+
+def test_an_emergency_whose_end_could_not_be_stored_does_not_resume_on_the_failed_disk():
+    site = Site()
+    site.do(site.power_cut, GW1, WITNESS)
+    site.do(site.run_alone, GW2)
+    site.do(break_disk, GW2)
+    site.do(site.start, GW1, WITNESS)
+    site.isolate(GW2)
+    site.do(site.restart, GW2)
+    assert site.nodes[GW2].record.pledge.forced
+    assert site.served_by([GW1])
+    assert not site.served_by([GW2])

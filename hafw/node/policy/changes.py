@@ -207,8 +207,11 @@ class GenerationChange:
                 raise CannotDecideError(silent)
             await machine.sleep(POLL_S)
         await gateway.end_trial_if_due()
-        # If two gateways have decided alone, the later decision must win.
-        self._step = 1 + max(gateway.head.step, agreed[0] if agreed else int(self.at_s))
+        floor = agreed[0] if agreed else 0
+        if not agreed or (self.two_node and len(self._present) == 1):
+            # An absent gateway may have decided without Raft, and the later decision must win.
+            floor = max(floor, int(self.at_s))
+        self._step = 1 + max(gateway.head.step, floor)
         return gateway.head
 
     async def _ask_all(self, request: TryPack | OfferDecision) -> dict[str, CompileSummary]:

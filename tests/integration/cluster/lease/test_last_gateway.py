@@ -2,14 +2,19 @@
 
 import os
 import signal
+import time
+from contextlib import ExitStack
 
 import pytest
 
+from hafw.lab.config_files import balanced_config_file, routed_config_file
 from hafw.lab.lab import Lab
 from hafw.node.local.client import LocalClient
 from hafw.paths import NodePaths
 from tests.support.busy_connections import connections
+from tests.support.earlier_release import TODAY, first_release_lab
 from tests.support.operated_site import FOLDER, POLICY, Site
+from tests.support.own_lab import own_lab
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.integration
@@ -106,3 +111,102 @@ def test_the_command_finds_an_active_gateway_whose_heartbeats_are_filtered(site)
     site.run("gw2", "node", "run-alone", "--dry-run", "--listen", "0")
     site.run("gw2", "node", "run-alone", "--yes", code=1)
     assert not is_active("gw2")
+
+
+def lease_codes(node):
+    status = LocalClient(NodePaths(node)).ask_leased()
+    return {condition.code for condition in getattr(status, "conditions", ())}
+
+
+def wait_for_code(code, *nodes):
+    wait_for(code, lambda: all(code in lease_codes(node) for node in nodes), 30)
+
+
+def wait_for_full_voting(lab):
+    lab.wait_ready(60)
+    degraded = {"sole_voter", "runs_alone", "vote_pledged"}
+    wait_for("full voting", lambda: not degraded & (lease_codes("gw1") | lease_codes("gw2")), 30)
+
+
+def active_and_backup():
+    return ("gw1", "gw2") if is_active("gw1") else ("gw2", "gw1")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "file", [balanced_config_file(2), routed_config_file()], ids=["balance", "routed"]
+)
+def test_the_last_gateway_carries_all_flows_of_other_kinds_of_groups(lab_alone, tmp_path, file):
+    cluster = file.read_text().replace("balanced-policy.yaml", "policy.yaml")
+    with own_lab(tmp_path, TIMERS, cluster=cluster) as lab, ExitStack() as flows:
+        for _ in range(4):  # With `balance`, each gateway should own some of them.
+            flows.enter_context(connections())
+        active, backup = active_and_backup()
+        lab.power_off("wit")
+        wait_for_code("sole_voter", active)
+        lab.power_off(backup)
+        time.sleep(2)  # The last lease that a majority granted has ended.
+        with connections():
+            assert is_active(active)
+        lab.start(backup)
+        lab.start("wit")
+        wait_for_full_voting(lab)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_pledges_beside_the_last_release_without_them(lab_alone, tmp_path):
+    def stop(node):
+        lab.hold(node)
+        os.kill(lab.pids(node)["hafwd"], signal.SIGTERM)
+        wait_for(f"{node} has stopped", lambda: not lab.pids(node), 30)
+
+    def start(node, programs):
+        lab.choose(node, programs)
+        lab.start(node)
+
+    file = tmp_path / "cluster.yaml"
+    file.write_text(CLUSTER.replace(", alone_after_s: 5", ""))
+    file.with_name("policy.yaml").write_text(POLICY)
+    with first_release_lab(tmp_path / "release", "406c472b", file) as lab:
+        for node in ("gw2", "gw1"):
+            stop(node)
+            start(node, TODAY)
+            lab.wait_ready(60)
+        active, backup = active_and_backup()
+        stop("wit")
+        stop(backup)
+        wait_for("the older witness has prevented a pledge", lambda: not is_active(active), 30)
+        start("wit", TODAY)
+        start(backup, TODAY)
+        lab.wait_ready(60)
+
+        active, backup = active_and_backup()
+        with connections():
+            stop("wit")
+            stop(backup)
+            wait_for_code("sole_voter", active)
+            start("wit", lab.first)
+            wait_for("the pledge ends", lambda: "sole_voter" not in lease_codes(active), 30)
+            start(backup, TODAY)
+            wait_for_full_voting(lab)
+            lab.power_off(active)
+            wait_for("the older witness elects the BACKUP", lambda: is_active(backup), 30)
+
+
+@pytest.mark.long
+def test_the_command_works_while_no_state_file_can_be_written(site):
+    paths = NodePaths("gw2")
+    for file in (paths.era, paths.voters):
+        spare = file.with_name(f".{file.name}.new")
+        spare.unlink()
+        spare.mkdir()
+    with connections():
+        reboot(site, "wit")
+        wait_for_code("era_file_unwritable", "gw2")
+        site.lab.power_off("wit")
+        site.lab.power_off("gw1")
+        site.wait_silent("gw2", "gw1")
+        assert not is_active("gw2")
+        site.run("gw2", "node", "run-alone", "--yes")
+        assert site.ask("gw2", "node", "run-alone", "--yes")["changed"] is False

@@ -2,6 +2,7 @@
 
 from msgspec import structs
 
+from hafw.conditions.fitness import NO_CARRIER
 from hafw.conditions.leased import SOLE_VOTER
 from hafw.messages import LinkStatus
 from hafw.status.differences import Difference
@@ -160,16 +161,24 @@ def test_while_nobody_holds_the_group_somebody_must_be_able_to_take_it():
     assert told["node gw1"] == (True, "gw2 takes over")
 
 
-def two_nodes(**fields):
+def two_nodes(quiet=(), unfit=None, holder="gw1", **fields):
     nodes = {name: node for name, node in CONFIG.nodes.items() if name != "wit"}
-    config = CONFIG.model_copy(update={"nodes": nodes, "quorum": "two-node"})
-    told = view("gw1", changed("gw1", "gw2", **fields))
+    config = CONFIG.model_copy(
+        update={"nodes": nodes, "quorum": "two-node", "quiet_segments": quiet}
+    )
+    told = view("gw1", changed("gw1", "gw2", **fields), holder=holder)
     told = structs.replace(told, peers=[peer for peer in told.peers if peer.node_id == 2])
     told = structs.replace(told, two_node=True)
     return {
         f"{row['kind']} {row['losing']}": (bool(row["survives"]), str(row["why"]))
-        for row in survival_rows(config, "gw1", told)
+        for row in survival_rows(config, "gw1", told, unfit)
     }
+
+
+def test_a_dead_segment_stops_a_lone_gateway_only_if_it_could_hide_the_peer():
+    unfit = {"gw2": [NO_CARRIER(segment="wan", interface="wan0")]}
+    assert two_nodes(unfit=unfit, holder="gw2")["node gw1"] == (True, "gw2 stays ACTIVE")
+    assert not two_nodes(["lan"], unfit, holder="gw2")["node gw1"][0]
 
 
 def test_of_two_nodes_without_a_witness_either_survives_the_other():
