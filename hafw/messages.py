@@ -663,6 +663,11 @@ class LeasedStatus(Message, frozen=True, omit_defaults=True):
     """The digest of the configuration that the daemon runs. Sent with `conditions`."""
 
     @property
+    def has_fallen_back(self) -> bool:
+        """True while two gateways use the two-node rules because they lost their witness."""
+        return any(condition.code == "two_node_fallback" for condition in self.conditions)
+
+    @property
     def sole_voter(self) -> str:
         """The name of the reachable gateway that needs no other node's vote, or empty."""
         for condition in self.conditions:

@@ -127,6 +127,8 @@ class PledgeParams(msgspec.Struct, frozen=True):
     """The longest that a stopping node waits to hand over its vote."""
     linger_ns: int = 500 * NS_PER_MS
     """How long a stopping node with a pledged vote waits to see whether its gateway stops too."""
+    partner: int = 0
+    """The gateway with which this one may fall back to the two-node rules, or 0 (ADR 0059)."""
 
 
 class VoterRecord(msgspec.Struct, frozen=True):
@@ -170,12 +172,17 @@ def _heartbeat_segments(config: ClusterConfig, group_name: str) -> frozenset[str
     return segments
 
 
-def _pledge_params(config: ClusterConfig) -> PledgeParams | None:
+def _pledge_params(config: ClusterConfig, node_name: str) -> PledgeParams | None:
     """Return the settings for pledged votes, or None in two-node mode."""
     if config.quorum == "two-node":
         return None
     absent_ns = config.lease.alone_after_s * 1000 * NS_PER_MS
-    return PledgeParams(not config.lease.strict_majority, absent_ns, REBOOT_WAITS * absent_ns)
+    gateways = {name: node.id for name, node in config.nodes.items() if node.role == "gateway"}
+    partner = 0
+    if config.lease.two_node_fallback and node_name in gateways:
+        [partner] = [node_id for name, node_id in gateways.items() if name != node_name]
+    enabled = not config.lease.strict_majority
+    return PledgeParams(enabled, absent_ns, REBOOT_WAITS * absent_ns, partner=partner)
 
 
 class LeaseParams(msgspec.Struct, frozen=True):
@@ -260,7 +267,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
             unicast=all(is_unicast_link(config, node_name, link) for link in node.links),
             two_node=config.quorum == "two-node",
             files_digest=files_digest(config),
-            pledges=_pledge_params(config),
+            pledges=_pledge_params(config, node_name),
             damping=DampingParams(
                 config.damping.losses,
                 config.damping.quiet_s * 1000 * NS_PER_MS,

@@ -23,6 +23,10 @@ Safety rests on these rules, and not on when a pledge is requested or given back
 
 An operator can also make a gateway the sole voter without a pledge (ADR 0055). That is safe only
 if no other gateway forwards, and it ends as soon as the gateway reaches a majority.
+
+With `lease.two_node_fallback`, a sole voter whose witness is absent pledges its own vote in return
+(ADR 0059). A gateway that both gives and counts a pledge is *paired*. It follows the rules of
+`cluster.lease.two_node` and ignores the witness. Each of the two pledges follows the rules above.
 """
 
 from __future__ import annotations
@@ -34,6 +38,7 @@ from msgspec.structs import replace
 from cluster.lease.acceptor import Acceptor
 from cluster.lease.events import Effect, LogEvent, PledgeParams, PledgeRecord
 from cluster.lease.group import GroupCore
+from cluster.lease.two_node import PeerSilenceTimer
 from cluster.lease.view import COUNTER_MAX, NodeView, PeerView
 from cluster.lease.voters import VoterChange
 from cluster.lease.wire import NO_PLEDGE, TERM_MAX, PledgeReport
@@ -79,7 +84,7 @@ class Pledges:
         self._leaving_ns: int | None = None
         self._review_ns = now_ns
         self._drop_outdated()
-        view.pledge = self._report()
+        self._publish(now_ns)
 
     # ---- for the core -------------------------------------------------------------------------
 
@@ -100,7 +105,7 @@ class Pledges:
         self._act_as_voter(contacts, now_ns)
         self._act_as_gateway(contacts, present, now_ns)
         before = view.pledge
-        view.pledge = self._report()
+        self._publish(now_ns)
         if view.pledge == before:
             return []
         view.beat_soon = True
@@ -126,7 +131,7 @@ class Pledges:
         ready = [peer.node_id for peer in present]
         if view.may_vote(now_ns):
             ready.append(self._own)
-        if not view.pledge.sole and view.votes(ready) >= view.majority:
+        if not view.pledge.needs_no_vote and view.votes(ready) >= view.majority:
             return "it reaches a majority of the voters"
         return ""
 
@@ -165,7 +170,7 @@ class Pledges:
         if any((peer.echoed_ns or 0) < since_ns for peer in staying):
             return False
         if asking := [peer for peer in staying if peer.pledge.asks]:
-            return any(peer.pledge.sole for peer in asking)
+            return any(peer.pledge.needs_no_vote for peer in asking)
         free = [peer for peer in staying if _votes(peer) and peer.pledge.to != self._own]
         return len(free) >= view.majority or not any(map(_is_able, staying))
 
@@ -181,7 +186,7 @@ class Pledges:
         self._voters.store_pledge(replace(record, voters_id=self._view.voters.id))
 
     def _is_sole(self) -> bool:
-        """Return True if this node's own vote is enough."""
+        """Return True if this node counts a pledge, or an operator has forced it."""
         return bool(self._giver) or self._wanted.forced
 
     def _is_diskless(self) -> bool:
@@ -228,6 +233,15 @@ class Pledges:
         """Return False if a peer's last heartbeat came from an older release or a strict node."""
         return all(peer.pledge.willing for peer in self._view.peers.values() if peer.beat)
 
+    def _publish(self, now_ns: int) -> None:
+        """Make this node vote by its present state."""
+        view = self._view
+        view.pledge = self._report()
+        if not (view.pledge.paired and view.pledge.to == self._params.partner):
+            view.pair = None
+        elif view.pair is None:
+            view.pair = PeerSilenceTimer(view.params, now_ns)
+
     def _report(self) -> PledgeReport:
         """Return the state by which this node votes, and which its heartbeats show."""
         is_binding = self._pledged_to and not self._grants_end_ns
@@ -241,6 +255,7 @@ class Pledges:
             forced=self._wanted.forced,
             wants_back=self._wants_back,
             leaving=self._leaving_ns is not None,
+            falls_back=bool(self._params.partner),
             diskless=self._is_diskless(),
         )
 
@@ -292,11 +307,13 @@ class Pledges:
         sees_all = len(staying) + 1 == len(view.voters.members) and not view.stopping
         objects = sees_all or not (self._is_enabled() and self._voters.is_stable)
         self._wants_back = bool(self._pledged_to) and objects and not view.stopping
+        if not objects:
+            self._pledge_in_return(contacts, now_ns)
         if not self._may_pledge():
             return
         for peer in contacts:
             report = peer.pledge
-            is_needed = report.asks and not (report.sole or objects)
+            is_needed = report.asks and not (report.sole or report.to or objects)
             # Two gateways that cannot hear each other may both ask.
             is_needed = is_needed and self._first_holder(contacts) in (0, peer.node_id)
             if report.term and (report.sole if view.voters_lost else is_needed):
@@ -367,7 +384,8 @@ class Pledges:
         for peer in contacts:
             if peer.pledge.to != self._own or not self._is_current(peer.pledge.to_term):
                 continue
-            if self._asks and peer.pledge.to_term <= self._term:
+            may_count = wants and self._wanted.to in (0, peer.node_id)
+            if may_count and peer.pledge.to_term <= self._term:
                 self._count_pledge(peer)
             elif now_ns >= view.votes_from_ns:
                 # The pledge's term is above this node's if this node has lost its voters file.
@@ -436,8 +454,12 @@ class Pledges:
         view = self._view
         if self._wanted.forced:
             return True
+        if self._wanted.to:
+            return self._wants_pair(contacts, present)
+        if self._holds_wrong_pledge(present, now_ns):
+            return False
         absent = set(view.voters.members) - {self._own} - {peer.node_id for peer in present}
-        if not absent or view.stopping or view.voters_lost or self._wanted.to:
+        if not absent or view.stopping or view.voters_lost:
             return False
         if not (self._is_enabled() and self._voters.is_stable and self._is_preferred(contacts)):
             return False
@@ -485,7 +507,8 @@ class Pledges:
             if peer.node_id == self._giver and _votes(peer) and peer.pledge.to != self._own:
                 return True
             is_rival = any(beat.active for beat in peer.groups.values() if beat.group in held)
-            if is_rival and self._is_newer(peer):
+            # Between paired gateways, the higher epoch decides instead.
+            if is_rival and not self._pledged_to and self._is_newer(peer):
                 return True
         return False
 
@@ -493,6 +516,55 @@ class Pledges:
         """Return True if the peer's heartbeat was sent after this node had claimed its leases."""
         leases = (group.proposer.held for group in self._groups.values())
         return all((peer.echoed_ns or 0) > lease.started_ns for lease in leases if lease)
+
+    # ---- the fallback to the two-node rules ---------------------------------------------------
+
+    def _willing_partner(self, peers: list[PeerView]) -> PeerView | None:
+        """Return the other gateway if it is present among `peers`, and both allow the fallback."""
+        for peer in peers:
+            if peer.node_id == self._params.partner and peer.pledge.falls_back:
+                return peer if self._is_present(peer) else None
+        return None
+
+    def _is_witness_overdue(self, now_ns: int) -> bool:
+        """Return True if the voter beside the two gateways has been absent for too long."""
+        others = set(self._view.voters.members) - {self._own, self._params.partner}
+        return any(now_ns >= self._overdue_ns.get(node, 0) for node in others)
+
+    def _holds_wrong_pledge(self, present: list[PeerView], now_ns: int) -> bool:
+        """Return True if the lost witness's pledge must make way for that of the partner."""
+        if self._giver in (0, self._params.partner) or self._willing_partner(present) is None:
+            return False
+        return self._is_witness_overdue(now_ns)
+
+    def _pledge_in_return(self, contacts: list[PeerView], now_ns: int) -> None:
+        """Pledge this sole voter's vote to the partner whose pledge it counts, if that asks."""
+        partner = self._willing_partner(contacts)
+        wanted = self._wanted
+        if partner is None or wanted.giver != partner.node_id or wanted.to or wanted.forced:
+            return
+        if wanted != self._voters.record.pledge or self._voters.is_writing or self._view.stopping:
+            return
+        report = partner.pledge
+        if self._asks and report.asks and report.term and self._is_witness_overdue(now_ns):
+            self._store(replace(wanted, to=partner.node_id, to_term=report.term))
+
+    def _wants_pair(self, contacts: list[PeerView], present: list[PeerView]) -> bool:
+        """Return True if this gateway, whose vote is pledged, should count a pledge too."""
+        view = self._view
+        if view.stopping or view.voters_lost:
+            return False
+        peer = view.peers.get(self._wanted.to)
+        if peer is None or peer not in present:
+            return bool(self._giver)
+        objects = self._wants_back or peer.pledge.wants_back
+        agrees = peer is self._willing_partner(present) and not objects
+        if not self._giver:
+            return agrees and peer.pledge.sole and peer.pledge.asks
+        # The holder gives its pledge back last, so that it outlives its partner throughout. That
+        # takes a stored era.
+        peer_lags = peer.beat is None or peer.beat.era < view.era
+        return agrees or peer_lags or self._first_holder(contacts) == self._own
 
 
 def _votes(peer: PeerView) -> bool:
@@ -517,8 +589,10 @@ def _changes_to_log(before: PledgeReport, after: PledgeReport) -> list[Effect]:
         events.append(LogEvent("vote_taken_back", (("peer_id", before.to),)))
     if after.to and before.to != after.to:
         events.append(LogEvent("vote_pledged", (("peer_id", after.to),)))
-    if after.sole and not before.sole:
+    if after.paired != before.paired:
+        events.append(LogEvent("two_node_rules_began" if after.paired else "two_node_rules_ended"))
+    if after.needs_no_vote and not before.needs_no_vote:
         events.append(LogEvent("sole_voting_began", (("forced", after.forced),)))
-    if before.sole and not after.sole:
+    if before.needs_no_vote and not after.needs_no_vote:
         events.append(LogEvent("sole_voting_ended"))
     return events

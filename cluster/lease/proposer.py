@@ -318,7 +318,7 @@ class Proposer:
             return None
         claim.deadline_ns = deadline_ns
         claim.refused = False
-        if needed < view.majority and len(request.voters) < view.majority:
+        if needed < view.majority and view.votes(request.voters) < view.majority:
             claim.alone = True
             self._remember(claim.epoch, False)
         if claim is self.claim:
@@ -338,7 +338,7 @@ class Proposer:
 
     def _own_vote_suffices(self, now_ns: int) -> bool:
         """Return True if this node needs no other vote than its own."""
-        return self._view.pledge.sole or self._needed(now_ns) == 1
+        return self._view.pledge.needs_no_vote or self._needed(now_ns) == 1
 
     def _needed(self, now_ns: int) -> int:
         """Return the number of votes needed now: a majority, or 1 for a node that is alone."""

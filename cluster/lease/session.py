@@ -85,6 +85,10 @@ class SessionTable:
         """Return the id of the verified session of `node`, or None."""
         return self._proven.get(node)
 
+    def belongs_to(self, session: int, node: int) -> bool:
+        """Return True if `node` has sent an envelope of this session, verified or not."""
+        return session in self._known.get(node, ())
+
     def heard(self) -> list[SessionAck]:
         """Return the peers' sessions to acknowledge in the next envelope."""
         if self._heard_cache is not None:

@@ -177,6 +177,7 @@ class NodeView:
         self.pace = HeartbeatTimer(params.heartbeat_ns, now_ns)
         self.use_voters(voters)
         self.pair = PeerSilenceTimer(params, now_ns) if params.two_node else None
+        """Set while the two-node rules apply: always, or while this node is paired."""
         self.flaps = FlapWatch(self)
         self._request = 0
         self.pledge = NO_PLEDGE
@@ -218,7 +219,9 @@ class NodeView:
 
     def on_peer_envelope(self, verdict: SessionVerdict, envelope: Envelope, now_ns: int) -> None:
         """Record in two-node mode that the peer is alive, even if its session is unverified."""
-        if self.pair is not None and verdict in (SessionVerdict.ACT, SessionVerdict.HELLO):
+        if self.pair is None or verdict not in (SessionVerdict.ACT, SessionVerdict.HELLO):
+            return
+        if not self.pledge.paired or self.sessions.belongs_to(envelope.session, self.pledge.to):
             self.pair.on_envelope(envelope, now_ns)
 
     def doubt(self, now_ns: int) -> None:
@@ -234,7 +237,7 @@ class NodeView:
         """
         return (
             self.pair is not None
-            and len(self.peers) == 1
+            and (len(self.peers) == 1 or self.pledge.paired)
             and (
                 not self.fitness.carrier(group)
                 or would_hear_peer(self.fitness.groups[group], self.fitness.faults.dead)
@@ -260,6 +263,8 @@ class NodeView:
     def votes(self, voters: Collection[int]) -> int:
         """Return how many votes these voters have for a lease of this node (ADR 0054)."""
         pledge = self.pledge
+        if pledge.paired:  # The partner may act alone whatever the witness grants.
+            return len({self.params.node_id, pledge.to}.intersection(voters))
         if self.params.node_id in voters:
             if pledge.sole:
                 return max(len(voters), self.majority)
@@ -728,7 +733,7 @@ class NodeView:
                 or peer.beat is None
                 or not receives_multicast_of(self.params.node_id, peer.beat, sender=peer.node_id)
             )
-        self.everywhere = rests or now_ns < self._search_until_ns
+        self.everywhere = rests or self.pledge.paired or now_ns < self._search_until_ns
 
     def echoes(self, now_ns: int, terms: int = 0) -> list[tuple[int, int, int]]:
         """Return the round trips, multicast reception, routes and burdens for a heartbeat."""

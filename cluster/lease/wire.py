@@ -169,9 +169,11 @@ class PledgeReport(msgspec.Struct, frozen=True, gc=False):
     - `to_term`: that gateway's term, or 0 while the pledge may not be counted yet.
     - `willing`: whether its cluster.yaml allows pledges.
     - `asks`: whether it wants to become or stay the sole voter.
-    - `sole`: whether its own vote is enough. `forced` is True if an operator has decided that.
+    - `sole`: whether it counts a pledge, so that its own vote is enough unless it is `paired`.
+      `forced` is True if an operator has made it the sole voter instead.
     - `wants_back`: whether it asks for the end of its pledge.
     - `leaving`: whether it is stopping in an orderly way.
+    - `falls_back`: whether its cluster.yaml allows the two-node rules without the witness.
     - `diskless`: whether an operator lets this process claim without a stored era. It is not sent.
     """
 
@@ -184,7 +186,18 @@ class PledgeReport(msgspec.Struct, frozen=True, gc=False):
     forced: bool = False
     wants_back: bool = False
     leaving: bool = False
+    falls_back: bool = False
     diskless: bool = False
+
+    @property
+    def paired(self) -> bool:
+        """True if the node counts the pledge of a gateway to which it has pledged its own vote."""
+        return self.sole and bool(self.to)
+
+    @property
+    def needs_no_vote(self) -> bool:
+        """True if the node's own vote is enough, whether or not its peers are silent."""
+        return self.sole and not self.to
 
     @property
     def is_engaged(self) -> bool:
@@ -193,7 +206,7 @@ class PledgeReport(msgspec.Struct, frozen=True, gc=False):
 
 
 NO_PLEDGE = PledgeReport()
-_PLEDGE_FLAGS = ("willing", "asks", "sole", "forced", "wants_back", "leaving")
+_PLEDGE_FLAGS = ("willing", "asks", "sole", "forced", "wants_back", "leaving", "falls_back")
 
 
 @lru_cache(maxsize=16)

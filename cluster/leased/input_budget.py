@@ -74,7 +74,8 @@ class InputBudget:
         self._datagram_burst = BURST_DATAGRAMS + per_beat
         self._datagrams: dict[int, Allowance] = {}
         # Two-node mode allows the network only a quarter of a heartbeat.
-        self._pause_ns = min(PAUSE_NS, params.heartbeat_ns // (8 if params.two_node else 4))
+        acts_on_silence = params.two_node or (params.pledges and params.pledges.partner)
+        self._pause_ns = min(PAUSE_NS, params.heartbeat_ns // (8 if acts_on_silence else 4))
 
     def allows_pulses(self, now_ns: int) -> bool:
         """Return True if the native loop, which never pauses, may read the sockets."""

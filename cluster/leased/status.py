@@ -236,8 +236,17 @@ def _pledge_conditions(core: LeaseCore, now_ns: int) -> Iterator[Condition]:
     label = core.params.label
     reports = {peer.node_id: peer.pledge for peer in view.alive_peers(now_ns)}
     reports[core.params.node_id] = view.pledge
+    paired = {node for node, report in reports.items() if report.paired and report.falls_back}
     for node, report in reports.items():
-        if report.sole:
+        if node in paired:
+            if report.to in reports.keys() - paired:
+                yield leased.SOLE_VOTER(peer=label(node))  # Its partner would not take over.
+            elif node == min(paired):
+                yield leased.TWO_NODE_FALLBACK(peers=map(label, sorted((node, report.to))))
+            continue
+        # A pledge that is being given back binds its voter for up to one more lease.
+        is_returning = not report.term and any(other.to == node for other in reports.values())
+        if report.needs_no_vote or (is_returning and not report.to):
             kind = leased.RUNS_ALONE if report.forced else leased.SOLE_VOTER
             yield kind(peer=label(node))
         if report.to and report.to not in reports:
@@ -265,7 +274,7 @@ def _group_conditions(core: LeaseCore, index: int, now_ns: int) -> Iterator[Cond
     if held is None or not held.opened:
         return
     if view.alone(index, now_ns, holding=True):
-        yield leased.HELD_ALONE(group=group, peer=label(min(view.peers)))
+        yield leased.HELD_ALONE(group=group, peer=label(view.pledge.to or min(view.peers)))
     if silent_ns := view.syncd_silent_ns(now_ns):
         yield leased.ACTIVE_WITHOUT_SYNCD(group=group, age_s=silent_ns / 1e9)
     if held.unsynced and not view.own_sync(index, now_ns)[0]:

@@ -134,7 +134,10 @@ class Newcomer:
 
     def _is_readmitted(self) -> bool:
         """Return True if a sole voter will readmit this voter's new machine (ADR 0054)."""
-        return self.is_voter() and ask_leased(self._scope)[1].sole_voter not in ("", self.name)
+        if not self.is_voter():
+            return False
+        leased = ask_leased(self._scope)[1]
+        return leased.has_fallen_back or leased.sole_voter not in ("", self.name)
 
     def _peer(self) -> PeerStatus | None:
         """Return what the node's heartbeats say, or None if none arrive."""

@@ -135,6 +135,13 @@ VOTE_PLEDGED = Kind(
     "start {peer}; if it stays off and no gateway forwards, on a gateway: "
     "`hafwctl node run-alone`",
 )
+TWO_NODE_FALLBACK = Kind(
+    "two_node_fallback",
+    WARNING,
+    "{peers: and } lost their witness and use the two-node rules: if all paths between them are "
+    "cut, both forward (split brain)",
+    "start or replace the absent nodes; full voting then returns by itself",
+)
 TWO_NODE_QUORUM = Kind(
     "two_node_quorum",
     NOTE,

@@ -319,8 +319,28 @@ def _port_problems(cluster: ClusterConfig) -> Iterator[Violation]:
             yield Violation("raft.port", f"{port} is already {key}")
 
 
+def _fallback_problems(cluster: ClusterConfig) -> Iterator[Violation]:
+    """Yield errors if the cluster could not fall back to the two-node rules."""
+    key = "lease.two_node_fallback"
+    lease = cluster.lease
+    if sorted(node.role for node in cluster.nodes.values()) != ["gateway", "gateway", "witness"]:
+        yield Violation(key, "two_node_fallback is for two gateways and one witness: leave it out")
+    if lease.strict_majority:
+        yield Violation(key, "two_node_fallback contradicts strict_majority: leave one out")
+    if lease.heartbeat_ms * 4 > lease.lease_ms:
+        yield Violation(
+            key,
+            f"with two_node_fallback heartbeat_ms * 4 must be <= lease_ms ({lease.heartbeat_ms} "
+            f"* 4 > {lease.lease_ms}), or a late heartbeat looks like a dead peer",
+        )
+    if any(group.aws for group in cluster.groups.values()):
+        yield Violation(key, "two_node_fallback cannot be combined with aws: leave it out")
+
+
 def _quorum_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors if two-node mode has the wrong nodes or too slow a heartbeat."""
+    if cluster.lease.two_node_fallback:
+        yield from _fallback_problems(cluster)
     if cluster.quorum != "two-node":
         return
     witnesses = [name for name, node in cluster.nodes.items() if node.role == "witness"]
@@ -640,10 +660,13 @@ def _provider_problems(cluster: ClusterConfig) -> Iterator[Violation]:
             yield Violation(f"quiet_segments.{place}", f"{name} is in sync.segments too")
     beating = {name for name, port in ports if port.ipv4 is not None}
     beating -= cluster.routed.segments.keys()
-    if cluster.quorum == "two-node" and beating and beating <= set(cluster.quiet_segments):
+    falls_back = cluster.lease.two_node_fallback
+    is_all_quiet = beating and beating <= set(cluster.quiet_segments)
+    if is_all_quiet and (falls_back or cluster.quorum == "two-node"):
+        setting = "lease.two_node_fallback" if falls_back else "quorum: two-node"
         yield Violation(
             "quiet_segments",
-            "with quorum: two-node some segment must carry heartbeats, or cutting the links "
+            f"with {setting} some segment must carry heartbeats, or cutting the links "
             "causes a split brain",
         )
 
@@ -1422,6 +1445,12 @@ class LeaseConfig(Model):
         False,
         description="Always require a majority of the voters. Traffic then stops when two of "
         "three nodes are down, but any two nodes restore it without a command.",
+    )
+    two_node_fallback: bool = Field(
+        False,
+        description="When the witness of two gateways has been absent for `alone_after_s`, use "
+        "the rules of `quorum: two-node` until all nodes are back. A crash of either gateway is "
+        "then survived, but both forward (split brain) if all paths between them are cut.",
     )
 
     @property

@@ -121,7 +121,12 @@ class _ClusterView:
         self._votes = leased.may_vote
         voters = config.voters.members if leased.voters is None else leased.voters.members
         self._members = [config.node_name(node_id) for node_id in voters]
-        self._two_node = leased.two_node
+        self._two_node = leased.two_node or leased.has_fallen_back
+        if leased.has_fallen_back:  # The witness does not count, even if it is reachable.
+            self._members = [name for name, node in config.nodes.items() if node.role == "gateway"]
+            self._peers = {
+                name: peer for name, peer in self._peers.items() if name in self._members
+            }
         self._sole_voter = leased.sole_voter
         self._majority = 1 if self._two_node else len(voters) // 2 + 1
 
@@ -244,7 +249,7 @@ class _ClusterView:
             for name, peer in self._peers.items()
             if peer.alive and not any(at.alive and at.name not in lost for at in peer.links)
         }
-        if cut and self._two_node:
+        if cut and self._two_node and self._node in self._members:
             return SurvivalVerdict(
                 False,
                 f"the only path to {', '.join(sorted(cut))}: both nodes would forward (split "

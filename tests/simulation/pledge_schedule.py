@@ -198,6 +198,8 @@ KINDS = (
 class Schedule:
     """One seed's opening and faults. Many faults strike just as a pledge changes its state."""
 
+    openings = Openings
+
     def __init__(self, seed, focus=None):
         self.rng = rng = Random(seed)
         gateways, witnesses = rng.choice([((1, 2), (9,))] * 2 + [((1, 2, 3), ())])
@@ -224,7 +226,7 @@ class Schedule:
         holder = world.lanes[1].holder
         rival = rng.choice([node for node in world.gateways if node != holder])
         [voter] = set(world.nodes) - {holder, rival}
-        opening = getattr(Openings(world, holder, rival, voter), self.opening)
+        opening = getattr(self.openings(world, holder, rival, voter), self.opening)
         opening()
         for node in world.nodes.values():
             node.disk_least_ns = 0

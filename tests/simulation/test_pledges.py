@@ -15,7 +15,7 @@ GW1, GW2, WITNESS = 1, 2, 9
 SETTLE_NS = 10 * LEASE_NS
 PATIENT = replace(PARAMS, absent_ns=10**12, reboot_ns=10**13)
 """Settings under which only an orderly stop causes a pledge."""
-CAUGHT_BY = {"voters_change": 23, "pledge_forgotten": 24}
+CAUGHT_BY = {"voters_change": 1, "pledge_forgotten": 2}
 """The seed that catches a mistake if seed 0 does not, from `pledge_schedule --table`."""
 
 

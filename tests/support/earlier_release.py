@@ -2,6 +2,7 @@
 
 import fcntl
 import os
+import runpy
 import shutil
 import subprocess
 import sys
@@ -54,6 +55,8 @@ def _build(tree, commit):
     if commit != RELEASES[0]:
         build = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
         subprocess.run(build, cwd=tree, env={**os.environ, "CC": str(QUICK_CC)}, check=True)
+    if (bpf_script := tree / "bpf/build.py").exists():
+        runpy.run_path(str(bpf_script))["build"](tree)
     compiler = [sys.executable, "-m", "compileall", "-q", "-x", "/(hafw/lab|tests)/", tree]
     subprocess.run(compiler, check=True)
 

@@ -183,8 +183,10 @@ class GenerationManager(Component):
     @property
     def may_decide_alone(self) -> bool:
         """True if this gateway needs no majority to forward, and so none to change its policy."""
-        is_sole = self._leased is not None and self._leased.sole_voter == self.paths.node
-        return is_sole or self.config.quorum == "two-node"
+        leased = self._leased
+        if leased and (leased.sole_voter == self.paths.node or leased.has_fallen_back):
+            return True
+        return self.config.quorum == "two-node"
 
     def _active_first(self) -> list[str]:
         """Return the gateways, beginning with those that hold a group and so have its routes."""

@@ -1,5 +1,6 @@
 """Test that the last gateway keeps forwarding, with real daemons and NAT connections."""
 
+import json
 import os
 import signal
 import time
@@ -12,6 +13,7 @@ from hafw.lab.lab import Lab
 from hafw.node.local.client import LocalClient
 from hafw.paths import NodePaths
 from tests.support.busy_connections import connections
+from tests.support.commands import hafwctl
 from tests.support.earlier_release import TODAY, first_release_lab
 from tests.support.operated_site import FOLDER, POLICY, Site
 from tests.support.own_lab import own_lab
@@ -124,7 +126,7 @@ def wait_for_code(code, *nodes):
 
 def wait_for_full_voting(lab):
     lab.wait_ready(60)
-    degraded = {"sole_voter", "runs_alone", "vote_pledged"}
+    degraded = {"sole_voter", "runs_alone", "vote_pledged", "two_node_fallback"}
     wait_for("full voting", lambda: not degraded & (lease_codes("gw1") | lease_codes("gw2")), 30)
 
 
@@ -210,3 +212,28 @@ def test_the_command_works_while_no_state_file_can_be_written(site):
         assert not is_active("gw2")
         site.run("gw2", "node", "run-alone", "--yes")
         assert site.ask("gw2", "node", "run-alone", "--yes")["changed"] is False
+
+
+@pytest.mark.long
+def test_with_the_fallback_the_active_gateway_may_crash_without_the_witness(lab_alone, tmp_path):
+    with own_lab(tmp_path, TIMERS.replace("}", ", two_node_fallback: true}")) as lab:
+        active, backup = active_and_backup()
+        with connections():
+            lab.power_off("wit")
+            wait_for_code("two_node_fallback", active, backup)
+            status = json.loads(hafwctl("status", "--json").stdout)
+            assert "two_node_fallback" in {row["code"] for row in status["problems"]}
+            assert {row["survives"] for row in status["survival"] if row["kind"] == "node"} == {
+                True
+            }
+            lab.power_off(active)
+            wait_for_code("held_alone", backup)
+            lab.start("wit")
+            lab.start(active)
+            wait_for_full_voting(lab)
+
+        # The control: with full voting, a gateway that hears nobody stops.
+        active, backup = active_and_backup()
+        lab.silence(active)
+        wait_for("the BACKUP has taken over", lambda: is_active(backup), 30)
+        assert not is_active(active)

@@ -3,7 +3,7 @@
 from msgspec import structs
 
 from hafw.conditions.fitness import NO_CARRIER
-from hafw.conditions.leased import SOLE_VOTER
+from hafw.conditions.leased import SOLE_VOTER, TWO_NODE_FALLBACK
 from hafw.messages import LinkStatus
 from hafw.status.differences import Difference
 from hafw.status.survival import survival_rows
@@ -73,6 +73,14 @@ def test_a_sole_voter_survives_every_node_but_itself():
     degraded = view("gw1", changed("gw1", "wit", alive=False))
     told = ask("gw1", structs.replace(degraded, conditions=[SOLE_VOTER(peer="gw1")]))
     assert told["node gw1"] == (False, "no quorum without gw1, the sole voter")
+    assert told["node gw2"] == (True, "gw1 stays ACTIVE")
+
+
+def test_after_the_fallback_either_gateway_survives_the_other():
+    degraded = view("gw1", changed("gw1", "wit", alive=False))
+    conditions = [TWO_NODE_FALLBACK(peers=["gw1", "gw2"])]
+    told = ask("gw1", structs.replace(degraded, conditions=conditions))
+    assert told["node gw1"] == (True, "gw2 takes over")
     assert told["node gw2"] == (True, "gw1 stays ACTIVE")
 
 

@@ -1,0 +1,175 @@
+"""Seeded schedules in which two gateways lose their witness and use the two-node rules.
+
+The faults and the final recovery are those of `pledge_schedule`:
+    python -m tests.simulation.fallback_schedule --many 1000
+"""
+
+from contextlib import nullcontext
+from random import Random
+
+from msgspec.structs import replace
+
+from cluster.lease.pledges import Pledges
+from cluster.lease.view import NodeView
+from tests.simulation import pledge_schedule
+from tests.simulation.lease_node import LEASE_NS, ViolationError
+from tests.simulation.pair_world import APART_NS, HEARTBEAT_NS, PAIR
+from tests.simulation.pledge_schedule import HEAL_LEASES, PARAMS, PledgeWorld
+from tests.simulation.runs import Simulation, patched
+
+
+class FallbackWorld(PledgeWorld):
+    """Gateways 1 and 2 with `lease.two_node_fallback`, and a witness.
+
+    Both may be ACTIVE only while each has a pledge to the other on its disk, and neither can
+    receive from the other.
+    """
+
+    allowing = (1, 2)
+    """The gateways that have the key, from their next start."""
+
+    def __init__(self, rng, **shape):
+        super().__init__(rng, **shape)
+        self.heartbeat_ns = HEARTBEAT_NS
+        self._impaired_until = dict.fromkeys(PAIR, 0)
+        self._own_epochs = {}
+
+    def start(self, node):
+        self.pledges = replace(PARAMS, partner=3 - node.id if node.id in self.allowing else 0)
+        super().start(node)
+
+    def run(self, until):
+        network = self.network
+        ends = until + (network.slow_ns if network.slow else 0)
+        for pair in PAIR:
+            if network.slow or pair in network.cut:
+                self._impaired_until[pair] = max(self._impaired_until[pair], ends)
+        super().run(until)
+
+    def paired(self):
+        return sorted(node for node, report in self.reports().items() if report.paired)
+
+    def _have_agreed(self):
+        return all(self.nodes[node].record.pledge.to == other for node, other in PAIR)
+
+    def _are_apart(self):
+        return self.now <= min(self._impaired_until.values()) + APART_NS
+
+    def _check_exclusive(self, node, group):
+        if not (self._have_agreed() and self._are_apart()):
+            super()._check_exclusive(node, group)
+
+    def _check_position(self, node, lane):
+        if self._have_agreed():
+            node.given.clear()  # The target may ask no voter.
+            if self._are_apart():
+                node.owed.clear()
+        super()._check_position(node, lane)
+
+    def _check_epoch(self, node, lane, epoch):
+        """Check the epoch. Under the two-node rules, it need only exceed the node's own."""
+        key = node.id, lane.index
+        if not self._have_agreed() or epoch <= self._own_epochs.get(key, 0):
+            super()._check_epoch(node, lane, epoch)
+        self._own_epochs[key] = epoch
+
+
+class Openings(pledge_schedule.Openings):
+    """The beginnings of schedules. The `voter` is the witness."""
+
+    def pair(self):
+        self.world.isolate(self.voter.id)
+        if not self.world.run_until(lambda: self.world.paired() == [1, 2], HEAL_LEASES):
+            raise ViolationError("the witness is absent, and the gateways have not agreed")
+        self.world.run(self.world.now + 3 * LEASE_NS)
+
+    def pair_half_made(self):
+        self._lose(self.voter)
+        self.world.run(self.world.now + self.world.rng.randrange(2 * LEASE_NS))
+
+    def pair_half_ended(self):
+        self.pair()
+        self.world.cut(())
+        self.world.run(self.world.now + self.world.rng.randrange(2 * LEASE_NS))
+
+    def witness_returns_beside_a_deaf_backup(self):
+        self.pair()
+        self.world.cut({(self.holder.id, self.rival.id), (self.voter.id, self.rival.id)})
+        self.world.run(self.world.now + 4 * LEASE_NS)
+
+    def witness_returns_during_a_partition(self):
+        self.pair()
+        self._tempt_rival()
+
+
+OPENINGS = ("pledge", *(name for name in vars(Openings) if not name.startswith("_")))
+KINDS = (*pledge_schedule.KINDS, "lose_witness", "lose_witness", "lose_witness", "change_key")
+
+
+class Schedule(pledge_schedule.Schedule):
+    """One seed's opening and faults."""
+
+    openings = Openings
+
+    def __init__(self, seed, focus=None):
+        self.rng = rng = Random(seed)
+        self.world = world = FallbackWorld(
+            rng,
+            gateways=(1, 2),
+            witnesses=(9,),
+            groups=rng.choice((1, 2)),
+            on_the_wire=rng.random() < 0.1,
+        )
+        world.pulses = rng.random() < 0.2
+        world.unicast = rng.random() < 0.2
+        world.network.double = rng.choice((0.0, 0.1))
+        [self.opening] = FOCUS.get(focus) or [rng.choice(OPENINGS)]
+        self.kinds = rng.choices(KINDS, k=7)
+
+    def _lose_witness(self):
+        self._heal()
+        self.world.isolate(9)
+
+    def _change_key(self):
+        self.world.allowing = self.rng.choice(((), (1, 2)))
+        self._restart()
+
+
+def _counts_witness(view, nodes, votes=NodeView.votes):
+    return len(nodes) if view.pledge.paired else votes(view, nodes)
+
+
+def _stays_sole(view, nodes, votes=NodeView.votes):
+    is_enough = view.pledge.sole and view.params.node_id in nodes
+    return view.majority if is_enough else votes(view, nodes)
+
+
+def _freed_by_witness(pledges, peer, is_freed_by=Pledges._is_freed_by):
+    return (pledges._view.pledge.paired and peer.node_id == 9) or is_freed_by(pledges, peer)
+
+
+PATCHES = {
+    "witness_counts": (NodeView, "votes", _counts_witness),
+    "silence_not_awaited": (NodeView, "votes", _stays_sole),
+    "ends_without_partner": (Pledges, "_is_freed_by", _freed_by_witness),
+}
+MISTAKES = {
+    "witness_counts": "a paired gateway counts the witness's vote",
+    "silence_not_awaited": "a paired gateway renews alone although it hears its partner",
+    "ends_without_partner": "a gateway leaves the two-node rules without its partner",
+}
+FOCUS = {
+    "witness_counts": ("witness_returns_beside_a_deaf_backup",),
+    "silence_not_awaited": ("witness_returns_beside_a_deaf_backup",),
+    "ends_without_partner": ("witness_returns_during_a_partition",),
+}
+
+
+def planted(mistake, _world):
+    return patched(*PATCHES[mistake]) if mistake else nullcontext()
+
+
+FALLBACK = Simulation("fallback_schedule", Schedule, planted, MISTAKES, FOCUS)
+
+if __name__ == "__main__":
+    FALLBACK.main()
