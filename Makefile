@@ -21,7 +21,7 @@ APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 .PHONY: help bench-balance api-fuzz install install-lab peers debian bpf drill drill-all drill-slow-path drill-balance drill-shards drill-routed compose-drill box vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all test-release install-system durations planted-test schedules check format docs requirements wheel deb bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-bad-days bench-watching churn clean
 
 help:
-	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
+	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-16s %s\n", $$1, $$2 }'
 
 debian:
 	@missing=""; for p in $(DEBIAN_PACKAGES); do \
@@ -213,7 +213,7 @@ test: install ## unit tests, a few seeds of each simulation, quick kernel tests 
 	tests/tiers quick smoke
 
 # apt runs first and by itself, because it locks its database.
-install-system: install
+install-system: install ## also Chromium, Suricata, Ansible and the other programs that test-system needs
 	@$(MAKE) debian DEBIAN_PACKAGES="debootstrap python3-apt systemd $(BROWSER_PACKAGES)"
 	@$(MAKE) -s -j2 build/suricata/.installed $(VENV)/.programs $(ANSIBLE_VENV)/.installed
 
@@ -247,7 +247,7 @@ test-all: test test-system $(LONG_TARGETS) ## the tests of CI, the tests marked 
 
 RELEASE_TARGETS := deb planted-test api-fuzz drill-all drill-slow-path drill-balance drill-routed drill-shards compose-drill \
   $(LONG_TARGETS) site-seeds fast-path-test pppoe-test rows-test vrf-test vm-test schedules
-test-release: ## all that CI leaves out, target by target; resumes, and prints a table (TARGETS=, REPEAT=, TABLE=1)
+test-release: ## all that CI leaves out, target by target; resumes, and prints a table (TARGETS=names, REPEAT=names, TABLE=1)
 	@$(PYTHON) -m tests.release $(or $(TARGETS),$(RELEASE_TARGETS)) $(if $(TABLE),--table) $(if $(REPEAT),--repeat $(REPEAT))
 
 # Schemathesis has an environment of its own, which nothing else needs.

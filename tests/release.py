@@ -129,6 +129,8 @@ def run_targets(targets, *, repeat):
         for target in targets:
             if repeat or outcome_of(target, current_sources()) not in ("passed", "FAILED"):
                 run_target(target)
+            else:
+                sys.stderr.write(f"{target} has a result; REPEAT={target} runs it again\n")
 
 
 def commit_of(run):

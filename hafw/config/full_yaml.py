@@ -148,7 +148,7 @@ class FullYamlParser:
         if tag not in _TAG_TYPES:
             # The tag is not quoted, because it may be a password that begins with the mark.
             message = "begins with `!`, which YAML reads as a tag"
-            hint = f"{NEGATION_HINT}; if the mark belongs to a text, put the text in quotes"
+            hint = f"{NEGATION_HINT}; a comment or password that begins with `!` needs quotes"
         elif type(value) is not _TAG_TYPES[tag] or (value is None and node.value not in _NULLS):
             message = f"does not fit its tag !!{tag.removeprefix(_STANDARD)}"
         else:

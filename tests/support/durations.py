@@ -102,7 +102,7 @@ def main():
     files = summed(measured, "::")
     functions = summed(measured, "[")
     for title, totals in (("file", files), ("test", functions)):
-        sys.stdout.write(f"seconds\tCPU\t{title}\n")
+        sys.stdout.write(f"\nseconds\tCPU\t{title}\n")
         for name in sorted(totals, key=totals.get, reverse=True)[: arguments.top]:
             sys.stdout.write(line_of(name, totals[name], 1))
     if arguments.store:

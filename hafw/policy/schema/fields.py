@@ -77,7 +77,8 @@ def _service_name(value: Any) -> str:
     text = str(value) if isinstance(value, int | str) and not isinstance(value, bool) else ""
     if re.fullmatch(r"\d+(-\d+)?", text):
         raise ValueError(
-            f"must be the name of a service; for a port, write tcp: {text} or udp: {text}"
+            f"must be the name of a service; for a port, write tcp: {text} or udp: {text}; "
+            "to exclude a port, define a service for it under `services`"
         )
     if not re.fullmatch(NAME_PATTERN.strip("^$"), text):
         raise ValueError("must be the name of a service, such as https")

@@ -292,6 +292,7 @@ def test_a_full_policy_is_right():
         ("rules: [{action: drop, limit_per_source: 5/hour}]", "only a rule that accepts has one"),
         ("nat: {redirect: [{on: lan, ports: 53, to: 192.0.2.1}]}", "gw1's own address"),
         ("rules: [{services: any, action: drop}]", "remove the key for all of them"),
+        ("rules: [{except_services: 22, action: accept}]", "to exclude a port, define a service"),
         ("rules: [{services: 80-90, action: drop}]", "for a port, write tcp: 80-90"),
         ("rules: [{action: drop, comment: 'a\"b'}]", "one line of 1 to 100 characters"),
         ("services: {a: {tcp: all}}", "write 1-65535 for all ports"),
