@@ -84,13 +84,13 @@ def leave_out_own_packets(judge):
     judge.take = taken
 
 
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("commit", [*RELEASES, "406c472b"])
 def test_an_upgrade_node_by_node_loses_no_packet(lab_alone, tmp_path, commit):
     assert_drill_passed(changed_over(tmp_path / "lab", commit, ["today"]))
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("commit", [*RELEASES, "406c472b"])
 def test_a_downgrade_and_a_second_upgrade_lose_no_packet(lab_alone, tmp_path, commit):
     releases = ["today", "first", "today"]
     assert_drill_passed(changed_over(tmp_path / "lab", commit, releases, None, (4, 6)))
