@@ -69,10 +69,12 @@ def test_the_holder_keeps_a_dead_segment_only_if_the_peer_is_no_lighter():
     assert (stays(SEGMENT // 10), stays(2 * SEGMENT)) == (False, True)
 
 
-def test_without_a_witness_a_dead_segment_keeps_a_node_from_deciding_alone():
+def test_without_a_witness_a_node_decides_alone_only_if_its_live_segment_has_heartbeats():
     status = with_faults(view("gw1", changed("gw1", "wit", alive=False)), WAN)
     status = replace(status, two_node=True, candidates=compared(9, 9, worse=False))
     rows = survival(status, [WAN])
+    assert (rows["gw1"]["survives"], rows["gw2"]["survives"]) == (True, True)
+    rows = survival(status, [WAN], CONFIG.model_copy(update={"quiet_segments": ["lan"]}))
     assert (rows["gw1"]["survives"], rows["gw2"]["survives"]) == (False, False)
 
 
