@@ -29,6 +29,7 @@ from tests.support.aliases import (
     released_modules,
 )
 
+pytestmark = pytest.mark.system  # Whichever test comes first parses the releases.
 ROOT = Path(__file__).resolve().parents[2]
 RELEASED = json.loads(Path(__file__).with_name("released.json").read_text())
 
