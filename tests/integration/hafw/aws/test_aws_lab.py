@@ -87,7 +87,7 @@ class TestWithWitness:
         holder, _ = cloud.settle()
         assert {node for node, _ in cloud.ec2.writes} == {holder}
         wait_20s(cloud.problems, lambda: not cloud.problems())
-        assert ENIS[holder] in well("status")
+        wait_20s("hafwd has read the report", lambda: ENIS[holder] in well("status"))
         process = Path(f"/proc/{cloud.report(holder).pid}/status").read_text()
         assert "Uid:\t0" not in process
         assert "CapPrm:\t0000000000000000" in process
