@@ -470,6 +470,7 @@ class HandOver:
             lightest = Cost() if comparison is None else comparison.burdens[heirs[0]].total
             if not self._is_certain(settled, lightest):
                 return []
+        view.flaps.check_own(index, now_ns)  # The fault may be over before the next heartbeat.
         if not outdone:
             view.counters["moves_no_upstream"] += 1
             fault = view.fitness.upstream(index) or unfit

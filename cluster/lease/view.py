@@ -867,13 +867,20 @@ class FlapWatch:
         ]
         deaf = len(silent) == len(view.peers) > 1
         for index, (order, damping) in self._groups.items():
-            own = ""
-            if index in view.fitness.burdens and not self._is_lightest(self._own, index, now_ns):
-                own = view.fitness.why_not(index) or view.fitness.upstream(index)
-            self._observe(damping, self._own, own, now_ns)
+            self.check_own(index, now_ns)
             for node in silent:
                 if node in order and not deaf and running.get(index) != node:
                     self._observe(damping, node, SILENT, now_ns)
+
+    def check_own(self, group: int, now_ns: int) -> None:
+        """Record this node's own fitness for a group."""
+        if group not in self._groups:
+            return
+        fitness = self._view.fitness
+        fault = ""
+        if group in fitness.burdens and not self._is_lightest(self._own, group, now_ns):
+            fault = fitness.why_not(group) or fitness.upstream(group)
+        self._observe(self._groups[group][1], self._own, fault, now_ns)
 
     def listened_until(self, at_ns: int) -> None:
         """Record that the loop was not stalled until `at_ns`, although it sent no heartbeat."""

@@ -282,3 +282,21 @@ def test_beside_an_older_release_only_a_gateway_without_faults_takes_over(older)
     assert site.run(3) == 0
     site.set(2, Faults())
     assert (site.run(3), site.holders()) == (1, [2])
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_fault_that_moves_the_group_is_a_loss_however_short_it_is(seed):
+    site = Site(seed, preempt=True)
+    pace = site.world.nodes[1].core.view.pace
+    peer = site.world.nodes[2]
+    for damped in (set(), {1}):
+        site.run(SETTLING_LOOKS)
+        assert site.holders() == [1]
+        due_ns = pace.next_ns
+        while pace.next_ns == due_ns:  # Just after a heartbeat, the next one has to wait.
+            site.wait(MS // 10)
+        site.set(1, WAN)
+        site.set(1, Faults())
+        site.wait(2 * LEASE_NS)
+        assert site.holders() == [2]
+        assert peer.core.view.flaps.damped(GROUP, peer.local(site.world.now)) == damped

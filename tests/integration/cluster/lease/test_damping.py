@@ -4,6 +4,7 @@ With damping, the group returns to its preferred node a few times and then stays
 Without damping, it returns every time.
 """
 
+import time
 from contextlib import contextmanager
 
 import pytest
@@ -25,6 +26,8 @@ pytestmark = [
 TIMERS = "lease: {heartbeat_ms: 100, lease_ms: 1000}"
 FLAPS = 4
 BACK_S = 10.0
+UNPLUGGED_S = 0.3
+"""Three heartbeats, so that gw2 learns of the fault and can name it."""
 
 
 @contextmanager
@@ -46,6 +49,7 @@ def flap(cluster, faults, most_s=WAIT_S_MAX):
     """Unplug and replug gw1's segment once, and return True if the group fails back."""
     faults.unplug("gw1", "lan0")
     wait_for("gw2 has it", lambda: cluster.holders() == ["gw2"], 15)
+    time.sleep(UNPLUGGED_S)
     faults.plug_in("gw1", "lan0")
     return wait_until(BACK_S, lambda: cluster.holders() == ["gw1"], poll_s=0.05, most_s=most_s)
 
