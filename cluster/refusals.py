@@ -55,7 +55,8 @@ class RefusalLogLimiter:
         seen = tuple(map(counters.get, self._names))
         if seen == self._seen:
             return []
-        known, self._seen = self._seen, seen
+        known = self._seen
+        self._seen = seen
         found = []
         for name, before, count in zip(self._names, known, seen, strict=True):
             if not count or count == before:

@@ -94,7 +94,8 @@ def check_file(file: Path, cluster_file: Path | None = None) -> CheckReport:
 def _kind(document: Document) -> Kind:
     """Decide from its top-level keys whether a document is a cluster file or a policy."""
     keys = set(document.value)
-    cluster, policy = len(keys & _CLUSTER_KEYS), len(keys & _POLICY_KEYS)
+    cluster = len(keys & _CLUSTER_KEYS)
+    policy = len(keys & _POLICY_KEYS)
     if cluster == policy:
         return "unknown"
     return "cluster" if cluster > policy else "policy"

@@ -27,7 +27,8 @@ class Violation(str):
 
     def __new__(cls, path: str, message: str) -> Violation:
         self = super().__new__(cls, f"{path}: {message}" if path else message)
-        self.path, self.message = path, message
+        self.path = path
+        self.message = message
         return self
 
     def __reduce__(self) -> tuple[type[Violation], tuple[str, str]]:

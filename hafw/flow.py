@@ -138,7 +138,10 @@ def mark_owner(mark: int) -> int:
 
 # The mark of a flow in a balanced group also holds the hand-off hint of a rule or classifier, as
 # "chosen owner" XOR "current owner". A mark that names one node twice has no hint.
-HINT_NONE, HINT_DIRECTOR, _WISH_AFTER, _WISH_OWNER = 0, 1, 2, 32
+HINT_NONE = 0
+HINT_DIRECTOR = 1
+_WISH_AFTER = 2
+_WISH_OWNER = 32
 HANDOFF_STEPS = tuple(digit * 10**power for power in range(10) for digit in (1, 2, 5))
 """The packet counts that a hand-off hint can encode. The last two are taken by `INSPECT_HINTS`."""
 HINT_INSPECT = 31

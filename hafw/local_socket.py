@@ -52,9 +52,12 @@ class LocalSocket(Generic[Message]):
         counters: Counter[str],
         peer: Path | None = None,
     ) -> None:
-        self._path, self._decode, self.counters = path, decode, counters
+        self._path = path
+        self._decode = decode
+        self.counters = counters
         self.socket = bind_local(path, socket.SOCK_DGRAM)
-        self._directory, self._peer = str(path.parent), str(peer or "")
+        self._directory = str(path.parent)
+        self._peer = str(peer or "")
         self._peer_fd: int | None = None
         self._is_direct = False
         self._forward = AsRoot(self._send_as_root, uses=[self.socket.fileno()])
@@ -129,7 +132,8 @@ class LocalSocket(Generic[Message]):
         """Close the handle of the peer's socket, so that sends use the root helper again."""
         if self._peer_fd is not None:
             os.close(self._peer_fd)
-        self._peer_fd, self._is_direct = None, False
+        self._peer_fd = None
+        self._is_direct = False
 
     def _send_as_root(self, datagram: bytes, to: str) -> Descriptor | None:
         """Send a datagram, and return a handle of the receiving socket if that is the peer's."""

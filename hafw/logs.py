@@ -74,7 +74,8 @@ class LogRateLimiter:
             kind.left_out += 1
             return None
         kind.left -= 1
-        left_out, kind.left_out = kind.left_out, 0
+        left_out = kind.left_out
+        kind.left_out = 0
         return left_out
 
 

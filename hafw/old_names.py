@@ -38,7 +38,8 @@ def read_aliases() -> dict[str, dict[str, tuple[str, str]]]:
         if not line.startswith("#"):
             released, current, *names = line.split()
             for name in names:
-                old, new = name.partition("=")[0], name.rpartition("=")[2]
+                old = name.partition("=")[0]
+                new = name.rpartition("=")[2]
                 table.setdefault(released, {})[old] = (current, new)
     return table
 
@@ -152,7 +153,8 @@ class _MovedModuleLoader:
 
     def exec_module(self, module: ModuleType) -> None:
         """Bind the old name to the successor itself, or to a copy if their names differ."""
-        name, successor = module.__name__, import_module(self._successor)
+        name = module.__name__
+        successor = import_module(self._successor)
         package, _, last = name.rpartition(".")
         if function := read_aliases().get(package, {}).get(last):
             module.__class__ = _CallableModule

@@ -36,7 +36,10 @@ ids 65000 to 65533, and systemd leaves 65520 to 65533 unused."""
 _SPARE_IDS_TRIED = 64
 NOBODY_ID = 65534
 _PORT_UNPRIVILEGED_MIN = 1024
-_PR_SET_KEEPCAPS, _PR_CAPBSET_READ, _PR_CAPBSET_DROP, _PR_SET_NO_NEW_PRIVS = 8, 23, 24, 38
+_PR_SET_KEEPCAPS = 8
+_PR_CAPBSET_READ = 23
+_PR_CAPBSET_DROP = 24
+_PR_SET_NO_NEW_PRIVS = 38
 _CAPABILITY_VERSION_3 = 0x20080522
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -128,7 +131,8 @@ def drop_privileges(user: User | None, keep: Collection[Capability] = ()) -> Non
             os.setresgid(user.gid, user.gid, user.gid)
             os.setresuid(user.uid, user.uid, user.uid)
             _prctl(_PR_SET_KEEPCAPS, 0)
-        low, high = kept & 0xFFFFFFFF, kept >> 32
+        low = kept & 0xFFFFFFFF
+        high = kept >> 32
         # Effective, permitted and inheritable, in two halves. This empties the ambient set too.
         _check(_libc.capset(_header(), (ctypes.c_uint32 * 6)(low, low, 0, high, high, 0)))
         _prctl(_PR_SET_NO_NEW_PRIVS, 1)

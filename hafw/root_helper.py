@@ -41,7 +41,8 @@ _MESSAGE_BYTES_MAX = 64 << 20
 _EXIT_S = 0.5
 """How long the helper may take to finish the posted calls when the daemon exits."""
 _THREAD_STACK_BYTES = 512 << 10
-_PR_SET_PDEATHSIG, _PR_SET_NAME = 1, 15
+_PR_SET_PDEATHSIG = 1
+_PR_SET_NAME = 15
 _FOR_FILES = (Capability.CHOWN, Capability.DAC_OVERRIDE, Capability.FOWNER)
 
 Arguments = TypeVarTuple("Arguments")
@@ -65,7 +66,8 @@ class AsRoot(Generic[*Arguments, Result]):
     def __init__(
         self, function: Callable[[*Arguments], Result], *, uses: Collection[int] = ()
     ) -> None:
-        self._function, self.uses = function, uses
+        self._function = function
+        self.uses = uses
         self.channel: socket.socket | None = None
         """The daemon's end, once the helper runs."""
         self.pending = 0
@@ -220,7 +222,9 @@ class _Child:
     """The helper process, as its daemon sees it."""
 
     def __init__(self, daemon: str, pid: int, channels: list[socket.socket]) -> None:
-        self._daemon, self._pid, self._channels = daemon, pid, channels
+        self._daemon = daemon
+        self._pid = pid
+        self._channels = channels
         self._reaped = False
 
     def on_sigchld(self, *_: object) -> None:

@@ -27,7 +27,8 @@ def assemble(lines: list[Line | str]) -> bytes:
             places[line] = len(program)
         else:
             program.append(line)
-    places["pass"], places["drop"] = len(program), len(program) + 1
+    places["pass"] = len(program)
+    places["drop"] = len(program) + 1
     program += [(_RET, "", "", _WHOLE), (_RET, "", "", 0)]
     made = bytearray()
     for at, (code, true, false, operand) in enumerate(program):

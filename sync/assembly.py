@@ -122,7 +122,8 @@ class SyncdParts:
         self.conditions = self._filter_events()
         """Startup errors that do not prevent running. The status shows them as alarms."""
         self.transport = Transport(config, node_name)
-        links, segments = self.transport.shared, self.transport.segments
+        links = self.transport.shared
+        segments = self.transport.segments
         self.reach = PeerReachability(
             PeerPaths(
                 links, unicast=False, segments=segments, unicast_links=self.transport.unicast_links
@@ -248,7 +249,8 @@ class SyncdParts:
 
     def _open_stream(self, config: ClusterConfig, node_id: int, ring: Keyring) -> None:
         """Create the outbox and inbox of the replication stream."""
-        boot, publisher = _boot_id(), self.publisher
+        boot = _boot_id()
+        publisher = self.publisher
         self._sealing = config.cluster_id, node_id
         self.ring = ring
         self.outbox = native.make_outbox(
@@ -272,7 +274,8 @@ class SyncdParts:
 
     def _open_snapshots(self, config: ClusterConfig, node_name: str, ring: Keyring) -> None:
         """Create the ZeroMQ snapshot client and server."""
-        node, port = config.nodes[node_name], config.sync.snapshot_port
+        node = config.nodes[node_name]
+        port = config.sync.snapshot_port
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self.client = SnapshotClient(
             self.context,

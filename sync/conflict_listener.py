@@ -61,7 +61,8 @@ class ConflictListener:
         Closing a tap takes tens of milliseconds, so taps are kept, or closed in a thread.
         """
         self._detector = ConflictDetector(config, node_name, is_local)
-        before, self._filters = self._filters, self._detector.filters()
+        before = self._filters
+        self._filters = self._detector.filters()
         for device, tap in list(self._taps.items()):
             with suppress(OSError, KeyError):
                 if self._filters[device] != before[device]:
@@ -130,7 +131,8 @@ class ConflictListener:
 
     def _send(self, probe: Probe) -> None:
         """Send a probe, unless its interface is missing. hafwd reports that."""
-        name, parent = probe.interface.name, probe.interface.parent
+        name = probe.interface.name
+        parent = probe.interface.parent
         if parent not in self._unbound and index_of(name):
             try:
                 self._taps[parent].sendto(probe.frame, (name, int.from_bytes(probe.frame[12:14])))

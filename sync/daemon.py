@@ -37,7 +37,8 @@ def _raise_descriptor_limit() -> None:
 
 def _give_up_root(config: ClusterConfig) -> None:
     """Drop root privileges, keeping NET_ADMIN for conntrack and NET_RAW for TCP probes."""
-    user, sync = user_of("syncd"), config.sync
+    user = user_of("syncd")
+    sync = config.sync
     keep = [Capability.NET_ADMIN, Capability.NET_RAW]
     is_balanced = any(group.is_balanced for group in config.groups.values())
     start_helper("syncd", user, _FOR_BPF if is_balanced else ())

@@ -126,7 +126,8 @@ class DatagramReader:
         """Copy the native reader's progress to the Python objects. Return True if a stream
         advanced.
         """
-        inbox, follower = self._inbox, self._follower
+        inbox = self._inbox
+        follower = self._follower
         moved, stamps = arrivals.moved()
         for sender_id, seq in moved:
             inbox.stream.taken_until(sender_id, seq, now=now)
@@ -146,7 +147,8 @@ class DatagramReader:
         The wait ends when a descriptor in `others` is readable, at `until`, or when a datagram
         needs Python. Call `deliver` afterwards. Return False if a native wait is not possible.
         """
-        arrivals, ours = self._arrivals, list(peers)
+        arrivals = self._arrivals
+        ours = list(peers)
         if arrivals is None or not 0 < len(ours) <= arrivals.DESCRIPTORS_MAX - len(others):
             return False
         self._follower.processor.apply_asked()

@@ -166,7 +166,8 @@ class EventReader:
 
         def turns(passed_on: list[CtEvent]) -> bool:
             self._configure_pump(pump)
-            events, limit = self._events.fileno(), EVENTS_PER_TURN * PLAIN_PER_EVENT
+            events = self._events.fileno()
+            limit = EVENTS_PER_TURN * PLAIN_PER_EVENT
             drained = pump.turns(events, others, until, BURST_PAUSE_S, limit, CLOSE_LINGER_S)
             self._collect(pump, drained, passed_on)
             self._outbox.flush()
@@ -176,7 +177,8 @@ class EventReader:
 
     def _pump_slice(self, others: list[CtEvent]) -> bool:
         """Read one slice of events with the native pump. Return True if more may be waiting."""
-        pump, left = self._pump, EVENTS_PER_TURN * PLAIN_PER_EVENT
+        pump = self._pump
+        left = EVENTS_PER_TURN * PLAIN_PER_EVENT
         assert pump is not None
         while left > 0:
             self._configure_pump(pump)

@@ -98,7 +98,8 @@ class Syncd:
         log: structlog.stdlib.BoundLogger,
         before_threads: Callable[[], None] = lambda: None,
     ) -> None:
-        self._config, self._node_name = config, node_name
+        self._config = config
+        self._node_name = node_name
         self._log = log
         self._node_id = config.nodes[node_name].id
         self._names = {group.index: name for name, group in config.groups.items()}
@@ -228,7 +229,8 @@ class Syncd:
         """Deliver received hand-off orders and answers, and run each balanced group's periodic
         work.
         """
-        messages, self._inbox.handoffs = self._inbox.handoffs, []
+        messages = self._inbox.handoffs
+        self._inbox.handoffs = []
         for sender_id, session, message in messages:
             if message.group in self._balanced:
                 self._balanced[message.group].on_message(
@@ -317,7 +319,8 @@ class Syncd:
                 status = self._status()
                 self._bus.answer(status if conditions else without_conditions(status), sender)
             case ConfigOffered():
-                self._has_offer, self._second_at = True, 0.0
+                self._has_offer = True
+                self._second_at = 0.0
             case VerifyRequest():
                 self._parts.verifier.ask(sender)
             case ResyncRequest():
@@ -345,7 +348,8 @@ class Syncd:
         """
         for number, state in self._roles.states.items():
             group = self._groups[number]
-            group.epoch, group.active = state.epoch, state.active
+            group.epoch = state.epoch
+            group.active = state.active
         now = time.monotonic()
         for effect in effects:
             self._work_at = 0.0
@@ -480,7 +484,9 @@ class Syncd:
 
     def _schedule_beacon(self, now: float) -> None:
         """Set the time of the beacon after this one, which is later if the node is at rest."""
-        outbox, report, partners = self._outbox, self._last_report, self._audience.partners
+        outbox = self._outbox
+        report = self._last_report
+        partners = self._audience.partners
         self._pace.on_beacon(
             self._news(),
             is_synced=report is not None and not report.reasons,
@@ -541,7 +547,8 @@ class Syncd:
         changed = told is None or (news.synced, news.reasons) != (told.synced, told.reasons)
         moved = told is not None and news.applied != told.applied
         if due or changed or (moved and now - self._reported_at >= APPLIED_REPORT_S):
-            self._last_report, self._reported_at = news, now
+            self._last_report = news
+            self._reported_at = now
             self._bus.to_leased(news)
         if (due or changed) and (nearly_synced := self._reporter.nearly_synced()):
             self._bus.to_leased(NearlySynced(nearly_synced))

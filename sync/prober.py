@@ -95,7 +95,8 @@ class PathProber:
         """Return alarms about network faults that replication works around: a small MTU, missing
         multicast, cut links.
         """
-        name, device = self._config.node_name, self._transport.device
+        name = self._config.node_name
+        device = self._transport.device
         found = [
             syncd.SYNC_PATH_MTU(
                 link="" if is_segment(path) else path,

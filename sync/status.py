@@ -155,7 +155,8 @@ class SyncStatusBuilder:
 
     def _group_status(self, number: int, now: float) -> SyncGroupStatus:
         """Build the replication status of one group."""
-        state, held = self._roles[number], self._holder.held.get(number)
+        state = self._roles[number]
+        held = self._holder.held.get(number)
         reason = self._unsynced_reason(number, now)
         if reason and (left_s := round(self._follower.left_s(number, now=now))):
             reason += f"; for about {left_s} s more a fault would cost flows"
@@ -234,7 +235,8 @@ class SyncStatusBuilder:
 
     def _unsynced_reason(self, number: int, now: float) -> str:
         """Return why a group is not synced on this node, or an empty string if it is synced."""
-        state, replica = self._roles[number], self._groups[number]
+        state = self._roles[number]
+        replica = self._groups[number]
         if state.active:
             self._small_losses.forget(number)
             return why_holder_unsynced(self._holder.facts(number))

@@ -110,10 +110,12 @@ class Verifier:
             reply = VerifyReply(self._node_id, self._verdicts)
             for address in self._clients:
                 self._answer(reply, address)
-            self._clients, self._verdicts = [], []
+            self._clients = []
+            self._verdicts = []
         elif self._waiting:
             self.counters["verifications"] += 1
-            self._clients, self._waiting = self._waiting, []
+            self._clients = self._waiting
+            self._waiting = []
             self._todo = sorted(self._roles)
 
     def _begin(self, number: int, now: float) -> None:

@@ -74,7 +74,8 @@ def _set_program(paths: NodePaths, ifindex: int, name: str, wanted_fd: int | Non
 
     An equivalent program stays, and another one is replaced atomically. Return True if anything
     changed."""
-    changed, missing_fd = False, wanted_fd
+    changed = False
+    missing_fd = wanted_fd
     for fd, info in attached_programs(ifindex, name):
         if missing_fd is None:
             bpf.tcx_remove(fd, ifindex, bpf.TCX_INGRESS, name)

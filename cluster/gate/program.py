@@ -57,7 +57,8 @@ DROPPED_IN = 16
 DROPPED_OUT = 24
 HANDOVER = 32
 DROPPED_OWN = 40
-TERM, EPOCH = 48, 56
+TERM = 48
+EPOCH = 56
 
 TCX_NEXT = -1
 TCX_DROP = 2
@@ -113,7 +114,8 @@ def load_gate_program(hook: Hook, group_index: int, gate_fd: int, *, always_pass
 
 def load_open_mark_program(group_index: int, gate_fd: int) -> int:
     """Load the program that marks packets while a group's gate is open. Return its descriptor."""
-    name, constants = open_mark_name(group_index), _pack_group_index(group_index)
+    name = open_mark_name(group_index)
+    constants = _pack_group_index(group_index)
     return load_compiled("open_mark", "hafw_open_mark", name, page=gate_fd, constants=constants)
 
 

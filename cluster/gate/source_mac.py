@@ -51,7 +51,8 @@ class SourceMacs(NamedTuple):
 
 def wanted_source_macs(config: ClusterConfig, node_name: str) -> dict[str, SourceMacs]:
     """Return the settings for each of a node's interfaces that needs the program. Pure."""
-    ports, groups = config.nodes[node_name].segments, config.groups.values()
+    ports = config.nodes[node_name].segments
+    groups = config.groups.values()
     found = {}
     for segment, port in ports.items():
         macs = {

@@ -57,7 +57,8 @@ def wanted_programs(
     config: ClusterConfig, node_name: str, devices: list[DeviceState], flow_secret: bytes
 ) -> dict[Attachment, SteerProgram]:
     """Return the programs for those of a gateway's interfaces that exist. Pure."""
-    node, steering = config.nodes[node_name], Steering(config)
+    node = config.nodes[node_name]
+    steering = Steering(config)
     indexes = {device.name: device.ifindex for device in devices}
     uses = _address_uses(config, node_name, steering, devices)
     created = [at for at in group_interfaces(config, node_name) if at.routed]
@@ -109,7 +110,8 @@ def _address_uses(
     config: ClusterConfig, node_name: str, steering: Steering, devices: list[DeviceState]
 ) -> dict[bytes, bytes]:
     """Return the table `uses`: the cluster's networks, and every address of this machine."""
-    node, uses = config.nodes[node_name], dict(steering.uses)
+    node = config.nodes[node_name]
+    uses = dict(steering.uses)
     own = [at.ip for port in node.segments.values() for at in port.addresses]
     own += [link.address.ip for link in node.links.values()]
     own += [ip_interface(at.text).ip for device in devices for at in device.addresses]

@@ -65,7 +65,9 @@ class GateWatch:
     def watch(self, devices: Sequence[tuple[int, str]]) -> None:
         """Check these devices from now on, and forget the faults of all others."""
         self._devices = list(devices)
-        self._device_check, self._next, self._rechecking = None, 0, False
+        self._device_check = None
+        self._next = 0
+        self._rechecking = False
         self.unfit = tuple(
             (index, why)
             for index, why in self.unfit
@@ -106,7 +108,8 @@ class GateWatch:
         """Record the result for one device. It counts as ungated after two failures in a row."""
         group_index, ifname = self._devices[self._next]
         if ungated and not self._rechecking:
-            self._rechecking, self._next_ns = True, now_ns + RECHECK_NS
+            self._rechecking = True
+            self._next_ns = now_ns + RECHECK_NS
             return
         self._rechecking = False
         self._next = (self._next + 1) % len(self._devices)

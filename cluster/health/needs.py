@@ -179,7 +179,9 @@ class InterfaceModel:
 
     def forget(self) -> None:
         """Clear the model before a new dump is applied."""
-        self._links, self._addresses, self._forwarding = {}, {}, {}
+        self._links = {}
+        self._addresses = {}
+        self._forwarding = {}
 
     def take(self, told: Iterable[InterfaceMessage]) -> bool:
         """Apply rtnetlink messages, and return True if any concerns something that this node

@@ -66,7 +66,8 @@ class _Check:
         if self.seq:
             self._streak = self._streak + 1 if self.answered == self.failing else 0
             if self._streak >= self.plan.count:
-                self.failing, self._streak = not self.failing, 0
+                self.failing = not self.failing
+                self._streak = 0
         self.seq += 1
         self.answered = False
         self.at_ns = now_ns + self.plan.interval_ns

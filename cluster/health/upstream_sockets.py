@@ -15,7 +15,10 @@ from cluster.checksum import checksum
 from cluster.health.upstream import UpstreamChecks, UpstreamPlan
 
 _ECHO = struct.Struct("!BBHHH")
-_ECHO4, _REPLY4, _ECHO6, _REPLY6 = 8, 0, 128, 129
+_ECHO4 = 8
+_REPLY4 = 0
+_ECHO6 = 128
+_REPLY6 = 129
 _ICMP_FILTER = 1  # linux/icmp.h, and the option's name at SOL_RAW.
 _SOL_RAW = 255
 _ICMP6_FILTER = 1
@@ -106,7 +109,8 @@ class UpstreamSockets:
 
     def _close(self, index: int) -> None:
         """Close the socket of the check with this index, if it is open."""
-        sock, self._sockets[index] = self._sockets[index], None
+        sock = self._sockets[index]
+        self._sockets[index] = None
         if sock is not None:
             sock.close()
 

@@ -58,7 +58,10 @@ _DUMPS = (
     (uapi.RTM_GETNETCONF, bytes([socket.AF_INET, 0, 0, 0])),
     (uapi.RTM_GETNETCONF, bytes([socket.AF_INET6, 0, 0, 0])),
 )
-_LOAD_HALF, _LOAD_BYTE, _IF_EQUAL, _IF_ABOVE = 0x28, 0x30, 0x15, 0x25
+_LOAD_HALF = 0x28
+_LOAD_BYTE = 0x30
+_IF_EQUAL = 0x15
+_IF_ABOVE = 0x25
 _NEWGEN = socket.htons(netlink.NFTABLES | uapi.NFT_MSG_NEWGEN)
 """The type of the datagram that ends a transaction. BPF loads numbers in network byte order."""
 _TRANSACTION_FILTER = assemble([(_LOAD_HALF, "", "", 4), (_IF_EQUAL, "pass", "drop", _NEWGEN)])
@@ -108,7 +111,8 @@ class HealthMonitor:
         """Change to other needs, whose `connected_networks` are given, and update `faults`."""
         self._machine.require(needs)
         self._routed = [family for family in FAMILIES if family not in needs.routed_by_role]
-        self._networks, self._routes_due = networks, True
+        self._networks = networks
+        self._routes_due = True
         if self._unrouted:
             wanted = {(network.group, network.route_missing) for network in networks}
             self._unrouted = tuple(fault for fault in self._unrouted if fault in wanted)
@@ -132,7 +136,8 @@ class HealthMonitor:
         """Read the `ready` descriptors and run the due checks. Return True if `faults` changed."""
         before = self.faults
         if now_ns >= self._window_ns:
-            self._window_ns, self._checks = now_ns + WINDOW_NS, 0
+            self._window_ns = now_ns + WINDOW_NS
+            self._checks = 0
         if self._devices.fileno() in ready or self._dump_due:
             self._check_devices()
         self._routes_due = _drain(self._routes, ready) or self._routes_due
@@ -159,23 +164,23 @@ class HealthMonitor:
             self._dump = self._dump or self._executor.submit(_dump_interfaces)
             if not self._dump.done():
                 return
-            dumped, self._dump = self._dump.result(), None
+            dumped = self._dump.result()
+            self._dump = None
             if dumped is None:
                 return  # The next poll tries again.
             self._machine.forget()
             self._machine.take(dumped)
-            self._dump_due, relevant = False, True
+            self._dump_due = False
+            relevant = True
         if relevant:
             self._routes_due = True
             self._update_faults()
 
     def _update_faults(self) -> None:
         """Recompute the dead segments and the reasons for unfitness in `faults`."""
-        dead, absent, unfit = (
-            self._machine.dead(),
-            self._machine.absent(),
-            self._machine.unfit_reasons(),
-        )
+        dead = self._machine.dead()
+        absent = self._machine.absent()
+        unfit = self._machine.unfit_reasons()
         self.faults = replace(self.faults, dead=dead, absent=absent, unfit=unfit + self._unrouted)
 
     def _check_tables(self) -> None:
@@ -192,7 +197,8 @@ class HealthMonitor:
         if not self._routes_due and now_ns < self._routes_ns:
             return
         self._checks += 1
-        self._routes_due, self._routes_ns = False, now_ns + ROUTES_NS
+        self._routes_due = False
+        self._routes_ns = now_ns + ROUTES_NS
         vrfs = self._machine.vrfs()
         used = sorted(set(vrfs.values())) or [0]
         routeless = frozenset(

@@ -25,7 +25,9 @@ import msgspec
 
 from hafw.conditions import Condition
 
-WEIGHT_BITS, EXTENT_BITS, DIGEST_BITS = 26, 12, 21
+WEIGHT_BITS = 26
+EXTENT_BITS = 12
+DIGEST_BITS = 21
 _NAME_BITS = 8
 """The low bits of a digest stand for the faults' names, and the others for their segments."""
 WHOLE_GROUP = 1 << 22
@@ -87,7 +89,8 @@ class Burden(msgspec.Struct, frozen=True, gc=False):
 
         It may not if it would only exchange one broken segment for another.
         """
-        own, held = self.hard, holder.hard
+        own = self.hard
+        held = holder.hard
         if own == held or own.is_lighter(held) or held.is_lighter(own):
             return not holder.outdoes(self)
         return self.total.weight < holder.total.weight

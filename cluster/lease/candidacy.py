@@ -61,7 +61,8 @@ def rank(
 
 def ranked_successors(view: NodeView, group: GroupParams, now_ns: int) -> list[int]:
     """Return the other nodes to which this one could hand the group over, best first."""
-    index, own = group.index, view.params.node_id
+    index = group.index
+    own = view.params.node_id
     if view.disks_prevent_election(index, now_ns):
         return []
     fit = [
@@ -71,7 +72,8 @@ def ranked_successors(view: NodeView, group: GroupParams, now_ns: int) -> list[i
         and view.synced(node, index, now_ns)
         and view.may_replace(node, own, index, now_ns)
     ]
-    damped, last = view.flaps.damped(index, now_ns), view.standing.last
+    damped = view.flaps.damped(index, now_ns)
+    last = view.standing.last
     costs = view.costs(group, now_ns)
     return sorted(fit, key=lambda node: (node in last, costs[node], node in damped))
 
@@ -103,7 +105,8 @@ class Candidacy:
         self._view = view
         self._acceptor = acceptor
         self._own = view.params.node_id
-        step_ns, lease_ns = view.params.step_ns, view.params.lease_ns
+        step_ns = view.params.step_ns
+        lease_ns = view.params.lease_ns
         self._unsynced_timer = ConditionTimer(max(UNSYNCED_LEASES * step_ns, lease_ns))
         self._cold_start_timer = ConditionTimer(COLD_START_NS)
         self._last_resort_timer = ConditionTimer(max(LAST_RESORT_LEASES * step_ns, 2 * lease_ns))
@@ -166,7 +169,8 @@ class Candidacy:
 
     def _due_ns(self, now_ns: int, free_since_ns: int, retry_ns: int) -> int | None:
         """Return when our rank and sync state allow a claim, or None if no wait is running."""
-        view, index = self._view, self._group.index
+        view = self._view
+        index = self._group.index
         order = view.order(self._group)
         alive = [node for node in order if view.can_carry(node, now_ns)]
         synced = [node for node in alive if view.synced(node, index, now_ns)]
@@ -213,7 +217,8 @@ class Candidacy:
         That indicates a dead switch, and the other segments still need a gateway. This
         matters only beside an older release, where a node with a fault is never ready.
         """
-        view, index = self._view, self._group.index
+        view = self._view
+        index = self._group.index
         beats = (view.peers[node].groups.get(index) for node in alive if node != self._own)
         return (
             bool(view.fitness.carrier(index))
@@ -224,7 +229,8 @@ class Candidacy:
 
     def _claimable(self, now_ns: int) -> bool:
         """Return True if the group is free for this node and enough voters are ready."""
-        view, acceptor = self._view, self._acceptor
+        view = self._view
+        acceptor = self._acceptor
         if not view.able() or acceptor.blocks(self._own, now_ns):
             return False
         if (
@@ -247,7 +253,8 @@ class Candidacy:
 
     def _nobody_synced(self, now_ns: int) -> bool:
         """Return True if a majority of voters reports no holder and no synced candidate."""
-        view, index = self._view, self._group.index
+        view = self._view
+        index = self._group.index
         reports = 0
         for node, peer in view.peers.items():
             beat = peer.groups.get(index)

@@ -229,7 +229,8 @@ class LeaseCore:
 
     def _tick(self, now_ns: int) -> list[Effect]:
         """Advance the timers, once the native renewals have been applied."""
-        view, pace = self.view, self.view.pace
+        view = self.view
+        pace = self.view.pace
         view.turn(now_ns)
         effects = [] if self._pledges is None else self._pledges.tick(now_ns)
         effects += self._change_voters(now_ns)
@@ -329,7 +330,8 @@ class LeaseCore:
 
     def _reconfigure(self, event: Reconfigured, now_ns: int) -> list[Effect]:
         """Take the groups of a new file. The lease of a group that stays is not touched."""
-        view, wanted = self.view, {group.index: group for group in event.groups}
+        view = self.view
+        wanted = {group.index: group for group in event.groups}
         if event.files_digest != self.params.files_digest:
             view.on_files_changed(now_ns)
         self.params = view.params = replace(
@@ -413,7 +415,8 @@ class LeaseCore:
 
     def _on_beat(self, sender: int, beat: Beat, seq: int, now_ns: int) -> None:
         """Store a peer's heartbeat, and learn its era, voter sets and round trip from it."""
-        view, peer = self.view, self.view.peers[sender]
+        view = self.view
+        peer = self.view.peers[sender]
         if peer.beat is not None and advertised_files(beat) != advertised_files(peer.beat):
             peer.files_changed_ns = now_ns
             view.on_files_changed(now_ns)
@@ -585,7 +588,8 @@ class LeaseCore:
         for group in self.groups.values():
             group.proposer.era_raised(now_ns)
         effects = self._change_voters(now_ns)  # Before anything is granted in the new era.
-        waiting, self._awaiting_era = self._awaiting_era, {}
+        waiting = self._awaiting_era
+        self._awaiting_era = {}
         for (sender, _), message in waiting.items():
             effects += self._on_message(sender, message, -1, now_ns)
         return effects

@@ -85,7 +85,8 @@ class Damping:
         record = self._records.setdefault(node, _Record())
         if record.fault == fault:
             return False
-        was, record.fault = record.fault, fault
+        was = record.fault
+        record.fault = fault
         if not fault:
             record.fit_since_ns = record.counted_ns = now_ns
             return False

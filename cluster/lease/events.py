@@ -227,7 +227,8 @@ class LeaseParams(msgspec.Struct, frozen=True):
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeaseParams:
         """Derive one node's lease parameters from cluster.yaml."""
-        node, created = config.nodes[node_name], group_interfaces(config, node_name)
+        node = config.nodes[node_name]
+        created = group_interfaces(config, node_name)
         return cls(
             node_id=node.id,
             gateway=node.role == "gateway",

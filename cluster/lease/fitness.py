@@ -75,7 +75,8 @@ class FaultScale:
     def unanswered(self, segment: str) -> WeighedFault:
         """Return the fault of a failing upstream check."""
         why = leased.UPSTREAM_CHECK_FAILS(group=self._group.label, segment=segment)
-        weight, settle_ns = self._weights.get(segment, SEGMENT_WEIGHT), self._group.upstream_ns
+        weight = self._weights.get(segment, SEGMENT_WEIGHT)
+        settle_ns = self._group.upstream_ns
         return WeighedFault("upstream", why, weight, segment, soft=True, settle_ns=settle_ns)
 
     def reported(self, fault: Fault, stopped: Collection[int] = ()) -> WeighedFault:
@@ -169,7 +170,8 @@ class FitnessTracker:
 
     def reconfigure(self, params: LeaseParams, faults: OwnFaults, now_ns: int) -> list[int]:
         """Weigh `faults` by a new file. Return the groups that have new or changed subjects."""
-        old, self.groups = self.groups, {group.index: group for group in params.groups}
+        old = self.groups
+        self.groups = {group.index: group for group in params.groups}
         self._scales = {group.index: FaultScale(group) for group in params.groups}
         changed = self.settling.begin_probation(
             {index: group.subjects for index, group in old.items()},
@@ -260,9 +262,14 @@ class FitnessTracker:
 
     def _recompute(self) -> None:
         """Recompute each group's faults, their cost and their descriptions."""
-        shared, self._shared = self._shared, {}
-        self.weighed, self.burdens, self.optional = {}, {}, []
-        self._reasons, self._summaries, self.waived = {}, {}, {}
+        shared = self._shared
+        self._shared = {}
+        self.weighed = {}
+        self.burdens = {}
+        self.optional = []
+        self._reasons = {}
+        self._summaries = {}
+        self.waived = {}
         self._recomputed = True
         for index in self.groups:
             found = self._without_waived(index, self._faults_of(index))
@@ -288,7 +295,8 @@ class FitnessTracker:
 
     def _faults_of(self, index: int) -> list[WeighedFault]:
         """Return the faults of one group, the most serious first."""
-        faults, scale = self.faults, self._scales[index]
+        faults = self.faults
+        scale = self._scales[index]
         reasons = [as_condition(why) for group, why in faults.unfit if group == index]
         if faults.unfiltered:
             # Without a policy hafwd keeps forwarding off, which is no separate fault.

@@ -79,7 +79,8 @@ class AnnounceQueue:
         batch = self._frames[self._place : self._place + BATCH_FRAMES]
         self._place += len(batch)
         if self._again and not self.pending:
-            self._again, self._place = False, 0
+            self._again = False
+            self._place = 0
         return batch
 
 
@@ -163,7 +164,8 @@ class GroupCore:
     @property
     def is_settled(self) -> bool:
         """True if a candidate is ACTIVE, and this node neither claims nor moves the group."""
-        held, holder = self.proposer.held, self.role.holder
+        held = self.proposer.held
+        holder = self.role.holder
         return (
             holder in self.params.order
             and (held is None or (holder == self._own and self.gate_ns == held.deadline_ns))
@@ -330,7 +332,8 @@ class GroupCore:
 
     def _open(self, claim: Claim, now_ns: int) -> list[Effect]:
         """Become ACTIVE: open the gate, announce the VIPs, and notify hafw-syncd."""
-        view, index = self._view, self.params.index
+        view = self._view
+        index = self.params.index
         self.proposer.mark_opened(claim)
         self._lost = None
         self._takeover.settle()
@@ -436,7 +439,8 @@ class GroupCore:
         Our gate is closed, so the others need not wait. A node that does reach a majority claims
         again instead.
         """
-        lost, index = self._lost, self.params.index
+        lost = self._lost
+        index = self.params.index
         if lost is None or self.proposer.held is not None or now_ns >= lost.until_ns:
             return []
         if self._view.voters_ready(index, now_ns):
@@ -455,7 +459,8 @@ class GroupCore:
             self._announces.at_ns,
             self.handover.deadline(),
         ]
-        held, claim = self.proposer.held, self.proposer.claim
+        held = self.proposer.held
+        claim = self.proposer.claim
         if held is not None:
             times.append(held.deadline_ns)
             if not held.opened:
@@ -473,7 +478,8 @@ class GroupCore:
 
     def beat(self, now_ns: int) -> GroupBeat:
         """Build this group's entry for the next heartbeat."""
-        view, index = self._view, self.params.index
+        view = self._view
+        index = self.params.index
         synced, reason = view.own_readiness(index, now_ns)
         held = self.proposer.held
         return GroupBeat(
@@ -508,7 +514,8 @@ class GroupCore:
 
     def _advance_claim(self, now_ns: int) -> list[Effect]:
         """Abandon the pending claim if it is blocked, outbid or too old. Else repeat it."""
-        view, claim = self._view, self.proposer.claim
+        view = self._view
+        claim = self.proposer.claim
         assert claim is not None
         outrun = self.acceptor.blocks(self._own, now_ns) > 0
         if outrun or view.active_peer(self.params.index, now_ns)[0]:
@@ -526,7 +533,8 @@ class GroupCore:
 
     def _reclaim_if_refused(self, now_ns: int) -> list[Effect]:
         """Claim a new epoch while holding the lease, if voters refuse its renewals."""
-        held, busy = self.proposer.held, self.handover.busy or self.proposer.claim is not None
+        held = self.proposer.held
+        busy = self.handover.busy or self.proposer.claim is not None
         if held is None or busy or not self.proposer.needs_epoch(now_ns):
             return []
         held.refused = False

@@ -74,7 +74,8 @@ class HandOverTarget:
     def settle(self) -> None:
         """Stop waiting for the remembered release, after opening or after a timeout."""
         if self._given is not None:
-            self._settled_epoch, self._given = self._given.epoch, None
+            self._settled_epoch = self._given.epoch
+            self._given = None
 
     def apply_release(self, claim: Claim, now_ns: int) -> None:
         """Make a granted claim wait for the old holder's stream position, if one applies.
@@ -230,7 +231,8 @@ class HandOver:
         `hafw.node.group_move` checks whether the target is drained, because hafw-leased learns of
         a drain, and of its end, up to a second late.
         """
-        view, group = self._view, self._group.params
+        view = self._view
+        group = self._group.params
         held = self._group.proposer.held
         if held is None or not held.opened:
             return NOT_HELD
@@ -260,7 +262,8 @@ class HandOver:
 
     def _unsynced(self, target: int, now_ns: int) -> str:
         """Return why the target is not synced, or "" if it is."""
-        view, index = self._view, self._group.params.index
+        view = self._view
+        index = self._group.params.index
         if view.synced(target, index, now_ns):
             return ""
         return f"{view.params.label(target)} is not synced: {view.why_unsynced(target, index)}"
@@ -335,8 +338,10 @@ class HandOver:
                 return []
         if refusal:
             return self._end(move, moved=False, released=False, epoch=0, reason=refusal)
-        view, index = self._view, self._group.params.index
-        proposer, held = self._group.proposer, self._group.proposer.held
+        view = self._view
+        index = self._group.params.index
+        proposer = self._group.proposer
+        held = self._group.proposer.held
         assert held is not None
         if proposer.claim is not None or proposer.needs_epoch(now_ns):
             return []  # A new epoch is about to be claimed, and the move must use it.
@@ -446,22 +451,28 @@ class HandOver:
         back and forth. So a drained node is chosen only if it outdoes this one, or if it can serve
         a segment that has died here since the drain.
         """
-        view, group, index = self._view, self._group, self._group.params.index
-        faults, held = view.fitness.weighed.get(index, ()), group.proposer.held
+        view = self._view
+        group = self._group
+        index = self._group.params.index
+        faults = view.fitness.weighed.get(index, ())
+        held = group.proposer.held
         if not faults or held is None or not held.opened or group.proposer.claim is not None:
             self._worse_since_ns = None
             if not faults:
                 self._tolerated = ()
             return []
         if view.all_share(index) or view.fitness.is_excused(index):
-            self._worse_since_ns, self._tolerated = None, faults
+            self._worse_since_ns = None
+            self._tolerated = faults
             return []
-        comparison, own = view.comparison(index, now_ns), view.params.node_id
+        comparison = view.comparison(index, now_ns)
+        own = view.params.node_id
         unfit = view.fitness.why_not(index)
         outdone = bool(unfit) if comparison is None else comparison.is_outdone(own)
         heirs = heirs_of(view, group.params, now_ns) if outdone else self._lighter_heirs(now_ns)
         if not heirs:
-            self._worse_since_ns, self._tolerated = None, faults
+            self._worse_since_ns = None
+            self._tolerated = faults
             return []
         if self._worse_since_ns is None:
             self._worse_since_ns = now_ns
@@ -481,7 +492,9 @@ class HandOver:
 
     def _lighter_heirs(self, now_ns: int) -> list[int]:
         """Return the peers that rank above this node by the cost of their faults, best first."""
-        view, group, own = self._view, self._group.params, self._view.params.node_id
+        view = self._view
+        group = self._group.params
+        own = self._view.params.node_id
         costs = view.costs(group, now_ns)
         if min(costs.values()) == costs[own]:
             return []
@@ -519,12 +532,14 @@ class HandOver:
 
     def _start_fault_move(self, node: int, epoch: int, fault: str, now_ns: int) -> list[Effect]:
         """Start an immediate hand-over to `node` because of a local fault."""
-        view, index = self._view, self._group.params.index
+        view = self._view
+        index = self._group.params.index
         until_ns = now_ns + POSITION_BEATS * view.params.heartbeat_ns
         reason = f"the group was given to {self._view.params.label(node)}: {fault}"
         waiting = self.cancel(reason)
         move = _Move(None, node, HandOverPhase.POSITION, until_ns, epoch=epoch)
-        self._move, self._worse_since_ns = move, None
+        self._move = move
+        self._worse_since_ns = None
         facts = (("group", index), ("target_id", node), ("why", fault))
         shut: list[Effect] = [
             *waiting,
@@ -537,7 +552,8 @@ class HandOver:
 
     def _watch_syncd(self, now_ns: int) -> list[Effect]:
         """Give the group to a synced peer if the local hafw-syncd has been silent too long."""
-        view, group = self._view, self._group
+        view = self._view
+        group = self._group
         held = group.proposer.held
         if held is None or not held.opened or group.proposer.claim is not None:
             self._silent_since_ns = None

@@ -40,7 +40,8 @@ class HeartbeatTimer:
 
     def set_interval(self, heartbeat_ns: int, now_ns: int) -> None:
         """Make a heartbeat due now, and send the following ones at this interval."""
-        self._heartbeat_ns, self.next_ns = heartbeat_ns, now_ns
+        self._heartbeat_ns = heartbeat_ns
+        self.next_ns = now_ns
 
     def soon(self, now_ns: int) -> None:
         """Bring the next heartbeat forward, to at least a quarter interval after the last."""
@@ -73,7 +74,8 @@ class HeartbeatTimer:
             # Send well after this request, so that the following heartbeat falls just after the
             # next request.
             self.next_ns = min(self.next_ns, now_ns + 3 * self._heartbeat_ns // 8)
-        alone, self.unsent = self.unsent, []
+        alone = self.unsent
+        self.unsent = []
         return alone
 
     def begin(self, now_ns: int, *, follows: bool) -> list[LeaseAccepted]:

@@ -113,7 +113,8 @@ class MoveRouter:
             else:
                 continue
             del self._forced[index]
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for wanted in waiting:
             effects += self._to_holder(wanted, now_ns)
         return effects
@@ -169,8 +170,10 @@ class MoveRouter:
 
     def _to_holder(self, wanted: _Wanted, now_ns: int) -> list[Effect]:
         """Start the move if this node is the holder, else forward it or wait for a holder."""
-        token, request = wanted.token, wanted.request
-        group, wait_ms = self._groups[request.group], int(request.wait_s * 1000)
+        token = wanted.token
+        request = wanted.request
+        group = self._groups[request.group]
+        wait_ms = int(request.wait_s * 1000)
         if group.active and request.dry_run:
             return self._refuse(token, group.handover.refusal(request.target_id, wait_ms, now_ns))
         if group.active:
@@ -192,8 +195,10 @@ class MoveRouter:
 
     def _on_force(self, wanted: _Wanted, group: GroupCore, now_ns: int) -> list[Effect]:
         """Start a forced move to this node: ask any holder to release, and claim at once."""
-        token, request = wanted.token, wanted.request
-        view, own = self._view, self._view.params.node_id
+        token = wanted.token
+        request = wanted.request
+        view = self._view
+        own = self._view.params.node_id
         refusal = self._why_not(group.params.index, now_ns)
         if request.target_id != own:
             target = self._view.params.label(request.target_id)
@@ -218,7 +223,8 @@ class MoveRouter:
 
     def _forward(self, wanted: _Wanted, holder: int, now_ns: int) -> list[Effect]:
         """Send the request to the holder, and keep it for retransmission."""
-        token, request = wanted.token, wanted.request
+        token = wanted.token
+        request = wanted.request
         if not 0 <= request.target_id < 1 << 8:
             return self._refuse(token, f"there is no node {request.target_id}")
         number = self._view.next_request()

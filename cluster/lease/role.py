@@ -30,23 +30,28 @@ class Role:
 
     def update(self, now_ns: int) -> None:
         """Update holder and epoch from the peers' heartbeats, our acceptor and our own lease."""
-        held, acceptor = self._proposer.held, self._acceptor
+        held = self._proposer.held
+        acceptor = self._acceptor
         node, epoch = self._view.active_peer(self._group, now_ns)
         if acceptor.opened and acceptor.accepted_epoch > epoch:
-            node, epoch = acceptor.running_for(now_ns), acceptor.accepted_epoch
+            node = acceptor.running_for(now_ns)
+            epoch = acceptor.accepted_epoch
         if held is not None and held.opened and held.epoch >= epoch:
-            node, epoch = self._view.params.node_id, held.epoch
+            node = self._view.params.node_id
+            epoch = held.epoch
         elif node == self._view.params.node_id:
             node = 0  # Our acceptor granted it, but the lease is already lost or released.
         if epoch >= self.epoch:
-            self.epoch, self.holder = epoch, node
+            self.epoch = epoch
+            self.holder = node
         else:
             self.holder = 0
 
     def opened(self, epoch: int) -> None:
         """Record that a gate has opened under `epoch`, as a release or a promise proves."""
         if epoch > self.epoch:
-            self.epoch, self.holder = epoch, 0
+            self.epoch = epoch
+            self.holder = 0
 
     def due(self, now_ns: int) -> bool:
         """Return True if the role has changed, or its periodic report to hafw-syncd is due."""
@@ -70,7 +75,8 @@ class Role:
         if not self._view.params.gateway:
             return []
         self.update(now_ns)
-        self._reported, self._reported_ns = self._current(), now_ns
+        self._reported = self._current()
+        self._reported_ns = now_ns
         return [NotifySyncd(self._reported)]
 
     def _current(self) -> RoleChange:

@@ -36,7 +36,8 @@ PROBATION_MARGIN = 10
 
 def group_subjects(config: ClusterConfig, group_name: str, node_name: str) -> Subjects:
     """Return what a node watches for a group. It is nothing unless the node is a candidate."""
-    group, ports = config.groups[group_name], config.nodes[node_name].segments
+    group = config.groups[group_name]
+    ports = config.nodes[node_name].segments
     if node_name not in group.order:
         return ()
     parts: dict[str, object] = {f"family {family}": None for family in config.families_of(group)}
@@ -73,7 +74,8 @@ class Settling:
     """The subjects that are on probation on one node, and the faults that are excused."""
 
     def __init__(self, settle_ns: int) -> None:
-        self._settle_ns, self._margin_ns = settle_ns, settle_ns // PROBATION_MARGIN
+        self._settle_ns = settle_ns
+        self._margin_ns = settle_ns // PROBATION_MARGIN
         self.probation: dict[int, dict[str, int]] = {}
         """When the probation of each new or changed subject ends, by group index."""
         self.excused: dict[int, set[str]] = {}

@@ -84,7 +84,10 @@ class SteadyState:
         voters: VoterChange,
         moves: MoveRouter,
     ) -> None:
-        self._view, self._groups, self._voters, self._moves = view, groups, voters, moves
+        self._view = view
+        self._groups = groups
+        self._voters = voters
+        self._moves = moves
         self.settings: PulseSettings | None = None
         """None while the shell does not allow pulses."""
         self.renewer: Renewer | None = None
@@ -99,7 +102,9 @@ class SteadyState:
 
     def catch_up(self) -> None:
         """Apply what the renewer has done to the acceptors, the held leases and the peers."""
-        renewer, situation, view = self.renewer, self._situation, self._view
+        renewer = self.renewer
+        situation = self._situation
+        view = self._view
         if renewer is None or situation is None:
             return
         for index, holder in situation.holders.items():
@@ -179,10 +184,12 @@ class SteadyState:
 
     def _assess(self, now_ns: int) -> _Situation | None:
         """Describe the present state, or return None if the core has work to do."""
-        view, params = self._view, self._view.params
+        view = self._view
+        params = self._view.params
         if not (self._is_idle(now_ns) and self._peers_are_idle(now_ns)):
             return None
-        epochs, refused = {}, set()
+        epochs = {}
+        refused = set()
         for index, group in self._groups.items():
             if not group.is_settled:
                 return None
@@ -198,7 +205,8 @@ class SteadyState:
 
     def _terms(self, epochs: Mapping[int, int]) -> object:
         """Return what all nodes must agree on for a pulse to mean the same to each."""
-        view, params = self._view, self._view.params
+        view = self._view
+        params = self._view.params
         sessions = [(node, peer.session) for node, peer in view.peers.items()]
         sessions.append((params.node_id, view.sessions.own))
         timers = params.heartbeat_ns, params.lease_ns
@@ -206,7 +214,8 @@ class SteadyState:
 
     def _is_idle(self, now_ns: int) -> bool:
         """Return True if this node votes, has no fault, and waits for nothing."""
-        view, fitness = self._view, self._view.fitness
+        view = self._view
+        fitness = self._view.fitness
         return (
             view.pair is None  # Two-node mode acts on silence, so it needs all paths.
             and view.may_vote(now_ns)
@@ -222,7 +231,8 @@ class SteadyState:
 
     def _peers_are_idle(self, now_ns: int) -> bool:
         """Return True if every peer is a voter without faults, shares a link, and is on time."""
-        view, settings = self._view, self.settings
+        view = self._view
+        settings = self.settings
         if settings is None or not view.peers:
             return False
         return all(
@@ -263,7 +273,8 @@ class SteadyState:
 
     def _order(self, situation: _Situation, settings: PulseSettings) -> StandingOrder:
         """Build the standing order for the present situation."""
-        view, own = self._view, self._view.params.node_id
+        view = self._view
+        own = self._view.params.node_id
         return StandingOrder(
             node=own,
             key=self._key,
@@ -280,4 +291,7 @@ class SteadyState:
         """Withdraw the digest and the order, and tell the peers at once if they rely on pulses."""
         if self.renewer is not None:
             self._view.pace.set_interval(self._view.params.heartbeat_ns, now_ns)
-        self.renewer, self.rests, self.digest, self._since_ns = None, False, 0, now_ns
+        self.renewer = None
+        self.rests = False
+        self.digest = 0
+        self._since_ns = now_ns

@@ -407,7 +407,8 @@ class NodeView:
             era = epoch_era(top)
             counter = epoch_counter(top) + 1
             if counter > COUNTER_MAX:
-                era, counter = era + 1, 1
+                era = era + 1
+                counter = 1
         if era > self.era:
             self.want_era(era)
             if not self.pledge.diskless:
@@ -510,7 +511,8 @@ class NodeView:
         release does. All nodes then rank as that release does: a node with a hard fault is never
         ready, and all failing upstream checks count alike.
         """
-        own, fitness = self.params.node_id, self.fitness
+        own = self.params.node_id
+        fitness = self.fitness
         if group not in fitness.burdens:
             for peer in self.peers.values():
                 if group in peer.burdens:
@@ -519,14 +521,16 @@ class NodeView:
                 return None
         if not self._has_room_for_burdens():
             return None
-        burdens, synced = {}, []
+        burdens = {}
+        synced = []
         for node in fitness.groups[group].order:
             if node == own:
                 burdens[node] = fitness.burdens.get(group, NO_BURDEN)
                 has_flows = self._own_synced(group, now_ns)
             else:
                 peer = self.peers[node]
-                beat, told = peer.groups.get(group), peer.burdens.get(group)
+                beat = peer.groups.get(group)
+                told = peer.burdens.get(group)
                 faultless = beat is not None and beat.carrier and beat.upstream
                 if told is None and not faultless and self._is_reachable(peer, now_ns):
                     return None
@@ -567,7 +571,8 @@ class NodeView:
         """Return True unless the faults of `node` forbid a planned move from `holder` to it."""
         comparison = self.comparison(group, now_ns)
         if comparison is not None and node in comparison.burdens:
-            burden, held = comparison.burdens[node], comparison.burdens.get(holder)
+            burden = comparison.burdens[node]
+            held = comparison.burdens.get(holder)
             return not comparison.is_outdone(node) and (held is None or burden.may_replace(held))
         if node == self.params.node_id:
             return not self.fitness.why_not(group)
@@ -580,7 +585,8 @@ class NodeView:
         if is_own:
             ready, reason = self.own_readiness(group, now_ns)
         else:
-            ready, reason = (beat := self.peers[node].groups[group]).synced, beat.reason
+            ready = (beat := self.peers[node].groups[group]).synced
+            reason = beat.reason
         comparison = self.comparison(group, now_ns)
         if ready or comparison is None or not self.may_replace(node, holder, group, now_ns):
             return ready, reason
@@ -633,7 +639,9 @@ class NodeView:
 
     def on_beacon(self, beacon: SyncBeacon, now_ns: int) -> None:
         """Store hafw-syncd's beacon, and send a heartbeat soon if the sync state has changed."""
-        old, self.beacon, self.beacon_ns = self.beacon, beacon, now_ns
+        old = self.beacon
+        self.beacon = beacon
+        self.beacon_ns = now_ns
         if old is None or old.synced != beacon.synced:
             self.beat_soon = True
 
@@ -766,7 +774,8 @@ class NodeView:
 
     def send_heartbeat(self, messages: list[Message]) -> tuple[int, list[SendEnvelope]]:
         """Return the sequence number of a new heartbeat, and the effects that send it."""
-        seq, params = self.sessions.next_seq(), self.params
+        seq = self.sessions.next_seq()
+        params = self.params
         if not params.unicast:
             return seq, [self._envelope(0, seq, messages)]
         return seq, [self._envelope(n, seq, messages_for(n, messages, params)) for n in self.peers]
@@ -816,7 +825,8 @@ class FlapWatch:
         """Watch the view's groups. Losses are kept unless the settings of damping have changed."""
         params = self._view.params
         kept = self._groups if params.damping == self._params else {}
-        self._params, self._groups = params.damping, {}
+        self._params = params.damping
+        self._groups = {}
         for group in params.groups:
             if params.damping is not None and self._own in group.order:
                 damping = kept[group.index][1] if group.index in kept else Damping(params.damping)
@@ -855,7 +865,8 @@ class FlapWatch:
         fault may be ours. Nor does it count for a node whose lease still runs; `running` maps each
         group to that node.
         """
-        view, params = self._view, self._view.params
+        view = self._view
+        params = self._view.params
         if now_ns - self._checked_ns > 2 * params.heartbeat_ns:
             self._listening_ns = now_ns
         self._checked_ns = now_ns

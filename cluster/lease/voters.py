@@ -250,12 +250,14 @@ class VoterChange:
 
     def _find_next(self) -> None:
         """Recompute the view's pending set after the stored record or the current set changed."""
-        record, view = self.record, self._view
+        record = self.record
+        view = self._view
         view.voters_next = record.next if record.current == view.voters else None
 
     def advertised(self) -> tuple[AdvertisedVoters, AdvertisedVoters | None]:
         """Return the current and the pending voter set, to advertise in a heartbeat."""
-        view, follows = self._view, self.next
+        view = self._view
+        follows = self.next
         return view.advertised_voters, None if follows is None else AdvertisedVoters(
             follows.id, follows.members
         )
@@ -288,7 +290,8 @@ class VoterChange:
             )
         if not self._may_store():
             return "this node has lost its voters file, and stores none until it is added again"
-        self._asked, self.idle = voters, False
+        self._asked = voters
+        self.idle = False
         return ""
 
     def store_pledge(self, pledge: PledgeRecord) -> None:
@@ -341,17 +344,21 @@ class VoterChange:
     def on_persisted(self, record: VoterRecord) -> None:
         """Adopt a record that has been written to the voters file."""
         if record.next != self.record.next:
-            self.rival, self.settles_ns = None, None
+            self.rival = None
+            self.settles_ns = None
         self.record = record
         self._find_next()
-        self._writing, self.error, self.idle = False, "", False
+        self._writing = False
+        self.error = ""
+        self.idle = False
         self._view.beat_soon = True
         if self._asked is not None and self._asked.id <= (record.next or record.current).id:
             self._asked = None
 
     def on_failed(self, error: str, now_ns: int) -> None:
         """Record a failed write of the voters file, and schedule a retry."""
-        self._writing, self.error = False, error
+        self._writing = False
+        self.error = error
         self._retry_ns = now_ns + RETRY_MS * NS_PER_MS
         self._view.counters["voters_write_failed"] += 1
 
@@ -395,7 +402,8 @@ class VoterChange:
 
     def _found(self) -> bool:
         """Switch a new node to voter set 1, once that is on disk. Return True if switched."""
-        view, written = self._view, self.record.current
+        view = self._view
+        written = self.record.current
         if (
             view.voters.id > NEWCOMER
             or self._founding_set is None
@@ -410,7 +418,8 @@ class VoterChange:
 
         Return True if the set was switched.
         """
-        view, follows = self._view, self.next
+        view = self._view
+        follows = self.next
         if follows is None:
             return False
         if self.settles_ns is None:
@@ -437,7 +446,8 @@ class VoterChange:
         since_ns = self.settles_ns
         if since_ns is None or now_ns >= since_ns + SETTLE_WAITS_MAX * self._wait_ns():
             return False
-        told, floor = self._advertisers(follows, now_ns), self._era_floor
+        told = self._advertisers(follows, now_ns)
+        floor = self._era_floor
         return switch_would_cost_lease(self._view, self._acceptors, told, follows, floor, now_ns)
 
     def _old_leases_ns(self, now_ns: int) -> int:
@@ -498,13 +508,17 @@ class VoterChange:
         view.voters_lost = self._lost_in(voters)
         view.use_voters(voters)
         self._find_next()
-        self.settles_ns, self.rival, self._asked, self._higher = None, None, None, None
+        self.settles_ns = None
+        self.rival = None
+        self._asked = None
+        self._higher = None
         self._era_floor = 0
         view.counters["voter_sets_changed"] += 1
 
     def _lost_in(self, voters: VoterSet) -> bool:
         """Return True if this node would be marked `lost`, and so not vote, in `voters`."""
-        view, own = self._view, self._view.params.node_id
+        view = self._view
+        own = self._view.params.node_id
         if own not in voters.members:
             return view.voters_lost
         if view.voters.id == NEWCOMER:
@@ -521,7 +535,8 @@ class VoterChange:
 
     def _wanted(self, now_ns: int) -> VoterRecord:
         """Return the record that the voters file should hold now."""
-        view, higher = self._view, self._higher
+        view = self._view
+        higher = self._higher
         lost = view.voters_lost
         if (
             higher is not None
@@ -549,7 +564,8 @@ class VoterChange:
 
     def _winning_rival(self) -> VoterSet | None:
         """Return the rival set that must replace our pending set (rule 6), or None."""
-        view, stored = self._view, self.next
+        view = self._view
+        stored = self.next
         if self.rival is None or stored is None or not self._may_store():
             return None
         voters = view.voters

@@ -276,7 +276,8 @@ def advertised_burdens(beat: Beat) -> dict[int, tuple[Burden, bool]]:
     """
     found = {}
     for _, first, second in [echo for echo in beat.echoes if echo[0] == 0][1:]:
-        total, hard = _decode_cost(first), _decode_cost(second)
+        total = _decode_cost(first)
+        hard = _decode_cost(second)
         if total.amount and hard.amount <= total.amount:
             found[first >> _COST_BITS & 15] = Burden(total, hard), bool(second >> _COST_BITS & 1)
     return found
@@ -483,7 +484,8 @@ class Codec:
 
     def _tag(self, text: bytes) -> bytes:
         """Return the truncated HMAC-SHA256 of `text`."""
-        inner, outer = self._inner.copy(), self._outer.copy()
+        inner = self._inner.copy()
+        outer = self._outer.copy()
         inner.update(text)
         outer.update(inner.digest())
         return outer.digest()[:TAG_BYTES]

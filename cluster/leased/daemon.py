@@ -271,7 +271,8 @@ class Leased:
         self._local = LocalSocket(
             self._paths.leased_socket, decode_leased, counters, self._paths.syncd_socket
         )
-        self._syncd, self._allow_rest_at_ns = str(self._paths.syncd_socket), 0
+        self._syncd = str(self._paths.syncd_socket)
+        self._allow_rest_at_ns = 0
         # A gateway's beacons may wait for its heartbeat only where that is no slower than they.
         self._local_waits = self._has_syncd and config.lease.heartbeat_ms <= config.sync.beacon_ms
         self._link_meter = LinkMeter([])
@@ -343,13 +344,15 @@ class Leased:
 
     def _take_plan(self, old: LeasedPlan) -> None:
         """Change every part from the plan `old` to the loader's, and tell the core last."""
-        plan, begun_ns = self._loader.plan, now_boottime_ns()
+        plan = self._loader.plan
+        begun_ns = now_boottime_ns()
         self._group_names |= {group.index: group.name for group in plan.groups}
         self._links.use(plan.paths)
         self._links.check(begun_ns)
         self._measure_paths(begun_ns + self._core.params.settle_ns)
         self._upstream.replace(plan.checks, begun_ns)
-        announcers, self._announcers = self._announcers, {}
+        announcers = self._announcers
+        self._announcers = {}
         for index, frames in plan.frames.items():
             is_same = frames == old.frames.get(index)
             self._announcers[index] = (
@@ -527,7 +530,8 @@ class Leased:
 
         The monitors are usually polled at each heartbeat. Here they say when they need it.
         """
-        core, until_ns = self._core, now_ns + wait_ns
+        core = self._core
+        until_ns = now_ns + wait_ns
         polls_ns = [until_ns, *self._upstream.deadlines()]
         polls_ns += [at.deadline() for at in (self._machine, self._gate_watch) if at is not None]
         if self._loader.is_loading or self._link_meter.lags():
@@ -544,7 +548,9 @@ class Leased:
 
         Return the names of the paths that delivered an invalid datagram.
         """
-        counters, find, again = self._core.view.counters, self._recent.find, self._link_meter.again
+        counters = self._core.view.counters
+        find = self._recent.find
+        again = self._link_meter.again
         rejected: set[str] = set()
         reported_unreadable = False
         now_ns = now_boottime_ns()
@@ -646,11 +652,13 @@ class Leased:
     def _send_fitness(self, group: int) -> None:
         """Tell hafw-syncd whether this node can forward a balanced group, and for which peers."""
         if balanced := self._loader.plan.balanced.get(group):
-            view, director = self._core.view, self._core.groups[group].role.holder
+            view = self._core.view
+            director = self._core.groups[group].role.holder
             why_not = view.own_handicap(director, group, now_boottime_ns())
             segments, candidates = balanced
             # Silence says nothing about the peer on a segment that is new or has no carrier here.
-            dead, new = view.fitness.faults.dead, view.fitness.settling.probation.get(group, ())
+            dead = view.fitness.faults.dead
+            new = view.fitness.settling.probation.get(group, ())
             live = [at for at in segments if at not in dead and f"segment {at}" not in new]
             unheard = {
                 peer: segment
@@ -776,7 +784,8 @@ def _run(config: ClusterConfig, name: str, _: Path) -> None:
     """Take the instance lock, start the root helper and run the loop without root."""
     log = configure_logs("leased", name)
     with claim_instance(NodePaths(name), "leased"):
-        leased, user = Leased(config, name, log), user_of("leased")
+        leased = Leased(config, name, log)
+        user = user_of("leased")
         is_gateway = config.nodes[name].role == "gateway"
         # Later allocations are locked too, and without IPC_LOCK they count against RLIMIT_MEMLOCK.
         keep = [Capability.IPC_LOCK, *needed_to_bind(config.lease.port)]

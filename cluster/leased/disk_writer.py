@@ -206,7 +206,8 @@ class DiskWriter:
                 alarm = leased.STATE_FILES_LOST(
                     file=gone, error=error.strerror or str(error), directory=str(self._paths.lib)
                 )
-        self._alarm, self._alarm_until = alarm, time.monotonic() + REMOVED_ALARM_S
+        self._alarm = alarm
+        self._alarm_until = time.monotonic() + REMOVED_ALARM_S
         return str(alarm)
 
 
@@ -222,7 +223,8 @@ def _two_node_record(paths: NodePaths, two: VoterSet) -> VoterRecord:
     storing that. It also includes a file that is damaged, or missing although the era file records
     one.
     """
-    path, new = paths.voters, not had_voters(paths.era)
+    path = paths.voters
+    new = not had_voters(paths.era)
     if new and not path.exists():
         return VoterRecord(two)
     record, wrong = read_voters(path, two, first_start=new)

@@ -72,7 +72,8 @@ class SlidingHistogram:
                 self._windows.append({})
                 self._edges.append([duration_ns, duration_ns])
             self._until_ns = now_ns + _WINDOW_NS
-        window, edge = self._windows[-1], self._edges[-1]
+        window = self._windows[-1]
+        edge = self._edges[-1]
         bucket = _bucket(duration_ns)
         window[bucket] = window.get(bucket, 0) + weight
         if duration_ns < edge[0]:
@@ -96,7 +97,8 @@ class SlidingHistogram:
         if not merged:
             return None
         edges = [edge for edge, window in zip(self._edges, self._windows, strict=True) if window]
-        least_ns, most_ns = min(edge[0] for edge in edges), max(edge[1] for edge in edges)
+        least_ns = min(edge[0] for edge in edges)
+        most_ns = max(edge[1] for edge in edges)
         total = sum(merged.values())
         found: list[int] = []
         at = 0
@@ -147,7 +149,8 @@ class DelayMeter:
         bucket = max(0, late_ns - 1) // 1000
         self._buckets[min(bucket.bit_length(), LOOP_BUCKETS - 1)] += 1
         if late_ns > self._worst_ns:
-            self._worst_ns, self._worst_at_ns = late_ns, now_ns
+            self._worst_ns = late_ns
+            self._worst_at_ns = now_ns
 
     def read(self, now_ns: int) -> LoopDelay:
         """Return the statistics of the lease loop's wake-up delays."""
@@ -265,7 +268,8 @@ class LinkMeter:
 
         A new path is left out of the status until it is heard, or else until `expected_ns`.
         """
-        old, self._paths = self._paths, {}
+        old = self._paths
+        self._paths = {}
         for name, peers in paths:
             for peer in peers:
                 stats = old.get((peer, name)) or _PathStats(1, expected_ns)

@@ -63,7 +63,8 @@ class LeasedPlan(msgspec.Struct, frozen=True):
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeasedPlan:
         """Derive one node's plan from cluster.yaml."""
-        node, params = config.nodes[node_name], LeaseParams.from_config(config, node_name)
+        node = config.nodes[node_name]
+        params = LeaseParams.from_config(config, node_name)
         methods = node_methods(config, node_name)
         needs = ForwardingRequirements.from_config(config, node_name)
         interfaces = group_interfaces(config, node_name)
@@ -124,7 +125,8 @@ class PlanLoader:
         self.plan = LeasedPlan.from_config(config, node_name)
         self.digest = self._wanted = cluster_digest(config)
         """The digest of the configuration that `plan` comes from."""
-        self._node_name, self._executor = node_name, executor
+        self._node_name = node_name
+        self._executor = executor
         self._file = NodePaths(node_name).leased_config
         self._decoder = msgspec.msgpack.Decoder(LeasedPlan)
         self._derive = AsRoot(self._derive_plan)
@@ -133,7 +135,8 @@ class PlanLoader:
 
     def on_request(self, digest: str) -> ConfigureReply:
         """Start loading the configuration with this digest if necessary, and return the reply."""
-        rejection, self._rejection = self._rejection, None
+        rejection = self._rejection
+        self._rejection = None
         if rejection is not None and digest == self._wanted:
             return rejection
         self._wanted = digest
@@ -150,7 +153,8 @@ class PlanLoader:
         """Switch to a plan that has been loaded, and return the previous one. Else return None."""
         if self._loading is None or not self._loading[1].done():
             return None
-        (digest, loaded), self._loading = self._loading, None
+        (digest, loaded) = self._loading
+        self._loading = None
         if digest != self._wanted:
             return None
         if isinstance(plan := loaded.result(), str):
@@ -159,7 +163,9 @@ class PlanLoader:
         if refusal := self.plan.refusal(plan):
             self._rejection = ConfigureReply(self.digest, refusal=refusal)
             return None
-        old, self.plan, self.digest = self.plan, plan, digest
+        old = self.plan
+        self.plan = plan
+        self.digest = digest
         return old
 
     def _load(self, digest: str) -> LeasedPlan | str:

@@ -47,8 +47,12 @@ class PulseWaiter:
         gate: GateWriter | None,
         delay: DelayMeter,
     ) -> None:
-        self._steady, self._view = core.steady, core.view
-        self._links, self._local, self._gate, self._delay = links, local, gate, delay
+        self._steady = core.steady
+        self._view = core.view
+        self._links = links
+        self._local = local
+        self._gate = gate
+        self._delay = delay
 
     def wait(
         self, readers: list[int], until_ns: int
@@ -57,7 +61,9 @@ class PulseWaiter:
 
         Return the ready descriptors, and the local messages that have been read already.
         """
-        steady, local, links = self._steady, self._local.socket.fileno(), self._links.link_fds()
+        steady = self._steady
+        local = self._local.socket.fileno()
+        links = self._links.link_fds()
         assert steady.renewer is not None
         gates = [] if self._gate is None else self._gate.deadline_cells(steady.held_until())
         trusted = self._view.multicast_only()

@@ -19,7 +19,8 @@ import msgspec
 from hafw.conditions import Condition, leased
 
 FIFO_PRIORITY = 20
-_MCL_CURRENT, _MCL_FUTURE = 1, 2
+_MCL_CURRENT = 1
+_MCL_FUTURE = 2
 _THREAD_STACK_BYTES = 512 * 1024
 _YOUNG_NS = 1_000_000_000
 _MIDDLE_NS = 60_000_000_000

@@ -45,7 +45,8 @@ class RolePublisher:
     """
 
     def __init__(self, gate: GateWriter, paths: NodePaths, followed: Collection[int]) -> None:
-        self._gate, self._to = gate, str(wake_socket(paths))
+        self._gate = gate
+        self._to = str(wake_socket(paths))
         self._terms: dict[int, int] = {}
         self._woken = dict.fromkeys(followed, 0)
         self._wake_roled = AsRoot(self._send_wakeup)

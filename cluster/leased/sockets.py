@@ -186,7 +186,8 @@ class _PathSocket:
         """Append up to `_DRAIN_MAX` waiting datagrams to `into`."""
         if self.socket is None:
             return
-        take, name = self.socket.recvmsg, self.plan.name
+        take = self.socket.recvmsg
+        name = self.plan.name
         for _ in range(_DRAIN_MAX):
             try:
                 datagram, control, _, _ = take(_RECEIVE_BYTES, _PKTINFO_SPACE)
@@ -233,7 +234,8 @@ class LinkSockets:
         errands: BlockingCallExecutor | None = None,
     ) -> None:
         self._counters = counters
-        self._address, self._executor = (multicast, port), errands or BlockingCallExecutor()
+        self._address = (multicast, port)
+        self._executor = errands or BlockingCallExecutor()
         self._paths: list[_PathSocket] = []
         self.use(plans)
 

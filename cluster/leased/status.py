@@ -43,7 +43,8 @@ def leased_status(
     machine_alarms: Sequence[Condition | str] = (),
 ) -> LeasedStatus:
     """Build hafw-leased's status reply. `machine_alarms` are the alarms that the shell found."""
-    view, params = core.view, core.params
+    view = core.view
+    params = core.params
     groups = [_group_status(core, index, now_ns, gate) for index in core.groups]
     peers = [_peer_status(core, node, now_ns, links) for node in sorted(view.peers)]
     conditions = [*map(as_condition, machine_alarms), *_conditions(core, now_ns, delay)]
@@ -97,7 +98,8 @@ def _candidates(core: LeaseCore, index: int, now_ns: int) -> list[CandidateStatu
 def _damped_status(core: LeaseCore, index: int, now_ns: int) -> list[DampedStatus]:
     """Return the status of each node that this node or a peer damps for the group."""
     flaps = core.view.flaps
-    seen, told = flaps.seen(index, now_ns), flaps.told_by(index, now_ns)
+    seen = flaps.seen(index, now_ns)
+    told = flaps.told_by(index, now_ns)
     found = []
     for node in sorted({*seen, *told}):
         at = seen.get(node)
@@ -148,7 +150,8 @@ def _group_status(
 
 def _peer_status(core: LeaseCore, node: int, now_ns: int, links: LinkMeter) -> PeerStatus:
     """Build the status of one peer as this node's lease core sees it."""
-    view, peer = core.view, core.view.peers[node]
+    view = core.view
+    peer = core.view.peers[node]
     lease_ns = core.params.step_ns
     age_ns = now_ns - peer.heard_ns if peer.heard_ns else None
     ready = {
@@ -179,7 +182,8 @@ def _peer_status(core: LeaseCore, node: int, now_ns: int, links: LinkMeter) -> P
 
 def _ahead_since_ns(core: LeaseCore, node: int, now_ns: int) -> int | None:
     """Return when a reachable peer changed to a file other than ours, if it has just done so."""
-    peer, params = core.view.peers[node], core.params
+    peer = core.view.peers[node]
+    params = core.params
     if peer.files_changed_ns is None or now_ns - peer.files_changed_ns >= params.settle_ns:
         return None
     differs = peer.beat is not None and advertised_files(peer.beat) != params.files_digest
@@ -188,7 +192,8 @@ def _ahead_since_ns(core: LeaseCore, node: int, now_ns: int) -> int | None:
 
 def _conditions(core: LeaseCore, now_ns: int, delay: LoopDelay) -> Iterator[Condition]:
     """Yield all conditions that follow from the core's state and the loop's delay."""
-    view, params = core.view, core.params
+    view = core.view
+    params = core.params
     if core.era_error:
         yield leased.ERA_FILE_UNWRITABLE(error=core.era_error)
     yield from _voter_conditions(core, now_ns)
@@ -215,7 +220,9 @@ def _conditions(core: LeaseCore, now_ns: int, delay: LoopDelay) -> Iterator[Cond
 
 def _voter_conditions(core: LeaseCore, now_ns: int) -> Iterator[Condition]:
     """Yield the conditions about the voter set and the voters file."""
-    view, change, voter_set = core.view, core.voters, core.view.voters.id
+    view = core.view
+    change = core.voters
+    voter_set = core.view.voters.id
     if core.wrong_voters_ns is not None and now_ns - core.wrong_voters_ns < _WINDOW_NS:
         yield leased.FOUNDERS_DIFFER(voter_set=voter_set)
     if voter_set == NEWCOMER:
@@ -255,8 +262,10 @@ def _pledge_conditions(core: LeaseCore, now_ns: int) -> Iterator[Condition]:
 
 def _group_conditions(core: LeaseCore, index: int, now_ns: int) -> Iterator[Condition]:
     """Yield the conditions of one group: upstream checks, damping, and how it is held."""
-    view, label = core.view, core.params.label
-    group, held = core.groups[index].params.label, core.groups[index].proposer.held
+    view = core.view
+    label = core.params.label
+    group = core.groups[index].params.label
+    held = core.groups[index].proposer.held
     for segment in sorted(name for at, name in view.fitness.faults.unanswered if at == index):
         yield leased.UPSTREAM_CHECK_FAILS(group=group, segment=segment)
     for damped in _damped_status(core, index, now_ns):

@@ -149,7 +149,8 @@ def configure_command(config: ClusterConfig) -> Configure:
 
 def _group_settings(name: str, group: GroupConfig) -> GroupSettings:
     """Return what Raft stores about a group of cluster.yaml."""
-    order, after_s = tuple(group.order), group.preempt_after_s
+    order = tuple(group.order)
+    after_s = group.preempt_after_s
     if after_s is None:
         return GroupSettings(name, group.index, order)
     return GroupSettings(name, group.index, order, True, after_s, file_preempt_after_s=after_s)
@@ -166,7 +167,8 @@ class Raftd:
         """Read the key and open the sockets as root, then drop privileges. Raises HafwError."""
         paths = NodePaths(name)
         node = config.nodes[name]
-        self._config, self._log = config, log
+        self._config = config
+        self._log = log
         self._node_id = node.id
         self._counters: Counter[str] = Counter()
         self._refusals = RefusalLogLimiter(RAFTD_REFUSALS)
@@ -380,8 +382,10 @@ class Raftd:
 
     def _status(self, now: float) -> RaftStatus:
         """Build the reply to a status request, including the alarms."""
-        facts, state = self._raft.facts(), self._raft.state
-        peers, name = self._net.facts(now), self._config.node_name
+        facts = self._raft.facts()
+        state = self._raft.state
+        peers = self._net.facts(now)
+        name = self._config.node_name
         alarms = []
         if self._raft.amnesia:
             alarms.append(raftd.RECOVERING(reason=self._raft.amnesia))

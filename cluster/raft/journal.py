@@ -70,12 +70,15 @@ class Journal:
 
         `shown` is the directory's path for messages, and `tell` is the log function.
         """
-        self._folder, self._shown, self._log = folder, shown, tell
+        self._folder = folder
+        self._shown = shown
+        self._log = tell
         self._path = folder / "journal"
         self._vote_path = folder / "vote"
         self._entries: list[Entry] = []
         self._ends: list[int] = []
-        self._term, self._vote = 0, ""
+        self._term = 0
+        self._vote = ""
         self._dirty = False
         self.amnesia = ""
         """Why this node has lost its Raft state, or empty."""
@@ -104,7 +107,8 @@ class Journal:
         try:
             self._entries, self._ends = parse(data)
         except DamageError as damage:
-            self._entries, self._ends = [], []
+            self._entries = []
+            self._ends = []
             self._quarantine("journal", damage)
 
     def _read_vote(self) -> None:
@@ -136,7 +140,8 @@ class Journal:
                 return
         if self._entries and self._entries[0][1] != 1:
             what = f"it begins at entry {self._entries[0][1]} and there is no dump of those before"
-            self._entries, self._ends = [], []
+            self._entries = []
+            self._ends = []
             self._quarantine("journal", what)
 
     def _read_commit(self) -> int:
@@ -154,7 +159,8 @@ class Journal:
             if self.amnesia or (not self._entries and (self._folder / "dump").exists()):
                 return 1  # The loss is known, or a crash interrupted installing a dump.
             what = f"it ends at entry {self._entries[-1][1]}" if self._entries else "it is empty"
-            self._entries, self._ends = [], []
+            self._entries = []
+            self._ends = []
             self._quarantine("journal", f"{what}, and entry {index} was committed")
         return 1
 
@@ -235,7 +241,8 @@ class Journal:
             return
         body = term.to_bytes(8, "little") + (vote or "").encode()
         _replace(self._vote_path, _with_checksum(VOTE_MAGIC, body))
-        self._term, self._vote = term, vote or ""
+        self._term = term
+        self._vote = vote or ""
 
     def getCurrentTerm(self) -> int:  # noqa: N802 pysyncobj's
         """Return the Raft term that is stored in the journal."""

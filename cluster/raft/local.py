@@ -75,7 +75,8 @@ class LocalServer:
                 continue
             try:
                 found.append((connection, decode_raft(packet)))
-                connection.asked, connection.until = True, now + REPLY_TIMEOUT_S
+                connection.asked = True
+                connection.until = now + REPLY_TIMEOUT_S
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
                 if packet:
                     self._counters["local_malformed"] += 1

@@ -163,7 +163,8 @@ class RaftLog:
     ) -> None:
         """Open the journal and start the member. Raises OSError if the files are unusable."""
         self.state = State()
-        self._counters, self._log = counters, tell
+        self._counters = counters
+        self._log = tell
         self._folder = folder
         self._journal = Journal(folder, shown, tell)
         self.amnesia = self._journal.amnesia
@@ -201,7 +202,8 @@ class RaftLog:
         self._sync._idToMethod = {0: self._apply}
         self._conf = conf
         if self.amnesia:
-            conf.raftMinTimeout, conf.raftMaxTimeout = _NEVER_S, 2 * _NEVER_S
+            conf.raftMinTimeout = _NEVER_S
+            conf.raftMaxTimeout = 2 * _NEVER_S
             self._set("raftElectionDeadline", pysyncobj_now() + _NEVER_S)
 
     # ---- for the loop -------------------------------------------------------------------------
@@ -317,7 +319,8 @@ class RaftLog:
 
     def _followers_have_all(self) -> bool:
         """Return True if this member leads, and each connected follower has the whole log."""
-        matched, last = self._get("raftMatchIndex"), self._journal[-1][1]
+        matched = self._get("raftMatchIndex")
+        last = self._journal[-1][1]
         return self._sync._isLeader() and all(
             matched[node] == last for node in self._get("connectedNodes")
         )
@@ -331,7 +334,8 @@ class RaftLog:
 
     def _end_pause(self) -> None:
         """Make the leader send a heartbeat now, and expect replies in the usual time."""
-        now, replied_at = pysyncobj_now(), self._get("lastResponseTime")
+        now = pysyncobj_now()
+        replied_at = self._get("lastResponseTime")
         self._set("newAppendEntriesTime", 0.0)
         replied_at.update({node: min(at, now) for node, at in replied_at.items()})
 
@@ -372,7 +376,8 @@ class RaftLog:
 
     def _skip_known(self, message: dict[str, Any]) -> None:
         """Remove from an append message the leading entries that the journal already has."""
-        index, term = message.get("prevLogIdx"), message.get("prevLogTerm")
+        index = message.get("prevLogIdx")
+        term = message.get("prevLogTerm")
         entries = message["entries"]
         with suppress(IndexError):
             first = self._journal[0][1]

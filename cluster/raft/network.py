@@ -140,10 +140,14 @@ class RaftTransport:
         `on_restarted` is called when a peer has a new process, possibly of another release.
         `on_refused` is called with the link and the unverified sender id of a rejected datagram.
         """
-        self._wire, self._node_id, self._port = wire, node_id, port
+        self._wire = wire
+        self._node_id = node_id
+        self._port = port
         self._counters = counters
-        self._on_message, self._on_report = on_message, on_report
-        self._on_restarted, self._on_connected = on_restarted, on_connected
+        self._on_message = on_message
+        self._on_report = on_report
+        self._on_restarted = on_restarted
+        self._on_connected = on_connected
         self._before_send = before_send
         self._on_refused = on_refused
         rng = random.SystemRandom()
@@ -304,15 +308,19 @@ class RaftTransport:
             case SessionVerdict.ACT:
                 pass
         if session != peer.session:
-            peer.session, peer.last_seq, peer.proven_at = session, 0, now
-            peer.assembler, peer.supports_pauses = Assembler(), False
+            peer.session = session
+            peer.last_seq = 0
+            peer.proven_at = now
+            peer.assembler = Assembler()
+            peer.supports_pauses = False
             self._on_restarted(peer.id)
             if peer.connected:  # The new process knows nothing of what the old one was sent.
                 self._on_connected(peer.id, False)
                 peer.connected = False
         if seq <= peer.last_seq:
             raise RaftWireError("overtaken")
-        peer.last_seq, peer.heard_at = seq, now
+        peer.last_seq = seq
+        peer.heard_at = now
         peer.heard_on[link] = now
         if soon:
             self._send_keepalive(peer, now)

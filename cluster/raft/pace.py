@@ -30,7 +30,8 @@ class LeaderPace:
         """
         was_idle = self._is_idle
         if state != self._state or not is_settled:
-            self._state, self._changed_at = state, now
+            self._state = state
+            self._changed_at = now
             self._awaited.clear()
         self._is_idle = now - self._changed_at >= IDLE_S
         return was_idle and not self._is_idle

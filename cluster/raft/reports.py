@@ -84,7 +84,8 @@ class Reports:
 
     def known(self, have: Mapping[int, int], *, now: float) -> list[ReceivedReport]:
         """Return the peers' reports for a client. Those that it `have`s carry only their age."""
-        found, left = [], REPLY_BYTES_MAX
+        found = []
+        left = REPLY_BYTES_MAX
         for peer, heard in sorted(self._heard.items()):
             age_ms = (now - heard.heard_at) * 1e3
             if have.get(peer) == heard.number:

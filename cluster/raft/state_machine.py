@@ -145,7 +145,8 @@ def _configure(state: State, command: Configure) -> tuple[State, str]:
 
 def _set_member_state(state: State, command: SetMemberState) -> tuple[State, str]:
     """Set a member online, draining or in maintenance, unless no gateway would stay online."""
-    name, to = command.name, command.state
+    name = command.name
+    to = command.state
     member = _find(state.members, name)
     if member is None:
         return state, f"there is no member {name}"

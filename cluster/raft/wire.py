@@ -78,7 +78,9 @@ class RaftCodec:
     """The encryption and decryption of one node's Raft datagrams, with AES-256-GCM."""
 
     def __init__(self, raft_key: bytes, *, cluster_id: int, node_id: int) -> None:
-        self._key, self._cluster_id, self._node_id = raft_key, cluster_id, node_id
+        self._key = raft_key
+        self._cluster_id = cluster_id
+        self._node_id = node_id
         self._new_cipher = cipher_factory()
         self._ciphers: dict[tuple[int, int], Cipher] = {}
         self._encoder = msgspec.msgpack.Encoder()
@@ -105,7 +107,8 @@ class RaftCodec:
     def open(self, datagram: bytes) -> RaftFragment:
         """Authenticate, decrypt and decode a datagram. Raises WireError."""
         sender, _, session, seq = self.head(datagram)
-        head, body = datagram[: HEAD.size], datagram[HEAD.size :]
+        head = datagram[: HEAD.size]
+        body = datagram[HEAD.size :]
         plain = self._cipher(sender, session).open_bytes(seq.to_bytes(12, "little"), body, head)
         if plain is None:
             self._ciphers.pop((sender, session), None)
@@ -145,14 +148,16 @@ class Assembler:
     def add(self, part: RaftFragment) -> bytes | None:
         """Add a fragment. Return the whole message if this was its last, else None."""
         if part.part == 0:
-            self._first, self._parts = part.first, []
+            self._first = part.first
+            self._parts = []
         elif part.first != self._first or part.part != len(self._parts):
             self._parts = []
             return None
         self._parts.append(part.data)
         if len(self._parts) < part.parts:
             return None
-        message, self._parts = b"".join(self._parts), []
+        message = b"".join(self._parts)
+        self._parts = []
         return message
 
 

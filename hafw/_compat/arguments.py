@@ -90,9 +90,12 @@ def as_dataclass(kind: Any) -> Any:
     """Return a dataclass with the same fields and defaults as a struct or a named tuple."""
     if issubclass(kind, tuple):
         named: Any = kind
-        names, defaults, frozen = named._fields, named._field_defaults, True
+        names = named._fields
+        defaults = named._field_defaults
+        frozen = True
     else:
-        names, defaults = kind.__struct_fields__, _defaults(kind)
+        names = kind.__struct_fields__
+        defaults = _defaults(kind)
         frozen = kind.__struct_config__.frozen
     if isinstance(kind, ReleasedFields):
         names = kind.__signature__.parameters

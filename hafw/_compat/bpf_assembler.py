@@ -13,7 +13,8 @@ import struct
 import msgspec
 
 _ATOMIC_ADD = 0x00
-_PSEUDO_MAP_FD, _PSEUDO_MAP_VALUE = 1, 2
+_PSEUDO_MAP_FD = 1
+_PSEUDO_MAP_VALUE = 2
 
 
 class Label(msgspec.Struct, frozen=True):

@@ -18,7 +18,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 _HEADER = struct.Struct("=HBBIIIII")
 _RECORD = struct.Struct("=III")
 _MAGIC = 0xEB9F
-_STRUCT, _UNION = 4, 5
+_STRUCT = 4
+_UNION = 5
 _TRAILS = {
     1: (4, 0), 3: (12, 0), 4: (0, 12), 5: (0, 12), 6: (0, 8), 13: (0, 8), 14: (4, 0), 15: (0, 12),
     17: (4, 0), 19: (0, 12),

@@ -58,7 +58,8 @@ def _causes_by_text(problems: list[Row]) -> list[Row]:
     cut: dict[str, list[frozenset[str]]] = {}
     kept = []
     for problem in problems:
-        node, text = problem["scope"], problem["problem"]
+        node = problem["scope"]
+        text = problem["problem"]
         if path := _PATH.match(text):
             peer, link = path.groups()
             if not dead & {(node, link), (peer, link)}:
@@ -147,7 +148,8 @@ def _path(row: Row, pairs: list[frozenset[str]]) -> Row:
     look = "ip -br link; then cable and switch port"
     if len(common) == 1 and len(nodes) > 2:
         others = ", ".join(node for node in nodes if node != common[0])
-        text, do = f"not heard by {others} on link {row['link']}", f"on {common[0]}: {look}"
+        text = f"not heard by {others} on link {row['link']}"
+        do = f"on {common[0]}: {look}"
         return {**row, "scope": common[0], "problem": text, "do": do}
     text = f"link {row['link']} is cut between {' and '.join(nodes)}"
     if len(nodes) > 2:

@@ -56,11 +56,21 @@ from hafw.errors import KernelError
 from hafw.kernel import bpf
 
 KTIME_GET_BOOT_NS = 125
-_MAP_LOOKUP, _PROBE_READ_KERNEL = 1, 113
-_PROG_LOAD, _PROG_TYPE_SCHED_CLS, _PROG_TYPE_NETFILTER = 5, 3, 32
+_MAP_LOOKUP = 1
+_PROBE_READ_KERNEL = 113
+_PROG_LOAD = 5
+_PROG_TYPE_SCHED_CLS = 3
+_PROG_TYPE_NETFILTER = 32
 _LOG_BYTES = 65536
 _SKB_PACKET_TYPE, _SKB_MARK = 4, 8  # struct __sk_buff: len, pkt_type, mark. PACKET_HOST is 0.
-_R0, _R1, _R2, _R3, _R6, _R7, _R8, _R10 = 0, 1, 2, 3, 6, 7, 8, 10
+_R0 = 0
+_R1 = 1
+_R2 = 2
+_R3 = 3
+_R6 = 6
+_R7 = 7
+_R8 = 8
+_R10 = 10
 _BTF = Path("/sys/kernel/btf/vmlinux")
 _READ = {
     "sk_buff": ("head", "network_header"),
@@ -70,7 +80,8 @@ _READ = {
 _FAMILIES = {2: 12, 10: 8}
 """The offset of the source address in the IP header, for NFPROTO_IPV4 and NFPROTO_IPV6."""
 _LOOPBACK = 1
-_ACCEPT, _DROP = 1, 0
+_ACCEPT = 1
+_DROP = 0
 _MAPPED = b"\0\0\xff\xff"
 
 

@@ -51,17 +51,16 @@ class Answers:
 
     def __init__(self, node: Node) -> None:
         self.answer = node.api_handler.handle
-        self.recent_facts, self.facts_of = node.status.recent_facts, node.status.facts_of
+        self.recent_facts = node.status.recent_facts
+        self.facts_of = node.status.facts_of
 
 
 class Rounds:
     """A node's poller of the main daemons under its released method names."""
 
     def __init__(self, node: Node) -> None:
-        self.run, self.recent = (
-            find_component(node, DaemonPoller).run,
-            find_component(node, DaemonClients).recent,
-        )
+        self.run = find_component(node, DaemonPoller).run
+        self.recent = find_component(node, DaemonClients).recent
 
 
 async def keep_run_folder(node: Node, own: Instance, config_file: Path) -> None:  # noqa: ARG001
@@ -88,8 +87,10 @@ class _SupervisedAlone:
     """The component of one auxiliary daemon, with a supervisor of its own."""
 
     def __init__(self, children: Children, component: Component) -> None:
-        self._children, self._component = children, component
-        self.counters, self.close = component.counters, children.close
+        self._children = children
+        self._component = component
+        self.counters = component.counters
+        self.close = children.close
 
     async def run(self) -> None:
         """Keep the daemon running until cancelled."""

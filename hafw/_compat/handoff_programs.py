@@ -36,13 +36,16 @@ _LEN, _PACKET_TYPE, _MARK, _TAGGED, _PRIORITY, _IFINDEX, _DATA, _DATA_END = (
 _LOOKUP, _UPDATE, _STORE_BYTES, _REDIRECT, _LOAD_BYTES, _PULL, _PUSH, _COARSE_NS = (
     1, 2, 9, 23, 26, 39, 87, 160,
 )  # fmt: skip
-_NEXT, _DROP = -1, 2
+_NEXT = -1
+_DROP = 2
 _BULK = 2
 """TC_PRIO_BULK: the last band of a queue that has bands. Heartbeats and deltas have the first."""
-_KEY, _SCRATCH = -40, -56
+_KEY = -40
+_SCRATCH = -56
 _HEADERS_BYTES_MAX = 256
 _EXTENSIONS_MAX = 3
-_FRAGMENT, _OPTIONS = 44, (0, 43, 60)
+_FRAGMENT = 44
+_OPTIONS = (0, 43, 60)
 _REPORT_EVERY_MAX = 1 << 16
 
 
@@ -113,7 +116,8 @@ def dispatch_program(
 
 def _parse(maps: Maps, turn: str, short: str, *, ipv4: bool) -> _Code:
     """Emit instructions that put the packet's tuple on the stack and its lookup result in r0."""
-    four, six = f"{turn} 4", f"{turn} 6"
+    four = f"{turn} 4"
+    six = f"{turn} 6"
     code: _Code = [
         a.load32(_AT, _SKB, _DATA), a.load32(_END, _SKB, _DATA_END), a.mov_imm(_STOP, 0),
         *_needs(14 + 20, short),
@@ -134,7 +138,8 @@ def _parse(maps: Maps, turn: str, short: str, *, ipv4: bool) -> _Code:
     code += [a.Label(six), *_needs(40, short), *_copy(8, 32, 8)]
     code += [a.load8(_R2, _AT, 6), a.add_imm(_AT, 40)]
     for number in range(_EXTENSIONS_MAX):
-        options, skip = f"{six} options {number}", f"{six} skip {number}"
+        options = f"{six} options {number}"
+        skip = f"{six} skip {number}"
         code += [
             *_needs(8, short),
             *(a.jump_equal(_R2, kind, options) for kind in _OPTIONS),
@@ -179,7 +184,8 @@ def _transport(maps: Maps, family: int, name: str, short: str) -> _Code:
 
 def _known(maps: Maps, address: bytes) -> _Code:
     """Emit instructions that count a packet of a known flow and send it to the owner."""
-    slot, owner = _AT, _END
+    slot = _AT
+    owner = _END
     return [
         a.load32(slot, _R0, 0), a.and_imm(slot, FLOWS_MAX - 1), a.shift_left(slot, 3),
         *a.load_map_value(_R2, maps.page, SLOTS), a.add_reg(_R2, slot),

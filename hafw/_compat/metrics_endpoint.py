@@ -40,7 +40,8 @@ class Endpoint:
 
     async def _serve_client(self, client: socket.socket) -> None:
         """Read one HTTP request from a client and send the response, within `CLIENT_S`."""
-        loop, request = asyncio.get_running_loop(), b""
+        loop = asyncio.get_running_loop()
+        request = b""
         with suppress(OSError):
             async with asyncio.timeout(CLIENT_S):
                 for _ in range(_READS_MAX):
@@ -53,11 +54,14 @@ class Endpoint:
         """Return the HTTP response to a request: the metrics page, 404 or 405."""
         method, target, *_ = *request.split(b" ", 2), b""
         if method not in (b"GET", b"HEAD"):
-            status, body = "405 Method Not Allowed\r\nAllow: GET, HEAD", b"GET /metrics\n"
+            status = "405 Method Not Allowed\r\nAllow: GET, HEAD"
+            body = b"GET /metrics\n"
         elif target.partition(b"?")[0] != b"/metrics":
-            status, body = "404 Not Found", b"hafw's metrics are at /metrics\n"
+            status = "404 Not Found"
+            body = b"hafw's metrics are at /metrics\n"
         else:
-            status, body = "200 OK", await self._page()
+            status = "200 OK"
+            body = await self._page()
         head = (
             f"HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\n"
             f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"

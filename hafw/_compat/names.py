@@ -16,7 +16,8 @@ def named(config: ClusterConfig, text: str, *, by: str = "") -> str:
     groups = {group.index: name for name, group in config.groups.items()}
 
     def name(found: re.Match[str]) -> str:
-        kind, numbers = found[1], [int(number) for number in found[2].split(", ")]
+        kind = found[1]
+        numbers = [int(number) for number in found[2].split(", ")]
         if kind == "group":
             return f"group {', '.join(groups.get(index, str(index)) for index in numbers)}"
         known = {node.id for node in config.nodes.values()}

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 
-FAILURE, LOOK = "failure", "look"
+FAILURE = "failure"
+LOOK = "look"
 
 _LOOK: tuple[tuple[str, str], ...] = (
     (r"\(\d+ s ago(, \d+ times by now)?\)$", ""),  # hafwd has mended it.

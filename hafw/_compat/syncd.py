@@ -63,7 +63,8 @@ def _report_newer_epochs(
         stopped = process(item, now=now)
         while stopped is not None:
             superseded(stopped.newer)
-            previous, stopped = stopped, process(stopped.rest, now=now)
+            previous = stopped
+            stopped = process(stopped.rest, now=now)
             if stopped == previous:
                 break  # The callback has not updated the epoch.
         return stopped

@@ -13,7 +13,8 @@ from hafw.config.model import ClusterConfig
 from hafw.kernel.sysctl import Sysctl
 from hafw.paths import NodePaths
 
-DAEMON, REPORT_FILE = "acctd", "acctd.report"
+DAEMON = "acctd"
+REPORT_FILE = "acctd.report"
 STOP_S = 3.0
 """The time that a stopping daemon may spend on recording the open flows."""
 SYSCTLS = (

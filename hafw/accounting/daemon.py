@@ -74,7 +74,9 @@ class Acctd:
             raise RefusedError("cluster.yaml has no section `accounting`")
         node = paths.node
         self._destroy_events = DestroyEventSocket() if config.flows else None
-        self._cluster, self._config, self._paths = cluster, config, paths
+        self._cluster = cluster
+        self._config = config
+        self._paths = paths
         self._log = configure_logs(contract.DAEMON, node)
         before = contract.read_report(paths)
         self._counters = Counter(dict.fromkeys(COUNTERS, 0) | before.counters)
@@ -99,7 +101,8 @@ class Acctd:
         self._groups: dict[int, NflogSocket] = {}
         # Mapping the gate's BPF map requires write access, so only the root helper does it.
         self._gate: GateReader | None = None
-        self._read_gate, self._open_gate = AsRoot(self._open_groups), AsRoot(self._reopen_gate)
+        self._read_gate = AsRoot(self._open_groups)
+        self._open_gate = AsRoot(self._reopen_gate)
         self._fast_flows: FastFlows | None = None
         self._open_fast_counts = AsRoot(self._open_fast_program)
         self._store_report = AsRoot(self._write_report)
@@ -188,7 +191,8 @@ class Acctd:
 
     def _reopen_gate(self) -> None:
         """Open the gate's map again, because it may have been replaced."""
-        old, self._gate = self._gate, GateReader.open(self._paths)
+        old = self._gate
+        self._gate = GateReader.open(self._paths)
         if old is not None:
             old.close()
 
@@ -200,7 +204,8 @@ class Acctd:
     def _reopen_fast_flows(self) -> None:
         """Use the fast path's newest program. The last one is kept, for its saved counts."""
         if (fd := self._open_fast_counts()) is not None:
-            old, self._fast_flows = self._fast_flows, FastFlows(fd)
+            old = self._fast_flows
+            self._fast_flows = FastFlows(fd)
             self._reader.take_fast = partial(self._fast_flows.counts, reset=True)
             if old is not None:
                 old.close()
@@ -241,7 +246,8 @@ class Acctd:
         """Do the work of each second: reconcile, start a due interim pass, flush files, and
         report.
         """
-        now, each_s = time.monotonic(), self._config.interim_s
+        now = time.monotonic()
+        each_s = self._config.interim_s
         alarms = list(self._reconcile(own))
         if each_s and self._interim is None and now >= self._interim_at:
             self._interim_at = now + each_s
@@ -255,8 +261,10 @@ class Acctd:
         report = self._report
         if alarms != report.conditions:
             self._log.warning("accounting_alarms_changed", alarms=sentences(alarms))
-        report.at, report.counters = now, dict(self._counters)
-        report.alarms, report.conditions = sentences(alarms), alarms
+        report.at = now
+        report.counters = dict(self._counters)
+        report.alarms = sentences(alarms)
+        report.conditions = alarms
         report.notes = self._names.notes
         report.last_pass = self._reader.parts.last_pass
         with suppress(StateError, OSError):

@@ -24,7 +24,8 @@ may be on the same disk.
 VERSION = 1
 LOG_GROUP = "adm"
 """The group that may read logs on Debian. It gets a directory that hafw creates."""
-_FILE_MODE, _DIRECTORY_MODE = 0o640, 0o750
+_FILE_MODE = 0o640
+_DIRECTORY_MODE = 0o750
 _FLAGS = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_NONBLOCK
 _lines = msgspec.json.Encoder().encode_lines
 
@@ -37,11 +38,15 @@ class JsonLinesFile:
     """
 
     def __init__(self, path: Path, node: str, bytes_max: int, files: int) -> None:
-        self._path, self._node, self._bytes_max, self._files = path, node, bytes_max, files
+        self._path = path
+        self._node = node
+        self._bytes_max = bytes_max
+        self._files = files
         self._fd = -1
         self._unreported_losses: Counter[str] = Counter()
         self._notices: list[dict[str, object]] = []
-        self._open_file, self._shift_files = AsRoot(self._open_current), AsRoot(self._shift)
+        self._open_file = AsRoot(self._open_current)
+        self._shift_files = AsRoot(self._shift)
         self.condition: Condition | None = None
 
     def notice(self, kind: str, **facts: object) -> None:
@@ -72,7 +77,9 @@ class JsonLinesFile:
             )
             self.left_out(len(records), "file")
             return len(records)
-        self._notices, self._unreported_losses, self.condition = [], Counter(), None
+        self._notices = []
+        self._unreported_losses = Counter()
+        self.condition = None
         return 0
 
     def close(self) -> None:
@@ -85,7 +92,8 @@ class JsonLinesFile:
 
     def _close(self) -> None:
         """Start writeback and close the file descriptor, if it is open."""
-        fd, self._fd = self._fd, -1
+        fd = self._fd
+        self._fd = -1
         if fd >= 0:
             # Starting writeback now keeps another process's fsync from waiting for our dirty
             # pages.

@@ -119,12 +119,14 @@ class FlowAccountingRecord(msgspec.Struct, tag="flow", tag_field="kind", gc=Fals
 def format_flows(flows: list[FlowAccountingRecord]) -> list[FlowAccountingRecord]:
     """Convert the flows' addresses and protocols to text in place, and remove their marks."""
     for flow in flows:
-        src, dst = flow.src, flow.dst
+        src = flow.src
+        dst = flow.dst
         family = AF_INET if len(src) == 4 else AF_INET6
         flow.src, flow.dst = inet_ntop(family, src), inet_ntop(family, dst)
         flow.nat_src = flow.src if flow.nat_src == src else inet_ntop(family, flow.nat_src)
         flow.nat_dst = flow.dst if flow.nat_dst == dst else inet_ntop(family, flow.nat_dst)
-        flow.protocol, flow.mark = PROTOCOL_NAMES[flow.protocol], msgspec.UNSET
+        flow.protocol = PROTOCOL_NAMES[flow.protocol]
+        flow.mark = msgspec.UNSET
     return flows
 
 
@@ -161,7 +163,9 @@ class _MessageDecoder:
         """Parse a message with a new layout, and cache the structs that recognize and unpack
         it.
         """
-        heads, values, names = "=", "!", []
+        heads = "="
+        values = "!"
+        names = []
         for path, at, length in _walk(message, ATTRIBUTES_AT, len(message), ()):
             heads += f"{at - struct.calcsize(heads)}xI"
             if name := _NAMES.get(path):
@@ -172,7 +176,8 @@ class _MessageDecoder:
             names.index(name) if name in names else name.endswith(("packets", "bytes")) - 2
             for name in _VALUES
         ]
-        heads_of, values_of = struct.Struct(heads).unpack_from, struct.Struct(values).unpack_from
+        heads_of = struct.Struct(heads).unpack_from
+        values_of = struct.Struct(values).unpack_from
         layout = heads_of, heads_of(message), values_of, itemgetter(*places)
         self._by_length[len(message)].append(layout)
 
@@ -250,7 +255,9 @@ class FlowReader:
         rule_of: Callable[[int, int], str | None],
         counters: Counter[str],
     ) -> None:
-        self._node, self._rule_of, self._counters = node, rule_of, counters
+        self._node = node
+        self._rule_of = rule_of
+        self._counters = counters
         self._read = _MessageDecoder().read
         self.parts = InterimStartTimes()
         self.take_fast: Callable[[Tuple], FastCounts] | None = None
@@ -286,7 +293,8 @@ class FlowReader:
         `held` holds the indexes of this node's groups. It is None for interim records, whose
         entries continue.
         """
-        records, ended = [], 0
+        records = []
+        ended = 0
         for message in messages:
             values = self._read(message)
             (src, dst, nat_src, nat_dst, protocol, mark, start, packets, replies, octets,
@@ -302,8 +310,10 @@ class FlowReader:
             ):
                 family = AF_INET if len(src) == 4 else AF_INET6
                 fast = self.take_fast(Tuple(family, protocol, src, dst, sport, dport))
-                packets, replies = packets + fast.packets, replies + fast.reply_packets
-                octets, reply_octets = octets + fast.octets, reply_octets + fast.reply_octets
+                packets = packets + fast.packets
+                replies = replies + fast.reply_packets
+                octets = octets + fast.octets
+                reply_octets = reply_octets + fast.reply_octets
             if held is None:
                 ends = False
             elif not group or (
@@ -323,7 +333,8 @@ class FlowReader:
             if packets is None:
                 self._counters["uncounted"] += 1
             ended += ends
-            since, until = start, stop or now_ns
+            since = start
+            until = stop or now_ns
             if start and mark & MARK_MASK:
                 key = hash((start, src, dst, sport))
                 since = self.parts.take(key, start, until, goes_on=held is None)

@@ -30,7 +30,8 @@ CACHED_ROUTES_MAX = 1 << 16
 _UPLINK_SHIFT, _UPLINK_ID_MAX = 8, 0x7F
 """Where a ct mark holds the flow's uplink (`hafw.policy.schema.marks`)."""
 _HEADER = struct.Struct("!HHIII")
-_REVERSE, _REVERSE_ENTERPRISE = 0x8000, 29305
+_REVERSE = 0x8000
+_REVERSE_ENTERPRISE = 29305
 _RULE = 335  # selectorName, of variable length
 _ACTIVE_TIMEOUT = 2
 """The flowEndReason of an interim record. The next value is "end of flow detected"."""
@@ -133,9 +134,13 @@ def data_sets(
     `towards` returns the index of the interface that leads to an address, given the ct mark."""
     records: dict[int, list[bytes]] = {4: [], 16: []}
     for f in flows:
-        size, rule, mark = len(f.src), _encode_rule_name(f.rule), f.mark or 0
-        pack, add = _PACK[size, biflow], records[size].append
-        ingress, egress = towards(f.src, mark), towards(f.nat_dst, mark)
+        size = len(f.src)
+        rule = _encode_rule_name(f.rule)
+        mark = f.mark or 0
+        pack = _PACK[size, biflow]
+        add = records[size].append
+        ingress = towards(f.src, mark)
+        egress = towards(f.nat_dst, mark)
         both = f.protocol, f.start_ms or f.end_ms, f.end_ms, _ACTIVE_TIMEOUT + f.flows
         replies = f.reply_packets or 0, f.reply_bytes or 0
         if biflow or f.packets or f.flows:
@@ -166,11 +171,13 @@ class IpfixExporter:
     """
 
     def __init__(self, collector: Collector, domain: int) -> None:
-        self._collector, self._domain = collector, domain
+        self._collector = collector
+        self._domain = domain
         self.biflow = collector.biflow
         self._socket: socket.socket | None = None
         self._sequence = self._last = self._lost = self._error_free_ticks = 0
-        self._templates_due, self._paused = True, False
+        self._templates_due = True
+        self._paused = False
         self.condition: Condition | None = None
 
     def send(self, data_set: bytes, records: int) -> None:
@@ -200,10 +207,12 @@ class IpfixExporter:
         self._error_free_ticks = 0 if self._paused else self._error_free_ticks + 1
         if self._error_free_ticks >= RECOVERY_TICKS:
             self.condition = None
-        self._templates_due, self._paused = True, False
+        self._templates_due = True
+        self._paused = False
         if self.condition:  # A node without flows must also find out that the collector is back.
             self.send(_TEMPLATES[self.biflow], 0)
-        lost, self._lost = self._lost, 0
+        lost = self._lost
+        self._lost = 0
         return lost
 
     def close(self) -> None:
@@ -215,7 +224,8 @@ class IpfixExporter:
     def _send(self, content: bytes) -> None:
         """Send one IPFIX message, connecting the socket first if necessary. Raises OSError."""
         if self._socket is None:
-            address, port = self._collector.address, self._collector.port
+            address = self._collector.address
+            port = self._collector.port
             family, *_, where = socket.getaddrinfo(str(address).encode(), port)[0]
             self._socket = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
             self._socket.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, 4 << 20)
@@ -232,7 +242,8 @@ class IpfixExporter:
         if code not in (errno.EAGAIN, errno.ENOBUFS):
             why = os.strerror(code).lower()
             # The error refers to the last datagram.
-            self._lost, self._last = self._lost + self._last, 0
+            self._lost = self._lost + self._last
+            self._last = 0
             self.close()
         self._paused = True
         self.condition = services.COLLECTOR_UNREACHABLE(

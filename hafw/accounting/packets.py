@@ -18,7 +18,8 @@ from hafw.kernel import uapi
 from hafw.kernel.netlink import text
 
 _WITH_PORTS = (6, 17, 33, 132, 136)
-_EXTENSIONS, _FRAGMENT = (0, 43, 44, 60), 44
+_EXTENSIONS = (0, 43, 44, 60)
+_FRAGMENT = 44
 _TCP_FLAGS = ("fin", "syn", "rst", "psh", "ack", "urg")
 
 
@@ -52,7 +53,8 @@ def read_packet(
     now_ns: int,
 ) -> LoggedPacket:
     """Build the record of a logged packet from the attributes (`said`) of its NFLOG message."""
-    prefix, mac = text(said.get(uapi.NFULA_PREFIX, b"")), said.get(uapi.NFULA_HWADDR, b"")
+    prefix = text(said.get(uapi.NFULA_PREFIX, b""))
+    mac = said.get(uapi.NFULA_HWADDR, b"")
     in_device, out_device = (
         device_of(int.from_bytes(said[k])) if k in said else None
         for k in (uapi.NFULA_IFINDEX_INDEV, uapi.NFULA_IFINDEX_OUTDEV)
@@ -71,17 +73,23 @@ def _parse_headers(record: LoggedPacket, packet: bytes) -> None:
     """Fill in a record's addresses, protocol, ports and TCP flags from the raw IP packet."""
     if packet[0] >> 4 == 4:
         record.bytes, offset, protocol, src, dst = struct.unpack_from("!2xH2xHxB2x4s4s", packet)
-        family, at, offset = AF_INET, (packet[0] & 15) * 4, offset & 0x1FFF
+        family = AF_INET
+        at = (packet[0] & 15) * 4
+        offset = offset & 0x1FFF
     elif packet[0] >> 4 == 6:
         length, protocol, src, dst = struct.unpack_from("!4xHBx16s16s", packet)
-        family, at, offset, record.bytes = AF_INET6, 40, 0, 40 + length
+        family = AF_INET6
+        at = 40
+        offset = 0
+        record.bytes = 40 + length
     else:
         return
     record.src, record.dst = inet_ntop(family, src), inet_ntop(family, dst)
     while family == AF_INET6 and protocol in _EXTENSIONS and not offset:
         following, length, word = struct.unpack_from("!BBH", packet, at)
         offset, length = (word >> 3, 0) if protocol == _FRAGMENT else (0, length)
-        protocol, at = following, at + 8 + 8 * length
+        protocol = following
+        at = at + 8 + 8 * length
     record.protocol = PROTOCOL_NAMES[protocol]
     if offset:
         return

@@ -26,7 +26,8 @@ LOG_QUEUE_BYTES = 4 << 20
 EVENTS_PER_BATCH = 1000
 _CT_NEW = CTNETLINK | uapi.IPCTNL_MSG_CT_NEW
 _KEY_ATTRIBUTES = (uapi.CTA_TUPLE_ORIG, uapi.CTA_TUPLE_REPLY, uapi.CTA_ZONE)
-_COPY_BYTES, _LOG_DELAY_CENTISECONDS = 256, 1
+_COPY_BYTES = 256
+_LOG_DELAY_CENTISECONDS = 1
 
 
 def netfilter_socket(queue_bytes: int = 4 << 20) -> socket.socket:
@@ -50,8 +51,14 @@ def _replica_filter() -> bytes:
 
     This keeps replicas from waking a BACKUP node. See `sync.conntrack.event_filter`.
     """
-    load, load_x, number, number_x, to_x, equals = 0x20, 0x40, 0x00, 0x01, 0x07, 0x15
-    find, find_inside = (load, "", "", 0xFFFFF00C), (load, "", "", 0xFFFFF010)
+    load = 0x20
+    load_x = 0x40
+    number = 0x00
+    number_x = 0x01
+    to_x = 0x07
+    equals = 0x15
+    find = (load, "", "", 0xFFFFF00C)
+    find_inside = (load, "", "", 0xFFFFF010)
     lines: list[Line | str] = [(load, "", "", 12), (equals, "", "pass", int.from_bytes(BY_SYNCD))]
     for counters, if_none in ((uapi.CTA_COUNTERS_ORIG, ""), (uapi.CTA_COUNTERS_REPLY, "drop")):
         lines += [(number, "", "", ATTRIBUTES_AT), (number_x, "", "", counters), find]
@@ -78,7 +85,8 @@ class DestroyEventSocket:
     def take_lost(self) -> int:
         """Return the number of events that the kernel has dropped since the last call."""
         meminfo = self.socket.getsockopt(socket.SOL_SOCKET, uapi.SO_MEMINFO, 36)
-        before, self._dropped = self._dropped, struct.unpack("=9I", meminfo)[8]
+        before = self._dropped
+        self._dropped = struct.unpack("=9I", meminfo)[8]
         return (self._dropped - before) % (1 << 32)
 
 
@@ -90,7 +98,8 @@ def read_and_reset_counters(has_news: Callable[[bytes], bool]) -> Iterator[list[
     """
     with netfilter_socket() as dump, netfilter_socket() as requester:
         dump.settimeout(5)
-        get, get_and_zero = uapi.IPCTNL_MSG_CT_GET, uapi.IPCTNL_MSG_CT_GET_CTRZERO
+        get = uapi.IPCTNL_MSG_CT_GET
+        get_and_zero = uapi.IPCTNL_MSG_CT_GET_CTRZERO
         dumped = netlink.dump_datagrams(
             dump, CTNETLINK | get, netlink.nfgenmsg(), check_done=False
         )
@@ -152,5 +161,6 @@ class NflogSocket:
         """Return the number of packets lost since the last call. A loss shows with the next
         packet.
         """
-        lost, self._lost = self._lost, 0
+        lost = self._lost
+        self._lost = 0
         return lost

@@ -33,7 +33,8 @@ def node_methods(cluster: ClusterConfig, node_name: str) -> dict[str, Attraction
 
 def group_interfaces(cluster: ClusterConfig, node_name: str) -> list[GroupInterface]:
     """Return the interfaces that hafw creates on a node, sorted by group and segment."""
-    node, methods = cluster.nodes[node_name], node_methods(cluster, node_name).values()
+    node = cluster.nodes[node_name]
+    methods = node_methods(cluster, node_name).values()
     found = [interface for method in methods for interface in method.interfaces(node)]
     return sorted(found, key=lambda interface: (interface.group, interface.segment))
 

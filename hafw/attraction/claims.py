@@ -28,16 +28,32 @@ RANGES_MAX = 48
 """The most address ranges in a socket filter, whose jumps reach only 255 instructions."""
 
 _VIRTUAL_PREFIX = bytes.fromhex("00005e0001")
-_ETH_BYTES, _IPV4_BYTES, _IPV6_BYTES = 14, 20, 40
-_ETH_IPV4, _ETH_ARP, _ETH_IPV6 = 0x0800, 0x0806, 0x86DD
+_ETH_BYTES = 14
+_IPV4_BYTES = 20
+_IPV6_BYTES = 40
+_ETH_IPV4 = 0x0800
+_ETH_ARP = 0x0806
+_ETH_IPV6 = 0x86DD
 _ARP_FOR_IPV4 = struct.pack("!HHBB", 1, _ETH_IPV4, 6, 4)
-_ICMPV6, _VRRP, _SOLICITATION, _ADVERTISEMENT = 58, 112, 135, 136
-_SOURCE_LINK_LAYER, _TARGET_LINK_LAYER = 1, 2
+_ICMPV6 = 58
+_VRRP = 112
+_SOLICITATION = 135
+_ADVERTISEMENT = 136
+_SOURCE_LINK_LAYER = 1
+_TARGET_LINK_LAYER = 2
 _ON_LINK_HOPS = 255
-_CARP_BYTES, _CARP_AUTH_WORDS = 36, 7
+_CARP_BYTES = 36
+_CARP_AUTH_WORDS = 7
 
-_LD_WORD, _LD_HALF, _LD_BYTE, _LD_BYTE_AT_X, _LDX_IP_HEADER = 0x20, 0x28, 0x30, 0x50, 0xB1
-_AND, _JEQ, _JGT, _JGE = 0x54, 0x15, 0x25, 0x35
+_LD_WORD = 0x20
+_LD_HALF = 0x28
+_LD_BYTE = 0x30
+_LD_BYTE_AT_X = 0x50
+_LDX_IP_HEADER = 0xB1
+_AND = 0x54
+_JEQ = 0x15
+_JGT = 0x25
+_JGE = 0x35
 _VLAN_TAG, _VLAN_TAG_PRESENT = 0xFFFFF000 + 44, 0xFFFFF000 + 48
 """SKF_AD_VLAN_TAG and SKF_AD_VLAN_TAG_PRESENT of linux/filter.h."""
 
@@ -73,7 +89,8 @@ def vrid_of(mac: str) -> int:
 
 def parse_claim(frame: bytes) -> Claim | None:
     """Return the claim in an Ethernet frame, or None if it is malformed or claims nothing."""
-    ethertype, packet = int.from_bytes(frame[12:_ETH_BYTES]), frame[_ETH_BYTES:]
+    ethertype = int.from_bytes(frame[12:_ETH_BYTES])
+    packet = frame[_ETH_BYTES:]
     claim: Claim | None = None
     if ethertype == _ETH_ARP and packet.startswith(_ARP_FOR_IPV4) and len(packet) >= 28:
         claim = AddressClaim(IPv4Address(packet[14:18]), packet[8:14].hex(":"))
@@ -86,7 +103,8 @@ def parse_claim(frame: bytes) -> Claim | None:
             claim = _parse_advertisement(packet[header_bytes:length], source, frame[6:12])
     elif ethertype == _ETH_IPV6 and len(packet) >= _IPV6_BYTES and packet[0] >> 4 == 6:
         length, protocol, hops = struct.unpack_from("!4xHBB", packet)
-        sender, body = IPv6Address(packet[8:24]), packet[_IPV6_BYTES:][:length]
+        sender = IPv6Address(packet[8:24])
+        body = packet[_IPV6_BYTES:][:length]
         if (protocol, hops) == (_VRRP, _ON_LINK_HOPS):
             claim = _parse_advertisement(body, sender, frame[6:12])
         elif (protocol, hops) == (_ICMPV6, _ON_LINK_HOPS):

@@ -114,7 +114,8 @@ class ConflictDetector:
             group for (group, _), since in self._held_since.items() if now - since >= SETTLE_S
         )
         if judged != self.judged:
-            self.judged, self._probe_at = judged, now
+            self.judged = judged
+            self._probe_at = now
             self._to_probe.clear()
         self._conflicts = {
             key: conflict

@@ -19,7 +19,8 @@ from hafw.config.model import ClusterConfig, NodeConfig
 
 RELAY_DEVICE = "hafw-relay"
 """The VXLAN interface through which gateways pass packets to a group's holder."""
-_KIND, _MODE = "macvlan", "private"
+_KIND = "macvlan"
+_MODE = "private"
 
 
 def internal_mac(group_index: int, segment: str) -> str:
@@ -36,7 +37,8 @@ class Routed:
     """The `AttractionMethod` of a group that has a routed segment."""
 
     def __init__(self, name: str, cluster: ClusterConfig) -> None:
-        self._name, self._group = name, cluster.groups[name]
+        self._name = name
+        self._group = cluster.groups[name]
         self._routed = cluster.routed_segments_of(self._group)
         vips = {at: vips for at, vips in self._group.vips.items() if at not in self._routed}
         self._ethernet = VirtualMac(name, self._group.model_copy(update={"vips": vips}))

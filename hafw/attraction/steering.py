@@ -59,7 +59,8 @@ class Steering:
 
     def __init__(self, cluster: ClusterConfig) -> None:
         self._cluster = cluster
-        groups, shards = cluster.groups, cluster.shards
+        groups = cluster.groups
+        shards = cluster.shards
         self._names = {group.index: name for name, group in groups.items()}
         self.buckets = bucket_table([groups[at].index for at in shards.groups] if shards else [])
         self.uses: dict[IPv4Network | IPv6Network, tuple[AddressUse, int]] = {

@@ -26,20 +26,27 @@ from cluster.checksum import checksum
 from hafw.attraction.model import GroupInterface, Ingress, eui64_link_local
 from hafw.config.model import GroupConfig, NodeConfig
 
-_KIND, _MODE = "macvlan", "private"
+_KIND = "macvlan"
+_MODE = "private"
 _NAME_PATTERN = r"^hv\d{1,3}-[a-z][a-z0-9]{0,7}$"
 _MAC_PREFIX = "00:00:5e:00:01:"
 
 _BROADCAST = b"\xff" * 6
 _ALL_NODES = IPv6Address("ff02::1")
 _ALL_NODES_MAC = bytes.fromhex("333300000001")
-_ETH_ARP, _ETH_IPV6 = 0x0806, 0x86DD
-_ICMPV6, _NA_TYPE, _TARGET_LINK_LAYER = 58, 136, 2
-_NA_ROUTER, _NA_OVERRIDE = 0x8000_0000, 0x2000_0000
+_ETH_ARP = 0x0806
+_ETH_IPV6 = 0x86DD
+_ICMPV6 = 58
+_NA_TYPE = 136
+_TARGET_LINK_LAYER = 2
+_NA_ROUTER = 0x8000_0000
+_NA_OVERRIDE = 0x2000_0000
 _ALL_MLDV2_ROUTERS = IPv6Address("ff02::16")
 _SOLICITED_NODE = int(IPv6Address("ff02::1:ff00:0"))
 _HOP_BY_HOP = 0
-_REPORT_V1, _REPORT_V2, _TO_EXCLUDE = 131, 143, 4
+_REPORT_V1 = 131
+_REPORT_V2 = 143
+_TO_EXCLUDE = 4
 _ROUTER_ALERT = bytes((_ICMPV6, 0, 5, 2, 0, 0, 1, 0))
 """Hop-by-hop header of 8 bytes: next header, length, router alert for MLD (RFC 2711), PadN."""
 GROUPS_PER_REPORT = 60
@@ -50,7 +57,8 @@ class VirtualMac:
     """The `AttractionMethod` of a group that has a VRID."""
 
     def __init__(self, name: str, group: GroupConfig) -> None:
-        self._name, self._group = name, group
+        self._name = name
+        self._group = group
 
     @staticmethod
     def created(name: str, kind: str, mac: str) -> bool:
@@ -65,9 +73,11 @@ class VirtualMac:
 
     def ingress(self, node: NodeConfig) -> dict[str, Ingress]:
         """Return where packets arrive: on the macvlans, and on the `own_next_hop` segments."""
-        group, found = self._group, {}
+        group = self._group
+        found = {}
         for segment in group.segments:
-            own, vips = node.segments[segment].device, group.vips.get(segment, [])
+            own = node.segments[segment].device
+            vips = group.vips.get(segment, [])
             next_hop = segment in group.own_next_hop
             # An IP version without a VIP needs no address, and IPv6 addresses are easily lost.
             families = group.families if next_hop else frozenset(vip.version for vip in vips)

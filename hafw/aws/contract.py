@@ -14,7 +14,8 @@ from hafw.conditions.model import accept
 from hafw.config.model import ClusterConfig
 from hafw.paths import NodePaths
 
-DAEMON, REPORT_FILE = "awsd", "awsd.report"
+DAEMON = "awsd"
+REPORT_FILE = "awsd.report"
 PEER_FILE = "awsd.peer"
 """In two-node mode, hafwd stores here the monotonic time at which the peer was last reachable."""
 _CODES = frozenset(codes_of(aws))

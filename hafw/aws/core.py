@@ -47,7 +47,8 @@ DISTRUST_S = 300.0
 """How long a former holder stays unable after writes have failed that its dry runs allow."""
 NOT_MOVED_S = 10.0
 """How long a target may point elsewhere before the holder reports it."""
-WRITES_IN_FLIGHT_MAX, DRY_RUNS_IN_FLIGHT_MAX = 32, 2
+WRITES_IN_FLIGHT_MAX = 32
+DRY_RUNS_IN_FLIGHT_MAX = 2
 WRITES_ALONE_MAX = 3
 """In two-node mode, how often a new holder writes a target while its peer is silent."""
 SAME_CODE_MAX = 4
@@ -109,7 +110,8 @@ class AwsReconciler:
     """The state of one group's routes and Elastic IPs. `jitter` returns a number from 0 to 1."""
 
     def __init__(self, plan: AwsPlan, jitter: Callable[[], float]) -> None:
-        self._plan, self._jitter = plan, jitter
+        self._plan = plan
+        self._jitter = jitter
         self.counters = dict.fromkeys(("calls", "failures", "throttled", "writes", "fenced"), 0)
         self._targets: dict[Describe, list[Target]] = {
             Describe.ADDRESSES: [*plan.addresses],
@@ -154,7 +156,8 @@ class AwsReconciler:
         calls = []
         for call, schedule in self._waiting():
             if schedule.due <= now:
-                schedule.in_flight, schedule.began = True, now
+                schedule.in_flight = True
+                schedule.began = now
                 calls.append(call)
         self.counters["calls"] += len(calls)
         return calls
@@ -189,7 +192,8 @@ class AwsReconciler:
 
     def _point(self, target: Target, term: int) -> Point | None:
         """Return the call that points a target here, or None if it cannot be made."""
-        eni, pointer = self._interfaces.get(target.device), self._pointers.get(target)
+        eni = self._interfaces.get(target.device)
+        pointer = self._pointers.get(target)
         if eni is None or pointer is None:
             return None
         if isinstance(target, ElasticIp) and target.private not in eni.secondary:
@@ -212,7 +216,9 @@ class AwsReconciler:
         """Begin or end a term. A daemon that starts on the ACTIVE node reads before it writes."""
         takes_over = bool(term) and self._term is not None
         self._reschedule_dry_runs(now)
-        self._term, self._term_began, self._watch_until = term, now, now + WATCH_S
+        self._term = term
+        self._term_began = now
+        self._watch_until = now + WATCH_S
         for target, move in self._moves.items():
             self._moves[target] = _Move(
                 _Schedule(in_flight=move.write.in_flight),
@@ -235,7 +241,8 @@ class AwsReconciler:
             failure = move.write.failure
             if failure and failure.trouble is Trouble.OTHER and not failing:
                 schedule = self._dry_runs.setdefault(target, _Schedule(checked_at=now))
-                schedule.failure, schedule.due = failure, now + DISTRUST_S
+                schedule.failure = failure
+                schedule.due = now + DISTRUST_S
 
     def _record(
         self, schedule: _Schedule, result: Ec2Answer | Ec2Failure, now: float, pause_s: float
@@ -243,7 +250,8 @@ class AwsReconciler:
         """Note a result, and schedule the next call: after `pause_s`, or after a back-off."""
         schedule.in_flight = False
         if isinstance(result, Ec2Answer):
-            schedule.failures, schedule.failure = 0, None
+            schedule.failures = 0
+            schedule.failure = None
         else:
             self.counters["fenced" if result.trouble is Trouble.FENCED else "failures"] += 1
             self.counters["throttled"] += result.trouble is Trouble.THROTTLED
@@ -265,7 +273,8 @@ class AwsReconciler:
         elif isinstance(result, Ec2Failure):
             move.write.due = min(move.write.due, now + WRITE_RETRY_S_MAX)
         else:
-            move.needed_since, move.written_at = None, now
+            move.needed_since = None
+            move.written_at = now
             move.writes += 1
             move.unconfirmed += 1
 
@@ -294,11 +303,13 @@ class AwsReconciler:
         elif move.needed_since is None:
             move.needed_since = now
             if move.wrong_since is None:
-                move.wrong_since, self._watch_until = now, now + WATCH_S
+                move.wrong_since = now
+                self._watch_until = now + WATCH_S
 
     def _points_here(self, target: Target) -> bool:
         """Return True if the last read has shown a target pointing at this node."""
-        eni, pointer = self._interfaces.get(target.device), self._pointers.get(target)
+        eni = self._interfaces.get(target.device)
+        pointer = self._pointers.get(target)
         if eni is None or pointer is None or pointer.to != eni.id:
             return False
         return isinstance(target, VpcRoute) or pointer.private == target.private
@@ -343,7 +354,8 @@ class AwsReconciler:
 
     def _call_conditions(self) -> Iterator[Condition]:
         """Yield each missing permission, and one example of each other kind of failure."""
-        group, troubles = self._plan.group, set()
+        group = self._plan.group
+        troubles = set()
         for subject, failure in self._failures():
             action = action_of(subject)
             if failure.trouble is Trouble.DENIED:
@@ -358,7 +370,8 @@ class AwsReconciler:
 
     def _interface_conditions(self) -> Iterator[Condition]:
         """Yield the settings of this node's interfaces that would break the group's traffic."""
-        group, region = self._plan.group, self._plan.region
+        group = self._plan.group
+        region = self._plan.region
         for device, eni in self._interfaces.items():
             if eni is None:
                 yield aws.NO_INTERFACE(group=group, region=region, interface=device)
@@ -377,7 +390,8 @@ class AwsReconciler:
         group = self._plan.group
         if missing := [target for target, pointer in self._pointers.items() if pointer is None]:
             yield aws.NOT_FOUND(group=group, what=_listed(missing), region=self._plan.region)
-        wrong, places = defaultdict(list), defaultdict(list)
+        wrong = defaultdict(list)
+        places = defaultdict(list)
         for target, move in self._moves.items():
             is_late = move.wrong_since is not None and now - move.wrong_since >= NOT_MOVED_S
             if is_late and target not in missing:

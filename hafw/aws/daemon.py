@@ -44,10 +44,12 @@ class Awsd:
     """The hafw-awsd daemon. The constructor raises StateError."""
 
     def __init__(self, cluster: ClusterConfig, paths: NodePaths) -> None:
-        self._paths, self._log = paths, configure_logs(DAEMON, paths.node)
+        self._paths = paths
+        self._log = configure_logs(DAEMON, paths.node)
         plans = plan_groups(cluster, paths.node)
         self._indexes = {plan.group: plan.index for plan in plans}
-        self._read_term, self._await_gate = AsRoot(self._gate_term), AsRoot(self._poll_gate)
+        self._read_term = AsRoot(self._gate_term)
+        self._await_gate = AsRoot(self._poll_gate)
         self._store_report = AsRoot(self._write_report)
         self._cores = {plan.group: AwsReconciler(plan, random.random) for plan in plans}
         self._clients = {
@@ -114,11 +116,15 @@ class Awsd:
 
     def _publish(self, own: Instance) -> None:
         """Write the report for hafwd, log a change of its conditions, and restore the lock."""
-        report, cores, now = self._report, self._cores.values(), time.monotonic()
+        report = self._report
+        cores = self._cores.values()
+        now = time.monotonic()
         conditions = list(dict.fromkeys(at for core in cores for at in core.conditions(now=now)))
         if conditions != report.conditions:
             self._log.info("aws_changed", conditions=sentences(conditions))
-        report.at, report.conditions, report.counters = now, conditions, {}
+        report.at = now
+        report.conditions = conditions
+        report.counters = {}
         report.checked_at = min((core.checked_at() for core in cores), default=now)
         report.unable = [group for group, core in self._cores.items() if core.is_unable()]
         for name, count in (item for core in cores for item in core.counters.items()):
@@ -138,7 +144,8 @@ class Awsd:
 
     def _poll_gate(self, known: dict[str, int]) -> bytes:
         """Wait up to a tick for terms other than `known`. Return each `GateSeen` as JSON."""
-        terms, peer_at = dict.fromkeys(self._indexes, 0), 0.0
+        terms = dict.fromkeys(self._indexes, 0)
+        peer_at = 0.0
         try:
             with closing(GateReader.open(self._paths)) as gate:
                 for _ in range(round(TICK_S / GATE_POLL_S)):
@@ -173,7 +180,8 @@ def _run(config: ClusterConfig, name: str, _: Path) -> None:
     os.environ["HOME"] = "/nonexistent"  # An administrator's own ~/.aws is not for the daemon.
     paths = NodePaths(name)
     with claim_instance(paths, DAEMON) as own:
-        awsd, user = Awsd(config, paths), user_of(DAEMON)
+        awsd = Awsd(config, paths)
+        user = user_of(DAEMON)
         start_helper(DAEMON, user)
         drop_privileges(user)
         awsd.run(own)

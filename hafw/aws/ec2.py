@@ -37,7 +37,8 @@ from hafw.aws.model import (
 from hafw.errors import StateError
 from hafw.untrusted import one_line
 
-CONNECT_S, ANSWER_S = 2, 10
+CONNECT_S = 2
+ANSWER_S = 10
 _SYSTEM_CERTIFICATES = Path("/etc/ssl/certs/ca-certificates.crt")
 _TROUBLES = {"UnauthorizedOperation": Trouble.DENIED, "RequestLimitExceeded": Trouble.THROTTLED}
 _NEXT_HOPS = (
@@ -84,8 +85,11 @@ class Ec2:
     def __init__(
         self, plan: AwsPlan, read_term: Callable[[], int], mac_of: Callable[[str], str]
     ) -> None:
-        self._plan, self._read_term, self._mac_of = plan, read_term, mac_of
-        self._lock, self._thread = threading.Lock(), threading.local()
+        self._plan = plan
+        self._read_term = read_term
+        self._mac_of = mac_of
+        self._lock = threading.Lock()
+        self._thread = threading.local()
         self._client: Any = None
 
         def abort(**_: object) -> NoReturn:
@@ -167,7 +171,8 @@ class Ec2:
 
     def _point(self, client: Any, call: Point) -> Ec2Answer:
         """Replace a route or associate an Elastic IP."""
-        target, common = call.target, {"NetworkInterfaceId": call.eni, "DryRun": not call.term}
+        target = call.target
+        common = {"NetworkInterfaceId": call.eni, "DryRun": not call.term}
         if isinstance(target, VpcRoute):
             key = "DestinationIpv6CidrBlock" if ":" in target.to else "DestinationCidrBlock"
             client.replace_route(RouteTableId=target.table, **{key: target.to}, **common)
@@ -186,7 +191,8 @@ class Ec2:
         answer = client.describe_network_interfaces(Filters=_filter("mac-address", *devices))
         found = {}
         for eni in answer["NetworkInterfaces"]:
-            device, private = devices[eni["MacAddress"]], eni.get("PrivateIpAddresses", [])
+            device = devices[eni["MacAddress"]]
+            private = eni.get("PrivateIpAddresses", [])
             addresses = {at["PrivateIpAddress"] for at in private}
             addresses |= {
                 str(ip_address(at["Ipv6Address"])) for at in eni.get("Ipv6Addresses", [])

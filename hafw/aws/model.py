@@ -51,7 +51,8 @@ class AwsPlan(Struct, frozen=True):
 
 def plan_groups(config: ClusterConfig, node: str) -> list[AwsPlan]:
     """Return a plan for each group with `aws` that the node is a candidate of."""
-    ports, plans = config.nodes[node].segments, []
+    ports = config.nodes[node].segments
+    plans = []
     for name, group in sorted(config.groups.items()):
         if (aws := group.aws) is None or node not in group.order:
             continue

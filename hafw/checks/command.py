@@ -21,7 +21,8 @@ class CommandProber:
 
     def __init__(self, check: CommandCheck, timeout_ms: int, environment: dict[str, str]) -> None:
         self._command = RoleCommand(run=check.run, user=check.user, timeout_s=3600)
-        self._timeout_ms, self._environment = timeout_ms, environment
+        self._timeout_ms = timeout_ms
+        self._environment = environment
         self._last: RunningCommand | None = None
 
     async def attempt(self) -> str:

@@ -33,7 +33,8 @@ class Prober:
     """The maker of one network check's attempts. Create it before giving up root."""
 
     def __init__(self, check: CheckConfig, task: Task) -> None:
-        self._check, self._task = check, task
+        self._check = check
+        self._task = task
         self._tls = _tls_context(check.http) if check.http else None
 
     async def attempt(self) -> str:
@@ -57,7 +58,8 @@ class Prober:
 
     async def _ping(self, address: Address) -> str:
         """Ping an address once, and wait for the reply. Raises OSError."""
-        ident, token = os.getpid() & 0xFFFF, int.from_bytes(os.urandom(8))
+        ident = os.getpid() & 0xFFFF
+        token = int.from_bytes(os.urandom(8))
         with open_ping_socket(str(address), self._task.device, self._task.mark) as sock:
             sock.send(echo_request(sock.family, ident, 0, token))
             while True:
@@ -110,7 +112,8 @@ def _tls_context(http: HttpCheck) -> ssl.SSLContext | None:
         return None
     context = ssl.create_default_context()
     if not http.verify:
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
     return context
 
 

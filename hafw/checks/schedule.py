@@ -31,7 +31,8 @@ class Timeout:
 
     async def wait(self, tasks: Collection[asyncio.Future[str]]) -> None:
         """Wait for one slice, or until one of the tasks is done."""
-        begun, slice_s = time.monotonic(), min(SLICE_S, self.left_s)
+        begun = time.monotonic()
+        slice_s = min(SLICE_S, self.left_s)
         await asyncio.wait(tasks, timeout=slice_s, return_when=asyncio.FIRST_COMPLETED)
         self.left_s -= min(slice_s, time.monotonic() - begun)
 
@@ -48,7 +49,8 @@ async def repeat(
     Setting `changed` brings the next attempt forward, except while attempts are being counted
     towards a fall or a rise. A burst of events thus cannot shorten either.
     """
-    counter, changed = AttemptCounter(check, state), changed or asyncio.Event()
+    counter = AttemptCounter(check, state)
+    changed = changed or asyncio.Event()
     while True:
         due = time.monotonic() + check.interval_ms / 1000
         changed.clear()

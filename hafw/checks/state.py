@@ -53,17 +53,20 @@ class AttemptCounter:
     """The counter of consecutive attempts that decides when a check falls and rises."""
 
     def __init__(self, check: CheckConfig, state: CheckState) -> None:
-        self._check, self.state = check, state
+        self._check = check
+        self.state = state
         self.streak = 0
         """The number of consecutive attempts that contradict `state`."""
 
     def count(self, failure: str) -> bool:
         """Count an attempt, whose `failure` is empty if it passed. Return True on a new state."""
-        before, check = self.state, self._check
+        before = self.state
+        check = self._check
         self.streak = self.streak + 1 if bool(failure) == before.passes else 0
         needed = {"starting": 1, "passing": check.failures_to_fall, "failing": check.rise}
         if self.streak >= needed[before.verdict]:
-            self.state, self.streak = CheckState("failing", failure) if failure else PASSING, 0
+            self.state = CheckState("failing", failure) if failure else PASSING
+            self.streak = 0
         elif failure and not before.passes:
             self.state = CheckState(before.verdict, failure)
         return self.state != before

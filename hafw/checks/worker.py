@@ -60,7 +60,8 @@ async def _run(node: str, tasks: dict[str, Task]) -> None:
     watchdog = Watchdog()
     async with asyncio.TaskGroup() as group:
         for name, task in tasks.items():
-            attempt, report = probers[name].attempt, partial(_report, name)
+            attempt = probers[name].attempt
+            report = partial(_report, name)
             group.create_task(repeat(checks[name], task.state, attempt, report))
         while True:
             watchdog.feed(HUNG_S)

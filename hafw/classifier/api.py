@@ -9,7 +9,11 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Literal
 
 _PROTOCOLS = {1: "icmp", 6: "tcp", 17: "udp", 58: "icmpv6", 132: "sctp"}
-_HOP_BY_HOP, _ROUTING, _FRAGMENT, _AUTHENTICATION, _DESTINATION = 0, 43, 44, 51, 60
+_HOP_BY_HOP = 0
+_ROUTING = 43
+_FRAGMENT = 44
+_AUTHENTICATION = 51
+_DESTINATION = 60
 _LABEL = re.compile(rb"[!-\-/-~]{1,63}")
 """A printable DNS label without a dot, so that two different names never read the same."""
 
@@ -57,10 +61,13 @@ class Packet:
         header.
         """
         if raw[0] >> 4 == 4:
-            ends, length = (raw[12:16], raw[16:20]), int.from_bytes(raw[2:4])
-            number, rest = raw[9], raw[(raw[0] & 0xF) * 4 :]
+            ends = (raw[12:16], raw[16:20])
+            length = int.from_bytes(raw[2:4])
+            number = raw[9]
+            rest = raw[(raw[0] & 0xF) * 4 :]
         else:
-            ends, length = (raw[8:24], raw[24:40]), 40 + int.from_bytes(raw[4:6])
+            ends = (raw[8:24], raw[24:40])
+            length = 40 + int.from_bytes(raw[4:6])
             number, rest = _behind_extensions(raw[6], raw[40:])
         protocol = _PROTOCOLS.get(number, str(number))
         sport = dport = None
@@ -109,5 +116,6 @@ def _behind_extensions(number: int, rest: bytes) -> tuple[int, bytes]:
             length = 8
         else:
             break
-        number, rest = rest[0], rest[length:]
+        number = rest[0]
+        rest = rest[length:]
     return number, rest

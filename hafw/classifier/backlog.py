@@ -16,7 +16,8 @@ class PacketBacklog(Generic[P]):
     """A bounded FIFO of packets that wait for a classifier's verdict, each with a timeout."""
 
     def __init__(self, packets_max: int, timeout_s: float) -> None:
-        self.packets_max, self.timeout_s = packets_max, timeout_s
+        self.packets_max = packets_max
+        self.timeout_s = timeout_s
         self.asked_at: float | None = None
         """When the worker was given the packet that it has not yet answered."""
         self._waiting: deque[tuple[float, P]] = deque()
@@ -51,7 +52,8 @@ class PacketBacklog(Generic[P]):
         """Return the next packet to send to the worker, or None if it is busy or none waits."""
         if self.asked_at is not None or not self._waiting:
             return None
-        self.asked_at, self._first_is_asked = now, True
+        self.asked_at = now
+        self._first_is_asked = True
         return self._waiting[0][1]
 
     def answered(self) -> P | None:
@@ -64,4 +66,5 @@ class PacketBacklog(Generic[P]):
 
     def ask_anew(self) -> None:
         """Forget the outstanding request, so that the next worker gets the oldest packet again."""
-        self.asked_at, self._first_is_asked = None, False
+        self.asked_at = None
+        self._first_is_asked = False

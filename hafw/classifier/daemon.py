@@ -67,7 +67,8 @@ class _Classifier:
     def __init__(self, order: ClassifierSpec, log: structlog.stdlib.BoundLogger) -> None:
         from hafw.classifier.queue import KernelQueue
 
-        self._order, self._log = order, log.bind(child=order.name)
+        self._order = order
+        self._log = log.bind(child=order.name)
         self.line: PacketBacklog[Packet] = PacketBacklog(
             order.queue_packets, order.timeout_ms / 1000
         )
@@ -85,13 +86,16 @@ class _Classifier:
         ready.
         """
         if order != self._order:
-            self._order, self._failed_at, self._why_old = order, -math.inf, ""
+            self._order = order
+            self._failed_at = -math.inf
+            self._why_old = ""
             self._apply_settings()
 
     def _apply_settings(self) -> None:
         """Apply the current settings to the queues and start a worker for them."""
         order = self._order
-        self.line.packets_max, self.line.timeout_s = order.queue_packets, order.timeout_ms / 1000
+        self.line.packets_max = order.queue_packets
+        self.line.timeout_s = order.timeout_ms / 1000
         # The kernel's queue is longer than ours, because it does not count what it accepts.
         self._queue.limit(2 * order.queue_packets, accept_more=order.fail == "accept")
         self._start()
@@ -167,7 +171,8 @@ class _Classifier:
         now = time.monotonic()
         if now - self._failed_at >= ALARM_S:
             self._log.error("classifier_failed", why=why, fail=self._order.fail)
-        self._failed_at, self._why_failed = now, why
+        self._failed_at = now
+        self._why_failed = why
 
     # ---- workers ---------------------------------------------------------------------------
 
@@ -190,7 +195,8 @@ class _Classifier:
         """Start a new worker process, replacing any that is still starting."""
         if self._starting:
             self._starting.kill()
-        self._starting, self._started_at = None, time.monotonic()
+        self._starting = None
+        self._started_at = time.monotonic()
         try:
             self._starting = ClassifierProcess(order or self._order)
         except OSError as error:
@@ -204,7 +210,9 @@ class _Classifier:
             return
         if self._worker:
             self._worker.kill()
-        self._worker, self._starting, self._why_down = self._starting, None, ""
+        self._worker = self._starting
+        self._starting = None
+        self._why_down = ""
         self._last_started = self._worker.order
         if self._last_started == self._order:
             self._why_old = ""
@@ -222,7 +230,8 @@ class _Classifier:
             self._starting.kill()
         if why != self._why_old:
             self._log.error("classifier_start_failed", why=why)
-        self._starting, self._why_old = None, why
+        self._starting = None
+        self._why_old = why
 
     def _down(self, why: str) -> None:
         """Mark the classifier as down, kill its workers and apply the `fail` verdict to waiting
@@ -243,7 +252,8 @@ class _Classifier:
 
     def add_to(self, report: ClassdReport) -> None:
         """Add this classifier's counters and alarms to the report for hafwd."""
-        name, fail = self._order.name, self._order.fail
+        name = self._order.name
+        fail = self._order.fail
         for counter, count in self._counts.items():
             report.counters[f"classifier_{name}_{counter}"] = count
         report.counters[f"classifier_{name}_overflowed"] += self._queue.dropped()
@@ -267,7 +277,8 @@ class _Classd:
     """
 
     def __init__(self, paths: NodePaths, own: Instance) -> None:
-        self._paths, self._own = paths, own
+        self._paths = paths
+        self._own = own
         self._log = configure_logs(protocol.DAEMON, paths.node)
         self._orders: list[ClassifierSpec] = []
         self._running: dict[str, _Classifier] = {}

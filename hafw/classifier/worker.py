@@ -79,7 +79,8 @@ def _become_nobody() -> None:
 
     No hafw daemon runs as this user, so a classifier cannot signal any of them.
     """
-    parent, who = os.getppid(), pwd.getpwnam("nobody")
+    parent = os.getppid()
+    who = pwd.getpwnam("nobody")
     with suppress(OSError):  # Be killed first when memory runs out.
         Path("/proc/self/oom_score_adj").write_text("1000")
     drop_privileges(User(who.pw_name, who.pw_uid, who.pw_gid))

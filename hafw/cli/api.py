@@ -149,8 +149,10 @@ def certificate(node: str | None, config_file: Path | None) -> None:
         found = x509.load_pem_x509_certificate(file.read_bytes())
     except ValueError:
         raise StateError(f"{file} has no certificate: remove the file to get a new one") from None
-    pem, digest = found.public_bytes(Encoding.PEM).decode(), found.fingerprint(SHA256())
-    sha256, expires = digest.hex(":").upper(), found.not_valid_after_utc.isoformat()
+    pem = found.public_bytes(Encoding.PEM).decode()
+    digest = found.fingerprint(SHA256())
+    sha256 = digest.hex(":").upper()
+    expires = found.not_valid_after_utc.isoformat()
     give_result(pem.rstrip(), certificate=pem, sha256=sha256, expires=expires, file=str(file))
     click.echo(f"SHA-256 fingerprint {sha256}\nvalid until {expires}", err=True)
 

@@ -124,9 +124,11 @@ def _collect(paths: NodePaths, *, keys: bool) -> Backup:
     from hafw.setup.backup_file import VERSION, ApiFile, Backup, saved_groups, saved_lists
     from hafw.version import running_version
 
-    files, store = files_in_force(paths), PolicyStore(paths)
+    files = files_in_force(paths)
+    store = PolicyStore(paths)
     _, raft = ask_raft(Scope([paths.node], Path()), within_s=LEADER_S)
-    state, lists = decode_state(raft.state), read_lists(store)
+    state = decode_state(raft.state)
+    lists = read_lists(store)
     if store.damaged:
         raise StateError(f"the live lists of {paths.node} are damaged: use another gateway")
     if not state.members:
@@ -149,7 +151,8 @@ def _describe(saved: Backup) -> None:
     """Say what a backup has, and put that into the command's JSON document."""
     from hafw.setup.adapt import read_cluster
 
-    name, entries = read_cluster(saved.cluster).name, sum(map(len, saved.lists.values()))
+    name = read_cluster(saved.cluster).name
+    entries = sum(map(len, saved.lists.values()))
     give_result(
         cluster=name, created=saved.created, made_on=saved.node, keys=bool(saved.keys),
         live_entries=entries, groups=sorted(saved.groups),
@@ -199,7 +202,8 @@ def restore(
     from hafw.setup.backup_file import decode_backup
     from hafw.setup.discovery import read_machine
 
-    content, cluster = _read(file), read_cluster_text(cluster_file) if cluster_file else None
+    content = _read(file)
+    cluster = read_cluster_text(cluster_file) if cluster_file else None
     saved = decode_backup(content, "the input" if str(file) == "-" else str(file), cluster)
     _describe(saved)
     if directory is not None:

@@ -106,7 +106,8 @@ def token(minutes: int, node: str | None, config_file: Path | None) -> None:
     from cluster.raft.state import AddToken, hash_token
 
     # Hexadecimal, because `node join` would take a token that begins with a hyphen for an option.
-    made, now = secrets.token_hex(16), time.time()
+    made = secrets.token_hex(16)
+    now = time.time()
     asked, _ = ask_raft(find_scope(node, config_file))
     propose(asked, AddToken(hash_token(made), round(now + 60 * minutes), round(now)))
     give_result(made, token=made)

@@ -207,7 +207,8 @@ class _Page:
 
     def _size(self, schema: Schema) -> str:
         """Describe the allowed length of a list, such as " (1 to 4)"; empty without a minimum."""
-        low, high = schema.get("minItems"), schema.get("maxItems")
+        low = schema.get("minItems")
+        high = schema.get("maxItems")
         if low and high:
             return f" ({low} to {high})"
         return f" (at least {low})" if low else ""

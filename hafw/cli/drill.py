@@ -355,7 +355,8 @@ def add(
         raise click.BadParameter(str(error), param_hint="WHEN") from None
     check_writable(page_file, "--report")
     scope = find_scope(node, config_file)
-    config, node = scope.config(), scope.nodes[0]
+    config = scope.config()
+    node = scope.nodes[0]
     if group is None and len(config.groups) > 1:
         raise click.UsageError(f"name one of {', '.join(config.groups)} with --group")
     group = group or next(iter(config.groups))

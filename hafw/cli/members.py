@@ -102,12 +102,15 @@ class Newcomer:
     """A node of cluster.yaml whose machine is new, as the local gateway in `scope` sees it."""
 
     def __init__(self, scope: Scope, config: ClusterConfig, name: str) -> None:
-        self._scope, self._config, self.name = scope, config, name
+        self._scope = scope
+        self._config = config
+        self.name = name
         (self._gateway,) = scope.nodes
         self._id = config.nodes[name].id
         self._has_fixed_voters = config.quorum == "two-node"
         longer_s = (config.lease.restart_wait_ms - RESTART_WAIT_MS) / 1000
-        self._vote_s, self._change_s = VOTE_S + longer_s, CHANGE_S + longer_s
+        self._vote_s = VOTE_S + longer_s
+        self._change_s = CHANGE_S + longer_s
 
     def works(self) -> bool:
         """Return True if the node runs and votes. A change under way is awaited first."""
@@ -178,7 +181,8 @@ class Newcomer:
 
     def _change_vote(self, votes: Literal["yes", "no"]) -> None:
         """Add the node to the voters or remove it, unless that is done. Raises HafwError."""
-        member, add = self._await_member(), votes == "yes"
+        member = self._await_member()
+        add = votes == "yes"
 
         def problem() -> str:
             """Return why the change cannot be requested now, or ""."""
@@ -196,7 +200,8 @@ class Newcomer:
 
     def _set_online(self) -> None:
         """End a drain or maintenance of the old machine, or its absence after `node leave`."""
-        state, now = self._await_member().state, round(time.time())
+        state = self._await_member().state
+        now = round(time.time())
         if state == "left":
             token = hash_token(secrets.token_urlsafe(16))
             propose(self._gateway, AddToken(token, now + CHANGE_S, now))
@@ -221,7 +226,8 @@ class Newcomer:
         """Give the machine its files and keys, and wait for its heartbeats. Raises HafwError."""
         if self._runs():
             return
-        paths, deadline = NodePaths(self._gateway), time.monotonic() + 60 * minutes
+        paths = NodePaths(self._gateway)
+        deadline = time.monotonic() + 60 * minutes
         files = self._files(by_hand=by_hand)
         with changing():
             if by_hand:

@@ -50,7 +50,8 @@ def apply_revision(
 def change_revision(scope: Scope, verb: Any, *, yes: bool, **how: Any) -> RevisionResult:
     """Apply, confirm or roll back a revision, and report on it. Raises HafwError."""
     require_root()
-    paths, now = running_gateway(scope), outcome()
+    paths = running_gateway(scope)
+    now = outcome()
     given = {key: value for key, value in how.items() if value is not None}
     request = ConfigRequest(
         verb, environ.get("SUDO_USER", "root"), dry_run=bool(now.dry_run), may_restart=yes, **given
@@ -117,7 +118,8 @@ def _request(paths: NodePaths, request: ConfigRequest) -> RevisionResult:
 def wait_until_taken(paths: NodePaths, decision: Decision, nodes: Iterable[str]) -> RevisionResult:
     """Wait until these nodes have taken a decision, with any restart. Raises HafwError."""
     found = _wait_until_settled(paths, decision, tuple(nodes))
-    head, last = found.head, found.head.last
+    head = found.head
+    last = found.head.last
     if (roll := read_roll(paths)) and roll.key == head.rank:
         follow_roll(paths)
         found = _wait_until_settled(paths, decision, tuple(nodes))
@@ -147,12 +149,11 @@ def _wait_until_settled(
     begun = answered = time.monotonic()
     printed: set[str] = set()
     while True:
-        reply, now = (
-            ask_hafwd(paths, ConfigRequest("progress", nodes=nodes), PROGRESS_S),
-            time.monotonic(),
-        )
+        reply = ask_hafwd(paths, ConfigRequest("progress", nodes=nodes), PROGRESS_S)
+        now = time.monotonic()
         if not isinstance(reply, Unavailable) and reply.ok:
-            found, answered = msgspec.convert(reply.result, RevisionResult), now
+            found = msgspec.convert(reply.result, RevisionResult)
+            answered = now
             last = found.head.last
             if last.number != decision.last.number:
                 raise UnknownOutcomeError(

@@ -229,7 +229,9 @@ def _write(plan: Any, *, yes: bool, force: bool) -> NodeFiles:
     from hafw.setup import node_files
     from hafw.setup.templates import cluster_text, policy_text
 
-    node, cluster, policy = plan.nodes[0].name, cluster_text(plan), policy_text(plan)
+    node = plan.nodes[0].name
+    cluster = cluster_text(plan)
+    policy = policy_text(plan)
     report = node_files.check_texts(cluster, policy)
     for warning in (*report.warnings, *(report.also.warnings if report.also else ())):
         say(f"warning: {warning}")
@@ -278,14 +280,14 @@ def existing_files(name: str | None, *, for_others: bool = False, yes: bool = Fa
     role = config.nodes[node].role
     policy_name = config.policy if for_others and role == "gateway" else node_files.POLICY
     if role == "witness":
-        policy, named = node_files.NO_POLICY, dict[str, str]()
+        policy = node_files.NO_POLICY
+        named = dict[str, str]()
     elif for_others or node_files.has_policy():
-        policy, named = (
-            node_files.read_config_file(policy_name),
-            node_files.read_included_files(policy_name),
-        )
+        policy = node_files.read_config_file(policy_name)
+        named = node_files.read_included_files(policy_name)
     else:
-        policy, named = _first_policy(config, node, yes=yes), {}
+        policy = _first_policy(config, node, yes=yes)
+        named = {}
     report = node_files.check_texts(cluster, policy, named, is_installed=for_others)
     for warning in report.warnings:
         say(f"warning: {warning}")

@@ -329,7 +329,8 @@ def _plan_node(
 
     The addresses are provisional: the node reports its real ones when it joins.
     """
-    first, number = nodes[0], len(nodes) + 1
+    first = nodes[0]
+    number = len(nodes) + 1
     name, equals, given = text.partition("=")
     name = clean_name(name)
     if name in [node.name for node in nodes]:
@@ -345,7 +346,8 @@ def _plan_node(
     if equals:
         node = read(given)
     elif routed:
-        form, flag = address_form(first, witness=witness), "--witness" if witness else "--gateway"
+        form = address_form(first, witness=witness)
+        flag = "--witness" if witness else "--gateway"
         asked = answers.demand(f"Addresses of {name}, as {form}", plan, f"{flag} {name}={form}")
         node = asked or NodePlan(name, number, {}, {})
     else:
@@ -395,7 +397,8 @@ def _plan_inside(
     inner = [name for name in first.segments if name != outside]
     found = inside_networks(inner, flags.inside)
     for name in () if flags.inside else inner:
-        question, read = f"Networks behind the routers of {name}", partial(inside_networks, [name])
+        question = f"Networks behind the routers of {name}"
+        read = partial(inside_networks, [name])
         found |= answers.demand(question, read, f"--inside {name}=NETWORK") or {}
     return found
 

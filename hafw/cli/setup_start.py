@@ -78,14 +78,16 @@ def wait_until_healthy(node: str, within_s: float, say: Callable[[str], None]) -
     Raises RefusedError after `within_s`, or earlier if the policy does not load.
     """
     begun = since = time.monotonic()
-    problem, printed = "", ""
+    problem = ""
+    printed = ""
     while True:
         found, of_policy = _problem(node)
         if not found:
             break
         now = time.monotonic()
         if found != problem:
-            problem, since = found, now
+            problem = found
+            since = now
         if now - begun > within_s or (of_policy and now - since > POLICY_ERROR_S):
             raise RefusedError(f"not healthy yet: {problem}. Check again with: hafwctl status")
         if now - since > REPORT_AFTER_S and problem != printed:

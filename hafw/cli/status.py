@@ -136,7 +136,8 @@ def _watch(
             try:
                 document = poll()
             except HafwError as error:
-                code, text = EXIT_UNKNOWN, f"not known: {error}\n"
+                code = EXIT_UNKNOWN
+                text = f"not known: {error}\n"
                 if lines == "json":
                     text = json.dumps({"error": str(error), "exit_code": code}) + "\n"
             else:

@@ -190,7 +190,8 @@ def _pretty(document: Document) -> str:
     ]
     if document["round_trips"]:
         parts.append(render(document["round_trips"], "pretty", title="round trips, last minute"))
-    lines, indent = ["NOBODY FORWARDS FOR AT MOST\n"], " " * 11
+    lines = ["NOBODY FORWARDS FOR AT MOST\n"]
+    indent = " " * 11
     for row in document["worst_cases"]:
         worst = "no end" if row["until"] else _format_ms(row["worst_ms"])
         lines.append(_line(f"{worst:>9}  ", row["fault"]))

@@ -199,7 +199,8 @@ def _nonmember_voter(scope: Scope, name: str, leased: LeasedStatus) -> ClusterMe
     from cluster.raft.state import DroppedVoter, State
     from cluster.raft.state_machine import dropped_voters_as_members
 
-    node, state = _parse_node_id(name), _raft_state(scope)
+    node = _parse_node_id(name)
+    state = _raft_state(scope)
     known = any(m.name == name or m.id == node for m in state.members)
     if known or leased.voters is None or node not in leased.voters.members:
         return None

@@ -33,7 +33,9 @@ class Severity(StrEnum):
     """Information that does not make the cluster unhealthy."""
 
 
-FAILURE, WARNING, NOTE = Severity.FAILURE, Severity.WARNING, Severity.NOTE
+FAILURE = Severity.FAILURE
+WARNING = Severity.WARNING
+NOTE = Severity.NOTE
 
 
 class Subject(StrEnum):
@@ -131,7 +133,10 @@ class Follows:
         only: Mapping[str, Value] | None = None,
         **same: str,
     ) -> None:
-        self.code, self.where, self.only, self.same = code, where or {}, only or {}, same
+        self.code = code
+        self.where = where or {}
+        self.only = only or {}
+        self.same = same
 
     def links(self, cause: Mapping[str, Value], consequence: Mapping[str, Value]) -> bool:
         """Return True if two conditions with these fields, ``node`` included, meet the rule."""
@@ -167,8 +172,12 @@ class Kind:
         follows: Iterable[Follows] = (),
         inline: bool = False,
     ) -> None:
-        self.code, self.severity, self.subject = code, severity, subject
-        self.text, self.remedy, self.inline = text, remedy, inline
+        self.code = code
+        self.severity = severity
+        self.subject = subject
+        self.text = text
+        self.remedy = remedy
+        self.inline = inline
         self.follows = tuple(follows)
         in_remedy = [name for name in placeholders(remedy) if name != "node"]
         self.fields = tuple(dict.fromkeys((*placeholders(text), *in_remedy, *extra)))

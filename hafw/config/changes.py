@@ -220,7 +220,8 @@ def raft_settings(config: ClusterConfig) -> object:
 
 def _handoff_settings(config: ClusterConfig, group: GroupConfig) -> object:
     """Return a comparable value of all that `sync.handoff.settings` derives for a group."""
-    segments, groups = handoff_segments(config, group), config.groups.values()
+    segments = handoff_segments(config, group)
+    groups = config.groups.values()
     return (
         group.vrid, group.handoff_packets, config.lease.heartbeat_ms,
         {at: any(at in of.own_next_hop for of in groups) for at in segments},
@@ -241,7 +242,8 @@ def _differences(
 ) -> Iterator[tuple[tuple[str, ...], Any, Any]]:
     """Yield the path and both values of each difference. A missing value is None."""
     if isinstance(old, Model) and isinstance(new, Model):
-        old, new = vars(old), vars(new)
+        old = vars(old)
+        new = vars(new)
     if isinstance(old, dict) and isinstance(new, dict):
         for key in old | new:
             yield from _differences((*path, key), old.get(key), new.get(key))
@@ -258,7 +260,8 @@ def _rule_for(path: tuple[str, ...], old: Any, new: Any) -> Rule:
 
 def _describe(path: tuple[str, ...], old: Any, new: Any) -> str:
     """Return a sentence about one difference."""
-    key, values = ".".join(path), [old, new]
+    key = ".".join(path)
+    values = [old, new]
     lists = [value for value in values if isinstance(value, list | tuple)]
     values += [item for items in lists for item in items]
     if path[-1] in _UNQUOTED or path[-2:-1] in [(one,) for one in _UNQUOTED]:
@@ -291,9 +294,11 @@ def _moved_between_groups(old: ClusterConfig, new: ClusterConfig) -> Iterator[Co
             text = f"index {group.index} passes from group {names[group.index]} to group {name}"
             yield ConfigChange(f"groups.{name}.index", text, *_RENAMED)
     new_names = {group.index: name for name, group in new.groups.items()}
-    before, after = group_resources(old), group_resources(new)
+    before = group_resources(old)
+    after = group_resources(new)
     for what in moved_between_groups(before, after):
-        giver, taker = names[before[what]], new_names[after[what]]
+        giver = names[before[what]]
+        taker = new_names[after[what]]
         if giver != taker:  # Otherwise the group's index changes, which has its own rule.
             text = f"{what} passes from group {giver} to group {taker}"
             yield ConfigChange(f"groups.{taker}", text, *_TWO_GROUPS)
@@ -303,7 +308,8 @@ def _cut_links(old: ClusterConfig, new: ClusterConfig) -> Iterator[ConfigChange]
     """Yield a change for two nodes that keep no link with the same addresses."""
 
     def links(config: ClusterConfig, one: str, other: str) -> set[object]:
-        here, there = config.nodes[one].links, config.nodes[other].links
+        here = config.nodes[one].links
+        there = config.nodes[other].links
         return {(at, here[at].address.ip, there[at].address.ip) for at in here if at in there}
 
     reason = f"change one link per revision, or {_STOP_ALL}"

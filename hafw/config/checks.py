@@ -18,7 +18,8 @@ from hafw.config.fields import (
 from hafw.config.pydantic_shim import Field, model_validator
 from hafw.errors import Violation
 
-CHECKS_MAX, TARGETS_MAX = 16, 8
+CHECKS_MAX = 16
+TARGETS_MAX = 8
 CHECK_WEIGHT = 100
 KINDS = ("command", "tcp", "http", "ping", "interface")
 FALL = 3

@@ -256,7 +256,8 @@ def device_of(cluster: ClusterConfig, node: str, place: str) -> str:
 
 def role_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield the groups' addresses and routes that conflict with the cluster or each other."""
-    nodes, groups = cluster.nodes.values(), cluster.groups.values()
+    nodes = cluster.nodes.values()
+    groups = cluster.groups.values()
     links = {link.address.network: name for node in nodes for name, link in node.links.items()}
     segments = {
         address.network: name
@@ -270,7 +271,8 @@ def role_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     }
     for path, one in _addresses_and_routes(cluster):
         if isinstance(one, ActiveAddress):
-            ip, network = one.address.ip, one.address.network
+            ip = one.address.ip
+            network = one.address.network
             key: object = ip
             if ip.is_multicast or ip.is_unspecified or ip.is_loopback:
                 yield Violation(f"{path}.address", f"{ip} cannot be the address of a node")
@@ -280,7 +282,8 @@ def role_problems(cluster: ClusterConfig) -> Iterator[Violation]:
                         f"{path}.address", f"it is on segment {name}: write {ip} in `vips`"
                     )
         else:
-            key, network = (one.to, one.metric, one.table), one.to
+            key = (one.to, one.metric, one.table)
+            network = one.to
             if network in segments and one.table == 254:
                 yield Violation(
                     f"{path}.to", f"it would hide the hosts of segment {segments[network]}"
@@ -360,7 +363,8 @@ def _quorum_problems(cluster: ClusterConfig) -> Iterator[Violation]:
                 "leave it out",
             )
         )
-    beat_ms, lease_ms = cluster.lease.heartbeat_ms, cluster.lease.lease_ms
+    beat_ms = cluster.lease.heartbeat_ms
+    lease_ms = cluster.lease.lease_ms
     if beat_ms * 4 > lease_ms:
         yield (
             Violation(
@@ -623,7 +627,8 @@ def _proxy_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     answered: dict[tuple[Address, str], str] = {}
     for name, group in cluster.groups.items():
         for place, host in enumerate(group.proxy_arp):
-            path, at = f"groups.{name}.proxy_arp.{place}", host.address
+            path = f"groups.{name}.proxy_arp.{place}"
+            at = host.address
             special = at.is_multicast or at.is_unspecified or at.is_loopback or needs_scope(at)
             if special or "%" in str(at):
                 yield Violation(f"{path}.address", f"{at} cannot be routed to a host")
@@ -773,7 +778,8 @@ def _next_hop_problems(cluster: ClusterConfig) -> Iterator[Violation]:
 def _segment_weight_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors in a group's `optional_segments` and `segment_weights`."""
     for name, group in cluster.groups.items():
-        optional, weighted = group.optional_segments, group.segment_weights
+        optional = group.optional_segments
+        weighted = group.segment_weights
         unknown = f"the group has no such segment; it has {', '.join(group.segments)}"
         for place, segment in enumerate(optional):
             path = f"groups.{name}.optional_segments.{place}"
@@ -843,7 +849,8 @@ def _check_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     groups = cluster.groups.values()
     vips = {vip for group in groups for of in group.routable_vips.values() for vip in of}
     for name, check in cluster.checks.items():
-        path, interface = f"checks.{name}", check.interface
+        path = f"checks.{name}"
+        interface = check.interface
         named = [
             *((f"groups.{n}", at, "group") for n, at in enumerate(check.groups or ())),
             *((f"nodes.{n}", at, "gateway") for n, at in enumerate(check.nodes or ())),
@@ -858,9 +865,11 @@ def _check_problems(cluster: ClusterConfig) -> Iterator[Violation]:
         runners = [] if unknown else [at for at in gateways if cluster.runs_check(at, check)]
         if check.nodes and not (unknown or runners):
             yield Violation(f"{path}.nodes", "none of them is a candidate of the check's groups")
-        key, place = "segment", check.segment
+        key = "segment"
+        place = check.segment
         if interface:
-            key, place = "interface.port_of", interface.port_of
+            key = "interface.port_of"
+            place = interface.port_of
         if check.segment in cluster.devices:
             if any("*" in device_of(cluster, at, check.segment or "") for at in runners):
                 yield Violation(f"{path}.{key}", f"the device of {place} is a pattern")
@@ -876,7 +885,8 @@ def _check_problems(cluster: ClusterConfig) -> Iterator[Violation]:
 
 def _routed_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield the errors in the section `routed`."""
-    routed, nodes = cluster.routed, cluster.nodes.values()
+    routed = cluster.routed
+    nodes = cluster.nodes.values()
     segments = sorted({at for node in nodes for at in node.segments})
     links = sorted({at for node in nodes for at in node.links})
     for name in routed.segments:
@@ -936,7 +946,8 @@ def _routed_group_problems(cluster: ClusterConfig) -> Iterator[Violation]:
         cluster.metrics.port: "metrics.port", cluster.api.port: "api.port",
     }  # fmt: skip
     for name, group in cluster.groups.items():
-        path, routed = f"groups.{name}", cluster.routed_segments_of(group)
+        path = f"groups.{name}"
+        routed = cluster.routed_segments_of(group)
         ethernet = [at for at in group.vips if at not in routed]
         if ethernet and group.vrid is None:
             text = f"is required, because segment {ethernet[0]} is not in routed.segments"
@@ -985,7 +996,8 @@ def _shard_problems(cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield the errors in the section `shards`."""
     names = cluster.shards.groups if cluster.shards else []
     for place, name in enumerate(names):
-        path, group = f"shards.groups.{place}", cluster.groups.get(name)
+        path = f"shards.groups.{place}"
+        group = cluster.groups.get(name)
         if group is None:
             yield Violation(
                 path, f"no group is named {name}; there are {', '.join(cluster.groups)}"
@@ -1089,7 +1101,8 @@ VIPS_MAX = 256
 VIRTUAL_LINK_LOCALS = IPv6Network("fe80::200:5eff:fe00:100/120")
 """The link-local addresses that are derived from the virtual MACs 00:00:5e:00:01:xx."""
 
-WEIGHT, WEIGHT_MAX = 100, 1000
+WEIGHT = 100
+WEIGHT_MAX = 1000
 
 Vip = Address
 

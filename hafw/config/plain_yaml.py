@@ -166,7 +166,8 @@ class _BlockParser:
                 lines[at] = (column + len(words) - len(rest), rest, number)
                 value, at = self.value(at, inner, number)
             else:
-                value, at = self._inline_value(rest, inner, number), at + 1
+                value = self._inline_value(rest, inner, number)
+                at = at + 1
             made.append(value)
         return made, at
 
@@ -216,7 +217,8 @@ class _BlockParser:
                     raise _NotPlainError
                 value, at = self._flow(words, token.start("mark"), inner, line)
             else:
-                value, at = self._flow_scalar(token, inner, line), token.end()
+                value = self._flow_scalar(token, inner, line)
+                at = token.end()
             if is_list:
                 made.append(value)
             else:
@@ -228,7 +230,8 @@ class _BlockParser:
 
     def _flow_scalar(self, token: re.Match[str], path: Path_, number: int) -> Any:
         """Return the value of a quoted or plain scalar token inside a flow collection."""
-        quoted, plain = token["quoted"], token["plain"]
+        quoted = token["quoted"]
+        plain = token["plain"]
         if token["key"]:
             raise _NotPlainError
         if self._mark:

@@ -65,7 +65,8 @@ class ConfigOffers:
     """A daemon's access to hafwd's offers. Create it before the daemon gives up root."""
 
     def __init__(self, paths: NodePaths, daemon: str) -> None:
-        self._offer, self._record = _offer_file(paths, daemon), _record_file(paths, daemon)
+        self._offer = _offer_file(paths, daemon)
+        self._record = _record_file(paths, daemon)
         self._accept = AsRoot(self._accept_as_root)
 
     def take(self) -> ClusterConfig | None:

@@ -24,7 +24,8 @@ AWS_CHECKS: dict[str, tuple[Kind, ...]] = {
     "secondary-address": (kinds.NO_SECONDARY, kinds.SECONDARY_IN_USE),
 }
 """The conditions that belong to each check."""
-WAIT_S, _POLL_S = 45.0, 0.1
+WAIT_S = 45.0
+_POLL_S = 0.1
 
 
 def aws(examined: CheckedNode) -> CheckOutput:
@@ -41,7 +42,8 @@ def aws(examined: CheckedNode) -> CheckOutput:
 
 def _fresh_report(paths: NodePaths) -> AwsdReport:
     """Return a report that rests only on calls made from now on. Raises StateError."""
-    asked_at, signalled = time.monotonic(), 0
+    asked_at = time.monotonic()
+    signalled = 0
     while (report := read_report(paths)).checked_at < asked_at:
         if (pid := running_pid(paths, DAEMON)) is None:
             raise StateError("hafw-awsd is not running; hafwd starts it if botocore is installed")

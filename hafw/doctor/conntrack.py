@@ -33,7 +33,8 @@ BUCKETS_USUAL = 262_144
 """The most buckets that the kernel allocates by default."""
 _BUCKET_NS, _ENTRY_NS = 10, 200
 """The estimated costs of a scan. Buckets are contiguous, and an entry costs two cache misses."""
-_MAX, _BUCKETS = "net.netfilter.nf_conntrack_max", "net.netfilter.nf_conntrack_buckets"
+_MAX = "net.netfilter.nf_conntrack_max"
+_BUCKETS = "net.netfilter.nf_conntrack_buckets"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,9 +62,12 @@ class ConntrackUsage:
 def conntrack(examined: CheckedNode) -> CheckOutput:
     """Measure the conntrack table for `WATCH_S`, and check its fill, limit and buckets."""
     with open_query_socket() as netlink:
-        before, first, begun = conntrack_failures(netlink), _size("count"), time.monotonic()
+        before = conntrack_failures(netlink)
+        first = _size("count")
+        begun = time.monotonic()
         time.sleep(WATCH_S)
-        failures, count = conntrack_failures(netlink), _size("count")
+        failures = conntrack_failures(netlink)
+        count = _size("count")
         growth = (count - first) / (time.monotonic() - begun)
     memory = int(read("/proc/meminfo").split()[1]) * 1024
     evicts = failures.get("early_drop") != before.get("early_drop")
@@ -116,7 +120,9 @@ def _walk_ms(table: ConntrackUsage) -> int:
 
 def _fill(table: ConntrackUsage) -> CheckOutput:
     """Yield a finding if the table is full, has been nearly full, or will be full soon."""
-    full, soon, when = table.evicts or table.count >= table.limit, False, ""
+    full = table.evicts or table.count >= table.limit
+    soon = False
+    when = ""
     if table.growth_per_s > 0 and not full:
         left_s = (table.limit - table.count) / table.growth_per_s
         soon = left_s < SOON_S and 2 * table.count > table.limit

@@ -55,7 +55,8 @@ def links(examined: CheckedNode) -> CheckOutput:
 
 def keys(examined: CheckedNode) -> CheckOutput:
     """Check the node's key files, and that its configuration is not world-writable."""
-    directory, names = NodePaths(examined.name).etc, KEY_NAMES[examined.node.role]
+    directory = NodePaths(examined.name).etc
+    names = KEY_NAMES[examined.node.role]
     yield f"in {directory}"
     for name in names:
         yield from _key(examined, directory / name)
@@ -65,7 +66,8 @@ def keys(examined: CheckedNode) -> CheckOutput:
     file = examined.config_file.absolute()
     for path in (directory.parent, directory, file, file.parent / examined.config.policy):
         if path.exists() and path.stat().st_mode & 0o1002 == 0o002:
-            problem, command = f"every user may change {path}", f"chmod o-w {quote(str(path))}"
+            problem = f"every user may change {path}"
+            command = f"chmod o-w {quote(str(path))}"
             yield Finding("writable", problem, [command], severity=FAILURE, safe=True)
 
 

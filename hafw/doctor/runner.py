@@ -58,7 +58,8 @@ _GATEWAY_SUBJECTS = ("sysctls", "conntrack", *_CARD_SUBJECTS)
 _CONTAINER_MARKERS = ("/.dockerenv", "/run/.containerenv", "/run/systemd/container")
 _FIRST_PID_NAMESPACE = 0xEFFFFFFC
 """PROC_PID_INIT_INO."""
-_CLONE_NEWNS, _MS_REC_SLAVE = 0x20000, 0x4000 | 0x80000
+_CLONE_NEWNS = 0x20000
+_MS_REC_SLAVE = 0x4000 | 0x80000
 _libc = ctypes.CDLL(None, use_errno=True)
 
 

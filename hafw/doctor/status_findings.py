@@ -87,7 +87,8 @@ def findings_from_status(
 
 def _finding(row: ProblemRow) -> tuple[str, Finding]:
     """Return the finding for a problem, and the node on which to type its command."""
-    scope, condition = row["scope"], condition_of(row)
+    scope = row["scope"]
+    condition = condition_of(row)
     check = _CHECK_OF.get(condition.kind, "status")
     command = None
     if check in _COMMANDS:

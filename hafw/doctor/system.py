@@ -121,8 +121,10 @@ def _neighbours(family: str, cache: str) -> CheckOutput:
     Above gc_thresh2 the kernel evicts entries, and at gc_thresh3 it refuses new ones
     (net/core/neighbour.c, neigh_alloc).
     """
-    key, rows = f"net.{family}.neigh.default.gc_thresh", _rows(f"stat/{cache}")[1:]
-    soft, hard = _number(f"{key}2"), _number(f"{key}3")
+    key = f"net.{family}.neigh.default.gc_thresh"
+    rows = _rows(f"stat/{cache}")[1:]
+    soft = _number(f"{key}2")
+    hard = _number(f"{key}3")
     if rows and soft and hard and (count := int(rows[0][0], 16)) >= 0.8 * min(soft, hard):
         soft_wanted = max(soft, 2 << count.bit_length())
         yield Finding(

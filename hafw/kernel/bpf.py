@@ -21,13 +21,26 @@ from typing import Literal
 
 from hafw.errors import KernelError
 
-_MAP_CREATE, _MAP_UPDATE, _OBJ_PIN, _OBJ_GET = 0, 2, 6, 7
-_MAP_LOOKUP, _MAP_DELETE, _MAP_POP, _MAP_LOOKUP_BATCH = 1, 3, 21, 24
-_PROG_ATTACH, _PROG_DETACH, _PROG_TEST_RUN = 8, 9, 10
-_OBJ_GET_INFO, _PROG_QUERY, _LINK_CREATE = 15, 16, 28
-_PROG_BY_ID, _LINK_UPDATE, _LINK_DETACH = 13, 29, 34
+_MAP_CREATE = 0
+_MAP_UPDATE = 2
+_OBJ_PIN = 6
+_OBJ_GET = 7
+_MAP_LOOKUP = 1
+_MAP_DELETE = 3
+_MAP_POP = 21
+_MAP_LOOKUP_BATCH = 24
+_PROG_ATTACH = 8
+_PROG_DETACH = 9
+_PROG_TEST_RUN = 10
+_OBJ_GET_INFO = 15
+_PROG_QUERY = 16
+_LINK_CREATE = 28
+_PROG_BY_ID = 13
+_LINK_UPDATE = 29
+_LINK_DETACH = 34
 
-_MAP_TYPE_HASH, _MAP_TYPE_ARRAY = 1, 2
+_MAP_TYPE_HASH = 1
+_MAP_TYPE_ARRAY = 2
 ATTACH_NETFILTER = 45
 _LINK_TYPE_TCX = 11
 _F_MMAPABLE = 1 << 10
@@ -43,7 +56,8 @@ _MAP_KINDS = {
     "array": (_MAP_TYPE_ARRAY, _F_MMAPABLE),  # The flag aligns the first value with a page.
 }
 """The type and flags of each kind of map. A hash allocates as it fills (BPF_F_NO_PREALLOC)."""
-TCX_INGRESS, TCX_EGRESS = 46, 47
+TCX_INGRESS = 46
+TCX_EGRESS = 47
 ADMIT_NAME = "hafw_admit_"
 """The prefix of the names of the admit programs, which hafw-syncd leaves attached to links."""
 
@@ -208,7 +222,8 @@ class Map:
         keys = ctypes.create_string_buffer(most * len(self._key))
         values = ctypes.create_string_buffer(most * len(self._value))
         bucket = ctypes.create_string_buffer(4)  # Where the next batch begins.
-        layout, is_last = struct.Struct("=QQQQII"), False
+        layout = struct.Struct("=QQQQII")
+        is_last = False
         while not is_last:
             buffers = map(_address, (bucket, bucket, keys, values))
             attr = bytearray(layout.pack(*buffers, most, self.fd))

@@ -16,11 +16,17 @@ from hafw.kernel import bpf
 from hafw.kernel.bpf_tuple import PADDED_TUPLE_BYTES, pack_tuple
 from hafw.paths import NodePaths
 
-SLOTS, LANES = 256, 8
-FLOWS_MAX, DEPARTURES_MAX = 1 << 18, 1 << 16
+SLOTS = 256
+LANES = 8
+FLOWS_MAX = 1 << 18
+DEPARTURES_MAX = 1 << 16
 DEPARTURE_BYTES = 44
-_NODES, _LINKS, _GROUPS = 64, 8, 16
-_PAGE, _OWNERS, _DEPARTURES = "inspect-page-1", "inspect-owners-1", "inspect-departures-1"
+_NODES = 64
+_LINKS = 8
+_GROUPS = 16
+_PAGE = "inspect-page-1"
+_OWNERS = "inspect-owners-1"
+_DEPARTURES = "inspect-departures-1"
 
 
 class _Owner(Structure):

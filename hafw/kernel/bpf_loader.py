@@ -21,7 +21,8 @@ from hafw.kernel import bpf
 _OBJECTS = Path(__file__).with_name("bpf_objects")
 _LIBRARY = "libbpf.so.1"
 INSTALL_LIBBPF = "apt-get install libbpf1"
-_PROG_TYPE_SCHED_CLS, _PROG_TYPE_NETFILTER = 3, 32
+_PROG_TYPE_SCHED_CLS = 3
+_PROG_TYPE_NETFILTER = 32
 _LOG_BYTES = 65536
 _PROTOTYPES: dict[str, tuple[type | None, list[type]]] = {
     "libbpf_set_print": (c_void_p, [c_void_p]),
@@ -109,7 +110,8 @@ def _libbpf() -> ctypes.CDLL:
         ) from None
     for name, (result, arguments) in _PROTOTYPES.items():
         function = getattr(library, name)
-        function.restype, function.argtypes = result, arguments
+        function.restype = result
+        function.argtypes = arguments
     library.libbpf_set_print(None)  # Its messages on stderr would be taken for hafw's own.
     return library
 

@@ -108,7 +108,8 @@ def _missing_netlink(probe: FeatureProbes) -> Iterator[str]:
         )
     # Without a parent interface, a known driver gives EINVAL (macvlan_common_newlink) and an
     # unknown one EOPNOTSUPP (rtnl_newlink). No interface is created either way.
-    flags, body = uapi.NLM_F_CREATE | uapi.NLM_F_EXCL, link_header() + link_info("macvlan")
+    flags = uapi.NLM_F_CREATE | uapi.NLM_F_EXCL
+    body = link_header() + link_info("macvlan")
     if probe.netlink(uapi.NETLINK_ROUTE, uapi.RTM_NEWLINK, flags, body) == errno.EOPNOTSUPP:
         yield _missing_module("macvlan is unknown to this kernel", "CONFIG_MACVLAN", "macvlan")
 

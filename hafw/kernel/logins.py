@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 SSH_PORT = 22
-_ESTABLISHED, _LISTEN = "01", "0A"
+_ESTABLISHED = "01"
+_LISTEN = "0A"
 
 
 class Login(NamedTuple):

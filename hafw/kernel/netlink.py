@@ -28,7 +28,9 @@ NFTABLES = uapi.NFNL_SUBSYS_NFTABLES << 8
 """The upper byte of the type of an nf_tables message. The lower byte is an NFT_MSG_*."""
 CTNETLINK = uapi.NFNL_SUBSYS_CTNETLINK << 8
 NFLOG = uapi.NFNL_SUBSYS_ULOG << 8
-HEADER_BYTES, NFGENMSG_BYTES, ATTRIBUTE_HEADER_BYTES = 16, 4, 4
+HEADER_BYTES = 16
+NFGENMSG_BYTES = 4
+ATTRIBUTE_HEADER_BYTES = 4
 
 Attributes = dict[int, bytes]
 """The values of attributes by their types."""
@@ -37,7 +39,8 @@ _NLMSGHDR = struct.Struct("=IHHII")
 _NLATTR = struct.Struct("=HH")
 _TYPE_MASK = 0x3FFF
 """NLA_TYPE_MASK: the type of an attribute without its flags."""
-_REPLY_BYTES, _DATAGRAM_BYTES = 1 << 16, 1 << 18
+_REPLY_BYTES = 1 << 16
+_DATAGRAM_BYTES = 1 << 18
 _DUMP_BYTES_MAX = 256 << 20
 _NOTIFICATIONS_MAX = 64
 
@@ -144,7 +147,10 @@ def each_attribute(content: bytes) -> Iterator[tuple[int, bytes]]:
 def attributes(content: bytes) -> Attributes:
     """Parse attributes into their values by type. If a type occurs twice, the last one counts."""
     # The loop of `attribute_spans` is repeated here because most parsing time is spent in it.
-    found, offset, last, unpack = {}, 0, len(content) - 4, _NLATTR.unpack_from
+    found = {}
+    offset = 0
+    last = len(content) - 4
+    unpack = _NLATTR.unpack_from
     while offset <= last:
         length, kind = unpack(content, offset)
         if length < 4:

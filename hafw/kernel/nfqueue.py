@@ -39,7 +39,8 @@ def read_queues() -> dict[int, QueueSample]:
         lines = (_NET / "netfilter/nfnetlink_queue").read_text().splitlines()
     except FileNotFoundError:  # The first program to bind a queue loads the module.
         return {}
-    after, found = _socket_overruns(), {}
+    after = _socket_overruns()
+    found = {}
     for line in lines:
         number, port_id, waiting, _, _, full, unsent, last_id, *_ = map(int, line.split())
         overruns = after.get(port_id, 0)

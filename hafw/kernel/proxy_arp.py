@@ -52,9 +52,11 @@ def read_proxy_objects(vrf_tables: Iterable[int] = ()) -> set[ProxyObject]:
 
 def set_proxy_object(one: ProxyObject, *, present: bool) -> None:
     """Add a host route or a proxy entry, or delete it."""
-    family, octets = FAMILIES[one.address.version], one.address.packed
+    family = FAMILIES[one.address.version]
+    octets = one.address.packed
     if one.kind == "route":
-        add, delete = uapi.RTM_NEWROUTE, uapi.RTM_DELROUTE
+        add = uapi.RTM_NEWROUTE
+        delete = uapi.RTM_DELROUTE
         body = route_header(
             family,
             one.address.max_prefixlen,
@@ -65,7 +67,8 @@ def set_proxy_object(one: ProxyObject, *, present: bool) -> None:
         body += attribute(uapi.RTA_DST, octets) + u32(uapi.RTA_OIF, one.ifindex)
         body += u32(uapi.RTA_PRIORITY, METRIC) + u32(uapi.RTA_TABLE, one.table)
     else:
-        add, delete = uapi.RTM_NEWNEIGH, uapi.RTM_DELNEIGH
+        add = uapi.RTM_NEWNEIGH
+        delete = uapi.RTM_DELNEIGH
         # The host may be a router, and its neighbours drop one that stops saying so (RFC 4861,
         # section 7.2.5). The flag does no harm for other hosts.
         body = _NDMSG.pack(family, one.ifindex, 0, uapi.NTF_PROXY | uapi.NTF_ROUTER)

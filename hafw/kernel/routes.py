@@ -167,7 +167,8 @@ def routes_in(
         route = parse_route(body) if kind == uapi.RTM_NEWROUTE else None
         if route is None or route.family != family or route.kind not in _KINDS:
             continue
-        hops, unicast = route.next_hops(), route.kind == uapi.RTN_UNICAST
+        hops = route.next_hops()
+        unicast = route.kind == uapi.RTN_UNICAST
         via = [str(ip_address(router)) if router else "" for _, router in hops]
         if on_link := not any(via):
             via = [names.get(index, f"device {index}") for index, _ in hops]

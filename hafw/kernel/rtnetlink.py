@@ -182,7 +182,8 @@ def parse_address(body: bytes, *, gone: bool = False) -> AddressMessage | None:
 def address_body(index: int, address: str) -> bytes:
     """Build the body that adds or deletes an address, without duplicate address detection."""
     own = ip_interface(address)
-    octets, flags = own.ip.packed, uapi.IFA_F_NODAD if own.version == 6 else 0
+    octets = own.ip.packed
+    flags = uapi.IFA_F_NODAD if own.version == 6 else 0
     header = IFADDRMSG.pack(_family_of(octets), own.network.prefixlen, flags, 0, index)
     return header + attribute(uapi.IFA_LOCAL, octets) + attribute(uapi.IFA_ADDRESS, octets)
 
@@ -190,7 +191,8 @@ def address_body(index: int, address: str) -> bytes:
 def _parse_forwarding(body: bytes) -> ForwardingMessage | None:
     """Parse the body of an RTM_NEWNETCONF message, or return None for other settings."""
     found = attributes(body[_NETCONFMSG_BYTES:])
-    index, on = found.get(uapi.NETCONFA_IFINDEX, b""), found.get(uapi.NETCONFA_FORWARDING, b"")
+    index = found.get(uapi.NETCONFA_IFINDEX, b"")
+    on = found.get(uapi.NETCONFA_FORWARDING, b"")
     if len(index) != 4 or len(on) != 4 or body[0] not in IP_VERSIONS:
         return None
     signed_index = int.from_bytes(index, sys.byteorder, signed=True)

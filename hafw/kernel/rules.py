@@ -18,7 +18,8 @@ UPLINK_PROTOCOL = 141
 UPLINK_BITS, UPLINK_ASKED = 0xFF000000, 0x80000000
 """The bits of a packet mark for uplinks. The top one asks whether the uplink accepts new flows,
 and the others hold the uplink's id."""
-TO_TABLE, BLACKHOLE = uapi.FR_ACT_TO_TBL, uapi.FR_ACT_BLACKHOLE
+TO_TABLE = uapi.FR_ACT_TO_TBL
+BLACKHOLE = uapi.FR_ACT_BLACKHOLE
 
 _CONFIGURED = (uapi.RTPROT_UNSPEC, uapi.RTPROT_BOOT, uapi.RTPROT_STATIC)
 """The protocols of rules that come from iproute2 or from the system's network configuration."""

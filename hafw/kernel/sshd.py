@@ -43,7 +43,8 @@ def ports_of(
     `servers` has the command line and the socket inodes of each process of an ssh server.
     `activated` are the ports of systemd's socket units for ssh.
     """
-    of_listeners, of_sessions = set[int](), set[int]()
+    of_listeners = set[int]()
+    of_sessions = set[int]()
     for command, inodes in servers:
         (of_sessions if _SESSION_TITLE.match(command) else of_listeners).update(inodes)
     remote = [one for one in sockets if not one.address.is_loopback]

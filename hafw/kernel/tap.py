@@ -17,7 +17,9 @@ from hafw.socket_filter import attach_filter
 RCVBUF_BYTES = 16 << 10
 """Room for a few dozen frames. The kernel drops the rest of a flood."""
 _ETH_P_ALL = 3
-_SOL_PACKET, _PACKET_ADD_MEMBERSHIP, _PACKET_IGNORE_OUTGOING = 263, 1, 23
+_SOL_PACKET = 263
+_PACKET_ADD_MEMBERSHIP = 1
+_PACKET_IGNORE_OUTGOING = 23
 _PACKET_MR_MULTICAST = 0
 
 

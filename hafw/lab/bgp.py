@@ -31,7 +31,8 @@ from hafw.roles.routes import PROTOCOL
 GATEWAY_AS = 65000
 HOLD_S = 3
 START_S = 10.0
-_BGP_PORT, _TCP_ESTABLISHED = 179, 1
+_BGP_PORT = 179
+_TCP_ESTABLISHED = 1
 SPEAKERS = {"frr": "bgpd", "bird": "bird"}
 """The program that speaks BGP."""
 PROGRAMS = {"frr": ("zebra", "bgpd"), "bird": ("bird",)}
@@ -95,7 +96,8 @@ def configure(kind: str, document: dict[str, Any], config: ClusterConfig) -> Non
     for segment in config.routed.segments:
         families = {at.address.version for at in sessions if at.segment == segment}
         for prefix, name in subnets.attracted(config, segment).items():
-            group, section = config.groups[name], document["groups"][name]
+            group = config.groups[name]
+            section = document["groups"][name]
             is_own = prefix in (*map(ip_network, group.vips[segment]), *group.networks)
             if config.shards and name in config.shards.groups and not is_own:
                 section = document["shards"]
@@ -185,7 +187,8 @@ def _bird_gateway(config: ClusterConfig, sessions: list[Peering], router_id: Add
         "}",
     ]
     for at in sessions:
-        version, allowed = at.address.version, ", ".join(map(str, _prefixes(config, at)))
+        version = at.address.version
+        allowed = ", ".join(map(str, _prefixes(config, at)))
         export = f"filter {{ announce([{allowed}]); }}" if allowed else "none"
         lines += [
             f"protocol bgp {at.segment}_v{version} from routers {{",
@@ -290,8 +293,10 @@ def _nsenter(host: str) -> list[str]:
 
 def _launch(kind: str, host: str, program: str) -> None:
     """Start one program as an orphan, and wait for its control socket. Raises StateError."""
-    (programs, variables), directory = _installation(kind), directory_of(host)
-    control, conf = directory / _SOCKETS[program], directory / f"{kind}.conf"
+    (programs, variables) = _installation(kind)
+    directory = directory_of(host)
+    control = directory / _SOCKETS[program]
+    conf = directory / f"{kind}.conf"
     command: list[str | Path] = [*_nsenter(host)]
     if kind == "bird":
         command += [programs / program, "-d", "-c", conf, "-s", control]

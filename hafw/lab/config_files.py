@@ -205,7 +205,8 @@ def describe(state: LabState) -> str:
     """Describe a lab's parameters in one line, for error messages."""
     words = ["bare" if state.bare else "with daemons"]
     if state.heartbeat_ms is not None or state.lease_ms is not None:
-        heartbeat, lease = state.heartbeat_ms or "default", state.lease_ms or "default"
+        heartbeat = state.heartbeat_ms or "default"
+        lease = state.lease_ms or "default"
         words.append(f"heartbeat {heartbeat} / lease {lease} ms")
     if (routing := state.routing).kind != "static":
         words.append(f"routing by {routing.kind}")

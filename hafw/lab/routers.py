@@ -214,7 +214,9 @@ class _Follower:
     """The loop that keeps the routers' routes in step with the gates."""
 
     def __init__(self, config: ClusterConfig, *, ecmp: bool, late_s: float) -> None:
-        self._config, self._ecmp, self._late_s = config, ecmp, late_s
+        self._config = config
+        self._ecmp = ecmp
+        self._late_s = late_s
         self._routers = [SegmentRouter(config, segment) for segment in config.routed.segments]
         self._gates = {
             name: PinnedGate(NodePaths(name)) for at in self._routers for name in at.gateways
@@ -259,7 +261,8 @@ class _Follower:
 
 def main() -> None:
     """Set the routes once, and keep them current in the background. Takes FOLLOW and LATE_S."""
-    ecmp, late_s = sys.argv[1] == "ecmp", float(sys.argv[2])
+    ecmp = sys.argv[1] == "ecmp"
+    late_s = float(sys.argv[2])
     file = lab_directory() / "cluster.yaml"
     read_ns = file.stat().st_mtime_ns
     follower = _Follower(load_cluster(file), ecmp=ecmp, late_s=late_s)

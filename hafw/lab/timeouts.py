@@ -29,7 +29,8 @@ class IdleTimeout:
     """A timeout that expires after `bound_s` of both real and idle CPU time, or after `most_s`."""
 
     def __init__(self, bound_s: float, most_s: float = WAIT_S_MAX) -> None:
-        self._bound_s, self._most_s = bound_s, most_s
+        self._bound_s = bound_s
+        self._most_s = most_s
         self._began = time.monotonic()
         self._idle_s = _idle_s()
 

@@ -160,7 +160,8 @@ def metric_tables(tables: StatusTables) -> MetricTables:
         own["replicas_refused"] = 0
     self_test: dict[str, int] = {}
     for row in tables["counters"]:
-        daemon, name = row["daemon"], row["counter"]
+        daemon = row["daemon"]
+        name = row["counter"]
         if name in _REFUSALS.get(daemon, ()) or (daemon, name[:8]) == ("syncd", "refused_"):
             refused[daemon] = refused.get(daemon, 0) + row["value"]
         elif name in _OWN_COUNTERS:

@@ -42,12 +42,16 @@ class MetricsExporter(Component):
         facts: Callable[[], Awaitable[NodeFacts]],
         log: structlog.stdlib.BoundLogger,
     ) -> None:
-        self._config, self._node, self._facts, self._log = config, node, facts, log
+        self._config = config
+        self._node = node
+        self._facts = facts
+        self._log = log
         self._error = ""
         self._lock = asyncio.Lock()
         self._samples: Samples = []
         self._collected: tuple[float, MetricTables] = 0.0, {}
-        self._page, self._fresh_until = b"", 0.0
+        self._page = b""
+        self._fresh_until = 0.0
         self._netlink: socket.socket | None = None
         self._rules: RuleCounters | None = None
 
@@ -87,7 +91,8 @@ class MetricsExporter(Component):
 
     async def _tables(self) -> MetricTables:
         """Return the status tables, extended by interface, conntrack and rule counters."""
-        facts, counts = await self._facts(), device_counts()
+        facts = await self._facts()
+        counts = device_counts()
         tables = metric_tables(build_tables(self._config, facts))
         tables["segments"] = [
             {"segment": name, **counts[port.device]._asdict()}

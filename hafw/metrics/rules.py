@@ -33,7 +33,8 @@ from hafw.metrics.catalogue import MetricTables
 
 SHARE = 0.003
 WAIT_S = 0.01
-WORK_S, PAUSE_S = 0.004, 0.012
+WORK_S = 0.004
+PAUSE_S = 0.012
 
 _COUNTER = string(uapi.NFTA_EXPR_NAME, "counter")
 _COUNTS = {uapi.NFTA_COUNTER_BYTES, uapi.NFTA_COUNTER_PACKETS}
@@ -55,8 +56,10 @@ class RuleCounters:
     """
 
     def __init__(self, kept: socket.socket, most: int) -> None:
-        self._netlink, self._most = kept, most
-        self._wanted, self._scanned = asyncio.Event(), asyncio.Event()
+        self._netlink = kept
+        self._most = most
+        self._wanted = asyncio.Event()
+        self._scanned = asyncio.Event()
         self._policy: object = None
         self._places: list[Place] | None = None
         self._tables: MetricTables = {}
@@ -69,7 +72,10 @@ class RuleCounters:
         `policy` is any value that changes when another policy is loaded.
         """
         if policy != self._policy:
-            self._policy, self._places, self._tables, self._due = policy, None, {}, 0.0
+            self._policy = policy
+            self._places = None
+            self._tables = {}
+            self._due = 0.0
         if time.monotonic() >= self._due and not self._wanted.is_set():
             self._wanted.set()
             self._scanned.clear()
@@ -93,10 +99,12 @@ class RuleCounters:
 
     async def _scan(self) -> None:
         """Read all counters from the kernel into the cache, and schedule the next scan."""
-        policy, known = self._policy, self._places
+        policy = self._policy
+        known = self._places
         counts: dict[Key, tuple[int, int]] = {}
         places: dict[Place, None] = {}
-        left_out, next_s = set(), 0.0
+        left_out = set()
+        next_s = 0.0
         for place in known or sorted([at async for at in self._all_places()], key=_in_order):
             before_s = self._cost_s
             async for payload in self._dump(*place):
@@ -114,10 +122,12 @@ class RuleCounters:
             next_s += self._cost_s - before_s if place in places else 0
         if policy != self._policy:
             return
-        self._read_at, self._tables = time.monotonic(), {"rules": [], "named": []}
+        self._read_at = time.monotonic()
+        self._tables = {"rules": [], "named": []}
         self._due = self._read_at + next_s / SHARE
         if not known:
-            self._places, self._left_out = list(places), len(left_out)
+            self._places = list(places)
+            self._left_out = len(left_out)
         for (named, where, name), (size, packets) in counts.items():
             row = {"table": where, "counter": name} if named else {"section": where, "rule": name}
             table = self._tables["named" if named else "rules"]
@@ -170,7 +180,9 @@ def _in_order(place: Place) -> int:
 
 def _counters(place: Place, payload: bytes) -> Iterator[tuple[Key, dict[int, bytes]]]:
     """Yield the key and the attributes of each named or commented counter in one message."""
-    kind, table, compiled = place[0], text(place[2]), _is_compiled(place[2])
+    kind = place[0]
+    table = text(place[2])
+    compiled = _is_compiled(place[2])
     if kind != uapi.NFT_MSG_GETOBJ and compiled and not _MAY_BE_TITLED.search(payload):
         return
     fields = attributes(payload)

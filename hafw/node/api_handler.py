@@ -51,15 +51,25 @@ class ApiHandler:
         notifications: NotificationSender,
     ) -> None:
         self._notifications = notifications
-        self._restarts, self._cluster, self._revisions = restarts, cluster, revisions
-        self._config, self._node, self._status, self._daemons = config, node, status, daemons
-        self._generations, self._reporter, self._drills = generations, reporter, drills
-        self._metrics, self._publish = metrics, publish
+        self._restarts = restarts
+        self._cluster = cluster
+        self._revisions = revisions
+        self._config = config
+        self._node = node
+        self._status = status
+        self._daemons = daemons
+        self._generations = generations
+        self._reporter = reporter
+        self._drills = drills
+        self._metrics = metrics
+        self._publish = publish
         self._is_gateway = config.nodes[node].role == "gateway"
 
     async def handle(self, request: api.Request) -> dict[str, Any]:
         """Carry out one request and return its result. Raises HafwError to refuse it."""
-        config, status, client = self._config, self._status, self._daemons.client
+        config = self._config
+        status = self._status
+        client = self._daemons.client
         match request:
             case api.Ping():
                 return {"node": self._node, "pid": os.getpid()}

@@ -82,7 +82,9 @@ class AccountingDaemon(Component):
     def __init__(
         self, config: ClusterConfig, paths: NodePaths, children: Children, arguments: Sequence[str]
     ) -> None:
-        self._config, self._paths, self._children = config, paths, children
+        self._config = config
+        self._paths = paths
+        self._children = children
         self._wanted = config.accounting if config.nodes[paths.node].role == "gateway" else None
         command = [sys.executable, "-m", "hafw.accounting.daemon", *arguments]
         children.add_auxiliary(ACCTD, command, ACCTD_TIMERS, self._remove_unwanted_report)
@@ -104,7 +106,8 @@ class AccountingDaemon(Component):
         """Return hafw-acctd's own conditions, and whether it has crashed lately or hangs."""
         if not self._wanted:
             return []
-        report, child = read_report(self._paths), self._children.report(ACCTD)
+        report = read_report(self._paths)
+        child = self._children.report(ACCTD)
         alarms = received(report.alarms, report.conditions, FROM_SERVICES)
         if _crashed_lately(child):
             alarms.append(hafwd.ACCTD_CRASHED(reason=child.last_crash))
@@ -142,7 +145,9 @@ class ClassifierDaemon(Reconciler):
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         super().__init__()
-        self._paths, self._children, self._log = paths, children, log
+        self._paths = paths
+        self._children = children
+        self._log = log
         self._classifiers = classifiers
         command = [sys.executable, "-m", "hafw.classifier.daemon", "--node", paths.node]
         children.add_auxiliary(CLASSD, command, CLASSD_TIMERS, self._on_exit)
@@ -150,7 +155,8 @@ class ClassifierDaemon(Reconciler):
         """Whether the policy had classifiers at the last pass; None while that is not known."""
         self._written: Sequence[ClassifierSpec] = ()
         self._write_error = ""
-        self._touched_ns, self._polls_left = self._lock_mtime_ns(), CLASSD_START_POLLS
+        self._touched_ns = self._lock_mtime_ns()
+        self._polls_left = CLASSD_START_POLLS
 
     async def run(self) -> None:
         """Adopt a running hafw-classd as it is, then follow the policy until cancelled."""
@@ -176,7 +182,8 @@ class ClassifierDaemon(Reconciler):
             self._kill_if_hung()
         elif classifiers is not None:
             self._children.stop(CLASSD, "the policy asks no classifier")
-            self._in_use, self._written = False, ()
+            self._in_use = False
+            self._written = ()
             return WHEN_WOKEN
         return NextPass(poll_s=CLASSD_POLL_S)
 
@@ -212,7 +219,8 @@ class ClassifierDaemon(Reconciler):
         try:
             if classifiers != self._written or not file.exists():
                 write_atomically(file, msgspec.json.encode(classifiers), mode=0o600)
-            self._written, self._write_error = classifiers, ""
+            self._written = classifiers
+            self._write_error = ""
         except StateError as error:
             self._write_error = str(error)
 
@@ -226,14 +234,16 @@ class ClassifierDaemon(Reconciler):
         """Kill hafw-classd if it has shown no sign of life for too many polls."""
         self._polls_left -= 1
         if (touched_ns := self._lock_mtime_ns()) != self._touched_ns:
-            self._touched_ns, self._polls_left = touched_ns, CLASSD_HUNG_POLLS
+            self._touched_ns = touched_ns
+            self._polls_left = CLASSD_HUNG_POLLS
         elif self._polls_left == 0:
             self._log.error("child_hung", child=CLASSD)
             self._children.kill(CLASSD)
 
     def _on_exit(self) -> None:
         """Delete the report of an exited hafw-classd, and give the next one time to start."""
-        self._touched_ns, self._polls_left = self._lock_mtime_ns(), CLASSD_START_POLLS
+        self._touched_ns = self._lock_mtime_ns()
+        self._polls_left = CLASSD_START_POLLS
         with suppress(OSError):
             (self._paths.run / CLASSD_REPORT_FILE).unlink()
 
@@ -257,7 +267,9 @@ class RoleDaemon(Reconciler):
         settled: asyncio.Event | None = None,
     ) -> None:
         super().__init__()
-        self._paths, self._children, self._settled = paths, children, settled
+        self._paths = paths
+        self._children = children
+        self._settled = settled
         self._wanted = bool(config.followed_groups(paths.node))
         self._is_first_pass = True
         command = [sys.executable, "-m", "hafw.roles.daemon", *arguments]
@@ -283,11 +295,9 @@ class RoleDaemon(Reconciler):
         """Return whether hafw-roled is down, and which routes and commands have failed."""
         if not self._wanted:
             return []
-        child, record, now = (
-            self._children.report(ROLED),
-            read_record(self._paths),
-            time.monotonic(),
-        )
+        child = self._children.report(ROLED)
+        record = read_record(self._paths)
+        now = time.monotonic()
         down = []
         if child.crashes and (child.up_s or 0.0) < ROLED_STARTED_S:
             down.append(hafwd.CHILD_EXITED(daemon=ROLED, reason=child.last_crash))

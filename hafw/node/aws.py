@@ -61,9 +61,13 @@ class AwsDaemon(Reconciler):
         arguments: Sequence[str],
     ) -> None:
         super().__init__()
-        self._config, self._paths, self._children, self._faults = config, paths, children, faults
+        self._config = config
+        self._paths = paths
+        self._children = children
+        self._faults = faults
         self._plans = plan_groups(config, paths.node)
-        self._report, self._silent_polls = AwsdReport(), 0
+        self._report = AwsdReport()
+        self._silent_polls = 0
         self._unable = read_report(paths).unable
         """The last verdict, which stays in force until a restarted daemon has its own."""
         self._is_started = self._lacks_botocore = False
@@ -115,7 +119,8 @@ class AwsDaemon(Reconciler):
 
     def _poll_report(self) -> None:
         """Read the report, and kill a daemon that has stopped writing it."""
-        before, self._report = self._report, read_report(self._paths)
+        before = self._report
+        self._report = read_report(self._paths)
         if self._report.at > before.at:
             self._silent_polls = 0
         elif self._is_started:
@@ -127,7 +132,8 @@ class AwsDaemon(Reconciler):
         """Return hafw-awsd's conditions, and why it does not run or has not run."""
         if self._lacks_botocore:
             return [aws.NO_BOTOCORE()]
-        found, child = list(self._report.conditions), self._children.report(DAEMON)
+        found = list(self._report.conditions)
+        child = self._children.report(DAEMON)
         if self._plans and child.since_crash_s is not None and child.since_crash_s < CRASH_ALARM_S:
             found.append(aws.AWSD_CRASHED(reason=child.last_crash))
         return found

@@ -75,8 +75,12 @@ class CheckMonitor(Reconciler):
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         super().__init__()
-        self._config, self._node, self._file = config, paths.node, paths.run / STATE_FILE
-        self._faults, self._publish, self._log = faults, publish, log
+        self._config = config
+        self._node = paths.node
+        self._file = paths.run / STATE_FILE
+        self._faults = faults
+        self._publish = publish
+        self._log = log
         self._checks = config.checks_of(paths.node)
         is_adopted = running_pid(paths, "leased") is not None
         self._states = self._first_states(is_adopted=is_adopted)
@@ -200,7 +204,8 @@ class CheckMonitor(Reconciler):
 
     async def _track(self, name: str, interface: InterfaceCheck) -> None:
         """Run an interface check, at its interval and whenever any interface changes."""
-        segment, changed = interface.port_of, asyncio.Event()
+        segment = interface.port_of
+        changed = asyncio.Event()
         master = device_of(self._config, self._node, segment) if segment else ""
         attempt = partial(asyncio.to_thread, interface_failure, interface.on(self._node), master)
         self._interface_events.append(changed)
@@ -209,7 +214,8 @@ class CheckMonitor(Reconciler):
 
     def _record(self, name: str, state: CheckState) -> None:
         """Store a check's new state, and act on it unless only the reason has changed."""
-        before, self._states[name] = self._states[name], state
+        before = self._states[name]
+        self._states[name] = state
         if state.verdict == before.verdict and before != STARTING:
             return
         self._report_faults()
@@ -264,10 +270,15 @@ class CheckWorker:
         what: str,
         tasks: Callable[[], dict[str, Task]],
     ) -> None:
-        self._config, self._node, self._record, self._log = config, node, record, log
-        self._what, self._tasks = what, tasks
+        self._config = config
+        self._node = node
+        self._record = record
+        self._log = log
+        self._what = what
+        self._tasks = tasks
         self._outdated = asyncio.Event()
-        self._error, self._alarm_until = "", 0.0
+        self._error = ""
+        self._alarm_until = 0.0
 
     def restart(self) -> None:
         """Replace the process, because its tasks have changed."""
@@ -297,7 +308,8 @@ class CheckWorker:
                 error = f"it cannot be started: {failure.strerror}"
             if error != self._error or not self.conditions():
                 self._log.error("checks_stopped", what=self._what, error=error)
-            self._error, self._alarm_until = error, time.monotonic() + STOPPED_ALARM_S
+            self._error = error
+            self._alarm_until = time.monotonic() + STOPPED_ALARM_S
             await asyncio.sleep(RESTART_S)
 
     async def _run_process(self, tasks: dict[str, Task]) -> str:

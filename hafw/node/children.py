@@ -87,7 +87,8 @@ class Children(Reconciler):
         on_exit: Callable[[], None] = lambda: None,
     ) -> None:
         """Register a further daemon. `on_exit` is called when it has exited or failed to start."""
-        self._commands[name], self._exit_callbacks[name] = command, on_exit
+        self._commands[name] = command
+        self._exit_callbacks[name] = on_exit
         self._supervisor.add_auxiliary(name, timers)
 
     def want(self, name: str, *, once: bool = False) -> None:

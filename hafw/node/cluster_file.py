@@ -68,8 +68,12 @@ class ClusterFile(Reconciler):
         revised_text: Callable[[], str] = str,
     ) -> None:
         super().__init__()
-        self._is_witness, self._is_on_trial = is_witness, is_on_trial
-        self._config, self._file, self._text, self._log = config, file, text, log
+        self._is_witness = is_witness
+        self._is_on_trial = is_on_trial
+        self._config = config
+        self._file = file
+        self._text = text
+        self._log = log
         self._seen: object = None
         self._compared: object = None
         self._condition: Condition | None = None
@@ -91,7 +95,8 @@ class ClusterFile(Reconciler):
         if self._is_on_trial():
             self._seen = self._compared = self._condition = None
             return ON_TICK
-        stamp, before = self._stamp(), self._seen
+        stamp = self._stamp()
+        before = self._seen
         self._seen = stamp
         # An editor may be halfway through the file, so a new warning waits for one quiet tick.
         if self.woken or (stamp != self._compared and (stamp == before or self._condition)):

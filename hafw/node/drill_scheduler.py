@@ -45,7 +45,9 @@ class DrillScheduler(Reconciler):
         arguments: Sequence[str], log: structlog.stdlib.BoundLogger,
     ) -> None:  # fmt: skip
         super().__init__()
-        self._config, self._cpus, self._log = config, cpus, log
+        self._config = config
+        self._cpus = cpus
+        self._log = log
         self._diary = DrillStore(paths)
         self._command = [sys.executable, "-m", "hafw.report.scheduled.worker", *arguments]
         self.summary: list[dict[str, str]] = []

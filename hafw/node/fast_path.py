@@ -65,7 +65,9 @@ class FastPathPermission(Reconciler):
         policy_obstacle: Callable[[], str],
     ) -> None:
         super().__init__()
-        self._config, self._node_name, self._client = config, node_name, client
+        self._config = config
+        self._node_name = node_name
+        self._client = client
         self._policy_obstacle = policy_obstacle
         self._foreign = ""
         self._read_at = 0.0
@@ -87,7 +89,8 @@ class FastPathPermission(Reconciler):
 
     async def reconcile(self) -> NextPass:
         """Read the other programs' chains if that is due, and send the verdict."""
-        config, begun = self._config, time.monotonic()
+        config = self._config
+        begun = time.monotonic()
         if not config.uses_fast_path or not config.sync.enabled:
             return WHEN_WOKEN
         if begun >= self._read_at and not config.fast_path.bypass_rules:
@@ -95,7 +98,8 @@ class FastPathPermission(Reconciler):
             try:
                 self._foreign = await asyncio.to_thread(foreign_obstacle, config, self._node_name)
             except (KernelError, OSError) as error:
-                self._foreign, self._read_at = f"the ruleset cannot be read: {error}", 0.0
+                self._foreign = f"the ruleset cannot be read: {error}"
+                self._read_at = 0.0
         in_vrfs = "it does not support VRFs" if config.vrf else ""
         self._client.tell_fast_path(in_vrfs or self._policy_obstacle() or self._foreign)
         return NextPass(rest_s=max(REST_S, RESTS * (time.monotonic() - begun)), on_tick=True)

@@ -30,7 +30,8 @@ async def move_group(
     Return the fields of `hafw.messages.MoveReply`, with names for ids. Raises RefusedError or
     StateError.
     """
-    group, target = config.groups.get(request.group), config.nodes.get(request.target)
+    group = config.groups.get(request.group)
+    target = config.nodes.get(request.target)
     if group is None:
         known = ", ".join(config.groups)
         raise RefusedError(f"no group is named {request.group}; there are {known}")

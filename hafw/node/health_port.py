@@ -40,7 +40,9 @@ class HealthPortDaemon(Reconciler):
         arguments: Sequence[str],
     ) -> None:
         super().__init__()
-        self._paths, self._children, self._faults = paths, children, faults
+        self._paths = paths
+        self._children = children
+        self._faults = faults
         self._ports = health_ports(config, paths.node)
         command = [sys.executable, "-m", "hafw.roles.health_port", *arguments]
         children.add_auxiliary(DAEMON, command, TIMERS, self._remove_report)

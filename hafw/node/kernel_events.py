@@ -50,8 +50,10 @@ class KernelEvents:
         on_others: Callable[[], None],
     ) -> None:
         self._tables = tuple(netlink.string(TABLE_ATTRIBUTE, name) for name in tables)
-        self._on_settings, self._on_devices = on_settings, on_devices
-        self._on_tables, self._on_others = on_tables, on_others
+        self._on_settings = on_settings
+        self._on_devices = on_devices
+        self._on_tables = on_tables
+        self._on_others = on_others
         self._loop = asyncio.get_running_loop()
         # What the current transaction has changed so far.
         self._ours_changed = self._others_changed = False
@@ -106,5 +108,6 @@ class KernelEvents:
 def _author(body: bytes) -> Author:
     """Return the process that an NFT_MSG_NEWGEN names."""
     fields = netlink.attributes(body[NFGENMSG_BYTES:])
-    name, pid = fields.get(uapi.NFTA_GEN_PROC_NAME), fields.get(uapi.NFTA_GEN_PROC_PID)
+    name = fields.get(uapi.NFTA_GEN_PROC_NAME)
+    pid = fields.get(uapi.NFTA_GEN_PROC_PID)
     return Author(netlink.text(name), int.from_bytes(pid)) if name and pid else Author()

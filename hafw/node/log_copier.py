@@ -34,7 +34,8 @@ class LogCopier(Reconciler):
 
     def __init__(self, paths: NodePaths, names: Sequence[str]) -> None:
         super().__init__()
-        self._memory, self._disk = paths.run, paths.lib / "log"
+        self._memory = paths.run
+        self._disk = paths.lib / "log"
         self._names = names
         self._copied = {str(paths.run / f"{name}.log"): (0, 0) for name in names}
         """The size and mtime of each log when it was last found completely copied."""
@@ -70,7 +71,8 @@ class LogCopier(Reconciler):
 
     def _copy_one(self, name: str) -> None:
         """Copy the new part of one log, and truncate the log in /run if it is too long."""
-        source, offset_file = self._memory / f"{name}.log", self._memory / f"{name}.log.carried"
+        source = self._memory / f"{name}.log"
+        offset_file = self._memory / f"{name}.log.carried"
         with source.open("r+b") as file:
             size, _ = stamp = _stamp(os.fstat(file.fileno()))
             copied = _read_offset(offset_file)

@@ -126,8 +126,13 @@ class Node:
         notifier: Notifier | None = None,
         config_text: str | None = None,
     ) -> None:
-        self._config, self._config_file, self._name, self._paths = config, config_file, name, paths
-        self._parts, self._cpus, self._log = parts, cpus, log
+        self._config = config
+        self._config_file = config_file
+        self._name = name
+        self._paths = paths
+        self._parts = parts
+        self._cpus = cpus
+        self._log = log
         self._arguments = ("--node", name, "--config", str(config_file))
         self._is_gateway = config.nodes[name].role == "gateway"
         self.serving = asyncio.Event()
@@ -151,14 +156,23 @@ class Node:
         self, own: Instance | None, notifier: Notifier, *, unsafe_gate: bool
     ) -> None:
         """Build hafwd's components, each from those above it, and add them to the list."""
-        config, config_file, name, paths = self._config, self._config_file, self._name, self._paths
-        parts, cpus, log, arguments = self._parts, self._cpus, self._log, self._arguments
-        add, publish = self.components.add, self.components.publish
+        config = self._config
+        config_file = self._config_file
+        name = self._name
+        paths = self._paths
+        parts = self._parts
+        cpus = self._cpus
+        log = self._log
+        arguments = self._arguments
+        add = self.components.add
+        publish = self.components.publish
         policy_checked = partial(publish, PolicyChecked())
         watch_devices = partial(parts.watch_node, config, name)
         dead_ends = partial(parts.dead_ends, config, name)
-        policy, setup = self._policy_manager(), self._device_setup(unsafe_gate=unsafe_gate)
-        weights, repairs = WeightTracker(config, paths.weights, paths.peers_alike), RepairLog()
+        policy = self._policy_manager()
+        setup = self._device_setup(unsafe_gate=unsafe_gate)
+        weights = WeightTracker(config, paths.weights, paths.peers_alike)
+        repairs = RepairLog()
 
         self._children = children = add(
             Children(config, paths, cpus, self._commands(), log, reaps_adopted=True)
@@ -219,7 +233,10 @@ class Node:
 
     def _add_segment_upkeep(self, faults: FaultReporter, repairs: RepairLog) -> None:
         """Add the components that look after the segments' own interfaces."""
-        config, paths, log, add = self._config, self._paths, self._log, self.components.add
+        config = self._config
+        paths = self._paths
+        log = self._log
+        add = self.components.add
         add(SegmentOptions(config, paths, log))
         add(PacketRelay(config, paths, faults.source("relay"), log))
         add(InsideRouteMonitor(config, self._name, faults.source("routes")))
@@ -229,8 +246,11 @@ class Node:
 
     def _add_role_followers(self, faults: FaultReporter) -> None:
         """Add the components that show this node's roles to services, routers and balancers."""
-        config, paths, children = self._config, self._paths, self._children
-        add, arguments = self.components.add, self._arguments
+        config = self._config
+        paths = self._paths
+        children = self._children
+        add = self.components.add
+        arguments = self._arguments
         add(RoleDaemon(config, paths, children, arguments, self.switch.settled))
         add(RoutingDaemonMonitor(config, paths, faults.source("routing")))
         add(HealthPortDaemon(config, paths, children, faults.source("health"), arguments))
@@ -271,7 +291,10 @@ class Node:
         chains: ForeignChainMonitor,
     ) -> GenerationManager:
         """Add the components that keep this node on the cluster's policy and cluster.yaml."""
-        config, paths, log, add = self._config, self._paths, self._log, self.components.add
+        config = self._config
+        paths = self._paths
+        log = self._log
+        add = self.components.add
         restart = partial(self.replace, stop_children=True)
         cluster = ClusterFollower(
             config, self._config_file, self._text, paths, self.switch, restart, log
@@ -299,7 +322,10 @@ class Node:
 
     def _add_metrics_and_web(self, generations: GenerationManager) -> MetricsExporter:
         """Add the components that collect the metrics and that run hafw-webd."""
-        config, paths, status, log = self._config, self._paths, self.status, self._log
+        config = self._config
+        paths = self._paths
+        status = self.status
+        log = self._log
         add = self.components.add
         metrics = add(MetricsExporter(config, self._name, status.recent_facts, log))
         operations = WebOperations(config, paths, status, generations, metrics, self._arguments)

@@ -90,7 +90,8 @@ class ServiceStatus(Reconciler):
 
     def __init__(self, notifier: Notifier, summary: Callable[[], str]) -> None:
         super().__init__()
-        self._notifier, self._summary = notifier, summary
+        self._notifier = notifier
+        self._summary = summary
 
     async def run(self) -> None:
         """Announce that hafwd is ready, then update systemd on every tick until cancelled."""

@@ -50,7 +50,8 @@ class DaemonClients(Component):
     """The component that owns hafwd's clients for the main daemons, and their latest answers."""
 
     def __init__(self, config: ClusterConfig, paths: NodePaths) -> None:
-        self.client, self.raft = LocalClient(paths, keeps=True), RaftClient(paths)
+        self.client = LocalClient(paths, keeps=True)
+        self.raft = RaftClient(paths)
         self.has_syncd = config.nodes[paths.node].role == "gateway" and config.sync.enabled
         self.leased: LeasedStatus | None = None
         """hafw-leased's answer to the latest poll; None if it gave none."""
@@ -63,7 +64,8 @@ class DaemonClients(Component):
 
     def remember(self, answers: DaemonAnswers, *, asked_at: float) -> None:
         """Store the answers of a poll, for `recent`."""
-        self._polled, self._polled_at = answers, asked_at
+        self._polled = answers
+        self._polled_at = asked_at
 
     def recent(self) -> DaemonAnswers | None:
         """Return the answers of the latest poll, or None if they are older than `RECENT_S`."""
@@ -89,11 +91,17 @@ class StatusCollector:
         drills: DrillScheduler,
         weights: WeightTracker,
     ) -> None:
-        self._config, self._paths, self._components = config, paths, components
+        self._config = config
+        self._paths = paths
+        self._components = components
         self._node = paths.node
         self._is_gateway = config.nodes[paths.node].role == "gateway"
-        self._children, self._daemons, self._generations = children, daemons, generations
-        self._reporter, self._drills, self._weights = reporter, drills, weights
+        self._children = children
+        self._daemons = daemons
+        self._generations = generations
+        self._reporter = reporter
+        self._drills = drills
+        self._weights = weights
 
     def alarms(self) -> list[Condition]:
         """Return the failures and warnings of all components, without the notes."""
@@ -130,7 +138,8 @@ class StatusCollector:
         """
         if (answers := self._daemons.recent()) is not None:
             facts = self.facts_of(*answers)
-            gates, groups = facts.gates or {}, facts.leased.groups if facts.leased else []
+            gates = facts.gates or {}
+            groups = facts.leased.groups if facts.leased else []
             opened = {index for index, gate in gates.items() if gate.announce_ns > facts.now_ns}
             if opened == {group.group for group in groups if group.active}:
                 return facts

@@ -94,16 +94,25 @@ class DaemonPoller(Reconciler):
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         super().__init__()
-        self._config, self._node, self._status = config, node, status
-        self._daemons, self._children, self._generations = daemons, children, generations
-        self._relay, self._reporter, self._drills = relay, reporter, drills
-        self._weights, self._endpoints, self._publish = weights, endpoints, publish
+        self._config = config
+        self._node = node
+        self._status = status
+        self._daemons = daemons
+        self._children = children
+        self._generations = generations
+        self._relay = relay
+        self._reporter = reporter
+        self._drills = drills
+        self._weights = weights
+        self._endpoints = endpoints
+        self._publish = publish
         self._is_gateway = config.nodes[node].role == "gateway"
         # Shares of flows and the peers of tunnels must be current in every report.
         self._always_rebuild = bool(weights.groups) or any(
             device.group for device in config.devices.values()
         )
-        self._log, self._moves = log, MoveLog(config, node)
+        self._log = log
+        self._moves = MoveLog(config, node)
         self._conditions = ConditionLog(now=time.monotonic())
         self._problems: list[ProblemRow] = []
         self._report = NodeReport(node)
@@ -158,7 +167,8 @@ class DaemonPoller(Reconciler):
 
     async def _poll(self) -> DaemonAnswers:
         """Ask each main daemon for its status, and pass the answers to the components."""
-        daemons, children = self._daemons, self._children
+        daemons = self._daemons
+        children = self._children
         leased = await daemons.client.ask_leased_async()
         daemons.leased = None if isinstance(leased, Unavailable) else leased
         self._publish(LeasedPolled(daemons.leased))
@@ -184,14 +194,16 @@ class DaemonPoller(Reconciler):
             groups = self._daemons.leased.groups if self._daemons.leased else []
             holders = {group.group: group.holder_id for group in groups}
             for peer in self._reporter.peer_reports():
-                sender, endpoints = peer.report.node, peer.report.endpoints
+                sender = peer.report.node
+                endpoints = peer.report.endpoints
                 self._endpoints.heard(from_holder(self._config, holders, sender, endpoints))
         if self._weights.groups:
             await self._update_weights(report, raft)
 
     async def _update_weights(self, report: NodeReport, raft: RaftStatus | Unavailable) -> None:
         """Compute each gateway's share of the balanced groups, and tell hafw-syncd."""
-        weights, policy = self._weights, self._generations.policy
+        weights = self._weights
+        policy = self._generations.policy
         if not isinstance(raft, Unavailable):
             await asyncio.to_thread(weights.learn, raft)
         if self._daemons.has_syncd:

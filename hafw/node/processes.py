@@ -74,7 +74,8 @@ class Processes:
         *,
         reaps_adopted: bool = False,
     ) -> None:
-        self._paths, self._reaps_adopted = paths, reaps_adopted
+        self._paths = paths
+        self._reaps_adopted = reaps_adopted
         self._commands = commands
         self._cpus = cpus
         self._on_exit = on_exit

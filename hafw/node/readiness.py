@@ -47,8 +47,12 @@ class Readiness(Component):
     ) -> None:
         self._is_gateway = config.nodes[node].role == "gateway"
         self._sync_enabled = config.sync.enabled
-        self._devices, self._policy, self._generations = devices, policy, generations
-        self._forwarding, self._children, self._log = forwarding, children, log
+        self._devices = devices
+        self._policy = policy
+        self._generations = generations
+        self._forwarding = forwarding
+        self._children = children
+        self._log = log
         self._devices_checked = False
         self._decided_on: object = None
         self._foreign_logged: tuple[str, ...] = ()
@@ -58,7 +62,8 @@ class Readiness(Component):
         """Decide again after a check of devices or policy, and undo changes to forwarding."""
         match event:
             case DevicesChecked():
-                self._devices_checked, self._decided_on = True, None
+                self._devices_checked = True
+                self._decided_on = None
                 self._decide_if_changed()
             case PolicyChecked():
                 self._decide_if_changed()
@@ -79,7 +84,8 @@ class Readiness(Component):
 
     def _inputs(self) -> object:
         """Return a comparable snapshot of everything that `_decide` depends on."""
-        policy, devices = self._policy, self._devices
+        policy = self._policy
+        devices = self._devices
         return (
             policy.foreign, policy.in_force, devices.prepared, devices.error,
             self._forwarding.on, self._forwarding.error, self._generations.started,

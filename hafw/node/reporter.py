@@ -42,7 +42,9 @@ class ReportExchange(Component):
     def __init__(
         self, config: ClusterConfig, config_file: Path, node: str, raft: RaftClient
     ) -> None:
-        self._config, self._node, self._raft = config, node, raft
+        self._config = config
+        self._node = node
+        self._raft = raft
         self._reader = HostReader(config, config_file, node)
         self._host_due = 0.0
         self.host = HostFacts()

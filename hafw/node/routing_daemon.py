@@ -45,7 +45,9 @@ class RoutingDaemonMonitor(Reconciler):
 
     def __init__(self, config: ClusterConfig, paths: NodePaths, faults: FaultSource) -> None:
         super().__init__()
-        self._paths, self._faults, self._routed = paths, faults, config.routed
+        self._paths = paths
+        self._faults = faults
+        self._routed = config.routed
         self._ports = config.nodes[paths.node].segments
         self._needs = {
             group.index: sorted({(segment, prefix.version) for segment, prefix in announced})

@@ -90,9 +90,15 @@ class RunDirectory(Reconciler):
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         super().__init__()
-        self._cluster, self._config_file, self._paths = config.name, config_file, paths
-        self._own, self._children, self._api, self._policy = own, children, api, policy
-        self._repairs, self._log = repairs, log
+        self._cluster = config.name
+        self._config_file = config_file
+        self._paths = paths
+        self._own = own
+        self._children = children
+        self._api = api
+        self._policy = policy
+        self._repairs = repairs
+        self._log = log
         self._child_files = ChildFiles(paths)
         self._mtime_ns: int | None = None
         self._skips_left = 0
@@ -105,7 +111,8 @@ class RunDirectory(Reconciler):
         if mtime_ns is not None and mtime_ns == self._mtime_ns and self._skips_left:
             self._skips_left -= 1
             return ON_TICK
-        self._mtime_ns, self._skips_left = mtime_ns, SKIPPED_TICKS
+        self._mtime_ns = mtime_ns
+        self._skips_left = SKIPPED_TICKS
         with suppress(StateError):  # For example a full /run; the next pass tries again.
             await self._restore_own_files()
         self._restart_one_child()

@@ -50,7 +50,9 @@ class SelfTestDaemon(Reconciler):
     ) -> None:
         super().__init__()
         self._settled = settled
-        self._config, self._paths, self._children = config, paths, children
+        self._config = config
+        self._paths = paths
+        self._children = children
         self._faults = faults.source("self_test")
         self._wanted = config.self_test.enabled and config.nodes[paths.node].role == "gateway"
         self._report = ProbedReport()
@@ -87,7 +89,8 @@ class SelfTestDaemon(Reconciler):
 
     def _report_faults(self) -> None:
         """Tell hafw-leased the groups that the self-test has resigned from, and the dead ports."""
-        groups, code = self._config.groups, fitness.SELF_TEST_FAILED.code
+        groups = self._config.groups
+        code = fitness.SELF_TEST_FAILED.code
         carried = self._carried if time.monotonic() < self._carried_until else ProbedReport()
         faults = [
             Fault(groups[name].index, code, accept(reason, code, [code]))
@@ -106,7 +109,8 @@ class SelfTestDaemon(Reconciler):
         """Return the self-test's findings, or why hafw-probed does not report any."""
         if not self._wanted:
             return []
-        report, child = self._report, self._children.report(DAEMON)
+        report = self._report
+        child = self._children.report(DAEMON)
         if min(time.monotonic() - report.at, child.up_s or 0.0) > SILENT_S:
             return [self_test.PROBED_HANGS(pid=child.pid or 0)]
         unknown = "self-test: hafw-probed reports an unknown condition"

@@ -204,7 +204,9 @@ class Supervisor:
                 child = self._children[name]
                 assert child.state is ChildState.DOWN, (name, child.state)
                 child.starting = False
-                child.state, child.pid, child.adopted = ChildState.UP, pid, adopted
+                child.state = ChildState.UP
+                child.pid = pid
+                child.adopted = adopted
                 child.up_since = child.answered_at = now
                 child.starts += 1
             case StartFailed(name, reason):
@@ -221,8 +223,11 @@ class Supervisor:
             case SetWanted(name, wanted, reason, once):
                 child = self._children[name]
                 if wanted and not child.wanted:
-                    child.failures, child.start_at = 0, now
-                child.wanted, child.unwanted_reason, child.once = wanted, reason, once
+                    child.failures = 0
+                    child.start_at = now
+                child.wanted = wanted
+                child.unwanted_reason = reason
+                child.once = once
             case RestartChild(name):
                 child = self._children[name]
                 if child.state is ChildState.UP and self._stopping_since is None:
@@ -269,7 +274,8 @@ class Supervisor:
         """Return a failure for each main child that is down, held back or not answering."""
         found = []
         for child in self._main:
-            daemon, silent_s = child.name, now - child.answered_at
+            daemon = child.name
+            silent_s = now - child.answered_at
             if child.state is ChildState.UP and silent_s >= SILENT_ALARM_S:
                 pid = child.pid or 0
                 found.append(hafwd.CHILD_NOT_ANSWERING(daemon=daemon, pid=pid, age_s=silent_s))
@@ -324,8 +330,12 @@ class Supervisor:
         if child.once:
             child.wanted = False
         elif child.state is not ChildState.STOPPING:
-            child.crashes, child.last_crash, child.crashed_at = child.crashes + 1, how, now
-        child.state, child.starting, child.last_exit = ChildState.DOWN, False, how
+            child.crashes = child.crashes + 1
+            child.last_crash = how
+            child.crashed_at = now
+        child.state = ChildState.DOWN
+        child.starting = False
+        child.last_exit = how
         child.pid = child.kill_at = child.give_up_at = None
         longest_s = child.auxiliary.backoff_s_max if child.auxiliary else BACKOFF_S_MAX
         child.start_at = now + min(_backoff_s(child.failures), longest_s)

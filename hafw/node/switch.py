@@ -175,9 +175,15 @@ class ConfigSwitch(Component):
         publish: Publish,
         log: structlog.stdlib.BoundLogger,
     ) -> None:
-        self._config, self._file, self._paths = config, config_file, paths
-        self._devices, self._policy, self._children = devices, policy, children
-        self._services, self._publish, self._log = services, publish, log
+        self._config = config
+        self._file = config_file
+        self._paths = paths
+        self._devices = devices
+        self._policy = policy
+        self._children = children
+        self._services = services
+        self._publish = publish
+        self._log = log
         self._is_gateway = config.nodes[paths.node].role == "gateway"
         self._marker = paths.run / _MARKER
         is_adopted = running_pid(paths, "leased") is not None
@@ -200,7 +206,8 @@ class ConfigSwitch(Component):
             self.settled.set()
         self.waiting_for = "the start of hafwd"
         """The step that is not complete; empty once the configuration is taken."""
-        self._begun, self._is_refused = time.monotonic(), False
+        self._begun = time.monotonic()
+        self._is_refused = False
 
     @property
     def taken(self) -> bool:
@@ -228,7 +235,9 @@ class ConfigSwitch(Component):
 
     def _find_problems(self, new: ClusterConfig) -> Iterator[str]:
         """Yield the result of `problems`. This blocks."""
-        old, node, services = self._config, self._paths.node, self._services
+        old = self._config
+        node = self._paths.node
+        services = self._services
         yield from services.missing_features(new, node)
         yield from new_interface_problems(old, new, node, services.read_devices())
         for user in sorted(_users(new, node) - _users(old, node)):
@@ -279,7 +288,8 @@ class ConfigSwitch(Component):
     async def run(self) -> None:
         """Take the steps of the switch. Without one, only wait for devices and policy."""
         if self._obstacle:  # The daemons keep their configuration.
-            self.waiting_for, self._is_refused = f"a restart ({self._obstacle})", True
+            self.waiting_for = f"a restart ({self._obstacle})"
+            self._is_refused = True
             return
         for daemon in ("syncd", "roled"):
             withdraw_offer(self._paths, daemon)
@@ -306,7 +316,8 @@ class ConfigSwitch(Component):
 
     async def _switch_data_path(self) -> None:
         """Take steps 1 to 5."""
-        new, node = self._config, self._paths.node
+        new = self._config
+        node = self._paths.node
         with suppress(OSError):
             self._marker.touch()
         # The kernel is asked, because an unfinished switch may have left any mixture of files.
@@ -350,7 +361,8 @@ class ConfigSwitch(Component):
 
     async def _until_policy_is_loaded(self) -> None:
         """Wait until the kernel has a policy that was compiled for this configuration."""
-        policy, checked = self._policy, None
+        policy = self._policy
+        checked = None
 
         def is_loaded() -> bool:
             """Compare the policy's files, but only after a load."""
@@ -421,7 +433,8 @@ class ConfigSwitch(Component):
 
     async def _restart(self, daemon: str) -> None:
         """Restart a daemon, which then gets this hafwd's configuration, and wait for it."""
-        paths, what = self._paths, f"hafw-{daemon}"
+        paths = self._paths
+        what = f"hafw-{daemon}"
         pid = running_pid(paths, daemon)
         self._children.restart(daemon)
         await self._until(what, lambda: pid is None or running_pid(paths, daemon) != pid)

@@ -42,7 +42,8 @@ CALLS_MAX = 32
 """The most calls that are handled at a time. Further ones wait in the socket."""
 CALL_PAUSE_S, CALL_BYTES_PER_S = 0.002, 4 << 20
 """The pace at which calls are read, so that a compromised hafw-webd cannot keep hafwd busy."""
-_OUTPUT_BYTES, _OUTPUT_PAUSE_S = 4096, 0.05
+_OUTPUT_BYTES = 4096
+_OUTPUT_PAUSE_S = 0.05
 
 Place = tuple[str, str]
 """The section of cluster.yaml that asks for a listening socket, and the socket's address."""
@@ -62,7 +63,10 @@ class WebDaemon(Reconciler):
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         super().__init__()
-        self._config, self._paths, self._answer, self._log = config, paths, answer, log
+        self._config = config
+        self._paths = paths
+        self._answer = answer
+        self._log = log
         api = addresses_at(config, paths.node, config.api.listen) if config.api.enabled else []
         self._places = [("metrics", at) for at in listen_addresses(config, paths.node)]
         self._places += [("api", at) for at in api]
@@ -73,7 +77,9 @@ class WebDaemon(Reconciler):
         """The inode and ctime of the certificate's file, if that can be used."""
         self._outdated = asyncio.Event()
         """Set when a running hafw-webd lacks a listener or the current certificate."""
-        self._last_line, self._crash, self._crashed_at = "", "", 0.0
+        self._last_line = ""
+        self._crash = ""
+        self._crashed_at = 0.0
 
     async def run(self) -> None:
         """Keep the ports open and run hafw-webd when it is needed, until cancelled."""
@@ -83,7 +89,8 @@ class WebDaemon(Reconciler):
                 await self._until_needed()
                 if crash := await self._run_daemon(tasks):
                     self._log.warning("child_exited", child="webd", how=crash)
-                    self._crash, self._crashed_at = crash, time.monotonic()
+                    self._crash = crash
+                    self._crashed_at = time.monotonic()
                     await asyncio.sleep(RESTART_S)
 
     async def reconcile(self) -> NextPass:
@@ -192,7 +199,8 @@ class WebDaemon(Reconciler):
 
     async def _until_needed(self) -> None:
         """Wait until the API has a listening socket, or a client connects to the metrics port."""
-        loop, has_client = asyncio.get_running_loop(), False
+        loop = asyncio.get_running_loop()
+        has_client = False
 
         def on_client() -> None:
             """End the wait, because a connection is waiting to be accepted."""
@@ -241,7 +249,8 @@ class WebDaemon(Reconciler):
 
     async def _spawn(self) -> tuple[asyncio.subprocess.Process, socket.socket]:
         """Start hafw-webd, and return it and hafwd's end of their socket. Raises OSError."""
-        metrics, api = self._descriptors("metrics"), self._descriptors("api")
+        metrics = self._descriptors("metrics")
+        api = self._descriptors("api")
         ours, theirs = socket.socketpair()
         arguments = ["--hafwd", theirs.fileno(), "--metrics", *metrics, "--api", *api]
         try:

@@ -78,7 +78,9 @@ class _Turns:
     """A lock for slow work, which refuses instead of letting many callers wait."""
 
     def __init__(self, what: str) -> None:
-        self._what, self._lock, self._open = what, asyncio.Lock(), 0
+        self._what = what
+        self._lock = asyncio.Lock()
+        self._open = 0
 
     async def __aenter__(self) -> None:
         if self._open >= WAITING_MAX:
@@ -102,8 +104,12 @@ class WebGuard:
         *,
         enabled: bool,
     ) -> None:
-        self._paths, self._operations, self._log, self._enabled = paths, operations, log, enabled
-        self._changes, self._searches = _Turns("changes"), _Turns("searches")
+        self._paths = paths
+        self._operations = operations
+        self._log = log
+        self._enabled = enabled
+        self._changes = _Turns("changes")
+        self._searches = _Turns("searches")
         self._denials = LogRateLimiter()
 
     async def answer(self, call: Call) -> Reply:
@@ -209,8 +215,12 @@ class WebOperations:
         metrics: MetricsExporter,
         arguments: Sequence[str],
     ) -> None:
-        self._config, self._node, self._status = config, paths.node, status
-        self._generations, self._metrics, self._arguments = generations, metrics, arguments
+        self._config = config
+        self._node = paths.node
+        self._status = status
+        self._generations = generations
+        self._metrics = metrics
+        self._arguments = arguments
         self._raft = RaftClient(paths)
         self._cache: dict[str, tuple[float, Any]] = {}
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -385,7 +395,9 @@ class WebOperations:
     def _known_lists(self) -> tuple[dict[str, Sets], list[str]]:
         """Return the sets of each live list, and the sets in the kernel. Call it in a thread."""
         self._require_gateway("live lists")
-        in_use, now, stored = live_sets(), now_ms(), self._generations.lists.spans
+        in_use = live_sets()
+        now = now_ms()
+        stored = self._generations.lists.spans
         filled = [name for name, spans in stored.items() if active_spans(spans, now)]
         return sets_by_list([*in_use, *filled]), in_use
 
@@ -397,7 +409,8 @@ class WebOperations:
 
     def _lists(self) -> model.Lists:
         """Return the live lists with their sizes."""
-        (known, in_use), stored = self._known_lists(), self._generations.lists.spans
+        (known, in_use) = self._known_lists()
+        stored = self._generations.lists.spans
         counts = {name: len(active_spans(spans, now_ms())) for name, spans in stored.items()}
         return {
             "lists": [
@@ -412,7 +425,8 @@ class WebOperations:
 
     def _entries(self, name: str, limit: int) -> model.ListEntries:
         """Return the first entries of a live list, IPv4 before IPv6."""
-        sets, now = self._sets_of(name), now_ms()
+        sets = self._sets_of(name)
+        now = now_ms()
         entries: list[model.ListEntry] = []
         for family, set_name in sets.items():
             spans = active_spans(self._generations.lists.spans.get(set_name, []), now)

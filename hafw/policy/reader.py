@@ -64,7 +64,8 @@ def _list_files(document: Document) -> dict[str, str]:
 
 def _read_list(sources: Sources, file: str, declared: AddressList) -> AddressList:
     """Read an address list file, attaching warnings about doubtful lines. Raises ConfigError."""
-    read, shown = read_list(sources.text(file, fallback="latin-1")), sources.shown(file)
+    read = read_list(sources.text(file, fallback="latin-1"))
+    shown = sources.shown(file)
     if read.problems:
         problems = [ConfigProblem("", why, line, entry) for line, entry, why in read.problems]
         raise ConfigError(shown, problems)
@@ -85,7 +86,8 @@ def _read_code(sources: Sources, classifier: Classifier) -> Classifier:
 
     The code is not run, because this process may be root. Raises ConfigError.
     """
-    file, code = sources.shown(classifier.file), sources.text(classifier.file, CODE_BYTES_MAX)
+    file = sources.shown(classifier.file)
+    code = sources.text(classifier.file, CODE_BYTES_MAX)
     try:
         names = compile(code, file, "exec", dont_inherit=True).co_names
     except (SyntaxError, ValueError, RecursionError, MemoryError) as error:

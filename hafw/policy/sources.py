@@ -19,7 +19,8 @@ from hafw.config.text_file import FILE_BYTES_MAX, read_text
 from hafw.errors import ConfigError, ConfigProblem
 from hafw.policy.schema.nft_text import Line
 
-MAGIC, VERSION = b"\0hafw policy\0", 1
+MAGIC = b"\0hafw policy\0"
+VERSION = 1
 PACK_BYTES_MAX = 4 * FILE_BYTES_MAX
 """The maximum size of a pack after decompression."""
 INCLUDES_MAX = 1024
@@ -38,7 +39,8 @@ def is_pattern(name: str) -> bool:
 
 def unpack(packed: bytes, file: str = "the pack") -> dict[str, str]:
     """Return the text of each file in a policy pack, by name. Raises ConfigError."""
-    version, content = packed[len(MAGIC) :][:1], packed[len(MAGIC) + 1 :]
+    version = packed[len(MAGIC) :][:1]
+    content = packed[len(MAGIC) + 1 :]
     if packed.startswith(MAGIC) and int.from_bytes(version) > VERSION:
         raise _refused(file, "was packed by a newer release of hafw")
     with suppress(zlib.error, ValueError):

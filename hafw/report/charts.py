@@ -85,7 +85,8 @@ def distribution(title: str, values_ms: Sequence[float]) -> Html:
     ordered = sorted(values_ms)
     step = round_step(max(ordered[-1], 10), 50)
     bins = Counter(int(value // step) for value in ordered)
-    window, most = _Window(0, max((max(bins) + 2) * step, 10), 0, ()), max(bins.values())
+    window = _Window(0, max((max(bins) + 2) * step, 10), 0, ())
+    most = max(bins.values())
     bars = "".join(
         window.boxes([((at + 0.05) * step, (at + 0.95) * step)], max(count / most, 0.03))
         for at, count in sorted(bins.items())
@@ -123,7 +124,9 @@ class _Window:
     """
 
     def __init__(self, start: float, end: float, zero: float, marks: Iterable[float]) -> None:
-        self._start, self._end, self._zero = start, end, zero
+        self._start = start
+        self._end = end
+        self._zero = zero
         self._marks = [at for at in marks if start <= at <= end]
         self._step = step = round_step(end - start, 8)
         self._ticks = range(math.ceil((start - zero) / step), math.floor((end - zero) / step) + 1)
@@ -181,7 +184,8 @@ class _Window:
         columns = [counts[at : at + each] for at in range(0, len(counts), each)]
         means = [sum(column) / len(column) for column in columns]
         top = math.ceil(max(means, default=0)) or 1
-        path, at = f"M0 {HEIGHT}", self._start
+        path = f"M0 {HEIGHT}"
+        at = self._start
         for height, run in groupby(math.ceil(HEIGHT * mean / top) for mean in means):
             at += each * len(list(run))
             path += f"V{HEIGHT - height}H{self._x(at):g}"
@@ -196,7 +200,8 @@ class _Window:
             if lag.at_ms < self._end and end > self._start
         ]
         top = max((lag.datagrams or 0 for lag, _ in seen), default=0)
-        path, pen = "", "M"
+        path = ""
+        pen = "M"
         for lag, end in seen:
             if lag.datagrams is not None:
                 y = HEIGHT * (0.92 - 0.84 * lag.datagrams / (top or 1))

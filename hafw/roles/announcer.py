@@ -31,7 +31,8 @@ class Announcer:
     """A reconciler of the announced routes. None of its methods waits for the routing daemon."""
 
     def __init__(self, config: ClusterConfig, paths: NodePaths) -> None:
-        self._node, self._marker = paths.node, relay_marker(paths)
+        self._node = paths.node
+        self._marker = relay_marker(paths)
         self._planner = AnnouncementPlanner(config, paths.node)
         self._placed: dict[str, int] = {}
         self._kernel_errors: list[str] = []
@@ -68,7 +69,8 @@ class Announcer:
 
     def update(self, gate: GateReader | None, terms: dict[int, int], *, repairing: bool) -> None:
         """Announce what the terms call for, by group index. Without a gate, withdraw all."""
-        now, wanted = time.monotonic(), {}
+        now = time.monotonic()
+        wanted = {}
         if gate is not None and self._indexes:
             epochs = {index: gate.epoch(index) for index in self._indexes}
             wanted = self._planner.metrics(terms, epochs, may_relay=self._marker.exists(), now=now)

@@ -127,13 +127,13 @@ class CommandRunner:
         settle: Callable[[], None],
         log: structlog.stdlib.BoundLogger,
     ) -> None:
-        self.path, self._commands, self._environment, self._term_and_epoch = (
-            path,
-            commands,
-            told,
-            look,
-        )
-        self._failures, self._settle, self._log = record.failures, settle, log
+        self.path = path
+        self._commands = commands
+        self._environment = told
+        self._term_and_epoch = look
+        self._failures = record.failures
+        self._settle = settle
+        self._log = log
         self._whens: list[str] = [command.when for command in commands]
         self._is_target = commands is TARGET
         self._again_at = 0.0
@@ -212,7 +212,8 @@ class CommandRunner:
 
     def _begin_next(self, commands: list[RoleCommand]) -> None:
         """Change to another list, and skip its commands that have run for the current role."""
-        sequence, failures = self._sequence, self._failures
+        sequence = self._sequence
+        failures = self._failures
         done = {
             (old.run, old.user): failures.pop(f"{self.path}.{place}", None)
             for place, old in enumerate(self._commands)
@@ -220,13 +221,15 @@ class CommandRunner:
         }
         for place in range(len(self._commands)):
             failures.pop(f"{self.path}.{place}", None)
-        sequence.begun, sequence.skipped = 0, []
+        sequence.begun = 0
+        sequence.skipped = []
         for place, new in enumerate(commands):
             if (new.run, new.user) in done:
                 sequence.skipped.append(place)
                 if failure := done[new.run, new.user]:
                     failures[f"{self.path}.{place}"] = failure
-        self._commands, self._next = commands, None
+        self._commands = commands
+        self._next = None
         self._whens = [command.when for command in commands]
 
     def _is_due_again(self, term: int) -> bool:
@@ -264,7 +267,8 @@ class CommandRunner:
         """Record and log the end of the running command. `wrong` says how it failed, or is
         empty.
         """
-        sequence, now = self._sequence, time.monotonic()
+        sequence = self._sequence
+        now = time.monotonic()
         sequence.running = False
         self._again_at = now + TARGET_AGAIN_S
         key = self.path if self._is_target else f"{self.path}.{sequence.begun - 1}"

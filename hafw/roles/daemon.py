@@ -56,12 +56,14 @@ class Roled:
     def __init__(
         self, config: ClusterConfig, paths: NodePaths, log: structlog.stdlib.BoundLogger
     ) -> None:
-        self._paths, self._log = paths, log
+        self._paths = paths
+        self._log = log
         self._gate: GateReader | None = None
         self._open_gate()
         self._wake = bind_local(wake_socket(paths), socket.SOCK_DGRAM)
         self._stopping = False
-        self._record, self._saved = read_record(paths), b""
+        self._record = read_record(paths)
+        self._saved = b""
         self._offers = ConfigOffers(paths, DAEMON)
         self._terms: dict[str, int] = {}
         self._routes: dict[str, dict[str, routes.GroupAddress | routes.GroupRoute]] = {}
@@ -78,7 +80,8 @@ class Roled:
 
     def _follow(self, config: ClusterConfig) -> None:
         """Follow a configuration from now on, and leave alone what it has not changed."""
-        node, record = self._paths.node, self._record
+        node = self._paths.node
+        record = self._record
         groups = config.followed_groups(node)
         record.indexes = {name: group.index for name, group in groups.items()}
         self._routes = {name: routes.group_routes(config, node, name) for name in groups}
@@ -119,7 +122,8 @@ class Roled:
         signal.set_wakeup_fd(signalled, warn_on_full_buffer=False)
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGCHLD):
             signal.signal(number, self._on_signal)
-        watchdog, repair_at = Watchdog(), 0.0
+        watchdog = Watchdog()
+        repair_at = 0.0
         while True:
             watchdog.feed(HUNG_S)
             last = self._stopping or not self._routes
@@ -183,7 +187,8 @@ class Roled:
         if path not in self._configured:
             return 0, 0
         index = self._record.indexes[name]
-        term, epoch = self._term(index), 0 if self._gate is None else self._gate.epoch(index)
+        term = self._term(index)
+        epoch = 0 if self._gate is None else self._gate.epoch(index)
         return (term, epoch) if term in (0, self._terms[name]) else (0, 0)
 
     def _settle(self) -> None:

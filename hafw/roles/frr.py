@@ -125,7 +125,9 @@ class FrrNetworks:
 
     def _begin(self, commands: list[str], now: float) -> None:
         """Connect to bgpd, and queue the commands. Raises OSError."""
-        self._commands, self._received, self.deadline = commands, b"", now + ANSWER_S
+        self._commands = commands
+        self._received = b""
+        self.deadline = now + ANSWER_S
         self._unsent = "".join(f"{line}\0" for line in commands).encode()
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         self._socket.connect(self._path)
@@ -173,11 +175,13 @@ class FrrNetworks:
 
     def _fail(self, error: str, now: float) -> None:
         """Forget what bgpd has, and read it again soon."""
-        self.error, self._state = error, None
+        self.error = error
+        self._state = None
         self._end(now + RETRY_S)
 
     def _end(self, next_at: float) -> None:
         """Close the connection, and schedule the next reading."""
         if self._socket is not None:
             self._socket.close()
-        self._socket, self.deadline = None, next_at
+        self._socket = None
+        self.deadline = next_at

@@ -128,7 +128,8 @@ class HealthListener:
 
 def _run(config: ClusterConfig, name: str, _: Path) -> None:
     """Give up root, and serve the node's health ports until SIGTERM."""
-    paths, ports = NodePaths(name), health_ports(config, name)
+    paths = NodePaths(name)
+    ports = health_ports(config, name)
 
     def gate_is_open(port: int) -> bool:
         """Return True if the port's group is ACTIVE here. hafwd may have replaced the gate."""
@@ -142,11 +143,14 @@ def _run(config: ClusterConfig, name: str, _: Path) -> None:
             write_atomically(report_file(paths), msgspec.json.encode(errors), mode=0o600)
 
     with claim_instance(paths, DAEMON) as own:
-        report, is_active, user = AsRoot(write_report), AsRoot(gate_is_open), user_of(DAEMON)
+        report = AsRoot(write_report)
+        is_active = AsRoot(gate_is_open)
+        user = user_of(DAEMON)
         start_helper(DAEMON, user)
         drop_privileges(user)
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(os.EX_OK))
-        listener, watchdog = HealthListener(ports, is_active), Watchdog()
+        listener = HealthListener(ports, is_active)
+        watchdog = Watchdog()
         while True:
             watchdog.feed(HUNG_S)
             errors = listener.listen()

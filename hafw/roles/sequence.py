@@ -48,7 +48,10 @@ class CommandSequence(msgspec.Struct):
             return False
         # If the node is ACTIVE again already, the newest epoch belongs to the next term.
         self.epoch = self.epoch if term else max(self.epoch, epoch)
-        self.term, self.begun, self.running, self.skipped = 0, 0, False, []
+        self.term = 0
+        self.begun = 0
+        self.running = False
+        self.skipped = []
         return True
 
     def begin(self, term: int, whens: list[str]) -> int | None:
@@ -65,7 +68,10 @@ class CommandSequence(msgspec.Struct):
                     self.running = True
                     return self.begun - 1
             elif term and not self.term:
-                self.term, self.epoch, self.begun, self.skipped = term, term, 0, []
+                self.term = term
+                self.epoch = term
+                self.begun = 0
+                self.skipped = []
             else:
                 break
         return None

@@ -12,7 +12,8 @@ from hafw.config.inherited import encode_cluster
 from hafw.config.model import ClusterConfig
 from hafw.paths import NodePaths
 
-DAEMON, REPORT_FILE = "probed", "probed.report"
+DAEMON = "probed"
+REPORT_FILE = "probed.report"
 TICKET_S = 5
 """How long the ruleset keeps a ticket that no probe has used."""
 BACKUP_BIT = 1 << 31

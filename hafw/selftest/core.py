@@ -221,7 +221,9 @@ class SelfTest:
         draw_hosts: Callable[[str], Sequence[Ip]] = lambda _: (),
     ) -> None:
         self._port_test = PortTest(cluster, node, draw_ticket, draw_hosts)
-        self._cluster, self._node, self._draw_ticket = cluster, node, draw_ticket
+        self._cluster = cluster
+        self._node = node
+        self._draw_ticket = draw_ticket
         self._entrances = entrances(cluster, node)
         self._addresses = {
             (name, segment, family): address
@@ -235,7 +237,8 @@ class SelfTest:
         """Each group's steps. A step has the paths that differ only in family and way out."""
         for (group, *_), step in groupby(self._records, key=lambda path: path[:3]):
             self._rotations.setdefault(group, deque()).append(list(step))
-        self._host, self._terms = HostRead({}), dict[str, int]()
+        self._host = HostRead({})
+        self._terms = dict[str, int]()
         self._due: dict[ProbePath, float] = {}
         self._rounds: dict[int, _Round] = {}
         self._served: dict[int, _Served] = {}
@@ -284,7 +287,8 @@ class SelfTest:
         effects: list[Effect] = []
         for ticket, one in self._rounds.items():
             if one.query_at is not None and now >= one.query_at:
-                one.query_at, one.asked = None, True
+                one.query_at = None
+                one.asked = True
                 effects.append(SendMessage(one.path.peer, Query(ticket)))
         if now >= self._rotate_at:
             self._rotate_at = now + INTERVAL_S
@@ -383,7 +387,8 @@ class SelfTest:
 
     def _begin(self, path: ProbePath, now: float) -> list[Effect]:
         """Invite the path's peer to send probes, unless the path cannot be tested now."""
-        is_active, ports = path.group in self._terms, self._host.ports
+        is_active = path.group in self._terms
+        ports = self._host.ports
         running = any(one.path == path for one in self._rounds.values())
         if running or path.ingress not in ports or path.egress not in ports:
             return []
@@ -414,7 +419,8 @@ class SelfTest:
                 self._port_test.on_report(message)
             case Sent(size=size):
                 if one and one.path.peer == peer and not one.size:
-                    one.size, one.query_at = size, now + TRANSIT_S
+                    one.size = size
+                    one.query_at = now + TRANSIT_S
                     if more := one.invite.diagnosis:
                         return [self._datagram(one.path, one.path.egress, more.outward)]
             case Outcome():
@@ -447,7 +453,9 @@ class SelfTest:
 
     def _judge(self, one: _Round, outcome: Outcome, now: float) -> None:
         """Record the result of a complete round, and schedule a diagnosis if it needs one."""
-        path, more, record = one.path, one.invite.diagnosis, self._records[one.path]
+        path = one.path
+        more = one.invite.diagnosis
+        record = self._records[one.path]
         self._answered_at = now
         self._resigned_peers.discard((path.group, path.peer))
         if outcome.resigned:
@@ -457,7 +465,8 @@ class SelfTest:
         if returned:
             record.add(None, now=now)
         elif more is None:
-            record.suspected, record.judged_at = True, now
+            record.suspected = True
+            record.judged_at = now
         else:
             evidence = Evidence(
                 size=one.size,
@@ -476,7 +485,8 @@ class SelfTest:
 
     def _decide(self, path: ProbePath, record: PathRecord, outcome: Outcome, now: float) -> None:
         """Resign from the path's group if the fault is this node's alone, or end a resignation."""
-        group, active = path.group, path.group in self._terms
+        group = path.group
+        active = path.group in self._terms
         if resignation := self._resignations.get(group):
             if resignation.concerns(path) and resignation.is_ended_by(
                 record, active=active, now=now
@@ -499,7 +509,8 @@ class SelfTest:
     def _serve(self, peer: str, invite: Invite, now: float) -> list[Effect]:
         """Send the probes that a peer asks for. Without a working interface, stay silent."""
         mirror = ProbePath(invite.group, peer, invite.ingress, invite.egress, invite.family)
-        segments, ports = (invite.ingress, invite.egress), self._host.ports
+        segments = (invite.ingress, invite.egress)
+        ports = self._host.ports
         if (
             invite.ticket in self._served
             or len(self._served) >= SERVED_MAX
@@ -512,7 +523,8 @@ class SelfTest:
         ):
             return []
         size = max(SMALL_BYTES, min(PACKET_BYTES_MAX, *(ports[at].mtu for at in segments)))
-        sizes, more = {invite.ticket: size}, invite.diagnosis
+        sizes = {invite.ticket: size}
+        more = invite.diagnosis
         sizes |= {more.small: SMALL_BYTES} if more else {}
         device = self._device(invite.ingress)
         effects: list[Effect] = [
@@ -535,7 +547,8 @@ class SelfTest:
         if served is None or served.mirror.peer != peer:
             return []
         del self._served[ticket]
-        group, own = served.mirror.group, self._records.get(served.mirror, PathRecord())
+        group = served.mirror.group
+        own = self._records.get(served.mirror, PathRecord())
         resigned = group in self._resignations
         forwards = (
             own.passes

@@ -63,7 +63,9 @@ class Probed:
     """The hafw-probed daemon. The constructor raises OSError and StateError."""
 
     def __init__(self, cluster: ClusterConfig, paths: NodePaths) -> None:
-        self._cluster, self._paths, node = cluster, paths, paths.node
+        self._cluster = cluster
+        self._paths = paths
+        node = paths.node
         self._log = configure_logs(DAEMON, node)
         key = read_key(paths.lease_key)
         self._codec = MessageCodec(key, cluster_id=cluster.cluster_id, node=node)
@@ -75,7 +77,8 @@ class Probed:
         self._logged: tuple[list[str], list[str]] = [], []
         # Mapping the gate's BPF map requires write access, so only the root helper does it.
         self._gate: GateReader | None = None
-        self._read_terms, self._open_gate = AsRoot(self._gate_terms), AsRoot(self._reopen_gate)
+        self._read_terms = AsRoot(self._gate_terms)
+        self._open_gate = AsRoot(self._reopen_gate)
         self._store_report = AsRoot(self._write_report)
         self._stopping = False
 
@@ -175,7 +178,8 @@ class Probed:
         # Without its rules, this node would drop returning probes and report them as lost.
         if not self._sockets.admit(_draw_ticket()):
             ports = {}
-        entries, limit = conntrack_size("count") or 0, conntrack_size("max") or 0
+        entries = conntrack_size("count") or 0
+        limit = conntrack_size("max") or 0
         self._submit(HostRead(ports, 0 < CONNTRACK_FULL_SHARE * limit <= entries))
         with suppress(HafwError, OSError):
             self._open_gate()
@@ -185,7 +189,9 @@ class Probed:
 
     def _publish(self) -> None:
         """Write the report for hafwd, and log a change of its failures."""
-        core, report, now = self._core, self._report, time.monotonic()
+        core = self._core
+        report = self._report
+        now = time.monotonic()
         report.at, report.conditions, report.unfit = now, core.conditions(now=now), core.unfit()
         report.dead_segments = core.dead_segments()
         more = {"paths_failing": core.failing_paths(), "messages_refused": self._refused}
@@ -201,13 +207,15 @@ class Probed:
 
     def _gate_terms(self) -> bytes:
         """Return the term of each group whose gate is open, as JSON."""
-        gate, groups = self._gate, self._cluster.groups.items()
+        gate = self._gate
+        groups = self._cluster.groups.items()
         terms = {name: gate.term(group.index) for name, group in groups} if gate else {}
         return msgspec.json.encode({name: term for name, term in terms.items() if term})
 
     def _reopen_gate(self) -> None:
         """Open the gate's map again, because it may have been replaced."""
-        old, self._gate = self._gate, GateReader.open(self._paths)
+        old = self._gate
+        self._gate = GateReader.open(self._paths)
         if old is not None:
             old.close()
 

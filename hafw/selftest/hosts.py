@@ -29,13 +29,21 @@ from hafw.socket_filter import assemble, attach_filter
 
 NEIGHBOURS_S = 2.0
 """How long a dump of the kernel's neighbours is used."""
-_ALL, _IPV4, _ARP, _IPV6 = 3, 0x0800, 0x0806, 0x86DD
-_ARP_REQUEST, _ARP_REPLY = 1, 2
-_SOLICITATION, _ADVERTISEMENT = 135, 136
+_ALL = 3
+_IPV4 = 0x0800
+_ARP = 0x0806
+_IPV6 = 0x86DD
+_ARP_REQUEST = 1
+_ARP_REPLY = 2
+_SOLICITATION = 135
+_ADVERTISEMENT = 136
 _SOURCE_MAC_OPTION = b"\1\1"
 _ANSWERER = {_ARP: slice(14, 18), _IPV6: slice(48, 64)}
 """Where an answer has the address that was asked for."""
-_LOAD_WORD, _LOAD_HALF, _LOAD_BYTE, _JUMP_IF_EQUAL = 0x20, 0x28, 0x30, 0x15
+_LOAD_WORD = 0x20
+_LOAD_HALF = 0x28
+_LOAD_BYTE = 0x30
+_JUMP_IF_EQUAL = 0x15
 _PROTOCOL, _PACKET_TYPE, _VLAN_TAG = 0xFFFFF000, 0xFFFFF004, 0xFFFFF030
 """SKF_AD_OFF plus SKF_AD_PROTOCOL, SKF_AD_PKTTYPE and SKF_AD_VLAN_TAG_PRESENT."""
 _ANSWERS = assemble(

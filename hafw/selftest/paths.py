@@ -46,7 +46,8 @@ def probe_paths(cluster: ClusterConfig, node: str) -> list[ProbePath]:
     candidates of a group get the same paths through each other. Optional segments are left out,
     because their faults must not be failures.
     """
-    own, found = cluster.nodes[node], []
+    own = cluster.nodes[node]
+    found = []
     for group, method in node_methods(cluster, node).items():
         ingress = method.ingress(own)
         for peer in sorted(cluster.nodes.keys() - {node}):
@@ -73,7 +74,8 @@ def entrances(cluster: ClusterConfig, node: str) -> dict[tuple[str, str, bool], 
 
     A BACKUP's gate is closed, so its probes go to its own MAC.
     """
-    own, found = cluster.nodes[node], {}
+    own = cluster.nodes[node]
+    found = {}
     for group, method in node_methods(cluster, node).items():
         macs = {interface.name: interface.mac for interface in method.interfaces(own)}
         for segment, at in method.ingress(own).items():

@@ -23,11 +23,14 @@ from hafw.socket_filter import Line, assemble, attach_filter
 
 READS_MAX = 512
 """The most packets that are read from one socket at a time."""
-_ETH_P_ALL, _SOL_PACKET, _PACKET_STATISTICS = 3, 263, 6
+_ETH_P_ALL = 3
+_SOL_PACKET = 263
+_PACKET_STATISTICS = 6
 _ETHERTYPES = {4: 0x0800, 6: 0x86DD}
 _UDP_HEADER_BYTES = 8
 _IP_PKTINFO = 8
-_LOAD_WORD, _JUMP_IF_EQUAL = 0x20, 0x15
+_LOAD_WORD = 0x20
+_JUMP_IF_EQUAL = 0x15
 
 
 def ticket_filter(tickets: Collection[int], *offsets: int) -> bytes:
@@ -65,7 +68,8 @@ class ProbeSockets:
     """
 
     def __init__(self, cluster: ClusterConfig, node: str) -> None:
-        self._config, own = cluster.self_test, cluster.nodes[node]
+        self._config = cluster.self_test
+        own = cluster.nodes[node]
         self._link_addresses = {
             name: [
                 (own.links[at].address.ip, link.address.ip)

@@ -119,7 +119,8 @@ class PathRecord:
     def add(self, finding: Finding | None, *, unaltered: bool = True, now: float) -> None:
         """Record a round's result. `unaltered` is False if the probe came in changed."""
         self.streak = self.streak + 1 if finding == self.latest else 1
-        self.latest, self.judged_at = finding, now
+        self.latest = finding
+        self.judged_at = now
         at_fault = finding is not None and finding.hop is Hop.FORWARDING and unaltered
         self.proven = self.proven + 1 if at_fault else 0
         self.recent.append(finding)

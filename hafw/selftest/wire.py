@@ -29,7 +29,9 @@ HOP_LIMIT = 255
 HOSTS_MAX = 8
 """The most hosts in one message."""
 _TAG_BYTES = 32
-_UDP, _DONT_FRAGMENT, _PORT_MIN = 17, 0x4000, 1024
+_UDP = 17
+_DONT_FRAGMENT = 0x4000
+_PORT_MIN = 1024
 
 Ticket = Annotated[int, msgspec.Meta(ge=1, le=0xFFFFFFFF)]
 Hosts = Annotated[tuple[bytes, ...], msgspec.Meta(max_length=HOSTS_MAX)]
@@ -104,7 +106,8 @@ class MessageCodec:
 
     def __init__(self, lease_key: bytes, *, cluster_id: int, node: str) -> None:
         label = b"hafw self-test v1\0" + cluster_id.to_bytes(4, "big")
-        self._key, self._node = hashlib.sha256(label + lease_key).digest(), node
+        self._key = hashlib.sha256(label + lease_key).digest()
+        self._node = node
         self._decoder = msgspec.msgpack.Decoder(tuple[str, str, ProbeMessage])
 
     def encode(self, peer: str, message: ProbeMessage) -> bytes:
@@ -114,7 +117,8 @@ class MessageCodec:
 
     def decode(self, datagram: bytes) -> tuple[str, ProbeMessage] | None:
         """Return the sender and the message, or None unless it is valid and for this node."""
-        tag, body = datagram[:_TAG_BYTES], datagram[_TAG_BYTES:]
+        tag = datagram[:_TAG_BYTES]
+        body = datagram[_TAG_BYTES:]
         if not hmac.compare_digest(tag, hmac.digest(self._key, body, "sha256")):
             return None
         try:

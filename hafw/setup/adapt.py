@@ -173,7 +173,8 @@ def for_witness(text: str) -> str:
     value.pop("notify", None)
     for group in value["groups"].values():
         group.pop("on_role", None)
-    writer, written = YAML(typ="safe", pure=True), io.StringIO()
+    writer = YAML(typ="safe", pure=True)
+    written = io.StringIO()
     writer.representer.sort_base_mapping_type_on_output = False
     writer.dump(value, written)
     comment = "The gateways' file without on_role and checks, which a witness never runs."

@@ -246,9 +246,11 @@ def restored_lists(backup: Backup) -> Lists:
     """Return a backup's live lists. Each entry expires when it would have. Raises ValueError."""
     lists: Lists = {}
     for name, entries in backup.lists.items():
-        family, spans = int(name[-1]), lists.setdefault(name, [])
+        family = int(name[-1])
+        spans = lists.setdefault(name, [])
         for entry in entries:
-            first, last = ip_address(entry.first), ip_address(entry.last)
+            first = ip_address(entry.first)
+            last = ip_address(entry.last)
             if not first.version == last.version == family or int(first) > int(last):
                 raise ValueError(f"{first}-{last} in {name} is no range of IPv{family} addresses")
             stamp = entry.added_ms, entry.until_ms or FOREVER

@@ -120,7 +120,8 @@ def _accept(token: SetupToken) -> ssl.SSLSocket:
     Raises StateError or RefusedError.
     """
     with ExitStack() as closing:
-        listeners, reasons = [], []
+        listeners = []
+        reasons = []
         for address in token.addresses:
             family = socket.AF_INET6 if address.version == 6 else socket.AF_INET
             try:

@@ -177,7 +177,8 @@ class JoinServer:
     def _shared_links(self, joiner: JoiningNode) -> list[tuple[Address, Address]]:
         """Return this node's and a joining node's address on each link that both have."""
         nodes = read_cluster(self.files.cluster).nodes
-        own, other = nodes[self.files.node].links, nodes[joiner.name].links
+        own = nodes[self.files.node].links
+        other = nodes[joiner.name].links
         return [(own[name].address.ip, other[name].address.ip) for name in own if name in other]
 
     def _token(self, joiner: JoiningNode) -> str:

@@ -32,7 +32,8 @@ from hafw.policy.reader import pack, read_policy
 from hafw.policy.sources import Sources, is_pattern, unpack
 from hafw.setup.adapt import for_witness, read_cluster
 
-CLUSTER, POLICY = "cluster.yaml", "policy.yaml"
+CLUSTER = "cluster.yaml"
+POLICY = "policy.yaml"
 NO_POLICY = ""
 """The policy text of a witness. No file is written for it."""
 _BLOCKED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
@@ -94,7 +95,8 @@ def check_texts(
                 f"{POLICY} names {name}, which was not received: copy it by hand"
             )
     if named:
-        config, sources = read_cluster(cluster), Sources(Path(POLICY), {POLICY: policy, **named})
+        config = read_cluster(cluster)
+        sources = Sources(Path(POLICY), {POLICY: policy, **named})
         sources.is_installed = is_installed
         check_nft_syntax(*read_policy(Path(POLICY), config, sources), config)
         report.warnings += [
@@ -203,7 +205,8 @@ def install_files(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
 
     Raises StateError.
     """
-    directory, keys = config_directory(), NodePaths(files.node).etc
+    directory = config_directory()
+    keys = NodePaths(files.node).etc
     wanted = [(keys / name, key, 0o600) for name, key in files.keys.items()]
     if with_named:  # Their permissions on the first node are unknown, so keep them private.
         wanted += [

@@ -141,12 +141,14 @@ def name_of_host(host: str) -> str:
 def next_name(name: str, taken: Collection[str]) -> str:
     """Return the next unused name in a series: gw1 gives gw2, fw-a fw-b, and edge edge2."""
     if match := re.fullmatch(r"(.*?)(\d+)", name):
-        stem, number = match[1], int(match[2])
+        stem = match[1]
+        number = int(match[2])
     elif re.fullmatch(r".+-[a-y]", name):
         following = name[:-1] + chr(ord(name[-1]) + 1)
         return following if following not in taken else next_name(following, taken)
     else:
-        stem, number = name, 1
+        stem = name
+        number = 1
     while (made := f"{stem}{number + 1}") in taken:
         number += 1
     return made
@@ -353,7 +355,8 @@ def _networks(places: dict[str, FoundDevice]) -> str:
 
 def free_address(network: Network, after: Address, taken: Collection[Address]) -> Address | None:
     """Return the network's next free host address after `after`, wrapping around, or None."""
-    low, high = int(network.network_address) + 1, int(network.broadcast_address)
+    low = int(network.network_address) + 1
+    high = int(network.broadcast_address)
     high -= 1 if network.version == 4 else 0
     count = min(high - low + 1, _SEARCH_MAX)
     for step in range(1, count + 1):

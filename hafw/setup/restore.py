@@ -136,7 +136,8 @@ def install_backup(backup: Backup, files: NodeFiles, digest: str) -> list[Path]:
     The lists are thus in force from the first packet on. Returns the configuration files that
     were written. Raises StateError.
     """
-    paths, now = NodePaths(files.node), now_ms()
+    paths = NodePaths(files.node)
+    now = now_ms()
     written = install_files(files, with_named=True)
     lists = {name: active_spans(spans, now) for name, spans in restored_lists(backup).items()}
     stored = StoredLists({name: spans for name, spans in sorted(lists.items()) if spans})
@@ -172,7 +173,8 @@ def unpacked_files(backup: Backup, directory: Path) -> dict[Path, str]:
     """
     if os.path.lexists(directory) and (not directory.is_dir() or any(directory.iterdir())):
         raise RefusedError(f"{directory} is not an empty directory; nothing was changed")
-    home, named = config_directory(), {}
+    home = config_directory()
+    named = {}
     for name, text in backup.named.items():
         if not is_pattern(name):
             path = Path(os.path.normpath(home / name))

@@ -57,7 +57,8 @@ def routed_node(
         (place, _interface(text, places[place]))
         for place, text in _named(given, places, next(iter(places)) if has_one_device else None)
     ]
-    segments, links = {}, {}
+    segments = {}
+    links = {}
     for place, model in places.items():
         found = [at for of, at in addresses if of == place]
         found = found or [at for of, at in addresses if places[of].device == model.device]

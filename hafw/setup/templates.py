@@ -122,7 +122,8 @@ def rules_head(ssh_from: Iterable[object], ssh_ports: Iterable[int]) -> list[str
 
     `ssh_from` opens only port 22, so any other port of sshd gets a service and a rule.
     """
-    ports, sources = sorted(set(ssh_ports) - {SSH_PORT}), _yaml_list(ssh_from)
+    ports = sorted(set(ssh_ports) - {SSH_PORT})
+    sources = _yaml_list(ssh_from)
     if not (ports and sources):
         return ["rules:"]
     return [

@@ -58,7 +58,8 @@ def encode_token(token: SetupToken) -> str:
     version = _VERSION_LISTENS if token.listens else _VERSION
     parts = [address.packed for address in token.addresses]
     if any(address.version == 6 for address in token.addresses):
-        version, parts = version | _WIDE, [(_MAPPED + part)[-16:] for part in parts]
+        version = version | _WIDE
+        parts = [(_MAPPED + part)[-16:] for part in parts]
     body = _HEAD.pack(
         version, token.good_until, token.port, token.fingerprint, token.secret
     ) + b"".join(parts)
@@ -77,7 +78,8 @@ def decode_token(text: str) -> SetupToken:
         content = urlsafe_b64decode(text + "=" * (-len(text) % 4))
     except (binascii.Error, ValueError):
         content = b""
-    body, check = content[:-_CHECK_BYTES], content[-_CHECK_BYTES:]
+    body = content[:-_CHECK_BYTES]
+    check = content[-_CHECK_BYTES:]
     addresses = body[_HEAD.size :]
     size = 16 if body and body[0] & _WIDE else 4
     is_whole = _checksum(body) == check and addresses and not len(addresses) % size

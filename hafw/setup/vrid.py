@@ -76,7 +76,8 @@ def _listen_without_root(
     code = 1
     try:
         drop_privileges(User("nobody", NOBODY_ID, NOBODY_ID))
-        found, until = set(), time.monotonic() + seconds
+        found = set()
+        until = time.monotonic() + seconds
         while (left_s := until - time.monotonic()) > 0:
             for tap in select.select(taps, [], [], left_s)[0]:
                 with suppress(OSError):  # The interface has gone down.

@@ -202,15 +202,19 @@ def _routes_key(row: ReportRow) -> object:
 
 def _routes_condition(row: ReportRow, usual: ReportRow) -> Condition:
     """Return the condition that names the routes which a node lacks or has in excess."""
-    node, other = row["of"], usual["of"]
-    own, wanted = set(row["route_names"]), set(usual["route_names"])
+    node = row["of"]
+    other = usual["of"]
+    own = set(row["route_names"])
+    wanted = set(usual["route_names"])
     if len(own) != row["routes"] or len(wanted) != usual["routes"]:
         return comparison.ROUTES_DIFFER(
             peer=node, other=other, count=row["routes"] or 0, other_count=usual["routes"] or 0
         )
-    missing, more = sorted(wanted - own), sorted(own - wanted)
+    missing = sorted(wanted - own)
+    more = sorted(own - wanted)
     first = (missing or more)[0]
-    command, route = _route_command(first), _name_some("route", [first])
+    command = _route_command(first)
+    route = _name_some("route", [first])
     if missing:
         return comparison.ROUTES_LACKING(
             peer=node,
@@ -307,7 +311,8 @@ def _networks_with_other_mtu(one: ReportRow, other: ReportRow) -> list[str]:
 
 def _mtus_condition(row: ReportRow, usual: ReportRow) -> Condition:
     """Return the condition for a node whose MTUs differ from those of `usual`."""
-    node, other = row["of"], usual["of"]
+    node = row["of"]
+    other = usual["of"]
     names = _networks_with_other_mtu(row, usual)
     pairs = ", ".join(
         f"{name} ({row['mtus'][name]}, not {usual['mtus'][name]})" for name in names[:NAMES_MAX]

@@ -55,7 +55,8 @@ def gather_directly(
 ) -> NodeFacts:
     """Gather a node's facts without hafwd, from the other daemons, the kernel and files."""
     client = LocalClient(paths)
-    leased, syncd = client.ask_leased(), None
+    leased = client.ask_leased()
+    syncd = None
     daemons = [
         _hafwd_facts(paths, hafwd),
         daemon_facts(paths, "leased", leased),
@@ -122,12 +123,14 @@ def daemon_facts(
         return DaemonFacts(daemon, "down", restarts=restarts, reason=reason_down)
     letter, up_s = found
     state: DaemonState = "up"
-    reason, stopped = "", False
+    reason = ""
+    stopped = False
     if isinstance(answer, Unavailable):
         reason = answer.reason
         state = "silent"
         if letter in "Tt":
-            reason, stopped = "the process is stopped (SIGSTOP or a debugger)", True
+            reason = "the process is stopped (SIGSTOP or a debugger)"
+            stopped = True
         elif answer.state == "down":
             state = "starting"
     return DaemonFacts(daemon, state, pid, up_s, restarts, reason, stopped)
@@ -176,7 +179,8 @@ def read_traffic(config: ClusterConfig, node: str) -> TrafficReport | None:
         return None
     devices = {port.device for port in config.nodes[node].segments.values()}
     counts = [of for device, of in device_counts().items() if device in devices]
-    packets, size = sum(of.sent_packets for of in counts), sum(of.sent_bytes for of in counts)
+    packets = sum(of.sent_packets for of in counts)
+    size = sum(of.sent_bytes for of in counts)
     return TrafficReport(round(now_ns() / 1e9, 3), packets, size, conntrack_size("count"))
 
 
@@ -246,9 +250,11 @@ def _recorded_policy(config: ClusterConfig, node: str, paths: NodePaths) -> Poli
         return PolicyFacts("failed", error="hafwd is down and left no record of a loaded policy")
     try:
         with node_namespace(node, paths):
-            present, error = own_tables_exist(), ""
+            present = own_tables_exist()
+            error = ""
     except HafwError as failure:
-        present, error = True, f"whether it is still there is unknown: {failure}"
+        present = True
+        error = f"whether it is still there is unknown: {failure}"
     if not present:
         return PolicyFacts(
             "gone", file=record.file, error="hafwd is down, so the policy is not reloaded"

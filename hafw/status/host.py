@@ -35,7 +35,8 @@ class HostReader:
     """
 
     def __init__(self, config: ClusterConfig, config_file: Path | None, node: str) -> None:
-        self._config, self._node = config, node
+        self._config = config
+        self._node = node
         self._cluster_file = ""
         self._formatted: tuple[object, tuple[str, ...]] = None, ()
         if config_file is not None:
@@ -52,7 +53,8 @@ class HostReader:
             if name not in self._config.may_differ.sysctls:
                 with suppress(KernelError, ValueError):  # Some are absent without IPv6.
                     sizes[name] = int(sysctl.read(name.replace(".", "/")))
-        words, defaults = None, {}
+        words = None
+        defaults = {}
         with suppress(KernelError):
             rules = read_rules()
             forwarding = self._tables_of_segments()
@@ -89,7 +91,8 @@ class HostReader:
         are the routes through `active_only` devices. Over routed segments and links, each gateway
         has its own routers, so only the destinations are compared.
         """
-        config, node = self._config, self._node
+        config = self._config
+        node = self._node
         ports = config.nodes[node].segments.values()
         own = {(str(at.network), (port.device,)) for port in ports for at in port.addresses}
         following = {index_of(at.on(node)) for at in config.devices.values() if at.active_only}

@@ -92,10 +92,13 @@ class ConditionLog:
             planned = self._is_expected(row, now)
             episode = self._episodes.setdefault(key, _Episode(row, now, planned))
             if episode.absent_since is not None:
-                episode.since, episode.absent_since, episode.planned = now, None, planned
+                episode.since = now
+                episode.absent_since = None
+                episode.planned = planned
                 episode.appearances += 1
             if not episode.logged and self._is_due(episode, now):
-                episode.row, episode.logged = row, True
+                episode.row = row
+                episode.logged = True
                 events.append(_raised(episode))
         return events
 
@@ -136,7 +139,8 @@ def _condition_facts(row: ProblemRow) -> dict[str, object]:
 
 def _raised(episode: _Episode) -> LogEvent:
     """Return the line for the beginning of a condition, with its remedy."""
-    row, facts = episode.row, _condition_facts(episode.row)
+    row = episode.row
+    facts = _condition_facts(episode.row)
     is_failure = row["severity"] == Severity.FAILURE
     message = f"{'problem' if is_failure else 'warning'}: {row['scope']}: {facts['text']}"
     if episode.appearances >= FLAPS:
@@ -179,7 +183,8 @@ class MoveLog:
     """
 
     def __init__(self, config: ClusterConfig, node: str) -> None:
-        self._config, self._own_id = config, config.nodes[node].id
+        self._config = config
+        self._own_id = config.nodes[node].id
         self._names = {group.index: name for name, group in config.groups.items()}
         self._logged: dict[int, _Logged] = {}
 
@@ -221,7 +226,8 @@ class MoveLog:
         if not changed:
             return
         if logged.waiting is None:
-            logged.waiting, logged.waiting_since = group, now
+            logged.waiting = group
+            logged.waiting_since = now
         is_due = now - logged.waiting_since >= REASON_WAIT_S
         if group.holder_id:
             history = self._history(group, raft)
@@ -231,7 +237,8 @@ class MoveLog:
                 logged.waiting = None
                 yield from self._moves(logged, group, leased, history)
         elif is_due:
-            logged.waiting, logged.lost = None, True
+            logged.waiting = None
+            logged.lost = True
             yield self._loss(group, leased)
 
     def _history(self, group: GroupLeaseStatus, raft: RaftStatus | None) -> list[MoveRecord]:
@@ -255,7 +262,8 @@ class MoveLog:
                     group, leased, logged.holder_id, holder_id, epoch, records.get(epoch)
                 )
                 logged.lost = False
-            logged.holder_id, logged.epoch = holder_id, epoch
+            logged.holder_id = holder_id
+            logged.epoch = epoch
         if logged.lost:
             logged.lost = False
             yield self._holder(group)
@@ -271,7 +279,8 @@ class MoveLog:
     ) -> LogEvent:
         """Return the line for a move. A failover is a warning on the two gateways involved."""
         name = self._names[group.group]
-        old, new = self._config.node_name(from_id), self._config.node_name(to_id)
+        old = self._config.node_name(from_id)
+        new = self._config.node_name(to_id)
         planned = record is not None and record.planned
         if record is not None and (planned or record.from_id == from_id):
             why = record.why
@@ -295,13 +304,15 @@ class MoveLog:
 
     def _holder(self, group: GroupLeaseStatus) -> LogEvent:
         """Return the line that names a group's holder, when there is no move to report."""
-        name, holder = self._names[group.group], self._config.node_name(group.holder_id)
+        name = self._names[group.group]
+        holder = self._config.node_name(group.holder_id)
         message = f"group {name}: {holder} is ACTIVE"
         return LogEvent("info", "holder_learnt", {"group": name, "to": holder, "message": message})
 
     def _loss(self, group: GroupLeaseStatus, leased: LeasedStatus) -> LogEvent:
         """Return the line for a group that this node has lost, and that has no known holder."""
-        name, own = self._names[group.group], self._config.node_name(self._own_id)
+        name = self._names[group.group]
+        own = self._config.node_name(self._own_id)
         message = f"group {name}: {own} is no longer ACTIVE, and knows of no successor"
         if silent := [self._config.node_name(p.node_id) for p in leased.peers if not p.alive]:
             message += f": no heartbeat from {' and '.join(silent)}"

@@ -130,7 +130,8 @@ def _problem(sender: str, problem: ProblemReport) -> ProblemReport:
     no safe remedy can be built, the operator is sent to `hafwctl status` on the sender.
     """
     condition = accept(Condition(problem.code, problem.fields), problem.problem, FROM_PEER)
-    kind, ask_there = condition.kind, f"on {sender}: hafwctl status" if problem.do else ""
+    kind = condition.kind
+    ask_there = f"on {sender}: hafwctl status" if problem.do else ""
     scope = problem.scope if _NAME.fullmatch(problem.scope) else sender
     if kind is UNCLASSIFIED:
         severity = WARNING if problem.severity == WARNING else FAILURE

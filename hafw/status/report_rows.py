@@ -118,7 +118,9 @@ def _routes(host: HostFacts) -> RouteReport | None:
 
 def report_row(node: str, report: NodeReport, age_ms: float) -> ReportRow:
     """Return a report as a row of the table ``reports``. `node` is the node that was asked."""
-    policy, routes, traffic = report.policy, report.routes, report.traffic
+    policy = report.policy
+    routes = report.routes
+    traffic = report.traffic
     fast = report.fast_path
     lags = [group.lag for group in report.groups if group.lag is not None]
     return {

@@ -346,7 +346,9 @@ def _link_row(node: str, peer: str, link: LinkStatus) -> LinkRow:
 
 def voter_conditions(config: ClusterConfig, leased: LeasedStatus) -> list[Condition]:
     """Return notes on the nodes that do not vote, and on a change of the voter set."""
-    voters, pending, name = leased.voters, leased.voters_next, config.node_name
+    voters = leased.voters
+    pending = leased.voters_next
+    name = config.node_name
     if voters is None:
         return []
     notes = []
@@ -422,7 +424,8 @@ def rotation_conflicts(node: str, syncd: SyncdStatus) -> list[Condition]:
 
 def _sync_row(node: str, name: str, group: SyncGroupStatus, codec: str) -> SyncRow:
     """Return the row of the table ``sync`` for one group."""
-    digest, own = group.digest, group.own_pass
+    digest = group.digest
+    own = group.own_pass
     return {
         "node": node, "group": name, "synced": group.synced, "reason": group.reason,
         "owned": group.owned, "replicas": group.replicas, "liberal": group.liberal,
@@ -517,9 +520,11 @@ def _balance_row(
     group: GroupRow, owner: str, weight: int, state: State, current: dict[str, PeerReportFacts]
 ) -> BalanceRow:
     """Return the row of one candidate of a balanced group, from the `current` reports by node."""
-    name, director = group["group"], None if group["holder"] == "-" else group["holder"]
+    name = group["group"]
+    director = None if group["holder"] == "-" else group["holder"]
     reports = {node: at.report.balance.get(name) for node, at in current.items()}
-    directed, own = reports.get(director or ""), reports.get(owner)
+    directed = reports.get(director or "")
+    own = reports.get(owner)
     figures = None
     if directed is not None and directed.owners:
         figures = directed.owners.get(owner, OwnerReport())

@@ -305,7 +305,8 @@ class _ClusterView:
 
     def _why_worse(self, name: str, index: int, holder: str) -> str:
         """Return the fault that makes a node a worse gateway than the holder, or "" for none."""
-        compared, reasons = self._compared.get((index, name)), self._unfit.get(name, [])
+        compared = self._compared.get((index, name))
+        reasons = self._unfit.get(name, [])
         if compared is None:
             return reasons[0].text if reasons else ""
         if not compared.worse:

@@ -151,5 +151,6 @@ def _summary_row(
         }  # fmt: skip
     if stream is not None and not active:
         row["lag_deltas"] = stream["lag_deltas"]
-        row["delay_p50_ms"], row["delay_p99_ms"] = stream["delay_p50_ms"], stream["delay_p99_ms"]
+        row["delay_p50_ms"] = stream["delay_p50_ms"]
+        row["delay_p99_ms"] = stream["delay_p99_ms"]
     return row

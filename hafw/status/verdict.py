@@ -122,7 +122,8 @@ def _with_optional_segments(found: list[_Found], tables: StatusTables) -> Iterat
 
     They are left out where the node's hafw-leased already warns of that segment.
     """
-    code, warning = status.SEGMENT_OPTIONAL.code, leased.OPTIONAL_SEGMENT_FAULT
+    code = status.SEGMENT_OPTIONAL.code
+    warning = leased.OPTIONAL_SEGMENT_FAULT
     optional = {row["fields"]["segment"] for row in tables["notes"] if row.get("code") == code}
     segments = {(row["node"], row["device"]): row["segment"] for row in tables["devices"]}
     warned = {
@@ -167,7 +168,9 @@ def _without_repeated_errors(found: list[_Found]) -> Iterator[_Found]:
 
 def _daemon_condition(row: DaemonRow) -> Condition:
     """Return the condition of a daemon that is not up."""
-    daemon, state, reason = row["daemon"], row["state"], row["reason"]
+    daemon = row["daemon"]
+    state = row["state"]
+    reason = row["reason"]
     program = daemon if daemon == "hafwd" else f"hafw-{daemon}"
     if row.get("stopped"):
         return status.DAEMON_STOPPED(daemon=daemon, program=program, pid=row["pid"] or 0)
@@ -233,7 +236,8 @@ def _agree(views: dict[str, str], *, without: set[str]) -> bool:
 
 def _no_holder(tables: StatusTables) -> Condition:
     """Return the condition of a group for which no node that was asked knows a holder."""
-    minorities, filtering = _minorities(tables), _filtering_nodes(tables)
+    minorities = _minorities(tables)
+    filtering = _filtering_nodes(tables)
     # If a node's own packet filter drops the heartbeats, the other voters need no attention.
     advised = next((at for at in minorities if at.node not in filtering), _Minority("", 0, []))
     observer, voters, peers = advised
@@ -330,7 +334,8 @@ def _peer_problems(tables: StatusTables) -> Iterator[_Found]:
             counts = returns.setdefault(row["node"], {})
             counts[row["link"]] = max(counts.get(row["link"], 0), row["returns"])
     for node, counts in returns.items():
-        most, several = max(counts.values()), len(counts) > 1
+        most = max(counts.values())
+        several = len(counts) > 1
         yield _Found(node, status.LINK_FLAPPING(links=counts, count=most, several=several))
 
 
@@ -362,7 +367,8 @@ def _sync_problems(tables: StatusTables) -> Iterator[_Found]:
 def _policy_problems(tables: StatusTables) -> Iterator[_Found]:
     """Yield the nodes on which the newest policy is not in force."""
     for row in tables["policy"]:
-        error, file = row["error"], row["file"] or ""
+        error = row["error"]
+        file = row["file"] or ""
         match row["state"]:
             case "in force" | "recorded":
                 continue

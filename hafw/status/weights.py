@@ -35,7 +35,8 @@ _NOT_ONLINE = {"draining": "drained", "maintenance": "in maintenance", "left": "
 
 def weights_in_force(config: ClusterConfig, state: State, group: str) -> dict[str, int]:
     """Return each candidate's weight in a group: from Raft if set, else from cluster.yaml."""
-    agreed, written = find_group(state, group), config.groups[group]
+    agreed = find_group(state, group)
+    written = config.groups[group]
     over = (agreed.weights if agreed else None) or {}
     return {name: over.get(name, written.weight(name)) for name in written.order}
 
@@ -57,7 +58,9 @@ class WeightTracker:
     """
 
     def __init__(self, config: ClusterConfig, file: Path, alike_file: Path | None = None) -> None:
-        self._config, self._file, self._alike_file = config, file, alike_file
+        self._config = config
+        self._file = file
+        self._alike_file = alike_file
         self.groups = [name for name, group in config.groups.items() if group.is_balanced]
         self.state = State()
         with suppress(OSError, ValueError):

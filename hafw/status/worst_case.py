@@ -313,14 +313,16 @@ def _other_voter_lost(until: str) -> Fault:
 def worst_cases(config: ClusterConfig, measured: MeasuredDelays, votes: Votes) -> list[Fault]:
     """Return the worst-case outage for each kind of fault, the common faults first."""
     until = _needed_to_recover(config, votes)
-    lease, trip = config.lease, measured.round_trip_ms
+    lease = config.lease
+    trip = measured.round_trip_ms
     voters_hold = OutageTerm(
         lease.lease_ms * (1 + DRIFT), f"lease of {lease.lease_ms} ms + 1 % drift, as voters count"
     )
     late = OutageTerm(
         trip, "the last renewal in flight, and the refusal of the voter that received it last"
     )
-    claim, hand_over = _claim(measured), _hand_over(config, measured)
+    claim = _claim(measured)
+    hand_over = _hand_over(config, measured)
     fastest = 2 * trip
     loads_lengthen = config.quorum != "two-node" and lease.lease_ms <= LEASE_MS_MAX
     accept_ms = max(0.0, _accept_left_ms(config, measured))

@@ -37,7 +37,8 @@ def locked_directory(directory: Path) -> Iterator[None]:
 
 def record(paths: NodePaths, event: str, **facts: object) -> None:
     """Append a record to the audit log, and wait until it is on disk. Raises StateError."""
-    now, file = datetime.now(UTC).isoformat(timespec="milliseconds"), audit_file(paths)
+    now = datetime.now(UTC).isoformat(timespec="milliseconds")
+    file = audit_file(paths)
     line = json.dumps({"time": now, "node": paths.node, "event": event, **facts}).encode() + b"\n"
     flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
     try:

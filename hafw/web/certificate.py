@@ -49,7 +49,8 @@ def create_self_signed(file: Path, node: str, addresses: Iterable[str]) -> None:
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+    key = ec.generate_private_key(ec.SECP256R1())
+    now = datetime.now(UTC)
     subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, f"hafw {node}")])
     names: list[x509.GeneralName] = [x509.DNSName(node), x509.DNSName("localhost")]
     names += [x509.IPAddress(at) for at in map(ip_address, addresses) if not at.is_unspecified]

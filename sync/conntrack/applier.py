@@ -141,7 +141,8 @@ class Applier:
 
     def take_refused(self) -> dict[FlowKey, int]:
         """Return and clear the errno of each flow whose replica the kernel has refused."""
-        refused, self.refused = self.refused, {}
+        refused = self.refused
+        self.refused = {}
         return refused
 
     def apply(self, ops: Sequence[KernelOp]) -> None:

@@ -86,7 +86,8 @@ class Dumper:
         another dump, not yet started, to run in place of the dump by mark.
         """
         self._instead = instead
-        self._mark, self._mask = mark, mask
+        self._mark = mark
+        self._mask = mask
         self._gather = gather
         self._waker = waker
         self._avoid_cpu = avoid_cpu

@@ -23,11 +23,19 @@ from hafw.socket_filter import Line, assemble
 from sync.conntrack import attributes as nl
 
 # linux/bpf_common.h and linux/filter.h
-_LD_WORD, _LD_HALF, _LD_WORD_X, _LD_BYTE_X = 0x20, 0x28, 0x40, 0x50
-_LD_IMM, _LDX_IMM, _TAX = 0x00, 0x01, 0x07
-_JEQ, _JSET = 0x15, 0x45
-_NLATTR, _NLATTR_NEST = 0xFFFFF000 + 12, 0xFFFFF000 + 16
-_TYPE_AT, _PORT_AT = 4, 12
+_LD_WORD = 0x20
+_LD_HALF = 0x28
+_LD_WORD_X = 0x40
+_LD_BYTE_X = 0x50
+_LD_IMM = 0x00
+_LDX_IMM = 0x01
+_TAX = 0x07
+_JEQ = 0x15
+_JSET = 0x45
+_NLATTR = 0xFFFFF000 + 12
+_NLATTR_NEST = 0xFFFFF000 + 16
+_TYPE_AT = 4
+_PORT_AT = 12
 
 
 def event_filter(own_port: int) -> bytes:

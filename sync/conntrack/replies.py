@@ -257,7 +257,8 @@ def _errno(buffer: Buffer, offset: int, end: int) -> int:
 
 def messages(buffer: Buffer) -> Iterator[tuple[int, int, int, int, int]]:
     """Yield the type, flags, port id, attribute start and end of each netlink message."""
-    offset, total = 0, len(buffer)
+    offset = 0
+    total = len(buffer)
     while offset < total:
         if total - offset < nl.NLMSG_BYTES:
             raise MalformedMessageError(f"{total - offset} bytes left; a netlink header has 16")
@@ -309,7 +310,8 @@ def _entry(buffer: Buffer, offset: int, end: int) -> tuple[FlowEntry, int | None
     zone = 0
     while offset + 4 <= end:
         length, kind = _nla(buffer, offset)
-        start, stop = offset + 4, offset + length
+        start = offset + 4
+        stop = offset + length
         if length < 4 or stop > end:
             raise MalformedMessageError(f"attribute length {length}, {end - offset} bytes left")
         kind &= nl.NLA_TYPE_MASK

@@ -297,14 +297,19 @@ _TUPLE_HEADERS = {
 
 def _tuple(kind: int, flow: Tuple) -> bytes:
     """Encode a tuple as a nested attribute of type `kind`."""
-    family, proto, src, dst = flow.family, flow.proto, flow.src, flow.dst
+    family = flow.family
+    proto = flow.proto
+    src = flow.src
+    dst = flow.dst
     # struct would pad or cut an address silently.
     if family == AF_INET:
         assert len(src) == 4 and len(dst) == 4, flow  # noqa: PT018
-        a, b = nl.V4_A, nl.V4_B
+        a = nl.V4_A
+        b = nl.V4_B
     else:
         assert family == AF_INET6 and len(src) == 16 and len(dst) == 16, flow  # noqa: PT018
-        a, b = nl.V6_A, nl.V6_B
+        a = nl.V6_A
+        b = nl.V6_B
     v4 = family == AF_INET
     if proto in nl.PROTOS_WITH_PORTS:
         fmt = nl.V4_PORTS if v4 else nl.V6_PORTS
@@ -358,7 +363,8 @@ def _reopens(tcp: TcpState) -> TcpState:
 def _pristine(tcp: TcpState) -> TcpState:
     """Return the TCP state that a new replica starts with: liberal, with no learned flags."""
     tcp = _reopens(tcp)
-    keep, liberal = 0xFF & ~_OF_ONE_NODE, TCP_FLAG_BE_LIBERAL
+    keep = 0xFF & ~_OF_ONE_NODE
+    liberal = TCP_FLAG_BE_LIBERAL
     return TcpState(
         tcp.state,
         (tcp.flags_orig | liberal) & keep,

@@ -99,7 +99,8 @@ class Filter:
 
         hafw's sentinel entries never match, and the self-test's only if their zone is asked for.
         """
-        orig, reply = entry.key.orig, entry.reply
+        orig = entry.key.orig
+        reply = entry.reply
         for at, first, last in self._spans:
             if not first <= (orig.src, orig.dst, reply.src, reply.dst)[at] <= last:
                 return False
@@ -178,8 +179,10 @@ class Filter:
             whole = proto not in PROTOS_WITH_PORTS or bool(sport and dport)
             if proto in ICMP:
                 echo = 8 if family == AF_INET else 128
-                sport, dport = self.icmp_id or 0, (self.icmp_type or echo) << 8
-                dport, whole = dport | (self.icmp_code or 0), self.icmp_id is not None and not side
+                sport = self.icmp_id or 0
+                dport = (self.icmp_type or echo) << 8
+                dport = dport | (self.icmp_code or 0)
+                whole = self.icmp_id is not None and not side
             if src and dst and whole:
                 return FlowKey(self.zone or 0, Tuple(family, proto, src, dst, sport, dport))
         return None
@@ -229,7 +232,8 @@ def messages_matching(table: Readable, only: DumpFilter, patterns: list[bytes]) 
             if hit is None:
                 break
             if hit.start() < end:
-                hit, message = rarest(chunk, end), chunk[start - nl.HEADER_BYTES : end]
+                hit = rarest(chunk, end)
+                message = chunk[start - nl.HEADER_BYTES : end]
                 if kind == nl.CT_NEW and all(search(message) for search in others):
                     yield message
 

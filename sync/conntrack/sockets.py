@@ -84,7 +84,8 @@ _SIOCGSKNS = 0x894C
 _CLONE_NEWNET = 0x40000000
 _MESSAGE_BYTES_MAX = 16 << 10  # No event is nearly as long; recv() would cut a longer one.
 _EVENT_BUFFER_BYTES = 256 << 10
-_CT_DELETE, _EXP_DELETE = 0x0102, 0x0202
+_CT_DELETE = 0x0102
+_EXP_DELETE = 0x0202
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -224,8 +225,10 @@ class EventSocket(_Socket):
         if self._overrun_pending:
             self._overrun_pending = False
             raise Overrun(self.overruns)
-        view, recv_into = self._view, self._sock.recv_into
-        filled, room = 0, len(view) - _MESSAGE_BYTES_MAX
+        view = self._view
+        recv_into = self._sock.recv_into
+        filled = 0
+        room = len(view) - _MESSAGE_BYTES_MAX
         events: list[CtEvent | ExpectEvent] = []
         for _ in range(limit):  # Each datagram has one event.
             if filled > room:

@@ -20,7 +20,9 @@ _IPSEC_GROUPS = uapi.XFRMNLGRP_POLICY, uapi.XFRMNLGRP_EXPIRE
 _LINK_MESSAGES = {0, uapi.RTM_NEWLINK, uapi.RTM_DELLINK}
 """The type 0 stands for messages that were lost."""
 _NEIGHBOUR_QUEUE_BYTES = 4 << 20
-_LOAD_HALF, _JUMP_IF_EQUAL, _TYPE_AT = 0x28, 0x15, 4
+_LOAD_HALF = 0x28
+_JUMP_IF_EQUAL = 0x15
+_TYPE_AT = 4
 
 
 def _end_of_transaction_filter() -> bytes:
@@ -112,7 +114,8 @@ class KernelChanges:
 
 def _read_neighbours() -> NeighbourMacs:
     """Dump the kernel's neighbours. Raises KernelError."""
-    macs, query = NeighbourMacs(), rtnetlink.DUMP_REQUESTS[uapi.RTM_GETNEIGH]
+    macs = NeighbourMacs()
+    query = rtnetlink.DUMP_REQUESTS[uapi.RTM_GETNEIGH]
     for kind, body in netlink.dump(uapi.NETLINK_ROUTE, uapi.RTM_GETNEIGH, query, "neighbours"):
         macs.update(kind, body)
     return macs

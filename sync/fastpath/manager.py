@@ -88,13 +88,16 @@ class FastPath:
         republish: Callable[[FlowEntry], None],
         recreate: Callable[[FlowEntry], None],
     ) -> None:
-        self._applier, self._republish, self._recreate = applier, republish, recreate
+        self._applier = applier
+        self._republish = republish
+        self._recreate = recreate
         self._flows_max = config.fast_path.flows_max
         self._changes = KernelChanges()
         self.sockets = self._changes.sockets
         self.programs = FastPrograms(paths, self._flows_max, keeps_counts=config.accounts_flows)
         self._page = self.programs.page
-        self._page.udp_sample, self._page.tcp_sample = UDP_SAMPLE - 1, TCP_SAMPLE - 1
+        self._page.udp_sample = UDP_SAMPLE - 1
+        self._page.tcp_sample = TCP_SAMPLE - 1
         self.life_s_max = LIFE_S_MAX
         self._ruleset_obstacle = _UNDECIDED
         self._ipsec_obstacle = ""
@@ -177,7 +180,8 @@ class FastPath:
             if now >= self._sweep_at:
                 self._sweep_batch(now)
         except KernelError as error:
-            self._error, self._must_attach = str(error), False
+            self._error = str(error)
+            self._must_attach = False
             self._sweep_at = now + self._page.life_ns / 1e9
         self.next_at = min(self.next_at, self._sweep_at)
 
@@ -237,7 +241,8 @@ class FastPath:
         """Close an entry after a true RST, which conntrack could not tell from a forged one."""
         if (entry := self._offloaded_entry(one)) is None or entry.tcp is None:
             return
-        tcp, timeout_s = replace(entry.tcp, state=_CLOSE), self._timeouts_s["tcp_timeout_close"]
+        tcp = replace(entry.tcp, state=_CLOSE)
+        timeout_s = self._timeouts_s["tcp_timeout_close"]
         request = build_update(
             entry.key, timeout_s=timeout_s, tcp=tcp, tcp_flags_mask=TCP_FLAG_CLOSE_INIT
         )

@@ -25,8 +25,12 @@ from hafw.kernel.bpf_tuple import PADDED_TUPLE_BYTES, TUPLE_BYTES, pack_tuple, u
 from hafw.kernel.device_list import index_of
 from hafw.paths import NodePaths
 
-CPUS, REVIEW_TUPLES_MAX, FILTER_BYTES = 64, 256, 16384
-DIRECTION_BYTES, REPORT_BYTES, COUNTS_BYTES = 136, 48, 32
+CPUS = 64
+REVIEW_TUPLES_MAX = 256
+FILTER_BYTES = 16384
+DIRECTION_BYTES = 136
+REPORT_BYTES = 48
+COUNTS_BYTES = 32
 REPORTS_MAX = 4096
 """The length of the report queue. A TCP flow that finds it full is sampled again later."""
 

@@ -74,7 +74,8 @@ class DigestState(msgspec.Struct):
         self.differing = self.differing - covered | wrong
         self._prove(covered, wrong)
         if first + count == BUCKETS:
-            self.compared_at, self.compared_seq = now, seq
+            self.compared_at = now
+            self.compared_seq = seq
         # A digest arrives in parts, in order.
         self._equal = covered - wrong if first == 0 else self._equal | covered - wrong
         if len(self._equal) == BUCKETS:

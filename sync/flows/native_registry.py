@@ -114,15 +114,18 @@ class NativeRegistry:
         clear: int = 0,
     ) -> None:
         """Store a flow's record, by the rules of `FlowRegistry.put`."""
-        key, table = entry.key, self.table
+        key = entry.key
+        table = self.table
         flow = self._flow(key)
         if len(self.expectations) and self.expectations.of(key):
             old = table.get(flow)
             if old is not None and old[1] != incarnation:
                 self.expectations.remove_master(key)
-        rich, annexed = rich_of(entry), None
+        rich = rich_of(entry)
+        annexed = None
         if rich is not PLAIN and table.has_room_for(entry):
-            rich, annexed = PLAIN, entry
+            rich = PLAIN
+            annexed = entry
         expects = len(self.expectations) > 0 and bool(self.expectations.of(key))
         state = -1 if entry.tcp is None else min(entry.tcp.state, _TCP_STATE_MAX)
         if stored is None:

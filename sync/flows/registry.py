@@ -332,9 +332,11 @@ class Registry:
         clear: int = 0,
     ) -> None:
         """Store a flow's record, by the rules of `FlowRegistry.put`."""
-        flow, group = self._flow(entry.key), mark_group(entry.mark)
+        flow = self._flow(entry.key)
+        group = mark_group(entry.mark)
         old = self._get(flow)
-        flags, tcp_state = add, -1 if entry.tcp is None else entry.tcp.state
+        flags = add
+        tcp_state = -1 if entry.tcp is None else entry.tcp.state
         if old is not None:
             if old.group == group:
                 flags |= old.flags & ~clear
@@ -369,7 +371,8 @@ class Registry:
     def _add_group(self, group: int) -> None:
         """Create the empty flow table and digest of a group."""
         self._groups[group] = {}
-        self._sums[group], self._counts[group] = [0] * BUCKETS, [0] * BUCKETS
+        self._sums[group] = [0] * BUCKETS
+        self._counts[group] = [0] * BUCKETS
 
     def remove(self, key: FlowKey) -> Record | None:
         """Remove a flow and its expectations, and return its record if it was known."""
@@ -388,7 +391,8 @@ class Registry:
 
     def _uncount(self, flow: int, record: Record) -> None:
         """Subtract a record from its group's digest and flag counts."""
-        group, bucket = record.group, bucket_of(flow)
+        group = record.group
+        bucket = bucket_of(flow)
         self._sums[group][bucket] -= record.contribution
         self._counts[group][bucket] -= 1
         if record.flags:

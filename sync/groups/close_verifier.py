@@ -52,7 +52,8 @@ UNANSWERED_S = 300
 WAITING_MAX = 4096
 """The limit on closes that await a check. Further ones are published at once."""
 LOOKUPS_PER_SLICE = 40
-_OPEN, _LAST = TCP_STATES.index("ESTABLISHED"), TCP_STATES.index("CLOSE")
+_OPEN = TCP_STATES.index("ESTABLISHED")
+_LAST = TCP_STATES.index("CLOSE")
 
 
 def is_unverified_close(entry: FlowEntry) -> bool:

@@ -91,12 +91,14 @@ class DeltaProcessor:
 
     def take_count(self) -> int:
         """Return the number of deltas handled since the last call."""
-        handled, receiver = self._handled_in_python, self._receiver
+        handled = self._handled_in_python
+        receiver = self._receiver
         if receiver is not None:
             handled += receiver.taken
             if (counted := receiver.take_counters()) is not None:
                 self._table.counters.update(counted)
-        count, self._counted = handled - self._counted, handled
+        count = handled - self._counted
+        self._counted = handled
         return count
 
     def sweep(self, chunk: list[FlowEntry] | bytes, group: int) -> int:
@@ -136,10 +138,12 @@ class DeltaProcessor:
         """
         self.send()
         if self._ops:
-            ops, self._ops = self._ops, []
+            ops = self._ops
+            self._ops = []
             self._applier.apply(ops)
             self._sent = True
-        sent, self._sent = self._sent, False
+        sent = self._sent
+        self._sent = False
         return sent
 
     def _process(
@@ -155,7 +159,8 @@ class DeltaProcessor:
                 if (newer := self._handle(delta, slow)) is not None:
                     return at, newer
             return len(deltas), None
-        receiver, at = self._receiver, 0
+        receiver = self._receiver
+        at = 0
         assert receiver is not None
         while at < len(deltas):
             self.apply_asked()

@@ -131,7 +131,8 @@ class FlushGuard:
 
     def _flushed_families(self, now: float) -> set[int]:
         """Return the address families whose sentinel has disappeared, which means a flush."""
-        missed, self._missed_at = self._missed_at, {}
+        missed = self._missed_at
+        self._missed_at = {}
         gone = {family for family, at in missed.items() if now - at <= WAIT_S_MAX}
         with suppress(KernelError):
             gone |= {f for f in self._armed if self._applier.get(SENTINELS[f]) is None}
@@ -186,7 +187,8 @@ class FlushGuard:
         if not held and self._armed:
             self._disarm()
         if self._waiting and now >= self._due():
-            found, self._waiting = self._waiting, []
+            found = self._waiting
+            self._waiting = []
             self._classify(found, now)
         elif now >= self._recheck_at:
             self._recheck_at = float("inf")
@@ -218,7 +220,8 @@ class FlushGuard:
             if now - self._flushed_at > WAIT_S_MAX:
                 self._restored_count = 0
                 self.counters["table_flushes"] += 1
-            self._flushed_at, self._unlogged = now, True
+            self._flushed_at = now
+            self._unlogged = True
         if flushed or found:
             self._recheck_at = now + FLUSH_RECHECK_S
         if not flushed:

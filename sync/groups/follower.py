@@ -323,7 +323,8 @@ class Follower:
         """On a new holder's digest, accept it as the group's source without a snapshot, if
         safe.
         """
-        source, holder_id = self.sources.get(group), digest.sender_id
+        source = self.sources.get(group)
+        holder_id = digest.sender_id
         sessions = {sender_id: session for sender_id, session, *_ in self._stream.standings()}
         if source is not None and source.holder_id != holder_id:
             fetch = self._fetch if self._fetch and self._fetch.group == group else None
@@ -463,10 +464,12 @@ class Follower:
 
     def _on_stall(self, fetch: SnapshotFetch, now: float) -> None:
         """Handle a stalled transfer: resume it over the next link, or abort it and retry later."""
-        holder_id, group = fetch.holder_id, fetch.group
+        holder_id = fetch.holder_id
+        group = fetch.group
         if fetch.may_resume():
             self.retries.links[holder_id] += 1
-            link, fetch.progress_at = self.retries.links[holder_id], now
+            link = self.retries.links[holder_id]
+            fetch.progress_at = now
             if self._client.go_on(holder_id, group, attempt=link, have=fetch.chunks):
                 return
         self._abort("no_progress", now)
@@ -509,7 +512,8 @@ class Follower:
 
     def _to_repair(self, group: int) -> frozenset[int]:
         """Return the buckets of a group that differ from its holder's and should be fetched."""
-        source, state = self.sources.get(group), self._roles[group]
+        source = self.sources.get(group)
+        state = self._roles[group]
         if source is None or state.active or source.holder_id != state.holder_id:
             return frozenset()
         return self.reconciler.watches[group].to_repair
@@ -529,7 +533,9 @@ class Follower:
                     self._abort("older_epoch", now)
                 else:
                     self.table.begin_snapshot(fetch.group)
-                    fetch.head, fetch.phase, fetch.began_at = message, SnapshotPhase.RECEIVING, now
+                    fetch.head = message
+                    fetch.phase = SnapshotPhase.RECEIVING
+                    fetch.began_at = now
             case SnapshotChunk():
                 self._on_chunk(fetch, message, now)
             case SnapshotEnd():
@@ -598,7 +604,8 @@ class Follower:
             fetch.incomplete = True
         self.table.snapshot_swept(fetch.group)
         self.reconciler.blank.discard(fetch.group)
-        watch, group = self.reconciler.watches[fetch.group], fetch.group
+        watch = self.reconciler.watches[fetch.group]
+        group = fetch.group
         if fetch.buckets is not None:
             watch.repair_ends(fetch.buckets, self._groups[group].repaired, seq=fetch.end_seq)
             self.counters["repairs_done"] += 1

@@ -76,7 +76,8 @@ class Holder:
         timeouts_s: dict[str, int],
         ports: HolderServices,
     ) -> None:
-        self._refresh_s, self._hold_s = config.sync.refresh_s, config.sync.hold_s
+        self._refresh_s = config.sync.refresh_s
+        self._hold_s = config.sync.hold_s
         self._lease_s = config.lease.lease_ms / 1000
         self._node_id = node_id
         self._registry = registry
@@ -88,7 +89,8 @@ class Holder:
         self._ports = ports
         self.held: dict[int, HeldGroupState] = {}
         self._previous: dict[int, HeldGroupState] = {}  # The last state of groups no longer held.
-        self._drained, self._drains = True, 0
+        self._drained = True
+        self._drains = 0
         self._labels = LabelWatch(applier.probe_labels)
         self.expectations = HolderExpectations(registry, applier, publisher, self._publish)
         self._adopted = AdoptedFlows(registry, applier, publisher, timeouts_s, self._publish)
@@ -101,7 +103,8 @@ class Holder:
 
     def start(self, effect: StartHolding, *, now: float) -> None:
         """Begin holding a group under an epoch, and schedule its takeover, repair or recovery."""
-        old, before = self.held.pop(effect.group, None), self._previous.pop(effect.group, None)
+        old = self.held.pop(effect.group, None)
+        before = self._previous.pop(effect.group, None)
         liberal = LiberalFlows(self._registry, effect.group, self._ports.strict)
         if old is not None:
             old.cancel()
@@ -447,12 +450,14 @@ class Holder:
             held.everywhere, held.dump = True, self._ports.start_everywhere()
             return
         held.own_pass.finish()
-        held.own_pass, held.everywhere = None, False
+        held.own_pass = None
+        held.everywhere = False
         # Their keys are unknown, so the peers learn of them from the next digest.
         vanished = self._registry.drop_flagged(group, Flag.UNPASSED)
         self.counters["vanished"] += vanished
         if held.progress is not None and held.progress.kind == "refresh":
-            held.unheard, held.strays = vanished, 0
+            held.unheard = vanished
+            held.strays = 0
         self._mark_ready(group, held, now)
 
     def _is_stray(self, entry: FlowEntry, group: int) -> bool:

@@ -157,7 +157,8 @@ class HolderExpectations:
         """Do a bounded batch of the lookups and checks that are due."""
         while self._master_lookups and self._master_lookups[0].due <= now:
             self._publish_master(self._master_lookups.popleft().master, held)
-        early, self._early = self._early, []
+        early = self._early
+        self._early = []
         for item in early:
             if item.expectation.master in self._registry:
                 if self._exists(item.expectation.key):
@@ -173,7 +174,8 @@ class HolderExpectations:
                 else:
                     # The master is not held here, not replicated, or gone. A pass would find it.
                     self.counters["expectations_without_master"] += 1
-        inactive, self._inactive = self._inactive, []
+        inactive = self._inactive
+        self._inactive = []
         for late in inactive:
             if late.due > now:
                 self._inactive.append(late)

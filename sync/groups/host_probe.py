@@ -90,7 +90,8 @@ class TcpHostProber:
                     for at in device.addresses
                     if device.vrf_index
                 ]
-        orig, reply = entry.key.orig, entry.reply
+        orig = entry.key.orig
+        reply = entry.reply
         ends = orig.src, reply.src, orig.dst, reply.dst
         return next(
             (vrf for end in ends for network, vrf in self._networks if ip_address(end) in network),

@@ -125,7 +125,8 @@ class LiberalFlows:
         elif now >= self.poll_at and len(self):
             self.poll_at = now + POLL_S
             if len(self) > len(self._keys):
-                self._dump, self._learnt = start_dump(self._group), 0
+                self._dump = start_dump(self._group)
+                self._learnt = 0
                 self._keys.clear()
             else:
                 self._todo = list(self._keys)

@@ -117,7 +117,8 @@ def is_new_incarnation(entry: FlowEntry, record: Record) -> bool:
     """
     if entry.tcp is not None:
         return entry.tcp.state <= _OPEN and record.tcp_state in TCP_OVER
-    old, new = record.rich.sctp, entry.sctp
+    old = record.rich.sctp
+    new = entry.sctp
     return (
         old is not None
         and new is not None

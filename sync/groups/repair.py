@@ -99,7 +99,8 @@ class ReplicaReconciler:
         self._sweep_at: dict[int, float] = {}
         self._sweep: _Sweep | None = None
         self._purged: Collection[int] = ()
-        self._lookups_left, self._lookups_at = GONE_LOOKUPS_PER_S, 0.0
+        self._lookups_left = GONE_LOOKUPS_PER_S
+        self._lookups_at = 0.0
         self.marks = RestoredMarkCounts()
         self.blank: set[int] = set()
         """The groups that had no entries in this kernel at the start, and only replicas since."""
@@ -133,13 +134,15 @@ class ReplicaReconciler:
     def _may_look_up(self, now: float) -> bool:
         """Consume one lookup of this second's budget. Return False if the budget is used up."""
         if now - self._lookups_at >= 1.0:
-            self._lookups_at, self._lookups_left = now, GONE_LOOKUPS_PER_S
+            self._lookups_at = now
+            self._lookups_left = GONE_LOOKUPS_PER_S
         self._lookups_left -= 1
         return self._lookups_left >= 0
 
     def _on_gone(self, event: CtEvent, record: Record, now: float) -> None:
         """Handle a replica's DESTROY event: forget it, unless it has been recreated since."""
-        key, group = event.entry.key, record.group
+        key = event.entry.key
+        group = record.group
         if not self._may_look_up(now):
             self._sweep_at[group] = now + LEFT_OVER_S
             self._forget(event, group)
@@ -170,7 +173,8 @@ class ReplicaReconciler:
         """Schedule the check of a leftover, for an event of a flow that the registry does not
         know.
         """
-        key, group = event.entry.key, mark_group(event.entry.mark)
+        key = event.entry.key
+        group = mark_group(event.entry.mark)
         if event.kind is EventKind.DESTROY:
             self._left_overs.pop(key, None)
         elif not self._may_delete(group) or key in self._left_overs:

@@ -130,7 +130,8 @@ class ReplicaTable:
 
     def _on_upsert(self, delta: Upsert, sender_id: int) -> list[ReplicaEffect]:
         """Authorize a new or changed flow, and return the operations that write its replica."""
-        entry, key = delta.entry, delta.entry.key
+        entry = delta.entry
+        key = delta.entry.key
         number = mark_group(entry.mark)
         group = self._groups.get(number)
         if group is None:
@@ -220,7 +221,9 @@ class ReplicaTable:
         """
         self._clear_snapshot(number)
         group = self._groups[number]
-        group.snapshot, group.buckets, group.repaired = True, buckets, 0
+        group.snapshot = True
+        group.buckets = buckets
+        group.repaired = 0
         self._expected.await_snapshot()
 
     def begin_snapshot(self, number: int) -> None:

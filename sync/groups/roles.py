@@ -130,7 +130,8 @@ class GroupRoleTracker:
         """
         effects: list[RoleEffect] = []
         for group, epoch in epochs.items():
-            s, node = self.states.get(group), epoch_node(epoch)
+            s = self.states.get(group)
+            node = epoch_node(epoch)
             if s is not None and s.known and epoch > s.epoch and node != self._node_id:
                 self.counters["role_told_newer"] += 1
                 effects += self._follow(s, group, epoch, node, known=True)
@@ -177,7 +178,8 @@ class GroupRoleTracker:
         other = holder_id not in (0, self._node_id)
         changed = other and (holder_id != s.last_holder_id or epoch != s.epoch)
         s.known = known
-        s.epoch, s.holder_id = epoch, holder_id
+        s.epoch = epoch
+        s.holder_id = holder_id
         if other:
             s.last_holder_id = holder_id
             if s.dirty:

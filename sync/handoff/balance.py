@@ -47,7 +47,8 @@ class BalancedGroup:
         ports: HandoffServices,
         inspection: InspectionPage | None = None,
     ) -> None:
-        self._site, self._ports = site, ports
+        self._site = site
+        self._ports = ports
         self._role = ports.roles[site.group]
         self.windows = WindowVerifier(ports.registry, ports.applier, self._leave_to_holder)
         self._routing = Routing(site)
@@ -61,7 +62,8 @@ class BalancedGroup:
         self._carrying: set[int] = set()
         """The owners that have had flows in the current second."""
         self._routing_problem = ""
-        self._unfit, self._fit_until = "", 0.0
+        self._unfit = ""
+        self._fit_until = 0.0
         self._overrun_until = self._wipe_at = 0.0
         self._beat_at = self._second_at = self.next_at = 0.0
         self._problem = ""
@@ -73,7 +75,8 @@ class BalancedGroup:
     def on_local(self, message: Fitness | Weights, *, now: float) -> None:
         """Store this node's fitness (from hafw-leased) or the group's weights (from hafwd)."""
         if isinstance(message, Fitness):
-            self._unfit, self._fit_until = message.why_not, now + LEASED_SILENT_S
+            self._unfit = message.why_not
+            self._fit_until = now + LEASED_SILENT_S
             self._unheard = message.unheard
             return
         self._left_out = message.why_not
@@ -87,7 +90,8 @@ class BalancedGroup:
         if isinstance(effect, BecomeStale):
             # Until the gate is closed, packets in flight still go to the node that knows their TCP
             # windows.
-            directing.void, self._wipe_at = True, now + self._site.patience_s / 4
+            directing.void = True
+            self._wipe_at = now + self._site.patience_s / 4
             self.windows.forget_all(effect.group)
             self._ports.registry.clear_all(effect.group, Flag.HANDED)
         elif isinstance(effect, StartHolding):
@@ -105,7 +109,8 @@ class BalancedGroup:
             if self._is_director:
                 directing.carry_out(directing.core.on_answer(sender, message, now=now), now)
         elif sender == self._role.last_holder_id:
-            why_not, load = self._why_unusable(now), self._load.value
+            why_not = self._why_unusable(now)
+            load = self._load.value
             backlog = self._engines.on_order(sender, message.macs, now=now)
             self._owning.on_order(
                 sender, session, message, why_not=why_not, load=load, now=now, backlog=backlog
@@ -172,7 +177,8 @@ class BalancedGroup:
         """
         if now < self.next_at:
             return []
-        directing, beat_s = self._directing, self._site.beat_s
+        directing = self._directing
+        beat_s = self._site.beat_s
         if now >= self._beat_at:
             self._beat_at = max(self._beat_at + beat_s, now + beat_s / 2)
             self._every_heartbeat(now)
@@ -186,7 +192,8 @@ class BalancedGroup:
             busy |= self._is_director and directing.tick(now=now)
         self.next_at = min(self._beat_at, now + TICK_S) if busy else self._beat_at
         owners = directing.owners(now=now)[1:] if self._role.active else []
-        before, self._logged = self._logged, [(o.node_id, o.why_not, o.links) for o in owners]
+        before = self._logged
+        self._logged = [(o.node_id, o.why_not, o.links) for o in owners]
         return [one for one, how in zip(owners, self._logged, strict=True) if how not in before]
 
     def _every_heartbeat(self, now: float) -> None:
@@ -272,7 +279,8 @@ class BalancedGroup:
         """Return alarms about a failed hand-off and about links that cannot carry dispatched
         packets.
         """
-        site, mtu = self._site, self._directing.links.mtu
+        site = self._site
+        mtu = self._directing.links.mtu
         alarms = (
             [syncd.HANDOFF_FAILED(group=site.name, error=self._problem)] if self._problem else []
         )

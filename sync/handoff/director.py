@@ -44,7 +44,8 @@ EXCHANGE_S = 5.0
 """The interval of exchanges (`sync.handoff.rates`), in which the shell measures every flow."""
 IDLE_POLLS = 10
 """An owner without flows is polled less often, by this factor."""
-SILENT, NO_LINK = "its hafw-syncd does not answer", "no link carries dispatched packets to it"
+SILENT = "its hafw-syncd does not answer"
+NO_LINK = "no link carries dispatched packets to it"
 
 
 class SendOrder(msgspec.Struct, frozen=True):
@@ -144,8 +145,10 @@ class Director:
         """`first_number` must be random for each start, so that a late answer to an earlier
         process cannot confirm an order of this one.
         """
-        self._group, self._node = group, node
-        self._poll_s, self._patience_s = poll_s, patience_s
+        self._group = group
+        self._node = node
+        self._poll_s = poll_s
+        self._patience_s = patience_s
         self.peers = {peer: OwnerPeer(peer) for peer in peers}
         self.flows: dict[int, DirectedFlow] = {}
         self.weights: Mapping[int, int] = {}
@@ -233,7 +236,9 @@ class Director:
         peer = self.peers.get(node)
         if peer is None or peer.order is None or answer.number != peer.order.number:
             return []
-        order, peer.order, peer.answer = peer.order, None, answer
+        order = peer.order
+        peer.order = None
+        peer.answer = answer
         peer.trusted_until = peer.first_sent_at + self._patience_s
         carried_out = answer.run == order.run
         if not carried_out:
@@ -337,7 +342,8 @@ class Director:
 
     def _take_offers(self, peer: OwnerPeer, quota: int, room: int) -> list[int]:
         """Choose at most `room` flows for a peer: pinned ones, reserved ones, then the newest."""
-        pinned, free = self._here[peer.node], self._here[0]
+        pinned = self._here[peer.node]
+        free = self._here[0]
         chosen = [pinned.popitem()[0] for _ in range(min(len(pinned), room))]
         reserved = [at for at in peer.reserved if at in self.flows and not self.flows[at].owner]
         lacking = quota - len(peer.flows) - len(reserved)

@@ -145,7 +145,9 @@ class DirectorShell:
         self._recheck = Recheck(self._routing)
         self.staying: Counter[str] = Counter()
         """The number of long flows that are not handed off, by reason."""
-        self._site, self._ports, self._windows = site, ports, windows
+        self._site = site
+        self._ports = ports
+        self._windows = windows
         self.table = DispatchTable(site)
         self.links = LinkProber(site)
         self.core = Director(
@@ -204,7 +206,8 @@ class DirectorShell:
             if flow is None or flow.routed is None:
                 continue
             if (path := self._routing.path(flow.routed, as_director=True)) != flow.path:
-                flow.path, flow.retry_at = path, now + REST_S
+                flow.path = path
+                flow.retry_at = now + REST_S
                 self._keep_local(flow, path if isinstance(path, str) else REROUTED, now)
 
     def _keep_local(self, flow: LongFlow, why: str, now: float) -> None:
@@ -293,7 +296,8 @@ class DirectorShell:
         if entry is not None:
             self._track(entry, flow.routed.ingress, now)
         if (again := self._by_tuple.get(flow.key.orig)) is not None:
-            again.since, again.heard_at = flow.since, flow.heard_at
+            again.since = flow.since
+            again.heard_at = flow.heard_at
 
     def _is_rich(self, record: Record) -> bool:
         """Return True if a flow has rare attributes, apart from the labels of the VRF rules.
@@ -308,7 +312,8 @@ class DirectorShell:
 
     def _track(self, entry: FlowEntry, ingress: int, now: float) -> None:
         """Put a long flow into the kernel's map, and offer it unless it has to stay."""
-        record, wish = self._ports.registry.get(entry.key), mark_hint(entry.mark)
+        record = self._ports.registry.get(entry.key)
+        wish = mark_hint(entry.mark)
         if not record or record.group != self._site.group or not entry.status & IPS_SEEN_REPLY:
             return
         tuples = entry.key.orig, entry.reply
@@ -386,7 +391,8 @@ class DirectorShell:
             self._forget(flow, now)
             return
         self._checks.append((now + FLOW_CHECK_S, flow.number))
-        (since, packets), flow.checked = flow.checked, (now, flow.packets)
+        (since, packets) = flow.checked
+        flow.checked = (now, flow.packets)
         rate = (flow.packets - packets) % (1 << 32) / (now - since)
         self.core.rates.measure(flow.number, round(rate))
         if stop == STOP_UNUSUAL:
@@ -402,7 +408,8 @@ class DirectorShell:
         packets = self.table.packets(flow.slot)
         if packets != flow.packets:
             self._packets[flow.owner or self._site.node] += (packets - flow.packets) % (1 << 32)
-            flow.packets, flow.heard_at = packets, now
+            flow.packets = packets
+            flow.heard_at = now
 
     # -- conntrack entries
 
@@ -410,7 +417,8 @@ class DirectorShell:
         """Dispatch a flow's packets to `owner`, or take them back if `owner` is 0."""
         registry = self._ports.registry
         self._count_packets(flow, now)
-        flow.owner, flow.since = owner, now
+        flow.owner = owner
+        flow.since = now
         if self.void:
             self._leaving.pop(flow.number, None)
         elif owner:
@@ -512,7 +520,9 @@ class DirectorShell:
 
     def owners(self, *, now: float) -> list[OwnerStatus]:
         """Return the share, flows and load of each gateway, starting with the director itself."""
-        core, node, shares = self.core, self._site.node, self.core.shares(now)
+        core = self.core
+        node = self._site.node
+        shares = self.core.shares(now)
         others = [
             OwnerStatus(
                 peer.node,
@@ -531,7 +541,8 @@ class DirectorShell:
 
     def explain(self, entry: FlowEntry, *, now: float) -> FlowReply:
         """Explain why a flow is on the director or on its owner."""
-        flow, wish = self._by_tuple.get(entry.key.orig), mark_hint(entry.mark)
+        flow = self._by_tuple.get(entry.key.orig)
+        wish = mark_hint(entry.mark)
         if flow is not None:
             why = flow.stays or "by the weights"
             if not flow.stays and (pinned := hinted_owner(wish)):

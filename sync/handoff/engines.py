@@ -28,7 +28,8 @@ class EngineShares:
     """The director's choice among the engines, from what the `Director` knows of its peers."""
 
     def __init__(self, director: Director, node: int) -> None:
-        self._director, self._node = director, node
+        self._director = director
+        self._node = node
 
     def why_not(self, peer: OwnerPeer, now: float) -> str:
         """Return why a peer must not inspect any flow, or an empty string."""

@@ -20,7 +20,9 @@ class EnginesShell:
     """The part of the inspection page that belongs to one balanced group."""
 
     def __init__(self, site: HandoffSettings, page: InspectionPage, director: Director) -> None:
-        self._site, self._page, self._director = site, page, director
+        self._site = site
+        self._page = page
+        self._director = director
         self._group = page.groups[site.group]
         self._core = EngineShares(director, site.node)
         self._shares: dict[int, float] = {}
@@ -51,7 +53,8 @@ class EnginesShell:
         if shares != self._shares:
             self._shares, self._group.slots[:] = shares, assign_slots(shares, SLOTS)
         for node, peer in self._director.peers.items():
-            owner, until = self._group.owners[node], self._core.deadline(peer, now)
+            owner = self._group.owners[node]
+            until = self._core.deadline(peer, now)
             if until and peer.answer is not None:
                 self._set_macs(node, peer.answer.macs)
                 owner.links[:] = links.lane_links(node)
@@ -67,7 +70,8 @@ class EnginesShell:
         """Return the director's view of each gateway's engine, if inspection is shared."""
         if not self._page.queue_ifindex:
             return {}
-        backlogs, owners = self._core.backlogs(self._backlog(now), now), self._group.owners
+        backlogs = self._core.backlogs(self._backlog(now), now)
+        owners = self._group.owners
         reasons = {self._site.node: "" if self._site.node in backlogs else NO_ENGINE}
         reasons |= {n: self._core.why_not(peer, now) for n, peer in self._director.peers.items()}
         return {

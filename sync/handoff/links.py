@@ -37,7 +37,8 @@ ANSWERED_MIN = 10
 """The number of probes that must be answered before a link is used, or used again."""
 QUEUE_S = 0.005
 """A round trip that is so much longer than the shortest one shows a queue (RFC 8289)."""
-_TOKEN_AT, _TOKEN_BYTES = 28, 8
+_TOKEN_AT = 28
+_TOKEN_BYTES = 8
 _SENT = struct.Struct("=d")
 _TIMESPEC = struct.Struct("@ll")
 _SO_TIMESTAMPNS = 35
@@ -134,7 +135,8 @@ class LinkProber:
         Only the owners in `carrying` have had flows. For the others, the measured round trips
         become the new baseline. Raises KernelError.
         """
-        queued, found = self._queued_devices(), {}
+        queued = self._queued_devices()
+        found = {}
         for peer, ways in self.ways.items():
             for way in ways:
                 before_s = way.shortest_s if peer in carrying else math.inf
@@ -142,12 +144,15 @@ class LinkProber:
                 delayed = way.shortest_s + QUEUE_S < way.round_trip_s < math.inf
                 if delayed or way.failed or index_of(self._site.links[way.link]) in queued:
                     found[peer] = way.link
-                way.round_trip_s, way.failed = math.inf, False
+                way.round_trip_s = math.inf
+                way.failed = False
         return {peer: link for peer, link in found.items() if peer in carrying}
 
     def _queued_devices(self) -> set[int]:
         """Return the devices whose root queueing discipline holds packets, or has dropped some."""
-        before, self._drops, found = self._drops, {}, set()
+        before = self._drops
+        self._drops = {}
+        found = set()
         query = DUMP_REQUESTS[uapi.RTM_GETQDISC]
         for _, body in dump(uapi.NETLINK_ROUTE, uapi.RTM_GETQDISC, query, "queueing disciplines"):
             if qdisc := parse_root_qdisc(body):

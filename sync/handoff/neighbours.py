@@ -17,7 +17,9 @@ from sync.handoff.settings import Neighbour
 INTERVAL_S = 0.1
 MISSED_MAX = 5
 """Solicitations are counted, not timed, so a busy director finds no fault."""
-_SOLICITATION, _ADVERTISEMENT, _ICMP6_FILTER = 135, 136, 1
+_SOLICITATION = 135
+_ADVERTISEMENT = 136
+_ICMP6_FILTER = 1
 _RECEIVED_MAX = 256
 
 
@@ -42,7 +44,8 @@ class NeighbourProber:
         """Count the answers to the last solicitations and send the next ones, if they are due."""
         if not self._missed or now < self._next_at:
             return
-        self._next_at, answers = now + INTERVAL_S, set()
+        self._next_at = now + INTERVAL_S
+        answers = set()
         with suppress(OSError):
             for _ in range(_RECEIVED_MAX):
                 body, ancillary, _, _ = self._socket.recvmsg(24, socket.CMSG_SPACE(20))

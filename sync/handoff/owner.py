@@ -60,7 +60,8 @@ class Owner:
         effects = self.tick(now=now)
         if (director, session) != (self.director, self._session):
             effects += self.let_go()
-            self.director, self._session = director, session
+            self.director = director
+            self._session = session
         if self._last is not None and order.number <= self._last.number:
             return [self._last] if order.number == self._last.number else []
         self._until = now + 3 * self._patience_s
@@ -108,7 +109,10 @@ class Owner:
 
     def let_go(self) -> list[Effect]:
         """Release all flows and start a new run. Packets in flight are still admitted."""
-        flows, self.flows = self.flows, set()
+        flows = self.flows
+        self.flows = set()
         self._run += 1
-        self.director, self._last, self._ends = 0, None, {}
+        self.director = 0
+        self._last = None
+        self._ends = {}
         return [ReleaseFlow(flow) for flow in sorted(flows)]

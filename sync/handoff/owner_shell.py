@@ -62,8 +62,11 @@ class OwnerShell:
         self._recheck = Recheck(self._routing)
         self._paths: dict[int, tuple[RoutedFlow, int]] = {}
         """The flows that were accepted for their path, with that path."""
-        self._rerouted, self._rerouted_until = 0, 0.0
-        self._site, self._ports, self._windows = site, ports, windows
+        self._rerouted = 0
+        self._rerouted_until = 0.0
+        self._site = site
+        self._ports = ports
+        self._windows = windows
         self._table = AdmitTable(site)
         self.core = Owner(run=1 + secrets.randbits(62), patience_s=site.patience_s)
         self._keys: dict[int, FlowKey] = {}
@@ -111,7 +114,8 @@ class OwnerShell:
         """Queue a report to the director if a conntrack event shows that an owned flow has
         ended.
         """
-        entry, flow = event.entry, self._flows.get(event.entry.key)
+        entry = event.entry
+        flow = self._flows.get(event.entry.key)
         if flow is None:
             return
         if event.kind is EventKind.DESTROY:
@@ -197,10 +201,12 @@ class OwnerShell:
 
         The kernel must have exactly this flow, and must route it as the director does.
         """
-        registry, orig = self._ports.registry, unpack_tuple(offer.orig)
+        registry = self._ports.registry
+        orig = unpack_tuple(offer.orig)
         if orig is None or (key := FlowKey(0, orig)) in self._flows or offer.flow in self._keys:
             return False
-        record, entry = registry.get(key), self._ports.applier.look_up(key)
+        record = registry.get(key)
+        entry = self._ports.applier.look_up(key)
         if record is None or entry is None or not is_alive(record, offer.life):
             return False
         if registry.hashes.contribution(entry, record.incarnation) != offer.life:
@@ -220,7 +226,8 @@ class OwnerShell:
         self.released.pop(key, None)
         self._loose.pop(key, None)
         registry.set(key, Flag.HANDED)
-        self._keys[offer.flow], self._flows[key] = key, (offer.flow, now)
+        self._keys[offer.flow] = key
+        self._flows[key] = (offer.flow, now)
         if offer.path:
             self._paths[offer.flow] = routed, offer.path
         return True

@@ -57,7 +57,8 @@ class PacketRates:
             return
         rate = min(flow.measured, packets_per_s)
         self._totals[flow.node] += rate - flow.rate
-        flow.measured, flow.rate = packets_per_s, rate
+        flow.measured = packets_per_s
+        flow.rate = rate
         for heaps, key in ((self._busiest, rate), (self._quietest, -packets_per_s)):
             heap = heaps[flow.node]
             (heapq.heappush if len(heap) < EXCHANGES_MAX else heapq.heappushpop)(
@@ -78,7 +79,8 @@ class PacketRates:
                 break
             flow = self._flows[number]
             target = min((node for node in quiet if quiet[node]), key=excess.__getitem__)
-            other, gap = quiet[target][-1], excess[flow.node] - excess[target]
+            other = quiet[target][-1]
+            gap = excess[flow.node] - excess[target]
             moved = flow.rate - self._flows[other].measured
             if (
                 number not in moves

@@ -38,7 +38,8 @@ OF_UPLINKS = 141
 _GROUPS = (*rtnetlink.INTERFACE_GROUPS, *rtnetlink.ROUTING_GROUPS, uapi.RTNLGRP_NEXTHOP)
 """The kernel removes the IPv4 routes of a link or an address without a message of their own."""
 _NEXT_HOP = (uapi.RTA_GATEWAY, uapi.RTA_VIA, uapi.RTA_ENCAP)
-_NO_ROUTE, _OTHER_DEVICE = b"none", b"other"
+_NO_ROUTE = b"none"
+_OTHER_DEVICE = b"other"
 
 
 class RoutedFlow(msgspec.Struct, frozen=True):
@@ -95,7 +96,8 @@ class Routing:
         ipsec = self._ipsec_events is not None and bool(
             netlink.notification_types(self._ipsec_events)
         )
-        failed, self._failed = self._failed, True
+        failed = self._failed
+        self._failed = True
         self._read({0} if failed else kinds, ipsec=ipsec or failed)
         self._failed = False
 
@@ -123,14 +125,16 @@ class Routing:
         Which of them nftables gives a flow's packets is known only for uplinks. So the routes are
         compared for each of the other marks.
         """
-        marks, uplinks = {0}, set[int]()
+        marks = {0}
+        uplinks = set[int]()
         query = rtnetlink.DUMP_REQUESTS[uapi.RTM_GETRULE]
         for _, body in netlink.dump(
             uapi.NETLINK_ROUTE, uapi.RTM_GETRULE, query, "rules for routes"
         ):
             if (rule := rtnetlink.parse_rule(body)) and rule.mark:
                 (uplinks if rule.protocol == OF_UPLINKS else marks).add(rule.mark)
-        self._marks, self._uplink_marks = sorted(marks), uplinks
+        self._marks = sorted(marks)
+        self._uplink_marks = uplinks
 
     @property
     def flows_per_tick(self) -> int:
@@ -210,8 +214,10 @@ class Recheck:
         if not self._left:
             if self._begun == self._routing.version or now < self._next_at:
                 return
-            self._begun, self._left = self._routing.version, deque(flows)
+            self._begun = self._routing.version
+            self._left = deque(flows)
         for _ in range(min(len(self._left), self._routing.flows_per_tick)):
             yield self._left.popleft()
         if not self._left:
-            self.done, self._next_at = self._begun, now + RECHECK_PAUSE_S
+            self.done = self._begun
+            self._next_at = now + RECHECK_PAUSE_S

@@ -46,8 +46,11 @@ class HandoffSettings:
     """The hand-off settings of one group on this node: peers, links, segments and timers."""
 
     def __init__(self, config: ClusterConfig, node_name: str, group_name: str) -> None:
-        node, group = config.nodes[node_name], config.groups[group_name]
-        self.name, self.group, self.node = group_name, group.index, node.id
+        node = config.nodes[node_name]
+        group = config.groups[group_name]
+        self.name = group_name
+        self.group = group.index
+        self.node = node.id
         self.node_name = config.node_name
         self.handoff_packets = group.handoff_packets
         self.has_vrf_labels = config.vrf

@@ -60,7 +60,8 @@ class CongestionBackoff:
         # An overloaded link also loses probes, and then carries nothing for a second or two.
         self._full = 0 if self._calm >= FULL_SAMPLES else self._full + bool(full_link)
         if self._full >= FULL_SAMPLES:
-            self._full, self.link = 0, full_link
+            self._full = 0
+            self.link = full_link
             self._halvings = min(self._halvings + 1, HALVINGS_MAX)
         elif self._calm >= CALM_SAMPLES:
             self._calm, self._halvings = 0, max(self._halvings - 1, 0)
@@ -79,7 +80,8 @@ class CpuInterruptLoad:
         The columns are user, nice, system, idle, iowait, irq, softirq and steal.
         """
         ticks = [int(word) for word in line.split()[1:9]]
-        busy, total = ticks[5] + ticks[6], sum(ticks)
+        busy = ticks[5] + ticks[6]
+        total = sum(ticks)
         if self._last is not None and total > self._last[1]:
             part = (busy - self._last[0]) / (total - self._last[1])
             self.value += (min(max(part, 0.0), 1.0) - self.value) / LOAD_SAMPLES

@@ -59,7 +59,8 @@ class _Page:
     def __init__(self, name: str, size: int) -> None:
         self.fd = bpf.create_array(name, size)
         self.u8 = memoryview(mmap.mmap(self.fd, size))
-        self.u32, self.u64 = self.u8.cast("I"), self.u8.cast("Q")
+        self.u32 = self.u8.cast("I")
+        self.u64 = self.u8.cast("Q")
 
 
 class DispatchTable:
@@ -92,7 +93,8 @@ class DispatchTable:
         for number, device in enumerate(site.links.values()):
             self._page.u32[p.LINKS // 4 + number] = index_of(device)
         for number, segment in enumerate(site.segments):
-            name, index = segment.virtual, index_of(segment.virtual)
+            name = segment.virtual
+            index = index_of(segment.virtual)
             link = self._links.get(name)
             if not index or (link is not None and bpf.link_info(link).ifindex == index):
                 continue
@@ -106,7 +108,8 @@ class DispatchTable:
         """Attach a new program to a segment's virtual MAC device, and return its link."""
         site = self._site
         segment = site.segments[number]
-        name, index = segment.virtual, index_of(segment.virtual)
+        name = segment.virtual
+        index = index_of(segment.virtual)
         address = p.dispatch_address(site.tag, site.node, segment=number)
         fd = load_dispatch_program(
             f"hafw_dispatch_{site.group:x}", self._maps, address, ipv4=segment.ipv4

@@ -81,7 +81,8 @@ class WindowVerifier:
 
     def forget_all(self, group: int) -> None:
         """Stop verifying all flows of the group."""
-        self._watches, self._due = {}, []
+        self._watches = {}
+        self._due = []
         self._registry.clear_all(group, Flag.UNPROVED)
 
     def recreate(self, entry: FlowEntry) -> bool:
@@ -105,11 +106,13 @@ class WindowVerifier:
 
     def _check(self, watch: WindowCheck, now: float) -> None:
         """Check one entry's window flags, then clear them, make it strict, recreate it or wait."""
-        key, entry = watch.key, self._applier.look_up(watch.key)
+        key = watch.key
+        entry = self._applier.look_up(watch.key)
         if not (entry and entry.tcp and is_liberal(entry)) or entry.tcp.state in TCP_OVER:
             self.forget(key)
             return
-        before, watch.expires_at = watch.expires_at, now + (entry.timeout_s or 0)
+        before = watch.expires_at
+        watch.expires_at = now + (entry.timeout_s or 0)
         if not tcp_is_learnt(entry):
             passed = before is not None and abs(watch.expires_at - before) > _ROUNDING_S
             watch.in_vain = watch.in_vain + 1 if passed else 0
@@ -124,7 +127,8 @@ class WindowVerifier:
             return
         else:
             self._applier.apply([Loosen(key)])
-            watch.learnt_once, watch.in_vain = True, 0
+            watch.learnt_once = True
+            watch.in_vain = 0
         self._schedule(watch, now)
 
     def _schedule(self, watch: WindowCheck, now: float) -> None:

@@ -22,7 +22,8 @@ class BeaconPace:
     """The interval until the next beacon. `news` stands for anything that the peers must learn."""
 
     def __init__(self, beacon_s: float, rest_s: float) -> None:
-        self._beacon_s, self._rest_s = beacon_s, rest_s
+        self._beacon_s = beacon_s
+        self._rest_s = rest_s
         self._allowed_until = 0.0
         self._news: object = None
         self.is_resting = False

@@ -231,7 +231,8 @@ class Inbox:
     ) -> list[Incoming]:
         """Handle an authenticated beacon, probe, challenge, reply, NACK or hand-off message."""
         control = decode_control(header.type, payload)
-        sender_id, session = header.sender_id, header.session
+        sender_id = header.sender_id
+        session = header.session
         accepted = self.stream.accepted_session(sender_id) == session
         match control:
             case Challenge(nonce):
@@ -275,7 +276,8 @@ class Inbox:
         self, datagram: bytes, header: Header, beacon: Beacon, now: float, way: ArrivalPath | None
     ) -> list[StreamEffect]:
         """Record what an authenticated beacon reports, or challenge its session."""
-        sender_id, session = header.sender_id, header.session
+        sender_id = header.sender_id
+        session = header.session
         effects: list[StreamEffect] = []
         if self.stream.accepted_session(sender_id) == session:
             fresh = self._fresh(header)
@@ -367,7 +369,8 @@ class Inbox:
         self, sender_id: int, ranges: list[tuple[int, int]], seq: int, now: float
     ) -> None:
         """Retransmit the datagrams that a peer's NACK asks for."""
-        outbox, transport = self._outbox, self._transport
+        outbox = self._outbox
+        transport = self._transport
         repair = outbox.repairer.answer(sender_id, ranges, now=now)
         # The peer takes the next link for each NACK, and `seq` grows by one. So every pair of
         # links is tried, even if each link works in one direction only.

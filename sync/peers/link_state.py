@@ -187,11 +187,9 @@ class PeerPaths:
                 continue
             report = heard.get(link)
             if report is not None:
-                way.told, way.reported_at, way.unreported_s = (
-                    (max(report[0], SIZES[-1]), report[1]),
-                    now,
-                    0.0,
-                )
+                way.told = (max(report[0], SIZES[-1]), report[1])
+                way.reported_at = now
+                way.unreported_s = 0.0
                 way.confirmed_at = None if full_age_ms is None else now - full_age_ms / 1e3
             else:
                 way.unreported_s += passed_s

@@ -11,10 +11,13 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from hafw.socket_filter import Line, assemble
 
-_LD_WORD, _JEQ, _RET = 0x20, 0x15, 0x06
+_LD_WORD = 0x20
+_JEQ = 0x15
+_RET = 0x06
 _NETWORK = 0xFFF00000
 """SKF_NET_OFF, the offset of the IP header. A UDP socket's filter starts at the UDP header."""
-_SOURCE_AT, _SOURCE_AT_V6 = 12, 8
+_SOURCE_AT = 12
+_SOURCE_AT_V6 = 8
 _WHOLE = 0xFFFFFFFF
 
 

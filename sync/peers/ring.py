@@ -129,11 +129,13 @@ class Retransmitter:
         """
         self._refill(now)
         self.counters["nacks_received"] += 1
-        low, high = self._ring.low_water, self._ring.high_water
+        low = self._ring.low_water
+        high = self._ring.high_water
         wanted: list[int] = []
         asked = 0
         for first, last in ranges:
-            start, end = max(first, 1), min(last, high)
+            start = max(first, 1)
+            end = min(last, high)
             if start < low and start <= end:
                 self.counters["repairs_beyond_ring"] += min(end, low - 1) - start + 1
                 start = low

@@ -343,7 +343,8 @@ class Transport:
 
     def to_one(self, peer_id: int, datagram: bytes) -> None:
         """Send a datagram to one peer by unicast, over every link and its detour."""
-        addresses, over = self._peers[peer_id], self._away.get(peer_id)
+        addresses = self._peers[peer_id]
+        over = self._away.get(peer_id)
         for link in self._links:
             if link.name in addresses and (not link.segment or link.name == over):
                 self._send(link, datagram, addresses[link.name])
@@ -359,7 +360,8 @@ class Transport:
 
         If no link reaches the peer, the datagram also goes over the detour segment.
         """
-        addresses, over = self._peers[peer_id], self._away.get(peer_id)
+        addresses = self._peers[peer_id]
+        over = self._away.get(peer_id)
         ways = [k for k in self._links if k.own is not None and k.name in addresses]
         usable = [link for link in ways if not link.segment]
         chosen = [usable[attempt % len(usable)]] if usable else []

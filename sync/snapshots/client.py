@@ -75,7 +75,8 @@ class SnapshotClient:
         self._ways_to = ways_to
         self._port = port
         self._socket: zmq.Socket[bytes] | None = None
-        self._address, self._key = "", b""
+        self._address = ""
+        self._key = b""
         self._request = 0
         self.counters: Counter[str] = Counter()
 
@@ -145,7 +146,9 @@ class SnapshotClient:
     def _connect(self, own: str, address: str, key: bytes) -> None:
         """Open an encrypted ZeroMQ connection to the holder's snapshot server."""
         sock = self._context.socket(zmq.DEALER)
-        self._socket, self._address, self._key = sock, address, key
+        self._socket = sock
+        self._address = address
+        self._key = key
         sock.setsockopt(zmq.MAXMSGSIZE, REPLY_BYTES_MAX)
         connect(sock, own, address, self._port, key)
 

@@ -342,7 +342,8 @@ class SnapshotServer:
             return self._refuse(identity, message.request, "unknown or expired request")
         self.counters["snapshots_resumed"] += 1
         self._acknowledge(job, message.have, now)
-        job.identity, job.broken = identity, False
+        job.identity = identity
+        job.broken = False
         for chunk in job.unacknowledged:
             self.counters["snapshot_chunks_again"] += 1
             self._send_to_job(job, chunk)
@@ -413,7 +414,8 @@ class SnapshotServer:
                 ]
                 job.late = [*job.children, *(delta for delta in expected if delta is not None)]
             if job.late:
-                late, job.late = job.late[:LATE_PER_CHUNK], job.late[LATE_PER_CHUNK:]
+                late = job.late[:LATE_PER_CHUNK]
+                job.late = job.late[LATE_PER_CHUNK:]
                 self._send_chunk(job, late)
             else:
                 position = self._serving.position()
@@ -422,7 +424,8 @@ class SnapshotServer:
 
     def _send_joined(self, job: SnapshotJob, chunk: list[FlowEntry] | bytes) -> None:
         """Encode one chunk of the dump, natively where possible, and send it."""
-        plain, flows = b"", 0
+        plain = b""
+        flows = 0
         if isinstance(chunk, bytes):
             assert self._serving.plain is not None, "a raw dump, and nothing that reads it"
             plain, flows, rest = self._serving.plain(chunk, job.epoch, job.buckets)
@@ -482,7 +485,9 @@ class SnapshotServer:
         """
         if len(frames) < 8:
             return
-        identity, request, mechanism = frames[0], frames[3], frames[7]
+        identity = frames[0]
+        request = frames[3]
+        mechanism = frames[7]
         allowed = mechanism == b"CURVE" and len(frames) == 9 and frames[8] in self._client_keys
         status = [b"200", b"OK", b"hafw"] if allowed else [b"400", b"not a member", b""]
         self.counters["snapshot_clients_let_in" if allowed else "snapshot_clients_refused"] += 1

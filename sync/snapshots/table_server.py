@@ -59,7 +59,8 @@ class TableServer:
             chunks = self._table.network() if ask.only is None else self._table.dump(ask.only)
             self._dumps[client] = _Dump(self._in_thread(chunks), now)
         elif client in self._dumps:
-            self._dumps[client].asked_at, self._dumps[client].owed = now, True
+            self._dumps[client].asked_at = now
+            self._dumps[client].owed = True
         else:
             self._answers.append(
                 (client, TableAnswer(error="the dump has expired: run the command again"))
@@ -69,7 +70,8 @@ class TableServer:
         """Return the replies that are ready, each with its client, and drop finished or idle
         dumps.
         """
-        ready, self._answers = self._answers, []
+        ready = self._answers
+        self._answers = []
         for client, dump in list(self._dumps.items()):
             if dump.owed and isinstance(chunk := dump.dumper.take_any(), bytes):
                 dump.owed = False

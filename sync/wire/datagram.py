@@ -97,7 +97,8 @@ class UnknownKeyError(SyncDatagramError):
     """An error for a datagram whose header names a key that this node does not have."""
 
     def __init__(self, sender_id: int, key_id: int) -> None:
-        self.sender_id, self.key_id = sender_id, key_id
+        self.sender_id = sender_id
+        self.key_id = key_id
         super().__init__("unknown_key", f"node {sender_id} encrypts with key {key_id}")
 
 
@@ -162,7 +163,8 @@ def fresh_bytes(secret: bytes, random: bytes, header: bytes, payload: bytes) -> 
 
 def nonce_of(datagram: bytes) -> bytes:
     """Return a datagram's 12-byte AES-GCM nonce, which is built from its header."""
-    kind, seq = datagram[5], int.from_bytes(datagram[36:40], "big")
+    kind = datagram[5]
+    seq = int.from_bytes(datagram[36:40], "big")
     return datagram[40:48] + _NONCE_END.pack(
         kind << _SEQ_NONCE_BITS | seq & ((1 << _SEQ_NONCE_BITS) - 1)
     )
@@ -298,7 +300,8 @@ class Opener:
                     session=header.session,
                 )
             )
-        head, body = bytes(datagram[:HEADER_BYTES]), bytes(datagram[HEADER_BYTES:])
+        head = bytes(datagram[:HEADER_BYTES])
+        body = bytes(datagram[HEADER_BYTES:])
         if (payload := aead.open_bytes(nonce_of(head), body, head)) is None:
             raise SyncDatagramError("bad_tag", f"from node {header.sender_id}")
         if known:

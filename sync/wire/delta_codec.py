@@ -139,13 +139,15 @@ def encode_delta(delta: Delta, *, header_epoch: int | None = None) -> bytes:
             flags, tail = _upsert(delta)
             key = delta.entry.key
         case Destroy(key=key):
-            flags, tail = DESTROY, [_U64.pack(delta.contribution)]
+            flags = DESTROY
+            tail = [_U64.pack(delta.contribution)]
         case ExpectUpsert(expectation):
             flags = EXPECT | REFRESH if delta.refresh else EXPECT
             key = expectation.master
             tail = [encode_expectation(expectation, expectation.expected)]
         case ExpectDestroy(master=key, expected=expected):
-            flags, tail = EXPECT | DESTROY, [encode_expectation(None, expected)]
+            flags = EXPECT | DESTROY
+            tail = [encode_expectation(None, expected)]
         case GroupDigest(version=Version(epoch)):
             in_header = epoch == header_epoch
             flags = DIGEST if in_header else DIGEST | EPOCH
@@ -180,7 +182,8 @@ def decode_deltas(payload: bytes, *, header_epoch: int | None = None) -> list[De
     Reasons: ``truncated`` ``bad_length`` ``unknown_flags`` ``bad_value`` ``no_epoch``.
     """
     deltas: list[Delta] = []
-    offset, total = 0, len(payload)
+    offset = 0
+    total = len(payload)
     while offset < total:
         length, offset = read_varint(payload, offset, total)
         end = offset + length
@@ -208,7 +211,8 @@ def _assert_lengths(flow: Tuple) -> None:
 def _upsert(delta: Upsert) -> tuple[int, list[bytes]]:
     """Return the flags of an Upsert and its encoded fields that follow the version."""
     entry = delta.entry
-    orig, reply = entry.key.orig, entry.reply
+    orig = entry.key.orig
+    reply = entry.reply
     flags = REFRESH if delta.refresh else 0
     parts = [_STATUS_MARK.pack(entry.status & STATUS_WIRE_MASK, entry.mark)]
     if entry.timeout_s is not None:
@@ -253,7 +257,8 @@ def _upsert(delta: Upsert) -> tuple[int, list[bytes]]:
 
 def _encode_more(synproxy: SynProxy | None, sctp: SctpState | None) -> bytes:
     """Encode the second flags byte and the SYNPROXY and SCTP fields that it announces."""
-    more, parts = 0, [b""]
+    more = 0
+    parts = [b""]
     if synproxy is not None:
         more |= _MORE_SYNPROXY
         parts.append(_SYNPROXY.pack(synproxy.isn, synproxy.its, synproxy.tsoff))
@@ -398,7 +403,10 @@ def _decode_nat(payload: bytes, offset: int, flags: int, plain: Tuple) -> tuple[
     offset.
     """
     nat = _NAT6 if flags & V6 else _NAT4
-    dst, dport, src, sport = plain.dst, plain.dport, plain.src, plain.sport
+    dst = plain.dst
+    dport = plain.dport
+    src = plain.src
+    sport = plain.sport
     if flags & SNAT:
         dst, dport = nat.unpack_from(payload, offset)
         offset += nat.size

@@ -27,7 +27,9 @@ from hafw.flow import AF_INET6, Expectation, ExpectNat, FlowKey, Tuple
 from sync.wire.delta import DeltaError
 from sync.wire.fields import counted, read_counted, read_varint, varint
 
-NAT, FN, HELPER = 1, 2, 4
+NAT = 1
+FN = 2
+HELPER = 4
 FN_BYTES_MAX = 31
 HELPER_BYTES_MAX = 15
 FLAGS_MASK = 0x07
@@ -53,7 +55,8 @@ def encode_expectation(expectation: Expectation | None, expected: Tuple) -> byte
         return head
     assert expectation.master.orig.family == expected.family, expectation
     assert len(expectation.mask_src) == size, expectation
-    have, tail = 0, b""
+    have = 0
+    tail = b""
     if (nat := expectation.nat) is not None:
         assert len(nat.address) == size, nat
         have |= NAT

@@ -66,7 +66,8 @@ class FlowHash:
 
     def _hash(self, text: bytes) -> int:
         """Return the keyed 64-bit hash of a byte string."""
-        k, size = self._k, len(text)
+        k = self._k
+        size = len(text)
         # One big integer, cut by shifts: faster than a slice for each word.
         whole, odd = divmod(size, 7)
         number = int.from_bytes(text, "big")

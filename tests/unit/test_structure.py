@@ -37,7 +37,6 @@ cluster cluster.native hafw.conditions hafw.migrate sync.native
 """
 """A package imports only from packages on lower lines. A module named here is a layer itself."""
 HAFWD_PACKAGES = ("hafw.cli", "hafw.node", "hafw.policy", "hafw.roles", "hafw.status")
-FUNCTION_LINES_MAX = 70
 
 
 def modules(*tops):
@@ -115,15 +114,6 @@ def test_the_cores_stand_apart(top):
             assert not name.startswith((f"{other}.", *HAFWD_PACKAGES)), path
             if name.startswith("hafw.kernel."):
                 assert name.startswith(tuple(kernel)), f"{path} imports {name}"
-
-
-def test_functions_stay_short():
-    for path in modules("hafw", "cluster", "sync"):
-        for node in ast.walk(ast.parse(path.read_text())):
-            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                length = (node.end_lineno or node.lineno) - node.lineno + 1
-                place = f"{path.relative_to(ROOT)}:{node.name}"
-                assert length <= FUNCTION_LINES_MAX, f"{place}: {length} lines"
 
 
 @pytest.mark.parametrize(

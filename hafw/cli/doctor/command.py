@@ -96,7 +96,8 @@ def diagnose(scope: Scope, checks: set[str], *, fix: bool = False) -> Diagnosis:
 
     With `fix`, the safe fixes are applied. Raises HafwError.
     """
-    config, status = scope.config(), collect(scope)
+    config = scope.config()
+    status = collect(scope)
     if unknown := sorted(set(scope.nodes) - set(config.nodes)):
         raise StateError(f"{scope.config_file} has no node named {unknown[0]}")
     peaks = {r["node"]: r["value"] for r in status["counters"] if r["counter"] == "conntrack_peak"}

@@ -13,7 +13,8 @@ _INDENT = " " * 4
 
 def as_text(document: Diagnosis, width: int, *, in_lab: bool = False) -> str:
     """Render a diagnosis for people: subjects, fixes, findings and the verdict."""
-    findings, host = document["findings"], document["host"]
+    findings = document["findings"]
+    host = document["host"]
     nodes = dict.fromkeys(row["node"] for row in document["subjects"])
     blocks = [_subjects(document, node, width) for node in nodes]
     for row in document["fixes"]:
@@ -78,7 +79,8 @@ def command_lines(command: str, width: int) -> list[str]:
 
 def _verdict(document: Diagnosis) -> str:
     """Return the closing sentence, which counts the findings and the fixes."""
-    count, fixes = len(document["findings"]), document["fixes"]
+    count = len(document["findings"])
+    fixes = document["fixes"]
     text = f"{count} finding{'s' if count > 1 else ''}" if count else "No findings"
     if fixes:
         text = f"{sum(not row['error'] for row in fixes)} fixed. {text} left"

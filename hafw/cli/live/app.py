@@ -28,7 +28,8 @@ class Lines(Widget):
 
     def show(self, lines: list[Line]) -> None:
         """Replace the lines, and mark the changed ones for redrawing."""
-        before, self.lines = self.lines, tuple(lines)
+        before = self.lines
+        self.lines = tuple(lines)
         if [cell_len(text) for text, _ in before] != [cell_len(text) for text, _ in lines]:
             self.refresh()
         for y, (old, new) in enumerate(zip(before, lines, strict=False)):
@@ -49,7 +50,9 @@ class Top(App[None], inherit_bindings=False):
 
     def __init__(self, looking: TopPoller) -> None:
         super().__init__(ansi_color=True)  # Keep the terminal's own colours, light or dark.
-        self._poller, self._view, self._lines = looking, TopSettings(), Lines()
+        self._poller = looking
+        self._view = TopSettings()
+        self._lines = Lines()
         self._shown = copy(looking.seen)
         self._outdated = threading.Event()
         """Set when a new filter or a move has made the displayed flows obsolete."""
@@ -89,7 +92,8 @@ class Top(App[None], inherit_bindings=False):
 
     def on_key(self, event: events.Key) -> None:
         """Handle a key: quit, edit the filter, or change the page, sorting, pause or scrolling."""
-        view, key = self._view, event.key
+        view = self._view
+        key = event.key
         if key == "ctrl+c" or (key == "q" and view.typed is None):
             self.exit()
         elif key == "escape":
@@ -105,9 +109,11 @@ class Top(App[None], inherit_bindings=False):
         elif key == "slash":
             view.typed = self._poller.seen.words
         elif key in ("a", "c", "h", "f"):
-            view.page, view.scrolled = key, 0
+            view.page = key
+            view.scrolled = 0
         elif key == "s":
-            view.sort, view.scrolled = SORTS[(SORTS.index(view.sort) + 1) % len(SORTS)], 0
+            view.sort = SORTS[(SORTS.index(view.sort) + 1) % len(SORTS)]
+            view.scrolled = 0
         elif key == "p":
             view.paused = not view.paused
         else:
@@ -127,7 +133,9 @@ class Top(App[None], inherit_bindings=False):
         except ValueError as error:
             self._view.refusal = str(error)
         else:
-            self._view.typed, self._view.refusal, self._view.paused = None, "", False
+            self._view.typed = None
+            self._view.refusal = ""
+            self._view.paused = False
             self._outdated.set()
 
     def _redraw(self) -> None:

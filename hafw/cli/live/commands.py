@@ -100,7 +100,8 @@ def watch(interval_s: float, node: str | None, config_file: Path | None, fmt: st
     The output starts with the current state and runs until Ctrl-C. JSON has one object per line.
     """
     require_root()
-    scope, watcher = find_scope(node, config_file), Watcher()
+    scope = find_scope(node, config_file)
+    watcher = Watcher()
     config = scope.config()
     collect(scope)  # A failure at the start is an error, not an event.
     with suppress(KeyboardInterrupt):

@@ -55,7 +55,10 @@ def _states(document: StatusDocument) -> Iterator[tuple[str, bool, WatchEvent]]:
         text = f"{'reaches' if up else 'does not reach'} {peer}"
         yield peer, not up, _event("peer", node, text, peer=peer, up=up)
     for path in document["links"]:
-        node, peer, link, up = path["node"], path["peer"], path["link"], path["alive"]
+        node = path["node"]
+        peer = path["peer"]
+        link = path["link"]
+        up = path["alive"]
         if heard[node, peer]:
             text = f"{link} to {peer} is {'up' if up else 'down'}"
             yield f"{peer} {link}", not up, _event("link", node, text, peer=peer, link=link, up=up)
@@ -96,14 +99,16 @@ class Watcher:
 
         `history` has all recorded moves, or is None if they are unavailable.
         """
-        events, self._last_error = [], ""
+        events = []
+        self._last_error = ""
         for which, news, event in _states(document):
             key = event["event"], event["scope"], which
             if self._states[key] != event if key in self._states else news:
                 events.append(event)
             self._states[key] = event
         if history is not None:
-            known, self._moves = history if self._moves is None else self._moves, history
+            known = history if self._moves is None else self._moves
+            self._moves = history
             events += [_move(row) for row in history if row not in known]
         events += self._changed_problems(document)
         if document["healthy"] != self._healthy:
@@ -116,7 +121,9 @@ class Watcher:
         """Return an event that says why the status is unavailable, unless it was already
         reported.
         """
-        before, self._last_error, self._healthy = self._last_error, why, None
+        before = self._last_error
+        self._last_error = why
+        self._healthy = None
         return [] if before == why else [_event("unknown", "hafwctl", why)]
 
     def _changed_problems(self, document: StatusDocument) -> Iterator[WatchEvent]:

@@ -28,7 +28,9 @@ from hafw.kernel.fast_flows import FastFlows
 from sync.conntrack import attributes as nl
 from sync.conntrack.selection import entry_of
 
-FLOWS_MAX, HOSTS_MAX, SHOWN_MAX = 200_000, 100_000, 200
+FLOWS_MAX = 200_000
+HOSTS_MAX = 100_000
+SHOWN_MAX = 200
 STATES = (*flow.TCP_STATES, "REPLIED", "UNREPLIED")
 
 Talker = dict[str, Any]
@@ -43,10 +45,8 @@ def _header_pattern(kind: int, size: int) -> bytes:
 _MARK = re.compile(_header_pattern(nl.CTA_MARK, 4) + b"(....)", re.DOTALL)
 _STATUS = re.compile(_header_pattern(nl.CTA_STATUS, 4) + b"...(.)", re.DOTALL)
 _TCP_STATE = re.compile(_header_pattern(nl.CTA_PROTOINFO_TCP_STATE, 1) + b"([\0-\x09])\0\0\0")
-_PACKETS, _BYTES = (
-    _header_pattern(uapi.CTA_COUNTERS_PACKETS, 8),
-    _header_pattern(uapi.CTA_COUNTERS_BYTES, 8),
-)
+_PACKETS = _header_pattern(uapi.CTA_COUNTERS_PACKETS, 8)
+_BYTES = _header_pattern(uapi.CTA_COUNTERS_BYTES, 8)
 _COUNTS = re.compile(_PACKETS + b"(.{8})(?:....)??" + _BYTES + b"(.{8})", re.DOTALL)
 """Matches the packet and byte counters of one direction, which some machines pad."""
 _SENTINELS = {(key.orig.proto, key.orig.src) for key in flow.SENTINELS.values()}
@@ -108,7 +108,8 @@ class FlowCounter:
     """
 
     def __init__(self, choice: TopFilter, before: FlowCounter | None, *, now: float) -> None:
-        self._choice, self._needles = choice, choice.ends.needles()
+        self._choice = choice
+        self._needles = choice.ends.needles()
         self._begun: float = now
         self._span_s = now - before._begun if before else 0.0
         self._before: dict[int, tuple[int, int]] = before._counts if before else {}
@@ -136,8 +137,10 @@ class FlowCounter:
         reply = orig + int.from_bytes(message[orig : orig + 2], sys.byteorder)
         rest = reply + int.from_bytes(message[reply : reply + 2], sys.byteorder)
         size = 4 if message[nl.NLMSG_BYTES] == flow.AF_INET else 16
-        client, server = message[orig + 12 :][:size], message[reply + 12 :][:size]
-        protocol, mark = message[orig + 24 + 2 * size], _MARK.search(message, rest)
+        client = message[orig + 12 :][:size]
+        server = message[reply + 12 :][:size]
+        protocol = message[orig + 24 + 2 * size]
+        mark = _MARK.search(message, rest)
         whose = mark and owner_of(int.from_bytes(mark[1]))
         if not whose or (protocol, client) in _SENTINELS:
             return
@@ -177,7 +180,8 @@ class FlowCounter:
 
     def _gain(self, orig: bytes, counts: list[tuple[int, int]]) -> tuple[int, int, int]:
         """Record a flow's counters; return its new bytes, its new packets and its total bytes."""
-        key, (packets, octets) = hash(orig), map(sum, zip(*counts, strict=True))
+        key = hash(orig)
+        (packets, octets) = map(sum, zip(*counts, strict=True))
         if octets > self._floor:
             self._counts[key] = octets, packets
             if len(self._counts) > FLOWS_MAX:

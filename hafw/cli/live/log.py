@@ -156,7 +156,8 @@ def log(
     per line. For failovers and problems, see `hafwctl watch` or `journalctl -u hafwd`.
     """
     require_root()
-    scope, wanted = find_scope(node, config_file), PacketFilter(**filters)
+    scope = find_scope(node, config_file)
+    wanted = PacketFilter(**filters)
     config = scope.config()
     if unknown := [name for name in scope.nodes if name not in config.nodes]:
         raise RefusedError(f"no node is named {unknown[0]}; there are {', '.join(config.nodes)}")
@@ -183,7 +184,8 @@ def log(
 
 def _open_readers(gateways: list[str], opened: ExitStack) -> list[PacketReader]:
     """Subscribe to the gateways' log points. In a lab, some gateways may be unavailable."""
-    readers, errors = [], []
+    readers = []
+    errors = []
     for name in gateways:
         try:
             if not NodePaths(name).run.exists():

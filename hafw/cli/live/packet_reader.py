@@ -57,7 +57,10 @@ class PacketEvent(msgspec.Struct):
 
 def packet_event(packet: LoggedPacket, point: LogPoint) -> PacketEvent:
     """Combine a packet's headers with what its log point says."""
-    sport, dport, icmp_type, icmp_code = packet.sport, packet.dport, None, None
+    sport = packet.sport
+    dport = packet.dport
+    icmp_type = None
+    icmp_code = None
     if packet.protocol in ("icmp", "icmpv6") and dport is not None:
         # A record of the accounting has the type and the code in place of the port.
         icmp_type, icmp_code = divmod(dport, 256)
@@ -102,7 +105,8 @@ class PacketReader:
     def read(self) -> list[PacketEvent]:
         """Return one batch of the queued packets without blocking."""
         if time.monotonic() >= self._names_until:
-            self._names, self._names_until = {}, time.monotonic() + NAMES_S
+            self._names = {}
+            self._names_until = time.monotonic() + NAMES_S
         packets = [
             read_packet(self.node, GROUP, one, lambda *_: None, self._device, now_ns=0)
             for one in self._group.read()

@@ -36,7 +36,9 @@ class TopPoller:
     """
 
     def __init__(self, scope: Scope, interval_s: float) -> None:
-        self._scope, self.config, self.interval_s = scope, scope.config(), interval_s
+        self._scope = scope
+        self.config = scope.config()
+        self.interval_s = interval_s
         self.seen = TopData(
             {name: at.role for name, at in self.config.nodes.items()}, collect(scope)
         )
@@ -48,7 +50,8 @@ class TopPoller:
     def set_filter(self, words: str) -> None:
         """Set the flow filter from the words that were typed. Raises ValueError."""
         self._choice = parse_top_filter(words, self._gateways)
-        self.seen.words, self.seen.counted = words.strip(), None
+        self.seen.words = words.strip()
+        self.seen.counted = None
 
     def poll_status(self) -> None:
         """Fetch the cluster's status into `seen`."""
@@ -63,14 +66,18 @@ class TopPoller:
 
         The dump is abandoned if the filter changes or a group moves.
         """
-        seen, choice, begun = self.seen, self._choice, time.monotonic()
+        seen = self.seen
+        choice = self._choice
+        begun = time.monotonic()
         if not self._local:
             seen.hint = f"a witness has no flows: hafwctl top on {' or '.join(self._gateways)}"
             return
         held = seen.held
         forwarding = {*held.values(), *(row["owner"] for row in seen.document["balance"])}
         read = [name for name in self._local if name in forwarding] or self._local[:1]
-        last, self._last, seen.walked = self._last, None, 0
+        last = self._last
+        self._last = None
+        seen.walked = 0
         census = FlowCounter(
             choice, last[1] if last and last[0] == (choice, held) else None, now=begun
         )
@@ -102,9 +109,12 @@ class TopPoller:
                         if choice is not self._choice or held != seen.held:
                             return
         except (HafwError, OSError) as error:
-            seen.counted, seen.hint = None, f"flows cannot be read: {error}"
+            seen.counted = None
+            seen.hint = f"flows cannot be read: {error}"
             return
-        seen.counted, seen.hint, seen.walk_s = census.result(), hint, time.monotonic() - begun
+        seen.counted = census.result()
+        seen.hint = hint
+        seen.walk_s = time.monotonic() - begun
         self._last = (choice, held), census
 
     def _owner(

@@ -51,18 +51,21 @@ class TopData:
     def update(self, document: StatusDocument) -> None:
         """Store a new status document, and update each node's traffic rates from it."""
         for row in newest_reports(document):
-            node, now = row["of"], row.get("traffic")
+            node = row["of"]
+            now = row.get("traffic")
             if not now:
                 self.rates.pop(node, None)
             elif now != (before := self.traffic.setdefault(node, now)):
                 span_s = now["at_s"] - before["at_s"]
-                packets, size = now["packets"] - before["packets"], now["bytes"] - before["bytes"]
+                packets = now["packets"] - before["packets"]
+                size = now["bytes"] - before["bytes"]
                 self.traffic[node] = now
                 if span_s > 0 and min(packets, size) >= 0:
                     self.rates[node] = packets / span_s, 8 * size / span_s
                 else:  # The node has rebooted.
                     self.rates.pop(node, None)
-        self.document, self.error = document, ""
+        self.document = document
+        self.error = ""
 
 
 @dataclass(slots=True)
@@ -93,7 +96,8 @@ def screen(seen: TopData, view: TopSettings, width: int, height: int) -> list[Li
 
     `view.scrolled` is clamped to the content.
     """
-    document, room = seen.document, max(0, height - 2)
+    document = seen.document
+    room = max(0, height - 2)
     verdict = f"not known: {seen.error}" if seen.error else first_line(document)
     style = "bold green" if document["healthy"] and not seen.error else "bold red"
     head = f"{_fitted(verdict, width - 9)} {'PAUSED' if view.paused else seen.clock:>8}", style
@@ -102,7 +106,8 @@ def screen(seen: TopData, view: TopSettings, width: int, height: int) -> list[Li
         body = [*_nodes(seen), *_groups(document)]
         problems = _problems(document, width if view.page == "c" else None)
         if view.page == "a":
-            body, problems = _some(body, max(3, room // 2)), _some(problems, max(2, room // 8))
+            body = _some(body, max(3, room // 2))
+            problems = _some(problems, max(2, room // 8))
         body += [*problems, ("", "")]
     if view.page != "c":
         body += _states(seen, width)
@@ -144,7 +149,8 @@ def _nodes(seen: TopData) -> list[Line]:
     reports = {row["of"]: row for row in newest_reports(document)}
     heard = {row["peer"] for row in document["peers"] if row["alive"]}
     silent = {row["peer"] for row in document["peers"]} - heard
-    states, held = member_states(document), holders(document)
+    states = member_states(document)
+    held = holders(document)
     form = f"{{:{max(5, *map(len, seen.nodes))}}}  {{:11}} {{:>6}} {{:>6}} {{:>7}} {{:>5}}  {{}}"
     lines = [(form.format("NODE", "STATE", "BIT/S", "PKT/S", "ENTRIES", "LAG", "CARRIES"), "bold")]
     for node, role in seen.nodes.items():

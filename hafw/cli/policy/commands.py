@@ -314,7 +314,8 @@ def _policy_path(scope: Scope, file: Path | None) -> Path:
 def _change(scope: Scope, **what: Any) -> dict[str, Any]:
     """Send a cluster-wide policy change to a local gateway's hafwd, and return the result."""
     given = {key: value for key, value in what.items() if value is not None}
-    now, paths = outcome(), local_gateway(scope)
+    now = outcome()
+    paths = local_gateway(scope)
     request = api.PolicyChange(
         user=environ.get("SUDO_USER", "root"), dry_run=bool(now.dry_run), **given
     )
@@ -414,18 +415,21 @@ def _report_change(scope: Scope, result: dict[str, Any], fmt: str, *, flush: boo
         warn(warning)
     for name in result["away"]:
         warn(f"{name} is not known to have it: it loads it when it is back")
-    dry_run, store = bool(outcome().dry_run), PolicyStore(local_gateway(scope))
+    dry_run = bool(outcome().dry_run)
+    store = PolicyStore(local_gateway(scope))
     words = f"Generation {loaded.number} {'would be' if dry_run else 'is'} in force."
     if (left_s := None if dry_run else result["confirm_left_s"]) is not None:
         words += f" It is undone in {left_s:.0f} s, unless: hafwctl policy confirm"
     click.echo(words, err=True)
     if left_s is None:  # A trial is undone automatically, so it cannot lock anybody out.
         warn_of_lockout(scope, store.path(loaded.pack) if dry_run else None)
-    replaced, ended = head.last.pack if head.last.undone else loaded.back, 0
+    replaced = head.last.pack if head.last.undone else loaded.back
+    ended = 0
     if flush and replaced:
         from hafw.cli.traffic.policy_flush import flush_changed
 
-        old, new = store.path(replaced), store.path(loaded.pack)
+        old = store.path(replaced)
+        new = store.path(loaded.pack)
         former = store.path(head.replaced_cluster) if head.replaced_cluster else None
         with attempting():
             ended = flush_changed(scope, old, new, dry_run=dry_run, old_cluster=former)
@@ -486,12 +490,11 @@ def _write(scope: Scope, directory: Path, unpacked: dict[str, str], *, in_force:
     from hafw.node.policy.policy_files import MAIN, PolicyFiles, by_name, write_file
     from hafw.policy.sources import is_pattern
 
-    paths, texts = local_gateway(scope), by_name(unpacked)
+    paths = local_gateway(scope)
+    texts = by_name(unpacked)
     configured = scope.config_file.parent / scope.config().policy
-    files, head = (
-        PolicyFiles(paths, scope.config_file, configured),
-        PolicyStore(paths).ledger().head,
-    )
+    files = PolicyFiles(paths, scope.config_file, configured)
+    head = PolicyStore(paths).ledger().head
     main = directory / configured.name
     targets: dict[Path, str] = {}
     for name in (name for name in texts if not is_pattern(name)):

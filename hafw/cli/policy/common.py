@@ -27,7 +27,8 @@ class Duration(click.ParamType[int]):
     name = "duration"
 
     def __init__(self, least: str, most: str) -> None:
-        self._least, self._most = least, most
+        self._least = least
+        self._most = most
 
     def convert(self, value: Any, param: Any, ctx: Any) -> int:
         """Parse a duration such as 60s from the command line, and check its range."""

@@ -158,7 +158,8 @@ def edit(node: str | None, config_file: Path | None, yes: bool, **how: Any) -> N
     paths = _gateway(scope)
     old, number = _read_revision(paths, None)
     directory = Path(tempfile.mkdtemp(prefix="edit-", dir=paths.run))
-    copy, is_kept = directory / scope.config_file.name, False
+    copy = directory / scope.config_file.name
+    is_kept = False
     try:
         targets = _targets(scope, directory, old)
         _write(scope, directory, targets, old, number)
@@ -330,8 +331,10 @@ def _policy_files(scope: Scope, files: RevisionFiles) -> PolicyFiles:
 
 def _targets(scope: Scope, directory: Path, files: RevisionFiles) -> dict[Path, str]:
     """Return the text for each file of a revision in a directory. Raises RefusedError."""
-    known, main = _policy_files(scope, files), directory / files.config.policy
-    cluster_file, targets = directory / scope.config_file.name, {}
+    known = _policy_files(scope, files)
+    main = directory / files.config.policy
+    cluster_file = directory / scope.config_file.name
+    targets = {}
     for name, text in files.by_path().items():
         file = directory / name
         if not file.resolve().is_relative_to(directory.resolve()):
@@ -355,7 +358,8 @@ def _write(
     scope: Scope, directory: Path, targets: dict[Path, str], base: RevisionFiles, number: int
 ) -> None:
     """Write files into a directory, and note that edits of them are based on a revision."""
-    paths, cluster_file = _gateway(scope), directory / scope.config_file.name
+    paths = _gateway(scope)
+    cluster_file = directory / scope.config_file.name
     if cluster_file.resolve() != scope.config_file.resolve():
         targets = targets | {base_note(cluster_file): f"{number}\n{base.cluster}"}
     try:

@@ -153,7 +153,8 @@ def refresh(names: Sequence[str], node: str | None, config_file: Path | None) ->
     dry run fetches too, and so tests the source.
     """
     paths = local_gateway(find_scope(node, config_file))
-    done, errors = list[dict[str, Any]](), list[str]()
+    done = list[dict[str, Any]]()
+    errors = list[str]()
     if not (names := names or list(_live_sets(paths)[1])):
         warn("the policy in force has no list with a URL or host names")
     give_result(lists=done)
@@ -187,7 +188,8 @@ def list_(
     With ENTRY, only the entries within that address or network are shown.
     """
     paths = local_gateway(find_scope(node, config_file))
-    now, stored = now_ms(), read_lists(PolicyStore(paths))
+    now = now_ms()
+    stored = read_lists(PolicyStore(paths))
     lists = {set_name: active_spans(spans, now) for set_name, spans in stored.items()}
     in_use, sources = _live_sets(paths)
     known = sets_by_list([*in_use, *(set_name for set_name in lists if lists[set_name])])
@@ -240,7 +242,8 @@ def _change(
     """
     if not entries and file is None:
         raise click.UsageError("name an address, a network or a range, or a file with --from")
-    paths, given = local_gateway(scope), _read(entries, file)
+    paths = local_gateway(scope)
+    given = _read(entries, file)
     if not given.count and replaces and not yes:
         raise RefusedError(
             f"there are no entries, so {name} would be emptied: did a download fail? If that is "
@@ -255,7 +258,8 @@ def _change(
             f"{name} gets its entries from {sources[name]['source']}; to fetch them now: hafwctl "
             f"set refresh {name}. For entries of your own, use a second list with live: true"
         )
-    sets, now = _sets_of(name, sets_by_list([*in_use, *before])), now_ms()
+    sets = _sets_of(name, sets_by_list([*in_use, *before]))
+    now = now_ms()
     for family in (family for family in (4, 6) if given.of(family) and family not in sets):
         raise RefusedError(f"{name} takes no IPv{family}: blocked{family} does")
     if except_local:
@@ -309,7 +313,8 @@ def _refuse_cutting_off(scope: Scope, given: AddressList, adds_to: NodePaths | N
 
     `adds_to` is the gateway whose current entries stay and are counted with the new ones.
     """
-    stored, now = read_lists(PolicyStore(adds_to)) if adds_to else {}, now_ms()
+    stored = read_lists(PolicyStore(adds_to)) if adds_to else {}
+    now = now_ms()
     ipv4, ipv6 = (
         tuple(map(range_of, active_spans(stored.get(BLOCKED[f], []), now))) for f in (4, 6)
     )

@@ -72,7 +72,8 @@ def _direct_causes(problems: Sequence[ProblemRow]) -> dict[int, int]:
 
 def _merge_wrong_keys(roots: list[CauseRow]) -> list[CauseRow]:
     """Make one problem of a node with other keys, whichever nodes and daemons report it."""
-    merged, by_node = [], dict[str, CauseRow]()
+    merged = []
+    by_node = dict[str, CauseRow]()
     for row in roots:
         if row.get("code") != keys.OTHER_KEYS.code:
             merged.append(row)
@@ -88,7 +89,8 @@ def _merge_wrong_keys(roots: list[CauseRow]) -> list[CauseRow]:
 
 def _merge_cut_links(roots: list[CauseRow]) -> list[CauseRow]:
     """Make one problem of a cut link, instead of one for each pair of nodes."""
-    merged, pairs = [], dict[str, list[set[str]]]()
+    merged = []
+    pairs = dict[str, list[set[str]]]()
     for row in roots:
         if row.get("code") == status.LINK_UNREACHABLE.code:
             fields = row["fields"]
@@ -103,7 +105,8 @@ def _merge_cut_links(roots: list[CauseRow]) -> list[CauseRow]:
 
 def _cut_link(link: str, pairs: list[set[str]]) -> ProblemRow:
     """Return the problem of a link between these pairs. A node in all pairs has the bad cable."""
-    nodes, common = sorted(set.union(*pairs)), set.intersection(*pairs)
+    nodes = sorted(set.union(*pairs))
+    common = set.intersection(*pairs)
     if len(common) == 1 and len(nodes) > 2:
         others = [node for node in nodes if node not in common]
         return problem_row(common.pop(), comparison.NODE_LINK_CUT(link=link, peers=others))

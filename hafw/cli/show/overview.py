@@ -191,7 +191,9 @@ def root_causes(problems: list[ProblemRow], *, failures: bool) -> list[RootCause
     """Return the root causes that are failures, or those that are warnings."""
     found: dict[tuple[str, str], RootCause] = {}
     for problem in find_causes(problems):
-        condition, scope, do = condition_of(problem), problem["scope"], problem["do"]
+        condition = condition_of(problem)
+        scope = problem["scope"]
+        do = problem["do"]
         text = headline(condition)
         if (problem["severity"] == FAILURE) is not failures or text == SAID_ABOVE:
             continue
@@ -271,7 +273,8 @@ def _node_row(document: StatusDocument, node: str, now: datetime) -> list[str]:
         return [node, _role_without_report(document, node), "-", "-", "-", "-", move]
     if report["role"] != "gateway":
         return [node, report["role"] or "unknown", "-", "-", "-", "-", "-"]
-    lag, policy = report["lag_deltas"], report["policy"]
+    lag = report["lag_deltas"]
+    policy = report["policy"]
     roles = _roles_now(document, report).values()
     # A node that is cut off may be healthy, but it cannot take over.
     cut_off = reachable == {False} and any(roles) and "ACTIVE" not in roles
@@ -351,7 +354,8 @@ def _silent_segments(document: StatusDocument) -> list[str]:
 
     The ACTIVE node may be on the dead side of such a segment.
     """
-    code, problems = status.LINK_UNREACHABLE.code, document["problems"]
+    code = status.LINK_UNREACHABLE.code
+    problems = document["problems"]
     paths = {str(row["fields"]["link"]) for row in problems if row.get("code") == code}
     paths -= {str(row["fields"].get("segment")) for row in problems if row.get("code") in UNFIT}
     segments = {row["losing"] for row in document["survival"] if row["kind"] == "segment"}

@@ -31,7 +31,8 @@ def flows_left(document: StatusDocument, node: str) -> str:
     for row in newest_shares(document):
         if row["owner"] != node:
             continue
-        group, director = row["group"], row["director"] or "the ACTIVE node"
+        group = row["group"]
+        director = row["director"] or "the ACTIVE node"
         engine = row.get("engine")
         if count := row["flows"] or row["carried"]:
             reasons.append(f"it still carries {count} flow{'s' if count > 1 else ''} of {group}")

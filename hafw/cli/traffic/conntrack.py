@@ -167,7 +167,8 @@ def flush(yes: bool, fmt: str, **given: Any) -> None:
 def _confirm_and_end(cluster: ClusterTables, wanted: Filter, yes: bool, fmt: str) -> int:
     """End the matching flows after confirmation, then print and return how many."""
     cluster.require_holders(wanted.group)
-    ended, dry_run = 0, outcome().dry_run
+    ended = 0
+    dry_run = outcome().dry_run
     if dry_run:
         ended = _confirm(cluster, wanted)
     elif yes or _confirm(cluster, wanted):
@@ -212,7 +213,8 @@ def events(kinds: tuple[str, ...], fmt: str, **given: Any) -> None:
     JSON output has one object per line.
     """
     cluster, wanted = _prepare(**given)
-    node, shown = _listening_node(cluster, given["group"]), {at.removesuffix("S") for at in kinds}
+    node = _listening_node(cluster, given["group"])
+    shown = {at.removesuffix("S") for at in kinds}
     with node_namespace(node, NodePaths(node)):
         listener = EventSocket()
     if fmt == "tsv":
@@ -225,7 +227,8 @@ def events(kinds: tuple[str, ...], fmt: str, **given: Any) -> None:
             if shown.isdisjoint((kind, "ALL")) or not wanted.matches(event.entry):
                 continue
             if time.monotonic() - refreshed_at > HOLDERS_CACHE_S:
-                cluster, refreshed_at = ClusterTables(cluster.scope), time.monotonic()
+                cluster = ClusterTables(cluster.scope)
+                refreshed_at = time.monotonic()
             if fmt == "pretty":
                 sys.stdout.write(f"{f'[{kind}]':>9} {_format_entry(cluster, node, event.entry)}\n")
                 continue

@@ -34,7 +34,8 @@ def _parse_mark(text: str) -> tuple[int, int]:
     try:
         value, *masks = (int(word, 0) for word in text.split("/", 1))
     except ValueError:
-        value, masks = -1, []
+        value = -1
+        masks = []
     if not all(0 <= number <= 0xFFFFFFFF for number in (value, *masks)):
         raise ValueError(f"{text} is not a mark: write 5, or 0x100/0xff00")
     mask = masks[0] if masks else 0xFFFFFFFF if value & flow.MARK_MASK else flow.USER_MARK_MASK

@@ -45,7 +45,8 @@ def endpoints_of(
     entry: FlowEntry,
 ) -> tuple[FlowEndpoint, FlowEndpoint, FlowEndpoint, FlowEndpoint]:
     """Return a flow's source and destination before NAT, and then both after NAT."""
-    orig, reply = entry.key.orig, entry.reply
+    orig = entry.key.orig
+    reply = entry.reply
     if orig.proto in ICMP:
         return (
             FlowEndpoint(orig.src, orig.sport),

@@ -208,8 +208,10 @@ def _explain_row(cluster: ClusterTables, entries: dict[str, FlowEntry]) -> FlowR
             "fast_path": fast_path.explain(cluster.config, None, entry),
         }  # fmt: skip
     entry = entries.get(cluster.source(group), entry)
-    director, owner = cluster.holders.get(group), cluster.owner(group, entry.mark)
-    why, since_s = "the group is not balanced: its ACTIVE node forwards all flows", None
+    director = cluster.holders.get(group)
+    owner = cluster.owner(group, entry.mark)
+    why = "the group is not balanced: its ACTIVE node forwards all flows"
+    since_s = None
     local = {name: entries[name] for name in cluster.local if name in entries}
     if groups[group].is_balanced:
         why, since_s = _why_balanced(local, director, owner)

@@ -50,7 +50,8 @@ class ClusterTables:
     """
 
     def __init__(self, scope: Scope) -> None:
-        self.scope, self.config = scope, scope.config()
+        self.scope = scope
+        self.config = scope.config()
         self.groups = {group.index: name for name, group in self.config.groups.items()}
         self._tables: dict[str, AnyTable] = {}
         document = collect(scope)
@@ -206,7 +207,8 @@ def end_flows(
                 ended += cluster.table(node).delete([entry.key for entry in some])
                 copied = [e.key for e in some if flow.mark_group(e.mark) and publishable(e)]
                 late = late or _await_replicas(cluster, node, copied[-KEYS_PER_ASK:])
-        before, cluster = cluster, ClusterTables(cluster.scope)
+        before = cluster
+        cluster = ClusterTables(cluster.scope)
         if cluster.holders == before.holders:
             if late:
                 text = f"{ended} flows were ended, but replicas are left on {', '.join(late)}"

@@ -35,7 +35,8 @@ def flush_changed(
 
     def choose(cluster: ClusterTables, node: str) -> list[FlowEntry]:
         """Return the flows of one gateway that the policy change affects."""
-        network, flows = list(cluster.table(node).network()), cluster.find(node, Filter())
+        network = list(cluster.table(node).network())
+        flows = cluster.find(node, Filter())
         if (first := next(flows, None)) is None:
             return []
         changed, unclear[node] = changed_flows(

@@ -84,7 +84,8 @@ def stream_rows(rows: Iterable[FlowRow], fmt: str, columns: Sequence[str] = COLU
         now, before = outcome(), "["  # An error before the first row gets a document of its own.
         for row in rows:
             write(f"{before}\n{json.dumps(row)}")
-            now.printed, before = True, ","
+            now.printed = True
+            before = ","
         write("\n]\n" if before == "," else "[\n]\n")
         now.printed = True
     sys.stdout.flush()

@@ -11,8 +11,10 @@ from hafw.flow import Tuple
 
 def why_steered(config: ClusterConfig, name: str, of: Tuple) -> str | None:
     """Return what chooses a group for a first packet, or None if its addresses do not."""
-    steering, group = Steering(config), config.groups[name]
-    source, destination = ip_address(of.src), ip_address(of.dst)
+    steering = Steering(config)
+    group = config.groups[name]
+    source = ip_address(of.src)
+    destination = ip_address(of.dst)
     segments = [at for at in config.routed_segments_of(group) if len(steering.groups_on(at)) > 1]
     if not any(steering.group_of(at, source, destination) == name for at in segments):
         return None

@@ -188,7 +188,8 @@ def _steered_group(
 
     Raises RefusedError if the options name a segment or group that the addresses rule out.
     """
-    config, node = cluster.config, _tracing_node(cluster, named)
+    config = cluster.config
+    node = _tracing_node(cluster, named)
     if not config.routed.segments:
         return None
     with gateway_sandbox(config, node, cluster.table(node).network()) as twin:
@@ -210,7 +211,8 @@ def _tracing_node(cluster: ClusterTables, group: str | None) -> str:
     """Return the gateway to copy: a candidate of the group, if possible a local and ACTIVE one."""
     if group is None:
         return cluster.local[0]
-    order, holder = cluster.config.groups[group].order, cluster.holders.get(group, "")
+    order = cluster.config.groups[group].order
+    holder = cluster.holders.get(group, "")
     nodes = [name for name in cluster.local if name in order]
     if not (nodes := nodes or [name for name in order if name in cluster.reached]):
         raise StateError(f"no gateway of group {group} is reachable: ask on {' or '.join(order)}")
@@ -251,7 +253,8 @@ def _ingress_device(twin: Sandbox, of: Tuple, name: str | None, group: str | Non
     """Return the device on which the traced packet arrives: by `name`, or by its source's
     route.
     """
-    config, segments = twin.cluster, twin.cluster.nodes[twin.node].segments
+    config = twin.cluster
+    segments = twin.cluster.nodes[twin.node].segments
     known = ", ".join([*segments, *config.devices])
     if name is None:
         if ways := twin.ways_in(of, group):

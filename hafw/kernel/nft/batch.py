@@ -111,7 +111,8 @@ def _fill(
 
 def single_rule_batch(table: str, chain: str, expression: bytes) -> bytes:
     """Build the messages that replace the rules of an inet chain by one with one expression."""
-    named, item = name_chain(table, chain), attribute(uapi.NFTA_LIST_ELEM, expression)
+    named = name_chain(table, chain)
+    item = attribute(uapi.NFTA_LIST_ELEM, expression)
     rule = named + attribute(uapi.NFTA_RULE_EXPRESSIONS, item)
     return nft_request(uapi.NFT_MSG_DELRULE, named) + _add(uapi.NFT_MSG_NEWRULE, rule)
 

@@ -118,7 +118,8 @@ def chain_names(tables: Collection[str]) -> dict[str, list[str]]:
     """Return the chain names of each of these inet tables that has any. Raises KernelError."""
     found: dict[str, list[str]] = {}
     for chain in _dump(uapi.NFT_MSG_GETCHAIN, tables):
-        table, name = text(chain[uapi.NFTA_CHAIN_TABLE]), text(chain[uapi.NFTA_CHAIN_NAME])
+        table = text(chain[uapi.NFTA_CHAIN_TABLE])
+        name = text(chain[uapi.NFTA_CHAIN_NAME])
         found.setdefault(table, []).append(name)
     return found
 

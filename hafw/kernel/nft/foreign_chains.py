@@ -56,7 +56,8 @@ def foreign_base_chains(ours: Collection[str]) -> list[ForeignChain]:
     found = []
     with parsing("nftables chains"):
         for family, table, chain in dump_foreign_base_chains(ours):
-            name, (hook, priority) = text(chain[uapi.NFTA_CHAIN_NAME]), parse_hook(chain)
+            name = text(chain[uapi.NFTA_CHAIN_NAME])
+            (hook, priority) = parse_hook(chain)
             policy = "drop" if has_drop_policy(chain) else "accept"
             drops = policy == "drop" or _reaches_drop(
                 (family, table, name), summaries(chain[uapi.NFTA_CHAIN_TABLE])
@@ -76,10 +77,8 @@ def chains_seeing_forwarded_packets(ours: Collection[str], ingress: Collection[s
     found = []
     with parsing("nftables chains"):
         for family, table, chain in dump_foreign_base_chains(ours):
-            name, hook = (
-                text(chain[uapi.NFTA_CHAIN_NAME]),
-                _hook_name(family, parse_hook(chain)[0]),
-            )
+            name = text(chain[uapi.NFTA_CHAIN_NAME])
+            hook = _hook_name(family, parse_hook(chain)[0])
             if hook == "ingress":
                 devices = chain[uapi.NFTA_CHAIN_HOOK]
                 is_passed = any(f"{device}\0".encode() in devices for device in ingress)
@@ -139,7 +138,8 @@ def _can_drop(expression: Expression) -> bool:
 
 def _reaches_drop(chain: _Chain, summaries: dict[_Chain, tuple[bool, set[_Chain]]]) -> bool:
     """Return True if a rule of the chain, or of any chain that it reaches by jumps, can drop."""
-    seen, waiting = {chain}, [chain]
+    seen = {chain}
+    waiting = [chain]
     while waiting:
         drops, jumps = summaries.get(waiting.pop(), (False, set()))
         if drops:

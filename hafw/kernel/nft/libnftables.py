@@ -70,7 +70,8 @@ class Nftables:
 
     def _declare(self) -> None:
         """Declare the argument and result types of the library's functions for ctypes."""
-        context, text = ctypes.c_void_p, ctypes.c_char_p
+        context = ctypes.c_void_p
+        text = ctypes.c_char_p
         signatures: dict[str, tuple[Any, list[Any]]] = {
             "nft_ctx_new": (context, [ctypes.c_uint32]),
             "nft_ctx_free": (None, [context]),

@@ -143,8 +143,11 @@ def element_key(element: Attributes) -> bytes:
 def pack_element(key: bytes, more: bytes = b"") -> bytes:
     """Encode a set element from its key and its further attributes."""
     # One call packs all three nested headers, because a list may have millions of elements.
-    size, padding = len(key), -len(key) % 4
-    item, nest, value = uapi.NFTA_LIST_ELEM, uapi.NFTA_SET_ELEM_KEY, uapi.NFTA_DATA_VALUE
+    size = len(key)
+    padding = -len(key) % 4
+    item = uapi.NFTA_LIST_ELEM
+    nest = uapi.NFTA_SET_ELEM_KEY
+    value = uapi.NFTA_DATA_VALUE
     nested = 8 + size + padding
     headers = _ELEMENT_HEADERS.pack(4 + nested + len(more), item, nested, nest, 4 + size, value)
     return headers + key + bytes(padding) + more

@@ -32,8 +32,15 @@ HOLES_MAX = 16
 _READ_S = 0.02
 _HEAD_BYTES = 128
 _BUFFER_BYTES = 64 << 20
-_SOL_PACKET, _PACKET_STATISTICS, _PACKET_IGNORE_OUTGOING, _ETH_P_ALL = 263, 6, 23, 3
-_LDH, _LDB, _LD_LENGTH, _JEQ, _JGT = 0x28, 0x30, 0x80, 0x15, 0x25
+_SOL_PACKET = 263
+_PACKET_STATISTICS = 6
+_PACKET_IGNORE_OUTGOING = 23
+_ETH_P_ALL = 3
+_LDH = 0x28
+_LDB = 0x30
+_LD_LENGTH = 0x80
+_JEQ = 0x15
+_JGT = 0x25
 _BULK_BYTES = 1000
 _SYN = 2
 _TCP = struct.Struct("!HHI4xBB")
@@ -70,9 +77,15 @@ class RetransmissionDetector:
         The frame must have no IP options or extension headers.
         """
         if frame[12] == 0x08:
-            family, at, sender, size = 4, 34, frame[26:38], (frame[16] << 8 | frame[17]) - 20
+            family = 4
+            at = 34
+            sender = frame[26:38]
+            size = (frame[16] << 8 | frame[17]) - 20
         else:
-            family, at, sender, size = 6, 54, frame[22:58], frame[18] << 8 | frame[19]
+            family = 6
+            at = 54
+            sender = frame[22:58]
+            size = frame[18] << 8 | frame[19]
         sport, dport, seq, offset, flags = _TCP.unpack_from(frame, at)
         size -= (offset >> 4) * 4
         if flags & _SYN:
@@ -192,7 +205,8 @@ class _SwitchCapture:
         counts = [tap.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8) for tap in self._ends]
         missed = sum(struct.unpack("=II", count)[1] for count in counts)
         captured = CaptureReport(gateways, bulk, self._tcp.segments, self._tcp.repeated, missed)
-        self._tcp.segments, self._tcp.repeated = 0, []
+        self._tcp.segments = 0
+        self._tcp.repeated = []
         return captured
 
 

@@ -33,8 +33,10 @@ class _BalanceSteps:
     """The operations from which the drills for balanced groups are composed."""
 
     def __init__(self, conductor: Conductor, watch: LoadMonitor) -> None:
-        self.conductor, self.watch = conductor, watch
-        self.lab, self.faults = conductor.lab, conductor.faults
+        self.conductor = conductor
+        self.watch = watch
+        self.lab = conductor.lab
+        self.faults = conductor.faults
         self.even = dict.fromkeys(self.lab.gateways, EVEN)
 
     @property
@@ -166,7 +168,8 @@ def _director_cut(steps: _BalanceSteps) -> None:
 
 def _link_cut(steps: _BalanceSteps) -> None:
     """Run the drill that cuts and restores each of the director's links in turn."""
-    director, lost = steps.director, 0
+    director = steps.director
+    lost = 0
     weights = steps.even | {director: 0}
     for name, link in steps.lab.config.nodes[director].links.items():
         cut = partial(steps.faults.cut, devices=[link.device])

@@ -69,7 +69,8 @@ class PendingEchoes:
     __slots__ = ("_number", "_part", "_seq", "answered_ns", "awaited", "broken", "is_tcp")
 
     def __init__(self, number: int, *, is_tcp: bool) -> None:
-        self._number, self.is_tcp = number, is_tcp
+        self._number = number
+        self.is_tcp = is_tcp
         self._seq = 0
         self._part = b""
         self.awaited: list[tuple[bytes, int]] = []
@@ -88,7 +89,8 @@ class PendingEchoes:
 
         The send times of earlier, unanswered requests are appended to `lost_ns`.
         """
-        octets, self._part = self._part + octets, b""
+        octets = self._part + octets
+        self._part = b""
         for place, (frame, sent_ns) in enumerate(self.awaited):
             if octets == frame:
                 if place:
@@ -121,7 +123,9 @@ class LoadGenerator:
         clients: dict[int, list[str]] | None = None, round_s: float = 1.0,
     ) -> None:  # fmt: skip
         """`clients` has source addresses by family. Each flow sends at least once in `round_s`."""
-        self._loop, self._count, self._clients = loop, count, clients or {}
+        self._loop = loop
+        self._count = count
+        self._clients = clients or {}
         self._served: set[tuple[str, str]] = set()
         self._flows: list[_Flow] = []
         self._peers: dict[bytes, object] = {}
@@ -251,7 +255,9 @@ class LoadGenerator:
             self._lost_ns,
             self._given,
         )
-        self._exchanges, self._lost_ns, self._given = 0, [], 0
+        self._exchanges = 0
+        self._lost_ns = []
+        self._given = 0
         return report
 
 

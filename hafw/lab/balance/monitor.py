@@ -102,7 +102,9 @@ class LoadMonitor:
     """
 
     def __init__(self, load: LineProcess, capture: LineProcess | None, flows: int) -> None:
-        self._load, self._capture, self._flows = load, capture, flows
+        self._load = load
+        self._capture = capture
+        self._flows = flows
         self._totals = LoadTotals()
         self.bulk: set[str] = set()
         """The gateways that forwarded streams when the shares were last checked."""
@@ -124,7 +126,8 @@ class LoadMonitor:
         end = time.monotonic() + SETTLE_BOUND_S
         after = self._sample(self._flows)
         while True:
-            before, after = after, self._sample(self._flows)
+            before = after
+            after = self._sample(self._flows)
             words, holds = check_flow_shares(before.gateways, after.gateways, weights, self._flows)
             holds = holds and bool(after.bulk) and all(weights[name] for name in after.bulk)
             if holds or time.monotonic() > end:
@@ -135,7 +138,8 @@ class LoadMonitor:
         """Wait until every flow has a fresh answer or is lost, then return and reset the
         totals.
         """
-        since_ns, totals = now_ns(), self._totals
+        since_ns = now_ns()
+        totals = self._totals
         turns: list[int] = []
         while True:
             answer = self._load.ask(b"%d" % since_ns, timeout_s=ASK_S)

@@ -68,7 +68,9 @@ class ShardDrill:
     """The steps of the drill, in a ready lab whose routers use ECMP. Close it after use."""
 
     def __init__(self, lab: Lab, flows: int, say: ProgressCallback) -> None:
-        self._lab, self._flows, self._say = lab, flows, say
+        self._lab = lab
+        self._flows = flows
+        self._say = say
         self._size = len(lab.gateways)
         self._observer = ClusterObserver(lab)
         self._stack = ExitStack()
@@ -132,7 +134,8 @@ class ShardDrill:
 
     def _power_cut(self) -> Iterator[CheckedRequirement]:
         """Cut the power of the first group's ACTIVE node, check the flows, and start it again."""
-        lab, node = self._lab, self._observer.holder().node
+        lab = self._lab
+        node = self._observer.holder().node
         fault_ns = lab.silence(node)
         lab.power_off(node)
         yield self._routers_use(set(lab.gateways) - {node})
@@ -153,14 +156,16 @@ class ShardDrill:
 
     def _add_node(self) -> Iterator[CheckedRequirement]:
         """Add a gateway with the commands of an operator, and move the first group to it."""
-        lab, leader = self._lab, self._lab.gateways[0]
+        lab = self._lab
+        leader = self._lab.gateways[0]
         node, text = with_added_gateway(lab.config_file.read_text(), DRILL_GROUP)
         file = lab_directory() / "grown" / "cluster.yaml"
         file.parent.mkdir(exist_ok=True)
         file.write_text(text)
         file.with_name("policy.yaml").write_text((lab_directory() / "policy.yaml").read_text())
         lab.add_machines(load_cluster(file))
-        previous, self._checker = self._checker, self._start_checker(file)
+        previous = self._checker
+        self._checker = self._start_checker(file)
         previous.close()
         self._hafwctl("config", "apply", str(file.parent), "--yes", "--node", leader)
         lab.start(node)
@@ -235,7 +240,8 @@ def one_holder_each(record: GateRecord) -> CheckedRequirement:
     A rolling restart moves groups at times of its own. So a planned move is taken to begin
     wherever a gateway closes its gate before its lease ends.
     """
-    changes, lease_ns = record.deadlines.changes, record.lease_ns
+    changes = record.deadlines.changes
+    lease_ns = record.lease_ns
     groups = list(next(iter(changes.values())))
     for group in groups:
         moves = [

@@ -34,7 +34,8 @@ from hafw.node.local.client import LocalClient
 
 GATEWAYS = 4
 AIMS = {2: "1.8", 3: "2.5", 4: "3.2"}
-QUOTA_US, PERIOD_US = 2_000, 20_000
+QUOTA_US = 2_000
+PERIOD_US = 20_000
 SIGNATURES = 3000
 CLIENTS_PER_ENGINE = 16
 """The load grows with the engines, so that connections last equally long in all measurements."""
@@ -82,7 +83,8 @@ def measure_balance(root: Path, rounds: int, seconds: float, say: Progress) -> l
         values, used = zip(*runs, strict=True)
         floor = median(value for value, _ in results[name, unit, 1])
         note = f"{min(values):.0f} to {max(values):.0f}; {median(used):.1f} quotas used"
-        aim, system = AIMS.get(count, "") * (name == "web"), f"{count} of {GATEWAYS} engines"
+        aim = AIMS.get(count, "") * (name == "web")
+        system = f"{count} of {GATEWAYS} engines"
         figures.append(
             harness.ratio_figure(name, system, median(values), unit, floor, aim=aim, note=note)
         )
@@ -164,7 +166,8 @@ def _cpu_quota(name: str) -> Iterator[Path]:
 
 def _signatures() -> str:
     """Return signatures with random words for the stream, the URI and the response's body."""
-    draw, lines = random.Random(1), []
+    draw = random.Random(1)
+    lines = []
     kinds = ("tcp", ""), ("http", "http.uri; "), ("http", "file.data; ")
     for number in range(SIGNATURES):
         protocol, buffer = kinds[number % len(kinds)]

@@ -223,7 +223,8 @@ def _generate_churn(
 
     testbed.lose(plan.loss_percent)
     report.churn_s = generator.run(plan.rate, between)
-    report.requests, report.refused = dict(generator.done), dict(generator.refused)
+    report.requests = dict(generator.done)
+    report.refused = dict(generator.refused)
     report.problems += [
         f"the kernel rejected the generator's requests: {name} {count}"
         for name, count in generator.refused.items()
@@ -236,15 +237,20 @@ def _wait_equal_counts(plan: ChurnPlan, testbed: SyncTestbed, report: ChurnRepor
 
     The count must be stable because it does not include events that are still queued.
     """
-    state, last, since = "", (-1, -1), 0.0
+    state = ""
+    last = (-1, -1)
+    since = 0.0
 
     def are_equal() -> bool:
         nonlocal state, last, since
-        one, other = testbed[1].status(), testbed[2].status()
-        owned, replicas = one.groups[0].owned, other.groups[0].replicas
+        one = testbed[1].status()
+        other = testbed[2].status()
+        owned = one.groups[0].owned
+        replicas = other.groups[0].replicas
         state = f"owned {owned}, replicas {replicas}; {other.groups[0].reason}"
         if owned != replicas or (owned, replicas) != last:
-            last, since = (owned, replicas), time.monotonic()
+            last = (owned, replicas)
+            since = time.monotonic()
         steady = owned == replicas and time.monotonic() - since >= STEADY_S
         return steady and other.groups[0].synced and one.groups[0].synced
 
@@ -281,9 +287,11 @@ def _compare_tables(
         refreshed_s=refreshed_s,
         say=say,
     )
-    report.compared, report.not_worth = found.owner, found.not_worth
+    report.compared = found.owner
+    report.not_worth = found.not_worth
     report.on_replica = found.replica
-    report.differences, report.examples = dict(found.differences), found.examples
+    report.differences = dict(found.differences)
+    report.examples = found.examples
     report.problems += [
         f"tables differ: {what} of {count} flows" for what, count in found.differences.items()
     ]
@@ -356,9 +364,12 @@ class ChurnGenerator:
             raise StateError(
                 f"{flows} flows; the generator has addresses for only {SLOTS_MAX // 2}"
             )
-        self._owner, self._replica = owner, replica
-        self._flows, self._standing = flows, standing
-        self._seed, self._rng = seed, Random(seed)
+        self._owner = owner
+        self._replica = replica
+        self._flows = flows
+        self._standing = standing
+        self._seed = seed
+        self._rng = Random(seed)
         self._mark = hafw_mark(group, 1, 1)
         self._slot = 0
         self._live: list[FlowEntry] = []
@@ -493,7 +504,8 @@ class EchoConnections:
     @staticmethod
     def _key(sock: socket.socket) -> FlowKey:
         """Return the conntrack key of a client socket's connection."""
-        src, dst = ip_address(CLIENT).packed, ip_address(SERVER).packed
+        src = ip_address(CLIENT).packed
+        dst = ip_address(SERVER).packed
         return FlowKey(0, Tuple(AF_INET, IPPROTO_TCP, src, dst, sock.getsockname()[1], ECHO_PORT))
 
     def _run(self) -> None:
@@ -504,7 +516,8 @@ class EchoConnections:
         for sock in (*self._clients, *self._servers):
             selector.register(sock, selectors.EVENT_READ)
         by_descriptor = {sock.fileno(): sock for sock in (*self._clients, *self._servers)}
-        servers, send_at = set(self._servers), 0.0
+        servers = set(self._servers)
+        send_at = 0.0
         while not self._ending.is_set():
             if time.monotonic() >= send_at:
                 send_at = time.monotonic() + ECHO_INTERVAL_S

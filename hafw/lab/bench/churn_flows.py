@@ -54,11 +54,17 @@ SHORT_S = 8
 """The timeout of the one flow in 64 that expires on the owner during the test."""
 SEEN = IPS_CONFIRMED | IPS_SEEN_REPLY
 ASSURED = SEEN | IPS_ASSURED
-_GRE, _ESP, _SCTP, _UDPLITE = 47, 50, 132, 136
-_V4_VIP, _V6_VIP = ip_address("198.51.100.254").packed, ip_address("2001:db8:2::fe").packed
+_GRE = 47
+_ESP = 50
+_SCTP = 132
+_UDPLITE = 136
+_V4_VIP = ip_address("198.51.100.254").packed
+_V6_VIP = ip_address("2001:db8:2::fe").packed
 _PORTS = 60_000
-_ESTABLISHED, _CLOSING = 3, (4, 5, 6, 7)
-_SCTP_ESTABLISHED, _SCTP_SHUTDOWN = 4, (5, 6, 7)
+_ESTABLISHED = 3
+_CLOSING = (4, 5, 6, 7)
+_SCTP_ESTABLISHED = 4
+_SCTP_SHUTDOWN = (5, 6, 7)
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,17 +88,21 @@ def random_flow(
     if dnat:
         key = FlowKey(key.zone, _dnat_orig(orig_slot, proto))
     reply = _reply(key.orig, reply_slot, dnat=dnat, nat=rng.random() < 0.9)
-    tcp, sctp, synproxy = None, None, None
+    tcp = None
+    sctp = None
+    synproxy = None
     status = ASSURED if rng.random() < 0.6 else SEEN
     if proto == _SCTP and status == ASSURED:
         sctp = SctpState(_SCTP_ESTABLISHED, rng.getrandbits(32), rng.getrandbits(32))
     if proto == IPPROTO_TCP:
         scales = rng.randrange(15), rng.randrange(15)
-        tcp, status = TcpState(_ESTABLISHED, 0x23, 0x23, *scales), ASSURED
+        tcp = TcpState(_ESTABLISHED, 0x23, 0x23, *scales)
+        status = ASSURED
         if rng.random() < 0.03:
             synproxy = SynProxy(rng.getrandbits(32), rng.getrandbits(32), rng.getrandbits(32))
         if rng.random() < 1 / 8 and helper is None:
-            tcp, status = TcpState(1, 0x03, 0, scales[0], 0), IPS_CONFIRMED
+            tcp = TcpState(1, 0x03, 0, scales[0], 0)
+            status = IPS_CONFIRMED
     seqadj = None
     if helper == "ftp" and rng.random() < 0.5:
         seqadj = SeqAdj(rng.getrandbits(32), 0, rng.randrange(-40, 40) or 1), SeqAdj(0, 0, 0)
@@ -153,7 +163,8 @@ def _forward(entry: FlowEntry, rng: Random) -> FlowUpdate:
     """Build the update that moves a flow to its next protocol state: established, closing or
     ASSURED.
     """
-    tcp, status = entry.tcp, ASSURED
+    tcp = entry.tcp
+    status = ASSURED
     if tcp is not None and not entry.status & IPS_ASSURED:
         tcp = TcpState(_ESTABLISHED, 0x23, 0x23, tcp.wscale_orig, rng.randrange(15))
     elif tcp is not None:
@@ -226,7 +237,8 @@ def _orig(slot: int, proto: int, dport: int) -> Tuple:
     """Return the original tuple of an outbound flow in a slot."""
     v6 = _is_v6(slot)
     family = AF_INET6 if v6 else AF_INET
-    src, dst = _address(slot, 0, v6=v6), _server(0, v6=v6)
+    src = _address(slot, 0, v6=v6)
+    dst = _server(0, v6=v6)
     port = 1024 + slot % _PORTS
     if proto in (IPPROTO_ICMP, IPPROTO_ICMPV6):
         return Tuple(family, proto, src, dst, port, (128 if v6 else 8) << 8)
@@ -247,12 +259,14 @@ def _reply(orig: Tuple, slot: int, *, dnat: bool, nat: bool) -> Tuple:
     """Return the reply tuple for a reply slot: DNAT to its internal host, SNAT to the VIP, or no
     NAT.
     """
-    plain, v6 = inverse(orig), orig.family == AF_INET6
+    plain = inverse(orig)
+    v6 = orig.family == AF_INET6
     if dnat:
         return replace(plain, src=_address(slot, 0x20, v6=v6), sport=8000 + slot % 1000)
     if not nat or orig.proto == _ESP:
         return plain
-    vip, port = (_V6_VIP if v6 else _V4_VIP), 1024 + slot % _PORTS
+    vip = _V6_VIP if v6 else _V4_VIP
+    port = 1024 + slot % _PORTS
     # The server address changes too, because it distinguishes slots that have the same port.
     moved = replace(plain, src=_server(slot, v6=v6), dst=vip)
     if orig.proto in (IPPROTO_ICMP, IPPROTO_ICMPV6):

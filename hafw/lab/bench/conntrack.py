@@ -59,13 +59,15 @@ def _time_deletions(entries: int) -> Iterator[dict[str, Any]]:
         insert(list(flow_requests(entries)))
         for arguments, fields in CASES.items():
             matching = [build_create(entry) for entry in find(table, Filter(**fields))]
-            ours, theirs = [], []
+            ours = []
+            theirs = []
             for _ in range(ROUNDS):
                 began = time.perf_counter()
                 table.delete([entry.key for entry in find(table, Filter(**fields))])
                 ours.append(time.perf_counter() - began)
                 insert(matching)
-                began, null = time.perf_counter(), subprocess.DEVNULL
+                began = time.perf_counter()
+                null = subprocess.DEVNULL
                 subprocess.call(["conntrack", "-D", *arguments.split()], stdout=null, stderr=null)
                 theirs.append(time.perf_counter() - began)
                 insert(matching)

@@ -156,7 +156,8 @@ def _decoded(data: bytes) -> tuple[Key, ComparedEntry]:
         wscale = _pair(tcp, "CTA_PROTOINFO_TCP_WSCALE_")
         both = _pair(tcp, "CTA_PROTOINFO_TCP_FLAGS_")
         flags = (both[0][0] & TCP_FLAGS_COMPARED, both[1][0] & TCP_FLAGS_COMPARED)
-    helper, labels = get("CTA_HELP"), get("CTA_LABELS")
+    helper = get("CTA_HELP")
+    labels = get("CTA_LABELS")
     seqadj = (_values(get("CTA_SEQ_ADJ_ORIG")), _values(get("CTA_SEQ_ADJ_REPLY")))
     synproxy = _values(get("CTA_SYNPROXY"))
     seen = ComparedEntry(
@@ -291,7 +292,8 @@ def compare_tables(
             )
             mine = mine._replace(tcp_flags=(first, second))
         for name in _FIELDS:
-            one, other = getattr(mine, name), getattr(theirs, name)
+            one = getattr(mine, name)
+            other = getattr(theirs, name)
             if one != other:
                 result.note(name, key, f"owner {one}, replica {other}")
         sends = key[1] == sender
@@ -330,7 +332,8 @@ def compare_namespaces(
     def once() -> TableComparison:
         say("reading both tables")
         begun = time.monotonic()
-        mine, theirs = read_raw_entries(owner), read_raw_entries(replica)
+        mine = read_raw_entries(owner)
+        theirs = read_raw_entries(replica)
         apart_s = time.monotonic() - begun
         say(f"decoding {len(mine) + len(theirs):,} entries")
         return compare_tables(

@@ -39,7 +39,8 @@ COUNT_POLL_S = 0.01
 STABLE_S = 3.0
 _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 _RECORD_BYTES = 104
-_SERVER, _VIP = ip_address("198.51.100.10").packed, ip_address("198.51.100.254").packed
+_SERVER = ip_address("198.51.100.10").packed
+_VIP = ip_address("198.51.100.254").packed
 _PORTS = 50_000
 
 
@@ -74,7 +75,8 @@ class Ctbench:
     """
 
     def __init__(self, program: Path, cpu: int | None = None) -> None:
-        self._program, self._cpu = str(program), cpu
+        self._program = str(program)
+        self._cpu = cpu
 
     def _argv(self, namespace: str, *arguments: str) -> list[str]:
         """Return the command line that runs ctbench in a namespace."""
@@ -152,7 +154,8 @@ def bench_flow(number: int, *, group: int = GROUP, owner: int = 1) -> FlowEntry:
     of a firewall.
     """
     client, port, service = _varying_fields(number)
-    sport, dport = int.from_bytes(port, "big"), int.from_bytes(service, "big")
+    sport = int.from_bytes(port, "big")
+    dport = int.from_bytes(service, "big")
     orig = Tuple(AF_INET, IPPROTO_TCP, client, _SERVER, sport, dport)
     reply = Tuple(AF_INET, IPPROTO_TCP, _SERVER, _VIP, dport, sport)
     tcp = TcpState(3, 0x23, 0x23, 7, 7)
@@ -224,7 +227,8 @@ def _varying_fields(number: int) -> tuple[bytes, bytes, bytes]:
 def _with_placeholders(entry: FlowEntry) -> FlowEntry:
     """Return the entry with placeholder bytes in the fields that differ between flows."""
     client, port, service = _PLACEHOLDERS
-    sport, dport = int.from_bytes(port, "big"), int.from_bytes(service, "big")
+    sport = int.from_bytes(port, "big")
+    dport = int.from_bytes(service, "big")
     orig = replace(entry.key.orig, src=client, sport=sport, dport=dport)
     reply = replace(entry.reply, sport=dport, dport=sport)
     return replace(entry, key=FlowKey(0, orig), reply=reply)
@@ -232,7 +236,8 @@ def _with_placeholders(entry: FlowEntry) -> FlowEntry:
 
 def _offsets_of(message: bytes, value: bytes) -> list[int]:
     """Return every offset at which `value` occurs in `message`."""
-    found, at = [], message.find(value)
+    found = []
+    at = message.find(value)
     while at >= 0:
         found.append(at)
         at = message.find(value, at + 1)
@@ -259,11 +264,13 @@ def wait_for_count(
     Return whether the count was reached, and the monotonic time of its last change.
     """
     deadline = time.monotonic() + bound_s
-    last, grown_at = -1, time.monotonic()
+    last = -1
+    grown_at = time.monotonic()
     while (now := time.monotonic()) < deadline:
         count = conntrack_count(space)
         if count != last:
-            last, grown_at = count, now
+            last = count
+            grown_at = now
         if count >= wanted:
             return True, grown_at
         if now - grown_at > patience_s:

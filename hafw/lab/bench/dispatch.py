@@ -120,7 +120,8 @@ def _three_group_lab(directory: Path) -> Lab:
     """Write the configuration of the three groups into a directory, and return a lab that uses
     it.
     """
-    files, cluster = generated_lab_files(directory, 2, 3), directory / "cluster.yaml"
+    files = generated_lab_files(directory, 2, 3)
+    cluster = directory / "cluster.yaml"
     text = files[cluster].replace("[gw2, gw1]", "[gw1, gw2]")
     for group, idle in ((_KEPT, "gw2"), (_HANDED, "gw1")):
         keys = (f"vrid: {group}", "balance: syn-owner", "handoff_packets: 1")
@@ -149,7 +150,8 @@ def _time_path(program: Path, path: _PacketPath, packets: int, cpu: int) -> dict
     """Send packets along a path and return the ns per packet by IP version, or {} if some did not
     arrive.
     """
-    end, (host, device) = namespace_of(path.host), path.start
+    end = namespace_of(path.host)
+    (host, device) = path.start
     devices = ", ".join(f'"{name}"' for name in path.devices)
     hook = f"type filter hook {path.hook} devices = {{ {devices} }} priority -500;"
     rules = f"table netdev bench {{ chain drops {{ {hook} udp dport {PORT} counter drop; }}; }}\n"

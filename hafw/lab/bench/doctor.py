@@ -29,7 +29,8 @@ def measure_doctor(rounds: int, say: Progress) -> dict[str, Any]:
     """Measure the median packet rate without and with doctor's fixes, in alternating runs."""
     require_machine()
     examined = CheckedNode(load_cluster(LAB_CLUSTER), LAB_CLUSTER, "gw1")
-    cpus, load = usable_cpus(), load_average()
+    cpus = usable_cpus()
+    load = load_average()
     rates: dict[tuple[int, bool], list[float]] = defaultdict(list)
     with forwarding_testbed() as testbed:
         testbed.establish_flows(rules := gateway_rules(2))
@@ -45,7 +46,8 @@ def measure_doctor(rounds: int, say: Progress) -> dict[str, Any]:
                     ).fixes
                 for family in (4, 6):
                     with entered(testbed.server):
-                        first, begun = device_counts()["wan0"].received_packets, time.monotonic()
+                        first = device_counts()["wan0"].received_packets
+                        begun = time.monotonic()
                         testbed.send(family, min(cpus))
                         received = device_counts()["wan0"].received_packets - first
                     rates[family, fix].append(received / (time.monotonic() - begun))

@@ -182,9 +182,11 @@ def histogram(outages: Sequence[float]) -> list[tuple[float, float, int]]:
     """
     if not outages:
         return []
-    low, high = min(outages), max(outages)
+    low = min(outages)
+    high = max(outages)
     width = next((s for s in _STEPS if high // s - low // s < BINS), _STEPS[-1])
-    first, last = int(low // width), int(high // width)
+    first = int(low // width)
+    last = int(high // width)
     counts = [0] * (last - first + 1)
     for outage in outages:
         counts[int(outage // width) - first] += 1
@@ -343,8 +345,12 @@ class CutSeries:
         cluster: FailoverCluster,
         say: Progress,
     ) -> None:
-        self._plan, self._spec, self._load = plan, spec, load
-        self._cluster, self._lab, self._say = cluster, cluster.lab, say
+        self._plan = plan
+        self._spec = spec
+        self._load = load
+        self._cluster = cluster
+        self._lab = cluster.lab
+        self._say = say
         self._rng = random.Random(f"{plan.seed} {spec.name} {load}")
         self._faults: list[FaultResult] = []
         self._lost: dict[str, str] = {}

@@ -86,14 +86,16 @@ BURST_PACKETS, WARM_UP_PACKETS = 2100, 300
 ROUNDS_PER_TABLE = 50
 """The rounds after which a workload starts again, so that its new flows fit into conntrack."""
 AIM = "<= 1.1"
-FAST, FAST_UNUSED = "hafw, fast path", "hafw, fast path unused"
+FAST = "hafw, fast path"
+FAST_UNUSED = "hafw, fast path unused"
 FAST_AIMS = {FAST: "<= 0.45", FAST_UNUSED: "<= 1.25"}
 """The aims for flows that stay open."""
 UDP_ASSURED_AFTER_S = 2.1
 """Conntrack takes a UDP flow for a stream only at this age (nf_conntrack_udp_packet)."""
 LAB_CLUSTER = Path(__file__).parents[1] / "cluster.yaml"
 _GROUP = 1
-_LEASE_NS, _RENEW_S = 1_500_000_000, 0.1
+_LEASE_NS = 1_500_000_000
+_RENEW_S = 0.1
 
 
 PORT = 9
@@ -200,7 +202,8 @@ def _time_rounds(
             if lasting_flows and ends[-1].testbed.fast_path is not None:
                 _reach_steady_state(ends, timed, lasting_flows)
         warm_up, burst = (list(islice(timed, n)) for n in (WARM_UP_PACKETS, BURST_PACKETS))
-        first, costs = number % len(ends), {}
+        first = number % len(ends)
+        costs = {}
         for end in (*ends[first:], *ends[:first]):
             end.send(warm_up)
             costs[end] = end.send(burst)
@@ -226,7 +229,8 @@ def workload_figure(
     low, ratio, high = (
         statistics.quantiles(ratios, method="inclusive") if ratios[1:] else ratios * 3
     )
-    value, floor = statistics.median(costs), statistics.median(plain)
+    value = statistics.median(costs)
+    floor = statistics.median(plain)
     # Scripts know the figures of the first workload by the family alone.
     name, aim = (f"IPv{family}", AIM) if workload == "udp" else (f"IPv{family} {workload}", "")
     if system in FAST_AIMS:
@@ -251,7 +255,8 @@ def _with_segments(cluster: ClusterConfig, count: int) -> ClusterConfig:
     document = msgspec.json.decode(cluster.model_dump_json(by_alias=True, exclude_none=True))
     gateways = [node for node in document["nodes"].values() if node["segments"]]
     for number in range(len(gateways[0]["segments"]), count):
-        name, net = f"s{number}", f"10.{number}.0"
+        name = f"s{number}"
+        net = f"10.{number}.0"
         for host, node in enumerate(gateways, 1):
             addresses = [f"{net}.{host}/24", f"fd00:{number:x}::{host}/64"]
             node["segments"][name] = {"device": f"vlan{number}", "addresses": addresses}
@@ -355,7 +360,9 @@ class ForwardingTestbed:
         assert self.fast_path is not None
         page = self.fast_path.programs.page
         usual = page.udp_sample, page.tcp_sample, self.fast_path.life_s_max
-        page.udp_sample, page.tcp_sample, self.fast_path.life_s_max = 0, 0, math.inf
+        page.udp_sample = 0
+        page.tcp_sample = 0
+        self.fast_path.life_s_max = math.inf
         with entered(self.gateway):
             self.fast_path.read_timeouts()
         try:
@@ -417,7 +424,8 @@ class _TrafficEnds:
     """The client and the server of a testbed, which send raw frames and count what arrives."""
 
     def __init__(self, testbed: ForwardingTestbed, stack: ExitStack) -> None:
-        self.testbed, self._hosts = testbed, (testbed.client, testbed.server)
+        self.testbed = testbed
+        self._hosts = (testbed.client, testbed.server)
         self._sent = 0
         self._sockets = []
         for side, (host, device) in enumerate(zip(self._hosts, _DEVICES, strict=True)):
@@ -504,8 +512,10 @@ def build_forwarding_network(names: Sequence[str], connect: Connect = connect_by
     for side, (end, device) in enumerate(((client, "lan0"), (server, "wan0"))):
         virtual = f"hv1-{device[:-1]}"
         connect(end, gateway, device)
-        own4, own6 = ADDRESSES[4][side], ADDRESSES[6][side]
-        vip4, vip6 = _VIPS[4][side], _VIPS[6][side]
+        own4 = ADDRESSES[4][side]
+        own6 = ADDRESSES[6][side]
+        vip4 = _VIPS[4][side]
+        vip6 = _VIPS[6][side]
         run_ip(end, f"link set {device} up", f"address add {own4}/24 dev {device}",
                f"address add {own6}/64 dev {device}")  # fmt: skip
         run_ip(

@@ -15,15 +15,21 @@ from typing import NamedTuple
 
 from cluster.checksum import checksum
 
-CLIENT, SERVER = 0, 1
+CLIENT = 0
+SERVER = 1
 Packet = tuple[int, bytes]
 """The side that sends a frame, and the frame."""
-SMALL_BYTES, REQUEST_BYTES, FULL_BYTES = 18, 400, 1400
+SMALL_BYTES = 18
+REQUEST_BYTES = 400
+FULL_BYTES = 1400
 RESPONSE_SEGMENTS = (1, 1, 1, 2, 2, 4, 8, 16, 32, 256)
 """The lengths of web responses, in turn. Most are short, and one has most of the bytes."""
 CONCURRENT_FLOWS = 50
-_FIN, _SYN, _ACK = 0x01, 0x02, 0x10
-_PORT_MIN, _PORTS = 10_000, 50_000
+_FIN = 0x01
+_SYN = 0x02
+_ACK = 0x10
+_PORT_MIN = 10_000
+_PORTS = 50_000
 _SOURCE_MAC = bytes.fromhex("020000000000")
 
 
@@ -49,13 +55,15 @@ class _FlowFrames:
     """A builder of one flow's frames, which keeps the TCP sequence numbers of both sides."""
 
     def __init__(self, ends: Endpoints, protocol: int, number: int) -> None:
-        self._ends, self._protocol = ends, protocol
+        self._ends = ends
+        self._protocol = protocol
         self._ports = _PORT_MIN + number % _PORTS, _PORT_MIN + number // _PORTS
         self._next = [1, 1]
 
     def packet(self, side: int, size: int = 0, flags: int = _ACK) -> Packet:
         """Return a side's next packet, with `size` bytes of payload."""
-        ends, protocol = self._ends, self._protocol
+        ends = self._ends
+        protocol = self._protocol
         addresses = ends.client + ends.server if side == CLIENT else ends.server + ends.snat
         ports = self._ports[side], self._ports[1 - side]
         if protocol == IPPROTO_TCP:
@@ -64,7 +72,8 @@ class _FlowFrames:
             after = bytes(2 + size)
             self._next[side] += size + bool(flags & (_SYN | _FIN))
         else:
-            before, after = struct.pack("!HHH", *ports, 8 + size), bytes(size)
+            before = struct.pack("!HHH", *ports, 8 + size)
+            after = bytes(size)
         length = len(before) + 2 + len(after)
         # What follows the checksum is all zeros, and adds nothing to it.
         total = checksum(addresses + struct.pack("!HH", protocol, length) + before) or 0xFFFF
@@ -137,7 +146,8 @@ def _concurrently(flows: Iterator[Iterator[Packet]]) -> Workload:
     return Workload(islice(packets, 100 * CONCURRENT_FLOWS), packets)
 
 
-HANDSHAKES, HANDSHAKE_PACKETS = "handshakes", 3
+HANDSHAKES = "handshakes"
+HANDSHAKE_PACKETS = 3
 WORKLOADS: dict[str, Callable[[Endpoints], Workload]] = {
     "udp": partial(established, IPPROTO_UDP, 1000),
     "tcp": partial(established, IPPROTO_TCP, 1000),

@@ -159,7 +159,8 @@ class UsageMeter:
     `read` returns the resource's counter for one pid. The default is CPU time in ns."""
 
     def __init__(self, *pids: int, read: Callable[[int], int] = cpu_ns) -> None:
-        self._pids, self._read = pids, read
+        self._pids = pids
+        self._read = read
         self._initial = sum(map(read, pids))
         self._started = time.monotonic()
 
@@ -294,7 +295,8 @@ def compile_program(folder: Path, name: str) -> Path:
     """Compile this package's NAME.c into a directory and return the program.
 
     Raise StateError if there is no compiler."""
-    source, program = Path(__file__).with_name(f"{name}.c"), folder / name
+    source = Path(__file__).with_name(f"{name}.c")
+    program = folder / name
     try:
         run_command("gcc", "-O2", "-Wall", "-o", str(program), str(source))
     except FileNotFoundError:

@@ -124,7 +124,8 @@ def measure_segments(few: RestReport, lab: Lab, seconds: float, say: Progress) -
         name = f"CPU, {node} (ACTIVE)" if node == active else f"CPU, {node}"
         if name not in before:
             raise StateError(f"cannot compare the labs: {active} is ACTIVE only in the second")
-        label, (ms, _) = f"{name}, {count} segments", usage[node]["leased"]
+        label = f"{name}, {count} segments"
+        (ms, _) = usage[node]["leased"]
         figures.append(ratio_figure(label, "leased", ms, "ms/s", before[name], aim="ratio 1.5"))
     return figures
 

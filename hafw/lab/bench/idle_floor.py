@@ -44,7 +44,8 @@ class FloorResult(msgspec.Struct, frozen=True):
 
 def _run_leased(links: LinkSockets, heartbeat_ns: int, until_ns: int) -> int:
     """Exchange dummy heartbeats until `until_ns`, and return the number of datagrams received."""
-    beat, received = bytes(HEARTBEAT_BYTES), 0
+    beat = bytes(HEARTBEAT_BYTES)
+    received = 0
     next_ns = time.monotonic_ns()
     peers = {node for plan in links.plans() for node in plan.peers}
     while (now_ns := time.monotonic_ns()) < until_ns:
@@ -63,7 +64,9 @@ def _run_syncd(transport: Transport, beacon_ns: int, until_ns: int) -> int:
     received.
     """
     transport.refresh(now=time.monotonic())
-    received, next_ns, sockets = 0, time.monotonic_ns(), transport.sockets()
+    received = 0
+    next_ns = time.monotonic_ns()
+    sockets = transport.sockets()
     while (now_ns := time.monotonic_ns()) < until_ns:
         if now_ns >= next_ns:
             next_ns += beacon_ns
@@ -97,11 +100,9 @@ def main() -> None:
     arguments = parser.parse_args()
     run = _open_loop(load_cluster(arguments.config), arguments.node, arguments.daemon)
     run(time.monotonic_ns() + int(SETTLE_S * 1e9))
-    began_ns, cpu_ns, wakes = (
-        time.monotonic_ns(),
-        time.process_time_ns(),
-        wakeup_count(os.getpid()),
-    )
+    began_ns = time.monotonic_ns()
+    cpu_ns = time.process_time_ns()
+    wakes = wakeup_count(os.getpid())
     received = run(began_ns + int(arguments.seconds * 1e9))
     result = FloorResult(
         cpu_ns=time.process_time_ns() - cpu_ns,

@@ -51,8 +51,13 @@ from hafw.lab.namespaces import namespace_of
 from hafw.messages import LeasedStatus
 from hafw.node.local.client import LocalClient, Unavailable
 
-NODE, PORT, COLLECTOR = "gw1", 7414, ("127.0.0.1", 4739)
-CYCLE_S, ASKED_EACH_S, LOAD_RATE, BOUND_S = 2, 5.0, 40_000, 120.0
+NODE = "gw1"
+PORT = 7414
+COLLECTOR = ("127.0.0.1", 4739)
+CYCLE_S = 2
+ASKED_EACH_S = 5.0
+LOAD_RATE = 40_000
+BOUND_S = 120.0
 _LeaseStats = dict[tuple[str, str], float]
 _HAFWCTL = sys.executable, "-c", "from hafw.cli.main import main; main()"
 
@@ -71,7 +76,8 @@ def measure_monitoring(flows: int, rate: int, rounds: int, say: Progress) -> lis
     with ExitStack() as stack:
         directory = stack.enter_context(scratch_directory())
         section = {"folder": str(directory), "files": 1000, "ipfix": [{"address": COLLECTOR[0]}]}
-        source, file = default_config_file(), directory / "cluster.yaml"
+        source = default_config_file()
+        file = directory / "cluster.yaml"
         file.write_text(f"{source.read_text()}accounting: {json.dumps(section)}\n")
         file.with_name("policy.yaml").write_text(source.with_name("policy.yaml").read_text())
         lab = stack.enter_context(lab_for_drills(Lab(file), say))
@@ -124,7 +130,10 @@ class _MonitoringBench:
     """The measurements of bench-watching on a running lab whose gw1 is made ACTIVE."""
 
     def __init__(self, lab: Lab, directory: Path, rate: int, rounds: int) -> None:
-        self._lab, self._directory, self._rate, self._rounds = lab, directory, rate, rounds
+        self._lab = lab
+        self._directory = directory
+        self._rate = rate
+        self._rounds = rounds
         # Packets are processed on the lease loop's CPU, which hafw-acctd does not use.
         self._loops = Ctbench(compile_ctbench(directory), max(os.sched_getaffinity(0)))
         self._paths = lab.paths(NODE)
@@ -132,7 +141,8 @@ class _MonitoringBench:
         wait_for("hafw-acctd", lambda: bool(read_report(self._paths).pid), BOUND_S)
         self._acctd = read_report(self._paths).pid
         self._written_at = 0.0
-        self._flows_sent, self._epoch = 0, self._leased().groups[0].epoch
+        self._flows_sent = 0
+        self._epoch = self._leased().groups[0].epoch
         run_command(*lab.nsenter("client"), "ping", "-c1", "-w20", "198.51.100.10")
         run_command(*lab.nsenter(NODE), "sysctl", "net.netfilter.nf_conntrack_udp_timeout=1")
         drop_all = (
@@ -168,7 +178,8 @@ class _MonitoringBench:
         """Send one packet per flow for all rounds, and return the flows per second that the
         gateway forwarded.
         """
-        begun, before = time.monotonic(), self._forwarded()
+        begun = time.monotonic()
+        before = self._forwarded()
         for _ in range(self._rounds):
             self._loops.packets("hafw-client", self._rate, CYCLE_S * self._rate)
         self._flows_sent = self._forwarded() - before
@@ -325,7 +336,9 @@ class _MonitoringBench:
         """Send traffic, and return the lease loop's delay percentiles, any epoch change and the
         flow rate.
         """
-        before, rate, after = self._leased(), self._traffic(), self._leased()
+        before = self._leased()
+        rate = self._traffic()
+        after = self._leased()
         pairs = zip_longest(after.loop_delay.buckets, before.loop_delay.buckets, fillvalue=0)
         sums = list(accumulate(now - then for now, then in pairs))
         return {

@@ -138,7 +138,8 @@ def _sessions_through_cut(cluster: FailoverCluster, spec: SystemSpec) -> list[Se
     """Open sessions of every kind, cut and reconnect the ACTIVE node, and return which sessions
     survived.
     """
-    lab, taken = cluster.lab, threading.Event()
+    lab = cluster.lab
+    taken = threading.Event()
     if any(at.tcp_loose or at.tcp_be_liberal for at in ClusterObserver(lab).strict("now")):
         raise StateError("TCP is not strict")
 
@@ -206,12 +207,10 @@ def _measure_usage(cluster: FailoverCluster, rate: int, seconds: float) -> Resou
     devices = ("sync",) if rate else ("sync", "lan", "wan")
     _settle(cluster)
     with Sessions(lab_addresses(lab.config)[0]) as sessions:
-        began, before, sent, count = (
-            time.monotonic(),
-            _read_all_processes(lab, cpu_ns),
-            _sent_bytes(lab, devices),
-            0,
-        )
+        began = time.monotonic()
+        before = _read_all_processes(lab, cpu_ns)
+        sent = _sent_bytes(lab, devices)
+        count = 0
         if rate:
             count = sessions.load(rate, seconds)
         else:

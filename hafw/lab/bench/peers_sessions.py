@@ -64,7 +64,8 @@ class Sessions(ExitStack):
         held: deque[Ends] = deque()
 
         def run() -> int:
-            began, count = time.monotonic(), 0
+            began = time.monotonic()
+            count = 0
             while (passed_s := time.monotonic() - began) < seconds:
                 time.sleep(max(count / rate - passed_s, 0))
                 near = socket.create_connection(listener.getsockname(), SESSION_TIMEOUT_S)

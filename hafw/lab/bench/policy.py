@@ -203,7 +203,8 @@ def _write_rules(rules: Iterable[_Rule]) -> Files:
     """Write the same rules in the syntax of hafw, nft and iptables, keyed by file name."""
     hafw = ["zones: {lan: [lan], wan: [wan]}", "services:"]
     hafw += [*(f"  p{port}: {{udp: {port}}}" for port in _PORTS), "rules:"]
-    nft, iptables = [], ["*filter"]
+    nft = []
+    iptables = ["*filter"]
     for sources, destinations, excluded, port, action in rules:
         keys = _format_if("destination: [{}], ", ", ".join(destinations))
         keys += (

@@ -55,7 +55,9 @@ SETTLE_S = 5.0
 WAIT_S = 60.0
 CONNECT_S = 5.0
 ENTRIES = "table entries"
-_OPEN_PORT, _SHORT_PORT, _FIRST_CLIENT_PORT = 9001, 9002, 2000
+_OPEN_PORT = 9001
+_SHORT_PORT = 9002
+_FIRST_CLIENT_PORT = 2000
 _TCP_REPAIR = 19
 """A socket with this option sends nothing when it is closed (`tcp_close`)."""
 
@@ -86,7 +88,8 @@ class ScaleReport(msgspec.Struct, frozen=True):
 
 def measure_scale(sizes: Sequence[int], load: ShardLoad, say: Progress) -> ScaleReport:
     """Measure a cluster of each of the ascending sizes, and then the control."""
-    before, clusters = load_average(), []
+    before = load_average()
+    clusters = []
     control = [(size, size) for size in sizes if size > 2][:1]
     for gateways, candidates in [(size, 2) for size in sizes] + control:
         say(f"{gateways} gateways, {candidates} candidates for each group")
@@ -126,12 +129,14 @@ def measure_lab(lab: Lab, load: ShardLoad, say: Progress) -> dict[str, list[floa
         pids["all daemons"] = [pid for of in pids.values() for pid in of]
         for daemon in ("syncd", "leased", "all daemons"):
             meters[f"CPU of {daemon}, ms/s"].append(UsageMeter(*pids[daemon]))
-    before, began = _read_byte_counters(lab), time.monotonic()
+    before = _read_byte_counters(lab)
+    began = time.monotonic()
     _connect(lab, load.rate * load.seconds, rate=load.rate)
     reached = load.rate * load.seconds / (time.monotonic() - began)
     figures["short connections a second"] = [reached] * len(lab.gateways)
     cpu = {name: [meter.per_second() / 1e6 for meter in of] for name, of in meters.items()}
-    after, seconds = _read_byte_counters(lab), time.monotonic() - began
+    after = _read_byte_counters(lab)
+    seconds = time.monotonic() - began
     for name, count in after.items():
         kind, direction, _ = name.split("_")
         values = figures.setdefault(f"{kind} {direction}, kB/s", [])
@@ -156,7 +161,8 @@ def _connect(lab: Lab, count: int, *, rate: int | None) -> None:
 
     With a `rate` they are paced and closed. Without one they stay open for the gateways.
     """
-    client, server = lab.topology.host("client"), lab.topology.host("server")
+    client = lab.topology.host("client")
+    server = lab.topology.host("server")
     target = next(at.ip for at in server.ports[0].addresses if at.version == 4)
     steering = Steering(lab.config)
     sources = {
@@ -226,7 +232,8 @@ def _add_byte_counters(lab: Lab) -> None:
             "add chain ip scale count { type filter hook forward priority 0; }",
         ]
         for kind, direction, node in product(ports, ends, lab.gateways):
-            name, address = f"{kind}_{direction}_{node}", config.nodes[node].links[link].address.ip
+            name = f"{kind}_{direction}_{node}"
+            address = config.nodes[node].links[link].address.ip
             match = f"udp dport {ports[kind]} ip {ends[direction]} {address}"
             lines.append(f"add counter ip scale {name}")
             lines.append(f"add rule ip scale count {match} counter name {name}")

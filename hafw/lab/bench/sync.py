@@ -393,7 +393,8 @@ def measure_cpu(
         label = f"{pace:,.0f}/s" if pace else "full speed"
         flows = most if pace in (0, rate) else min(most, int(pace * PACED_S_MAX))
         bench.say(f"cpu: floors, {label}")
-        receive, insert = floor_receive(bench, flows, pace), floor_insert(bench, flows, pace)
+        receive = floor_receive(bench, flows, pace)
+        insert = floor_insert(bench, flows, pace)
         if 0 < pace <= UNBATCHED_RATE_MAX:
             relay = floor_receive(bench, flows, pace, "sync0", "sync1")
             figures.append(
@@ -446,7 +447,8 @@ def measure_packets(bench: SyncBench, flows: int, rate: float) -> list[Figure]:
         pid = bench.ours.owner_pid()
         (idle_ns_s,) = idle_cpu((pid,), bench.idle_s)
         # The table already holds the sentinel entries.
-        cpu, initial = UsageMeter(pid), conntrack_count(bench.owner)
+        cpu = UsageMeter(pid)
+        initial = conntrack_count(bench.owner)
         begun = time.monotonic()
         bench.loops.packets(bench.spaces.client, rate, flows)
         made = conntrack_count(bench.owner) - initial
@@ -472,7 +474,9 @@ def measure_rate(
     best: dict[str, float] = {}
     notes: dict[str, str] = {}
     for system in bench.systems:
-        good, bad, why = 0.0, 0.0, ""
+        good = 0.0
+        bad = 0.0
+        why = ""
         for rate in rates:
             bench.say(f"rate: {system.name}, {rate:,.0f}/s")
             if why := try_rate(bench, system, rate, seconds):
@@ -518,7 +522,8 @@ def measure_kinds(bench: SyncBench, flows: int, rate: float) -> list[Figure]:
     """Measure hafw-syncd's CPU time for SCTP, related and labelled flows, against plain TCP
     flows.
     """
-    plain, figures = measure_usage_per_flow(bench, bench.ours, flows, rate), []
+    plain = measure_usage_per_flow(bench, bench.ours, flows, rate)
+    figures = []
     for kind in FLOW_KINDS:
         bench.say(f"kinds: {kind}")
         with ExitStack() as undo:
@@ -531,7 +536,8 @@ def measure_kinds(bench: SyncBench, flows: int, rate: float) -> list[Figure]:
             ("event", usage.owner_us, plain.owner_us),
             ("entry", usage.replica_us, plain.replica_us),
         ):
-            name, aim = f"CPU per {what}, {kind}", "<= 2 x plain"
+            name = f"CPU per {what}, {kind}"
+            aim = "<= 2 x plain"
             figures.append(
                 ratio_figure(name, bench.ours.name, used, "us", floor, aim=aim, note=usage.note)
             )
@@ -576,7 +582,8 @@ def measure_wire(bench: SyncBench, flows: int, rate: float) -> list[Figure]:
             bench.insert_flows(bench.write_flow_file(flows), rate)
             wait_for_count(bench.replica, flows, DONE_BOUND_S)
             time.sleep(QUIET_S)
-        datagrams, payload = len(seen), sum(seen)
+        datagrams = len(seen)
+        payload = sum(seen)
         overhead = HAFW_OVERHEAD_BYTES if is_hafw else 0
         note = f"{datagrams} datagrams, {flows / max(1, datagrams):.1f} flows each"
         aim = "<= 48 bytes" if is_hafw else ""
@@ -700,7 +707,8 @@ def measure_snapshot(bench: SyncBench, flows: int) -> list[Figure]:
         synced_s = time.monotonic() - begun
         missing = "" if complete else f"{flows - conntrack_count(bench.replica)} missing"
         note = join_notes(missing, bench.ours.describe_losses())
-    name, aim = f"snapshot of {flows:,}, answer to", "<= 2 x bare insertion"
+    name = f"snapshot of {flows:,}, answer to"
+    aim = "<= 2 x bare insertion"
     return [
         ratio_figure(f"{name} last entry", "hafw", last - begun, "s", bare_s, aim=aim, note=note),
         ratio_figure(f"{name} synced", "hafw", synced_s, "s", bare_s),
@@ -759,7 +767,8 @@ def measure_successor(flows: int) -> list[Figure]:
 
 def _measure_one_takeover(bench: SyncBench, flows: int, seconds: float) -> list[Figure]:
     """Measure one takeover by gw2 with `flows` replicas, under a 1 kHz UDP flow."""
-    testbed, (one, other) = bench.spaces, bench.spaces.nodes
+    testbed = bench.spaces
+    (one, other) = bench.spaces.nodes
     with bench.running(bench.ours):
         testbed.carry(1)
         bench.insert_flows(bench.write_flow_file(flows), LOAD_RATE)
@@ -781,7 +790,8 @@ def _measure_one_takeover(bench: SyncBench, flows: int, seconds: float) -> list[
     if not after:
         raise StateError("no packet passed after the takeover")
     gap = max(b - a for a, b in zip([changed_at, *after], after, strict=False))
-    name, first_ms = f"takeover, {flows:,} replicas", (after[0] - changed_at) * 1e3
+    name = f"takeover, {flows:,} replicas"
+    first_ms = (after[0] - changed_at) * 1e3
     route = "includes changing a route"
     return [
         Figure(f"{name}: role change to first packet", "hafw", first_ms, "ms", note=route),

@@ -80,7 +80,9 @@ NODE = """  gw{n}:
 """
 
 GROUP = 1
-CLIENT, SERVER, VIP = "192.0.2.10", "198.51.100.10", "198.51.100.254"
+CLIENT = "192.0.2.10"
+SERVER = "198.51.100.10"
+VIP = "198.51.100.254"
 
 # The nat chain keeps the NAT hooks registered. Traffic between the gateways is not tracked.
 RULES = """
@@ -166,7 +168,8 @@ class SyncGateway:
         """Send a signal to hafw-syncd, if it is running, and wait for it to exit."""
         if self.process is None:
             return
-        process, self.process = self.process, None
+        process = self.process
+        self.process = None
         process.send_signal(number)
         process.wait(COMMAND_TIMEOUT_S)
 
@@ -408,13 +411,15 @@ def build_sync_network(names: list[str], *, labels: bool) -> None:
         mark = hafw_mark(GROUP, number, number)
         load_nft(gateway, RULES.format(mark=mark, labels=LABEL_RULE if labels else ""))
         for link in (0, 1):
-            port, device = f"l{link}p{number}", f"sync{link}"
+            port = f"l{link}p{number}"
+            device = f"sync{link}"
             _add_veth(switch, port, gateway, device)
             run_ip(switch, f"link set {port} master br{link} up")
             address = f"203.0.113.{128 * link + number}/25"
             run_ip(gateway, f"address add {address} dev {device}", f"link set {device} up")
         for side, (end, own) in enumerate(((client, CLIENT), (server, SERVER)), 1):
-            net, device = f"10.7{number}.{side}", f"side{side}"
+            net = f"10.7{number}.{side}"
+            device = f"side{side}"
             _add_veth(end, f"gw{number}", gateway, device)
             run_ip(gateway, f"address add {net}.1/24 dev {device}", f"link set {device} up",
                    f"route add {own} via {net}.2")  # fmt: skip

@@ -76,7 +76,8 @@ General {{
 """
 
 READY_BOUND_S = 30.0
-LAN_VIP, WAN_VIP = "192.0.2.254", "198.51.100.254"
+LAN_VIP = "192.0.2.254"
+WAN_VIP = "198.51.100.254"
 STOP_S = 5.0
 HEALTHY_BOUND_S = 30.0
 PRIORITIES = (254, 253)
@@ -589,7 +590,8 @@ class Keepalived:
     def take_findings(self) -> ClusterFindings:
         """Return the number of transitions to MASTER since the last call."""
         count = sum(count_masters(self._log(node).read_text()) for node in self.lab.gateways)
-        new, self._masters = count - self._masters, count
+        new = count - self._masters
+        self._masters = count
         return ClusterFindings(takeovers=new)
 
     def restarts(self) -> int:
@@ -702,7 +704,8 @@ class KeepalivedWithConntrackd(Keepalived):
 
     rules = FIREWALL_RULES
     mode = options = first = ""
-    as_master, as_backup = "-c -f -R -B", "-t -n"
+    as_master = "-c -f -R -B"
+    as_backup = "-t -n"
 
     def prepare(self, node: str) -> str:
         """Start conntrackd on a node, and return the keepalived line that calls its notify
@@ -756,7 +759,8 @@ class KeepalivedWithTunedConntrackd(KeepalivedWithConntrackd):
     mode = "DisableExternalCache yes"
     options = "Options { ExpectationSync on }"
     first = 'echo $$ >"$0.last"; sleep 0.5; [ "$(cat "$0.last")" = $$ ] || exit 0'
-    as_master, as_backup = "-R -B", "-n"
+    as_master = "-R -B"
+    as_backup = "-n"
 
 
 def _set_firewall_sysctls() -> None:

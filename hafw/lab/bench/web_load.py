@@ -45,7 +45,9 @@ class WebLoad:
     """One run of the load between the lab's client and server, half of it over IPv6."""
 
     def __init__(self, mix: Mix, clients: int) -> None:
-        self._mix, self._clients, self._random = mix, clients, random.Random(1)
+        self._mix = mix
+        self._clients = clients
+        self._random = random.Random(1)
         self._bytes = self._connections = 0
         self._is_over = False
 
@@ -61,7 +63,8 @@ class WebLoad:
             await asyncio.sleep(warm_up_s)
             self._bytes, self._connections, meter = 0, 0, UsageMeter(*engines)
             await asyncio.sleep(seconds)
-            spent_s, self._is_over = meter.elapsed_s(), True
+            spent_s = meter.elapsed_s()
+            self._is_over = True
             totals = self._bytes * 8 / 1e6, self._connections, meter.used() / 1e9
             rates = Rates(*(total / spent_s for total in totals))
             try:

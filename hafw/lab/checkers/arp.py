@@ -29,9 +29,12 @@ MARK = 0x6A68
 """The first two bytes of the requests' sender MAC: locally administered, unicast."""
 _HEADER = struct.Struct("!6s6sH")
 _ARP = struct.Struct("!HHBBH6s4s6s4s")
-_ETH_P_ARP, _ETH_P_IP = 0x0806, 0x0800
-_REQUEST, _REPLY = 1, 2
-_LDH, _JEQ = 0x28, 0x15
+_ETH_P_ARP = 0x0806
+_ETH_P_IP = 0x0800
+_REQUEST = 1
+_REPLY = 2
+_LDH = 0x28
+_JEQ = 0x15
 _FILTER = assemble(
     [
         (_LDH, "", "", 12),

@@ -42,9 +42,12 @@ _FAMILY = {4: socket.AF_INET, 6: socket.AF_INET6}
 TEST_MAC = bytes.fromhex("026861667701")
 _MAGIC = b"hfdj"
 _PAYLOAD = struct.Struct("!4sIIIQQ")
-_ETH_P_IP, _ETH_P_IPV6 = 0x0800, 0x86DD
+_ETH_P_IP = 0x0800
+_ETH_P_IPV6 = 0x86DD
 
-_LDH, _LDB, _JEQ = 0x28, 0x30, 0x15
+_LDH = 0x28
+_LDB = 0x30
+_JEQ = 0x15
 _FILTER = assemble(
     [
         (_LDH, "", "", 12),
@@ -76,7 +79,8 @@ def _frame_header(
     virtual_mac: bytes, source: str, server: str, payload_bytes: int, sport: int
 ) -> tuple[bytes, bytes]:
     """Return the frame's headers up to the UDP checksum, and their partial checksum."""
-    src, dst = ip_address(source).packed, ip_address(server).packed
+    src = ip_address(source).packed
+    dst = ip_address(server).packed
     length = 8 + payload_bytes
     udp = struct.pack("!HHH", sport, MARKED_PORT, length)
     pseudo = src + dst + struct.pack("!HH", socket.IPPROTO_UDP, length)

@@ -139,7 +139,8 @@ class GateSampler:
     def take(self) -> DeadlineRecord:
         """Return the record since the last call, and start a new one."""
         with self._lock:
-            gaps_ns, self._gaps_ns = self._gaps_ns, []
+            gaps_ns = self._gaps_ns
+            self._gaps_ns = []
             changes = {name: page.take() for name, page in self._pages.items()}
             return DeadlineRecord(changes, self._last_ns, gaps_ns)
 
@@ -189,7 +190,8 @@ class DeviceWatch(threading.Thread):
             self._gap_ns_max = 0
             taken = self._spans
             self._spans = {name: [] for name in self._groups}
-            looks, self.looks = self.looks, 0
+            looks = self.looks
+            self.looks = 0
             return taken, self.reason, looks, gap_ns
 
     def _check(self, probe: socket.socket, last_ns: int) -> None:
@@ -310,7 +312,8 @@ def _run_deadlines(config: ClusterConfig, sample_s: float) -> None:
         beside = (sampler, min(others), sample_s)
         threading.Thread(target=_sample_beside, args=beside, name="beside", daemon=True).start()
     become_realtime(own)
-    last_ns, gap_ns = now_ns(), 0
+    last_ns = now_ns()
+    gap_ns = 0
     for number in range(sys.maxsize):
         sampler.sample()
         sampled_ns = now_ns()
@@ -319,7 +322,8 @@ def _run_deadlines(config: ClusterConfig, sample_s: float) -> None:
             if not os.read(0, 4096):
                 return
             write_line(msgspec.structs.replace(sampler.take(), lease_cpu_gap_ns=gap_ns))
-            last_ns, gap_ns = now_ns(), 0
+            last_ns = now_ns()
+            gap_ns = 0
         time.sleep(sample_s)
 
 

@@ -23,7 +23,8 @@ from hafw.lab.probes.loop import TICK_NS, Loop, become_realtime, now_ns, write_l
 from hafw.lab.topology import port_name
 from hafw.socket_filter import attach_filter
 
-_SOL_PACKET, _PACKET_IGNORE_OUTGOING = 263, 23
+_SOL_PACKET = 263
+_PACKET_IGNORE_OUTGOING = 23
 _SO_TIMESTAMPNS = 35
 _ETH_P_ALL = 3
 _DUAL_MAX = 100_000

@@ -363,7 +363,8 @@ def _subtract_move_allowance(
         budget_ns = move.lease_ns
         rest: list[Span] = []
         for span in left:
-            start, end = max(span.start_ns, move.start_ns), min(span.end_ns, move.end_ns)
+            start = max(span.start_ns, move.start_ns)
+            end = min(span.end_ns, move.end_ns)
             taken = min(max(end - start, 0), budget_ns)
             if taken == 0:
                 rest.append(span)

@@ -79,7 +79,8 @@ POLL_S = 0.05
 HOLD_S = 1.0
 """How long to observe a fault that must not move the group: ten default leases."""
 REPLICA_BOUND_S = 3.0
-PINGS, PING_S = 3, 0.2
+PINGS = 3
+PING_S = 0.2
 
 ProgressCallback = Callable[[str], None]
 
@@ -109,7 +110,9 @@ class Conductor:
         self.faults = FaultInjector(lab)
         self.machine = MachineFaults(lab)
         self._progress = say
-        self._frames, self._lossless, self._with_timeline = frames, lossless, timeline
+        self._frames = frames
+        self._lossless = lossless
+        self._with_timeline = timeline
         self._addresses = tuple(a for a in lab_addresses(lab.config) if a.family in families)
         self._plan = plan_probes(self._addresses, octets_s=octets_s, kinds=kinds)
         self._stack = ExitStack()

@@ -74,7 +74,8 @@ DIFFERENCES = {
 
 def differs(conductor: Conductor, variant: str) -> None:
     """Make the BACKUP's setup differ, require that the ACTIVE node warns of it, and undo it."""
-    found, faults = DIFFERENCES[variant], conductor.faults
+    found = DIFFERENCES[variant]
+    faults = conductor.faults
     active = conductor.observer.holder().node
     [backup] = conductor.observer.others(active)
 

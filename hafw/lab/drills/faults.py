@@ -47,7 +47,9 @@ DEATH_WAIT_S = 5.0
 HOLDER_WAIT_S = 3.0
 SLOW_WAIT_S = 10.0
 COMMAND_S = 5.0
-_SIOCGIFFLAGS, _SIOCSIFFLAGS, _IFF_UP = 0x8913, 0x8914, 1
+_SIOCGIFFLAGS = 0x8913
+_SIOCSIFFLAGS = 0x8914
+_IFF_UP = 1
 _IFREQ = struct.Struct("=16sH22x")
 STRICT_SYSCTLS = Path("/proc/sys/net/netfilter")
 
@@ -95,7 +97,8 @@ def wan_routers(lab: Lab, node: str) -> dict[str, str]:
     four, six = (place.server for place in lab_addresses(lab.config))
     for subnet in plan_subnets(lab.config):
         if any(at.host == node and "wan" in at.segments for at in subnet.members):
-            four, six = str(subnet.router_address(4)), str(subnet.router_address(6))
+            four = str(subnet.router_address(4))
+            six = str(subnet.router_address(6))
     return {"router": four, "router6": six}
 
 

@@ -23,7 +23,8 @@ RESTART_BOUND_S = 20.0
 
 def carrier(conductor: Conductor, variant: str) -> None:
     """Unplug the ACTIVE node's cable to segment `variant`; require a failover and no failback."""
-    lab, faults = conductor.lab, conductor.faults
+    lab = conductor.lab
+    faults = conductor.faults
     active = conductor.observer.holder().node
     device = lab.config.nodes[active].segments[variant].device
     conductor.fault(
@@ -46,7 +47,9 @@ def segment(conductor: Conductor, variant: str) -> None:
     Variant `checked` relies on an upstream check. Variant `unchecked` moves the group by command,
     as an operator would.
     """
-    lab, observer, faults = conductor.lab, conductor.observer, conductor.faults
+    lab = conductor.lab
+    observer = conductor.observer
+    faults = conductor.faults
     checked = "lan" in lab.config.groups[DRILL_GROUP].upstream
     if variant == "checked" and not checked:
         _enable_upstream_check(conductor)
@@ -93,7 +96,8 @@ def segment(conductor: Conductor, variant: str) -> None:
 
 def _enable_upstream_check(conductor: Conductor) -> None:
     """Configure an upstream check of the LAN and restart the gateways one at a time."""
-    lab, observer = conductor.lab, conductor.observer
+    lab = conductor.lab
+    observer = conductor.observer
     active = observer.holder().node
     conductor.machine.check_upstream("lan", conductor.client_address)
     for node in [*observer.others(active), active]:
@@ -110,7 +114,9 @@ def _enable_upstream_check(conductor: Conductor) -> None:
 
 def sync_link(conductor: Conductor, variant: str) -> None:
     """Cut the ACTIVE node's sync link `variant`; require no failover and working replication."""
-    lab, observer, faults = conductor.lab, conductor.observer, conductor.faults
+    lab = conductor.lab
+    observer = conductor.observer
+    faults = conductor.faults
     active = observer.holder().node
     (backup,) = observer.others(active)
     device = lab.config.nodes[active].links[variant].device
@@ -134,7 +140,9 @@ def sync_link(conductor: Conductor, variant: str) -> None:
 
 def sync_links(conductor: Conductor, variant: str) -> None:
     """Cut all sync links of one gateway, and require that replication continues over a segment."""
-    lab, observer, faults = conductor.lab, conductor.observer, conductor.faults
+    lab = conductor.lab
+    observer = conductor.observer
+    faults = conductor.faults
     active = observer.holder().node
     node = active if variant == "active" else observer.others(active)[0]
     devices = [link.device for link in lab.config.nodes[node].links.values()]
@@ -159,7 +167,9 @@ def sync_links_power(conductor: Conductor, _variant: str) -> None:
 
     The flows survive only if they were replicated over a segment.
     """
-    lab, observer, faults = conductor.lab, conductor.observer, conductor.faults
+    lab = conductor.lab
+    observer = conductor.observer
+    faults = conductor.faults
     active = observer.holder().node
     (backup,) = observer.others(active)
     faults.cut(active, [link.device for link in lab.config.nodes[active].links.values()])
@@ -183,7 +193,9 @@ def no_links(conductor: Conductor, variant: str) -> None:
 
     The gateway still gets packets from the routers, so only its gate keeps it from forwarding.
     """
-    lab, observer, faults = conductor.lab, conductor.observer, conductor.faults
+    lab = conductor.lab
+    observer = conductor.observer
+    faults = conductor.faults
     active = observer.holder().node
     node = active if variant == "active" else observer.others(active)[0]
     devices = [link.device for link in lab.config.nodes[node].links.values()]
@@ -204,7 +216,8 @@ def no_links(conductor: Conductor, variant: str) -> None:
 
 def one_way(conductor: Conductor, variant: str) -> None:
     """Drop a gateway's traffic in one direction; require a failover only if it was ACTIVE."""
-    observer, faults = conductor.observer, conductor.faults
+    observer = conductor.observer
+    faults = conductor.faults
     way, _, role = variant.partition("-")
     direction: Direction = "from" if way == "from" else "to"
     active = observer.holder().node
@@ -233,7 +246,8 @@ def witness(conductor: Conductor, variant: str) -> None:
 
     With a delayed witness, also cut the ACTIVE node's power and require a failover.
     """
-    lab, faults = conductor.lab, conductor.faults
+    lab = conductor.lab
+    faults = conductor.faults
     name = next((n for n, node in lab.config.nodes.items() if node.role == "witness"), None)
     if name is None:
         raise StateError("this lab has no witness")

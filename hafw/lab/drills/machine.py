@@ -39,7 +39,9 @@ def disk(conductor: Conductor, _variant: str) -> None:
 
     The restarted daemon must store its era and vote again, although the disk is still full.
     """
-    lab, observer, machine = conductor.lab, conductor.observer, conductor.machine
+    lab = conductor.lab
+    observer = conductor.observer
+    machine = conductor.machine
     active = observer.holder().node
     machine.shrink_disk(active)
     conductor.wait_ready_and_voting(SMALL_DISK_BOUND_S)
@@ -97,7 +99,8 @@ def clock(conductor: Conductor, variant: str) -> None:
 
 def cold_start(conductor: Conductor, _variant: str) -> None:
     """Power all nodes off and on together, and require that the cluster forms and forwards."""
-    lab, faults = conductor.lab, conductor.faults
+    lab = conductor.lab
+    faults = conductor.faults
     nodes = list(lab.config.nodes)
     old = {node: lab.pids(node) for node in nodes}
 
@@ -121,7 +124,8 @@ def cold_start(conductor: Conductor, _variant: str) -> None:
 
 def backup_power_cycle(conductor: Conductor, _variant: str) -> None:
     """Power the BACKUP off and on, and require that the group does not move."""
-    observer, faults = conductor.observer, conductor.faults
+    observer = conductor.observer
+    faults = conductor.faults
     (backup,) = observer.others(observer.holder().node)
     conductor.fault(f"{backup} switched off", lambda _: faults.power_off(backup), takeover="never")
     conductor.require(f"nothing runs on {backup}", not conductor.lab.all_pids(backup))
@@ -131,7 +135,9 @@ def backup_power_cycle(conductor: Conductor, _variant: str) -> None:
 
 def restart_all(conductor: Conductor, _variant: str) -> None:
     """Restart the daemons of each node in turn, and require that the ACTIVE node hands over."""
-    lab, observer, faults = conductor.lab, conductor.observer, conductor.faults
+    lab = conductor.lab
+    observer = conductor.observer
+    faults = conductor.faults
     for node in lab.config.nodes:
         old = lab.pids(node)
         was_active = observer.holder().node == node

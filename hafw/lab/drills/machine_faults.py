@@ -145,7 +145,8 @@ class MachineFaults:
         """Restore the original cluster.yaml and restart all gateways. Raises StateError on
         timeout.
         """
-        text, self._config_text = self._config_text, ""
+        text = self._config_text
+        self._config_text = ""
         self._configure(text)
         faults = FaultInjector(self._lab)
         old = {node: self._lab.pids(node).get("hafwd") for node in self._lab.gateways}

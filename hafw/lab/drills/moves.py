@@ -70,7 +70,9 @@ def drain(conductor: Conductor, _variant: str) -> None:
 
 def rolling_restart(conductor: Conductor, _variant: str) -> None:
     """Drain, restart and set online each gateway in turn, then restart the witnesses."""
-    lab, observer, faults = conductor.lab, conductor.observer, conductor.faults
+    lab = conductor.lab
+    observer = conductor.observer
+    faults = conductor.faults
     gateways = [*observer.others(observer.holder().node), observer.holder().node]
     witnesses = [name for name in lab.config.nodes if name not in gateways]
     for node in [*gateways, *witnesses]:

@@ -90,7 +90,8 @@ def kill(conductor: Conductor, _variant: str) -> None:
     hafw-syncd on that node requests a new epoch, and a restarted voter may make one necessary, but
     in these two cases the group must stay on its node.
     """
-    lab, observer = conductor.lab, conductor.observer
+    lab = conductor.lab
+    observer = conductor.observer
     witnesses = [n for n, node in lab.config.nodes.items() if node.role == "witness"]
     daemons = ["leased", "syncd", "raftd", "hafwd"]
     if not lab.config.sync.enabled:
@@ -145,7 +146,8 @@ def _raft_leader(conductor: Conductor) -> None:
 
 def _raft_quorum(conductor: Conductor) -> None:
     """Stop hafw-raftd on all but the ACTIVE node, and require that failover still works."""
-    observer, faults = conductor.observer, conductor.faults
+    observer = conductor.observer
+    faults = conductor.faults
     active = observer.holder().node
     mute = [node for node in conductor.lab.config.nodes if node != active]
 

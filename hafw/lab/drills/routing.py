@@ -36,7 +36,8 @@ def _await_unfit(conductor: Conductor, node: str, code: str) -> None:
 
 def routing_daemon(conductor: Conductor, variant: str) -> None:
     """Kill or stop the ACTIVE node's BGP speaker, and require that the node hands over."""
-    lab, active = conductor.lab, conductor.observer.holder().node
+    lab = conductor.lab
+    active = conductor.observer.holder().node
     program = bgp.SPEAKERS[lab.routing.kind]
     if (pid := bgp.pid_of(active, program)) is None:
         raise StateError(f"{program} is not running on {active}")
@@ -57,7 +58,8 @@ def routing_daemon(conductor: Conductor, variant: str) -> None:
 
 def neighbour(conductor: Conductor, variant: str) -> None:
     """Have the WAN router drop the ACTIVE node's BGP packets of one family."""
-    faults, active = conductor.faults, conductor.observer.holder().node
+    faults = conductor.faults
+    active = conductor.observer.holder().node
     sessions = {
         (at.gateway, at.segment, f"ipv{at.address.version}"): at
         for at in bgp.peerings(conductor.lab.config)
@@ -82,7 +84,8 @@ def neighbour(conductor: Conductor, variant: str) -> None:
 
 def freeze_hafw(conductor: Conductor, _variant: str) -> None:
     """Stop hafw on the ACTIVE node, whose routing daemon keeps announcing the stale routes."""
-    lab, active = conductor.lab, conductor.observer.holder().node
+    lab = conductor.lab
+    active = conductor.observer.holder().node
     spared = {bgp.pid_of(active, program) for program in bgp.PROGRAMS[lab.routing.kind]}
     pids = [pid for pid in lab.all_pids(active) if pid not in spared]
     stale = bgp.announced_metrics(active)

@@ -32,7 +32,8 @@ from hafw.lab.namespaces import PASS_MARK, SO_MARK, SWITCH, call_in, namespace_o
 from hafw.lab.probes.loop import Loop, become_realtime, now_ns
 
 _SOL_PACKET = 263
-_PACKET_VNET_HDR, _PACKET_IGNORE_OUTGOING = 15, 23
+_PACKET_VNET_HDR = 15
+_PACKET_IGNORE_OUTGOING = 23
 _VNET_HDR_BYTES = 10
 _ETH_P_ALL = 3
 _FRAME_BYTES_MAX = 70_000

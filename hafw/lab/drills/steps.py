@@ -196,7 +196,8 @@ def packets_lost(
             continue
         words = f"{flow.sent - flow.exchanges} of {flow.sent} packets lost"
         if probe.spec.kind == "udp":
-            requests, answers = flow.sent - flow.arrived, flow.arrived - flow.exchanges
+            requests = flow.sent - flow.arrived
+            answers = flow.arrived - flow.exchanges
             words += f" ({requests} requests, {answers} answers)"
         distinct = dict.fromkeys(_when(at_ns, steps) for at_ns in flow.missing_ns)
         times = ", ".join([*distinct][:SHOWN_MAX])

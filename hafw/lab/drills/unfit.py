@@ -112,12 +112,14 @@ class _Commands:
     """A runner for a fault's command templates on the lab's gateways."""
 
     def __init__(self, conductor: Conductor, loss: FitnessFault) -> None:
-        self._conductor, self._loss = conductor, loss
+        self._conductor = conductor
+        self._loss = loss
 
     def fill(self, text: str, node: str) -> str:
         """Substitute a node's interface names and addresses into a command template."""
         config = self._conductor.lab.config
-        group, port = config.groups[DRILL_GROUP], config.nodes[node].segments["lan"]
+        group = config.groups[DRILL_GROUP]
+        port = config.nodes[node].segments["lan"]
         with_vip = "lan" if group.vips["lan"] else "wan"
         return text.format(
             device=port.device,
@@ -185,7 +187,9 @@ def unfit_backup(conductor: Conductor, variant: str) -> None:
 
     Its hafwd is stopped so that it cannot repair the fault, unless hafwd is needed to detect it.
     """
-    loss, observer, faults = FITNESS_FAULTS[variant], conductor.observer, conductor.faults
+    loss = FITNESS_FAULTS[variant]
+    observer = conductor.observer
+    faults = conductor.faults
     commands = _Commands(conductor, loss)
     with commands.routes():
         active, backup = commands.gateways()

@@ -143,7 +143,9 @@ class Agent:
         """Close all flows, servers and sinks."""
         for owner in (*self._flows, *self._servers, *self._sinks):
             owner.close()
-        self._flows, self._servers, self._sinks = [], [], []
+        self._flows = []
+        self._servers = []
+        self._sinks = []
         self._loop.late_ns_max = 0
 
 

@@ -24,8 +24,10 @@ SO_RCVBUFFORCE = 33
 _ICMP_FILTER = 1  # linux/icmp.h, level SOL_RAW
 _SOL_RAW = 255
 _ICMP6_FILTER = 1  # linux/icmpv6.h, level SOL_ICMPV6
-_ICMP_ECHO, _ICMP_ECHOREPLY = 8, 0
-_ICMP6_ECHO, _ICMP6_ECHOREPLY = 128, 129
+_ICMP_ECHO = 8
+_ICMP_ECHOREPLY = 0
+_ICMP6_ECHO = 128
+_ICMP6_ECHOREPLY = 129
 
 
 def enlarge_receive_buffer(sock: socket.socket) -> None:

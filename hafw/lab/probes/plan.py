@@ -38,7 +38,8 @@ WAN_PORT = 8080
 ASK_S = 5.0
 UNDER_WAY_S = 0.4
 """The time after which a datagram counts as lost. The lab's round trip is under a millisecond."""
-_ICMP_ECHO, _ICMP6_ECHO = 8, 128
+_ICMP_ECHO = 8
+_ICMP6_ECHO = 128
 
 
 class Addresses(msgspec.Struct, frozen=True):
@@ -148,7 +149,8 @@ def tuple_of(probe: DrillProbe, report: FlowReport) -> Tuple:
     from ipaddress import ip_address
 
     v6 = probe.spec.family == 6
-    src, dst = ip_address(report.local[0]).packed, ip_address(probe.spec.remote).packed
+    src = ip_address(report.local[0]).packed
+    dst = ip_address(probe.spec.remote).packed
     family = AF_INET6 if v6 else AF_INET
     if probe.spec.kind == "icmp":
         proto = IPPROTO_ICMPV6 if v6 else IPPROTO_ICMP

@@ -143,7 +143,8 @@ class AcceptedConnection:
             self._buffer += octets
             if len(self._buffer) < HELLO_BYTES:
                 return
-            octets, self._buffer = self._buffer[HELLO_BYTES:], self._buffer[:HELLO_BYTES]
+            octets = self._buffer[HELLO_BYTES:]
+            self._buffer = self._buffer[:HELLO_BYTES]
             self._hello = decode_hello(self._buffer)
             self._buffer = b""
             if self._hello is None:

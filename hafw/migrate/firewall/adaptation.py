@@ -130,7 +130,8 @@ def _copy_mark_statements(copy: re.Match[str]) -> list[str]:
 
     The copy is made bit by bit, because nft 1.0 cannot combine two marks.
     """
-    to, of = f"{copy[1]} mark", f"{copy[2]} mark"
+    to = f"{copy[1]} mark"
+    of = f"{copy[2]} mark"
     mask = int(copy[3] or "0xffff", 0) & USER_MARK_MASK
     if to == "meta mark" and "|" not in copy[0]:
         return [f"meta mark set ct mark & {mask:#x}"]
@@ -233,7 +234,8 @@ def _masquerade_as_vip(
     ways = rule.matches("oifname")
     segments = [s for s in places.segments if all((s in m.values) != m.negated for m in ways)]
     more = rule.verdict.removeprefix("masquerade").removeprefix(" to ")
-    rules, own = [], bool(places.ungrouped)
+    rules = []
+    own = bool(places.ungrouped)
     for segment in segments:
         for group in places.cluster.groups.values():
             for family in table.families:

@@ -90,7 +90,8 @@ def all_packets(places: ClusterInterfaces, family: int) -> PacketSet:
 
     The last interface index stands for all interfaces that cluster.yaml does not declare.
     """
-    ways, hosts = ((0, len(places.names)),), ((0, (1 << (32 if family == 4 else 128)) - 1),)
+    ways = ((0, len(places.names)),)
+    hosts = ((0, (1 << (32 if family == 4 else 128)) - 1),)
     services = subtract_spans(((0, 0xFF_FFFF),), service_spans([ICMP[10 - family][0]]))
     return PacketSet(ways, ways, hosts, hosts, services, PORTS)
 
@@ -112,8 +113,11 @@ class ChainFlattener:
         family: int,
         state: str,
     ) -> None:
-        self._table, self._base, self._places = table, base, places
-        self._family, self._state = family, state
+        self._table = table
+        self._base = base
+        self._places = places
+        self._family = family
+        self._state = state
         self._all = all_packets(places, family)
         self._lists = {
             f"@{name}": address_spans(named.elements, family)
@@ -238,7 +242,9 @@ class ChainFlattener:
     def _narrowed(self, packets: PacketSet, match: FieldMatch) -> PacketSet | None:
         """Return the packets that satisfy a match, or None if a packet set cannot express it."""
         head, _, field = match.key.partition(" ")
-        values, negated, nothing = match.values, match.negated, packets.cut("came", ())
+        values = match.values
+        negated = match.negated
+        nothing = packets.cut("came", ())
         if _OF_FAMILY[10 - self._family].match(match.key):
             return nothing
         if match.key in DEVICE_KEYS:

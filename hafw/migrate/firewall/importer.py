@@ -69,11 +69,9 @@ def import_policy(
     Raises ConfigError for a file of none of these kinds, and RefusedError if an interface or
     address cannot be mapped.
     """
-    report, places, stem = (
-        ImportReport(),
-        ClusterInterfaces(cluster),
-        re.sub(r"[^\w.-]", "-", Path(name).stem),
-    )
+    report = ImportReport()
+    places = ClusterInterfaces(cluster)
+    stem = re.sub(r"[^\w.-]", "-", Path(name).stem)
     tables = _read_tables(files, report)
     rules = [rule for table in tables for rule in table.rules()]
     families = tuple(sorted({family for table in tables for family in table.families}))
@@ -224,7 +222,8 @@ def _extract_policy(
     tables: list[ImportedTable], wording: PolicyKeyBuilder, report: ImportReport, *, only_nft: bool
 ) -> tuple[Keys, list[ImportedTable]]:
     """Extract the policy from the tables, and return it with the tables left for the nft file."""
-    places, families = wording.places, wording.families
+    places = wording.places
+    families = wording.families
     named: Keys = {
         "zones": {place: [place] for place in places.names},
         "services": wording.services,
@@ -297,7 +296,8 @@ def _would_split_a_set(tables: list[ImportedTable], wording: PolicyKeyBuilder) -
     """Return True if a set that rules modify would be needed both in hafw's table and its own."""
     if not any(table.written for table in tables):
         return False
-    tried, rules = deepcopy(tables), PolicyRuleBuilder(deepcopy(wording), ImportReport())
+    tried = deepcopy(tables)
+    rules = PolicyRuleBuilder(deepcopy(wording), ImportReport())
     filled = [(t, name) for t in tried for name in t.written if not _is_for_logs(t, name)]
     judged = extract_filters(tried, wording.places, wording.families, ImportReport())
     list(rules.of(judged, {}))

@@ -72,7 +72,8 @@ class _TableFraming:
             self._refuse_open_table()
             self._begun = origin
         elif verb == "COMMIT":
-            self._begun, self._has_committed = None, True
+            self._begun = None
+            self._has_committed = True
         elif verb.startswith((":", "-")):
             name = verb[1:] if verb[0] == ":" else name
             if table == "filter" and name in ("PREROUTING", "POSTROUTING"):
@@ -191,7 +192,8 @@ def read_commands(
     table = ImportedTable("ip" if family == 4 else "ip6", "iptables")
     names: dict[tuple[str, str], str] = {}
     read: dict[str, list[_IptablesRule]] = {}
-    of, framing = "filter", _TableFraming()
+    of = "filter"
+    framing = _TableFraming()
 
     def chain(name: str) -> str:
         """Return the nftables name of a chain of the current table, creating it if necessary."""
@@ -295,7 +297,8 @@ def _parse_arguments(origin: RuleOrigin, words: list[str]) -> _IptablesRule:
         if option.name == "m":
             line.matches.append(IptablesExtension(option.value))
         elif option.name in ("j", "g"):
-            line.target.name, line.verb = option.value, "jump" if option.name == "j" else "goto"
+            line.target.name = option.value
+            line.verb = "jump" if option.name == "j" else "goto"
         elif option.name not in ("c", "4", "6"):
             owners = [m for m in line.matches if option.name in MATCHES.get(m.name, ())]
             last = line.target if line.target.name else line.matches[-1]

@@ -212,11 +212,14 @@ class ExtensionTranslator:
         report: ImportReport,
     ) -> None:
         self.report = report
-        self._table, self._sets, self._ip = table, sets, table.family
+        self._table = table
+        self._sets = sets
+        self._ip = table.family
         self._family = table.families[0]
         self._recent_tests = [e for e in every if e.name == "recent" and "set" not in e]
         self._filled = {e.get("add-set").partition(" ")[0] for e in every if e.name == "SET"}
-        self._origin, self._l4 = NO_ORIGIN, ""
+        self._origin = NO_ORIGIN
+        self._l4 = ""
         self._before: list[str] = []
 
     def rules(
@@ -250,7 +253,9 @@ class ExtensionTranslator:
         """Translate one match option to mutually exclusive nft conditions, of which one must
         hold.
         """
-        value, is_not, l4 = option.value, "!= " if option.negated else "", self._l4
+        value = option.value
+        is_not = "!= " if option.negated else ""
+        l4 = self._l4
         if option.name in ("sport", "dport", "ports") and l4 not in values.WITH_PORTS:
             raise ValueError("ports need -p tcp or -p udp")
         if plain := _PLAIN.get(match.name, {}).get(option.name):
@@ -419,7 +424,8 @@ class ExtensionTranslator:
             """Declare the set for one combination of --seconds and --hitcount, and return its
             name.
             """
-            seconds, hits = int(test.get("seconds", "0")), int(test.get("hitcount", "1"))
+            seconds = int(test.get("seconds", "0"))
+            hits = int(test.get("hitcount", "1"))
             lines = ["flags dynamic,timeout", *([f"timeout {seconds}s"] if seconds else [])]
             return self._declare_set(f"recent_{name}_{hits}_in_{seconds}s{suffix}", *lines)
 
@@ -436,7 +442,8 @@ class ExtensionTranslator:
                 else f"{key} @{result_set(match)}{again}"
             )
         for yes, test in asked.items():
-            counted, free = "", int(test.get("hitcount", "1")) - 1
+            counted = ""
+            free = int(test.get("hitcount", "1")) - 1
             if free > 0:
                 a_day = max(1, free * 86_400 // int(test.get("seconds", "86400")))
                 limit = f"limit rate over {a_day}/day burst {free} packets"
@@ -448,7 +455,8 @@ class ExtensionTranslator:
 
     def _translate_target(self, target: IptablesExtension) -> str:
         """Translate an iptables target to an nft statement or verdict."""
-        name, get = target.name, target.get
+        name = target.name
+        get = target.get
         if name in _BARE or " " in name:
             return _BARE.get(name, name)
         if name in _SETTING:
@@ -496,7 +504,8 @@ class ExtensionTranslator:
                 flags = "".join(
                     f" {flag}" for flag in ("timestamp", "sack-perm") if flag in target
                 )
-                mss, scale = int(get("mss", "536")), int(get("wscale", "0"))
+                mss = int(get("mss", "536"))
+                scale = int(get("wscale", "0"))
                 return f"synproxy mss {mss} wscale {scale}{flags}"
         at = "" if get("on-ip") in ("0.0.0.0", "::") else get("on-ip")
         to = values.endpoint(f"{f'[{at}]' if ':' in at else at}:{get('on-port')}")

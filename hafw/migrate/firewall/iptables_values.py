@@ -101,7 +101,8 @@ def ports(text: str) -> str:
 
 def protocol(text: str) -> str:
     """Normalize a protocol to its name in `PROTOCOLS`, or else to its number. "0" means all."""
-    known, text = PROTOCOLS | {"all": 0, "ipv6-icmp": 58}, text.lower()
+    known = PROTOCOLS | {"all": 0, "ipv6-icmp": 58}
+    text = text.lower()
     try:
         number = int(text) if text.isdecimal() else known.get(text, -1)
         number = range(256)[getprotobyname(text) if number < 0 else number]

@@ -90,7 +90,8 @@ def map_devices(
     for name in (
         name for name in old if ":" in name and _is_single_interface(name) and name not in known
     ):
-        known[name], reasons[name] = [], "an alias: its rules never matched"
+        known[name] = []
+        reasons[name] = "an alias: its rules never matched"
     same = {
         name: {place for device, place in places.devices if device == name}
         or {name} & set(places.names)
@@ -104,7 +105,8 @@ def map_devices(
         sure = {n: [*to] for n, to in guesses.items() if n not in known and len(to) == 1}
         for name, to in sure.items():
             if to[0] not in taken and [*sure.values()].count(to) == 1:
-                known[name], reasons[name] = to, why
+                known[name] = to
+                reasons[name] = why
     single = [
         (name, p) for name, found in known.items() if _is_single_interface(name) for p in found
     ]
@@ -208,7 +210,8 @@ def map_addresses(
     own = {a: rule for table in tables for a, rule in _router_addresses(table)}
     masquerades = any(rule.verb == "masquerade" for t in tables for rule in t.rules())
     for address in (a for a in own if a not in known and a not in vips):
-        segment, family = places.segment_of(address), ip_address(address).version
+        segment = places.segment_of(address)
+        family = ip_address(address).version
         there = places.vips(family, segment or "")
         rivals = [a for a in own if (places.segment_of(a), ":" in a) == (segment, family == 6)]
         is_only = own[address].verb == "snat" and rivals == [address] and not masquerades

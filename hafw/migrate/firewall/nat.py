@@ -75,8 +75,10 @@ class NatExtractor:
         self.entries: dict[str, list[Keys]] = {}
         self.published: dict[tuple[str, int], list[PacketSet]] = {}
         """The packets that the port forwards accept implicitly, by hook and family."""
-        self._wording, self._places = wording, wording.places
-        self._is_valid, self._report = is_right, report
+        self._wording = wording
+        self._places = wording.places
+        self._is_valid = is_right
+        self._report = report
 
     def take(self, tables: list[ImportedTable]) -> None:
         """Move every NAT rule that policy.yaml can express from the tables to `entries`."""
@@ -152,7 +154,8 @@ class NatExtractor:
         """Return the target's segment if the original forwards its clients without hairpin
         SNAT.
         """
-        segment, family = self._places.segment_of(found.address), found.family
+        segment = self._places.segment_of(found.address)
+        family = found.family
         vips = [str(vip) for vip in self._places.vips(family, segment or "")]
         if segment is None or found.address in vips:
             return None
@@ -236,7 +239,8 @@ class NatExtractor:
 
     def _dnat_entries(self, found: _Translation, packets: PacketSet) -> Iterator[NatSectionEntry]:
         """Yield the `dnat` entries for the packets of a DNAT or redirect rule."""
-        family, on = found.family, self._wording.zones(packets.came, spelled=True)
+        family = found.family
+        on = self._wording.zones(packets.came, spelled=True)
         if not found.address:  # `redirect` targets the address of the input interface.
             for place in on:
                 vips = (

@@ -149,7 +149,8 @@ def _load_and_list(text: str, lines: list[RuleOrigin], report: ImportReport) -> 
 
 def _read_block(lines: Iterator[str]) -> list[str]:
     """Consume and return the lines up to the brace that closes the current block."""
-    found, depth = [], 1
+    found = []
+    depth = 1
     for line in lines:
         bare = re.sub(QUOTED, "", line)
         depth += bare.count("{") - bare.count("}")
@@ -161,10 +162,12 @@ def _read_block(lines: Iterator[str]) -> list[str]:
 
 def _parse_table(file: str, head: str, rest: Iterator[str]) -> ImportedTable | None:
     """Parse one table of an nft listing, or return None if it is dormant."""
-    table, body = ImportedTable(head.split()[1], head.split()[2]), _read_block(rest)
+    table = ImportedTable(head.split()[1], head.split()[2])
+    body = _read_block(rest)
     if "flags dormant" in body:
         return None
-    lines, table.written = iter(body), written_sets(body)
+    lines = iter(body)
+    table.written = written_sets(body)
     for line in lines:
         if not line.endswith("{"):
             continue
@@ -184,7 +187,9 @@ def _parse_chain(file: str, table: ImportedTable, name: str, body: list[str]) ->
     lines = iter(body)
     for line in lines:
         if base := re.match(r"type (\w+) hook (\w+) .*priority (-?\d+); policy (\w+)", line):
-            chain.type, chain.hook, chain.policy = base[1], base[2], base[4]
+            chain.type = base[1]
+            chain.hook = base[2]
+            chain.policy = base[4]
             chain.priority = int(base[3])
         elif not line.startswith("comment "):
             if line.endswith("{"):
@@ -205,8 +210,11 @@ def _expand_lookups(text: str, table: ImportedTable) -> list[str]:
     equivalent.
     """
     for found in _LOOK_UP.finditer(text):
-        keys, how, name = found[1].split(" . "), found[2] or "", found[3]
-        before, after = text[: found.start()], text[found.end() :]
+        keys = found[1].split(" . ")
+        how = found[2] or ""
+        name = found[3]
+        before = text[: found.start()]
+        after = text[found.end() :]
         listed = table.named[name[1:]].elements if name[0] == "@" else split_elements(name)
         if name[1:] in table.written or any(e[0] == "*" or " timeout " in e for e in listed):
             continue

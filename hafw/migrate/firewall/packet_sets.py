@@ -27,12 +27,16 @@ def intersect_spans(one: Spans, other: Spans) -> Spans:
     """Return the intersection of two sets of ranges."""
     if one is other:
         return one
-    found, here, there = [], 0, 0
+    found = []
+    here = 0
+    there = 0
     while here < len(one) and there < len(other):
-        first, last = max(one[here][0], other[there][0]), min(one[here][1], other[there][1])
+        first = max(one[here][0], other[there][0])
+        last = min(one[here][1], other[there][1])
         if first <= last:
             found.append((first, last))
-        here, there = here + (one[here][1] == last), there + (other[there][1] == last)
+        here = here + (one[here][1] == last)
+        there = there + (other[there][1] == last)
     return tuple(found)
 
 
@@ -115,7 +119,8 @@ class PacketSet(NamedTuple):
         """Return the packets that are not in `other`, as disjoint sets."""
         if not self.meets(other):
             return [self]
-        pieces, rest = [], self
+        pieces = []
+        rest = self
         for field, spans in zip(self._fields, other, strict=True):
             pieces.append(rest.cut(field, spans, negated=True))
             rest = rest.cut(field, spans)

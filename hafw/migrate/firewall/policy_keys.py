@@ -124,7 +124,8 @@ class PolicyKeyBuilder:
         self, places: ClusterInterfaces, tables: list[ImportedTable], families: tuple[int, ...]
     ) -> None:
         """`families` lists the IP versions whose packets reach the rules."""
-        self.places, self.families = places, families
+        self.places = places
+        self.families = families
         self.services: dict[str, Keys] = {}
         self.lists: dict[str, list[str] | Keys] = {}
         self.live_sets: dict[str, NamedObject] = {}
@@ -171,7 +172,8 @@ class PolicyKeyBuilder:
         """Return addresses as literals, or as a list's name if they are many or were a named
         set.
         """
-        texts, name = address_texts(spans, family), self._sets.get((family, spans))
+        texts = address_texts(spans, family)
+        name = self._sets.get((family, spans))
         if spans and (name or len(texts) > INLINE_MAX):
             return [self._declare_list((family, spans), name or "hosts", texts)]
         return texts
@@ -184,12 +186,14 @@ class PolicyKeyBuilder:
         but: list[str] = []
         is_all = True
         for family, some in packets.items():
-            every, spans = all_packets(self.places, family).source, getattr(some, end)
+            every = all_packets(self.places, family).source
+            spans = getattr(some, end)
             rest = subtract_spans(every, spans)
             if (family, spans) not in self._sets and sum(b - a + 1 for a, b in rest) < every[0][
                 1
             ] // 2:
-                spans, but = every, but + self._address_values(rest, family)
+                spans = every
+                but = but + self._address_values(rest, family)
             is_all &= spans == every
             only += self._address_values(spans, family)
         return {k: v for k, v in ((end, [] if is_all else only), (f"except_{end}", but)) if v}
@@ -256,7 +260,8 @@ class PolicyKeyBuilder:
         """Declare a service for the ports of one protocol unless it exists, and return its
         name.
         """
-        spans, key = service_spans([protocol], ports), _NAMES.get(protocol, f"protocol-{protocol}")
+        spans = service_spans([protocol], ports)
+        key = _NAMES.get(protocol, f"protocol-{protocol}")
         if spans not in self._service_names:
             values: list[Any] = ["any"] if ports == PORTS else port_texts(ports)
             if protocol in _TYPED and ports != PORTS:

@@ -55,7 +55,8 @@ class PolicyRuleBuilder:
         """The table with the chains that the rules jump to."""
         self.moved: dict[tuple[ImportedTable, str], str] = {}
         """The new names of the chains and sets that were copied from other tables into `table`."""
-        self._wording, self._report = wording, report
+        self._wording = wording
+        self._report = report
         self._chains: dict[tuple[ImportedRule, str], str] = {}
 
     def of(
@@ -161,8 +162,10 @@ class PolicyRuleBuilder:
         log = _log_keys(str(rest[-1])) if kinds[-1:] == ["log"] else None
         asked = rest[:-1] if log else rest
         if log and asked and not step.verdict and (rate := _RATE.fullmatch(str(asked[-1]))):
-            log["rate"], asked = rate[1], asked[:-1]
-        text, kinds = " ".join(map(str, asked)), [kind_of(part) for part in asked]
+            log["rate"] = rate[1]
+            asked = asked[:-1]
+        text = " ".join(map(str, asked))
+        kinds = [kind_of(part) for part in asked]
         if (
             step.verb == "jump"
             or {"log", "effect"} & set(kinds)
@@ -191,7 +194,8 @@ class PolicyRuleBuilder:
             isinstance(part, FieldMatch) and part.key.endswith("addr") and part.values[0][0] == "@"
         ):
             return False
-        name, end = part.values[0][1:], "source" if "saddr" in part.key else "destination"
+        name = part.values[0][1:]
+        end = "source" if "saddr" in part.key else "destination"
         key = f"except_{end}" if part.negated else end
         if (
             table.named[name].elements
@@ -200,7 +204,8 @@ class PolicyRuleBuilder:
         ):
             return False
         live = self._wording.live_list(name, 6 if "6" in part.key else 4)
-        keys[key], self._wording.live_sets[live] = [live], table.named[name]
+        keys[key] = [live]
+        self._wording.live_sets[live] = table.named[name]
         return True
 
     def _chain_for(self, step: FlatRule, table: ImportedTable) -> str:
@@ -307,7 +312,8 @@ def _pair_families(steps: dict[int, list[FlatRule]]) -> list[dict[int, FlatRule]
             *(step.rest, step.verdict, step.rule if is_own else step.rule.comment),
         )
 
-    four, six = steps.get(4, []), steps.get(6, [])
+    four = steps.get(4, [])
+    six = steps.get(6, [])
     matcher = SequenceMatcher(None, [*map(pairing_key, four)], [*map(pairing_key, six)])
     lines: list[dict[int, FlatRule]] = []
     for how, a, b, c, d in matcher.get_opcodes():

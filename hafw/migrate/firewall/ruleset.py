@@ -246,7 +246,8 @@ def parse_rule(text: str, origin: RuleOrigin, comment: str = "") -> ImportedRule
     """Parse the text of one nft rule into its matches, its other parts and its verdict."""
     parts: list[RulePart] = []
     other: list[str] = []
-    verdict, done = "", 0
+    verdict = ""
+    done = 0
     for word in _WORD.finditer(text):
         if word.start() < done:
             continue
@@ -256,7 +257,8 @@ def parse_rule(text: str, origin: RuleOrigin, comment: str = "") -> ImportedRule
                 break
             if known := _parse_known_part(text, word.start()):
                 parts += [*_unparsed_part(other), known[0]]
-                other, done = [], known[1]
+                other = []
+                done = known[1]
                 continue
         other.append(word[0])
     return ImportedRule(origin, (*parts, *_unparsed_part(other)), verdict, comment)
@@ -269,11 +271,13 @@ def _parse_known_part(text: str, at: int) -> tuple[RulePart, int] | None:
         if relation.startswith(("<", ">")):
             if not key.endswith("port") or value in ("0", "65535"):
                 return None
-            port, step = int(value), 0 if relation.endswith("=") else 1
+            port = int(value)
+            step = 0 if relation.endswith("=") else 1
             value = f"0-{port - step}" if relation[0] == "<" else f"{port + step}-65535"
         values = tuple(element.strip('"') for element in split_elements(value))
         if key.endswith("group"):
-            key, values = f"{key[:3]}name", tuple(GROUP + value for value in values)
+            key = f"{key[:3]}name"
+            values = tuple(GROUP + value for value in values)
         return FieldMatch(key, values, relation.startswith("!")), found.end()
     kinds: dict[PartKind, re.Pattern[str]] = {"log": _LOG, "limit": _LIMIT, "counter": _COUNTER}
     for kind, pattern in kinds.items():

@@ -85,7 +85,8 @@ class ShorewallDirectory:
 
         A missing file has no lines, unless it was included.
         """
-        file, begun = self.path / name, ""
+        file = self.path / name
+        begun = ""
         is_there = depth or file.exists() or file.is_symlink()
         text = read_text(file, fallback="latin-1") if is_there else ""
         for numbered in numbered_lines(str(file), text.rstrip()):
@@ -108,7 +109,8 @@ class ShorewallDirectory:
         """Yield a file's rows with variables substituted, each padded with "" to `columns`
         columns.
         """
-        section, skipping = "NEW", []
+        section = "NEW"
+        skipping = []
         for origin in self.lines(name):
             words = self._substitute(origin.text).split() or [""]
             directive = words[0].lower().lstrip("?")
@@ -186,7 +188,8 @@ class _ShorewallCompiler:
     """A compiler from a Shorewall configuration to iptables commands."""
 
     def __init__(self, folder: ShorewallDirectory, report: ImportReport) -> None:
-        self._folder, self._report = folder, report
+        self._folder = folder
+        self._report = report
         self._at = NO_ORIGIN
         self._lines: dict[str, list[tuple[RuleOrigin, str]]] = {"filter": [], "nat": []}
         self._zones: dict[str, list[str]] = {}
@@ -360,10 +363,8 @@ class _ShorewallCompiler:
             for row in self._macro(name):
                 self._add_rule(_merge_macro_row(row, columns, parameter, level), depth + 1)
         else:
-            (came, _, sources), (goes, _, hosts) = (
-                source.partition(":"),
-                destination.partition(":"),
-            )
+            (came, _, sources) = source.partition(":")
+            (goes, _, hosts) = destination.partition(":")
             original = asked and f"-m conntrack --ctorigdst {asked.replace('!', '! ')}"
             for parts in product(
                 self._interface_matches(came, goes),

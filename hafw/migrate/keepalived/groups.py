@@ -20,7 +20,8 @@ from hafw.migrate.keepalived.sources import LeftOutStatement
 from hafw.migrate.keepalived.vrrp import DEFAULT_PRIORITY, Address, VrrpAddress, VrrpInstance
 
 GROUPS_MAX = 15
-PREEMPT_S_MIN, PREEMPT_S_MAX = 1.0, 86400.0
+PREEMPT_S_MIN = 1.0
+PREEMPT_S_MAX = 86400.0
 VIPS_MAX = 256
 """The most VIPs of one group on one segment."""
 
@@ -254,7 +255,8 @@ class _VipAllocator:
                         here.append(vip.address)
         aside = self._link_locals.setdefault(bundle, [])
         for segment, vip in link_locals:
-            here, key = found[segment], (segment, vip.address)
+            here = found[segment]
+            key = (segment, vip.address)
             usable = 0 < len(here) < VIPS_MAX and vip.address not in VIRTUAL_LINK_LOCALS
             if vip.address in here:
                 continue
@@ -271,7 +273,8 @@ class _VipAllocator:
 
         `before` is the number of VIPs that the group already has on the segment.
         """
-        address, instead = vip.address, ""
+        address = vip.address
+        instead = ""
         if self._owners.get(address) is router:
             return False
         if address in self._owners:

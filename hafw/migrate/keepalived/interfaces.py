@@ -142,12 +142,11 @@ def report_unused_channels(members: list[OldClusterMember]) -> Iterator[LeftOutS
                 why = f"{link.device} has a VIP, and a link needs a dedicated interface"
                 instead = "nodes.NAME.links on another device; a VLAN will do"
             elif link.own is None:
-                why, instead = (
-                    "it gives no IPv4 address for the node",
-                    "nodes.NAME.links.NAME.address",
-                )
+                why = "it gives no IPv4 address for the node"
+                instead = "nodes.NAME.links.NAME.address"
             elif link in dedicated[LINKS_MAX:]:
-                why, instead = f"a node has at most {LINKS_MAX} links", ""
+                why = f"a node has at most {LINKS_MAX} links"
+                instead = ""
             else:
                 continue
             yield LeftOutStatement(link.file, link.line, "conntrackd's channel", why, instead)

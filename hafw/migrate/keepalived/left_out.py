@@ -175,7 +175,8 @@ def explain_keepalived_statement(
     statement: Statement, *, is_global: bool = False
 ) -> LeftOutStatement:
     """Return the report entry for a keepalived statement that has no key in cluster.yaml."""
-    keyword, rest = statement.keyword, " ".join(statement.words[1:])
+    keyword = statement.keyword
+    rest = " ".join(statement.words[1:])
     found = _KEEPALIVED.get(keyword) or next(
         (words for start, words in _KEEPALIVED_PREFIXES if keyword.startswith(start)), None
     )
@@ -200,12 +201,13 @@ def explain_tracked_device(line: Statement, *, is_watched: bool) -> LeftOutState
         why = f"{device} is not a segment of the group, so the group does not move when it fails"
         instead = f"`checks` with `interface: {{device: {device}}}`"
     elif "weight" in line.words:
-        why, instead = (
-            f"its weight is not converted: {device} is a segment, and its failure moves the group",
-            "",
+        why = (
+            f"its weight is not converted: {device} is a segment, and its failure moves the group"
         )
+        instead = ""
     else:
-        why, instead = "hafw monitors the interfaces of a group's segments automatically", ""
+        why = "hafw monitors the interfaces of a group's segments automatically"
+        instead = ""
     return LeftOutStatement(line.file, line.line, "track_interface", why, instead)
 
 

@@ -96,7 +96,8 @@ def segment_name(instances: Iterable[str], device: str) -> str:
 
 def unique_name(name: str, used: Collection[str], length_max: int) -> str:
     """Return the name, with a number appended if it is already in `used`."""
-    candidate, number = name, 2
+    candidate = name
+    number = 2
     while candidate in used:
         end = f"x{number}" if name[-1].isdigit() else str(number)
         candidate = name[: length_max - len(end)] + end

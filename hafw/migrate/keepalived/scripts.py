@@ -61,7 +61,9 @@ class ScriptConverter:
         segment_of: Mapping[tuple[str, str], str],
         left_out: list[LeftOutStatement],
     ) -> None:
-        self._files, self._segment_of, self._left_out = files, segment_of, left_out
+        self._files = files
+        self._segment_of = segment_of
+        self._left_out = left_out
 
     def checks(self, groups: Collection[PlannedGroup]) -> dict[str, Keys]:
         """Return the checks for what the groups' instances track, by name."""
@@ -151,7 +153,8 @@ class ScriptConverter:
             return None
         counts = [round(number(at.value, 1)) or 1 for at in (fall, rise)]
         if file.is_reversed(line):
-            run, counts = f"! {run}", counts[::-1]
+            run = f"! {run}"
+            counts.reverse()
         interval_s = number(interval.value, 1) or 1
         return {
             "command": {"run": run, "user": self._user(file, script, user.words[1:])},

@@ -35,10 +35,13 @@ class DropLog(Reconciler):
     def __init__(self, file: Path, held: Callable[[], list[int]], report: Report) -> None:
         """`held` returns the groups that this node holds. `report` informs the other holders."""
         super().__init__()
-        self._file, self._held, self._report = file, held, report
+        self._file = file
+        self._held = held
+        self._report = report
         self._server: asyncio.Server | None = None
         self._searched: set[Tuple] = set()
-        self._looking_up, self._searching = asyncio.Lock(), asyncio.Lock()
+        self._looking_up = asyncio.Lock()
+        self._searching = asyncio.Lock()
         self.ended = 0
         self.error = ""
 
@@ -56,7 +59,8 @@ class DropLog(Reconciler):
         """Stop listening, and remove the socket's file."""
         if self._server is not None:
             self._server.close()
-        self._server, self.error = None, ""
+        self._server = None
+        self.error = ""
         self._file.unlink(missing_ok=True)
 
     async def reconcile(self) -> NextPass:
@@ -78,7 +82,8 @@ class DropLog(Reconciler):
     async def _search(self) -> None:
         """Search the table for the reported flows that have both addresses translated."""
         async with self._searching:
-            packets, self._searched = self._searched, set()
+            packets = self._searched
+            self._searched = set()
             if not packets:
                 return
             try:
@@ -107,7 +112,8 @@ class DropLog(Reconciler):
         except HafwError as error:
             self.error = str(error)
             return
-        self.ended, self.error = self.ended + ended, ""
+        self.ended = self.ended + ended
+        self.error = ""
         if held and missing and len(self._searched) < SEARCHED_MAX:
             self._searched |= missing
             self.wake()

@@ -106,7 +106,8 @@ def _flows_of(packets: Collection[Tuple], entries: Iterable[FlowEntry]) -> dict[
     """Return each packet's inspected flow. Packets have the hosts' real addresses."""
     found: dict[Tuple, FlowEntry] = {}
     for entry in entries:
-        client, server = entry.key.orig, entry.reply
+        client = entry.key.orig
+        server = entry.reply
         if client.proto == IPPROTO_TCP and is_inspected(entry.mark):
             ends = client.src, server.src, client.sport, server.sport
             sent = Tuple(client.family, IPPROTO_TCP, *ends)

@@ -67,8 +67,10 @@ class InspectionMonitor(Reconciler):
         self, config: ClusterConfig, paths: NodePaths, faults: FaultSource, channel: PolicyChannel
     ) -> None:
         super().__init__()
-        self._groups, self._faults = [at.index for at in config.groups.values()], faults
-        self._paths, self._watch = paths, QueueWatch()
+        self._groups = [at.index for at in config.groups.values()]
+        self._faults = faults
+        self._paths = paths
+        self._watch = QueueWatch()
         self._sharing = EngineSharing(config, paths, channel)
         self._drop_log = DropLog(paths.inspection_socket, self._held_groups, self._sharing.report)
         channel.serve(TOPIC, self._on_report)
@@ -77,7 +79,8 @@ class InspectionMonitor(Reconciler):
         self._failure: Condition | None = None
         self._error = ""
         self._last_dropped: int | None = None
-        self._dropped, self._overloaded_until = 0, 0.0
+        self._dropped = 0
+        self._overloaded_until = 0.0
 
     async def run(self) -> None:
         """Watch the queues and read the engine's log, until cancelled."""
@@ -132,7 +135,8 @@ class InspectionMonitor(Reconciler):
             await self._judge_engine()
             await self._drop_log.listen()
         except (KernelError, OSError) as error:
-            self._error, self._is_outdated = str(error), True
+            self._error = str(error)
+            self._is_outdated = True
             return ON_TICK
         self._error = ""
         return NextPass(rest_s=POLL_S, poll_s=0)
@@ -149,7 +153,8 @@ class InspectionMonitor(Reconciler):
 
     async def _judge_engine(self) -> None:
         """Sample the queues, and report a dead or stalled engine as a fault. Raises OSError."""
-        samples, now = read_queues(), time.monotonic()
+        samples = read_queues()
+        now = time.monotonic()
         dropped = sum(samples[number].dropped for number in self._queues.keys() & samples.keys())
         if self._last_dropped is not None and dropped > self._last_dropped:
             self._dropped += dropped - self._last_dropped

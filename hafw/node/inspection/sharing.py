@@ -23,7 +23,8 @@ REPORT_S = 2.0
 TRUSTED_S = 5.0
 """How long an engine keeps its flows without hafwd, which reads its log. A restart is shorter."""
 BACKLOG_SAMPLES = 4
-REST_S, CHECK_S = 0.1, 5.0
+REST_S = 0.1
+CHECK_S = 5.0
 
 
 class EngineSharing(Reconciler):
@@ -31,7 +32,9 @@ class EngineSharing(Reconciler):
 
     def __init__(self, config: ClusterConfig, paths: NodePaths, channel: PolicyChannel) -> None:
         super().__init__()
-        self._config, self._name, self._channel = config, paths.node, channel
+        self._config = config
+        self._name = paths.node
+        self._channel = channel
         self._path = InspectionPath(config, paths)
         self._page: InspectionPage | None = None
         self._inspects: bool | None = None
@@ -56,7 +59,8 @@ class EngineSharing(Reconciler):
                 page = await asyncio.to_thread(self._path.reconcile, inspects=self._inspects)
                 self.error = ""
             except (HafwError, OSError) as error:
-                page, self.error = None, str(error)
+                page = None
+                self.error = str(error)
             if page is None and self._page is not None:
                 self._page.engine_until_ns = 0
             self._page = page

@@ -151,7 +151,8 @@ class LocalClient:
     """
 
     def __init__(self, paths: NodePaths, *, keeps: bool = False) -> None:
-        self._paths, self._keeps = paths, keeps
+        self._paths = paths
+        self._keeps = keeps
         self._kept: _RequestSocket | None = None
 
     def close(self) -> None:
@@ -360,10 +361,12 @@ class LocalClient:
         self, question: _Question[Answer], timeout_s: float
     ) -> Answer | Unavailable:
         """Send a request and await its answer, reusing the kept socket if there is one."""
-        deadline, answer = time.monotonic() + timeout_s, None
+        deadline = time.monotonic() + timeout_s
+        answer = None
         if not os.access(question.address, os.F_OK):
             return question.down()
-        asking, self._kept = self._kept, None
+        asking = self._kept
+        self._kept = None
         if asking and not os.access(asking.path, os.F_OK):
             asking.close()
             asking = None
@@ -388,7 +391,8 @@ async def wait_readable(asking: socket.socket, timeout_s: float) -> None:
     """Wait until a socket is readable or the timeout has passed."""
     import asyncio  # Imported late: blocking callers do not need it.
 
-    loop, woken = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    woken = asyncio.Event()
     loop.add_reader(asking.fileno(), woken.set)
     timer = loop.call_later(timeout_s, woken.set)
     try:

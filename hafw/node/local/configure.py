@@ -59,7 +59,9 @@ class _Client(LocalClient):
 
     def configure(self, config: ClusterConfig, deadline: float) -> Configured:
         """Return the result of `configure_leased`. Raises StateError if /run is unwritable."""
-        digest, is_written, dropped = cluster_digest(config), False, None
+        digest = cluster_digest(config)
+        is_written = False
+        dropped = None
         reason = "hafw-leased did not take the configuration in time"
         while time.monotonic() < deadline:
             # The first request only asks, so that a full /run does no harm if nothing changes.
@@ -68,7 +70,9 @@ class _Client(LocalClient):
                 if reply.state == "down":
                     return Configured("down", reply.reason)
                 # An older release drops the request, and counts it as malformed.
-                before, dropped, reason = dropped, self._dropped(), reply.reason
+                before = dropped
+                dropped = self._dropped()
+                reason = reply.reason
                 if before is not None and dropped is not None and dropped > before:
                     return Configured("older", "hafw-leased is of an earlier release")
             elif reply.running == digest:
@@ -85,7 +89,8 @@ class _Client(LocalClient):
 
     def _request(self, digest: str) -> ConfigureReply | Unavailable:
         """Send one `ConfigureRequest`, and return the reply."""
-        request, to = encode(ConfigureRequest(digest)), self._paths.leased_socket
+        request = encode(ConfigureRequest(digest))
+        to = self._paths.leased_socket
         question = _Question("hafw-leased", to, request, decode_leased, ConfigureReply)
         return self._ask(question, ASK_S)
 

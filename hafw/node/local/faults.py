@@ -55,7 +55,8 @@ class FaultReporter(Reconciler):
         is_released: Callable[[], bool] = lambda: True,
     ) -> None:
         super().__init__()
-        self._client, self._is_released = client, is_released
+        self._client = client
+        self._is_released = is_released
         self._groups = {at.index for at in config.groups.values() if node_name in at.order}
         self._by_source: dict[str, list[Fault]] = {}
 

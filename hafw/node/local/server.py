@@ -39,7 +39,8 @@ class ApiServer(Component):
     runs_while_stopping = True
 
     def __init__(self, paths: NodePaths, handler: Handler) -> None:
-        self._handler, self._file = handler, paths.hafwd_socket
+        self._handler = handler
+        self._file = paths.hafwd_socket
         self._context = zmq.asyncio.Context()
         self._socket = self._context.socket(zmq.ROUTER)
         self._socket.setsockopt(zmq.LINGER, 0)

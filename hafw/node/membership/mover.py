@@ -130,7 +130,8 @@ class MovePlanner:
         self.stuck = {name: why for name, why in self.stuck.items() if name in held}
         if own is not None and (own.state, own.votes) != self._state:  # A new reason to move.
             self._state = (own.state, own.votes)
-            self._pause, self._given_at = {}, {}
+            self._pause = {}
+            self._given_at = {}
             self._evacuating = set(held)
         self._evacuating &= set(held)
         moves = []

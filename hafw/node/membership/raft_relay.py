@@ -162,7 +162,10 @@ class RaftRelay(Component):
         raft: RaftClient,
         log: structlog.stdlib.BoundLogger,
     ) -> None:
-        self._config, self._node, self._client, self._raft = config, node, client, raft
+        self._config = config
+        self._node = node
+        self._client = client
+        self._raft = raft
         self._log = log
         self._file = NodePaths(node).standing
         self._written: Placement | None = None
@@ -233,7 +236,8 @@ class RaftRelay(Component):
         except HafwError as error:
             self._file_error = str(error)
         else:
-            self._written, self._file_error = standing, ""
+            self._written = standing
+            self._file_error = ""
 
     async def _move(self, move: PlannedMove, state: State) -> None:
         """Ask hafw-leased to hand a group over, and record the result."""

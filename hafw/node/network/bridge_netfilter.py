@@ -79,7 +79,9 @@ class BridgeNetfilter(Reconciler):
     ) -> None:
         super().__init__()
         self._devices = {port.device for port in node.segments.values()}
-        self._run, self._repairs, self._log = run, repairs, log
+        self._run = run
+        self._repairs = repairs
+        self._log = log
         self._replaced = frozenset(at for at in SYSCTLS if _record(run, at).exists())
         """The IP versions whose sysctl hafwd has switched off."""
         self._segment_bridges: list[str] | None = None
@@ -118,7 +120,8 @@ class BridgeNetfilter(Reconciler):
 
     def _update(self, on: frozenset[int]) -> None:
         """Set the options first and the sysctls last, so the other bridges stay filtered."""
-        bridges, tagged = read_bridges(), _filters_tagged_frames()
+        bridges = read_bridges()
+        tagged = _filters_tagged_frames()
         own = [at for at in bridges if self._devices & {at.name, *(at.vlans if tagged else ())}]
         self._segment_bridges = [bridge.name for bridge in own]
         if not own:

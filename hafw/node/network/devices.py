@@ -74,8 +74,10 @@ class DeviceSetup:
         cluster: ClusterConfig | None = None,
         check_for: Callable[[ClusterConfig], Faults] | None = None,
     ) -> None:
-        self._check, self._check_for = check, check_for
-        self._lock, self._is_held = asyncio.Lock(), False
+        self._check = check
+        self._check_for = check_for
+        self._lock = asyncio.Lock()
+        self._is_held = False
         self._is_changing = False
         """True until the devices have been set up for the configuration of `set_up_for`."""
         self._command = command
@@ -104,7 +106,8 @@ class DeviceSetup:
         assert self._check_for is not None
         async with self._lock:
             self._cluster, self._check = cluster, partial(self._check_for, cluster)
-            self._is_held, self._is_changing = False, True
+            self._is_held = False
+            self._is_changing = True
             await self._check_and_repair()
             return not self._failed_in_row
 
@@ -137,7 +140,8 @@ class DeviceSetup:
             self.error = result.error
             if result.stdout == PARTLY_PREPARED.encode():
                 # hafw-leased reports the segments that failed, and the others need a gateway.
-                self.prepared, self._failed_in_row = True, 0
+                self.prepared = True
+                self._failed_in_row = 0
             elif self._failed_in_row >= FAILURES_MAX:
                 self.prepared = False
             return ""
@@ -152,7 +156,9 @@ class DeviceSetup:
 
     def _mark_prepared(self) -> None:
         """Record that the devices are ready, and clear the error."""
-        self.prepared, self._failed_in_row, self.error = True, 0, ""
+        self.prepared = True
+        self._failed_in_row = 0
+        self.error = ""
         self._is_changing = False
 
     async def _find_problems(self) -> tuple[list[str], list[Condition]]:
@@ -182,7 +188,10 @@ class DeviceReconciler(Reconciler):
         unsafe_gate: bool,
     ) -> None:
         super().__init__()
-        self._setup, self._watch, self._repairs, self._publish = setup, watch, repairs, publish
+        self._setup = setup
+        self._watch = watch
+        self._repairs = repairs
+        self._publish = publish
         self._unsafe_gate = unsafe_gate
         self._has_drifted: Callable[[], bool] = lambda: True
         self._check_at = 0.0
@@ -194,7 +203,8 @@ class DeviceReconciler(Reconciler):
 
     async def reconcile(self) -> NextPass:
         """Check and repair the devices after an event, a drift or an error, and once a minute."""
-        begun, setup = time.monotonic(), self._setup
+        begun = time.monotonic()
+        setup = self._setup
         if not (self.woken or setup.error or begun >= self._check_at or self._has_drifted()):
             return ON_TICK
         self._check_at = begun + CHECK_S_MAX

@@ -34,7 +34,8 @@ class DriftDetector:
     """
 
     def __init__(self, config: ClusterConfig, node: str) -> None:
-        self._paths, self._polls = NodePaths(node), 0
+        self._paths = NodePaths(node)
+        self._polls = 0
         self._is_gateway = config.nodes[node].role == "gateway"
         # The kernel sends an event when a missing interface returns.
         ports = config.nodes[node].segments.values()

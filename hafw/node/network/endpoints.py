@@ -128,7 +128,8 @@ class EndpointTable:
 
     def fall_silent(self) -> None:
         """Stop putting peers into reports, because this node is not ACTIVE."""
-        self._queue, self._reporting = {}, []
+        self._queue = {}
+        self._reporting = []
 
     def heard(self, peers: Iterable[PeerEndpoint]) -> None:
         """Store the peers from a report of the ACTIVE node."""

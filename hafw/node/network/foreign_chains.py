@@ -51,7 +51,8 @@ RESTS = 5
 
 def find_dead_ends(config: ClusterConfig, node: str) -> Sequence[BlockingChain]:
     """Return the foreign chains that drop all new flows, or heartbeats. Raises KernelError."""
-    ours, own = (*OWN_TABLES, ANCHOR_TABLE), config.nodes[node]
+    ours = (*OWN_TABLES, ANCHOR_TABLE)
+    own = config.nodes[node]
     receiving = [port.device for port in own.segments.values()]
     hairpins = [
         device for device in receiving if receiving.count(device) > 1 or len(receiving) == 1
@@ -114,8 +115,11 @@ class ForeignChainMonitor(Reconciler):
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         super().__init__()
-        self._config, self._node_name, self._client = config, node_name, client
-        self._find, self._log = find, log
+        self._config = config
+        self._node_name = node_name
+        self._client = client
+        self._find = find
+        self._log = log
         self._blocked: dict[int, Condition] = {}
         self._dropped: list[Fault] = []
         self._withheld: dict[int, Condition] | None = None
@@ -154,7 +158,8 @@ class ForeignChainMonitor(Reconciler):
 
     async def reconcile(self) -> NextPass:
         """Read the foreign chains if that is due, and tell hafw-leased the blocked groups."""
-        begun, rest_s = time.monotonic(), 0.0
+        begun = time.monotonic()
+        rest_s = 0.0
         if self.woken or begun >= self._check_at:
             await self._read_chains()
             rest_s = max(REST_S, RESTS * (time.monotonic() - begun))

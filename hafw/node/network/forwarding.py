@@ -54,7 +54,9 @@ class ForwardingSwitch(Component):
                 self._log.error("forwarding_refused", on=on, error=str(error))
             self.error = str(error)
             return
-        was, self.on, self.error = self.on, on, ""
+        was = self.on
+        self.on = on
+        self.error = ""
         if was is not on:
             self._log.info("forwarding_set", on=on)
         elif changed:

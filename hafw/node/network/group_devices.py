@@ -86,7 +86,8 @@ class GroupDevices(Reconciler):
         """The interface name and the group index of each `active_only` device."""
         self._role_faults: dict[tuple[str, bool], tuple[str, float]] = {}
         """How an `active_only` device is wrong and since when, by its name and the node's role."""
-        self._paths, self._log = paths, log
+        self._paths = paths
+        self._log = log
         self.error = ""
         """Why the last check failed; empty if it succeeded."""
         self._missing: dict[str, str] = {}
@@ -124,7 +125,8 @@ class GroupDevices(Reconciler):
 
     def _find_role_faults(self) -> dict[tuple[str, bool], tuple[str, float]]:
         """Compare the `active_only` devices with the roles that the gate shows."""
-        devices, faults = {device.name: device for device in read_devices()}, {}
+        devices = {device.name: device for device in read_devices()}
+        faults = {}
         with closing(GateReader.open(self._paths)) as gate:
             for name, (interface, index) in self._following.items():
                 active = bool(gate.left_s(index))

@@ -35,7 +35,8 @@ class InsideRouteMonitor(Reconciler):
 
     def __init__(self, config: ClusterConfig, node: str, source: FaultSource) -> None:
         super().__init__()
-        self._source, self._ports = source, config.nodes[node].segments
+        self._source = source
+        self._ports = config.nodes[node].segments
         self._groups = list(config.groups.values())
         # A BACKUP rightly lacks the routes that come with a group.
         by_role = [route.to for group in self._groups for route in group.routes]
@@ -59,7 +60,8 @@ class InsideRouteMonitor(Reconciler):
 
     async def _is_routed(self, segment: str, family: int) -> bool:
         """Return True if the segment has a route, or is dead anyway. Raises OSError."""
-        key, device = (segment, family), self._ports[segment].device
+        key = (segment, family)
+        device = self._ports[segment].device
         ifindex = index_of(device)
         if not ifindex or not has_carrier(device) or _leaves_by(ifindex, self._reached[key]):
             return True

@@ -41,7 +41,8 @@ class InspectionPath:
     """The interface, the programs and the set of one gateway."""
 
     def __init__(self, config: ClusterConfig, paths: NodePaths) -> None:
-        self._config, self._paths = config, paths
+        self._config = config
+        self._paths = paths
         self._programs: dict[str, int] = {}
         self._map_ids: list[int] = []
 
@@ -74,7 +75,8 @@ class InspectionPath:
         index = ensure_device()
         self._load_programs()
         page = bpf_inspection.open_page(self._paths)
-        page.node, page.queue_ifindex = node.id, index
+        page.node = node.id
+        page.queue_ifindex = index
         page.tag[:] = hashlib.sha256(f"{self._config.name} inspection".encode()).digest()[:3]
         self._attach("accepted", DEVICE, bpf.TCX_EGRESS)
         for link in node.links.values():

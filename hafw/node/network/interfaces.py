@@ -57,7 +57,8 @@ def interface_conditions(node: NodeConfig, devices: list[DeviceState]) -> list[C
     down = {device.name for device in devices if not device.up}
     wanted = [(name, "", port.device, port.addresses) for name, port in node.segments.items()]
     wanted += [("", name, link.device, [link.address]) for name, link in node.links.items()]
-    unusable, are_down = [], []
+    unusable = []
+    are_down = []
     for segment, link, interface, addresses in wanted:
         place = {"segment": segment, "link": link, "interface": interface}
         if interface not in held:

@@ -68,7 +68,10 @@ class PacketRelay(Reconciler):
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         super().__init__()
-        self._config, self._paths, self._faults, self._log = config, paths, faults, log
+        self._config = config
+        self._paths = paths
+        self._faults = faults
+        self._log = log
         self._node_config = node = config.nodes[paths.node]
         self._devices = {
             node.segments[at].device for at in node.segments.keys() & config.routed.segments
@@ -81,7 +84,9 @@ class PacketRelay(Reconciler):
         self._links: dict[str, str] = {}
         self._too_small: dict[str, int] = {}
         """The MTU that each link in use would need, if it has less."""
-        self._flow_secret, self._key_error, self._error = b"", "", ""
+        self._flow_secret = b""
+        self._key_error = ""
+        self._error = ""
 
     def on_event(self, event: NodeEvent) -> None:
         """Wake the loop if an interface has changed, or a peer is heard on other links."""
@@ -138,7 +143,8 @@ class PacketRelay(Reconciler):
 
     def _set_up(self) -> None:
         """Choose the links, and bring the kernel to the wanted state."""
-        node, largest = self._node_config, max(map(mtu_of, self._devices))
+        node = self._node_config
+        largest = max(map(mtu_of, self._devices))
         needed = {n: largest + OVERHEAD_BYTES[at.address.version] for n, at in node.links.items()}
         usable = {
             name: mtu_of(link.device) >= needed[name]
@@ -162,8 +168,6 @@ class PacketRelay(Reconciler):
                 self._flow_secret = read_keyring(self._paths.sync_key).flow_secret
                 self._key_error = ""
             except HafwError as error:
-                self._flow_secret, self._key_error = (
-                    self._flow_secret or os.urandom(32),
-                    str(error),
-                )
+                self._flow_secret = self._flow_secret or os.urandom(32)
+                self._key_error = str(error)
         return self._flow_secret

@@ -24,7 +24,8 @@ class RelayPath:
     """The relay's interface, the programs and the tunnels of one gateway."""
 
     def __init__(self, config: ClusterConfig, paths: NodePaths) -> None:
-        self._config, self._paths = config, paths
+        self._config = config
+        self._paths = paths
         self._attached: dict[steering.Attachment, tuple[int, steering.SteerProgram]] = {}
         """The id and the content of each program that this process has attached."""
         self._map_ids = 0, 0
@@ -40,7 +41,8 @@ class RelayPath:
 
     def set_up(self, links: Mapping[str, str], flow_secret: bytes) -> None:
         """Create or repair everything. `links` has the link to use for each other gateway."""
-        config, name = self._config, self._paths.node
+        config = self._config
+        name = self._paths.node
         try:
             _ensure_device(config.routed.relay_port)
             self.relay_error = ""
@@ -67,7 +69,8 @@ class RelayPath:
                     number = steering.attach_program(place, program, gate, tunnels.fd)
                 attached[place] = number, program
         steering.detach_programs(devices, wanted)
-        self._attached, self._map_ids = attached, map_ids
+        self._attached = attached
+        self._map_ids = map_ids
 
 
 def _ensure_device(port: int) -> None:

@@ -47,7 +47,9 @@ class LeaseLoopScheduling(Component):
     """The component that keeps hafw-leased real-time and bound to its CPU."""
 
     def __init__(self, cpu: int, repairs: RepairLog, log: structlog.stdlib.BoundLogger) -> None:
-        self._cpu, self._repairs, self._log = cpu, repairs, log
+        self._cpu = cpu
+        self._repairs = repairs
+        self._log = log
 
     def on_event(self, event: NodeEvent) -> None:
         """Check hafw-leased's scheduling whenever it has answered a poll, and restore it."""

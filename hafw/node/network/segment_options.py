@@ -46,7 +46,8 @@ class SegmentOptions(Reconciler):
         super().__init__()
         self._proxies = wanted_proxies(config, paths.node)
         self._source_macs = wanted_source_macs(config, paths.node)
-        self._paths, self._log = paths, log
+        self._paths = paths
+        self._log = log
         self._error = ""
         self._done = False
 
@@ -78,7 +79,9 @@ class SegmentOptions(Reconciler):
 
         Raises KernelError if the kernel's state cannot be read.
         """
-        devices, repaired, errors = read_devices(), [], []
+        devices = read_devices()
+        repaired = []
+        errors = []
         for fault, carry_out in (
             *proxy_repairs(self._proxies, devices),
             *source_mac_repairs(self._paths, self._source_macs, devices),

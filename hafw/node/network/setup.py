@@ -276,8 +276,11 @@ class _SegmentSetup:
         *,
         always_pass: bool,
     ) -> None:
-        self._node_config, self._wanted = node, wanted
-        self._links, self._paths, self._always_pass = links, paths, always_pass
+        self._node_config = node
+        self._wanted = wanted
+        self._links = links
+        self._paths = paths
+        self._always_pass = always_pass
         self._parents = {device.name: device.parent for device in wanted}
         self.refused: dict[str, KernelError] = {}
         """The kernel's first refusal for each segment's interface."""

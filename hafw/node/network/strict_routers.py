@@ -34,7 +34,9 @@ from hafw.node.runtime.component import (
 
 ANSWER_S = 0.5
 AGAIN_S = 5.0
-_ARP, _REQUEST, _REPLY = 0x0806, 1, 2
+_ARP = 0x0806
+_REQUEST = 1
+_REPLY = 2
 _BROADCAST = b"\xff" * 6
 
 

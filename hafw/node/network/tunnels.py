@@ -64,7 +64,8 @@ class TunnelTakeover(Reconciler):
         self._without_wg: list[str] = []
         """The WireGuard devices that cannot be taken over because `wg` is not installed."""
         self._peers_read_at = 0.0
-        self._paths, self._log = paths, log
+        self._paths = paths
+        self._log = log
         self._devices = [
             (name, device.on(node_name), config.groups[device.group].index)
             for name, device in config.devices.items()
@@ -81,7 +82,8 @@ class TunnelTakeover(Reconciler):
             self._without_wg = await asyncio.to_thread(self._wireguard_devices)
             return NextPass(poll_s=MISSING_S)
         active = self._active_groups()
-        taken, self._active = taken_over(self._active, active), active
+        taken = taken_over(self._active, active)
+        self._active = active
         if not active:
             self.memory.fall_silent()
         elif taken or time.monotonic() - self._peers_read_at >= PEERS_S:

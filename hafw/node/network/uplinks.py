@@ -62,7 +62,8 @@ from hafw.node.runtime.component import (
 from hafw.node.runtime.repair_log import RepairLog
 from hafw.policy.compiler.names import CHECKED_UPLINK_SET, POLICY_TABLE
 
-PRIORITY, TABLES_FROM = 32000, 74100
+PRIORITY = 32000
+TABLES_FROM = 74100
 POLL_S = 1.0
 REST_S = 0.05
 """The shortest pause between two passes, however often devices change."""
@@ -82,7 +83,8 @@ class LoadedUplink(NamedTuple):
 
     def rules(self, *, down: bool) -> Iterator[UplinkRule]:
         """Yield the uplink's ip rules, without the one for new flows if the uplink is `down`."""
-        mark, table = uplink_mark(self.id), TABLES_FROM + self.id
+        mark = uplink_mark(self.id)
+        table = TABLES_FROM + self.id
         yield UplinkRule(PRIORITY, self.family, mark, UPLINK_BITS, MAIN_TABLE, but_default=True)
         yield UplinkRule(PRIORITY + 1, self.family, mark, UPLINK_BITS, table)
         if not down:
@@ -156,7 +158,8 @@ def update_uplink_routes(
     Uplinks whose device or id is in `down` take no new flows. Raises KernelError, but a refused
     route is only reported in the result.
     """
-    changed, refusals = False, []
+    changed = False
+    refusals = []
     for way in ways:
         try:
             changed |= _update_route(way)
@@ -213,7 +216,9 @@ class UplinkRouting(Reconciler):
         super().__init__()
         self._failing = failing
         self._segments = {port.device: name for name, port in node.segments.items()}
-        self._leased, self._repair_log, self._log = leased, mended, log
+        self._leased = leased
+        self._repair_log = mended
+        self._log = log
         self._uplinks: dict[LoadedUplink, str] | None = None
         """Each uplink with the reason why it is down, or ""; None until a policy was seen."""
         self._failures: list[Condition] = []
@@ -240,7 +245,8 @@ class UplinkRouting(Reconciler):
             notes = {_note(way, why) for way, why in (self._uplinks or {}).items()}
             self._notes = sorted(notes, key=str)
             if self._uplinks or before[0] or self._failures:
-                now, problems = sentences(self._notes), sentences(self._failures)
+                now = sentences(self._notes)
+                problems = sentences(self._failures)
                 self._log.warning("uplinks_changed", now=now, problems=problems)
         elif changed and not self.woken:
             times = self._repair_log.add("uplinks", _REPAIRED, now=time.monotonic())
@@ -264,7 +270,8 @@ class UplinkRouting(Reconciler):
         """Return why the uplink on a device takes no new flows, or "" if it is up."""
         if not has_carrier(device):
             return "no carrier"
-        leased, segment = self._leased(), self._segments.get(device, "")
+        leased = self._leased()
+        segment = self._segments.get(device, "")
         return upstream_fails(segment) if leased and upstream_check_fails(leased, segment) else ""
 
 

@@ -28,7 +28,8 @@ class FallbackUpstreamChecks(Reconciler):
         self, plans: list[UpstreamPlan], leased: Callable[[], LeasedStatus | None]
     ) -> None:
         super().__init__()
-        self._plans, self._leased = plans, leased
+        self._plans = plans
+        self._leased = leased
         self._sockets: UpstreamSockets | None = None
         self._failing: frozenset[tuple[int, str]] = frozenset()
 
@@ -59,7 +60,8 @@ class FallbackUpstreamChecks(Reconciler):
         """Close the ping sockets, and forget the results."""
         if self._sockets is not None:
             self._sockets.close()
-        self._sockets, self._failing = None, frozenset()
+        self._sockets = None
+        self._failing = frozenset()
 
     def _is_needed(self) -> bool:
         """Return True if one of hafw-leased's alarms may be a failing upstream check."""

@@ -39,7 +39,8 @@ class CannotDecideError(RefusedError):
 
     def __init__(self, silent: Sequence[str]) -> None:
         self.silent = silent
-        self.why, do = "Raft has no leader", "see hafwctl status"
+        self.why = "Raft has no leader"
+        do = "see hafwctl status"
         if silent:
             self.why = f"the hafwd of {' and '.join(silent)} does not answer on any link"
             do = (
@@ -189,7 +190,8 @@ class GenerationChange:
         A gateway that is down is left out. Raises NotTogetherError if one that may be forwarding
         does not answer, or if a decision is needed and Raft has no leader.
         """
-        gateway, machine = self.gateway, self.gateway.machine
+        gateway = self.gateway
+        machine = self.gateway.machine
         until = machine.now() + GATHER_S
         while True:
             # Raft first: what it agrees on from now on makes this change fail.
@@ -230,7 +232,8 @@ class GenerationChange:
 
     async def decide(self, history: tuple[Generation, ...]) -> Decision:
         """Offer a new history to the gateways and have Raft choose it; return the decision."""
-        gateway, machine = self.gateway, self.gateway.machine
+        gateway = self.gateway
+        machine = self.gateway.machine
         decision = Decision(self._step, self.id, history[-HISTORY_MAX:])
         await self._ask_all(OfferDecision(decision))
         if self._alone:
@@ -260,7 +263,8 @@ class GenerationChange:
         """Wait until the gateways have loaded a decision; with `may_undo`, undo it if one
         fails.
         """
-        gateway, machine = self.gateway, self.gateway.machine
+        gateway = self.gateway
+        machine = self.gateway.machine
         until = machine.now() + LOADED_S
         while True:
             on_trial = decision.on_trial and gateway.head.rank == decision.rank

@@ -38,7 +38,8 @@ GREETING = b"hafP1"
 MESSAGE_BYTES_MAX = 128 << 20
 CONNECTIONS_MAX = 64
 """At the limit, the oldest connection that has not authenticated makes room for a new one."""
-CONNECT_S, GREET_S = 0.4, 3.0
+CONNECT_S = 0.4
+GREET_S = 3.0
 SERVE_S = 300.0
 SEGMENT_BYTES = 536
 """The TCP segment size that every IPv4 path carries (RFC 9293, section 3.7.1). A switch with a
@@ -57,7 +58,9 @@ class PolicyChannel:
     """
 
     def __init__(self, config: ClusterConfig, paths: NodePaths, answer: Handler) -> None:
-        self._config, self._paths, self._answer = config, paths, answer
+        self._config = config
+        self._paths = paths
+        self._answer = answer
         self._links = config.nodes[paths.node].links
         self._topics: dict[bytes, Handler] = {}
         self._good_link: dict[str, str] = {}
@@ -100,7 +103,8 @@ class PolicyChannel:
         self.error = ""
         for name, link in self._links.items():
             if name not in self._servers and self.has_keys:
-                address, port = str(link.address.ip), self._config.raft.port
+                address = str(link.address.ip)
+                port = self._config.raft.port
                 try:
                     bound = _bound(address, port)
                     self._servers[name] = await asyncio.start_server(self._serve, sock=bound)

@@ -71,8 +71,11 @@ class ClusterFollower:
         restart: Callable[[], None],
         log: structlog.stdlib.BoundLogger,
     ) -> None:
-        self.file, self._paths, self._switch = file, paths, switch
-        self._restart, self._log = restart, log
+        self.file = file
+        self._paths = paths
+        self._switch = switch
+        self._restart = restart
+        self._log = log
         self._is_witness = config.nodes[paths.node].role == "witness"
         # A witness may have been given the gateways' file, but is sent a text without commands.
         strip = self._is_witness and has_commands(config)
@@ -302,6 +305,7 @@ class ClusterFollower:
     def _save(self, record: ClusterRecord) -> None:
         """Store a changed record. This blocks, so that no two changes can overlap."""
         if record != self.record or not self._is_recorded:
-            self.record, self._is_recorded = record, True
+            self.record = record
+            self._is_recorded = True
             with suppress(StateError):  # The store keeps it in memory until the disk has room.
                 self._store.write(CLUSTER, encode_with_checksum(record))

@@ -94,10 +94,12 @@ class GenerationFollower:
     """
 
     def __init__(self, machine: GatewayHost, ledger: PolicyLedger, *, booted: bool) -> None:
-        self.machine, self.ledger = machine, ledger
+        self.machine = machine
+        self.ledger = ledger
         self.error = ""
         """Why the head could not be loaded; empty if it could."""
-        self._retry_at, self._retry_s = 0.0, RETRY_S
+        self._retry_at = 0.0
+        self._retry_s = RETRY_S
         self._restart_for = ""
         if booted:
             if self.head.on_trial:  # The trial's remaining time is lost.
@@ -153,7 +155,9 @@ class GenerationFollower:
             if (head.step, head.id) == (self.head.step, self.head.id):
                 # An earlier release that undoes a trial has dropped the fields of cluster.yaml.
                 head = self.head.undo(head.last.undone, keep_flows=head.last.keeps_flows)
-            self.error, self._retry_at, self._retry_s = "", 0.0, RETRY_S
+            self.error = ""
+            self._retry_at = 0.0
+            self._retry_s = RETRY_S
             await self.note(
                 head=head,
                 offers=tuple(offer for offer in self.ledger.offers if offer.step > head.step),
@@ -201,7 +205,8 @@ class GenerationFollower:
             await self.machine.fetch(head.pack)
             await self.machine.load(head.pack)
         except RestartNeededError:
-            self.error, self._restart_for = "", head.rank
+            self.error = ""
+            self._restart_for = head.rank
         except HafwError as error:
             if head == self.head:
                 self.error, self._retry_at = str(error), self.machine.now() + self._retry_s

@@ -67,7 +67,8 @@ START_S = 3.0
 """How long a start waits for any other gateway, because links come up late."""
 START_POLL_S = 0.02
 """How often a starting gateway checks whether it may go on: hafw-leased waits for that."""
-TELL_S, SEND_S = 5.0, 30.0
+TELL_S = 5.0
+SEND_S = 30.0
 FAILING_S = 15.0
 """A gateway that cannot load what another has loaded gives its groups away after this long."""
 FLUSH_TRIES, FLUSH_RETRY_S = 6, 5.0
@@ -110,8 +111,13 @@ class GenerationManager(Component):
         log: structlog.stdlib.BoundLogger,
         cluster: ClusterFollower | None = None,
     ) -> None:
-        self.config, self.paths, self.policy, self._cluster = config, paths, policy, cluster
-        self._decide, self._withhold, self._log = decide, hold, log
+        self.config = config
+        self.paths = paths
+        self.policy = policy
+        self._cluster = cluster
+        self._decide = decide
+        self._withhold = hold
+        self._log = log
         self.names = [name for name, node in config.nodes.items() if node.role == "gateway"]
         self._peers = [name for name in self.names if name != paths.node]
         self._raft = RaftClient(paths)
@@ -140,7 +146,8 @@ class GenerationManager(Component):
         self._offered = head.id if is_switching else ""
         """The id of the last decision that this gateway has taken part in."""
         self._no_error_at = self._known_at = self.now()
-        self._ledger_lock, self._files_lock = asyncio.Lock(), asyncio.Lock()
+        self._ledger_lock = asyncio.Lock()
+        self._files_lock = asyncio.Lock()
         self._files_error = self._fallback_tried = self._flush_failed = ""
         self._refused_reload = ""
         """The head's rank when a reload last refused to load a stale edit."""
@@ -155,7 +162,9 @@ class GenerationManager(Component):
 
     def _choose_first_policy(self) -> None:
         """Tell the policy manager what to load first, unless that is the configured file."""
-        gateway, policy, cluster = self.gateway, self.policy, self._cluster
+        gateway = self.gateway
+        policy = self.policy
+        cluster = self._cluster
         if self._lacks_cluster and policy.in_force:
             return  # The head's policy is loaded after the switch.
         own = self.has_local_policy or gateway.ledger.own_file
@@ -223,7 +232,8 @@ class GenerationManager(Component):
         """Write the gateway's ledger to disk, and wake the loops. Raises StateError."""
         head = self.gateway.head
         if head.rank != self._logged.rank:
-            message, last = describe_decision(self._logged, head), head.last
+            message = describe_decision(self._logged, head)
+            last = head.last
             self._logged = head
             write = self._log.warning if last.undone and not last.keeps_flows else self._log.info
             write(
@@ -294,7 +304,8 @@ class GenerationManager(Component):
 
     async def _take_cluster(self, cluster: ClusterFollower) -> None:
         """Take the head's cluster.yaml, which may replace this hafwd. Raises HafwError."""
-        head, text = self.gateway.head, cluster.record.text
+        head = self.gateway.head
+        text = cluster.record.text
         if cluster.lacks(head.cluster_id):
             await self.gateway.note()  # The next hafwd must find the head.
             was_away = head.id != self._offered and cluster.record.next_id != head.cluster_id
@@ -429,7 +440,8 @@ class GenerationManager(Component):
         An edited file is loaded on this gateway alone. A file that is merely old, or an edit of an
         old one, must not replace the cluster's generation.
         """
-        ledger, file = self.gateway.ledger, self.policy.configured
+        ledger = self.gateway.ledger
+        file = self.policy.configured
         self._refused_reload = ""
         if ledger.head.step and not ledger.own_file:
             await self._update_files()
@@ -534,7 +546,8 @@ class GenerationManager(Component):
         """Load the configured file at a boot that cannot load the generation, but only if the file
         equals the generation or was edited on top of it. An older policy may be more open, so
         the gateway rather does not forward."""
-        head, file = self.gateway.head, self.policy.configured
+        head = self.gateway.head
+        file = self.policy.configured
         attempt = f"{head.rank} {await asyncio.to_thread(hash_of_files, file)}"
         if attempt == self._fallback_tried:
             return
@@ -550,7 +563,8 @@ class GenerationManager(Component):
         """Return True if a trial was undone by its timer or an error, and its flows still
         exist.
         """
-        last, gateway = head.last, self.gateway
+        last = head.last
+        gateway = self.gateway
         expired = last.confirm_s and last.undone and not last.keeps_flows
         restored = (
             head.rank == gateway.ledger.followed == gateway.head.rank and not self.has_local_policy
@@ -620,7 +634,8 @@ class GenerationManager(Component):
         """Return True if a gateway is reachable and last had the same head and lists as this
         one.
         """
-        answer, head = self._answers.get(name), self.gateway.head
+        answer = self._answers.get(name)
+        head = self.gateway.head
         settled = not self.gateway.behind and self._raft_step <= head.step and name in self.heard()
         same = answer and (answer.head.rank, answer.lists) == (head.rank, self.lists.hash)
         return bool(settled and same)
@@ -642,7 +657,9 @@ class GenerationManager(Component):
         """Keep this gateway from carrying groups while it lacks a generation that a peer has
         loaded.
         """
-        gateway, leased, now = self.gateway, self._leased, self.now()
+        gateway = self.gateway
+        leased = self._leased
+        now = self.now()
         if not gateway.error:
             self._no_error_at = now
         if self._raft_step <= gateway.head.step:
@@ -655,7 +672,8 @@ class GenerationManager(Component):
             if gateway.behind and self.config.nodes[name].id not in unable
         }
         held = {group.group for group in leased.groups if group.active} if leased else ()
-        was_away, failing = gateway.head.id != self._offered, now - self._no_error_at > FAILING_S
+        was_away = gateway.head.id != self._offered
+        failing = now - self._no_error_at > FAILING_S
         if gateway.head.step:
             self._withhold(
                 {
@@ -693,7 +711,8 @@ class GenerationManager(Component):
         """Return the policy's state for the status, with its generation, trial and live
         entries.
         """
-        facts, left_s = self.policy.facts(), self.gateway.trial_left_s
+        facts = self.policy.facts()
+        left_s = self.gateway.trial_left_s
         if facts.file and (loaded := self.gateway.head.generation_of(Path(facts.file).name)):
             number = None if facts.hash is None else loaded.number
             facts = replace(facts, file=loaded.file, cluster_generation=number)
@@ -709,7 +728,8 @@ class GenerationManager(Component):
 
     def conditions(self) -> list[Condition]:
         """Return what is wrong with the channel, the live lists, the generation or its store."""
-        head, found = self.gateway.head, []
+        head = self.gateway.head
+        found = []
         if self.channel.error:
             found.append(hafwd.POLICY_CHANNEL_FAILED(error=self.channel.error))
         if self.lists.error:
@@ -737,7 +757,9 @@ class GenerationManager(Component):
 
     async def full_notes(self) -> list[Condition]:
         """Return the notes for a full status. Unlike `conditions`, this reads the policy files."""
-        head, file, notes = self.gateway.head, str(self.policy.configured), []
+        head = self.gateway.head
+        file = str(self.policy.configured)
+        notes = []
         if head.last.undone:
             notes.append(hafwd.POLICY_UNDONE(generation=head.last.number, reason=head.last.undone))
         if head.step and self.has_local_policy:

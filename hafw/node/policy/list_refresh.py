@@ -122,13 +122,20 @@ class ListRefresher:
         log: structlog.stdlib.BoundLogger,
         fetch: Callable[[FetchTask], Awaitable[FetchResult]] = client.fetch,
     ) -> None:
-        self._node, self._store, self._live, self._log = node, store, live, log
-        self.sources, self._gateways, self._ask, self._fetch = sources, gateways, ask, fetch
+        self._node = node
+        self._store = store
+        self._live = live
+        self._log = log
+        self.sources = sources
+        self._gateways = gateways
+        self._ask = ask
+        self._fetch = fetch
         self._records = dict((store.read(SOURCES, StoredRefreshes) or StoredRefreshes()).records)
         store.damaged.discard(SOURCES)  # The next refresh makes a new record.
         self._progress: dict[str, _Progress] = {}
         self._fetching: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._saving, self._downloads = asyncio.Lock(), asyncio.Semaphore(DOWNLOADS_MAX)
+        self._saving = asyncio.Lock()
+        self._downloads = asyncio.Semaphore(DOWNLOADS_MAX)
         self._resolvers = asyncio.Semaphore(RESOLVERS_MAX)
 
     # ---- asking ------------------------------------------------------------------------------
@@ -157,7 +164,9 @@ class ListRefresher:
     def retry_now(self) -> None:
         """End every back-off, because new rules or a new role may have opened the way."""
         for progress in self._progress.values():
-            progress.ask_at, progress.retry_at, progress.retry_s = 0.0, 0.0, RETRY_S
+            progress.ask_at = 0.0
+            progress.retry_at = 0.0
+            progress.retry_s = RETRY_S
 
     async def refresh_if_due(self, name: str) -> None:
         """Learn the other gateways' records of a list, and have one refresh it if it is due."""
@@ -198,7 +207,8 @@ class ListRefresher:
     ) -> tuple[RefreshAnswer, dict[str, str]]:
         """Ask one gateway after another to fetch. Return the last answer, and the errors if all
         have failed."""
-        last, errors = RefreshAnswer(), {}
+        last = RefreshAnswer()
+        errors = {}
         for gateway in self._gateways():
             answer = (await self._send([gateway], name, source, fetch)).get(gateway)
             if answer and not answer.other_source:
@@ -229,7 +239,8 @@ class ListRefresher:
 
     async def answer(self, request: RefreshList) -> PolicyAnswer:
         """Handle a request from a gateway, which may be this one."""
-        name, source = request.name, self.sources().get(request.name)
+        name = request.name
+        source = self.sources().get(request.name)
         if source is None or source.key != request.source:
             answer = RefreshAnswer(other_source=True)
         else:
@@ -256,13 +267,15 @@ class ListRefresher:
                 await self._remove_local(name, source)
         if fetch != "dry run":
             wait_s = min(progress.retry_s, source.refresh_s) if answer.error else 0.0
-            progress.own_error, progress.retry_at = answer.error, time.monotonic() + wait_s
+            progress.own_error = answer.error
+            progress.retry_at = time.monotonic() + wait_s
             progress.retry_s = min(2 * wait_s, RETRY_S_MAX) or RETRY_S
         return answer
 
     async def _remove_local(self, name: str, source: ListSource) -> None:
         """Delete the site's networks from a list's old entries, which may predate a segment."""
-        local, now = list_of(map(ip_network, source.local)), now_ms()
+        local = list_of(map(ip_network, source.local))
+        now = now_ms()
         change: Lists = {}
         for family, set_name in set_names(name).items():
             stored = self._live.spans.get(set_name, [])
@@ -277,7 +290,8 @@ class ListRefresher:
 
         Raises RefusedError if the list stays as it is.
         """
-        is_forced, error = fetch != "if due", ""
+        is_forced = fetch != "if due"
+        error = ""
         if source.hosts:
             record, error = await self._resolve(name, source, is_forced=is_forced)
             ranges: Ranges | None = host_ranges(record.hosts)
@@ -285,7 +299,8 @@ class ListRefresher:
             record, ranges = await self._download(name, source, is_forced=is_forced)
         if (current := self.sources().get(name)) is None or current.key != source.key:
             raise RefusedError("the policy has changed meanwhile")
-        changed, warnings = False, list[str]()
+        changed = False
+        warnings = list[str]()
         if ranges is not None:
             content, digest, changed = await asyncio.to_thread(self._content, name, ranges)
             record = replace(record, digest=digest)
@@ -358,7 +373,8 @@ class ListRefresher:
     def _content(self, name: str, ranges: Ranges) -> tuple[bytes, str, bool]:
         """Return the encoded change that replaces a list's entries, their digest, and whether
         they differ from the present ones. Raises RefusedError if they are too many."""
-        stored, now = self._live.spans, now_ms()
+        stored = self._live.spans
+        now = now_ms()
         names = set_names(name)
         stamps = (span[2][0] + 1 for one in names.values() for span in stored.get(one, ()))
         stamp = max(now, max(stamps, default=0))
@@ -447,7 +463,8 @@ class ListRefresher:
             progress = self._progress_of(name, source)
             if next(iter(progress.errors), "") != self._node or not self._is_due(name, source):
                 continue
-            age_s, error = self._age_s(name, source), _joined(progress.errors)
+            age_s = self._age_s(name, source)
+            error = _joined(progress.errors)
             if age_s is None:
                 found.append(lists.LIST_NOT_LOADED(list=name, error=error))
             else:

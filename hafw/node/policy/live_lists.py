@@ -49,7 +49,9 @@ class LiveLists:
     """
 
     def __init__(self, config: ClusterConfig, store: PolicyStore, policy: PolicyManager) -> None:
-        self._config, self._store, self._policy = config, store, policy
+        self._config = config
+        self._store = store
+        self._policy = policy
         self._lists = kernel_sets.read_lists(store)
         self._lock = asyncio.Lock()
         self._stale = policy.in_force and bool(self._lists)
@@ -74,7 +76,8 @@ class LiveLists:
 
     def require_room(self, contents: Lists) -> None:
         """Raise RefusedError if the lists would be too large with these sets replaced."""
-        most, after = SPANS_MAX - RESERVED_SPANS, self._lists | contents
+        most = SPANS_MAX - RESERVED_SPANS
+        after = self._lists | contents
         if sum(map(len, after.values())) > max(most, sum(map(len, self._lists.values()))):
             raise RefusedError(
                 f"the live lists would have more than {most:,} entries; those of refreshed lists "
@@ -116,7 +119,8 @@ class LiveLists:
 
     async def refresh(self) -> None:
         """Rewrite the kernel's sets if they may be stale, and recount the entries now and then."""
-        clock, self._clock = self._clock, time.time() - time.monotonic()
+        clock = self._clock
+        self._clock = time.time() - time.monotonic()
         # The kernel's timeouts are relative, so they are wrong after a step of the clock.
         self._stale |= bool(self._lists) and abs(clock - self._clock) > CLOCK_STEP_S
         due = time.monotonic() >= self._count_at
@@ -137,7 +141,8 @@ class LiveLists:
         """Merge encoded lists with the current ones and save them; return the result and its
         hash.
         """
-        others, now = msgspec.msgpack.decode(encoded, type=Lists), now_ms()
+        others = msgspec.msgpack.decode(encoded, type=Lists)
+        now = now_ms()
         lists = {
             name: spans
             for name in sorted(self._lists.keys() | others.keys())
@@ -157,7 +162,8 @@ class LiveLists:
         kernel's elements. With `refill_all`, every set is flushed and filled.
         """
         policy = self._policy
-        loading, loads = policy.loading, policy.loads
+        loading = policy.loading
+        loads = policy.loads
         both = (*self._lists.items(), *(old or {}).items())
         heavy = sum(len(spans) for name, spans in both if self._differs(old, name)) > HEAVY_SPANS
         try:
@@ -165,12 +171,14 @@ class LiveLists:
             async with policy.own_change(heavy=heavy):
                 for batch in batches:
                     await asyncio.to_thread(send_batch, batch)
-            self._stale, self.error = loading or loads != policy.loads, ""
+            self._stale = loading or loads != policy.loads
+            self.error = ""
         except KernelError as error:
             if old is None and not refill_all and (policy.loading or loads != policy.loads):
                 self._stale = True  # A load has disturbed the comparison; `refresh` repeats it.
                 return
-            self._stale, self.error = True, f"the kernel refuses the live lists: {error}"
+            self._stale = True
+            self.error = f"the kernel refuses the live lists: {error}"
             if not refill_all:  # An entry has just expired, or somebody has changed the set.
                 await self._write(None, refill_all=old is None)
         self._count()
@@ -179,7 +187,8 @@ class LiveLists:
         """Yield the nftables transactions that bring the kernel's sets up to date; see
         `_write`.
         """
-        together, room = b"", kernel_sets.ATOMIC_SPANS_MAX
+        together = b""
+        room = kernel_sets.ATOMIC_SPANS_MAX
         for name in kernel_sets.live_sets():
             if self._differs(old, name):
                 now = now_ms()

@@ -133,7 +133,8 @@ class PolicyManager:
         self._paths = paths
         self.configured = configured
         self.config_file = config_file
-        self._running_file, self._is_edited = running_file or config_file, is_edited
+        self._running_file = running_file or config_file
+        self._is_edited = is_edited
         self._command = command
         self._cpus = cpus
         self._in_kernel = in_kernel
@@ -145,7 +146,8 @@ class PolicyManager:
         self._generation_file: Path | None = None
         if self._present and self.record is not None:
             self._current = Path(self.record.file)
-        self._load_lock, self._prepare_lock = asyncio.Lock(), asyncio.Lock()
+        self._load_lock = asyncio.Lock()
+        self._prepare_lock = asyncio.Lock()
         self._heavy = HeavyWorkTracker(LocalClient(paths))
         self._verified_transaction: int | None = None
         self.changing = False
@@ -247,7 +249,8 @@ class PolicyManager:
         """
         if self.loading or not self._present:
             return
-        loads, transaction = self.loads, None
+        loads = self.loads
+        transaction = None
         with suppress(KernelError):
             transaction = await asyncio.to_thread(ruleset_generation)
             if if_changed and transaction == self._verified_transaction:
@@ -262,7 +265,8 @@ class PolicyManager:
         if report is not None and not self.loading and loads == self.loads:
             self._verified_transaction = transaction if report.ok else None
             self.drift = "" if report.ok else report.error
-            self.foreign, self.foreign_drops = report.foreign, report.foreign_drops
+            self.foreign = report.foreign
+            self.foreign_drops = report.foreign_drops
 
     def failed_file_changed(self) -> bool:
         """Return True if the file that failed to load has changed since, and is worth a retry."""
@@ -347,7 +351,8 @@ class PolicyManager:
         async with self._load_lock:
             there = self.record is not None and self.record.file == str(file)
             if there and self.up_to_date() and not self.drift:
-                self._failure, self._current = None, file
+                self._failure = None
+                self._current = file
                 return False
             await self._load(file, by_hand=True)
             return True
@@ -407,7 +412,8 @@ class PolicyManager:
         """Return the policy's state for the status, asking the kernel whether its tables exist
         now.
         """
-        record, failure = self.record, self._failure
+        record = self.record
+        failure = self._failure
         try:
             present = self._in_kernel()
         except KernelError:
@@ -454,7 +460,8 @@ class PolicyManager:
             if not (by_hand and self._present):
                 self._failure = _Failure(str(file), error, source)
             raise RefusedError(self._with_hint(f"policy not loaded: {error}"))
-        self.foreign, self.foreign_drops = report.foreign, report.foreign_drops
+        self.foreign = report.foreign
+        self.foreign_drops = report.foreign_drops
         self._failure = None
         self.drift = ""
         self._current = file

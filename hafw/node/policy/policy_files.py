@@ -65,7 +65,9 @@ class PolicyFiles:
     methods read files, so hafwd calls them in a thread."""
 
     def __init__(self, paths: NodePaths, config_file: Path, configured: Path) -> None:
-        self._paths, self._config_file, self.configured = paths, config_file, configured
+        self._paths = paths
+        self._config_file = config_file
+        self.configured = configured
         self._store = PolicyStore(paths)
 
     def base(self, file: Path, head: Decision) -> BaseGeneration | None:
@@ -92,7 +94,8 @@ class PolicyFiles:
     def update(self, head: Decision) -> bool:
         """Replace the configured files with the generation in force, unless they were edited.
         Return whether they equal it afterwards. Raises StateError if they cannot be written."""
-        current, wanted = head.generation_of(head.pack), self._texts(head.pack)
+        current = head.generation_of(head.pack)
+        wanted = self._texts(head.pack)
         if head.on_trial or current is None or wanted is None:
             return False
         source = Path(current.file)
@@ -104,7 +107,8 @@ class PolicyFiles:
             return True
         if (old := self._unedited(head, wanted)) is None:
             return False
-        directory, found = self.configured.parent, _read(self.configured, wanted)
+        directory = self.configured.parent
+        found = _read(self.configured, wanted)
         changed = [n for n in wanted if not is_pattern(n) and found.get(n) != wanted[n]]
         matches = [n for p in wanted if is_pattern(p) for n in found.get(p, "").splitlines()]
         removed = [name for name in matches if name not in wanted]
@@ -136,7 +140,8 @@ class PolicyFiles:
 
     def reverted(self, file: Path, head: Decision, pack: str = "") -> Reverted | None:
         """Return what an apply of `file` would revert. `pack` is `file` if it is packed."""
-        current, base = head.generation_of(head.pack), self.base(file, head)
+        current = head.generation_of(head.pack)
+        base = self.base(file, head)
         if not head.step or current is None or pack == head.pack:
             return None
         in_force = self._texts(head.pack)
@@ -170,7 +175,8 @@ class PolicyFiles:
 
     def why_protected(self, file: Path, texts: Texts) -> str:
         """Return why one of a generation's `texts` must not be written to `file`, or ""."""
-        file, config = file.resolve(), self._config_file.resolve()
+        file = file.resolve()
+        config = self._config_file.resolve()
         if file == self.configured.resolve():
             return ""
         if not file.is_relative_to(config.parent) and not file.is_relative_to(self._paths.etc):
@@ -202,7 +208,8 @@ class PolicyFiles:
         if not in_history and base.number >= head.history[0].number:
             return None  # Two gateways decided alone, and these files are all that is left.
         old = base.digests or _digests(self._texts(base.pack) or {})
-        found, new = _digests(_read(self.configured, old)), _digests(wanted)
+        found = _digests(_read(self.configured, old))
+        new = _digests(wanted)
         found.setdefault(MAIN, new[MAIN])
         # A file that is new already is left from an update that was interrupted.
         unedited = all(name in found and found[name] in (old[name], new.get(name)) for name in old)
@@ -243,7 +250,8 @@ class PolicyFiles:
         """Store `generation` as the base of a policy file, and forget the oldest working
         copies.
         """
-        bases, name = self._bases(), str(file.resolve())
+        bases = self._bases()
+        name = str(file.resolve())
         known = bases.get(name)
         same = known and (known.number, known.pack) == (generation.number, generation.pack)
         if known and same and (known.written or not written):
@@ -271,7 +279,8 @@ def reverts(base: Texts, in_force: Texts, edit: Texts) -> bool:
         old, now, new = (texts.get(name, "") for texts in (base, in_force, edit))
         if now in (old, new) or is_pattern(name):
             continue
-        theirs, ours = _difference(now, old), _difference(now, new)
+        theirs = _difference(now, old)
+        ours = _difference(now, new)
         if theirs is None or ours is None or theirs[0] & ours[0] or theirs[1] & ours[1]:
             return True
     return False
@@ -297,7 +306,8 @@ def _difference(first: str, second: str) -> tuple[set[int], set[str]] | None:
     """Return the positions of the lines that only `first` has, and the lines that only `second`
     has. Return None if they differ too much to tell."""
     a, b = ([line for line in text.splitlines() if line.strip()] for text in (first, second))
-    start, shorter = 0, min(len(a), len(b))
+    start = 0
+    shorter = min(len(a), len(b))
     while start < shorter and a[start] == b[start]:
         start += 1
     while min(len(a), len(b)) > start and a[-1] == b[-1]:

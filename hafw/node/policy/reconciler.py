@@ -76,7 +76,9 @@ class PolicyReconciler(Reconciler):
     ) -> None:
         super().__init__()
         self._may_load = may_load
-        self._policy, self._forwarding, self._repair_log = policy, forwarding, mended
+        self._policy = policy
+        self._forwarding = forwarding
+        self._repair_log = mended
         self._decide = decide
         self._log = log
         self._repair_tables = repair_tables
@@ -93,7 +95,8 @@ class PolicyReconciler(Reconciler):
 
     def reload(self, then: Callable[[], None]) -> None:
         """Request a reload of the policy, and call `then` when it has succeeded or failed."""
-        self._reload, self._reloaded = True, then
+        self._reload = True
+        self._reloaded = then
         self.wake()
 
     def load_again(self) -> None:
@@ -157,7 +160,8 @@ class PolicyReconciler(Reconciler):
         """Restore vanished tables, then carry out the most urgent load or comparison that is
         due.
         """
-        policy, now = self._policy, time.monotonic()
+        policy = self._policy
+        now = time.monotonic()
         if not policy.check_present():
             self._stop_forwarding()
         if not policy.in_force and await self._restore():

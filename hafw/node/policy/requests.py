@@ -80,7 +80,8 @@ async def _carry_out(
     """Run the request's verb on the cluster; return each gateway's facts, and add to
     `warnings`.
     """
-    head, by = manager.gateway.head, f"{request.user}@{manager.paths.node}"
+    head = manager.gateway.head
+    by = f"{request.user}@{manager.paths.node}"
     if request.verb == "confirm":
         return await change.confirm()
     if request.verb == "rollback":
@@ -92,10 +93,12 @@ async def _carry_out(
                 warnings += loaded.cut_flows
             return undone
         former = _rollback_target(head, request.number, has_local_policy=manager.has_local_policy)
-        pack, file = former.pack, former.file
+        pack = former.pack
+        file = former.file
     else:
         try:
-            pack, file = await manager.policy.pack(Path(request.file)), request.file
+            pack = await manager.policy.pack(Path(request.file))
+            file = request.file
         except RefusedError as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
 

@@ -81,8 +81,13 @@ class RestartManager(Reconciler):
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         super().__init__()
-        self._config, self._paths, self._channel, self._raft = config, paths, channel, raft
-        self._describe, self._restart, self._log = describe, restart, log
+        self._config = config
+        self._paths = paths
+        self._channel = channel
+        self._raft = raft
+        self._describe = describe
+        self._restart = restart
+        self._log = log
         self._publish = publish
         self._restarted_for = environment.get(RESTARTED_FOR, "")
         self._starting = asyncio.Lock()
@@ -103,7 +108,8 @@ class RestartManager(Reconciler):
 
         If the newest one has the same `key`, that one is returned, whatever its state.
         """
-        own, known = self._paths.node, self._config.nodes
+        own = self._paths.node
+        known = self._config.nodes
         if known[own].role != "gateway":
             raise RefusedError(f"{own} is a witness: run this on a gateway")
         if not nodes or not known.keys() >= set(nodes):
@@ -116,7 +122,8 @@ class RestartManager(Reconciler):
             settled_at = boot_seconds() + SETTLE_S
             while True:
                 view = await self._view()
-                order, now = restart_order(set(nodes), view), boot_seconds()
+                order = restart_order(set(nodes), view)
+                now = boot_seconds()
                 roll = Roll(uuid4().hex, own, why, order, now + step_s, step_s, key)
                 if not (problem := start_problem(roll, view)):
                     break
@@ -140,7 +147,8 @@ class RestartManager(Reconciler):
             if roll != self.roll or read_roll_file(self._paths) is None:
                 await asyncio.to_thread(write_roll_file, self._paths, roll)
         except StateError as error:  # The next hafwd would not know how to go on.
-            roll, effect = replace(roll, error=f"the rolling restart has stopped: {error}"), None
+            roll = replace(roll, error=f"the rolling restart has stopped: {error}")
+            effect = None
         self.roll = roll
         if roll.error:
             self._log.error("rolling_restart_failed", message=roll.error)

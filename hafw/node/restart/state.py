@@ -39,13 +39,16 @@ class StateReader:
         node: str,
         facts: Callable[[], Awaitable[NodeFacts]],
     ) -> None:
-        self._config, self._file, self._node = config, config_file, node
+        self._config = config
+        self._file = config_file
+        self._node = node
         self._facts = facts
         self._parsed: tuple[str, ClusterConfig] | None = None
 
     async def read(self) -> NodeState:
         """Return the node's present state."""
-        config, cannot_start = self._config, await asyncio.to_thread(self._why_cannot_start)
+        config = self._config
+        cannot_start = await asyncio.to_thread(self._why_cannot_start)
         status = merge(config.name, [build_tables(config, await self._facts())], alone=True)
         return replace(node_state(config, self._node, status), cannot_start=cannot_start)
 

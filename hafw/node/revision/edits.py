@@ -74,10 +74,12 @@ def check_base(
 
 def _base_of_copy(store: PolicyStore, node: str, head: Decision, copy: Path) -> str:
     """Return the text that a working copy is based on, or "" if that is not known."""
-    number, base = -1, ""
+    number = -1
+    base = ""
     with suppress(OSError, ValueError):
         first, _, text = base_note(copy).read_bytes().decode().partition("\n")
-        number, base = int(first), text
+        number = int(first)
+        base = text
     for one in _applied_from(copy, node, head):
         if one.number > number:
             base = _text(store, head.cluster_during(one.number))

@@ -95,16 +95,22 @@ class RevisionLeader(Reconciler):
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         super().__init__()
-        self._manager, self._cluster, self._restarts, self._log = manager, cluster, restarts, log
-        self._gateway, self._node = manager.gateway, manager.paths.node
+        self._manager = manager
+        self._cluster = cluster
+        self._restarts = restarts
+        self._log = log
+        self._gateway = manager.gateway
+        self._node = manager.paths.node
         self._witnesses = [name for name in manager.config.nodes if name not in manager.names]
         self._client = WitnessClient(cluster, manager.channel)
         self._last_sign = dict.fromkeys(manager.config.nodes, manager.now())
-        self._watched, self._deadline = "", 0.0
+        self._watched = ""
+        self._deadline = 0.0
         """The rank of the decision that is being watched, and when that ends."""
         self._restart_error = "", ""
         """The rank of a decision whose rolling restart could not begin, and the reason."""
-        self._told, self._tell_at = "", 0.0
+        self._told = ""
+        self._tell_at = 0.0
         self._busy = asyncio.Lock()
 
     # ---- requests ------------------------------------------------------------------------------
@@ -143,7 +149,8 @@ class RevisionLeader(Reconciler):
 
     async def _change(self, request: ConfigRequest) -> RevisionResult:
         """Apply, confirm or roll back a revision, up to the decision."""
-        manager, head = self._manager, self._gateway.head
+        manager = self._manager
+        head = self._gateway.head
         if not manager.channel.has_keys:
             raise RefusedError(f"sync.key or raft.key is missing {UNCHANGED}")
         change = GenerationChange(
@@ -172,7 +179,8 @@ class RevisionLeader(Reconciler):
 
     async def _revise(self, change: GenerationChange, request: ConfigRequest) -> RevisionResult:
         """Have all nodes check a new revision, and then decide on it if that is wanted."""
-        manager, warnings = self._manager, list[str]()
+        manager = self._manager
+        warnings = list[str]()
         head = await change.begin()
         in_force = await self._text_of(head, None)
         if request.verb == "rollback":
@@ -224,7 +232,8 @@ class RevisionLeader(Reconciler):
         self, head: Decision, request: ConfigRequest, in_force: str, warnings: list[str]
     ) -> _Candidate:
         """Read the operator's files, and refuse them if they are based on an older revision."""
-        manager, file = self._manager, Path(request.file)
+        manager = self._manager
+        file = Path(request.file)
         try:
             text = await asyncio.to_thread(read_cluster_text, file)
             config = await asyncio.to_thread(parse_new_cluster, file, text)
@@ -234,7 +243,8 @@ class RevisionLeader(Reconciler):
             pack = await manager.policy.pack(policy)
         except (ConfigError, RefusedError, OSError, ValueError, RuntimeError) as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
-        file, force = file.resolve(), request.force
+        file = file.resolve()
+        force = request.force
         if not force and file != self._cluster.file.resolve():
             force = await asyncio.to_thread(
                 is_applied_again, manager.paths, head, file,
@@ -255,12 +265,14 @@ class RevisionLeader(Reconciler):
     async def _earlier(self, head: Decision, number: int | None) -> _Candidate:
         """Return the revision with this number, or else what was in force before the last one."""
         if number is not None:
-            pack, text = head.numbered(number).pack, await self._text_of(head, number)
+            pack = head.numbered(number).pack
+            text = await self._text_of(head, number)
         else:
             last = [one for one in head.history if not one.undone][-1:]
             if not (last and last[0].back):
                 raise RefusedError("there is no earlier revision: hafwctl config history")
-            pack, back = last[0].back, last[0].cluster_back
+            pack = last[0].back
+            back = last[0].cluster_back
             text = await (self._manager.cluster_text(back) if back else self._text_of(head, None))
         await self._manager.fetch(pack)
         former = head.generation_of(pack) or head.last
@@ -278,7 +290,8 @@ class RevisionLeader(Reconciler):
         self, wanted: _Candidate, request: ConfigRequest
     ) -> dict[str, WitnessAnswer]:
         """Have each witness that runs check its part. Raises RefusedError unless all succeed."""
-        manager, answers = self._manager, {}
+        manager = self._manager
+        answers = {}
         until = manager.now() + GATHER_S
         for name in (name for name in self._witnesses if name not in request.without):
             while True:
@@ -342,11 +355,13 @@ class RevisionLeader(Reconciler):
         # A reboot loses the rolling restart, so the ledger keeps the revision until its end.
         if self._leads and self._roll and self._roll.state != "running":
             await self._gateway.note(leads="", led_nodes=())
-        head, now = self._gateway.head, self._manager.now()
+        head = self._gateway.head
+        now = self._manager.now()
         if head.cluster_id and (self._told != head.rank or now >= self._tell_at):
             _, nodes = await self._ask_nodes(self._witnesses)
             settled = all(node.state != "taking" for node in nodes.values())
-            self._told, self._tell_at = head.rank if settled else "", now + ROUND_S
+            self._told = head.rank if settled else ""
+            self._tell_at = now + ROUND_S
         return ON_TICK
 
     async def _watch(self) -> None:
@@ -386,7 +401,8 @@ class RevisionLeader(Reconciler):
         self, names: Sequence[str], *, restart_trial: bool = False
     ) -> tuple[Decision, dict[str, NodeProgress]]:
         """Tell these nodes the newest decision; return it, and how far each node is with it."""
-        manager, head = self._manager, self._gateway.head
+        manager = self._manager
+        head = self._gateway.head
         names = [name for name in names if name in manager.config.nodes]
         witnesses = [name for name in names if name in self._witnesses]
         gateways = [name for name in names if name not in witnesses]

@@ -22,7 +22,8 @@ from hafw.policy.store.generations import ClusterState, Decision
 from hafw.untrusted import sanitized
 
 TOPIC = "revision"
-ASK_S, CHECK_S = 5.0, 30.0
+ASK_S = 5.0
+CHECK_S = 30.0
 ANSWER_BYTES_MAX = 1 << 16
 TEXT_CHARS_MAX = 500
 
@@ -78,7 +79,8 @@ class WitnessFollower(Reconciler):
 
     async def reconcile(self) -> NextPass:
         """Take the wanted text, or else only update the file."""
-        wanted, error = self._wanted, ""
+        wanted = self._wanted
+        error = ""
         if not wanted.id:
             self._cluster.update_file()
             return WHEN_WOKEN
@@ -88,7 +90,8 @@ class WitnessFollower(Reconciler):
                 await self._cluster.take(wanted.id, wanted.text, on_trial=wanted.on_trial)
         except HafwError as refusal:
             error = str(refusal)
-        self._done, self._error = wanted.rank, error
+        self._done = wanted.rank
+        self._error = error
         return WHEN_WOKEN
 
     def conditions(self) -> list[Condition]:
@@ -102,7 +105,8 @@ class WitnessClient:
     """A gateway's requests to witnesses. Each returns None if there is no valid answer."""
 
     def __init__(self, cluster: ClusterFollower, channel: PolicyChannel) -> None:
-        self._cluster, self._channel = cluster, channel
+        self._cluster = cluster
+        self._channel = channel
 
     async def check(self, name: str, text: str, *, on_trial: bool) -> WitnessAnswer | None:
         """Have a witness test its part of a gateway's text."""

@@ -180,7 +180,8 @@ class Reconciler(Component):
     async def run(self) -> None:
         """Run the reconcile loop until the task is cancelled."""
         while True:
-            self.woken, self._wake_requested = self._wake_requested, False
+            self.woken = self._wake_requested
+            self._wake_requested = False
             self._due.clear()
             await self._wait(await self.reconcile())
 

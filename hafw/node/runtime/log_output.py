@@ -24,7 +24,8 @@ import structlog
 
 from hafw.untrusted import one_line
 
-JOURNAL_SOCKET, SYSLOG_SOCKET = "/run/systemd/journal/socket", "/dev/log"
+JOURNAL_SOCKET = "/run/systemd/journal/socket"
+SYSLOG_SOCKET = "/dev/log"
 SYSLOG_VARIABLE = "HAFW_SYSLOG"
 """The environment variable that names another socket for syslog. If it is empty, there is none."""
 QUEUE_LINES = 1000

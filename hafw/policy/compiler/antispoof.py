@@ -85,7 +85,8 @@ def add_raw_chains(table: TableWriter, site: GatewayView) -> None:
         )
     for family in (4, 6):
         if peers := _peers_outside(site, list(networks), family):
-            name, of = f"linked{family}", {4: "ipv4_addr", 6: "ipv6_addr"}[family]
+            name = f"linked{family}"
+            of = {4: "ipv4_addr", 6: "ipv6_addr"}[family]
             table.set(name, of, [str(address) for address in peers])
             protocol = "ip" if family == 4 else "ip6"
             is_peer = payload(protocol, "saddr", f"@{name}")

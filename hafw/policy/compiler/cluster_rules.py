@@ -61,7 +61,8 @@ from hafw.policy.compiler.expressions import (
 from hafw.policy.compiler.gate_marks import GATE_HANDOVER_MARK, drop_if_gate_closed
 from hafw.policy.compiler.gateway_view import GatewayView
 
-FIRST_PACKETS, UNKNOWN_TO_VIP = "first_packets", "unknown_to_vip"
+FIRST_PACKETS = "first_packets"
+UNKNOWN_TO_VIP = "unknown_to_vip"
 TO_OWN_MAC = "to_own_mac"
 DISPATCH_TAG_BITS = 56, 24
 """The offset and length of the tag in the Ethernet header of a dispatched frame."""

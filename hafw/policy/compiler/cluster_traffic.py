@@ -95,7 +95,8 @@ def _policy_exchange_matches(site: GatewayView) -> list[tuple[MatchList, MatchLi
 
 def _datagram_matches(site: GatewayView) -> list[MatchList]:
     """Return the conditions for incoming heartbeat, replication and Raft datagrams."""
-    lease, sync = site.cluster.lease, site.cluster.sync
+    lease = site.cluster.lease
+    sync = site.cluster.sync
     found: list[MatchList] = []
     for family in (4, 6):
         own = _own_addresses(site.peers())
@@ -139,7 +140,8 @@ def _segment_matches(site: GatewayView) -> list[MatchList]:
 
 def outgoing_cluster_matches(site: GatewayView) -> list[MatchList]:
     """Return the conditions for each kind of cluster packet that this node sends to its peers."""
-    lease, sync = site.cluster.lease, site.cluster.sync
+    lease = site.cluster.lease
+    sync = site.cluster.sync
     heartbeat = payload("udp", "dport", lease.port)
     delta = payload("udp", "dport", sync.port)
     raft = payload("udp", "dport", site.cluster.raft.port)

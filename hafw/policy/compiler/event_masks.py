@@ -46,7 +46,8 @@ from hafw.policy.compiler.expressions import (
     tcp_flags,
 )
 
-CHAIN, TAGS_CHAIN = "tcp_ends", "sctp_tags"
+CHAIN = "tcp_ends"
+TAGS_CHAIN = "sctp_tags"
 ESTABLISHED_EVENTS = ("destroy", "reply", "assured", "helper", "mark", "seqadj", "label")
 """The events reported for a replicated flow: its end, and whatever can change during its life."""
 

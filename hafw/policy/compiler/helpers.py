@@ -25,7 +25,8 @@ _BROADCAST_HELPERS = ("netbios-ns", "snmp")
 def add_helper_rules(table: TableWriter, site: GatewayView) -> None:
     """Add the rules that assign the policy's conntrack helpers to new flows by port."""
     for helper, ports in site.policy.helpers.items():
-        comment, ingress = f"helpers.{helper}", iifname(f"@{zone_set('any', 'in')}")
+        comment = f"helpers.{helper}"
+        ingress = iifname(f"@{zone_set('any', 'in')}")
         for protocol in KERNEL_HELPERS[helper]:
             assigned = [
                 ports_in(protocol, "dport", ports),

@@ -35,7 +35,8 @@ from hafw.policy.compiler.expressions import (
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.names import INSPECT_QUEUES_SET
 
-INSPECT_FLOW, INSPECT_QUEUE = "inspect_flow", "inspect_queue"
+INSPECT_FLOW = "inspect_flow"
+INSPECT_QUEUE = "inspect_queue"
 _OWNER_AND_HINT: Expression = {"&": [{"ct": {"key": "mark"}}, MARK_MASK ^ GROUP_MASK]}
 IS_INSPECTED = in_set(_OWNER_AND_HINT, "inspected")
 

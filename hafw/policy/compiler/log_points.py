@@ -134,7 +134,8 @@ def _map_with_log_points(made: dict[str, Any], key: Expression) -> Iterator[Expr
         elements.append([element, goto(f"{made['name']}_{action}") if action else verdict])
     fields = " ".join(map(_key_field, key.get("concat", [key])))
     for action, verdict in verdicts.items():
-        chain, point = f"{made['name']}_{action}", _log(f"{action} {made['name']} {fields}")
+        chain = f"{made['name']}_{action}"
+        point = _log(f"{action} {made['name']} {fields}")
         yield {"add": {"chain": {**table, "name": chain}}}
         yield {"add": {"rule": {**table, "chain": chain, "expr": [point, verdict]}}}
     yield {"add": {"map": {**made, "elem": elements}}}
@@ -145,5 +146,6 @@ def _key_field(part: Expression) -> str:
     if "&" in part:
         address, mask = part["&"]
         return f"{address['payload']['field']}/{int(ip_address(mask)).bit_count()}"
-    protocol, field = part["payload"]["protocol"], part["payload"]["field"]
+    protocol = part["payload"]["protocol"]
+    field = part["payload"]["field"]
     return "dport" if field == "dport" else f"{field}/{32 if protocol == 'ip' else 128}"

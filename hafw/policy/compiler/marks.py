@@ -82,7 +82,8 @@ def add_mark_rules(table: TableWriter, site: GatewayView) -> None:
     for name in uplinks:
         _add_uplink_rules(table, site, name)
     for number, item in items:
-        chain, comment = f"marks_{number}", rule_comment(f"marks.{number}", item.comment)
+        chain = f"marks_{number}"
+        comment = rule_comment(f"marks.{number}", item.comment)
         table.chain(chain)
         ways = zone_cases(site, item.from_, "in")
         for (family, matches), (ingress, only) in product(rule_matches(site, item), ways):
@@ -145,12 +146,15 @@ def _add_uplink_rules(table: TableWriter, site: GatewayView, name: str) -> None:
         """Add a rule with this uplink's name as its comment."""
         table.rule(chain, *parts, comment=f"uplinks.{name}")
 
-    number, place = uplink_id(site.policy, name), site.policy.uplinks[name].segment
-    device, mark = site.egress_device(place), uplink_mark(number)
+    number = uplink_id(site.policy, name)
+    place = site.policy.uplinks[name].segment
+    device = site.egress_device(place)
+    mark = uplink_mark(number)
     devices = [device, *site.virtual_devices(place)]
     take = mark_set(_ALL ^ _CT_UPLINK_MASK, number << UPLINK_SHIFT)
     taken = ct_mark_is(site.names.uplink_mask, number << UPLINK_SHIFT)
-    steer, unsteer = _set_packet_mark(UPLINK_BITS, mark), _set_packet_mark(UPLINK_BITS, 0)
+    steer = _set_packet_mark(UPLINK_BITS, mark)
+    unsteer = _set_packet_mark(UPLINK_BITS, 0)
 
     table.chain(f"take_{name}")
     way = {"fib": {"result": "oifname", "flags": ["daddr", "mark"]}}

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 POLICY_TABLE = "hafw_policy"
-REPLACED_TABLES, KEPT_TABLES = ("hafw_policy",), ("hafw_state",)
+REPLACED_TABLES = ("hafw_policy",)
+KEPT_TABLES = ("hafw_state",)
 TABLES = ("hafw_policy", "hafw_state")
 """The tables that hafw owns, all of family inet."""
 FORMER_TABLES = ("hafw_cluster",)

@@ -129,7 +129,8 @@ def by_weight(
     """
     fields = ((_protocol(family), "saddr"), (_protocol(family), "daddr"), ("th", "sport"))
     keys = [{"payload": {"protocol": header, "field": field}} for header, field in fields]
-    total, below = sum(weight for _, weight in shares), 0
+    total = sum(weight for _, weight in shares)
+    below = 0
     bucket = {
         "jhash": {"mod": total, "seed": _SEED, "expr": keys[0] if sticky else {"concat": keys}}
     }
@@ -247,10 +248,8 @@ def _add_netmap_rules(table: TableWriter, site: GatewayView, family: int) -> Non
     for path, rule in maps:
         ways: list[tuple[str, list[Expression]]] = []
         for place in filter(site.has, rule.on):
-            ingress, egress = (
-                _remote_matches(site, rule, "saddr"),
-                _remote_matches(site, rule, "daddr"),
-            )
+            ingress = _remote_matches(site, rule, "saddr")
+            egress = _remote_matches(site, rule, "daddr")
             if (
                 ingress is not None
                 and egress is not None

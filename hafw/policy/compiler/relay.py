@@ -26,7 +26,8 @@ from hafw.policy.compiler.expressions import (
 )
 from hafw.policy.compiler.gateway_view import GatewayView
 
-_UNSTEERED, _RELAY = "unsteered", "relay"
+_UNSTEERED = "unsteered"
+_RELAY = "relay"
 _NOTRACK: Expression = {"notrack": None}
 
 

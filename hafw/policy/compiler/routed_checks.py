@@ -99,7 +99,8 @@ def _uplink_errors(site: GatewayView) -> Iterator[Violation]:
 
 def _variable_errors(site: GatewayView) -> Iterator[Violation]:
     """Yield errors for nft text that takes a shared interface for one segment or zone."""
-    policy, files = site.policy, site.policy.nft_text
+    policy = site.policy
+    files = site.policy.nft_text
     for name, places in ({at: [at] for at in site.segments} | policy.zones).items():
         if not site.partial_interfaces(places):
             continue
@@ -131,9 +132,12 @@ class _ReplyCheck:
     """The comparison of the groups that get the two directions of each translated flow."""
 
     def __init__(self, sites: list[GatewayView]) -> None:
-        self._sites, self._policy, self._cluster = sites, sites[0].policy, sites[0].cluster
+        self._sites = sites
+        self._policy = sites[0].policy
+        self._cluster = sites[0].cluster
         self.contested = sites[0].contested_segments
-        groups, shards = self._cluster.groups, self._cluster.shards
+        groups = self._cluster.groups
+        shards = self._cluster.shards
         self._vips = sites[0].group_of_vip | {
             at.address.ip: name for name, group in groups.items() for at in group.addresses
         }
@@ -147,7 +151,8 @@ class _ReplyCheck:
 
     def _groups(self, segment: str, addresses: AddressList) -> set[str]:
         """Return the groups that may get packets between these addresses and the Internet."""
-        present, found = self.contested[segment], set[str]()
+        present = self.contested[segment]
+        found = set[str]()
         for claimed, names in self._claims:
             rest = addresses.without(claimed)
             if (rest.of(4), rest.of(6)) != (addresses.of(4), addresses.of(6)):
@@ -212,7 +217,8 @@ class _ReplyCheck:
         Replies always return if the source is translated too. `translated` has the groups,
         outgoing segments and IP versions for which the policy may do that.
         """
-        family, (home, is_known) = target.version, self._home(target, rule.on)
+        family = target.version
+        (home, is_known) = self._home(target, rule.on)
         asking = self._asking_groups(rule, family)
         if owner := self._vips.get(target):
             if self.contested.keys() & rule.on and (others := asking - {owner}):
@@ -271,7 +277,8 @@ class _ReplyCheck:
 
     def synproxy_warnings(self) -> Iterator[str]:
         """Yield warnings about SYNPROXY rules whose connections to the servers get no group."""
-        assigned, lists = union_of(self._assigned.values()), self._sites[0].lists
+        assigned = union_of(self._assigned.values())
+        lists = self._sites[0].lists
         for number, rule in enabled(self._policy.rules):
             zones = rule.to if rule.synproxy else []
             ways = {

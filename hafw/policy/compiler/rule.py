@@ -113,7 +113,8 @@ def _add_shared_chains(
     several = acts or has_nft_text or rule.limit or (conditions and may_conflict)
     if not (several or rule.except_services or any("limit" in each for each in conditions)):
         return None
-    name, state = f"rules_{number}", site.limit_names.get(number, "")
+    name = f"rules_{number}"
+    state = site.limit_names.get(number, "")
     table.chain(chain := name)
     for _, matches in service_matches(site, rule.except_services or ()):
         table.rule(chain, *matches, RETURN, comment=comment)
@@ -122,7 +123,8 @@ def _add_shared_chains(
         for step in steps:
             table.chain(f"{name}_{step}")
         table.rule(name, *conditions, jump(f"{name}_{steps[0]}"), comment=comment)
-        chain, conditions = f"{name}_then", []
+        chain = f"{name}_then"
+        conditions = []
         if rule.limit:
             limit = table.limit(state, _limit(rule.limit))
             table.rule(f"{name}_limit", limit, jump(chain), comment=comment)

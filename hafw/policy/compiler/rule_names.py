@@ -89,7 +89,8 @@ class RuleNumbers:
             at = crc32(name.encode()) % len(free)
             while not free[at]:
                 at -= 1
-            self._numbers[name], free[at] = free[at], 0
+            self._numbers[name] = free[at]
+            free[at] = 0
 
     def accepting(self, table: TableWriter, name: str, verdict: Expression) -> Expression:
         """Return a verdict that stores the rule's number in the ct mark and then applies

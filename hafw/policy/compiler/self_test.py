@@ -176,7 +176,8 @@ def add_probe_nat_rules(table: TableWriter, site: GatewayView) -> None:
     as_backup: dict[tuple[str, str, int], Ip | None] = {}
     as_active: dict[tuple[str, str, int], Ip | None] = {}
     for group, _, ingress, egress, family in probe_paths(site.cluster, site.name):
-        way_in, way_out = site.ingress[group][ingress].interface, site.device(egress)
+        way_in = site.ingress[group][ingress].interface
+        way_out = site.device(egress)
         as_backup["", way_out, family] = probe_address(site.cluster, site.name, egress, family)
         as_active[way_in, way_out, family] = sources.get((group, ingress, egress, family))
     for (incoming, outgoing, family), address in (as_backup | as_active).items():

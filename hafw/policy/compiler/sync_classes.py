@@ -58,7 +58,10 @@ from hafw.policy.compiler.expressions import (
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.inspection import not_inspected
 
-NEVER, DELAYED, READY, UNGROUPED = "sync_never", "sync_delayed", "sync_ready", "sync_ungrouped"
+NEVER = "sync_never"
+DELAYED = "sync_delayed"
+READY = "sync_ready"
+UNGROUPED = "sync_ungrouped"
 DELAYED_SETS = {4: "delayed4", 6: "delayed6"}
 WAITING_MAX = 131_072
 """Maximum number of delayed flows per IP version. Further flows are replicated at once."""

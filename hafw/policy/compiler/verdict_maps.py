@@ -110,7 +110,8 @@ def write_rules(table: TableWriter, site: GatewayView, *, merged: bool) -> None:
     """Add the enabled rules of the policy to the table; with `merged`, runs of simple rules become
     maps.
     """
-    rules, names = site.policy.rules, (f"rules_map_{n}" for n in range(MAPS_MAX))
+    rules = site.policy.rules
+    names = (f"rules_map_{n}" for n in range(MAPS_MAX))
     reader = _RuleSplitter(site)
     merged = merged and len(rules) >= RUN_MIN
     entries = {number: reader.entries(rule) if merged else [] for number, rule in enabled(rules)}
@@ -147,7 +148,8 @@ class _RuleSplitter:
         """Return the map entries of a rule, or an empty list if the rule cannot be merged."""
         if rule.action == "continue" or rule.log or not rule.model_fields_set <= _KEYS:
             return []
-        sources, destinations = _networks(rule.source), _networks(rule.destination)
+        sources = _networks(rule.source)
+        destinations = _networks(rule.destination)
         ports = self._ports(tuple(rule.all_services or ()), tuple(rule.source_ports or ()))
         if len(sources) * len(destinations) * len(ports) > ENTRIES_MAX or sources is destinations:
             return []
@@ -223,7 +225,8 @@ def _build_maps(row: Sequence[tuple[int, str, list[tuple[Shape, Key]]]]) -> list
 
 def _add_map(table: TableWriter, site: GatewayView, vmap: _VerdictMap, name: str | None) -> None:
     """Add a verdict map and its lookup rules to the table, or plain rules if `name` is None."""
-    shape, rules = vmap.shape, site.policy.rules
+    shape = vmap.shape
+    rules = site.policy.rules
     key_fields = list(_key_fields(shape))
     rest = decode(shape.rest)
     first = next(iter(vmap.entries.values()))
@@ -234,8 +237,10 @@ def _add_map(table: TableWriter, site: GatewayView, vmap: _VerdictMap, name: str
     ]
     elements = []
     for key, number in vmap.entries.items():
-        rule, values = rules[number], [value for value in key if value]
-        verdict, comment = _verdict(rule), comment_of(number, rule)
+        rule = rules[number]
+        values = [value for value in key if value]
+        verdict = _verdict(rule)
+        comment = comment_of(number, rule)
         if rule.action == "accept":
             verdict = site.names.accepting(table, rule.comment or comment, verdict)
         if name is None:

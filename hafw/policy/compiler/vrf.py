@@ -45,7 +45,8 @@ LABELS = range(127, USER_LABELS - 1, -1)
 """The conntrack labels that record the incoming interface. The lower ones stay the user's."""
 _PROTOCOLS = {4: "ip", 6: "ip6"}
 _IIFNAME = {"meta": {"key": "iifname"}}
-_FROM_VRF, _TO_VRF = meta("iifkind", "vrf"), meta("oifkind", "vrf")
+_FROM_VRF = meta("iifkind", "vrf")
+_TO_VRF = meta("oifkind", "vrf")
 _SKIPPED = {"prerouting": _FROM_VRF, "output": _TO_VRF, "postrouting": _TO_VRF}
 
 Rule = list[Expression]
@@ -71,7 +72,8 @@ def adapt_to_vrfs(table: TableWriter, site: GatewayView) -> None:
     if not site.cluster.vrf:
         return
     _add_local_sets(table, site)
-    routed, leaving = table.reached_from("input", "forward"), table.reached_from("postrouting")
+    routed = table.reached_from("input", "forward")
+    leaving = table.reached_from("postrouting")
     labels: dict[str, int] = {}
 
     def rewritten(chain: str, rule: Rule) -> Iterator[Rule]:

@@ -36,14 +36,16 @@ class Feed:
 
     def __init__(self, task: FetchTask) -> None:
         source = task.source
-        self._url, self._local = source.url, AddressList()
+        self._url = source.url
+        self._local = AddressList()
         if source.except_local:
             routed = (one.network for one in routed_networks(read_local_routes()))
             self._local = list_of([*map(ip_network, source.local), *routed, *UNSPECIFIED])
         self._local_hash = hashlib.sha256(str(self._local.texts()).encode()).hexdigest()[:16]
         is_valid = task.validators.local == self._local_hash
         self._known = task.validators if is_valid else Validators()
-        self._tls, self._file = None, None
+        self._tls = None
+        self._file = None
         if source.url.startswith("file:"):
             self._file = _read_file(unquote(urlsplit(source.url).path), self._known)
         else:

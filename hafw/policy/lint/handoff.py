@@ -90,7 +90,8 @@ def _blocking_rules(policy: Policy, cluster: ClusterConfig) -> dict[str, tuple[L
     balanced = {name: group for name, group in cluster.groups.items() if group.is_balanced}
     if not balanced or not policy.nft_text.lines:
         return {}
-    files, found = NftChains(policy.nft_text), {}
+    files = NftChains(policy.nft_text)
+    found = {}
     for name, group in balanced.items():
         sites = (GatewayView(policy, cluster, node) for node in group.order)
         if first := next((d for site in sites for d in _differences(files, site, name)), None):

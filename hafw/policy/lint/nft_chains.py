@@ -40,7 +40,9 @@ class NftChains:
         self.values: defaultdict[str, str] = defaultdict(str)
         """The text of each ``$variable`` and ``@set``."""
         self._blocks: list[tuple[str, ...]] = []
-        text, depth, first = "", 0, None
+        text = ""
+        depth = 0
+        first = None
         for line in files.lines:
             tokens = [token for token in _TOKEN.findall(line.text) if token[0] != "#"]
             for token in [*tokens[:-1], " "] if tokens[-1:] == ["\\"] else [*tokens, ";"]:

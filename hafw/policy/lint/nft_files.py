@@ -50,7 +50,8 @@ def file_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
     yield from _unused_chains(policy)
     yield from _missed_live_sets(policy)
     for segment in filter(site.virtual_devices, site.segments):
-        device, virtual = site.device(segment), site.virtual_devices(segment)[0]
+        device = site.device(segment)
+        virtual = site.virtual_devices(segment)[0]
         defined = re.compile(rf"define\s+(\w+)\s*=(?!.*{virtual}).*\b{re.escape(device)}\b")
         names = [
             re.escape(device),

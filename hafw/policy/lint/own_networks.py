@@ -51,7 +51,9 @@ def own_host(address: IPv4Address | IPv6Address, what: str, segment: str = "") -
 
 def own_networks(cluster: ClusterConfig) -> list[OwnNetwork]:
     """List what cluster.yaml names: networks, next hops, checked hosts and the nodes."""
-    networks, routers, nodes = [], [], []
+    networks = []
+    routers = []
+    nodes = []
     for name, node in cluster.nodes.items():
         interfaces = [
             (address, f"segment {home}", home)
@@ -122,8 +124,10 @@ def too_wide(addresses: AddressList) -> int | None:
 
 def _overlap(addresses: AddressList, network: Network) -> int:
     """Return how many addresses of the network are in the list."""
-    first, last = int(network.network_address), int(network.broadcast_address)
-    ranges, count = addresses.of(network.version), 0
+    first = int(network.network_address)
+    last = int(network.broadcast_address)
+    ranges = addresses.of(network.version)
+    count = 0
     for place in range(bisect_left(ranges, first, key=itemgetter(1)), len(ranges)):
         low, high = ranges[place]
         if low > last:

@@ -150,7 +150,8 @@ def _destination_warning(index: AddressIndex, rule: Rule | Masquerade, net: Net)
         if isinstance(rule, Masquerade):
             return "traffic to a VIP is not forwarded"
         return None if "self" in rule.to else ("this is a VIP: traffic to it needs `to: self`")
-    segment, zones = index.segment(net), index.zone_segments(rule.to)
+    segment = index.segment(net)
+    zones = index.zone_segments(rule.to)
     if segment is None:
         return None
     if {*rule.to} == {"self"}:
@@ -168,5 +169,6 @@ def _udp_warnings(path: str, rule: Dnat | Redirect) -> Iterator[str]:
     """
     for first, last in rule.ports if rule.ports and "udp" not in rule.protocol else ():
         if first == last and first in _BY_UDP:
-            name, wanted = _BY_UDP[first], "udp" if _BY_UDP[first] != "dns" else "[udp, tcp]"
+            name = _BY_UDP[first]
+            wanted = "udp" if _BY_UDP[first] != "dns" else "[udp, tcp]"
             yield (f"{path}: {name} uses port {first} over UDP; write protocol: {wanted}")

@@ -52,7 +52,8 @@ def cut_flows(
 ) -> Iterator[str]:
     """Yield a warning for each way in which the change cuts established flows."""
     for kind in _STATEMENTS:
-        removed, added = _only_in(before, after, kind), _only_in(after, before, kind)
+        removed = _only_in(before, after, kind)
+        added = _only_in(after, before, kind)
         if kind == "notrack":
             if removed:
                 yield (
@@ -138,7 +139,9 @@ def _file_statements(site: GatewayView) -> dict[str, FlowStatement]:
 def _commands(files: NftText) -> Iterator[_Command]:
     """Split the files at line ends and semicolons, but not inside the braces of a value."""
     blocks: list[str] = []
-    depth, words, first = 0, list[str](), Line("", 0, "")
+    depth = 0
+    words = list[str]()
+    first = Line("", 0, "")
     for line in files.lines:
         for token in (*re.findall(r'"[^"]*"|#.*|[{};\\]|[^\s{};"#\\]+', line.text), "\n"):
             if token.startswith("#") or token == "counter":

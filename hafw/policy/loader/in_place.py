@@ -36,7 +36,8 @@ from hafw.kernel.nft.messages import TABLE_ATTRIBUTE, parse_comment
 from hafw.policy.compiler.entry_ids import LIMIT_PREFIX
 from hafw.policy.compiler.names import INSPECT_DEVICES_SET, POLICY_TABLE
 
-_RULE, _ELEMENTS = NFTABLES | uapi.NFT_MSG_NEWRULE, NFTABLES | uapi.NFT_MSG_NEWSETELEM
+_RULE = NFTABLES | uapi.NFT_MSG_NEWRULE
+_ELEMENTS = NFTABLES | uapi.NFT_MSG_NEWSETELEM
 _TABLE = string(TABLE_ATTRIBUTE, POLICY_TABLE)
 _HEAD = nfgenmsg(INET) + _TABLE
 """The beginning of every message about table hafw_policy."""
@@ -102,7 +103,8 @@ def keeping_state(
     The sets and objects with the names `stateful` stay if their definitions are unchanged. The
     counters of the entries that are in both `old` and `new` continue.
     """
-    names, present = set(stateful), {*loaded.sets, *map(object_definition, loaded.objects)}
+    names = set(stateful)
+    present = {*loaded.sets, *map(object_definition, loaded.objects)}
     kept: set[str] = set()
     parts: list[tuple[int, int, bytearray]] = []
     for kind, flags, body in messages_with_flags(batch):

@@ -187,7 +187,8 @@ def install_prepared(
     `extra` goes into the same transaction. On KernelError nothing has changed. StateError means
     that another program changed hafw's tables at the same moment.
     """
-    result, batch = prepared.result, prepared.batch
+    result = prepared.result
+    batch = prepared.batch
     with claim_instance(paths, "policy"):
         digest = None
         try:
@@ -202,7 +203,8 @@ def install_prepared(
                 nft.json_cmd(json.loads(zlib.decompress(prepared.document)))
             write_queues(POLICY_TABLE, prepared.queues)
             send_batch(delete_tables_batch(file_tables()) + extra)
-            batch, digest = b"", (found := kernel_contents()).digest()
+            batch = b""
+            digest = (found := kernel_contents()).digest()
         _finish_load(paths, prepared, found, digest, batch)
     return result
 
@@ -222,7 +224,8 @@ def _update_in_place(
             return False
         # hafwd keeps the live sets current. Short lists are still written again, which costs
         # little and undoes changes that were made with nft.
-        live, filled = set(live_sets()), set[str]()
+        live = set(live_sets())
+        filled = set[str]()
         stateful = set(prepared.stateful).intersection(before.stateful)
         if lists_are_long(paths):
             filled = live.intersection(BLOCKED.values())
@@ -356,7 +359,8 @@ def load_staged(
         if not is_awaited():
             raise StateError("hafwd has ended, and the next one may have loaded another policy")
 
-    result, is_loaded = prepared.result, False
+    result = prepared.result
+    is_loaded = False
     try:
         is_loaded = _update_in_place(cluster, paths, prepared, begin)
     except KernelError as error:

@@ -28,7 +28,8 @@ def strip_large_sets(document: dict[str, Any]) -> tuple[dict[str, Any], Keys]:
     """Return the nft document with each large set cut to one address, and all addresses of those
     sets.
     """
-    commands, keys = list(document["nftables"]), {}
+    commands = list(document["nftables"])
+    keys = {}
     for at, command in enumerate(commands):
         made = command.get("add", {}).get("set")
         is_long = (

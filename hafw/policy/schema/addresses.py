@@ -73,7 +73,8 @@ class AddressList:
         return self.ipv4 if family == 4 else self.ipv6
 
     def __contains__(self, address: IPv4Address | IPv6Address) -> bool:
-        ranges, number = self.of(address.version), int(address)
+        ranges = self.of(address.version)
+        number = int(address)
         place = bisect_right(ranges, number, key=lambda ends: ends[0])
         return place > 0 and number <= ranges[place - 1][1]
 
@@ -268,7 +269,8 @@ def _parse_entries(entries: list[Any], path: str | None) -> tuple[AddressList, l
     An error is reported at `path` and the entry's position, or without `path` at the list itself.
     """
     ranges: dict[int, list[Range]] = {4: [], 6: []}
-    problems, hosts = [], []
+    problems = []
+    hosts = []
     for place, entry in enumerate(entries):
         try:
             family, ends = parse_range(entry if isinstance(entry, str) else "")

@@ -205,7 +205,8 @@ def _parse_target(value: Any) -> TargetAddress:
     if isinstance(value, TargetAddress):
         return value
     text = value if isinstance(value, str) else ""
-    host, port = text, ""
+    host = text
+    port = ""
     if text.startswith("["):
         host, _, rest = text[1:].partition("]")
         port = rest.removeprefix(":")

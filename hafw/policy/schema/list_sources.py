@@ -18,7 +18,9 @@ from hafw.errors import ConstraintError, Violation
 
 SOURCES_MAX, HOSTS_MAX = 64, 256
 """The most refreshed lists of a policy, and the most host names of one list."""
-DOWNLOAD_REFRESH_S, REFRESH_S, KEEP_S = 3600, 60, 3600
+DOWNLOAD_REFRESH_S = 3600
+REFRESH_S = 60
+KEEP_S = 3600
 SECONDS = {"refresh_s": (5, 604800), "keep_s": (0, 604800)}
 """The range of each key that is a time."""
 _KEYS = {"url": ("refresh_s", "except_local"), "hosts": ("refresh_s", "keep_s")}

@@ -22,7 +22,8 @@ from hafw.policy.schema.nat import Weight, own_addresses, unknown_places, vips_o
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
 
-UPLINK_ID_MAX, UPLINK_SHIFT = 0x7F, 8
+UPLINK_ID_MAX = 0x7F
+UPLINK_SHIFT = 8
 OWN_PACKET_MARKS = range(HANDOVER_MARK, HANDOVER_MARK + 4)
 """Packet marks that hafw uses itself; see `hafw.flow` and `hafw.policy.compiler.gate_marks`."""
 
@@ -153,7 +154,8 @@ def mark_problems(path: str, mark: int | None, policy: _WithMarks) -> Iterator[V
 def marks_site_problems(policy: _WithMarks, cluster: ClusterConfig) -> Iterator[Violation]:
     """Yield errors for uplinks whose segment, device or router contradicts cluster.yaml."""
     for name, uplink in policy.uplinks.items():
-        path, place = f"uplinks.{name}", uplink.segment
+        path = f"uplinks.{name}"
+        place = uplink.segment
         if unknown := list(unknown_places(f"{path}.segment", [place], cluster)):
             yield from unknown
         elif place not in cluster.devices:

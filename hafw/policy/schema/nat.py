@@ -354,7 +354,8 @@ def _target_problems(path: str, dnat: Dnat | Redirect) -> Iterator[Violation]:
 
 def _netmap_problems(path: str, netmap: Netmap) -> Iterator[Violation]:
     """Yield errors if the inside and outside networks of a netmap rule do not fit together."""
-    inside, outside = netmap.inside, netmap.outside
+    inside = netmap.inside
+    outside = netmap.outside
     if path.startswith("nat.nptv6") and inside.version != 6:
         yield Violation(f"{path}.inside", "must be an IPv6 prefix; netmap is for both families")
     elif (inside.version, inside.prefixlen) != (outside.version, outside.prefixlen):

@@ -21,7 +21,9 @@ from hafw.instance import write_atomically
 from hafw.paths import NodePaths
 from hafw.policy.store.generations import PolicyLedger, content_hash
 
-LEDGER, LISTS, BASES = "ledger", "lists", "bases"
+LEDGER = "ledger"
+LISTS = "lists"
+BASES = "bases"
 SOURCES = "sources"
 CLUSTER = "cluster"
 _CHANGING = (LEDGER, LISTS, BASES, SOURCES, CLUSTER)
@@ -36,7 +38,8 @@ class PolicyStore:
     """
 
     def __init__(self, paths: NodePaths) -> None:
-        self._disk, self._memory = paths.generations, paths.staged
+        self._disk = paths.generations
+        self._memory = paths.staged
         self._writing = threading.RLock()
         self.error = ""
         """The reason why a file could not be written to disk, or ""."""

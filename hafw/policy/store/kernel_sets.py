@@ -59,7 +59,8 @@ LATE_MS_MAX = 5000
 """A timeout in the kernel that differs by at most this much is not corrected."""
 SHORT_BYTES_MAX = 1 << 16
 """Stored lists of up to this size, about 2,000 entries, are written again by every policy load."""
-_ADD, _DELETE = uapi.NFT_MSG_NEWSETELEM, uapi.NFT_MSG_DELSETELEM
+_ADD = uapi.NFT_MSG_NEWSETELEM
+_DELETE = uapi.NFT_MSG_DELSETELEM
 _INTERVAL_TIMEOUT = (uapi.NFT_SET_INTERVAL | uapi.NFT_SET_TIMEOUT).to_bytes(4)
 _SPANS_A_MESSAGE = 512
 """A netlink attribute is limited to 64 kB."""
@@ -99,7 +100,8 @@ def fill_messages(
     new_set = NFTABLES | uapi.NFT_MSG_NEWSET
     made = _live(body[NFGENMSG_BYTES:] for kind, body in messages(batch) if kind == new_set)
     made = [name for name in made if name not in filled]
-    lists, now = read_lists(PolicyStore(paths)) if made else {}, now_ms()
+    lists = read_lists(PolicyStore(paths)) if made else {}
+    now = now_ms()
     return b"".join(
         refill(name, effective_spans(config, name, lists[name], now), now)
         for name in made
@@ -177,7 +179,8 @@ def read_set(name: str, wanted: list[Span], now: int) -> list[Span]:
         until = now + max(1, int.from_bytes(left_ms)) if left_ms else FOREVER
         if key := element_key(element):
             edges.add((key, 0 if any(element.get(uapi.NFTA_SET_ELEM_FLAGS, b"")) else until))
-    stamps, found = {span[:2]: span[2] for span in wanted}, []
+    stamps = {span[:2]: span[2] for span in wanted}
+    found = []
     for (start, until), (end, _) in pairwise(sorted(edges)):
         if until:
             stamp = stamps.get((start, end), (0, 0))

@@ -144,7 +144,8 @@ def unpack_ranges(result: FetchResult) -> Ranges:
     """Decode and check the ranges of a download. Raises ValueError."""
     found: Ranges = {family: [] for family in SIZES}
     for family, packed in result.ranges.items():
-        size, previous = SIZES[family], -1
+        size = SIZES[family]
+        previous = -1
         if len(packed) % (2 * size) or len(packed) > 2 * size * ENTRIES_MAX:
             raise ValueError("wrong length")
         ends = (int.from_bytes(packed[at : at + size]) for at in range(0, len(packed), size))

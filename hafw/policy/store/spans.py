@@ -24,7 +24,8 @@ Lists = dict[str, list[Span]]
 
 BEYOND = b"\xff" * 17
 """A value that sorts after the last address of either family."""
-DELETED, FOREVER = 0, 1 << 62
+DELETED = 0
+FOREVER = 1 << 62
 REMEMBER_S = 30 * 86400
 _NOTHING: UpdateStamp = (0, DELETED)
 
@@ -42,7 +43,8 @@ def spans_of(ranges: Iterable[tuple[int, int]], family: int, word: UpdateStamp) 
 def whole_content(ranges: Iterable[tuple[int, int]], family: int, at_ms: int) -> list[Span]:
     """Return the update that lists these sorted, disjoint ranges and deletes all other
     addresses."""
-    listed, deleted = (at_ms, FOREVER), (at_ms, DELETED)
+    listed = (at_ms, FOREVER)
+    deleted = (at_ms, DELETED)
     found: list[Span] = []
     reached = bytes(4 if family == 4 else 16)
     for start, end, _ in spans_of(ranges, family, listed):

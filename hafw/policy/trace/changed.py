@@ -130,7 +130,8 @@ class _FlowTester:
     """A tester that replays the first packets of flows through a sandbox with one policy."""
 
     def __init__(self, twin: Sandbox, diced: DeterministicRuleset, lists: list[bytes]) -> None:
-        self._twin, self._tags = twin, diced.tags
+        self._twin = twin
+        self._tags = diced.tags
         self._groups = {group.index: name for name, group in twin.cluster.groups.items()}
         self._log = twin.listener()
         body = nflog_config(LOG_GROUP, SLOTS_AT, {uapi.NFULA_CFG_QTHRESH: 1})  # No batching.
@@ -154,7 +155,8 @@ class _FlowTester:
     def _send_attempts(self, cases: list[_FlowTest]) -> None:
         """Send the next attempt of each flow into the sandbox, and record the results."""
         for number, case in enumerate(cases):
-            (way, faces), orig = case.tries[0], case.entry.key.orig
+            (way, faces) = case.tries[0]
+            orig = case.entry.key.orig
             slots = bytearray(4 * SLOTS)
             for slot, face in faces.items():
                 struct.pack_into("=I", slots, 4 * slot, face)
@@ -180,7 +182,8 @@ def _record_attempt(case: _FlowTest, tags: list[Tag], left: list[Tuple]) -> None
     way, faces = case.tries.pop(0)
     case.made += 1
     if None in tags or any(_fits(case.entry, packet, tags) for packet in left):
-        case.fits, case.tries = True, []
+        case.fits = True
+        case.tries = []
         return
     case.seen.update((packet.src, packet.dst) for packet in left)
     branches = [tag for tag in tags if isinstance(tag, Branch)]
@@ -191,7 +194,8 @@ def _record_attempt(case: _FlowTest, tags: list[Tag], left: list[Tuple]) -> None
     if len({branch.slot for branch in branches}) < len(set(map(id, branches))):
         case.certain = False  # Two branches that share a slot cannot be forced separately.
     if case.tries and case.made >= TRIES_MAX:
-        case.certain, case.tries = False, []
+        case.certain = False
+        case.tries = []
 
 
 def _fits(entry: FlowEntry, left: Tuple, tags: list[Tag]) -> bool:

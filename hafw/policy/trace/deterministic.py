@@ -42,7 +42,8 @@ SLOTS_AT, SLOTS = HEADERS_BYTES_MAX + 8, 43
 packet.
 """
 
-_RULE, _SET = NFTABLES | uapi.NFT_MSG_NEWRULE, NFTABLES | uapi.NFT_MSG_NEWSET
+_RULE = NFTABLES | uapi.NFT_MSG_NEWRULE
+_SET = NFTABLES | uapi.NFT_MSG_NEWSET
 _ELEMENTS = NFTABLES | uapi.NFT_MSG_NEWSETELEM
 _LIMIT_OBJECTS = (uapi.NFT_OBJECT_QUOTA, uapi.NFT_OBJECT_LIMIT, uapi.NFT_OBJECT_CONNLIMIT)
 _UNKNOWN_META = (
@@ -111,7 +112,8 @@ def _is_unknown(one: Expression) -> bool:
     if not _loads(one):
         return False
     if one.name == "payload":  # All but addresses, protocol, ports, ICMP's type, TCP's flags.
-        base, at = one.number(uapi.NFTA_PAYLOAD_BASE), one.number(uapi.NFTA_PAYLOAD_OFFSET)
+        base = one.number(uapi.NFTA_PAYLOAD_BASE)
+        at = one.number(uapi.NFTA_PAYLOAD_OFFSET)
         if base == uapi.NFT_PAYLOAD_NETWORK_HEADER:
             return at < 6
         return base != uapi.NFT_PAYLOAD_TRANSPORT_HEADER or (at >= 4 and at != 13)
@@ -146,8 +148,10 @@ class DeterministicRuleset:
         reported.
         """
         fields = attributes(body[NFGENMSG_BYTES:])
-        table, rest = body[:1] + fields[TABLE_ATTRIBUTE], parse_expressions(fields)
-        made, registers = [], {}
+        table = body[:1] + fields[TABLE_ATTRIBUTE]
+        rest = parse_expressions(fields)
+        made = []
+        registers = {}
         while rest:
             one = rest.pop(0)
             if one.name == "immediate":
@@ -249,7 +253,8 @@ class DeterministicRuleset:
     def _tag(self, tag: Tag) -> bytes:
         """Register a tag and return a `log` expression that reports its index by NFLOG."""
         self.tags.append(tag)
-        group, prefix = LOG_GROUP.to_bytes(2), b"%d\0" % (len(self.tags) - 1)
+        group = LOG_GROUP.to_bytes(2)
+        prefix = b"%d\0" % (len(self.tags) - 1)
         return pack_expression("log", {uapi.NFTA_LOG_GROUP: group, uapi.NFTA_LOG_PREFIX: prefix})
 
 

@@ -103,7 +103,8 @@ def trace_packet(
         places = RuleLocations(
             nft.text_cmd("list ruleset", "the copy", _LISTED_AS), document, read.nft_text
         )
-    listener, journey = twin.listener(_TRACE_GROUPS), PacketTrace(tuple_of(packet))
+    listener = twin.listener(_TRACE_GROUPS)
+    journey = PacketTrace(tuple_of(packet))
     refused = twin.send(way, journey.left, packet, mac)
     for event in twin.drain(listener):
         _record_event(journey, event, places, twin, way)
@@ -122,11 +123,9 @@ def _record_event(
     journey: PacketTrace, event: dict[int, bytes], places: RuleLocations, twin: Sandbox, way: str
 ) -> None:
     """Update a trace result with one nftrace message from the kernel."""
-    family, table, name = (
-        FAMILIES[event[FAMILY][0]],
-        text(event[uapi.NFTA_TRACE_TABLE]),
-        text(event[uapi.NFTA_TRACE_CHAIN]),
-    )
+    family = FAMILIES[event[FAMILY][0]]
+    table = text(event[uapi.NFTA_TRACE_TABLE])
+    name = text(event[uapi.NFTA_TRACE_CHAIN])
     if uapi.NFTA_TRACE_NETWORK_HEADER in event and family in ("inet", "ip", "ip6"):
         journey.left = tuple_of(
             event[uapi.NFTA_TRACE_NETWORK_HEADER]
@@ -136,14 +135,15 @@ def _record_event(
         journey.way_out = twin.names.get(int.from_bytes(event[uapi.NFTA_TRACE_OIF]))
     if table == TABLE:
         if name == "input":
-            journey.verdict, journey.why, journey.way_out = "delivered", "", SELF
+            journey.verdict = "delivered"
+            journey.why = ""
+            journey.way_out = SELF
         elif name == "postrouting":
-            journey.verdict, journey.why = "sent" if way == SELF else "forwarded", ""
+            journey.verdict = "sent" if way == SELF else "forwarded"
+            journey.why = ""
         return
-    table, kind = (
-        table.removeprefix(FILE_TABLE_PREFIX),
-        int.from_bytes(event[uapi.NFTA_TRACE_TYPE]),
-    )
+    table = table.removeprefix(FILE_TABLE_PREFIX)
+    kind = int.from_bytes(event[uapi.NFTA_TRACE_TYPE])
     if kind == uapi.NFT_TRACETYPE_POLICY:
         verdict = _VERDICTS[int.from_bytes(event[uapi.NFTA_TRACE_POLICY])]
         place = places.of_policy((family, table, name), verdict)

@@ -62,7 +62,8 @@ class RuleLocations:
         chain = ("", "", "")
         for line in listing.splitlines():
             if found := _LISTED.fullmatch(line):
-                at, comment = self._counts.get(chain, 0), found[3] or ""
+                at = self._counts.get(chain, 0)
+                comment = found[3] or ""
                 self._listed[*chain[:2], int(found[4])] = (
                     chain,
                     at,
@@ -120,15 +121,18 @@ def _statements(files: NftText) -> Iterator[tuple[str, str, Line]]:
     """Yield each statement of the nft files as (enclosing table and chain, text, first line)."""
     blocks: list[str] = []
     words: list[str] = []
-    depth, first = 0, Line("", 0, "")
+    depth = 0
+    first = Line("", 0, "")
     for line in files.lines:
         for word in re.findall(r"\\\s*\n|[{};\n]|[^\s{};\\]+", line.code + "\n"):
             if word == "{" and not depth and re.match(f"{_MAKE}(table|chain) ", " ".join(words)):
-                blocks, words = [*blocks, " ".join(words)], []
+                blocks = [*blocks, " ".join(words)]
+                words = []
             elif word in ("}", ";", "\n") and not depth:
                 if words and (not blocks or "chain" in blocks[-1].split()[:2]):
                     yield " ".join(blocks), " ".join(words), first
-                blocks, words = blocks[:-1] if word == "}" else blocks, []
+                blocks = blocks[:-1] if word == "}" else blocks
+                words = []
             elif not word.startswith("\\"):
                 first = first if words else line
                 depth += (word == "{") - (word == "}")

@@ -34,7 +34,8 @@ def build(
     header_bytes = _HEADER_BYTES.get(of.proto, 8)
     filling = length - header_bytes - (20 if of.family == AF_INET else 40)
     rest = bytes(max(0, filling)) + tail
-    size, ends = header_bytes + len(rest), of.src + of.dst
+    size = header_bytes + len(rest)
+    ends = of.src + of.dst
     if of.proto == flow.IPPROTO_TCP:
         head = struct.pack("!HHI4xBBH4x", of.sport, of.dport, 1, 5 << 4, flags, 64240)
     elif of.proto == flow.IPPROTO_SCTP:
@@ -59,9 +60,17 @@ def build(
 def tuple_of(packet: bytes) -> Tuple:
     """Return the conntrack tuple of an IP packet that has no options or extension headers."""
     if packet[0] >> 4 == 4:
-        family, proto, src, dst, at = AF_INET, packet[9], packet[12:16], packet[16:20], 20
+        family = AF_INET
+        proto = packet[9]
+        src = packet[12:16]
+        dst = packet[16:20]
+        at = 20
     else:
-        family, proto, src, dst, at = AF_INET6, packet[6], packet[8:24], packet[24:40], 40
+        family = AF_INET6
+        proto = packet[6]
+        src = packet[8:24]
+        dst = packet[24:40]
+        at = 40
     first, second, third = struct.unpack("!HHH", packet[at : at + 6].ljust(6, b"\0"))
     keys = (first, second) if proto in WITH_PORTS else (third, first) if proto in ICMP else (0, 0)
     return Tuple(family, proto, src, dst, *keys)

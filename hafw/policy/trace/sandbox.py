@@ -65,7 +65,8 @@ from hafw.policy.loader.kernel_state import send_ruleset
 
 TABLE = "twin"
 """The sandbox's own nft table, whose chains run before and after all others."""
-FIRST, LAST = -(2**31) + 1, 2**31 - 2
+FIRST = -(2**31) + 1
+LAST = 2**31 - 2
 SELF = "self"
 """The pseudo-interface for packets that the gateway sends itself."""
 SOME_MAC = bytes.fromhex("02005e005301")
@@ -75,8 +76,10 @@ WAIT_S_MAX = 10.0
 COPIED_ELEMENTS_MAX = 2048
 """A live set with more elements is not copied whole, because a dump takes quadratic time."""
 
-_LINK, _ADDRESS = uapi.RTM_NEWLINK, uapi.RTM_NEWADDR
-_ROUTE, _RULE = uapi.RTM_NEWROUTE, uapi.RTM_NEWRULE
+_LINK = uapi.RTM_NEWLINK
+_ADDRESS = uapi.RTM_NEWADDR
+_ROUTE = uapi.RTM_NEWROUTE
+_RULE = uapi.RTM_NEWRULE
 _CREATE_APPEND = uapi.NLM_F_CREATE | uapi.NLM_F_APPEND
 _DEVICE_SETTINGS = {
     "rp_filter": uapi.IPV4_DEVCONF_RP_FILTER,
@@ -121,8 +124,10 @@ class Sandbox:
         self, cluster: ClusterConfig, node: str, said: dict[int, list[bytes]], far: Path,
         stack: ExitStack,
     ) -> None:  # fmt: skip
-        self.cluster, self.node = cluster, node
-        self._far, self._stack = far, stack
+        self.cluster = cluster
+        self.node = node
+        self._far = far
+        self._stack = stack
         with entered(far):
             if sysctl.has_ipv6():
                 sysctl.write("net/ipv6/conf/default/disable_ipv6", "1")
@@ -174,7 +179,8 @@ class Sandbox:
 
     def _add(self, device: DeviceState, original: Attributes) -> None:
         """Create the copy of an interface, given the attributes of the original's link message."""
-        name, mac = device.name, original.get(uapi.IFLA_ADDRESS, b"")
+        name = device.name
+        mac = original.get(uapi.IFLA_ADDRESS, b"")
         if len(mac) != 6 or not any(mac):
             mac = b"\2\0" + device.ifindex.to_bytes(4)
         index = _index(device.ifindex)
@@ -210,7 +216,8 @@ class Sandbox:
             ask(self._netlink, uapi.RTM_DELRULE, rule, 0)
         wanted = [(_ADDRESS, _copy_address(body)) for body in said[_ADDRESS]]
         # A dump omits priority 0. Of two attributes of one type the last one counts.
-        size, priority = rtnetlink.FIB_RULE_HDR.size, u32(uapi.FRA_PRIORITY, 0)
+        size = rtnetlink.FIB_RULE_HDR.size
+        priority = u32(uapi.FRA_PRIORITY, 0)
         wanted += [(_RULE, body[:size] + priority + body[size:]) for body in said[_RULE]]
         wanted += [(_RULE, rule) for rule in self._vrf_rules()]
         wanted += [(_ROUTE, route) for route in map(_copy_route, said[_ROUTE]) if route]
@@ -268,7 +275,8 @@ class Sandbox:
             except KernelError as error:
                 if error.errno != errno.ENOENT:
                     raise
-        ways, copied = loaded_uplinks() or [], uplink_rules()
+        ways = loaded_uplinks() or []
+        copied = uplink_rules()
         down = {
             way.id
             for way in ways
@@ -380,7 +388,8 @@ class Sandbox:
         """Join the packet's multicast group on an interface, as a listening program would."""
         if of.family not in self._members:
             self._members[of.family] = self._socket(of.family, socket.IPPROTO_RAW)
-        member, index = self._members[of.family], struct.pack("=I", socket.if_nametoindex(way))
+        member = self._members[of.family]
+        index = struct.pack("=I", socket.if_nametoindex(way))
         with suppress(OSError):  # It is a broadcast, or already joined.
             if of.family == AF_INET:
                 member.setsockopt(
@@ -429,10 +438,12 @@ def live_elements(needed: Callable[[], Collection[bytes] | None] = lambda: None)
     There is one per set, read in the calling thread's network namespace. Of a long set, only the
     addresses that `needed` returns are copied, unless it returns None. Raises KernelError.
     """
-    found, needed = [], cache(needed)
+    found = []
+    needed = cache(needed)
     for family, content in dump_nftables(uapi.NFT_MSG_GETSET):
         fields = attributes(content)
-        table, name = text(fields[uapi.NFTA_SET_TABLE]), text(fields[uapi.NFTA_SET_NAME])
+        table = text(fields[uapi.NFTA_SET_TABLE])
+        name = text(fields[uapi.NFTA_SET_NAME])
         if f"{table} {name}".startswith(("hafw_policy live_", "hafw_state ")):
             rest = read_elements(table, name, family)
             first = list(islice(rest, COPIED_ELEMENTS_MAX + 1))
@@ -444,14 +455,16 @@ def live_elements(needed: Callable[[], Collection[bytes] | None] = lambda: None)
                 name_set(table, name) + attribute(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, member)
                 for member in members
             )
-            add, flags = uapi.NFT_MSG_NEWSETELEM, uapi.NLM_F_CREATE
+            add = uapi.NFT_MSG_NEWSETELEM
+            flags = uapi.NLM_F_CREATE
             found.append(b"".join(nft_request(add, body, flags, family) for body in bodies))
     return list(filter(None, found))
 
 
 def _members_among(of_set: Attributes, addresses: Collection[bytes]) -> Iterator[bytes]:
     """Encode one element, with its end in a set of intervals, for each address that a set has."""
-    table, name = text(of_set[uapi.NFTA_SET_TABLE]), text(of_set[uapi.NFTA_SET_NAME])
+    table = text(of_set[uapi.NFTA_SET_TABLE])
+    name = text(of_set[uapi.NFTA_SET_NAME])
     has_intervals = int.from_bytes(of_set.get(uapi.NFTA_SET_FLAGS, b"")) & uapi.NFT_SET_INTERVAL
     size = int.from_bytes(of_set[uapi.NFTA_SET_KEY_LEN])
     with open_query_socket() as sock:
@@ -491,7 +504,8 @@ def _copy_route(body: bytes) -> bytes | None:
     route = rtnetlink.parse_route(body)
     if route is None or route.flags & uapi.RTM_F_CLONED:
         return None
-    fields, hop = route.attributes, rtnetlink.RTNEXTHOP
+    fields = route.attributes
+    hop = rtnetlink.RTNEXTHOP
     fields.pop(uapi.RTA_NH_ID, None)
     if uapi.RTA_OIF in fields:
         fields[uapi.RTA_OIF] = struct.pack("=I", _index(route.ifindex))

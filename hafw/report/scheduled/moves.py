@@ -54,7 +54,9 @@ class ThereAndBack:
     """
 
     def __init__(self, config: ClusterConfig, node: str, entry: DrillEntry) -> None:
-        self._config, self._node, self._entry = config, node, entry
+        self._config = config
+        self._node = node
+        self._entry = entry
         self._client = LocalClient(NodePaths(node))
         self._home = self._away = ""
         self._index = self._began_ns = 0
@@ -104,7 +106,8 @@ class ThereAndBack:
 
     def _stay(self) -> None:
         """Leave the group on the other gateway for the planned time, unless the check fails."""
-        when, end = f"on {self._away}", time.monotonic() + self._stay_s()
+        when = f"on {self._away}"
+        end = time.monotonic() + self._stay_s()
         if self._note(self._check(when)):
             return
         while self._holder() == self._away and (left_s := end - time.monotonic()) > 0:
@@ -267,15 +270,18 @@ def record_timeline(
     over = threading.Event()
 
     def sample(gate: GateReader) -> None:
-        before, was_open = _forwarded(), False
+        before = _forwarded()
+        was_open = False
         while not over.wait(EACH_S):
             is_open = gate.read(group).announce_ns > time.clock_gettime_ns(time.CLOCK_BOOTTIME)
-            at_ms, count = ms_since(began_ns), _forwarded()
+            at_ms = ms_since(began_ns)
+            count = _forwarded()
             passed = max(int(at_ms) - len(line.counts), 1)
             line.counts.extend([(count - before) / passed] * passed)
             if is_open:
                 spans.append((spans.pop()[0] if was_open else at_ms, at_ms))
-            before, was_open = count, is_open
+            before = count
+            was_open = is_open
 
     with (
         closing(GateReader.open(NodePaths(node))) as gate,

@@ -97,7 +97,8 @@ def _end(config: ClusterConfig, node: str, entry: DrillEntry, drill: ThereAndBac
     """
     diary = DrillStore(NodePaths(node))
     content = page(f"Drill of cluster {config.name}", entry.state, _parts(node, entry, drill))
-    why, written = list(drill.problems), ""
+    why = list(drill.problems)
+    written = ""
     for file in filter(None, (entry.report, str(diary.file(entry, "html")))):
         try:
             write_atomically(Path(file), content, mode=0o644)

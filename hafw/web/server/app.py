@@ -248,7 +248,8 @@ class _RouteHandler(_Handler):
 
     async def respond(self) -> None:
         """Validate the request, pass it to the backend, and write the answer."""
-        route, arguments = self._route, self.request.query_arguments
+        route = self._route
+        arguments = self.request.query_arguments
         if route.operation != "metrics" and any(len(given) > 1 for given in arguments.values()):
             raise ApiError("invalid", "invalid query: a parameter is repeated")
         query = {name: given[0].decode(errors="replace") for name, given in arguments.items()}
@@ -267,7 +268,8 @@ class _RouteHandler(_Handler):
 
     async def _stream_events(self) -> None:
         """Send events until the client leaves or stops reading, or its token is revoked."""
-        streams, watcher = self._shared.streams, Watcher()
+        streams = self._shared.streams
+        watcher = Watcher()
         if len(streams) >= STREAMS_MAX:
             raise ApiError("rate_limited", f"{STREAMS_MAX} event streams are open")
         streams.add(self)

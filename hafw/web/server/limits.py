@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-REQUESTS_PER_S, BURST = 20, 100
+REQUESTS_PER_S = 20
+BURST = 100
 ADDRESSES_MAX = 4096
 """The most clients that are tracked. Beyond that, the least recently seen one is forgotten."""
 
@@ -13,7 +14,8 @@ class RateLimiter:
     """A token bucket for each client address."""
 
     def __init__(self, per_s: float = REQUESTS_PER_S, burst: int = BURST) -> None:
-        self._per_s, self._burst = per_s, burst
+        self._per_s = per_s
+        self._burst = burst
         self._buckets: OrderedDict[str, tuple[float, float]] = OrderedDict()
 
     def admit(self, address: str, *, now: float) -> bool:

@@ -48,7 +48,8 @@ class HttpPort:
             idle_connection_timeout=CLIENT_S,
             body_timeout=CLIENT_S,
         )
-        self._tls, self._clients_max = tls, API_CLIENTS_MAX if is_api else CLIENTS_MAX
+        self._tls = tls
+        self._clients_max = API_CLIENTS_MAX if is_api else CLIENTS_MAX
         self._streams: list[IOStream] = []
         self._accept_lock = asyncio.Lock()
 

@@ -18,7 +18,8 @@ from hafw.status.model import StatusDocument
 from hafw.web import contract, model
 from hafw.web.contract import ApiError, ErrorCode, Name, Request, Scope
 
-JSON, EVENT_STREAM = "application/json", "text/event-stream"
+JSON = "application/json"
+EVENT_STREAM = "text/event-stream"
 METRICS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
 STATUS_OF: dict[ErrorCode, int] = {
     "invalid": 400, "unauthorized": 401, "forbidden": 403, "not_found": 404, "not_allowed": 405,
