@@ -5,9 +5,9 @@ FROM ${BASE} AS build
 RUN apt-get update && apt-get install -y --no-install-recommends \
     ca-certificates clang gcc libbpf-dev libc6-dev libnetfilter-queue-dev libnfnetlink-dev python3-dev python3-venv
 WORKDIR /src
-COPY requirements*.txt ./
-RUN python3 -m venv /opt/hafw && /opt/hafw/bin/pip install --require-hashes -r requirements-run.txt -r requirements-classifier.txt -r requirements-aws.txt \
-    && python3 -m venv /opt/build && /opt/build/bin/pip install --require-hashes -r requirements.txt
+COPY requirements requirements
+RUN python3 -m venv /opt/hafw && /opt/hafw/bin/pip install --require-hashes -r requirements/run.txt -r requirements/classifier.txt -r requirements/aws.txt \
+    && python3 -m venv /opt/build && /opt/build/bin/pip install --require-hashes -r requirements/dev.txt
 COPY . .
 # The build context has no git history. Without this argument the version is a hash of the sources.
 ARG HAFW_VERSION=

@@ -33,17 +33,17 @@ debian:
 	fi
 
 # The build tools come first, so that the native modules can compile while the other packages download.
-$(VENV)/.created: requirements.txt
+$(VENV)/.created: requirements/dev.txt
 	@echo "creating $(VENV)"
 	@$(PYTHON) -c 'import sys; sys.exit("hafw needs Python 3.11 or newer") if sys.version_info < (3, 11) else None'
 	@$(PYTHON) -m venv --clear $(VENV)  # Another Python may have made it.
-	@awk '/^[a-z]/ { wanted = /^(cython|packaging|setuptools|wheel)==/ } wanted' requirements.txt >$(VENV)/build-tools.txt
+	@awk '/^[a-z]/ { wanted = /^(cython|packaging|setuptools|wheel)==/ } wanted' requirements/dev.txt >$(VENV)/build-tools.txt
 	@$(PIP_INSTALL) --no-compile --require-hashes -r $(VENV)/build-tools.txt
 	@touch $@
 
-$(VENV)/.runtime: $(VENV)/.created requirements-run.txt pyproject.toml
+$(VENV)/.runtime: $(VENV)/.created requirements/run.txt pyproject.toml
 	@echo "installing hafw and the Python packages that it needs"
-	@$(PIP_INSTALL) --require-hashes -r requirements-run.txt
+	@$(PIP_INSTALL) --require-hashes -r requirements/run.txt
 	@HAFW_SKIP_NATIVE=1 $(PIP_INSTALL) -e .
 	@touch $@
 
@@ -64,7 +64,7 @@ $(VENV)/.bytecode: $(VENV)/.runtime $(shell find hafw cluster sync -name '*.py')
 
 $(VENV)/.installed: $(VENV)/.runtime | debian
 	@echo "installing the Python packages for tests and checks"
-	@$(PIP_INSTALL) --require-hashes -r requirements.txt
+	@$(PIP_INSTALL) --require-hashes -r requirements/dev.txt
 	@touch $@
 
 install-lab: ## only what the lab and its drills need
@@ -72,6 +72,7 @@ install-lab: ## only what the lab and its drills need
 	@$(MAKE) -s -j2 $(VENV)/.codec bpf $(VENV)/.bytecode
 
 install: debian ## everything that tests and benchmarks need: Debian packages and the .venv
+	@mkdir -p build
 	@$(MAKE) -s -j3 $(VENV)/.codec bpf $(VENV)/.bytecode $(VENV)/.installed peers
 
 # One after the other, because each may have to update apt's lists.
@@ -167,9 +168,9 @@ suricata-test: install build/suricata/.installed ## `inspect` with Debian 13's S
 
 # Ansible has an environment of its own, like Sphinx.
 ANSIBLE_VENV := build/ansible-venv
-$(ANSIBLE_VENV)/.installed: requirements-ansible.txt | debian
+$(ANSIBLE_VENV)/.installed: requirements/ansible.txt | debian
 	$(PYTHON) -m venv --clear $(ANSIBLE_VENV)
-	$(ANSIBLE_VENV)/bin/pip install --quiet --disable-pip-version-check --require-hashes --only-binary :all: -r requirements-ansible.txt
+	$(ANSIBLE_VENV)/bin/pip install --quiet --disable-pip-version-check --require-hashes --only-binary :all: -r requirements/ansible.txt
 	@touch $@
 
 ansible-test: install $(ANSIBLE_VENV)/.installed ## the role of examples/ansible builds a cluster from the package, under systemd
@@ -203,7 +204,7 @@ browser-test: install chromium ## the web page in Chromium, also against a lab; 
 PASSED := build/schedules
 BLOCKS := $(addprefix $(PASSED)/,$(shell seq -f lease-%.0f 0 10000 999999) \
   $(shell seq -f pair-%.0f 200 2500 99999) $(shell seq -f pledges-%.0f 0 1000 29999))
-$(BLOCKS): $(PASSED)/%: requirements.txt $(wildcard cluster/lease/*.py cluster/native/renewer.pxi tests/simulation/*.py) | install
+$(BLOCKS): $(PASSED)/%: requirements/dev.txt $(wildcard cluster/lease/*.py cluster/native/renewer.pxi tests/simulation/*.py) | install
 	$(BIN)/pytest -q 'tests/simulation/test_$(subst -,.py::test_many_more_schedules[,$*)]'
 	@mkdir -p $(PASSED) && touch $@
 
@@ -270,9 +271,9 @@ format: install ## format and fix
 
 # Sphinx has an environment of its own, which nothing else needs.
 DOCS_VENV := build/docs-venv
-$(DOCS_VENV)/.installed: requirements-docs.txt | debian
+$(DOCS_VENV)/.installed: requirements/docs.txt | debian
 	$(PYTHON) -m venv --clear $(DOCS_VENV)
-	$(DOCS_VENV)/bin/pip install --quiet --disable-pip-version-check --require-hashes --only-binary :all: -r requirements-docs.txt
+	$(DOCS_VENV)/bin/pip install --quiet --disable-pip-version-check --require-hashes --only-binary :all: -r requirements/docs.txt
 	@touch $@
 
 docs: $(DOCS_VENV)/.installed ## the manual as a searchable site, build/manual/index.html; fails on a dead link
@@ -280,44 +281,43 @@ docs: $(DOCS_VENV)/.installed ## the manual as a searchable site, build/manual/i
 	$(DOCS_VENV)/bin/sphinx-build --quiet --fail-on-warning --conf-dir docs --doctree-dir build/doctrees . build/manual
 
 bench-failover: install ## 300 power cuts a profile, idle and starved, beside keepalived (at most 45 minutes)
-	$(BIN)/hafwctl drill bench-failover --json bench-failover.json
+	$(BIN)/hafwctl drill bench-failover --json build/bench-failover.json
 
 bench-sync: install ## replication beside the kernel's floor and conntrackd, 300,000 to 1,000,000 flows
-	$(BIN)/hafwctl drill bench-sync --json bench-sync.json
+	$(BIN)/hafwctl drill bench-sync --json build/bench-sync.json
 
 bench-scale: install ## table, traffic and CPU of each gateway, with 2, 4 and 8 shards (4 minutes)
-	$(BIN)/hafwctl drill bench-scale --json bench-scale.json
+	$(BIN)/hafwctl drill bench-scale --json build/bench-scale.json
 
 bench-rest: install ## CPU time of each daemon at rest, leased's beside a bare loop (3 minutes)
-	$(BIN)/hafwctl drill bench-rest --json bench-rest.json
+	$(BIN)/hafwctl drill bench-rest --json build/bench-rest.json
 
 bench-policy: install ## loads of large policies, beside nft -f and iptables-restore (8 minutes)
-	$(BIN)/hafwctl drill bench-policy --json bench-policy.json
+	$(BIN)/hafwctl drill bench-policy --json build/bench-policy.json
 
 bench-conntrack: install ## to list and end some of 500,000 flows, beside conntrack
 	$(BIN)/hafwctl drill bench-conntrack
 
 bench-forward: install ## what a forwarded packet costs, beside a plain nft ruleset (4 minutes)
-	$(BIN)/hafwctl drill bench-forward --json bench-forward.json
+	$(BIN)/hafwctl drill bench-forward --json build/bench-forward.json
 
 bench-dispatch: install ## what a dispatched packet costs director and owner, beside the full path
-	$(BIN)/hafwctl drill bench-dispatch --json bench-dispatch.json
+	$(BIN)/hafwctl drill bench-dispatch --json build/bench-dispatch.json
 
 bench-balance: install build/suricata/.installed ## web traffic through Suricata on one to four gateways (6 minutes)
-	$(BIN)/hafwctl drill bench-balance --suricata-root build/suricata --json bench-balance.json
+	$(BIN)/hafwctl drill bench-balance --suricata-root build/suricata --json build/bench-balance.json
 
 bench-doctor: install ## packets a second on two CPUs, before and after doctor --fix (1 minute)
-	$(BIN)/hafwctl drill bench-doctor --json bench-doctor.json
+	$(BIN)/hafwctl drill bench-doctor --json build/bench-doctor.json
 
 bench-peers: install ## hafw beside keepalived with conntrackd: the README's table (5 minutes)
-	$(BIN)/hafwctl drill bench-peers --json bench-peers.json --markdown bench-peers.md
+	$(BIN)/hafwctl drill bench-peers --json build/bench-peers.json --markdown build/bench-peers.md
 
 bench-bad-days: install ## standing faults crossed with routine events, beside keepalived with conntrackd (15 minutes)
-	mkdir -p build
 	$(BIN)/hafwctl drill bench-bad-days --json build/bench-bad-days.json --markdown build/bench-bad-days.md
 
 bench-watching: install ## metrics at 1,000,000 flows, accounting at 50,000 a second, the lease beside both (4 minutes)
-	$(BIN)/hafwctl drill bench-watching --json bench-watching.json
+	$(BIN)/hafwctl drill bench-watching --json build/bench-watching.json
 
 churn: install ## 1,000,000 flows of churn under loss, both tables compared (some 10 minutes)
 	$(BIN)/hafwctl drill churn
@@ -325,16 +325,16 @@ churn: install ## 1,000,000 flows of churn under loss, both tables compared (som
 # With extras: the pip of Debian 12 takes name[extra] for another package, which would lack a hash.
 requirements: ## export the pinned requirements again (needs uv)
 	uv pip compile --universal --generate-hashes --no-header --no-annotate --no-emit-index-url --no-strip-extras \
-	  --all-extras pyproject.toml -o requirements.txt
+	  --all-extras pyproject.toml -o requirements/dev.txt
 	uv pip compile --universal --generate-hashes --no-header --no-annotate --no-emit-index-url --no-strip-extras \
-	  -c requirements.txt pyproject.toml -o requirements-run.txt
-	grep -A1 '^netfilterqueue==' requirements.txt >requirements-classifier.txt
+	  -c requirements/dev.txt pyproject.toml -o requirements/run.txt
+	grep -A1 '^netfilterqueue==' requirements/dev.txt >requirements/classifier.txt
 	echo botocore | uv pip compile --universal --generate-hashes --no-header --no-annotate --no-emit-index-url \
-	  --no-strip-extras --python-version 3.11 -c requirements.txt - -o requirements-aws.txt
+	  --no-strip-extras --python-version 3.11 -c requirements/dev.txt - -o requirements/aws.txt
 	printf '%s\n' myst-parser sphinx | uv pip compile --universal --generate-hashes --no-header --no-annotate --no-emit-index-url \
-	  --no-strip-extras --python-version 3.11 - -o requirements-docs.txt
+	  --no-strip-extras --python-version 3.11 - -o requirements/docs.txt
 	echo ansible-core | uv pip compile --universal --generate-hashes --no-header --no-annotate --no-emit-index-url \
-	  --no-strip-extras --python-version 3.11 - -o requirements-ansible.txt
+	  --no-strip-extras --python-version 3.11 - -o requirements/ansible.txt
 
 wheel: debian $(VENV)/.created ## dist/hafw-*.whl
 	$(BIN)/pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist .

@@ -149,7 +149,7 @@ def create_environment(stage: Path, wheel: Path, python: tuple[int, int]) -> Non
         "--no-deps",
         "--no-warn-script-location",
     ]
-    for pinned in ("requirements-run.txt", "requirements-classifier.txt", "requirements-aws.txt"):
+    for pinned in ("requirements/run.txt", "requirements/classifier.txt", "requirements/aws.txt"):
         run(*pip, "--require-hashes", "-r", ROOT / pinned)
     run(*pip, wheel)
     if not (codec := list(packages.glob("sync/native/_codec.*.so"))):

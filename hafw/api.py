@@ -6,7 +6,6 @@ The names in `__all__` keep their arguments from release to release. Classifiers
 
 from __future__ import annotations
 
-from hafw.check import CheckReport, check_file
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.errors import (
@@ -26,6 +25,7 @@ from hafw.policy.schema.model import Policy
 from hafw.status.client import collect_status
 from hafw.status.document import merge
 from hafw.status.model import StatusDocument as Status
+from hafw.validation import CheckReport, check_file
 
 __all__ = [
     "CheckReport",

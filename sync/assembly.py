@@ -18,13 +18,13 @@ from hafw.config.cpus import lease_cpu, off_the_lease_cpu, usable_cpus
 from hafw.config.model import ClusterConfig
 from hafw.config.replicas import omitted_groups, replicated_groups
 from hafw.config.running import ConfigOffers
+from hafw.crypto.keyring import Keyring, decode_keyring, read_key_file
 from hafw.errors import HafwError, KernelError, StateError
 from hafw.flow import GROUP_MASK, GROUP_SHIFT
-from hafw.keyring import Keyring, decode_keyring, read_key_file
-from hafw.local_socket import LocalSocket
-from hafw.messages import LeasedMessage, ResyncReply, SyncdMessage, decode_syncd, encode
+from hafw.ipc.local_socket import LocalSocket
+from hafw.ipc.messages import LeasedMessage, ResyncReply, SyncdMessage, decode_syncd, encode
 from hafw.paths import NodePaths
-from hafw.root_helper import AsRoot
+from hafw.process.root_helper import AsRoot
 from sync import codecs as native
 from sync.conntrack.applier import Applier
 from sync.conntrack.dumper import Dumper, Waker

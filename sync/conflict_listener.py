@@ -27,8 +27,8 @@ from hafw.config.model import ClusterConfig
 from hafw.kernel import netlink, uapi
 from hafw.kernel.device_list import index_of
 from hafw.kernel.rtnetlink import lookup_route
+from hafw.kernel.socket_filter import attach_filter
 from hafw.kernel.tap import bind_tap, open_tap
-from hafw.socket_filter import attach_filter
 
 TAPS_MAX, FRAMES_MAX = 4, 48
 """How many taps one poll reads, and how many frames from each. Busy taps take turns."""

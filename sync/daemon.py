@@ -12,13 +12,13 @@ from pathlib import Path
 
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
+from hafw.crypto.keyring import read_keyring
 from hafw.errors import StateError
-from hafw.instance import claim_instance
-from hafw.keyring import read_keyring
-from hafw.logs import configure_logs
 from hafw.paths import NodePaths
-from hafw.privileges import Capability, drop_privileges, needed_to_bind, user_of
-from hafw.root_helper import start_helper
+from hafw.process.instance import claim_instance
+from hafw.process.logs import configure_logs
+from hafw.process.privileges import Capability, drop_privileges, needed_to_bind, user_of
+from hafw.process.root_helper import start_helper
 from sync.loop import Syncd
 
 _FOR_BPF = (Capability.NET_ADMIN, Capability.BPF, Capability.PERFMON, Capability.SYS_ADMIN)

@@ -28,9 +28,9 @@ from msgspec.structs import replace
 
 from hafw.conditions import Condition, syncd
 from hafw.config.model import ClusterConfig
+from hafw.crypto.keyring import Keyring
 from hafw.human import format_epoch
-from hafw.keyring import Keyring
-from hafw.messages import (
+from hafw.ipc.messages import (
     ConfigOffered,
     FastPathPermit,
     Fitness,

@@ -9,8 +9,8 @@ from hafw.conditions import Condition, syncd
 from hafw.conditions.model import as_condition, sentences
 from hafw.config.key_mismatch import key_conditions
 from hafw.config.model import ClusterConfig
-from hafw.keyring import Keyring
-from hafw.messages import (
+from hafw.crypto.keyring import Keyring
+from hafw.ipc.messages import (
     Position,
     SyncBeacon,
     SyncDigestStatus,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from hafw.kernel.nft.synproxy_anchor import keep_synproxy_hook
 from hafw.paths import NodePaths
-from hafw.root_helper import AsRoot
+from hafw.process.root_helper import AsRoot
 
 
 class SynproxyHook:

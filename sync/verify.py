@@ -16,7 +16,7 @@ import msgspec
 
 from hafw.errors import KernelError
 from hafw.flow import FlowEntry, FlowKey, mark_group
-from hafw.messages import SyncVerdict, VerifyReply
+from hafw.ipc.messages import SyncVerdict, VerifyReply
 from sync.conntrack.applier import Applier
 from sync.conntrack.dumper import Dumper
 from sync.flows.digests import DigestState

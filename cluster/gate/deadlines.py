@@ -39,9 +39,9 @@ from cluster.gate.program import (
 )
 from hafw.config.model import LEASE_MS_MAX
 from hafw.errors import KernelError, StateError
-from hafw.instance import prevent_daemon_start
 from hafw.kernel import bpf
 from hafw.paths import NodePaths
+from hafw.process.instance import prevent_daemon_start
 
 _BPFFS_MAGIC = 0xCAFE4A11
 _BPFFS_MOUNT = Path("/sys/fs/bpf")

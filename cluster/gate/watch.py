@@ -20,7 +20,7 @@ from hafw.conditions import Condition, fitness
 from hafw.errors import KernelError
 from hafw.kernel.device_list import index_of
 from hafw.paths import NodePaths
-from hafw.root_helper import AsRoot
+from hafw.process.root_helper import AsRoot
 
 ROUND_NS = 1_000_000_000
 """The period in which every device is checked once, if there are at most ten."""

@@ -44,7 +44,7 @@ from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.nft.nat_anchor import create_nat_anchor
 from hafw.kernel.nft.tables import open_query_socket, own_tables_exist
 from hafw.kernel.rtnetlink import InterfaceMessage, has_default_route, matching_prefixes
-from hafw.socket_filter import assemble
+from hafw.kernel.socket_filter import assemble
 
 WINDOW_NS = 20_000_000
 CHECKS_PER_WINDOW_MAX = 5

@@ -86,7 +86,7 @@ from cluster.lease.wire import (
     advertised_files,
 )
 from hafw.human import epoch_era
-from hafw.messages import NearlySynced, NewEpochRequest, Placement, PositionReply, SyncBeacon
+from hafw.ipc.messages import NearlySynced, NewEpochRequest, Placement, PositionReply, SyncBeacon
 
 ERA_RETRY_MS = 1000
 ERA_STALL_MS = 2000

@@ -18,7 +18,7 @@ from hafw.config.model import (
     ClusterConfig,
     VoterSet,
 )
-from hafw.messages import (
+from hafw.ipc.messages import (
     Fault,
     MoveReply,
     MoveRequest,
@@ -404,7 +404,7 @@ class BlockedReported(msgspec.Struct, frozen=True):
     """hafwd's report of the faults that it has found.
 
     `reasons` has the first fault of each group. Without `faults`, the report comes from an older
-    hafwd or repeats the previous report for an older hafw-leased (`hafw.messages.Blocked`).
+    hafwd or repeats the previous report for an older hafw-leased (`hafw.ipc.messages.Blocked`).
     """
 
     reasons: Mapping[int, Condition | str]

@@ -40,7 +40,7 @@ from cluster.lease.wire import (
     Propose,
 )
 from hafw.human import epoch_node
-from hafw.messages import NewEpochRequest
+from hafw.ipc.messages import NewEpochRequest
 
 ANNOUNCE_MS = (0, 20, 50, 100, 250, 500, 1000, 2000, 4000)
 """Milliseconds after the takeover; then every announce interval."""

@@ -45,7 +45,7 @@ from cluster.lease.role import Role
 from cluster.lease.view import NodeView
 from cluster.lease.wire import LeaseRelease, Message, MoveAnswer
 from hafw.human import epoch_node
-from hafw.messages import POSITION_LATE, MoveReply, Position, PositionReply
+from hafw.ipc.messages import POSITION_LATE, MoveReply, Position, PositionReply
 
 TARGET_LEASES = 3
 """For how many leases the target waits for the position, and the old holder for the target."""

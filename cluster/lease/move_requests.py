@@ -20,7 +20,7 @@ from cluster.lease.events import NS_PER_MS, Effect, LeaseParams, LogEvent, Reply
 from cluster.lease.handover import NOT_HELD, WAIT_MS_MAX, MoveOrigin, no_candidate
 from cluster.lease.view import NodeView
 from cluster.lease.wire import ForwardedDryRun, ForwardedMove, MoveAnswer
-from hafw.messages import MoveReply, MoveRequest
+from hafw.ipc.messages import MoveReply, MoveRequest
 
 if TYPE_CHECKING:
     from cluster.lease.group import GroupCore

@@ -47,7 +47,7 @@ from cluster.lease.wire import (
     Propose,
 )
 from hafw.human import epoch_era
-from hafw.messages import Position
+from hafw.ipc.messages import Position
 
 REQUESTS_MAX = 256
 """The most requests of one claim that await a majority; older ones are dropped."""

@@ -6,7 +6,7 @@ from cluster.lease.acceptor import Acceptor
 from cluster.lease.events import NS_PER_MS, NotifySyncd
 from cluster.lease.proposer import Proposer
 from cluster.lease.view import NodeView
-from hafw.messages import RoleChange
+from hafw.ipc.messages import RoleChange
 
 REPEAT_MS = 100
 

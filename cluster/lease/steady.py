@@ -32,7 +32,7 @@ from cluster.lease.view import NodeView
 from cluster.lease.voters import VoterChange
 from cluster.lease.wire import advertised_terms
 from hafw.human import epoch_node
-from hafw.messages import SyncBeacon
+from hafw.ipc.messages import SyncBeacon
 
 IS_BUILT = False
 """True if the native module exists. Without it, all renewals travel in heartbeats."""

@@ -49,7 +49,7 @@ from cluster.lease.wire import (
 )
 from hafw.config.model import VoterSet
 from hafw.human import epoch_counter, epoch_era, make_epoch
-from hafw.messages import Placement, Position, SyncBeacon
+from hafw.ipc.messages import Placement, Position, SyncBeacon
 
 
 class PeerView(msgspec.Struct):

@@ -27,7 +27,7 @@ import msgspec
 
 from cluster.lease.burden import DIGEST_BITS, EXTENT_BITS, WEIGHT_BITS, Burden, Cost
 from hafw.errors import PeerError
-from hafw.messages import Position
+from hafw.ipc.messages import Position
 
 MAGIC = b"HL"
 PULSE_MAGIC = b"HP"

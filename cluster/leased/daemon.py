@@ -104,13 +104,10 @@ from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.config.daemon_main import daemon_main
 from hafw.config.key_mismatch import key_conditions
 from hafw.config.model import ClusterConfig, VoterSet
+from hafw.crypto.keyring import read_key
 from hafw.errors import StateError
-from hafw.instance import claim_instance
-from hafw.kernel.device_list import is_up
-from hafw.keyring import read_key
-from hafw.local_socket import LocalSocket
-from hafw.logs import configure_logs
-from hafw.messages import (
+from hafw.ipc.local_socket import LocalSocket
+from hafw.ipc.messages import (
     Blocked,
     ConfigureReply,
     ConfigureRequest,
@@ -135,9 +132,12 @@ from hafw.messages import (
     encode,
     without_conditions,
 )
+from hafw.kernel.device_list import is_up
 from hafw.paths import NodePaths
-from hafw.privileges import Capability, drop_privileges, needed_to_bind, user_of
-from hafw.root_helper import start_helper
+from hafw.process.instance import claim_instance
+from hafw.process.logs import configure_logs
+from hafw.process.privileges import Capability, drop_privileges, needed_to_bind, user_of
+from hafw.process.root_helper import start_helper
 
 if TYPE_CHECKING:
     import structlog

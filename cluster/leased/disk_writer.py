@@ -33,7 +33,7 @@ from hafw.conditions import Condition, leased
 from hafw.config.model import DRIFT, LEASE_MS_MAX, ClusterConfig, VoterSet
 from hafw.errors import StateError
 from hafw.paths import NodePaths
-from hafw.root_helper import AsRoot
+from hafw.process.root_helper import AsRoot
 
 WriteResult = EraPersisted | EraFailed | VotersPersisted | VotersFailed
 

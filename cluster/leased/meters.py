@@ -14,7 +14,7 @@ import msgspec
 
 from hafw.conditions import Condition, leased
 from hafw.config.model import DRIFT
-from hafw.messages import DurationStats, LinkStatus, LoopDelay
+from hafw.ipc.messages import DurationStats, LinkStatus, LoopDelay
 
 NS_PER_MS = 1_000_000
 _WINDOW_NS = 10_000_000_000

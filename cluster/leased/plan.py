@@ -28,9 +28,9 @@ from hafw.config.lease_changes import (
 )
 from hafw.config.model import ClusterConfig
 from hafw.errors import StateError
-from hafw.messages import ConfigureReply
+from hafw.ipc.messages import ConfigureReply
 from hafw.paths import NodePaths
-from hafw.root_helper import AsRoot, Descriptor
+from hafw.process.root_helper import AsRoot, Descriptor
 
 
 class LeasedPlan(msgspec.Struct, frozen=True):

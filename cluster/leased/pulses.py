@@ -12,8 +12,8 @@ from cluster.lease.steady import IS_BUILT
 from cluster.leased.heartbeat_paths import PathPlan
 from cluster.leased.meters import DelayMeter
 from cluster.leased.sockets import LinkSockets
-from hafw.local_socket import LocalSocket
-from hafw.messages import LeasedMessage, SyncBeacon
+from hafw.ipc.local_socket import LocalSocket
+from hafw.ipc.messages import LeasedMessage, SyncBeacon
 
 if IS_BUILT:
     from cluster.native._pulses import PulseLoop

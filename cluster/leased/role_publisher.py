@@ -13,9 +13,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from cluster.gate.deadlines import GateWriter
-from hafw.messages import RoleChange
+from hafw.ipc.messages import RoleChange
 from hafw.paths import NodePaths
-from hafw.root_helper import AsRoot
+from hafw.process.root_helper import AsRoot
 
 
 def wake_socket(paths: NodePaths) -> Path:

@@ -31,7 +31,7 @@ from cluster.lease.wire import DATAGRAM_BYTES_MAX, MAGIC
 from cluster.leased.heartbeat_paths import PathPlan, PathRotation
 from cluster.leased.meters import FirstCopy
 from hafw.kernel.device_list import index_of
-from hafw.socket_filter import assemble, attach_filter
+from hafw.kernel.socket_filter import assemble, attach_filter
 
 _REBIND_NS = 200_000_000
 _DRAIN_MAX = 64

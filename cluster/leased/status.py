@@ -13,7 +13,7 @@ from hafw.conditions import Condition, leased
 from hafw.conditions.model import as_condition, sentences
 from hafw.config.model import ClusterConfig, VoterSet
 from hafw.human import format_epoch
-from hafw.messages import (
+from hafw.ipc.messages import (
     CandidateStatus,
     DampedStatus,
     GroupLeaseStatus,

@@ -5,8 +5,8 @@ arrived, and ticks. Leases and forwarding do not depend on this daemon. hafwd re
 back-off.
 
 It starts as root, to read its key and create its socket in a directory of root's. It then becomes
-its own user (`hafw.privileges`), without groups or capabilities. From then on it uses relative
-paths in its state directory, because it may not traverse the parent directories.
+its own user (`hafw.process.privileges`), without groups or capabilities. From then on it uses
+relative paths in its state directory, because it may not traverse the parent directories.
 """
 
 from __future__ import annotations
@@ -46,11 +46,9 @@ from hafw.conditions.model import sentences
 from hafw.config.daemon_main import daemon_main
 from hafw.config.key_mismatch import key_conditions
 from hafw.config.model import ClusterConfig, GroupConfig
+from hafw.crypto.keyring import read_key
 from hafw.errors import StateError
-from hafw.instance import claim_instance
-from hafw.keyring import read_key
-from hafw.logs import configure_logs
-from hafw.messages import (
+from hafw.ipc.messages import (
     REPORT_BYTES_MAX,
     ProposeReply,
     ProposeRequest,
@@ -63,7 +61,9 @@ from hafw.messages import (
     without_conditions,
 )
 from hafw.paths import NodePaths
-from hafw.privileges import drop_privileges, user_of
+from hafw.process.instance import claim_instance
+from hafw.process.logs import configure_logs
+from hafw.process.privileges import drop_privileges, user_of
 
 if TYPE_CHECKING:
     import structlog

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import msgspec
 
-from hafw.local_socket import bind_local
-from hafw.messages import PACKET_BYTES_MAX, RaftMessage, decode_raft, encode_raft
+from hafw.ipc.local_socket import bind_local
+from hafw.ipc.messages import PACKET_BYTES_MAX, RaftMessage, decode_raft, encode_raft
 
 CONNECTIONS_MAX = 16
 REQUEST_TIMEOUT_S = 2.0

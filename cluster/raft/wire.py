@@ -24,7 +24,7 @@ from typing import Annotated, Any
 import msgspec
 
 from cluster.raft.state import decode_command
-from hafw.cipher import Cipher, cipher_factory
+from hafw.crypto.cipher import Cipher, cipher_factory
 from hafw.errors import PeerError
 
 MAGIC = b"hafR"

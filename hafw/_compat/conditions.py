@@ -13,8 +13,8 @@ from hafw.conditions.leased import HEARTBEAT_VERSION_DIFFERS, TWO_NODE_QUORUM
 from hafw.conditions.model import sentences
 from hafw.config.key_mismatch import key_conditions
 from hafw.config.model import ClusterConfig
+from hafw.ipc.messages import LeasedStatus, SyncdStatus
 from hafw.kernel.nft.blocking_chains import BlockingChain
-from hafw.messages import LeasedStatus, SyncdStatus
 from hafw.node.network.foreign_chains import blocked_groups
 from hafw.paths import NodePaths
 from hafw.status.differences import different_releases

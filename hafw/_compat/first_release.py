@@ -15,9 +15,9 @@ from cluster.lease.move_requests import MoveRouter
 from cluster.lease.view import NodeView, PeerView
 from cluster.raft.network import PeerFacts, RaftTransport
 from hafw._compat.arguments import ReleasedFields, with_arguments
+from hafw.crypto.replay_window import ReplayWindow
 from hafw.lab.bench.sync import SyncBench, SyncBenchSizes, measure_cpu
 from hafw.node.dependencies import HafwdDependencies
-from hafw.replay_window import ReplayWindow
 
 if TYPE_CHECKING:
     from hafw._compat.node import Role

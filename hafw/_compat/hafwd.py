@@ -13,7 +13,6 @@ from hafw.classifier.protocol import ClassifierSpec
 from hafw.conditions import Severity
 from hafw.config.cpus import CpuPlan
 from hafw.config.model import ClusterConfig
-from hafw.instance import Instance
 from hafw.node.auxiliary import AccountingDaemon, ClassifierDaemon, RoleDaemon
 from hafw.node.children import Children
 from hafw.node.log_copier import LogCopier
@@ -24,6 +23,7 @@ from hafw.node.poller import DaemonPoller
 from hafw.node.run_directory import RunDirectory
 from hafw.node.runtime.component import AnyComponent, Component, PolicyChecked, until_tick_s
 from hafw.paths import NodePaths
+from hafw.process.instance import Instance
 
 Log = structlog.stdlib.BoundLogger
 

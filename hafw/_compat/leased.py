@@ -15,8 +15,8 @@ from cluster.gate import watch
 from cluster.gate.deadlines import GateWriter
 from cluster.lease.events import OwnFaults
 from cluster.leased.realtime import RealtimeSetup, enter_realtime
-from hafw import local_socket
 from hafw._compat.arguments import ReleasedFields, with_arguments
+from hafw.ipc import local_socket
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.paths import NodePaths
 

@@ -7,7 +7,7 @@ import time
 from typing import Any
 
 from hafw._compat import hafwd
-from hafw.messages import LeasedStatus
+from hafw.ipc.messages import LeasedStatus
 from hafw.metrics.exporter import MetricsExporter
 from hafw.node.auxiliary import AccountingDaemon, ClassifierDaemon, RoleDaemon
 from hafw.node.drill_scheduler import DrillScheduler

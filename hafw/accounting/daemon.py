@@ -37,13 +37,13 @@ from hafw.conditions.model import sentences
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError, KernelError, RefusedError, StateError
-from hafw.instance import Instance, claim_instance, write_atomically
 from hafw.kernel import bpf, sysctl
 from hafw.kernel.fast_flows import FastFlows
-from hafw.logs import configure_logs
 from hafw.paths import NodePaths
-from hafw.privileges import Capability, drop_privileges, user_of
-from hafw.root_helper import AsRoot, Descriptor, start_helper
+from hafw.process.instance import Instance, claim_instance, write_atomically
+from hafw.process.logs import configure_logs
+from hafw.process.privileges import Capability, drop_privileges, user_of
+from hafw.process.root_helper import AsRoot, Descriptor, start_helper
 
 TICK_S = 1.0
 BATCH_PAUSE_S = 0.005

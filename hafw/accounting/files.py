@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 
 from hafw.conditions import Condition, services
-from hafw.root_helper import AsRoot, Descriptor
+from hafw.process.root_helper import AsRoot, Descriptor
 
 RESERVE_BYTES = 256 << 20
 """The disk space to leave free (a tenth on a small disk), since the lease's era and Raft's journal

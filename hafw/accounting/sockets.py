@@ -16,7 +16,7 @@ from itertools import repeat
 from hafw.accounting.flows import ATTRIBUTES_AT, BY_SYNCD
 from hafw.kernel import netlink, uapi
 from hafw.kernel.netlink import CTNETLINK, HEADER_BYTES, NFGENMSG_BYTES, message, messages
-from hafw.socket_filter import Line, assemble, attach_filter
+from hafw.kernel.socket_filter import Line, assemble, attach_filter
 
 QUEUE_BYTES = 128 << 20
 """The queue size for destroy events, enough for about 200,000, because the kernel's garbage

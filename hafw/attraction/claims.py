@@ -16,7 +16,7 @@ from typing import NamedTuple
 from cluster.checksum import checksum
 from hafw.attraction.model import eui64_link_local
 from hafw.attraction.virtual_mac import solicited_node
-from hafw.socket_filter import Line, assemble
+from hafw.kernel.socket_filter import Line, assemble
 
 Address = IPv4Address | IPv6Address
 

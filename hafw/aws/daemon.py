@@ -28,12 +28,12 @@ from hafw.conditions.model import sentences
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError, StateError
-from hafw.instance import Instance, claim_instance, write_atomically
 from hafw.kernel.device_list import mac_of
-from hafw.logs import configure_logs
 from hafw.paths import NodePaths
-from hafw.privileges import drop_privileges, user_of
-from hafw.root_helper import AsRoot, start_helper
+from hafw.process.instance import Instance, claim_instance, write_atomically
+from hafw.process.logs import configure_logs
+from hafw.process.privileges import drop_privileges, user_of
+from hafw.process.root_helper import AsRoot, start_helper
 
 TICK_S = 1.0
 GATE_POLL_S = 0.04

@@ -35,7 +35,7 @@ from hafw.aws.model import (
     VpcRoute,
 )
 from hafw.errors import StateError
-from hafw.untrusted import one_line
+from hafw.ipc.untrusted import one_line
 
 CONNECT_S = 2
 ANSWER_S = 10

@@ -8,7 +8,7 @@ import subprocess
 
 from hafw.checks.schedule import Timeout
 from hafw.checks.state import one_line
-from hafw.config.checks import CommandCheck
+from hafw.config.health_checks import CommandCheck
 from hafw.config.roles import RoleCommand
 from hafw.roles.commands import RunningCommand
 

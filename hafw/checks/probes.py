@@ -17,8 +17,8 @@ from urllib.parse import urlsplit
 from cluster.health.upstream_sockets import echo_request, is_echo_reply, open_ping_socket
 from hafw.checks.schedule import Timeout
 from hafw.checks.state import Task
-from hafw.config.checks import CheckConfig, HttpCheck
 from hafw.config.fields import Address
+from hafw.config.health_checks import CheckConfig, HttpCheck
 
 HEAD_BYTES_MAX = 8192
 """How much of an HTTP response is read to find its final status."""

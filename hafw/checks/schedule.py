@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 
 from hafw.checks.state import AttemptCounter, CheckState
-from hafw.config.checks import CheckConfig
+from hafw.config.health_checks import CheckConfig
 
 SLICE_S = 0.05
 REST_S = 0.02

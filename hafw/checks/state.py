@@ -6,7 +6,7 @@ from typing import Literal
 
 import msgspec
 
-from hafw.config.checks import CheckConfig
+from hafw.config.health_checks import CheckConfig
 
 REASON_CHARS_MAX = 200
 

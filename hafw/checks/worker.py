@@ -22,10 +22,10 @@ from hafw.checks.command import CommandProber
 from hafw.checks.probes import Prober
 from hafw.checks.schedule import repeat
 from hafw.checks.state import Change, CheckState, Task, one_line
-from hafw.config.checks import CheckConfig
+from hafw.config.health_checks import CheckConfig
 from hafw.config.inherited import inherited_cluster
 from hafw.errors import HafwError
-from hafw.privileges import Capability, drop_privileges, user_of
+from hafw.process.privileges import Capability, drop_privileges, user_of
 from hafw.roles.fence import Watchdog
 
 HUNG_S = 10

@@ -27,10 +27,10 @@ from hafw.classifier.startup import ENDED, START_S_MAX, ClassifierProcess, print
 from hafw.conditions import services
 from hafw.conditions.model import sentences
 from hafw.errors import HafwError, StateError
-from hafw.instance import Instance, claim_instance, write_atomically
-from hafw.logs import configure_logs
 from hafw.paths import NodePaths
-from hafw.privileges import Capability, drop_privileges
+from hafw.process.instance import Instance, claim_instance, write_atomically
+from hafw.process.logs import configure_logs
+from hafw.process.privileges import Capability, drop_privileges
 
 if TYPE_CHECKING:
     import structlog

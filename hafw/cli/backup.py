@@ -53,7 +53,7 @@ def backup(file: Path, keys: bool, node: str | None, config_file: Path | None) -
     """
     require_root()
     from hafw.durable import fsync_directory
-    from hafw.instance import write_atomically
+    from hafw.process.instance import write_atomically
     from hafw.setup.backup_file import decode_backup, encode_backup
 
     to_stdout = str(file) == "-"
@@ -92,8 +92,8 @@ def _require_replaceable(file: Path) -> None:
 
 def files_in_force(paths: NodePaths) -> NodeFiles:
     """Return the cluster.yaml, policy and keys with which a gateway runs. Raises HafwError."""
-    from hafw.keyring import read_key_file
-    from hafw.node.local import api
+    from hafw.clients import api
+    from hafw.crypto.keyring import read_key_file
     from hafw.node.membership.keys import KEY_NAMES
     from hafw.policy.sources import unpack
     from hafw.policy.store.files import PolicyStore
@@ -118,7 +118,7 @@ def _collect(paths: NodePaths, *, keys: bool) -> Backup:
     from typing import get_args
 
     from cluster.raft.state import decode_state
-    from hafw.node.local.raft import LEADER_S
+    from hafw.clients.raft import LEADER_S
     from hafw.policy.store.files import PolicyStore
     from hafw.policy.store.kernel_sets import now_ms, read_lists
     from hafw.setup.backup_file import VERSION, ApiFile, Backup, saved_groups, saved_lists
@@ -272,7 +272,7 @@ def _token_names(api: dict[ApiFile, bytes]) -> str:
     """Return the names of a backup's API tokens. Raises RefusedError if they are damaged."""
     import msgspec
 
-    from hafw.untrusted import one_line
+    from hafw.ipc.untrusted import one_line
     from hafw.web.tokens import StoredToken
 
     try:

@@ -34,7 +34,7 @@ cluster.add_command(voters)
 def members(node: str | None, config_file: Path | None, fmt: str) -> None:
     """List the cluster's members, their states and whether they are reachable."""
     require_root()
-    from hafw.node.local.client import LocalClient, Unavailable
+    from hafw.clients.client import LocalClient, Unavailable
     from hafw.status.raft_rows import member_rows
 
     asked, status = ask_raft(find_scope(node, config_file))

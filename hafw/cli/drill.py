@@ -451,8 +451,8 @@ def _parse_check_command(text: str) -> tuple[str, ...]:
 
 def _notify_hafwd(node: str) -> None:
     """Tell hafwd that the drill schedule changed, and print a warning if that fails."""
-    from hafw.node.local import api
-    from hafw.node.local.client import Unavailable, ask_hafwd
+    from hafw.clients import api
+    from hafw.clients.client import Unavailable, ask_hafwd
 
     reply = ask_hafwd(NodePaths(node), api.DrillsChanged(), 10.0)
     if isinstance(reply, Unavailable) or not reply.ok:

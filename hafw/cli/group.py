@@ -27,8 +27,8 @@ from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from cluster.raft.state import Command
+    from hafw.clients import api
     from hafw.config.model import ClusterConfig
-    from hafw.node.local import api
     from hafw.status.model import GroupRow, StatusDocument
 
 
@@ -68,7 +68,7 @@ def move(
     require_root()
     from hafw.cli.show.differences import print_differences
     from hafw.cli.status import collect
-    from hafw.node.local import api
+    from hafw.clients import api
 
     scope = find_scope(node, config_file)
     document = collect(scope)
@@ -107,7 +107,7 @@ def force_active(
     cannot cause a split brain.
     """
     require_root()
-    from hafw.node.local import api
+    from hafw.clients import api
 
     scope = find_scope(node, config_file)
     if not NodePaths(target).run.is_dir():
@@ -206,7 +206,7 @@ def weights(
     from cluster.raft.state import SetWeights, decode_state
     from cluster.raft.state_machine import apply
     from hafw.cli.raft import ask_raft, propose
-    from hafw.node.local.raft import LEADER_S
+    from hafw.clients.raft import LEADER_S
     from hafw.status.weights import weights_in_force, why_not_online
 
     scope = find_scope(node, config_file)
@@ -345,8 +345,8 @@ def _request_move(scope: Scope, asked: str, request: api.Move) -> None:
     """
     import asyncio
 
+    from hafw.clients.client import MOVE_MARGIN_S, Unavailable, ask_hafwd
     from hafw.node.group_move import move_group, unanswered_move_error
-    from hafw.node.local.client import MOVE_MARGIN_S, Unavailable, ask_hafwd
 
     reply = ask_hafwd(NodePaths(asked), request, request.wait_s + MOVE_MARGIN_S + 1.0)
     if not isinstance(reply, Unavailable):

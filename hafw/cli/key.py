@@ -12,7 +12,7 @@ from hafw.cli.show.outcome import change_options, changing, give_result
 from hafw.cli.show.render import format_option, render
 
 if TYPE_CHECKING:
-    from hafw.keyring import Keyring
+    from hafw.crypto.keyring import Keyring
     from hafw.paths import NodePaths
 
 
@@ -76,7 +76,7 @@ def show(node: str, fmt: str) -> None:
     state      rest: no rotation. accepted: it accepts a new key. switched: it encrypts with it.
                not heard: the peer is unreachable. another key N: two rotations were started
     """
-    from hafw.keyring import read_keyring
+    from hafw.crypto.keyring import read_keyring
     from hafw.node.membership.rotate import syncd_status
     from hafw.node.membership.rotation import conflicts, peers_of, phase, step_of
     from hafw.paths import NodePaths
@@ -108,7 +108,7 @@ def _row(
     node: str, opens: dict[int, int], seals: int | None, seals_s: float | None, state: str
 ) -> dict[str, Any]:
     """Build one gateway's row of `hafwctl key show`."""
-    from hafw.keyring import show_fingerprint
+    from hafw.crypto.keyring import show_fingerprint
 
     return {
         "node": node,
@@ -290,7 +290,7 @@ def _rotate_step(
 
 def _print_keys(node: str, ring: Keyring) -> None:
     """Print which keys the node decrypts and encrypts with."""
-    from hafw.keyring import show_keys
+    from hafw.crypto.keyring import show_keys
     from hafw.node.membership.rotation import phase
 
     plural = "s" if len(ring.keys) > 1 else ""

@@ -16,7 +16,7 @@ from typing import Any, NoReturn
 import click
 
 from hafw.errors import HafwError
-from hafw.quick_start import spare_collections
+from hafw.process.quick_start import spare_collections
 
 EXIT_REFUSED = 1
 EXIT_USAGE = click.UsageError.exit_code

@@ -31,11 +31,11 @@ from hafw.cli.setup_command import existing_files, invite, print_pack_commands, 
 from hafw.cli.show.outcome import DryRunEnded, changing, outcome
 from hafw.cli.status import collect
 from hafw.cli.voters import ask_leased, wait_for_change
+from hafw.clients import api
 from hafw.conditions.comparison import CLUSTER_FILE_DIFFERS
 from hafw.config.model import RESTART_WAIT_MS, ClusterConfig
 from hafw.errors import RefusedError
-from hafw.messages import PeerStatus
-from hafw.node.local import api
+from hafw.ipc.messages import PeerStatus
 from hafw.node.membership.voters import change_problem
 from hafw.paths import NodePaths
 from hafw.setup.adapt import read_cluster

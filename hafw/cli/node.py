@@ -27,7 +27,7 @@ from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from cluster.raft.state import ClusterMember, State
-    from hafw.messages import LeasedStatus
+    from hafw.ipc.messages import LeasedStatus
 
 
 POLL_S = 0.1
@@ -185,7 +185,7 @@ def join(given: str, wait_s: float, node: str | None, config_file: Path | None) 
     require_root()
     from cluster.raft.state import Join, hash_token
     from hafw.cli.voters import member_of, wait_for_change
-    from hafw.node.local.client import LocalClient, Unavailable
+    from hafw.clients.client import LocalClient, Unavailable
 
     scope = find_scope(node, config_file)
     name = own_node(scope)
@@ -217,7 +217,7 @@ def leave(
     """
     require_root()
     from cluster.raft.state import Leave
-    from hafw.node.local.client import LocalClient, Unavailable
+    from hafw.clients.client import LocalClient, Unavailable
 
     scope = find_scope(node, config_file)
     name = own_node(scope)
@@ -379,7 +379,7 @@ def _member(scope: Scope, name: str | None, within_s: float = 0.0) -> tuple[Clus
     """
     from cluster.raft.state import decode_state
     from cluster.raft.state_machine import find_member
-    from hafw.node.local.raft import LEADER_S
+    from hafw.clients.raft import LEADER_S
 
     _, status = ask_raft(scope, within_s=max(within_s, LEADER_S))
     state = decode_state(status.state)
@@ -404,7 +404,7 @@ def _own_voter(scope: Scope, name: str, force: bool) -> ClusterMember | None:
     import msgspec
 
     from hafw.cli.voters import check_change, member_of
-    from hafw.node.local.client import LocalClient, Unavailable
+    from hafw.clients.client import LocalClient, Unavailable
 
     leased = LocalClient(NodePaths(name)).ask_leased()
     if isinstance(leased, Unavailable):
@@ -565,7 +565,7 @@ def _why_stuck(scope: Scope, state: State, group: str, node: str) -> list[str]:
 
 def _leased_statuses(scope: Scope) -> dict[str, LeasedStatus]:
     """Return the status of each local leased that answers, by node."""
-    from hafw.node.local.client import LocalClient, Unavailable
+    from hafw.clients.client import LocalClient, Unavailable
 
     answers = {name: LocalClient(NodePaths(name)).ask_leased() for name in scope.nodes}
     return {n: answer for n, answer in answers.items() if not isinstance(answer, Unavailable)}

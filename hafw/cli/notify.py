@@ -8,9 +8,9 @@ import click
 
 from hafw.cli.scope import find_scope, require_root, running_gateway, scope_options
 from hafw.cli.show.outcome import give_result, json_option
+from hafw.clients import api
+from hafw.clients.client import Unavailable, ask_hafwd
 from hafw.errors import RefusedError, StateError
-from hafw.node.local import api
-from hafw.node.local.client import Unavailable, ask_hafwd
 from hafw.notifications.delivery import DELIVERY_S
 
 

@@ -14,7 +14,7 @@ from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
     from cluster.raft.state import Command
-    from hafw.messages import RaftStatus
+    from hafw.ipc.messages import RaftStatus
 
 
 POLL_S = 0.1
@@ -48,8 +48,8 @@ def _ask_once(scope: Scope) -> tuple[str, RaftStatus]:
     """Ask each raftd in the scope once, and return the first writable status, or else the
     first.
     """
-    from hafw.node.local.client import Unavailable
-    from hafw.node.local.raft import RaftClient
+    from hafw.clients.client import Unavailable
+    from hafw.clients.raft import RaftClient
 
     found: list[tuple[str, RaftStatus]] = []
     reasons = []
@@ -85,8 +85,8 @@ def propose(name: str, command: Command) -> None:
     Raises StateError if raftd does not answer, and RefusedError if the cluster refuses. A dry
     run ends here.
     """
-    from hafw.node.local.client import Unavailable
-    from hafw.node.local.raft import RaftClient
+    from hafw.clients.client import Unavailable
+    from hafw.clients.raft import RaftClient
 
     with changing(lambda: _changes_state(name, command)):
         answer = RaftClient(NodePaths(name)).agree(command)
@@ -106,7 +106,7 @@ def _changes_state(name: str, command: Command) -> bool:
     """
     from cluster.raft.state import decode_state
     from cluster.raft.state_machine import apply
-    from hafw.node.local.raft import LEADER_S
+    from hafw.clients.raft import LEADER_S
 
     _, status = ask_raft(Scope([name], DEFAULT_CONFIG), within_s=LEADER_S)
     state = decode_state(status.state)

@@ -20,7 +20,7 @@ from hafw.errors import RefusedError, StateError
 from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
-    from hafw.node.local.api import Request
+    from hafw.clients.api import Request
     from hafw.node.restart.roll import Roll
 
 POLL_S = 0.3
@@ -58,7 +58,7 @@ def restart(
     restart goes on if the command is interrupted. Run the command again to watch the progress.
     """
     require_root()
-    from hafw.node.local import api
+    from hafw.clients import api
 
     paths = running_gateway(find_scope(node, config_file))
     roll = read_roll(paths)
@@ -78,8 +78,8 @@ def restart(
 
 def ask_own_hafwd(paths: NodePaths, request: Request) -> dict[str, Any]:
     """Send a request to a local hafwd and return the result. Raises RefusedError or StateError."""
+    from hafw.clients.client import Unavailable, ask_hafwd
     from hafw.errors import PeerError
-    from hafw.node.local.client import Unavailable, ask_hafwd
 
     try:
         reply = ask_hafwd(paths, request, ANSWER_S)

@@ -19,9 +19,9 @@ import msgspec
 from hafw.cli.restart import follow_roll, read_roll
 from hafw.cli.scope import Scope, require_root, running_gateway
 from hafw.cli.show.outcome import UnknownOutcomeError, attempting, confirm, give_result, outcome
+from hafw.clients.api import ConfigRequest
+from hafw.clients.client import Unavailable, ask_hafwd
 from hafw.errors import ConfigError, RefusedError, StateError
-from hafw.node.local.api import ConfigRequest
-from hafw.node.local.client import Unavailable, ask_hafwd
 from hafw.node.revision.result import RevisionResult
 from hafw.paths import NodePaths
 from hafw.policy.store.generations import Decision

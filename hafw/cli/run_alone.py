@@ -9,11 +9,11 @@ import click
 from hafw.cli.scope import Scope
 from hafw.cli.show.outcome import changing, confirm
 from hafw.cli.voters import ask_leased
+from hafw.clients.client import LocalClient, Unavailable
 from hafw.conditions.leased import ERA_FILE_UNWRITABLE, VOTERS_FILE_UNWRITABLE
 from hafw.config.model import ClusterConfig
 from hafw.errors import RefusedError, StateError
-from hafw.messages import LeasedStatus, RunAloneRequest
-from hafw.node.local.client import LocalClient, Unavailable
+from hafw.ipc.messages import LeasedStatus, RunAloneRequest
 from hafw.paths import NodePaths
 from hafw.setup.vrid import listen_for_vrids
 from hafw.status.gather import node_namespace

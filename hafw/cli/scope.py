@@ -116,7 +116,7 @@ def running_gateway(scope: Scope) -> NodePaths:
 
     Only a gateway has sync.key. cluster.yaml is not read, because it may be half edited.
     """
-    from hafw.instance import running_pid
+    from hafw.process.instance import running_pid
 
     gateways = [paths for paths in map(NodePaths, scope.nodes) if paths.sync_key.exists()]
     if not gateways:

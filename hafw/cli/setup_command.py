@@ -205,12 +205,12 @@ def _warn_if_nothing_is_forwarded(cluster: str, policy: str) -> None:
     """Warn if the policy forwards nothing, and print the rules that would allow Internet
     access.
     """
-    from hafw.check import forwards_nothing
     from hafw.config.document import parse_installed
     from hafw.policy.reader import validate_policy
     from hafw.setup.adapt import read_cluster
     from hafw.setup.node_files import POLICY, config_directory
     from hafw.setup.templates import outbound_rules
+    from hafw.validation import forwards_nothing
 
     file = config_directory() / POLICY
     if not forwards_nothing(validate_policy(parse_installed(str(file), policy))):
@@ -343,7 +343,7 @@ def distribute(files: NodeFiles, *, by_hand: bool, minutes: int) -> NodeFiles:
 
     Returns this node's files, which may have been adapted to the others. Raises HafwError.
     """
-    from hafw.instance import running_pid
+    from hafw.process.instance import running_pid
     from hafw.setup.adapt import read_cluster
     from hafw.setup.node_files import install_files
 
@@ -364,7 +364,7 @@ def distribute(files: NodeFiles, *, by_hand: bool, minutes: int) -> NodeFiles:
 def _start(ctx: click.Context, node: str, *, ask: bool) -> None:
     """Start hafwd, wait for a healthy cluster, and try a move unless hafwd was running already."""
     from hafw.cli.setup_start import print_warnings, start_hafwd, try_move, wait_until_healthy
-    from hafw.instance import running_pid
+    from hafw.process.instance import running_pid
 
     runs = running_pid(NodePaths(node), "hafwd") is not None
     start_hafwd(node, say)

@@ -21,8 +21,8 @@ from hafw.cli.status import collect
 from hafw.conditions import status
 from hafw.conditions.model import FAILURE
 from hafw.errors import HafwError, RefusedError, StateError
-from hafw.instance import running_pid
 from hafw.paths import NodePaths
+from hafw.process.instance import running_pid
 from hafw.setup.node_files import CLUSTER, config_directory
 
 POLL_S = 1.0

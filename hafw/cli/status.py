@@ -176,7 +176,7 @@ def collect(scope: Scope, *, alone: bool = False) -> StatusDocument:
 
 def _collect_node(scope: Scope, node: str) -> StatusTables:
     """Return a node's tables from its hafwd, or gathered directly, or with only the error."""
-    from hafw.node.local.client import Unavailable
+    from hafw.clients.client import Unavailable
     from hafw.paths import NodePaths
     from hafw.status.client import collect_status, gather_tables
     from hafw.status.document import unknown_tables

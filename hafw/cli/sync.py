@@ -17,7 +17,7 @@ from hafw.errors import HafwError, RefusedError, StateError
 from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
-    from hafw.node.local.api import SyncResync, SyncVerify
+    from hafw.clients.api import SyncResync, SyncVerify
     from hafw.status.sync_rows import VerifyRow
 
 
@@ -164,8 +164,8 @@ def _verify(scope: Scope, node: str) -> list[VerifyRow]:
     """Have one node verify its flows, and return a row for each group or one row with the
     error.
     """
-    from hafw.node.local import api
-    from hafw.node.local.client import VERIFY_S
+    from hafw.clients import api
+    from hafw.clients.client import VERIFY_S
     from hafw.status.sync_rows import unverified_row, verify_rows
 
     try:
@@ -177,8 +177,8 @@ def _verify(scope: Scope, node: str) -> list[VerifyRow]:
 
 def _resync(scope: Scope, node: str) -> dict[str, Any]:
     """Ask one node to fetch snapshots, and return the groups that it accepted and refused."""
-    from hafw.node.local import api
-    from hafw.node.local.client import HAFWD_S
+    from hafw.clients import api
+    from hafw.clients.client import HAFWD_S
 
     return _ask_syncd(scope, node, api.SyncResync(), HAFWD_S)
 
@@ -187,9 +187,9 @@ def _ask_syncd(
     scope: Scope, node: str, request: SyncVerify | SyncResync, timeout_s: float
 ) -> dict[str, Any]:
     """Send a request to syncd through hafwd, or directly if hafwd is down. Raises HafwError."""
-    from hafw.messages import VerifyReply
-    from hafw.node.local import api
-    from hafw.node.local.client import LocalClient, Unavailable, ask_hafwd
+    from hafw.clients import api
+    from hafw.clients.client import LocalClient, Unavailable, ask_hafwd
+    from hafw.ipc.messages import VerifyReply
     from hafw.status.sync_rows import encode_resync_reply, encode_verify_reply
 
     paths = NodePaths(node)

@@ -19,7 +19,7 @@ from hafw.paths import NodePaths
 if TYPE_CHECKING:
     from cluster.raft.state import ClusterMember, State
     from hafw.config.model import ClusterConfig
-    from hafw.messages import LeasedStatus
+    from hafw.ipc.messages import LeasedStatus
 
 
 POLL_S = 0.2
@@ -78,7 +78,7 @@ def voters(
 
 def ask_leased(scope: Scope) -> tuple[str, LeasedStatus]:
     """Return the name and status of the first node whose leased answers. Raises StateError."""
-    from hafw.node.local.client import LocalClient, Unavailable
+    from hafw.clients.client import LocalClient, Unavailable
 
     reasons = []
     for name in scope.nodes:

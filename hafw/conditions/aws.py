@@ -80,7 +80,7 @@ NO_BOTOCORE = Kind(
     "aws_no_botocore",
     FAILURE,
     "AWS: botocore is not installed, so this node cannot move routes or Elastic IPs",
-    "on {node}: `pip install --require-hashes -r requirements-aws.txt`, with the pip of hafw's "
+    "on {node}: `pip install --require-hashes -r requirements/aws.txt`, with the pip of hafw's "
     "virtual environment",
 )
 AWSD_CRASHED = Kind("awsd_crashed", FAILURE, "AWS: hafw-awsd was down: {reason}")

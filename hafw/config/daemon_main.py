@@ -12,7 +12,7 @@ from hafw.config.inherited import inherited_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.pydantic_shim import inherits_cluster
 from hafw.errors import ConfigError, ConfigProblem, HafwError
-from hafw.quick_start import skip_final_collections
+from hafw.process.quick_start import skip_final_collections
 
 
 def load_cluster(file: Path) -> ClusterConfig:

@@ -27,7 +27,6 @@ from typing import Annotated, Literal, Self
 from hafw.config.accounting import AccountingConfig
 from hafw.config.api import ApiConfig
 from hafw.config.aws import AwsConfig
-from hafw.config.checks import CHECKS_MAX, CheckConfig
 from hafw.config.fast_path import FastPathConfig
 from hafw.config.fields import (
     Address,
@@ -43,6 +42,7 @@ from hafw.config.fields import (
     needs_scope,
     raise_problems,
 )
+from hafw.config.health_checks import CHECKS_MAX, CheckConfig
 from hafw.config.metrics import MetricsConfig
 from hafw.config.notifications import RECEIVERS_MAX, Acknowledgement, ReceiverConfig
 from hafw.config.proxy_arp import PROXIED_HOSTS_MAX, ProxiedHost
@@ -63,8 +63,8 @@ from hafw.config.routed import (
 )
 from hafw.config.self_test import SelfTestConfig
 from hafw.errors import ConstraintError, Violation
-from hafw.messages import SEGMENT_WEIGHT
-from hafw.messages import WEIGHT_MAX as FAULT_WEIGHT_MAX
+from hafw.ipc.messages import SEGMENT_WEIGHT
+from hafw.ipc.messages import WEIGHT_MAX as FAULT_WEIGHT_MAX
 
 CONSTRAINTS = (
     "`lease.lease_ms` must be at least three times `lease.heartbeat_ms`, so that a lease survives "

@@ -14,9 +14,9 @@ from pathlib import Path
 from hafw.config.inherited import decode_cluster, encode_cluster
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError, StateError
-from hafw.instance import write_atomically
 from hafw.paths import NodePaths
-from hafw.root_helper import AsRoot, Descriptor
+from hafw.process.instance import write_atomically
+from hafw.process.root_helper import AsRoot, Descriptor
 
 RECORDED = ("syncd", "raftd", "roled")
 """The children of hafwd that have a record. hafwd has one too, of what was last in force."""

@@ -14,8 +14,8 @@ from hafw.conditions import aws as kinds
 from hafw.conditions.model import NOTE, Command, Kind
 from hafw.doctor.findings import CheckedNode, CheckOutput, Finding
 from hafw.errors import StateError
-from hafw.instance import running_pid
 from hafw.paths import NodePaths
+from hafw.process.instance import running_pid
 
 AWS_CHECKS: dict[str, tuple[Kind, ...]] = {
     "aws-api": (kinds.CALL_FAILS, kinds.THROTTLED, kinds.NOT_FOUND, kinds.NO_INTERFACE),

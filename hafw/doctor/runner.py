@@ -29,8 +29,8 @@ from hafw.doctor.findings import (
     read,
 )
 from hafw.errors import HafwError, KernelError, StateError
-from hafw.instance import write_atomically
 from hafw.kernel.device_list import read_devices
+from hafw.process.instance import write_atomically
 
 UNIT = Path("/etc/systemd/system/hafw-doctor.service")
 _UNIT_TEXT = """\

@@ -21,7 +21,7 @@ from contextlib import contextmanager
 
 from hafw.errors import KernelError
 from hafw.kernel import uapi
-from hafw.socket_filter import attach_filter
+from hafw.kernel.socket_filter import attach_filter
 
 NETLINK_NETFILTER = uapi.NETLINK_NETFILTER
 NFTABLES = uapi.NFNL_SUBSYS_NFTABLES << 8

@@ -12,7 +12,7 @@ import struct
 from collections.abc import Iterable
 
 from hafw.kernel.device_list import index_of, is_up
-from hafw.socket_filter import attach_filter
+from hafw.kernel.socket_filter import attach_filter
 
 RCVBUF_BYTES = 16 << 10
 """Room for a few dozen frames. The kernel drops the rest of a flood."""

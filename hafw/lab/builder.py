@@ -18,7 +18,6 @@ from cluster.gate.deadlines import mount_bpffs
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.errors import StateError
-from hafw.instance import write_atomically
 from hafw.lab import bgp, files, labd, machine, topology, wipe
 from hafw.lab.clock import make_clocks
 from hafw.lab.config_files import default_config_file
@@ -35,6 +34,7 @@ from hafw.lab.timeouts import IdleTimeout, run_with_idle_timeout
 from hafw.lab.topology import Topology
 from hafw.node.membership.keys import init_keys
 from hafw.paths import NodePaths
+from hafw.process.instance import write_atomically
 
 LABD_START_WAIT_S = 10.0
 LABD_STOP_WAIT_S = labd.STOP_WAIT_S + 3.0

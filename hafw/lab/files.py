@@ -30,8 +30,8 @@ from pathlib import Path
 from typing import Literal
 
 from hafw.errors import RefusedError, StateError
-from hafw.instance import write_atomically
 from hafw.paths import NodePaths
+from hafw.process.instance import write_atomically
 
 MARKER = ".made-by-hafwctl-lab"
 

@@ -29,7 +29,6 @@ from typing import Any
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError, RefusedError, StateError
-from hafw.instance import running_pid
 from hafw.lab import adopted, bgp, builder, files, labd, machine, topology, wipe
 from hafw.lab.config_files import (
     FEATURES,
@@ -55,6 +54,7 @@ from hafw.lab.switch import Direction, FaultTime, Switch
 from hafw.lab.timeouts import IdleTimeout
 from hafw.lab.topology import Topology
 from hafw.paths import NodePaths
+from hafw.process.instance import running_pid
 
 DAEMONS = ("hafwd", "leased", "syncd", "raftd")
 READY_POLL_S = 0.1

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from hafw.clients.client import LocalClient, Unavailable
+from hafw.clients.raft import RaftClient
 from hafw.config.model import ClusterConfig, GroupConfig
-from hafw.messages import LeasedStatus, SyncdStatus
-from hafw.node.local.client import LocalClient, Unavailable
-from hafw.node.local.raft import RaftClient
+from hafw.ipc.messages import LeasedStatus, SyncdStatus
 from hafw.paths import NodePaths
 
 ASK_S = 0.2

@@ -24,6 +24,7 @@ from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError, KernelError, StateError
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.netns import entered
+from hafw.kernel.socket_filter import attach_filter
 from hafw.lab.files import Follow, lab_directory
 from hafw.lab.namespaces import SWITCH, namespace_of, namespace_path, read_cmdline
 from hafw.lab.pinned_gate import PinnedGate
@@ -32,7 +33,6 @@ from hafw.lab.subnets import Address, Network, attracted, plan_subnets, table_of
 from hafw.lab.timeouts import run_with_idle_timeout, wait_until
 from hafw.lab.topology import FAMILY
 from hafw.paths import NodePaths
-from hafw.socket_filter import attach_filter
 
 POLL_S = 0.005
 PROBE_S, PROBES_MISSED_MAX = 0.05, 3

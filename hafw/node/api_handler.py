@@ -7,14 +7,14 @@ import os
 from pathlib import Path
 from typing import Any, TypeVar, assert_never
 
+from hafw.clients import api
+from hafw.clients.client import Unavailable
 from hafw.config.model import ClusterConfig
 from hafw.errors import RefusedError
-from hafw.messages import ResyncReply, VerifyReply
+from hafw.ipc.messages import ResyncReply, VerifyReply
 from hafw.metrics.exporter import MetricsExporter
 from hafw.node.drill_scheduler import DrillScheduler
 from hafw.node.group_move import move_group
-from hafw.node.local import api
-from hafw.node.local.client import Unavailable
 from hafw.node.notifications import NotificationSender
 from hafw.node.own_status import DaemonClients, StatusCollector
 from hafw.node.policy.cluster_follower import ClusterFollower

@@ -27,7 +27,6 @@ from hafw.conditions.catalogue import FROM_SERVICES
 from hafw.conditions.model import received
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError, StateError
-from hafw.instance import running_pid, write_atomically
 from hafw.kernel import sysctl
 from hafw.node.children import Children
 from hafw.node.runtime.component import (
@@ -41,6 +40,7 @@ from hafw.node.runtime.component import (
 )
 from hafw.node.supervisor import AuxiliaryTimers, ChildReport
 from hafw.paths import NodePaths
+from hafw.process.instance import running_pid, write_atomically
 from hafw.roles.record import DAEMON as ROLED
 from hafw.roles.record import read_record, record_file
 

@@ -25,14 +25,13 @@ from hafw.checks.interface import interface_failure
 from hafw.checks.schedule import repeat
 from hafw.checks.state import PASSING, STARTING, Change, CheckState, Task, one_line
 from hafw.conditions import Condition, checks
-from hafw.config.checks import CheckConfig, InterfaceCheck
+from hafw.config.health_checks import CheckConfig, InterfaceCheck
 from hafw.config.inherited import cluster_memfd
 from hafw.config.model import ClusterConfig, device_of
 from hafw.config.pydantic_shim import inherit_on_fd
 from hafw.errors import KernelError, StateError
-from hafw.instance import running_pid, write_atomically
+from hafw.ipc.messages import SETTLE_MS_MAX, Fault
 from hafw.kernel.rules import uplink_mark
-from hafw.messages import SETTLE_MS_MAX, Fault
 from hafw.node.local.faults import FaultSource
 from hafw.node.network.uplinks import NamedUplink, named_uplinks
 from hafw.node.runtime.component import (
@@ -47,6 +46,7 @@ from hafw.node.runtime.component import (
     Reconciler,
 )
 from hafw.paths import NodePaths
+from hafw.process.instance import running_pid, write_atomically
 
 STATE_FILE = "checks.json"
 RESTART_S = 1.0

@@ -16,7 +16,6 @@ import structlog
 from hafw.conditions import Condition
 from hafw.config.cpus import CpuPlan
 from hafw.config.model import ClusterConfig
-from hafw.instance import running_pid
 from hafw.node.processes import Processes
 from hafw.node.runtime.component import NextPass, Reconciler
 from hafw.node.supervisor import (
@@ -36,6 +35,7 @@ from hafw.node.supervisor import (
     Supervisor,
 )
 from hafw.paths import NodePaths
+from hafw.process.instance import running_pid
 
 
 class Children(Reconciler):

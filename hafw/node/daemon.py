@@ -25,15 +25,15 @@ from typing import TYPE_CHECKING, NoReturn
 from hafw.errors import HafwError, StateError
 from hafw.node.dependencies import HafwdDependencies, real_dependencies
 from hafw.node.forwarding_off import disable_unfiltered_forwarding, role_by_keys
-from hafw.optional_imports import hidden_modules, skip_pydantic_plugins
 from hafw.paths import NodePaths
-from hafw.quick_start import skip_final_collections
+from hafw.process.optional_imports import hidden_modules, skip_pydantic_plugins
+from hafw.process.quick_start import skip_final_collections
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
-    from hafw.instance import Instance
     from hafw.node.node import Node
     from hafw.node.notify import Notifier
+    from hafw.process.instance import Instance
 
 
 UNSAFE_GATE = "HAFW_UNSAFE_GATE_ALWAYS_PASS"
@@ -138,11 +138,11 @@ def _serve(
         import asyncio
 
     from hafw.config.cpus import plan_cpus, usable_cpus
-    from hafw.logs import configure_logs
     from hafw.node.node import Node
     from hafw.node.notify import Notifier
     from hafw.node.run_directory import write_hafwd_record
     from hafw.node.runtime.log_output import LogOutput
+    from hafw.process.logs import configure_logs
 
     notifier = Notifier(os.environ)
     name = paths.node
@@ -195,7 +195,7 @@ def _take_lock(paths: NodePaths) -> Instance:
 
     The children of that hafwd are still this process's, so those that have ended are reaped.
     """
-    from hafw.instance import claim_instance, resume_instance
+    from hafw.process.instance import claim_instance, resume_instance
 
     if not (kept := os.environ.pop(_KEPT_LOCK, "")):
         return claim_instance(paths, "hafwd")

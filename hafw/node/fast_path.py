@@ -14,12 +14,12 @@ from contextlib import suppress
 from pathlib import Path
 
 from hafw.attraction import group_interfaces
+from hafw.clients.client import LocalClient
 from hafw.conditions import Condition, syncd
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
 from hafw.kernel.nft.foreign_chains import chains_seeing_forwarded_packets
 from hafw.kernel.nft.tables import OWN_TABLES
-from hafw.node.local.client import LocalClient
 from hafw.node.network.foreign_chains import CHECK_S, REST_S, RESTS
 from hafw.node.runtime.component import (
     WHEN_WOKEN,

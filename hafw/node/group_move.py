@@ -10,13 +10,13 @@ from __future__ import annotations
 from typing import Any
 
 from cluster.raft.state import decode_state
+from hafw.clients import api
+from hafw.clients.client import LocalClient, Unavailable
+from hafw.clients.raft import RaftClient
 from hafw.config.model import ClusterConfig
 from hafw.errors import RefusedError, StateError
 from hafw.human import format_epoch
-from hafw.messages import MoveReply, MoveRequest
-from hafw.node.local import api
-from hafw.node.local.client import LocalClient, Unavailable
-from hafw.node.local.raft import RaftClient
+from hafw.ipc.messages import MoveReply, MoveRequest
 from hafw.node.membership.raft_relay import planned_move
 from hafw.paths import NodePaths
 from hafw.status.raft_rows import target_problem
@@ -27,7 +27,7 @@ async def move_group(
 ) -> dict[str, Any]:
     """Ask the daemons of `node` to move a group, and record the move in Raft's history.
 
-    Return the fields of `hafw.messages.MoveReply`, with names for ids. Raises RefusedError or
+    Return the fields of `hafw.ipc.messages.MoveReply`, with names for ids. Raises RefusedError or
     StateError.
     """
     group = config.groups.get(request.group)

@@ -9,13 +9,13 @@ from contextlib import suppress
 
 from hafw.conditions import Condition, fitness, hafwd
 from hafw.config.model import ClusterConfig
-from hafw.instance import running_pid
-from hafw.messages import Fault
+from hafw.ipc.messages import Fault
 from hafw.node.children import Children
 from hafw.node.local.faults import FaultSource
 from hafw.node.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, Reconciler
 from hafw.node.supervisor import AuxiliaryTimers
 from hafw.paths import NodePaths
+from hafw.process.instance import running_pid
 from hafw.roles.health_port import DAEMON, health_ports, read_port_errors, report_file
 
 TIMERS = AuxiliaryTimers(backoff_s_max=1.0, kill_after_s=1.0, give_up_after_s=2.0)

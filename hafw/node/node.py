@@ -34,7 +34,6 @@ from hafw.config.cpus import CpuPlan
 from hafw.config.load import read_cluster_text
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError, HafwError
-from hafw.instance import Instance
 from hafw.kernel.device_list import read_devices
 from hafw.kernel.nft.tables import OWN_TABLES
 from hafw.metrics.exporter import MetricsExporter
@@ -104,6 +103,7 @@ from hafw.node.switch import LEASED_S_MAX, ConfigSwitch, SwitchServices
 from hafw.node.web import WebDaemon
 from hafw.node.web_requests import WebGuard, WebOperations
 from hafw.paths import NodePaths
+from hafw.process.instance import Instance
 from hafw.status.weights import WeightTracker
 from sync.conntrack.table import delete_group
 

@@ -13,8 +13,7 @@ import structlog
 from hafw.conditions import Condition, notifications
 from hafw.config.model import ClusterConfig
 from hafw.errors import RefusedError, StateError
-from hafw.instance import write_atomically
-from hafw.messages import LeasedStatus, RaftStatus
+from hafw.ipc.messages import LeasedStatus, RaftStatus
 from hafw.node.own_status import DaemonClients, StatusCollector
 from hafw.node.reporter import ReportExchange
 from hafw.node.runtime.component import TICK_S, Component, until_tick_s
@@ -23,6 +22,7 @@ from hafw.notifications.episodes import ASSESS_S, Episodes
 from hafw.notifications.message import Notice, compose
 from hafw.notifications.outbox import ReceiverOutbox
 from hafw.paths import NodePaths
+from hafw.process.instance import write_atomically
 from hafw.status.log_events import ROUTINE_S, MoveLog
 from hafw.status.rows import build_tables
 from hafw.status.verdict import REPORT_MS_MAX, find_problems, newest_reports

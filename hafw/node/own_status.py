@@ -9,19 +9,19 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from hafw.clients.client import LocalClient, Unavailable
+from hafw.clients.raft import RaftClient
 from hafw.conditions import Condition, Severity
 from hafw.config.model import ClusterConfig
-from hafw.instance import process_state
-from hafw.messages import LeasedStatus, RaftStatus, SyncdStatus
+from hafw.ipc.messages import LeasedStatus, RaftStatus, SyncdStatus
 from hafw.node.children import Children
 from hafw.node.drill_scheduler import DrillScheduler
-from hafw.node.local.client import LocalClient, Unavailable
-from hafw.node.local.raft import RaftClient
 from hafw.node.policy.generations import GenerationManager
 from hafw.node.reporter import ReportExchange
 from hafw.node.runtime.component import Component, Components
 from hafw.node.supervisor import ChildState
 from hafw.paths import NodePaths
+from hafw.process.instance import process_state
 from hafw.status.facts import DaemonFacts, NodeFacts
 from hafw.status.gather import (
     SYNC_DISABLED,

@@ -13,11 +13,11 @@ import time
 import structlog
 from msgspec.structs import replace
 
+from hafw.clients.client import Unavailable
 from hafw.config.model import ClusterConfig
-from hafw.messages import LeasedStatus, RaftStatus, SyncdStatus
+from hafw.ipc.messages import LeasedStatus, RaftStatus, SyncdStatus
 from hafw.node.children import Children
 from hafw.node.drill_scheduler import DrillScheduler
-from hafw.node.local.client import Unavailable
 from hafw.node.membership.raft_relay import RaftRelay
 from hafw.node.network.endpoints import EndpointTable, from_holder
 from hafw.node.own_status import DaemonAnswers, DaemonClients, StatusCollector

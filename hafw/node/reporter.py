@@ -13,11 +13,11 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from hafw.clients.client import Unavailable
+from hafw.clients.raft import RaftClient
 from hafw.config.model import ClusterConfig
+from hafw.ipc.messages import ReportsReply, ReportsRequest
 from hafw.kernel.counters import conntrack_size
-from hafw.messages import ReportsReply, ReportsRequest
-from hafw.node.local.client import Unavailable
-from hafw.node.local.raft import RaftClient
 from hafw.node.runtime.component import (
     Component,
 )

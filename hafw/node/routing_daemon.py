@@ -10,7 +10,7 @@ from cluster.leased.placement_file import read_placement
 from cluster.leased.role_publisher import wake_roled
 from hafw.conditions import Condition, fitness, hafwd
 from hafw.config.model import ClusterConfig
-from hafw.messages import Fault, LeasedStatus
+from hafw.ipc.messages import Fault, LeasedStatus
 from hafw.node.local.faults import FaultSource
 from hafw.node.runtime.component import (
     ON_TICK,

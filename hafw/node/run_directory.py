@@ -17,7 +17,6 @@ import structlog
 
 from hafw.config.model import ClusterConfig
 from hafw.errors import StateError
-from hafw.instance import Instance, running_pid, write_atomically
 from hafw.node.children import Children
 from hafw.node.local.server import ApiServer
 from hafw.node.policy.reconciler import PolicyReconciler
@@ -29,6 +28,7 @@ from hafw.node.runtime.component import (
 from hafw.node.runtime.repair_log import RepairLog
 from hafw.node.supervisor import ChildReport, ChildState
 from hafw.paths import NodePaths
+from hafw.process.instance import Instance, running_pid, write_atomically
 
 SKIPPED_TICKS = 4
 """How many checks in a row are skipped while the directory's mtime stays the same."""

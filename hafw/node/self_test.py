@@ -12,14 +12,14 @@ from hafw.conditions import Condition, fitness, self_test
 from hafw.conditions.catalogue import FROM_PROBED
 from hafw.conditions.model import accept
 from hafw.config.model import ClusterConfig
-from hafw.instance import running_pid
-from hafw.messages import Fault
+from hafw.ipc.messages import Fault
 from hafw.node.auxiliary import CRASH_ALARM_S
 from hafw.node.children import Children
 from hafw.node.local.faults import FaultReporter
 from hafw.node.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, Reconciler
 from hafw.node.supervisor import AuxiliaryTimers
 from hafw.paths import NodePaths
+from hafw.process.instance import running_pid
 from hafw.selftest.contract import DAEMON, REPORT_FILE, ProbedReport, probed_config_id, read_report
 from hafw.selftest.verdict import RECOVERY_S
 

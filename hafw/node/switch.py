@@ -55,7 +55,6 @@ from hafw.config.running import (
     withdraw_offer,
 )
 from hafw.errors import KernelError, RefusedError, StateError
-from hafw.instance import running_pid
 from hafw.kernel.device_list import DeviceState
 from hafw.node.children import Children
 from hafw.node.local.configure import Configured
@@ -65,6 +64,7 @@ from hafw.node.policy.manager import PolicyManager
 from hafw.node.runtime.component import TICK_S, Component, ConfigTaken, DevicesChecked, Publish
 from hafw.paths import NodePaths
 from hafw.policy.store.cluster_text import starting_text
+from hafw.process.instance import running_pid
 
 POLL_S = 0.05
 LEASED_S_MAX = 5.0

@@ -25,16 +25,15 @@ import structlog
 
 from cluster.raft.state import SetMemberState, decode_state
 from cluster.raft.state_machine import apply, find_member
+from hafw.clients import api
+from hafw.clients.client import Unavailable
+from hafw.clients.raft import RaftClient
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError, KernelError, RefusedError, StateError
+from hafw.ipc.messages import RaftStatus
 from hafw.kernel.routes import read_local_routes
-from hafw.logs import LogRateLimiter
-from hafw.messages import RaftStatus
 from hafw.metrics.exporter import MetricsExporter
 from hafw.node.group_move import move_group
-from hafw.node.local import api
-from hafw.node.local.client import Unavailable
-from hafw.node.local.raft import RaftClient
 from hafw.node.own_status import StatusCollector
 from hafw.node.policy.generations import GenerationManager
 from hafw.node.runtime.worker import WORKER_OOM_SCORE, set_oom_score
@@ -44,6 +43,7 @@ from hafw.policy.schema.list_files import read_entries
 from hafw.policy.store.kernel_sets import BLOCKED, live_sets, now_ms
 from hafw.policy.store.list_names import Sets, entries_with_timeouts, sets_by_list
 from hafw.policy.store.spans import active_spans
+from hafw.process.logs import LogRateLimiter
 from hafw.status.document import merge
 from hafw.status.model import StatusTables
 from hafw.status.raft_rows import history_rows

@@ -8,9 +8,9 @@ import sys
 import msgspec
 
 from hafw.config.notifications import ReceiverConfig
+from hafw.ipc.untrusted import one_line
 from hafw.node.runtime.worker import run_worker
 from hafw.notifications.message import Notification
-from hafw.untrusted import one_line
 
 DELIVERY_S = 15
 """The longest time for one attempt, including the worker's start."""

@@ -9,7 +9,7 @@ from typing import Literal
 import msgspec
 
 from hafw.conditions.model import FAILURE
-from hafw.untrusted import one_line, sanitized
+from hafw.ipc.untrusted import one_line, sanitized
 
 EVENTS_MAX = 20
 TEXT_CHARS_MAX = 320

@@ -14,11 +14,11 @@ from urllib.parse import urlsplit
 import msgspec
 
 from hafw.checks.command import CommandProber
-from hafw.config.checks import CommandCheck
+from hafw.config.health_checks import CommandCheck
 from hafw.errors import HafwError, RefusedError
 from hafw.notifications.delivery import DELIVERY_S, DeliveryTask
 from hafw.policy.fetch.download import authorization, connection_to, explained_errors, target_of
-from hafw.privileges import drop_privileges, user_of
+from hafw.process.privileges import drop_privileges, user_of
 
 ANSWER_S = 10
 NICENESS = 5

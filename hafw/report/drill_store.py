@@ -18,8 +18,8 @@ import msgspec
 
 from hafw.durable import fsync_directory
 from hafw.errors import RefusedError, StateError
-from hafw.instance import write_atomically
 from hafw.paths import NodePaths
+from hafw.process.instance import write_atomically
 
 KEPT = 50
 """The number of finished drills to keep. Older ones are deleted with their reports."""

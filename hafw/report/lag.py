@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
-from hafw.node.local.client import LocalClient, Unavailable
+from hafw.clients.client import LocalClient, Unavailable
 from hafw.paths import NodePaths
 from hafw.report.charts import Lag
 

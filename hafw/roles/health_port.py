@@ -24,11 +24,11 @@ from cluster.gate.deadlines import GateReader
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError, StateError
-from hafw.instance import claim_instance, write_atomically
 from hafw.paths import NodePaths
-from hafw.privileges import drop_privileges, user_of
+from hafw.process.instance import claim_instance, write_atomically
+from hafw.process.privileges import drop_privileges, user_of
+from hafw.process.root_helper import AsRoot, start_helper
 from hafw.roles.fence import Watchdog
-from hafw.root_helper import AsRoot, start_helper
 
 DAEMON = "healthd"
 _ANSWER = b"HTTP/1.1 %s\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"

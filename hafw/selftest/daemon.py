@@ -21,15 +21,15 @@ from cluster.gate.deadlines import GateReader
 from hafw.conditions.model import NOTE, sentences
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
+from hafw.crypto.keyring import read_key
 from hafw.errors import HafwError, KernelError, StateError
-from hafw.instance import Instance, claim_instance, write_atomically
 from hafw.kernel.counters import conntrack_size
 from hafw.kernel.device_list import has_carrier, mac_of, mtu_of
-from hafw.keyring import read_key
-from hafw.logs import configure_logs
 from hafw.paths import NodePaths
-from hafw.privileges import Capability, drop_privileges, user_of
-from hafw.root_helper import AsRoot, start_helper
+from hafw.process.instance import Instance, claim_instance, write_atomically
+from hafw.process.logs import configure_logs
+from hafw.process.privileges import Capability, drop_privileges, user_of
+from hafw.process.root_helper import AsRoot, start_helper
 from hafw.selftest.contract import BACKUP_BIT, DAEMON, REPORT_FILE, ProbedReport, probed_config_id
 from hafw.selftest.core import (
     AdmitTickets,

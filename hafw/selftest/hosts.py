@@ -21,11 +21,11 @@ from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.device_list import index_of, mac_of
+from hafw.kernel.socket_filter import assemble, attach_filter
 from hafw.selftest.paths import Ip, probe_address
 from hafw.selftest.ports import LISTEN_S, HostAnswered, SolicitHosts
 from hafw.selftest.sockets import READS_MAX
 from hafw.selftest.wire import HOP_LIMIT, HOSTS_MAX
-from hafw.socket_filter import assemble, attach_filter
 
 NEIGHBOURS_S = 2.0
 """How long a dump of the kernel's neighbours is used."""

@@ -16,10 +16,10 @@ from typing import Any
 from hafw.config.model import ClusterConfig
 from hafw.kernel import uapi
 from hafw.kernel.device_list import index_of
+from hafw.kernel.socket_filter import Line, assemble, attach_filter
 from hafw.kernel.sysctl import has_ipv6
 from hafw.selftest.core import PacketTapped, SendDatagram, SendProbe, TicketReceived
 from hafw.selftest.wire import HOP_LIMIT, MESSAGE_BYTES_MAX, SMALL_BYTES, TICKET, TICKET_OFFSETS
-from hafw.socket_filter import Line, assemble, attach_filter
 
 READS_MAX = 512
 """The most packets that are read from one socket at a time."""

@@ -26,6 +26,7 @@ from ipaddress import ip_address, ip_interface
 from itertools import cycle
 
 from hafw.errors import HafwError, PeerError, RefusedError, StateError
+from hafw.ipc.untrusted import one_line
 from hafw.setup.adapt import adapt_cluster, allow_ssh, read_cluster
 from hafw.setup.node_files import (
     NodeFiles,
@@ -51,7 +52,6 @@ from hafw.setup.wire import (
     decode,
     encode,
 )
-from hafw.untrusted import one_line
 
 PORT = 7414
 ANSWER_S = 15.0

@@ -17,20 +17,20 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from hafw.check import CheckReport, check_file
 from hafw.config.on_role_file import has_commands
 from hafw.config.parsed import IgnoredInput
 from hafw.config.text_file import read_text
+from hafw.crypto.keyring import KEY_BYTES, fingerprint
 from hafw.durable import fsync_directory
 from hafw.errors import ConfigError, ConfigProblem, RefusedError, StateError
-from hafw.instance import running_pid
-from hafw.keyring import KEY_BYTES, fingerprint
 from hafw.node.membership.keys import KEY_NAMES
 from hafw.paths import NodePaths
 from hafw.policy.loader.dry_run import check_nft_syntax
 from hafw.policy.reader import pack, read_policy
 from hafw.policy.sources import Sources, is_pattern, unpack
+from hafw.process.instance import running_pid
 from hafw.setup.adapt import for_witness, read_cluster
+from hafw.validation import CheckReport, check_file
 
 CLUSTER = "cluster.yaml"
 POLICY = "policy.yaml"

@@ -15,12 +15,12 @@ from pathlib import Path
 from hafw.config.model import ClusterConfig
 from hafw.durable import fsync_directory
 from hafw.errors import ConfigError, RefusedError, StateError
-from hafw.instance import running_pid, write_atomically
 from hafw.paths import NodePaths
 from hafw.policy.sources import is_pattern
 from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
 from hafw.policy.store.kernel_sets import StoredLists, now_ms
 from hafw.policy.store.spans import active_spans
+from hafw.process.instance import running_pid, write_atomically
 from hafw.setup.adapt import adapt_cluster, read_cluster
 from hafw.setup.backup_file import Backup, restored_lists
 from hafw.setup.node_files import (

@@ -22,7 +22,7 @@ from hafw.attraction.claims import (
 )
 from hafw.errors import RefusedError, StateError
 from hafw.kernel.tap import bind_tap, open_tap
-from hafw.privileges import NOBODY_ID, User, drop_privileges
+from hafw.process.privileges import NOBODY_ID, User, drop_privileges
 from hafw.setup.plan import Address
 
 LISTEN_S = 3.0

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
+from hafw.clients import api
+from hafw.clients.client import Unavailable, ask_hafwd
 from hafw.errors import PeerError, StateError
-from hafw.node.local import api
-from hafw.node.local.client import Unavailable, ask_hafwd
 from hafw.paths import NodePaths
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hafw.conditions import Condition
 from hafw.conditions.catalogue import FROM_LEASED, UNFIT
 from hafw.conditions.model import UNCLASSIFIED, accept, received
-from hafw.messages import LeasedStatus
+from hafw.ipc.messages import LeasedStatus
 from hafw.status.model import AlarmRow, ConditionColumns, NoteRow, ProblemRow, ReportRow
 
 CANNOT_FORWARD = "cannot forward: "

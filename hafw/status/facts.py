@@ -8,7 +8,7 @@ import msgspec
 
 from cluster.raft.state import State
 from hafw.conditions import Condition
-from hafw.messages import LeasedStatus, PolicyFacts, RaftStatus, SyncdStatus
+from hafw.ipc.messages import LeasedStatus, PolicyFacts, RaftStatus, SyncdStatus
 from hafw.status.model import DaemonState
 from hafw.status.report import NodeReport, TrafficReport
 

@@ -15,21 +15,21 @@ from cluster.gate.attachment import attached
 from cluster.gate.deadlines import GateReader
 from hafw.attraction import node_methods
 from hafw.attraction.model import GroupInterface
+from hafw.clients.client import LocalClient, Unavailable
+from hafw.clients.raft import RaftClient
 from hafw.conditions import Condition
 from hafw.conditions.status import GATE_ALWAYS_PASSES, GATE_UNREADABLE
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError
-from hafw.instance import process_state, running_pid
+from hafw.ipc.messages import PolicyFacts, ReportsReply, ReportsRequest
 from hafw.kernel import netns
 from hafw.kernel.counters import conntrack_size, device_counts
 from hafw.kernel.device_list import is_up
 from hafw.kernel.nft.tables import own_tables_exist
-from hafw.messages import PolicyFacts, ReportsReply, ReportsRequest
-from hafw.node.local.client import LocalClient, Unavailable
-from hafw.node.local.raft import RaftClient
 from hafw.node.policy.manager import read_policy_record
 from hafw.paths import NodePaths
 from hafw.policy.store.files import PolicyStore
+from hafw.process.instance import process_state, running_pid
 from hafw.report.drill_store import DrillStore
 from hafw.status.facts import (
     DaemonFacts,

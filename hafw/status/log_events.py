@@ -12,7 +12,7 @@ from hafw.conditions.fields import FIELD_TYPES, FieldType
 from hafw.conditions.leased import HELD_ALONE
 from hafw.config.model import ClusterConfig
 from hafw.human import format_epoch
-from hafw.messages import GroupLeaseStatus, LeasedStatus, RaftStatus
+from hafw.ipc.messages import GroupLeaseStatus, LeasedStatus, RaftStatus
 from hafw.node.membership.raft_relay import takeover_reason, with_fault
 from hafw.status.condition_rows import condition_of, headline
 from hafw.status.model import ProblemRow

@@ -119,7 +119,7 @@ class PolicyRow(TypedDict):
 
     node: str
     state: str
-    """One of the states of `hafw.messages.PolicyFacts`."""
+    """One of the states of `hafw.ipc.messages.PolicyFacts`."""
     hash: str | None
     """A hash that is equal on all nodes that have the same policy."""
     generation: int | None

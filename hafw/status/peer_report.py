@@ -24,6 +24,7 @@ from hafw.conditions.catalogue import FROM_PEER, UNFIT
 from hafw.conditions.model import FAILURE, UNCLASSIFIED, WARNING, Subject, accept, received
 from hafw.config.fields import NAME_PATTERN
 from hafw.config.model import ClusterConfig, Comparable
+from hafw.ipc.untrusted import sanitized
 from hafw.node.network.endpoints import PeerEndpoint
 from hafw.status.report import (
     BalanceReport,
@@ -35,7 +36,6 @@ from hafw.status.report import (
     TrafficReport,
     decode_report,
 )
-from hafw.untrusted import sanitized
 
 TEXT_CHARS_MAX = 400
 _UPTIME_S_MAX = 1e10

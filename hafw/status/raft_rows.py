@@ -9,7 +9,7 @@ from cluster.raft.state import State, decode_state
 from cluster.raft.state_machine import assigned, dropped_voters_as_members, find_member
 from hafw.config.model import ClusterConfig
 from hafw.human import format_epoch
-from hafw.messages import LeasedStatus, RaftStatus
+from hafw.ipc.messages import LeasedStatus, RaftStatus
 from hafw.node.membership.voters import describe_change
 from hafw.status.model import MoveRow, RaftRow
 

@@ -15,7 +15,7 @@ import msgspec
 from hafw.conditions import Condition
 from hafw.conditions.fields import Value
 from hafw.conditions.model import accept, received, without_numbers
-from hafw.messages import EngineStatus
+from hafw.ipc.messages import EngineStatus
 from hafw.node.network.endpoints import PeerEndpoint
 
 REPORT_BYTES = 8192
@@ -42,7 +42,7 @@ class GroupReport(_Part, frozen=True):
 
 
 class PolicyReport(_Part, frozen=True):
-    """The state and hashes of a node's policy, as in `hafw.messages.PolicyFacts`."""
+    """The state and hashes of a node's policy, as in `hafw.ipc.messages.PolicyFacts`."""
 
     state: str
     hash: str = ""
@@ -74,7 +74,7 @@ class ProblemReport(_Part, frozen=True):
 class OwnerReport(_Part, frozen=True, array_like=True):
     """The director's figures for one gateway of a balanced group.
 
-    The fields are those of `hafw.messages.OwnerStatus`. They are encoded by position to save
+    The fields are those of `hafw.ipc.messages.OwnerStatus`. They are encoded by position to save
     space, so add new ones at the end.
     """
 
@@ -87,7 +87,7 @@ class OwnerReport(_Part, frozen=True, array_like=True):
 
 
 class BalanceReport(_Part, frozen=True):
-    """A node's view of a balanced group: `hafw.messages.BalanceStatus` with node names.
+    """A node's view of a balanced group: `hafw.ipc.messages.BalanceStatus` with node names.
 
     `carried` is None if hafw-syncd does not report the group.
     """

@@ -6,7 +6,7 @@ import hashlib
 
 from hafw.conditions import Condition
 from hafw.config.model import ClusterConfig
-from hafw.messages import SyncdStatus
+from hafw.ipc.messages import SyncdStatus
 from hafw.status.condition_rows import condition_columns, condition_of, unfit_of_leased
 from hafw.status.facts import HostFacts, NodeFacts
 from hafw.status.model import GroupRow, ProblemRow, ReportRow, StatusTables

@@ -25,9 +25,9 @@ from hafw.conditions.notifications import ACKNOWLEDGED
 from hafw.conditions.status import PEER_UNREACHABLE, SEGMENT_OPTIONAL
 from hafw.conditions.syncd import KEY_ROTATION_UNDER_WAY, KEY_ROTATIONS_CONFLICT, SLOW_CODEC
 from hafw.config.model import ClusterConfig
+from hafw.crypto.keyring import show_fingerprint, show_keys
 from hafw.human import format_epoch
-from hafw.keyring import show_fingerprint, show_keys
-from hafw.messages import (
+from hafw.ipc.messages import (
     GroupLeaseStatus,
     LeasedStatus,
     LinkStatus,
@@ -37,6 +37,7 @@ from hafw.messages import (
     SyncdStatus,
     SyncGroupStatus,
 )
+from hafw.ipc.untrusted import one_line
 from hafw.node.membership.rotation import conflicts, peers_of, step_of
 from hafw.status.condition_rows import alarm_row, note_row
 from hafw.status.differences import differences_of
@@ -60,7 +61,6 @@ from hafw.status.report_rows import own_report, report_row
 from hafw.status.survival import Hearing, survival_rows
 from hafw.status.verdict import REPORT_MS_MAX, find_problems, newest_reports
 from hafw.status.weights import weights_in_force, why_not_online
-from hafw.untrusted import one_line
 
 WHY_CHARS = 120
 

@@ -7,7 +7,7 @@ from typing import Any, Literal, TypedDict, cast
 import msgspec
 
 from hafw.config.model import ClusterConfig
-from hafw.messages import ResyncReply, VerifyReply
+from hafw.ipc.messages import ResyncReply, VerifyReply
 from hafw.status.model import GroupRole, GroupRow, StatusDocument, StreamRow, SyncRow
 
 

@@ -15,8 +15,8 @@ import msgspec
 
 from hafw.durable import fsync_directory
 from hafw.errors import StateError
-from hafw.instance import write_atomically
 from hafw.paths import NodePaths
+from hafw.process.instance import write_atomically
 from hafw.web.contract import Scope
 
 TOKENS_MAX = 100

@@ -19,7 +19,7 @@ from __future__ import annotations
 import struct
 
 from hafw.flow import IPPROTO_SCTP, IPPROTO_TCP, IPS_ASSURED
-from hafw.socket_filter import Line, assemble
+from hafw.kernel.socket_filter import Line, assemble
 from sync.conntrack import attributes as nl
 
 # linux/bpf_common.h and linux/filter.h

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Self
 from hafw.errors import KernelError
 from hafw.flow import Expectation, FlowEntry, FlowKey
 from hafw.kernel import netlink, uapi
-from hafw.socket_filter import attach_filter
+from hafw.kernel.socket_filter import attach_filter
 from sync.conntrack.event_filter import event_filter
 from sync.conntrack.expectations import (
     ExpectEvent,

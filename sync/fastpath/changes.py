@@ -13,7 +13,7 @@ import struct
 from contextlib import ExitStack
 
 from hafw.kernel import netlink, rtnetlink, uapi
-from hafw.socket_filter import assemble
+from hafw.kernel.socket_filter import assemble
 
 _ROUTE_GROUPS = (*rtnetlink.INTERFACE_GROUPS, *rtnetlink.ROUTING_GROUPS, uapi.RTNLGRP_NEXTHOP)
 _IPSEC_GROUPS = uapi.XFRMNLGRP_POLICY, uapi.XFRMNLGRP_EXPIRE

@@ -33,8 +33,8 @@ from hafw.flow import (
     FlowKey,
     Tuple,
 )
+from hafw.ipc.messages import FastPathStatus
 from hafw.kernel.xfrm import has_ipsec_policy
-from hafw.messages import FastPathStatus
 from hafw.paths import NodePaths
 from sync.conntrack.applier import Applier
 from sync.conntrack.requests import (

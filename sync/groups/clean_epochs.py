@@ -15,9 +15,9 @@ from pathlib import Path
 import msgspec
 
 from hafw.errors import StateError
-from hafw.instance import write_atomically
 from hafw.paths import NodePaths
-from hafw.root_helper import AsRoot
+from hafw.process.instance import write_atomically
+from hafw.process.root_helper import AsRoot
 
 
 class CleanEpochs:

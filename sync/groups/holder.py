@@ -23,7 +23,7 @@ from collections import Counter
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
 from hafw.flow import FlowEntry, mark_group
-from hafw.messages import NewEpochRequest, SyncPassStatus
+from hafw.ipc.messages import NewEpochRequest, SyncPassStatus
 from sync.conntrack.applier import Applier
 from sync.conntrack.expectations import ExpectEvent
 from sync.conntrack.labels import LabelWatch

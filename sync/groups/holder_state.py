@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from hafw.flow import FlowEntry
-from hafw.messages import NewEpochRequest, SyncPassStatus
+from hafw.ipc.messages import NewEpochRequest, SyncPassStatus
 from sync.conntrack.dumper import Dumper
 from sync.groups.liberal import LiberalFlows
 from sync.groups.table_pass import TablePass

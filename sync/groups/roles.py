@@ -22,7 +22,7 @@ from collections.abc import Mapping
 import msgspec
 
 from hafw.human import epoch_node
-from hafw.messages import RoleChange
+from hafw.ipc.messages import RoleChange
 
 LEASED_SILENT_S = 1.0
 """Without a RoleChange for this long the role is unknown."""

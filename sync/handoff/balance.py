@@ -8,9 +8,9 @@ from pathlib import Path
 from hafw.conditions import Condition, syncd
 from hafw.errors import KernelError
 from hafw.flow import FlowKey
+from hafw.ipc.messages import BalanceStatus, Fitness, FlowReply, OwnerStatus, Weights
 from hafw.kernel.bpf_inspection import InspectionPage
 from hafw.kernel.device_list import mtu_of
-from hafw.messages import BalanceStatus, Fitness, FlowReply, OwnerStatus, Weights
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.flows.registry import Flag
 from sync.groups.roles import LEASED_SILENT_S, BecomeStale, Follow, RoleEffect, StartHolding

@@ -43,7 +43,7 @@ from hafw.flow import (
     mark_hint,
     with_owner,
 )
-from hafw.messages import FlowReply, OwnerStatus
+from hafw.ipc.messages import FlowReply, OwnerStatus
 from sync.conntrack.operations import SetTimeout
 from sync.conntrack.requests import build_update
 from sync.flows.registry import Flag, Record, Rich

@@ -5,9 +5,9 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
+from hafw.ipc.messages import EngineStatus
 from hafw.kernel.bpf_inspection import SLOTS, InspectionPage
 from hafw.kernel.device_list import index_of
-from hafw.messages import EngineStatus
 from sync.handoff.director import Director
 from sync.handoff.engines import NO_ENGINE, EngineShares, assign_slots
 from sync.handoff.links import LinkProber

@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import assert_never
 
 from hafw.flow import IPPROTO_TCP, TCP_FLAG_MAXACK_SET, TCP_OVER, FlowEntry, FlowKey
-from hafw.messages import FlowReply
+from hafw.ipc.messages import FlowReply
 from sync.conntrack.operations import Loosen, SetTimeout
 from sync.conntrack.replies import CtEvent, EventKind
 from sync.flows.registry import Flag

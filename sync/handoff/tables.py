@@ -18,7 +18,7 @@ from hafw.kernel import bpf
 from hafw.kernel.bpf_loader import load_compiled, preload
 from hafw.kernel.bpf_tuple import PADDED_TUPLE_BYTES
 from hafw.kernel.device_list import index_of, mac_of
-from hafw.root_helper import AsRoot, Descriptor
+from hafw.process.root_helper import AsRoot, Descriptor
 from sync.handoff import programs as p
 from sync.handoff.settings import HandoffSettings
 

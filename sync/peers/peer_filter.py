@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
-from hafw.socket_filter import Line, assemble
+from hafw.kernel.socket_filter import Line, assemble
 
 _LD_WORD = 0x20
 _JEQ = 0x15

@@ -33,7 +33,7 @@ import msgspec
 from hafw.conditions import Condition, syncd
 from hafw.config.model import ClusterConfig
 from hafw.config.segments import segment_paths
-from hafw.socket_filter import attach_filter
+from hafw.kernel.socket_filter import attach_filter
 from sync.peers.detour import is_segment, segment_name
 from sync.peers.link_state import ArrivalPath
 from sync.peers.peer_filter import peer_filter

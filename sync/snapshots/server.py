@@ -38,9 +38,9 @@ import msgspec
 import zmq
 
 from hafw.conditions import Condition, syncd
+from hafw.crypto.keyring import Keyring
 from hafw.flow import FlowEntry
 from hafw.kernel.device_list import vrf_of_address
-from hafw.keyring import Keyring
 from sync.conntrack.dumper import Dumper
 from sync.conntrack.replies import parse_dump
 from sync.flows.registry import FlowRegistry

@@ -9,9 +9,9 @@ import zmq
 
 from hafw.config.model import ClusterConfig
 from hafw.config.segments import segment_paths
+from hafw.crypto.keyring import Keyring
 from hafw.errors import PeerError
 from hafw.flow import FlowEntry, FlowKey
-from hafw.keyring import Keyring
 from sync.conntrack.table import DumpFilter
 from sync.snapshots.client import connect
 from sync.snapshots.messages import (

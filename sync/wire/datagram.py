@@ -48,7 +48,7 @@ from typing import Protocol
 
 import msgspec
 
-from hafw.cipher import Cipher, cipher_factory
+from hafw.crypto.cipher import Cipher, cipher_factory
 from hafw.errors import PeerError
 from sync.wire.derivation import derive_key as derive_key
 

@@ -6,10 +6,10 @@ import subprocess
 import pytest
 
 from cluster.raft.state import ClearLosses
+from hafw.clients.client import Unavailable
+from hafw.clients.raft import RaftClient
 from hafw.kernel.netns import entered
 from hafw.lab.lab import Lab
-from hafw.node.local.client import Unavailable
-from hafw.node.local.raft import RaftClient
 from hafw.paths import NodePaths
 from sync.conntrack.sockets import EventSocket, RequestSocket
 from tests.support.ct_gateways import gateways_of

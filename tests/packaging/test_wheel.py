@@ -22,11 +22,11 @@ def gateway(wheel, tmp_path_factory):
     The machine has no network, so the packages that pip needs are placed next to the wheel.
     """
     folder = tmp_path_factory.mktemp("copied")
-    for file in (wheel, ROOT / "requirements-run.txt", *ROOT.glob("debian/*.service")):
+    for file in (wheel, ROOT / "requirements/run.txt", *ROOT.glob("debian/*.service")):
         shutil.copy(file, folder)
     done = run(
         sys.executable, "-m", "pip", "download", "-q", "--require-hashes",
-        "-r", "requirements-run.txt", "-d", "packages", cwd=folder,
+        "-r", "run.txt", "-d", "packages", cwd=folder,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
     section = PAGE.read_text().partition("## Without the package")[2]

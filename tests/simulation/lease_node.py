@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from cluster.lease.core import LeaseCore
 from cluster.lease.events import Effect, Event, GroupParams, OwnFaults, VoterRecord
 from cluster.lease.wire import Codec
-from hafw.messages import Position
+from hafw.ipc.messages import Position
 
 MS = 1_000_000
 PPM = 1_000_000

@@ -13,7 +13,7 @@ from __future__ import annotations
 from random import Random
 
 from cluster.lease.events import DampingParams
-from hafw.messages import Placement
+from hafw.ipc.messages import Placement
 from tests.simulation.lease_courses import Courses
 from tests.simulation.lease_mistakes import (
     COURSES,

@@ -22,7 +22,7 @@ from hafw.flow import (
     inverse,
 )
 from hafw.human import make_epoch
-from hafw.messages import RoleChange
+from hafw.ipc.messages import RoleChange
 from sync.conntrack.replies import EventKind
 from sync.flows.registry import Registry
 from sync.groups.publisher import Publisher

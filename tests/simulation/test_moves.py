@@ -16,7 +16,7 @@ from cluster.leased.meters import LinkMeter
 from cluster.leased.placement_file import placement_of
 from cluster.leased.status import leased_status
 from cluster.raft.state import ClusterMember, GroupSettings, MemberState, State
-from hafw.messages import LoopDelay
+from hafw.ipc.messages import LoopDelay
 from hafw.node.membership.mover import MovePlanner
 from tests.simulation.lease_node import GROUP, LEASE_NS, RESTART_WAIT_NS, SEGMENTS
 from tests.simulation.lease_world import World

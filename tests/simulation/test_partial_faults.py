@@ -16,7 +16,7 @@ from cluster.lease.burden import Burden, Comparison, Cost
 from cluster.lease.handover import HandOver
 from cluster.lease.view import NodeView
 from hafw.conditions.model import UNCLASSIFIED
-from hafw.messages import Fault
+from hafw.ipc.messages import Fault
 from hafw.node.membership import mover
 from tests.simulation.lease_node import GROUP, HEARTBEAT_NS, LEASE_NS, MS, UPSTREAM_NS
 from tests.simulation.runs import patched

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from hafw.config.model import VoterSet
-from hafw.messages import Placement
+from hafw.ipc.messages import Placement
 from tests.simulation.lease_node import LEASE_NS, MS
 from tests.simulation.pledge_schedule import MISTAKES, PARAMS, PLEDGES, PledgeWorld
 

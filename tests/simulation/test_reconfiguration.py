@@ -22,7 +22,7 @@ from cluster.leased.meters import FirstCopy, LinkMeter
 from cluster.leased.status import leased_status
 from hafw.conditions import checks, fitness
 from hafw.config.load import parse_cluster
-from hafw.messages import Fault, LoopDelay, MoveRequest
+from hafw.ipc.messages import Fault, LoopDelay, MoveRequest
 from tests.simulation.lease_node import (
     GROUP,
     HEARTBEAT_NS,

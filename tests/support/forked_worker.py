@@ -13,7 +13,7 @@ import traceback
 from importlib import import_module
 
 from hafw.policy.loader.client import apply_policy, parse_result, worker_command
-from hafw.quick_start import spare_collections
+from hafw.process.quick_start import spare_collections
 from tests.support.paths import ROOT
 
 END = b"ended\n"

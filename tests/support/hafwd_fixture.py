@@ -8,10 +8,10 @@ import tempfile
 from contextlib import contextmanager
 from pathlib import Path
 
-from hafw.instance import running_pid
-from hafw.node.local import api
-from hafw.node.local.client import Unavailable, ask_hafwd
+from hafw.clients import api
+from hafw.clients.client import Unavailable, ask_hafwd
 from hafw.paths import NodePaths
+from hafw.process.instance import running_pid
 from tests.support.waiting import wait_15s as wait_for
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -8,12 +8,12 @@ from contextlib import ExitStack, contextmanager
 from itertools import product
 from pathlib import Path
 
+from hafw.clients import api
+from hafw.clients.client import Unavailable, ask_hafwd
 from hafw.kernel.netns import entered
 from hafw.lab.bench.balance import suricata_command
 from hafw.lab.lab import Lab
 from hafw.lab.timeouts import wait_until
-from hafw.node.local import api
-from hafw.node.local.client import Unavailable, ask_hafwd
 from tests.support import inspection_engine
 from tests.support.inspection_engine import SIGNATURE
 from tests.support.paths import ROOT

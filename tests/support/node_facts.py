@@ -18,7 +18,7 @@ from cluster.raft.state import (
 from cluster.raft.state_machine import apply
 from hafw.config.load import load_cluster
 from hafw.human import make_epoch
-from hafw.messages import (
+from hafw.ipc.messages import (
     DurationStats,
     GroupLeaseStatus,
     LeasedStatus,

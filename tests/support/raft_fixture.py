@@ -9,8 +9,8 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from cluster.raft.state import decode_state
-from hafw.node.local.client import Unavailable
-from hafw.node.local.raft import RaftClient
+from hafw.clients.client import Unavailable
+from hafw.clients.raft import RaftClient
 from hafw.paths import NodePaths
 from tests.support.inherited_config import start_given
 from tests.support.waiting import wait_15s as wait_for

@@ -16,9 +16,9 @@ from unittest.mock import AsyncMock, MagicMock
 
 import msgspec
 
+from hafw.clients.api import ConfigRequest, PolicyChange
 from hafw.config.load import parse_cluster
 from hafw.errors import HafwError, RefusedError
-from hafw.node.local.api import ConfigRequest, PolicyChange
 from hafw.node.policy.channel import PolicyChannel
 from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.generations import GenerationManager

@@ -8,11 +8,11 @@ from contextlib import contextmanager
 from ipaddress import ip_address
 
 from cluster.gate.deadlines import GateReader
+from hafw.clients.client import LocalClient, Unavailable
 from hafw.errors import StateError
 from hafw.lab.drills.report import is_inconclusive, render_drill
 from hafw.lab.drills.run import run_drill
 from hafw.lab.namespaces import SWITCH, namespace_of
-from hafw.node.local.client import LocalClient, Unavailable
 from tests.support.time_bounds import excused
 from tests.support.waiting import wait_15s as wait_for
 

@@ -25,8 +25,7 @@ from cluster.raft.state import encode as encode_assignment
 from hafw.conditions.hafwd import INTERFACE_DOWN
 from hafw.config.running import ConfigOffers
 from hafw.errors import HafwError
-from hafw.instance import claim_instance
-from hafw.messages import (
+from hafw.ipc.messages import (
     ConfigOffered,
     ConfigureReply,
     ConfigureRequest,
@@ -45,6 +44,7 @@ from hafw.messages import (
 from hafw.node.daemon import parse_arguments, run_hafwd
 from hafw.node.dependencies import HafwdDependencies
 from hafw.paths import NodePaths
+from hafw.process.instance import claim_instance
 
 STUBS = Path(os.environ.get("HAFW_STUBS", "/nonexistent"))
 

@@ -15,8 +15,7 @@ from signal import SIGSTOP, SIGTERM
 
 from hafw.flow import SENTINELS
 from hafw.human import make_epoch
-from hafw.kernel.netns import entered
-from hafw.messages import (
+from hafw.ipc.messages import (
     DATAGRAM_BYTES_MAX,
     NearlySynced,
     NewEpochRequest,
@@ -32,6 +31,7 @@ from hafw.messages import (
     encode,
     has_conditions,
 )
+from hafw.kernel.netns import entered
 from hafw.paths import NodePaths
 from sync.conntrack.requests import build_create, build_delete, build_update
 from sync.conntrack.sockets import RequestSocket

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from hafw.cli.main import cli
 from hafw.cli.reference import commands
 from hafw.cli.show.outcome import note_format
-from hafw.node.local import raft as raft_client
+from hafw.clients import raft as raft_client
 
 READS = {
     "config diff", "config history",

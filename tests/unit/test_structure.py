@@ -20,18 +20,20 @@ hafw.node.restart
 hafw.cli.show hafw.doctor hafw.lab.drills hafw.metrics hafw.node.revision hafw.web
 hafw.notifications
 hafw.node.inspection hafw.setup hafw.status
-hafw.check hafw.lab.checkers hafw.node.policy hafw.policy.trace
+hafw.validation hafw.lab.checkers hafw.node.policy hafw.policy.trace
 hafw.checks hafw.lab hafw.migrate.firewall hafw.policy.fetch hafw.policy.loader sync
 hafw.node.membership hafw.node.network hafw.policy
 hafw.policy.lint hafw.policy.nft_files hafw.roles sync.fastpath sync.handoff
 cluster.leased hafw.policy.compiler sync.groups
-hafw.aws hafw.selftest
+hafw.aws hafw.node.local hafw.selftest
 cluster.health hafw.accounting hafw.policy.store hafw.report sync.snapshots
-cluster.gate hafw.classifier hafw.kernel.nft hafw.migrate.keepalived hafw.node.local sync.conntrack
+cluster.gate hafw.classifier hafw.kernel.nft hafw.migrate.keepalived hafw.clients sync.conntrack
 cluster.raft hafw.kernel
 cluster.lease hafw.lab.probes hafw.node.runtime hafw.policy.schema
 hafw.attraction sync.flows sync.peers
 hafw.config hafw.lab.timeouts sync.wire
+hafw.ipc
+hafw.crypto hafw.kernel.socket_filter hafw.process
 hafw
 cluster cluster.native hafw.conditions hafw.migrate sync.native
 """
@@ -104,6 +106,7 @@ def test_the_cores_stand_apart(top):
             "netlink",
             "nft.tables",
             "rtnetlink",
+            "socket_filter",
             "tap",
             "uapi",
             "xfrm",

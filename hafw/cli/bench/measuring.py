@@ -64,6 +64,6 @@ def write_json(json_file: Path | None, octets: bytes) -> None:
     """Write bytes to an output file atomically, or do nothing if no file was given."""
     if json_file is None:
         return
-    from hafw.instance import write_atomically
+    from hafw.process.instance import write_atomically
 
     write_atomically(json_file.resolve(), octets, mode=0o644)

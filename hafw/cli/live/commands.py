@@ -118,8 +118,8 @@ def watch(interval_s: float, node: str | None, config_file: Path | None, fmt: st
 def _history(scope: Scope, config: ClusterConfig) -> list[MoveRow] | None:
     """Return all recorded moves from the first hafw-raftd that has a leader, or None."""
     from cluster.raft.state import decode_state
-    from hafw.messages import RaftStatus
-    from hafw.node.local.raft import RaftClient
+    from hafw.clients.raft import RaftClient
+    from hafw.ipc.messages import RaftStatus
     from hafw.status.raft_rows import history_rows
 
     for node in scope.nodes:
@@ -150,8 +150,8 @@ def metrics() -> None:
 @scope_options
 def show(node: str | None, config_file: Path | None) -> None:
     """Print a node's metrics, even if its HTTP endpoint is disabled."""
-    from hafw.node.local import api
-    from hafw.node.local.client import Unavailable, ask_hafwd
+    from hafw.clients import api
+    from hafw.clients.client import Unavailable, ask_hafwd
 
     require_root()
     name = find_scope(node, config_file).nodes[0]

@@ -31,10 +31,10 @@ from hafw.cli.traffic.flow_query import parse_port, parse_protocol
 from hafw.config.cpus import off_the_lease_cpu
 from hafw.config.model import ClusterConfig
 from hafw.errors import RefusedError, StateError
+from hafw.ipc.untrusted import one_line
 from hafw.paths import NodePaths
 from hafw.policy.compiler.segment_networks import shared_interfaces
-from hafw.privileges import Capability, drop_privileges, user_of
-from hafw.untrusted import one_line
+from hafw.process.privileges import Capability, drop_privileges, user_of
 from sync.conntrack.selection import Network
 
 LOST_S = 1.0

@@ -29,15 +29,15 @@ from hafw.cli.show.outcome import (
     print_document,
 )
 from hafw.cli.show.render import format_option, print_rows, render
+from hafw.clients import api
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.human import first_few
+from hafw.ipc.untrusted import file_line
 from hafw.kernel.logins import SSH_PORT
-from hafw.node.local import api
 from hafw.paths import NodePaths
 from hafw.policy.sources import unpack
 from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.generations import Decision, content_hash
-from hafw.untrusted import file_line
 
 APPLY_S_MAX = 130.0
 """hafwd gives the policy worker 120 s."""
@@ -334,7 +334,7 @@ def _change(scope: Scope, **what: Any) -> dict[str, Any]:
 
 def _apply_locally(scope: Scope, file: Path) -> list[dict[str, Any]]:
     """Load a policy on the local gateways only, one at a time, and stop at the first error."""
-    from hafw.node.local.client import Unavailable, ask_hafwd
+    from hafw.clients.client import Unavailable, ask_hafwd
 
     now = outcome()
     rows: list[dict[str, Any]] = []

@@ -12,7 +12,7 @@ from hafw.errors import RefusedError, StateError
 from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
-    from hafw.node.local.api import Request
+    from hafw.clients.api import Request
 
 ANSWER_S_MAX = 480.0
 """Longer than hafwd allows for all steps of a policy change together."""
@@ -60,7 +60,7 @@ def gateways_of(scope: Scope) -> list[str]:
 
 def local_gateway(scope: Scope) -> NodePaths:
     """Return the paths of this machine's gateway; in a lab, of the first one whose hafwd runs."""
-    from hafw.instance import running_pid
+    from hafw.process.instance import running_pid
 
     found = [NodePaths(name) for name in gateways_of(scope)]
     return next((paths for paths in found if running_pid(paths, "hafwd")), found[0])
@@ -72,7 +72,7 @@ def ask_gateway(paths: NodePaths, request: Request, see: str) -> dict[str, Any]:
     Raises RefusedError or StateError. If hafwd does not answer, the error names the command `see`,
     which shows the outcome.
     """
-    from hafw.node.local.client import Unavailable, ask_hafwd
+    from hafw.clients.client import Unavailable, ask_hafwd
 
     reply = ask_hafwd(paths, request, ANSWER_S_MAX)
     if isinstance(reply, Unavailable):

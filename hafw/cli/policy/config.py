@@ -31,12 +31,13 @@ from hafw.cli.show.outcome import (
     print_document,
 )
 from hafw.cli.show.render import format_option, render
+from hafw.clients.api import ConfigRequest
 from hafw.config.changes import compare_configs
 from hafw.config.load import parse_cluster, parse_new_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands
 from hafw.errors import ConfigError, RefusedError, StateError
-from hafw.node.local.api import ConfigRequest
+from hafw.ipc.untrusted import file_line
 from hafw.node.policy.policy_files import PolicyFiles, by_name, write_file
 from hafw.node.revision.edits import base_note
 from hafw.node.revision.result import RevisionResult
@@ -45,7 +46,6 @@ from hafw.policy.reader import pack
 from hafw.policy.sources import is_pattern, unpack
 from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.generations import content_hash
-from hafw.untrusted import file_line
 
 Command = Callable[..., Any]
 _number = click.argument("revision", required=False, type=click.IntRange(0, 1 << 32))

@@ -13,7 +13,7 @@ import click
 from hafw.cli.scope import Scope
 from hafw.cli.traffic.policy_flush import flush_changed
 from hafw.errors import HafwError
-from hafw.quick_start import spare_collections
+from hafw.process.quick_start import spare_collections
 
 
 @click.command()

@@ -23,13 +23,13 @@ from hafw.cli.show.outcome import (
     outcome,
 )
 from hafw.cli.show.render import format_option, render
+from hafw.clients import api
 from hafw.config.text_file import read_text, text_of
 from hafw.errors import KernelError, RefusedError
 from hafw.human import first_few, format_ago_s
 from hafw.kernel.logins import SSH_PORT, read_logins, ssh_clients
 from hafw.kernel.routes import read_local_routes
 from hafw.kernel.sshd import ssh_connection, sshd_ports
-from hafw.node.local import api
 from hafw.paths import NodePaths
 from hafw.policy.lint.own_networks import (
     UNSPECIFIED,

@@ -6,12 +6,12 @@ from contextlib import closing
 from pathlib import Path
 
 from hafw import flow
+from hafw.clients.client import LocalClient
 from hafw.conditions import syncd
 from hafw.config.model import ClusterConfig
 from hafw.flow import FlowEntry
+from hafw.ipc.messages import SyncdStatus
 from hafw.kernel.fast_flows import FastCounts, FastFlows
-from hafw.messages import SyncdStatus
-from hafw.node.local.client import LocalClient
 from hafw.paths import NodePaths
 from hafw.policy.lint.fast_path import fast_path_blocker
 from hafw.policy.reader import load_policy

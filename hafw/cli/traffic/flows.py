@@ -24,12 +24,12 @@ from hafw.cli.traffic.flow_query import FlowQuery, parse_flow, parse_port, parse
 from hafw.cli.traffic.gateways import ClusterTables, mark_of, scan
 from hafw.cli.traffic.rows import FlowRow, flow_row, format_endpoints, labelled_lines, stream_rows
 from hafw.cli.traffic.steering import why_steered
+from hafw.clients.client import LocalClient
 from hafw.errors import RefusedError
 from hafw.flow import FlowEntry, FlowKey
 from hafw.human import format_ago_s
+from hafw.ipc.messages import FlowReply
 from hafw.kernel.bpf_inspection import inspecting_node
-from hafw.messages import FlowReply
-from hafw.node.local.client import LocalClient
 from hafw.paths import NodePaths
 from sync.conntrack.selection import entry_of
 from sync.conntrack.table import DumpFilter

@@ -21,10 +21,10 @@ from hafw.cli.status import collect
 from hafw.cli.traffic.flow_query import FlowQuery
 from hafw.config.cpus import off_the_lease_cpu
 from hafw.config.replicas import replicating_gateways
+from hafw.crypto.keyring import read_keyring
 from hafw.errors import PeerError, RefusedError, StateError
 from hafw.flow import FlowEntry, FlowKey
 from hafw.kernel import netlink, rtnetlink, uapi
-from hafw.keyring import read_keyring
 from hafw.paths import NodePaths
 from hafw.status.gather import node_namespace
 from hafw.status.verdict import newest_reports

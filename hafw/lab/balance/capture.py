@@ -21,10 +21,10 @@ from contextlib import ExitStack, suppress
 
 import msgspec
 
+from hafw.kernel.socket_filter import Line, assemble, attach_filter
 from hafw.lab.balance.load import MAGIC, PORT
 from hafw.lab.probes.datagrams import SO_RCVBUFFORCE
 from hafw.lab.probes.loop import write_line
-from hafw.socket_filter import Line, assemble, attach_filter
 
 SAMPLE_TIMEOUT_S = 10.0
 HOLES_MAX = 16

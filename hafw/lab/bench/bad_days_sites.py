@@ -9,6 +9,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from hafw.clients.client import LocalClient, Unavailable
+from hafw.ipc.messages import LeasedStatus
 from hafw.lab.bench.bad_days_report import NODE_OFF_FAULTS, BadDaysSetup, Trial
 from hafw.lab.bench.harness import (
     lab_from_files,
@@ -33,8 +35,6 @@ from hafw.lab.namespaces import SWITCH, kill_all_in, namespace_of
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.switch import fault_commands
 from hafw.lab.topology import port_name
-from hafw.messages import LeasedStatus
-from hafw.node.local.client import LocalClient, Unavailable
 
 WITNESS = "wit"
 SYNC_LINKS = ("sync0", "sync1")

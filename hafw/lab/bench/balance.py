@@ -21,7 +21,9 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from hafw.clients.client import LocalClient
 from hafw.errors import RefusedError
+from hafw.ipc.messages import SyncdStatus
 from hafw.kernel.netns import entered
 from hafw.kernel.nfqueue import read_queues
 from hafw.lab.bench import harness
@@ -29,8 +31,6 @@ from hafw.lab.bench.harness import Figure, Progress, run_command, run_in
 from hafw.lab.bench.web_load import SHORT, WEB, WebLoad
 from hafw.lab.lab import Lab
 from hafw.lab.machine import require_machine
-from hafw.messages import SyncdStatus
-from hafw.node.local.client import LocalClient
 
 GATEWAYS = 4
 AIMS = {2: "1.8", 3: "2.5", 4: "3.2"}

@@ -16,7 +16,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from hafw.clients.client import LocalClient
 from hafw.errors import StateError
+from hafw.ipc.messages import MoveRequest
 from hafw.lab.bench.forward import (
     ADDRESSES,
     FLOWS,
@@ -46,8 +48,6 @@ from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import SWITCH, namespace_of
 from hafw.lab.timeouts import wait_until
-from hafw.messages import MoveRequest
-from hafw.node.local.client import LocalClient
 
 HANDED_OFF_S = 20.0
 _PLAIN, _KEPT, _HANDED = 1, 2, 3

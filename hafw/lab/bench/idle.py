@@ -14,6 +14,7 @@ import time
 
 import msgspec
 
+from hafw.clients.client import LocalClient, Unavailable
 from hafw.errors import StateError
 from hafw.lab.bench.harness import (
     Figure,
@@ -35,7 +36,6 @@ from hafw.lab.bench.systems import SETTLE_S
 from hafw.lab.config_files import generated_lab_files
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
-from hafw.node.local.client import LocalClient, Unavailable
 
 LAB_SETTLE_S = 5.0
 FLOOR_TIMEOUT_S = 20.0

@@ -28,8 +28,10 @@ from typing import Any
 import msgspec
 
 from hafw.accounting.contract import read_report
+from hafw.clients.client import LocalClient, Unavailable
 from hafw.errors import StateError
 from hafw.human import epoch_counter
+from hafw.ipc.messages import LeasedStatus
 from hafw.lab.bench.ctbench import Ctbench, compile_ctbench, write_flows
 from hafw.lab.bench.harness import (
     Figure,
@@ -48,8 +50,6 @@ from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
 from hafw.lab.machine import conntrack_capacity
 from hafw.lab.namespaces import namespace_of
-from hafw.messages import LeasedStatus
-from hafw.node.local.client import LocalClient, Unavailable
 
 NODE = "gw1"
 PORT = 7414

@@ -22,6 +22,7 @@ import msgspec
 from ruamel.yaml import YAML
 
 from hafw.attraction.steering import Steering
+from hafw.clients.client import LocalClient, Unavailable
 from hafw.errors import StateError
 from hafw.flow import IPPROTO_TCP, mark_group
 from hafw.kernel.netns import entered
@@ -44,7 +45,6 @@ from hafw.lab.drills.report import table
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.files import Routing
 from hafw.lab.lab import Lab
-from hafw.node.local.client import LocalClient, Unavailable
 from sync.conntrack.sockets import RequestSocket
 
 SIZES = tuple(map(str, range(2, 9)))

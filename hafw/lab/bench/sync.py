@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from hafw.clients.client import LocalClient, Unavailable
 from hafw.errors import HafwError, StateError
 from hafw.kernel.netns import entered
 from hafw.lab import machine
@@ -63,7 +64,6 @@ from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import namespace_of
-from hafw.node.local.client import LocalClient, Unavailable
 from hafw.paths import NodePaths
 from sync.groups.holder import DIGEST_S
 from sync.wire.datagram import HEADER_BYTES, TAG_BYTES

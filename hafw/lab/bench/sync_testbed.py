@@ -28,7 +28,17 @@ from pathlib import Path
 from hafw.errors import StateError
 from hafw.flow import hafw_mark
 from hafw.human import make_epoch
-from hafw.instance import write_atomically
+from hafw.ipc.messages import (
+    DATAGRAM_BYTES_MAX,
+    NewEpochRequest,
+    RoleChange,
+    StatusRequest,
+    SyncBeacon,
+    SyncdStatus,
+    decode_leased,
+    decode_syncd,
+    encode,
+)
 from hafw.lab.bench.harness import (
     COMMAND_TIMEOUT_S,
     add_namespaces,
@@ -42,18 +52,8 @@ from hafw.lab.bench.harness import (
     wait_for,
 )
 from hafw.lab.namespaces import kill_all_in
-from hafw.messages import (
-    DATAGRAM_BYTES_MAX,
-    NewEpochRequest,
-    RoleChange,
-    StatusRequest,
-    SyncBeacon,
-    SyncdStatus,
-    decode_leased,
-    decode_syncd,
-    encode,
-)
 from hafw.paths import NodePaths
+from hafw.process.instance import write_atomically
 
 ROLE_REPEAT_S = 0.1
 DAEMON_ANSWERS_S = 15.0

@@ -19,10 +19,10 @@ from pathlib import Path
 from hafw.config.daemon_main import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.kernel.nft.libnftables import Nftables
+from hafw.kernel.socket_filter import assemble
 from hafw.lab.checkers.injection import SequenceInjector, port_of
 from hafw.lab.namespaces import call_in
 from hafw.lab.probes.loop import Loop
-from hafw.socket_filter import assemble
 
 TABLE = "netdev hafw_answers"
 MARK = 0x6A68

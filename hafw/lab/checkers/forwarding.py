@@ -28,11 +28,11 @@ from pathlib import Path
 from cluster.checksum import checksum
 from hafw.config.daemon_main import load_cluster
 from hafw.config.model import ClusterConfig
+from hafw.kernel.socket_filter import assemble
 from hafw.lab.checkers.injection import SequenceInjector
 from hafw.lab.namespaces import call_in
 from hafw.lab.probes.loop import Loop
 from hafw.lab.probes.stream import MARKED_PORT
-from hafw.socket_filter import assemble
 
 SPORT = 40009
 VIP_SEND_TICKS = 10

@@ -17,11 +17,11 @@ from functools import partial
 import msgspec
 
 from hafw.config.model import ClusterConfig
+from hafw.kernel.socket_filter import attach_filter
 from hafw.lab.checkers.overlap import DualFrame
 from hafw.lab.namespaces import PASS_MARK, SO_MARK, call_in
 from hafw.lab.probes.loop import TICK_NS, Loop, become_realtime, now_ns, write_line
 from hafw.lab.topology import port_name
-from hafw.socket_filter import attach_filter
 
 _SOL_PACKET = 263
 _PACKET_IGNORE_OUTGOING = 23

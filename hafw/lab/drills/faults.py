@@ -20,10 +20,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from cluster.gate.deadlines import GateReader
+from hafw.clients.client import LocalClient, Unavailable
+from hafw.clients.raft import RaftClient
 from hafw.conditions import Condition
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.flow import IPS_ASSURED, IPS_SEEN_REPLY, FlowEntry, Tuple
 from hafw.human import epoch_era
+from hafw.ipc.messages import LeasedStatus, MoveRequest
 from hafw.lab.drills.report import StrictReading
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import SWITCH, call_in, namespace_of
@@ -34,9 +37,6 @@ from hafw.lab.subnets import plan_subnets
 from hafw.lab.switch import Direction
 from hafw.lab.timeouts import wait_until
 from hafw.lab.topology import port_name
-from hafw.messages import LeasedStatus, MoveRequest
-from hafw.node.local.client import LocalClient, Unavailable
-from hafw.node.local.raft import RaftClient
 from hafw.paths import NodePaths
 from sync.conntrack.requests import build_delete
 from sync.conntrack.sockets import RequestSocket

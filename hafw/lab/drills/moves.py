@@ -10,12 +10,12 @@ import time
 from typing import TYPE_CHECKING, Literal
 
 from cluster.raft.state import SetMemberState
+from hafw.clients.client import Unavailable
+from hafw.clients.raft import RaftClient
 from hafw.errors import RefusedError
 from hafw.lab.drills.steps import all_restarted
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.timeouts import wait_until
-from hafw.node.local.client import Unavailable
-from hafw.node.local.raft import RaftClient
 from hafw.paths import NodePaths
 
 if TYPE_CHECKING:

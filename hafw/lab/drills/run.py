@@ -20,6 +20,8 @@ from pathlib import Path
 from msgspec import UNSET, json
 from msgspec.structs import replace
 
+from hafw.clients import api
+from hafw.clients.client import ask_hafwd
 from hafw.errors import HafwError, RefusedError
 from hafw.human import first_few
 from hafw.lab.drills.catalogue import DRILLS_BY_NAME, Drill, Plan
@@ -27,8 +29,6 @@ from hafw.lab.drills.conductor import Conductor, ProgressCallback
 from hafw.lab.drills.report import DrillReport, DrillResult, failed_to_start, is_inconclusive
 from hafw.lab.files import STATIC_ROUTING, Routing, lab_directory
 from hafw.lab.lab import Lab
-from hafw.node.local import api
-from hafw.node.local.client import ask_hafwd
 from hafw.paths import NodePaths
 from hafw.report.drill_store import DrillEntry
 

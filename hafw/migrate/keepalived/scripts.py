@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from pydantic import ValidationError
 
-from hafw.config.checks import CHECK_WEIGHT, CHECKS_MAX, CheckConfig
+from hafw.config.health_checks import CHECK_WEIGHT, CHECKS_MAX, CheckConfig
 from hafw.config.roles import COMMANDS_MAX, RoleCommand
 from hafw.migrate.keepalived.blocks import Statement
 from hafw.migrate.keepalived.left_out import (

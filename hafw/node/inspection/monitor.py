@@ -14,13 +14,13 @@ from contextlib import closing
 
 from cluster.gate.deadlines import GateReader
 from hafw.conditions import Condition, fitness, inspection
-from hafw.config.checks import CHECK_WEIGHT
+from hafw.config.health_checks import CHECK_WEIGHT
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
+from hafw.ipc.messages import Fault
 from hafw.kernel.nfqueue import QueueWatch, read_queues
 from hafw.kernel.nft.messages import element_key, read_elements
 from hafw.kernel.nft.tables import inet_table_exists
-from hafw.messages import Fault
 from hafw.node.inspection.drop_log import DropLog
 from hafw.node.inspection.sharing import TOPIC, EngineSharing, reported_connections
 from hafw.node.local.faults import FaultSource

@@ -1,1 +1,1 @@
-"""The clients for the daemons of this machine, and hafwd's own API."""
+"""The server of hafwd's API, and what hafwd tells the hafw-leased of this machine."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
+from hafw.clients.client import LocalClient
 from hafw.conditions import Condition
 from hafw.config.model import ClusterConfig
-from hafw.messages import Fault
-from hafw.node.local.client import LocalClient
+from hafw.ipc.messages import Fault
 from hafw.node.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, Reconciler
 
 

@@ -1,6 +1,6 @@
 """The server of hafwd's API: msgpack over a ZeroMQ ROUTER on ``ipc://RUN/hafwd.sock``. Shell.
 
-Each message is one request (`hafw.node.local.api`) and gets one `Reply`, which says why if the
+Each message is one request (`hafw.clients.api`) and gets one `Reply`, which says why if the
 request is malformed or refused. A message has at most `MESSAGE_BYTES_MAX`. At most `REQUESTS_MAX`
 are handled at a time; further ones are answered "busy" and not queued. Only root may enter the
 socket's directory.
@@ -16,8 +16,8 @@ from typing import Any
 import zmq
 import zmq.asyncio
 
+from hafw.clients.api import Reply, Request, decode_request, encode
 from hafw.errors import HafwError
-from hafw.node.local.api import Reply, Request, decode_request, encode
 from hafw.node.runtime.component import (
     Component,
 )

@@ -14,9 +14,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
+from hafw.crypto.keyring import KEY_BYTES, read_key, read_key_file
 from hafw.durable import fsync_directory
 from hafw.errors import RefusedError, StateError
-from hafw.keyring import KEY_BYTES, read_key, read_key_file
 from hafw.paths import NodePaths
 
 KEY_NAMES: dict[str, tuple[str, ...]] = {

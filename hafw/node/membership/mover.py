@@ -30,7 +30,7 @@ import msgspec
 from cluster.raft.state import ClusterMember, GroupSettings, State
 from cluster.raft.state_machine import find_group, find_member
 from hafw.config.model import ClusterConfig
-from hafw.messages import LeasedStatus
+from hafw.ipc.messages import LeasedStatus
 
 REFUSED_S = (2.0, 30.0)
 """The first and the longest back-off after a refused move. It doubles each time."""

@@ -28,10 +28,12 @@ from cluster.raft.state import (
     State,
     decode_state,
 )
+from hafw.clients.client import LocalClient, Unavailable
+from hafw.clients.raft import RaftClient
 from hafw.conditions import Condition, hafwd
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError
-from hafw.messages import (
+from hafw.ipc.messages import (
     DampedStatus,
     GroupLeaseStatus,
     LeasedStatus,
@@ -40,8 +42,6 @@ from hafw.messages import (
     Placement,
     RaftStatus,
 )
-from hafw.node.local.client import LocalClient, Unavailable
-from hafw.node.local.raft import RaftClient
 from hafw.node.membership.mover import MovePlanner, PlannedMove
 from hafw.node.membership.voters import VoterPlanner
 from hafw.node.runtime.component import (

@@ -16,14 +16,14 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal, assert_never
 
+from hafw.clients.client import LocalClient, Unavailable
+from hafw.crypto.keyring import KEY_BYTES, Keyring, encode_keyring, read_keyring
 from hafw.errors import RefusedError, StateError
-from hafw.instance import running_pid
-from hafw.keyring import KEY_BYTES, Keyring, encode_keyring, read_keyring
-from hafw.messages import SyncdStatus
-from hafw.node.local.client import LocalClient, Unavailable
+from hafw.ipc.messages import SyncdStatus
 from hafw.node.membership import rotation
 from hafw.node.membership.keys import write_key
 from hafw.paths import NodePaths
+from hafw.process.instance import running_pid
 
 RotationStep = Literal["begin", "accept", "switch", "finish", "abort"]
 TAKEN_S_MAX = 5.0

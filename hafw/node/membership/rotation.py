@@ -23,9 +23,9 @@ from dataclasses import replace
 
 import msgspec
 
+from hafw.crypto.keyring import KEY_IDS, Keyring, RingKey, fingerprint, show_fingerprint, show_keys
 from hafw.errors import RefusedError
-from hafw.keyring import KEY_IDS, Keyring, RingKey, fingerprint, show_fingerprint, show_keys
-from hafw.messages import SyncdStatus
+from hafw.ipc.messages import SyncdStatus
 
 BEACON_MS_MAX = 3000.0
 SETTLED_S = 5.0

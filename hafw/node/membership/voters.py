@@ -12,7 +12,7 @@ from cluster.raft.state import ClusterMember, State
 from cluster.raft.state_machine import dropped_voters_as_members
 from hafw.conditions import Condition, hafwd
 from hafw.conditions.model import sentences
-from hafw.messages import LeasedStatus, PeerStatus, VotersRequest
+from hafw.ipc.messages import LeasedStatus, PeerStatus, VotersRequest
 
 SETTLED_S = 3.0
 """How long a node must have been reachable before it is added: the restart wait M plus a

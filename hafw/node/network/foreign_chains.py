@@ -16,10 +16,12 @@ from collections.abc import Callable, Sequence
 
 import structlog
 
+from hafw.clients.client import LocalClient
 from hafw.conditions import Condition
 from hafw.conditions.model import sentences
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
+from hafw.ipc.messages import Fault
 from hafw.kernel.nft.blocking_chains import (
     BlockingChain,
     chains_blocking_flows,
@@ -27,8 +29,6 @@ from hafw.kernel.nft.blocking_chains import (
 )
 from hafw.kernel.nft.nat_anchor import ANCHOR_TABLE
 from hafw.kernel.nft.tables import OWN_TABLES
-from hafw.messages import Fault
-from hafw.node.local.client import LocalClient
 from hafw.node.local.faults import FaultSource
 from hafw.node.network.devices import devices_used
 from hafw.node.runtime.component import (

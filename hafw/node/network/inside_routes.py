@@ -14,13 +14,13 @@ from ipaddress import ip_network
 from hafw.conditions import fitness
 from hafw.config.fields import Network
 from hafw.config.model import ClusterConfig
+from hafw.ipc.messages import Fault
 from hafw.kernel import uapi
 from hafw.kernel.device_list import has_carrier, index_of
 from hafw.kernel.netlink import dump_datagrams, open_socket, u32
 from hafw.kernel.routes import routes_in
 from hafw.kernel.rtnetlink import lookup_route, route_header
 from hafw.kernel.rules import FAMILIES
-from hafw.messages import Fault
 from hafw.node.local.faults import FaultSource
 from hafw.node.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, Reconciler
 

@@ -11,11 +11,11 @@ import structlog
 from hafw.attraction.routed import RELAY_DEVICE
 from hafw.conditions import Condition, fitness, hafwd
 from hafw.config.model import ClusterConfig, NodeConfig
+from hafw.crypto.keyring import read_keyring
 from hafw.errors import HafwError
+from hafw.ipc.messages import Fault, LeasedStatus
 from hafw.kernel.counters import device_counts
 from hafw.kernel.device_list import has_carrier, mtu_of
-from hafw.keyring import read_keyring
-from hafw.messages import Fault, LeasedStatus
 from hafw.node.local.faults import FaultSource
 from hafw.node.network.relay_path import RelayPath, remove_relay_path
 from hafw.node.runtime.component import (

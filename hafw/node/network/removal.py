@@ -20,7 +20,6 @@ from pathlib import Path
 
 from hafw.config.load import load_installed_cluster
 from hafw.errors import HafwError
-from hafw.instance import running_pid
 from hafw.kernel import sysctl
 from hafw.kernel.nft.batch import delete_tables_batch, send_batch
 from hafw.kernel.nft.dump import INET
@@ -30,6 +29,7 @@ from hafw.node.network.bridge_netfilter import restore_sysctls
 from hafw.node.network.setup import teardown_node
 from hafw.node.network.uplinks import update_uplink_routes
 from hafw.paths import NodePaths
+from hafw.process.instance import running_pid
 
 STOP_S = 10.0
 """How long each daemon gets to stop. hafwd stops its main children within half of that."""

@@ -13,7 +13,7 @@ import time
 import structlog
 
 from cluster.leased.realtime import FIFO_PRIORITY
-from hafw.messages import LeasedStatus
+from hafw.ipc.messages import LeasedStatus
 from hafw.node.runtime.component import (
     Component,
     LeasedPolled,

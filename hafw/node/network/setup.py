@@ -56,7 +56,6 @@ from hafw.conditions import Condition, hafwd
 from hafw.config.daemon_main import load_cluster
 from hafw.config.model import ClusterConfig, NodeConfig
 from hafw.errors import HafwError, KernelError, StateError
-from hafw.instance import ensure_run_directory, running_pid
 from hafw.kernel import sysctl
 from hafw.kernel.bpf import ADMIT_NAME, closing, tcx_remove_named
 from hafw.kernel.device_list import DeviceState, index_of
@@ -75,7 +74,8 @@ from hafw.node.network.proxy_arp import proxy_repairs
 from hafw.node.network.relay_path import remove_relay_path
 from hafw.node.network.sysctls import interface_sysctls, node_sysctls, virtual_sysctls
 from hafw.paths import NodePaths
-from hafw.quick_start import spare_collections
+from hafw.process.instance import ensure_run_directory, running_pid
+from hafw.process.quick_start import spare_collections
 
 
 class SegmentSetupError(StateError):

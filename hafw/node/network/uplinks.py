@@ -36,6 +36,7 @@ from hafw.conditions.leased import UPSTREAM_CHECK_FAILS
 from hafw.conditions.model import sentences
 from hafw.config.model import NodeConfig
 from hafw.errors import KernelError
+from hafw.ipc.messages import LeasedStatus
 from hafw.kernel import sysctl
 from hafw.kernel.device_list import has_carrier, index_of, is_up
 from hafw.kernel.netlink import text
@@ -50,7 +51,6 @@ from hafw.kernel.rules import (
     uplink_mark,
     uplink_rules,
 )
-from hafw.messages import LeasedStatus
 from hafw.node.runtime.component import (
     ChecksChanged,
     InterfacesChanged,

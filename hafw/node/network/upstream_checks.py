@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from cluster.health.upstream import UpstreamPlan
 from cluster.health.upstream_sockets import UpstreamSockets
 from hafw.conditions.leased import UPSTREAM_CHECK_FAILS
-from hafw.messages import LeasedStatus
+from hafw.ipc.messages import LeasedStatus
 from hafw.node.runtime.component import WHEN_WOKEN, LeasedPolled, NextPass, NodeEvent, Reconciler
 
 

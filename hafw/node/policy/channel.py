@@ -28,10 +28,10 @@ import socket
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 
-from hafw.cipher import Cipher, cipher_factory
 from hafw.config.model import ClusterConfig
+from hafw.crypto.cipher import Cipher, cipher_factory
+from hafw.crypto.keyring import read_key, read_keyring
 from hafw.errors import HafwError, PeerError, RefusedError
-from hafw.keyring import read_key, read_keyring
 from hafw.paths import NodePaths
 
 GREETING = b"hafP1"

@@ -18,13 +18,14 @@ import msgspec
 import structlog
 
 from cluster.raft.state import SetPolicy, decode_state
+from hafw.clients.client import Unavailable
+from hafw.clients.raft import RaftClient
 from hafw.conditions import Condition, fitness, hafwd
 from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError, RefusedError, StateError
-from hafw.messages import LeasedStatus, PolicyFacts, RaftStatus
-from hafw.node.local.client import Unavailable
-from hafw.node.local.raft import RaftClient
+from hafw.ipc.messages import LeasedStatus, PolicyFacts, RaftStatus
+from hafw.ipc.untrusted import one_line
 from hafw.node.policy.channel import PolicyChannel
 from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.gateway import GenerationFollower
@@ -59,7 +60,6 @@ from hafw.policy.store.generations import (
     TryRevision,
     content_hash,
 )
-from hafw.untrusted import one_line
 
 ROUND_S = 10.0
 """How often a gateway is asked that had the same policy and lists as this one."""

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from hafw.conditions import Condition, lists
 from hafw.errors import RefusedError, StateError
 from hafw.human import first_few
+from hafw.ipc.untrusted import sanitized
 from hafw.node.policy.live_lists import LiveLists
 from hafw.node.runtime.component import until_tick_s
 from hafw.policy.fetch import client
@@ -59,7 +60,6 @@ from hafw.policy.store.spans import (
     whole_content,
     within,
 )
-from hafw.untrusted import sanitized
 
 REFRESH_S_MAX = 280.0
 """How long a gateway is given to fetch a list and to distribute it."""

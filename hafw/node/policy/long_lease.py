@@ -15,8 +15,8 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Protocol
 
-from hafw.messages import HEAVY_S_MAX, LeasedStatus
-from hafw.node.local.client import Unavailable
+from hafw.clients.client import Unavailable
+from hafw.ipc.messages import HEAVY_S_MAX, LeasedStatus
 
 AGREED_S_MAX = 0.5
 """How long the work waits for the long lease. Then it begins anyway, as the policy matters
@@ -28,7 +28,7 @@ _POLL_S = 0.01
 
 
 class LongLeaseClient(Protocol):
-    """The methods of `hafw.node.local.client.LocalClient` that are needed to lengthen a lease."""
+    """The methods of `hafw.clients.client.LocalClient` that are needed to lengthen a lease."""
 
     def tell_heavy_work(self, for_s: float) -> bool:
         """Tell hafw-leased that a policy load begins or has ended, so that it adjusts its

@@ -17,8 +17,8 @@ from uuid import uuid4
 
 import msgspec
 
+from hafw.clients import api
 from hafw.errors import RefusedError, StateError
-from hafw.node.local import api
 from hafw.node.policy.changes import UNCHANGED, CannotDecideError, GenerationChange
 from hafw.node.policy.generations import GenerationManager
 from hafw.policy.loader.load_record import read_loaded

@@ -22,10 +22,11 @@ import structlog
 from msgspec.structs import replace
 
 from cluster.raft.state import SetMemberState, State, decode_state
+from hafw.clients.client import Unavailable
+from hafw.clients.raft import RaftClient
 from hafw.config.model import ClusterConfig
 from hafw.errors import PeerError, RefusedError, StateError
-from hafw.node.local.client import Unavailable
-from hafw.node.local.raft import RaftClient
+from hafw.ipc.untrusted import sanitized
 from hafw.node.policy.channel import PolicyChannel
 from hafw.node.restart.roll import (
     STEP_S,
@@ -41,7 +42,6 @@ from hafw.node.restart.roll import (
 from hafw.node.restart.roll_file import boot_seconds, read_roll_file, write_roll_file
 from hafw.node.runtime.component import WHEN_WOKEN, NextPass, Publish, Reconciler, RestartAnnounced
 from hafw.paths import NodePaths
-from hafw.untrusted import sanitized
 
 TOPIC = "restart"
 RESTARTED_FOR = "HAFW_RESTARTED_FOR"

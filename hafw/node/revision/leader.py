@@ -20,12 +20,12 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
+from hafw.clients.api import ConfigRequest
 from hafw.config.changes import Effect, compare_configs
 from hafw.config.load import parse_cluster, parse_new_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import write_access_problem
 from hafw.errors import ConfigError, HafwError, RefusedError, StateError
-from hafw.node.local.api import ConfigRequest
 from hafw.node.policy.changes import (
     GATHER_S,
     LOADED_S,

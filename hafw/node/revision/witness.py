@@ -14,12 +14,12 @@ import msgspec
 
 from hafw.conditions import Condition, hafwd
 from hafw.errors import HafwError, PeerError
+from hafw.ipc.untrusted import sanitized
 from hafw.node.policy.channel import PolicyChannel
 from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.gateway import RestartNeededError
 from hafw.node.runtime.component import WHEN_WOKEN, NextPass, Reconciler
 from hafw.policy.store.generations import ClusterState, Decision
-from hafw.untrusted import sanitized
 
 TOPIC = "revision"
 ASK_S = 5.0

@@ -17,7 +17,7 @@ from typing import NamedTuple, TypeVar
 import msgspec
 
 from hafw.conditions import Condition
-from hafw.messages import LeasedStatus
+from hafw.ipc.messages import LeasedStatus
 
 TICK_S = 1.0
 """All periodic work shares one tick, because waking the process costs more than the work."""

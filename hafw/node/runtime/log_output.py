@@ -22,7 +22,7 @@ from typing import Any
 
 import structlog
 
-from hafw.untrusted import one_line
+from hafw.ipc.untrusted import one_line
 
 JOURNAL_SOCKET = "/run/systemd/journal/socket"
 SYSLOG_SOCKET = "/dev/log"

@@ -29,7 +29,6 @@ from hafw.classifier.protocol import ClassifierSpec
 from hafw.classifier.startup import check_startup
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError, KernelError, StateError
-from hafw.instance import claim_instance, write_atomically
 from hafw.kernel.nfqueue import read_queues
 from hafw.kernel.nft.batch import delete_tables_batch, make_batch, send_batch
 from hafw.kernel.nft.dump import TableContents
@@ -71,6 +70,7 @@ from hafw.policy.reader import read_policy
 from hafw.policy.schema.model import Policy
 from hafw.policy.sources import MAGIC, Sources
 from hafw.policy.store.kernel_sets import BLOCKED, fill_messages, lists_are_long, live_sets
+from hafw.process.instance import claim_instance, write_atomically
 
 
 class PreparedPolicy(msgspec.Struct, frozen=True):
@@ -132,7 +132,7 @@ def _prepare(
     """Do the work of `prepare`: read, compile and dry-run a policy, and build its transaction."""
     source, policy = read_policy(file, cluster, sources)
     if policy.asked and find_spec("netfilterqueue") is None:
-        raise StateError("`ask` needs NetfilterQueue: pip install -r requirements-classifier.txt")
+        raise StateError("`ask` needs NetfilterQueue: pip install -r requirements/classifier.txt")
     document = with_listable_masks(compile_policy(policy, cluster, node, merged=merged))
     if logged:
         document = with_log_points(document)

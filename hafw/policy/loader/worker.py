@@ -46,7 +46,7 @@ from hafw.policy.loader.client import (
     write_ruleset,
 )
 from hafw.policy.loader.kernel_state import kernel_contents, loaded_marker
-from hafw.quick_start import spare_collections
+from hafw.process.quick_start import spare_collections
 
 
 def _pin(cpus: CpuConfig) -> None:

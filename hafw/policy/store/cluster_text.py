@@ -15,10 +15,10 @@ import msgspec
 
 from hafw.config.load import read_cluster_text
 from hafw.errors import ConfigError
-from hafw.instance import running_pid
 from hafw.paths import NodePaths
 from hafw.policy.store.files import CLUSTER, PolicyStore
 from hafw.policy.store.generations import content_hash
+from hafw.process.instance import running_pid
 
 
 class ClusterRecord(msgspec.Struct, frozen=True):

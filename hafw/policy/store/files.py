@@ -17,9 +17,9 @@ import msgspec
 
 from hafw.durable import fsync_directory
 from hafw.errors import StateError
-from hafw.instance import write_atomically
 from hafw.paths import NodePaths
 from hafw.policy.store.generations import PolicyLedger, content_hash
+from hafw.process.instance import write_atomically
 
 LEDGER = "ledger"
 LISTS = "lists"

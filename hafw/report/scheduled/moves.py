@@ -19,14 +19,14 @@ from pathlib import Path
 
 from cluster.gate.deadlines import GateReader
 from cluster.raft.state import decode_state
+from hafw.clients import api
+from hafw.clients.client import LocalClient, Unavailable
+from hafw.clients.raft import RaftClient
 from hafw.config.model import ClusterConfig
 from hafw.config.pydantic_shim import INHERIT_ON_STDIN
 from hafw.errors import HafwError, RefusedError
 from hafw.human import first_few
 from hafw.node.group_move import move_group
-from hafw.node.local import api
-from hafw.node.local.client import LocalClient, Unavailable
-from hafw.node.local.raft import RaftClient
 from hafw.paths import NodePaths
 from hafw.report.charts import Span, Timeline
 from hafw.report.drill_store import DrillEntry

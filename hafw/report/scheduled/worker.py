@@ -15,13 +15,13 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from hafw.clients import api
+from hafw.clients.client import ask_hafwd
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError, StateError
-from hafw.instance import process_state, running_pid, write_atomically
-from hafw.node.local import api
-from hafw.node.local.client import ask_hafwd
 from hafw.paths import NodePaths
+from hafw.process.instance import process_state, running_pid, write_atomically
 from hafw.report import charts
 from hafw.report.drill_store import DrillEntry, DrillStore, State
 from hafw.report.page import Html, page, reasons, table, tag

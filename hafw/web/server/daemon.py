@@ -22,7 +22,7 @@ import tornado.platform.asyncio  # noqa: F401  # Tornado would import it after r
 from tornado.web import Application
 
 from hafw.errors import HafwError
-from hafw.privileges import drop_privileges, user_of
+from hafw.process.privileges import drop_privileges, user_of
 from hafw.web import contract
 from hafw.web.certificate import server_context
 from hafw.web.contract import ApiError, Call, Caller, Reply, Request

@@ -14,10 +14,10 @@ from contextlib import ExitStack
 
 import pytest
 
+from hafw.clients.client import LocalClient
 from hafw.kernel.netns import entered
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import namespace_of
-from hafw.node.local.client import LocalClient
 from hafw.paths import NodePaths
 from tests.support.operated_site import FOLDER, Site
 from tests.support.paths import ROOT

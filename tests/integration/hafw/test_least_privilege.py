@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from hafw.accounting.contract import read_report
-from hafw.instance import running_pid
 from hafw.kernel import bpf
 from hafw.kernel.netns import entered
 from hafw.lab.namespaces import namespace_of
-from hafw.privileges import NOBODY_ID, Capability
+from hafw.process.instance import running_pid
+from hafw.process.privileges import NOBODY_ID, Capability
 from tests.support.own_lab import own_lab
 from tests.support.running import Running
 from tests.support.waiting import wait_20s

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from hafw.lab.files import lab_directory
-from hafw.privileges import Capability, user_of
+from hafw.process.privileges import Capability, user_of
 from tests.support.api_page import examples
 from tests.support.commands import hafwctl, well
 from tests.support.running import Running, run, wait_for

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from hafw.crypto.keyring import encode_keyring, read_keyring
 from hafw.errors import RefusedError, StateError
-from hafw.keyring import encode_keyring, read_keyring
 from hafw.node.membership import rotation
 from hafw.node.membership.rotate import RotationStep, rotate
 from tests.support.syncd_fixture import syncd_world

@@ -23,7 +23,7 @@ from hafw.flow import (
     mark_group,
     mark_owner,
 )
-from hafw.messages import SyncPassStatus
+from hafw.ipc.messages import SyncPassStatus
 from sync.conntrack.requests import build_update, tcp_is_learnt
 from sync.groups.liberal import BY_GET_MAX
 from tests.support.syncd_flows import flow, mixed

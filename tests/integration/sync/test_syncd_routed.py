@@ -6,9 +6,9 @@ from collections import Counter
 import pytest
 from ruamel.yaml import YAML
 
+from hafw.clients.client import LocalClient
 from hafw.flow import mark_group
-from hafw.messages import RoleChange, VerifyReply
-from hafw.node.local.client import LocalClient
+from hafw.ipc.messages import RoleChange, VerifyReply
 from sync.codecs import CODEC_VARIABLE
 from sync.peers.link_state import OBSERVE_S
 from tests.support.ct_namespaces import batch, inside

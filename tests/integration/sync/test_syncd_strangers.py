@@ -22,8 +22,8 @@ import pytest
 import zmq
 
 from hafw.config.load import load_cluster
+from hafw.crypto.keyring import read_keyring
 from hafw.kernel.netns import entered
-from hafw.keyring import read_keyring
 from sync.snapshots.curve import CurveKeys, curve_keys
 from sync.snapshots.messages import ASK_BYTES_MAX, SnapshotRequest, encode_snapshot
 from sync.wire.control import Beacon, ChallengeReply, StreamNack, encode_control

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from hafw.node.local.client import LocalClient, Unavailable
+from hafw.clients.client import LocalClient, Unavailable
 from tests.support.syncd_flows import flow, mixed
 from tests.support.waiting import wait_for
 

@@ -26,7 +26,7 @@ CONFIG = load_cluster(default_config_file())
 CPUS = plan_cpus(CpuConfig(), usable_cpus())
 ACCTD = """
 import sys
-from hafw.instance import claim_instance
+from hafw.process.instance import claim_instance
 from hafw.paths import NodePaths
 with claim_instance(NodePaths("gw1"), "acctd"):
     print(flush=True)

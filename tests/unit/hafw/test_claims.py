@@ -16,7 +16,7 @@ from hafw.attraction.claims import (
     vrid_of,
 )
 from hafw.conditions.fields import is_valid
-from hafw.socket_filter import attach_filter
+from hafw.kernel.socket_filter import attach_filter
 from tests.fuzz.mutation import fuzz
 from tests.support.claim_frames import (
     OTHER_MAC,

@@ -14,12 +14,12 @@ import pytest
 from msgspec.structs import replace
 
 from hafw.cli.conditions_reference import page
+from hafw.clients.client import LocalClient
 from hafw.conditions import Condition, catalogue, fitness, raftd, status
 from hafw.conditions.fields import FIELD_TYPES, LISTS, FieldType
 from hafw.conditions.leased import UPSTREAM_CHECK_FAILS
 from hafw.conditions.model import KINDS, UNCLASSIFIED, Kind, accept, received
-from hafw.messages import decode_leased, encode, has_conditions, without_conditions
-from hafw.node.local.client import LocalClient
+from hafw.ipc.messages import decode_leased, encode, has_conditions, without_conditions
 from hafw.node.network.uplinks import upstream_check_fails
 from hafw.status.document import merge
 from hafw.status.report import REPORT_BYTES, change_checksum, decode_report, encode_report

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
+from hafw.crypto.keyring import read_key
 from hafw.errors import RefusedError, StateError
-from hafw.keyring import read_key
 from hafw.node.membership.keys import init_keys
 from hafw.paths import NodePaths
 

@@ -16,7 +16,6 @@ from cluster.health.needs import ForwardingRequirements
 from cluster.leased.heartbeat_paths import plan_paths
 from hafw.attraction import group_interfaces, node_methods
 from hafw.attraction.virtual_mac import solicited_node
-from hafw.check import check_file
 from hafw.config.balance import balance_notes, dispatch_tag
 from hafw.config.model import ClusterConfig
 from hafw.config.segments import segment_paths
@@ -26,6 +25,7 @@ from hafw.node.network.setup import vips_of
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.schema.model import Policy
+from hafw.validation import check_file
 from sync.handoff.settings import HandoffSettings
 from tests.support.booted_lab import added
 from tests.support.paths import ROOT

@@ -8,9 +8,9 @@ from contextlib import ExitStack
 
 import pytest
 
+from hafw.clients.client import LocalClient
 from hafw.lab.config_files import balanced_config_file, routed_config_file
 from hafw.lab.lab import Lab
-from hafw.node.local.client import LocalClient
 from hafw.paths import NodePaths
 from tests.support.busy_connections import connections
 from tests.support.commands import hafwctl

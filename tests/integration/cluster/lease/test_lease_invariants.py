@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from cluster.gate.deadlines import GateReader
+from hafw.clients.client import LocalClient, Unavailable
 from hafw.config.cpus import policy_cpu, usable_cpus
 from hafw.config.model import RESTART_WAIT_MS
 from hafw.human import epoch_node
@@ -22,7 +23,6 @@ from hafw.lab.checkers.forwarding import build_frame
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import call_in
 from hafw.lab.timeouts import IdleTimeout
-from hafw.node.local.client import LocalClient, Unavailable
 from tests.support.paths import SUPPORT
 from tests.support.running import GROUP, Running, big_policy, boottime_ns
 from tests.support.time_bounds import assert_in_time, assert_lease_kept, assert_still_holder

@@ -3,13 +3,13 @@
 import pytest
 
 from cluster.gate.deadlines import GateReader
+from hafw.clients.client import LocalClient, Unavailable
 from hafw.errors import StateError
 from hafw.lab.checkers.overlap import MoveWindow
 from hafw.lab.checkers.processes import GateChecker
 from hafw.lab.config_files import default_config_file, generate_cluster_yaml
 from hafw.lab.lab import Lab
 from hafw.lab.probes.plan import Addresses, ProbeSet, plan_probes
-from hafw.node.local.client import LocalClient, Unavailable
 from hafw.paths import NodePaths
 from tests.support.commands import table, well
 from tests.support.running import boottime_ns

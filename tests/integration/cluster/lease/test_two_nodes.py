@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from cluster.gate.deadlines import GateReader
+from hafw.clients.client import LocalClient
 from hafw.config.load import load_cluster
+from hafw.ipc.messages import LeasedStatus
 from hafw.kernel.nft.tables import OWN_TABLES
-from hafw.messages import LeasedStatus
-from hafw.node.local.client import LocalClient
 from hafw.node.network.setup import prepare_node, teardown_node
 from tests.support.gate_env import CONFIG_TEXT, GROUP, built_net, now_ns
 from tests.support.time_bounds import assert_still_holder

@@ -28,9 +28,9 @@ from cluster.refusals import LEASED_REFUSALS
 from hafw.conditions.leased import HEARTBEAT_VERSION_DIFFERS
 from hafw.config.load import load_cluster
 from hafw.human import make_epoch
+from hafw.ipc.messages import LeasedStatus, MoveRequest, StatusRequest, decode_leased, encode
 from hafw.kernel.netns import entered
 from hafw.lab.timeouts import IdleTimeout
-from hafw.messages import LeasedStatus, MoveRequest, StatusRequest, decode_leased, encode
 from tests.support.conditions import codes
 from tests.support.inherited_config import start_given
 from tests.support.waiting import wait_for

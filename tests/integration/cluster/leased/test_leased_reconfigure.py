@@ -18,11 +18,11 @@ from cluster.lease.events import VoterRecord
 from cluster.lease.settling import SETTLE_MS
 from cluster.leased.voters_file import write_voters
 from hafw.attraction.virtual_mac import arp_frames, na_frame
+from hafw.clients.client import LocalClient
 from hafw.config.lease_changes import cluster_digest
 from hafw.config.load import parse_cluster
+from hafw.ipc.messages import LeasedStatus, SyncBeacon, encode
 from hafw.kernel.nft.tables import OWN_TABLES
-from hafw.messages import LeasedStatus, SyncBeacon, encode
-from hafw.node.local.client import LocalClient
 from hafw.node.local.configure import configure_leased
 from hafw.node.network.setup import prepare_node, teardown_node
 from tests.support.conditions import codes

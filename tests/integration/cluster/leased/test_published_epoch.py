@@ -7,7 +7,7 @@ import pytest
 
 from cluster.gate.deadlines import GateWriter, ensure_map
 from cluster.leased.role_publisher import RolePublisher
-from hafw.messages import RoleChange
+from hafw.ipc.messages import RoleChange
 from hafw.paths import NodePaths
 
 pytestmark = pytest.mark.integration

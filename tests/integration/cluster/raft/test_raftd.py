@@ -30,8 +30,8 @@ from cluster.raft.state import (
 from cluster.raft.wire import RaftCodec, RaftFragment, encode_message
 from hafw.conditions.keys import OTHER_KEYS
 from hafw.config.load import load_cluster
+from hafw.ipc.messages import ProposeReply, RaftStatus, ReportsRequest
 from hafw.kernel.netns import entered
-from hafw.messages import ProposeReply, RaftStatus, ReportsRequest
 from tests.support.conditions import codes
 from tests.support.raft_fixture import KEY, Member, World, raft_world
 from tests.support.waiting import wait_15s as wait_for

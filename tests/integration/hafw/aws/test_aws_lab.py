@@ -17,9 +17,9 @@ import pytest
 
 from cluster.checksum import checksum
 from hafw.aws.core import WRITES_ALONE_MAX
-from hafw.instance import running_pid
 from hafw.kernel.netns import entered
 from hafw.lab.namespaces import namespace_of
+from hafw.process.instance import running_pid
 from tests.support.aws_lab import DEVICE, checked_load, mock_cloud
 from tests.support.aws_load import IPV4
 from tests.support.commands import hafwctl, well

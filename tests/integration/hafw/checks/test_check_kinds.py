@@ -13,7 +13,7 @@ import pytest
 
 from hafw.kernel.netns import entered
 from hafw.node.runtime.component import DevicesChecked, InterfacesChanged
-from hafw.privileges import Capability, user_of
+from hafw.process.privileges import Capability, user_of
 from hafw.setup.tls import server_context
 from tests.support.checks import Monitored, with_checks
 from tests.support.ct_namespaces import batch, inside, spaces

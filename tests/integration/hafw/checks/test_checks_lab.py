@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from hafw.clients import api
+from hafw.clients.client import Unavailable, ask_hafwd
 from hafw.lab.namespaces import SWITCH, namespace_of
-from hafw.node.local import api
-from hafw.node.local.client import Unavailable, ask_hafwd
 from hafw.paths import NodePaths
 from tests.support.commands import hafwctl, table, well
 from tests.support.ct_namespaces import batch, inside, spaces

@@ -23,11 +23,11 @@ from hafw.flow import (
     hint_after_packets,
     hint_for_owner,
 )
-from hafw.instance import write_atomically
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.batch import send_batch
 from hafw.paths import NodePaths
 from hafw.policy.loader.client import read_batch
+from hafw.process.instance import write_atomically
 from tests.support.policy_namespaces import INNER, LAB, OWN_LAN, SERVER, VIP_WAN, silent
 from tests.support.waiting import wait_15s as wait_for
 

@@ -9,11 +9,11 @@ import socket
 
 import pytest
 
-from hafw.instance import running_pid
+from hafw.clients import api
+from hafw.clients.client import Unavailable, ask_hafwd
 from hafw.kernel.netns import entered
 from hafw.lab.files import lab_directory
-from hafw.node.local import api
-from hafw.node.local.client import Unavailable, ask_hafwd
+from hafw.process.instance import running_pid
 from tests.support.policy_namespaces import FAMILY, SERVER, run
 from tests.support.waiting import wait_15s as wait_for
 

@@ -7,8 +7,8 @@ import subprocess
 
 import pytest
 
+from hafw.crypto.keyring import read_key
 from hafw.errors import RefusedError
-from hafw.keyring import read_key
 from hafw.lab.files import MARKER, is_marked
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import namespace_inode

@@ -8,9 +8,9 @@ import pytest
 import structlog
 
 from hafw.config.cpus import plan_cpus, usable_cpus
-from hafw.instance import claim_instance
 from hafw.old_names import read_members
 from hafw.paths import NodePaths
+from hafw.process.instance import claim_instance
 from tests.support.hafwd_fixture import STUB, hafwd_world
 
 pytestmark = pytest.mark.integration

@@ -16,11 +16,11 @@ import pytest
 from hafw.config.load import parse_cluster
 from hafw.config.on_role_file import without_commands
 from hafw.config.running import recorded_config
-from hafw.instance import running_pid
 from hafw.lab.files import lab_directory
 from hafw.policy.sources import unpack
 from hafw.policy.store.cluster_text import read_record
 from hafw.policy.store.files import PolicyStore
+from hafw.process.instance import running_pid
 from hafw.setup.adapt import for_witness
 from tests.support.changing_lab import DMZ_HOST, POLICY, changing_lab
 from tests.support.commands import table

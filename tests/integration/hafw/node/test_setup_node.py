@@ -17,11 +17,11 @@ from cluster.gate.attachment import attached, forget_group
 from cluster.gate.deadlines import Deadlines, GateReader, GateWriter, check_bpffs
 from hafw.config.load import load_cluster
 from hafw.errors import StateError
-from hafw.instance import claim_instance
 from hafw.kernel import bpf, sysctl
 from hafw.kernel.features import missing_features
 from hafw.node.network.drift import SETTINGS_EACH, DriftDetector
 from hafw.node.network.setup import check_node, find_problems, prepare_node, teardown_node
+from hafw.process.instance import claim_instance
 from tests.support.gate_env import CONFIG_TEXT, GROUP, MAC, VIP4, VIP6, Renewal, built_net
 
 pytestmark = pytest.mark.integration

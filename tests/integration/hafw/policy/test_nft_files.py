@@ -5,11 +5,11 @@ import socket
 
 import pytest
 
-from hafw.check import check_file
 from hafw.errors import ConfigError
 from hafw.kernel.netns import entered
 from hafw.policy.reader import load_policy, pack
 from hafw.policy.sources import unpack
+from hafw.validation import check_file
 from tests.support.policy_namespaces import LAB, SERVER, VIP_WAN, datagram, run, send_frame, silent
 from tests.support.policy_packets import ZONES, arrived, load
 

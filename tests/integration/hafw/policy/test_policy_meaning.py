@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from hafw.check import check_file
 from hafw.policy.schema.fields import ICMP_TYPES, ICMPV6_TYPES
 from hafw.policy.schema.services import BUILT_IN
+from hafw.validation import check_file
 from tests.support.policy_namespaces import CLIENT, INNER, SERVER, VIP_WAN, WAIT_S, silent
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("afresh")]

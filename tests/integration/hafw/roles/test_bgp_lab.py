@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from hafw.instance import running_pid
 from hafw.lab import bgp
 from hafw.lab.drills.faults import ClusterObserver, FaultInjector
 from hafw.lab.files import Routing
 from hafw.lab.lab import routed_lab
 from hafw.lab.namespaces import call_in
+from hafw.process.instance import running_pid
 from hafw.roles.announce import STANDBY_METRIC
 from hafw.roles.frr import FrrNetworks
 from hafw.roles.health_port import CLIENTS_MAX, REQUEST_BYTES_MAX, read_port_errors

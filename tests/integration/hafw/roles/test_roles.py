@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from hafw.instance import process_state, running_pid
+from hafw.process.instance import process_state, running_pid
 from hafw.roles.daemon import HUNG_S, REPAIR_S
 from tests.support.commands import hafwctl, well
 from tests.support.own_lab import own_lab

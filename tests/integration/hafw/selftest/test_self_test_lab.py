@@ -15,7 +15,7 @@ from hafw.flow import PROBE_ZONE
 from hafw.kernel.netns import entered
 from hafw.lab.drills.faults import ClusterObserver
 from hafw.lab.lab import Lab
-from hafw.privileges import Capability
+from hafw.process.privileges import Capability
 from hafw.selftest.wire import probe_packet
 from tests.support.commands import hafwctl, table, well
 from tests.support.own_lab import FOLDER, own_lab

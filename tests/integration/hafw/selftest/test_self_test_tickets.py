@@ -10,7 +10,7 @@ from hafw.config.load import load_cluster
 from hafw.config.model import LinkConfig
 from hafw.kernel.netns import entered
 from hafw.policy.compiler.self_test import TICKETS
-from hafw.privileges import NOBODY_ID
+from hafw.process.privileges import NOBODY_ID
 from hafw.selftest.sockets import ProbeSockets
 from hafw.selftest.wire import TICKET
 from tests.support.policy_namespaces import FAMILY, LAB

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import hafw.lab
-from hafw.instance import running_pid
 from hafw.lab.lab import Lab
 from hafw.paths import NodePaths
+from hafw.process.instance import running_pid
 from tests.support.busy_connections import connections
 from tests.support.operated_site import POLICY, Site
 from tests.support.waiting import wait_for

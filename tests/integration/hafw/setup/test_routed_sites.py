@@ -8,14 +8,14 @@ from contextlib import closing
 import pytest
 
 from cluster.gate.deadlines import GateReader
+from hafw.clients.client import LocalClient
 from hafw.config.load import load_cluster
 from hafw.human import epoch_node
-from hafw.instance import running_pid
+from hafw.ipc.messages import LeasedStatus
 from hafw.lab.config_files import routed_cluster_yaml
 from hafw.lab.lab import Lab
-from hafw.messages import LeasedStatus
-from hafw.node.local.client import LocalClient
 from hafw.paths import NodePaths
+from hafw.process.instance import running_pid
 from tests.support.busy_connections import connections
 from tests.support.operated_site import Site
 from tests.support.waiting import wait_for

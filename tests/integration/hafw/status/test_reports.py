@@ -9,9 +9,9 @@ import sys
 
 import pytest
 
-from hafw.messages import ReportsReply, ReportsRequest
-from hafw.node.local import api
-from hafw.node.local.client import Unavailable, ask_hafwd
+from hafw.clients import api
+from hafw.clients.client import Unavailable, ask_hafwd
+from hafw.ipc.messages import ReportsReply, ReportsRequest
 from hafw.paths import NodePaths
 from hafw.status.document import merge
 from tests.support.hafwd_fixture import STUB

@@ -10,10 +10,10 @@ import pytest
 
 from hafw.cli.traffic.conntrack import count
 from hafw.config.load import load_cluster
+from hafw.crypto.keyring import read_keyring
 from hafw.errors import PeerError
 from hafw.flow import SENTINELS, FlowEntry, FlowKey, TcpState, inverse
 from hafw.kernel.netns import entered
-from hafw.keyring import read_keyring
 from sync.conntrack.replies import parse_dump
 from sync.conntrack.requests import build_create
 from sync.conntrack.selection import Filter, find

@@ -9,8 +9,8 @@ from itertools import count
 
 import pytest
 
+from hafw.clients.client import LocalClient
 from hafw.lab.namespaces import call_in
-from hafw.node.local.client import LocalClient
 from sync.handoff.director_shell import OTHER_PATH
 from sync.handoff.neighbours import NeighbourProber
 from sync.handoff.routing import IPSEC

@@ -19,7 +19,7 @@ from cluster.lease.events import (
 )
 from hafw.conditions.checks import CHECK_FAILS
 from hafw.config.load import load_cluster
-from hafw.messages import Fault
+from hafw.ipc.messages import Fault
 from tests.support.lease_fixture import (
     HEARTBEAT,
     MS,

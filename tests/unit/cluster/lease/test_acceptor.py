@@ -10,7 +10,7 @@ from cluster.lease.wire import (
     Propose,
 )
 from hafw.human import make_epoch
-from hafw.messages import Position
+from hafw.ipc.messages import Position
 from tests.support.lease_fixture import KEPT, MS, T, params
 
 ERA = 3

@@ -21,7 +21,7 @@ from cluster.lease.view import COUNTER_MAX
 from cluster.lease.wire import AdvertisedVoters, Beat, GroupBeat, LeasePrepare
 from hafw.config.model import VoterSet
 from hafw.human import make_epoch
-from hafw.messages import NearlySynced, Placement, SyncBeacon
+from hafw.ipc.messages import NearlySynced, Placement, SyncBeacon
 from tests.support.lease_fixture import HEARTBEAT, MS, START, VOTED, Bench, T, params, sent
 
 ORDER = (1, 2, 3)

@@ -12,7 +12,7 @@ from cluster.lease.events import (
 from cluster.lease.handover import POSITION_BEATS
 from cluster.lease.wire import Beat, GroupBeat, LeasePrepare, LeaseRelease, Propose
 from hafw.human import make_epoch
-from hafw.messages import MoveRequest, Position, PositionReply
+from hafw.ipc.messages import MoveRequest, Position, PositionReply
 from tests.support.lease_fixture import (
     HEARTBEAT,
     MS,

@@ -24,7 +24,7 @@ from cluster.lease.wire import (
 )
 from hafw.config.model import VoterSet
 from hafw.human import epoch_era, make_epoch
-from hafw.messages import NewEpochRequest
+from hafw.ipc.messages import NewEpochRequest
 from tests.support.lease_fixture import (
     HEARTBEAT,
     KEPT,

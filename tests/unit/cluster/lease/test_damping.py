@@ -25,7 +25,7 @@ from hafw.conditions.leased import DAMPED
 from hafw.config.load import load_cluster
 from hafw.config.model import VoterSet
 from hafw.human import make_epoch
-from hafw.messages import DampedStatus, Placement
+from hafw.ipc.messages import DampedStatus, Placement
 from tests.support.lease_fixture import HEARTBEAT, LAB, MS, START, VOTED, Bench, T, sent, status
 
 S = 1000 * MS

@@ -4,8 +4,8 @@ import msgspec
 import pytest
 
 from cluster.lease.wire import ForwardedDryRun, ForwardedMove, MoveAnswer
-from hafw import messages
-from hafw.node.local import api
+from hafw.clients import api
+from hafw.ipc import messages
 
 
 class MoveRequest(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):

@@ -19,7 +19,7 @@ from cluster.lease.wire import Beat, LeasePrepare, LeaseRelease, advertised_rout
 from cluster.leased.daemon import local_event
 from hafw.conditions import fitness
 from hafw.conditions.model import UNCLASSIFIED
-from hafw.messages import Blocked, MoveRequest, Position, PositionReply
+from hafw.ipc.messages import Blocked, MoveRequest, Position, PositionReply
 from tests.support.lease_fixture import HEARTBEAT, MS, Alone, Bench, T, done, holder, sent
 
 OFF = fitness.FORWARDING_OFF(ipv6=False)

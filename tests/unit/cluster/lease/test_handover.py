@@ -29,7 +29,7 @@ from cluster.lease.wire import (
 )
 from hafw.config.model import VoterSet
 from hafw.human import make_epoch
-from hafw.messages import MoveReply, MoveRequest, Position
+from hafw.ipc.messages import MoveReply, MoveRequest, Position
 from tests.support.lease_fixture import (
     HEARTBEAT,
     HERE,

@@ -4,7 +4,7 @@ from cluster.lease.events import MoveRequested, PlacementChanged, ReplyMove, Set
 from cluster.lease.move_requests import FORCE_MS
 from cluster.lease.wire import ForwardedMove, LeasePrepare, LeaseRelease, MoveAnswer
 from hafw.human import make_epoch
-from hafw.messages import MoveRequest, Placement
+from hafw.ipc.messages import MoveRequest, Placement
 from tests.support.lease_fixture import HEARTBEAT, MS, Bench, T, done, holder, position, sent
 
 

@@ -8,7 +8,7 @@ from cluster.lease.events import EraPersisted, StopRequested, SyncdMessageReceiv
 from cluster.lease.view import NodeView
 from cluster.lease.wire import LeaseAccepted, LeasePrepare, LeaseRelease, Promise, Propose
 from hafw.human import make_epoch
-from hafw.messages import NewEpochRequest
+from hafw.ipc.messages import NewEpochRequest
 from tests.support.lease_fixture import HEARTBEAT, MS, Bench, T, sent
 
 Report = tuple[int, int, bool]

@@ -16,7 +16,7 @@ from cluster.leased.meters import DelayMeter, FirstCopy, LinkMeter, SlidingHisto
 from cluster.leased.status import leased_status
 from hafw.config.load import load_cluster
 from hafw.config.model import VoterSet
-from hafw.messages import LoopDelay, decode_leased, encode
+from hafw.ipc.messages import LoopDelay, decode_leased, encode
 from tests.support.lease_fixture import HEARTBEAT, LAB, MS, VOTED, VOTERS, Bench, Peer, T, status
 
 

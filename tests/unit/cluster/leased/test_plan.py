@@ -18,8 +18,8 @@ from cluster.leased.plan import LeasedPlan, PlanLoader
 from hafw.config.inherited import encode_cluster
 from hafw.config.lease_changes import cluster_digest
 from hafw.config.load import parse_cluster
-from hafw.local_socket import LocalSocket
-from hafw.messages import ConfigureRequest, decode_leased, encode, without_conditions
+from hafw.ipc.local_socket import LocalSocket
+from hafw.ipc.messages import ConfigureRequest, decode_leased, encode, without_conditions
 from hafw.node.local.configure import configure_leased
 from hafw.paths import NodePaths
 from tests.support.inherited_config import start_given

@@ -7,11 +7,11 @@ import pytest
 from cluster.lease.events import BlockedReported, LeaseParams
 from cluster.lease.fitness import FitnessTracker
 from hafw.checks.state import PASSING, REASON_CHARS_MAX, CheckState, Task
-from hafw.config.checks import CHECKS_MAX
-from hafw.instance import claim_instance
-from hafw.messages import DATAGRAM_BYTES_MAX, Blocked, encode
+from hafw.config.health_checks import CHECKS_MAX
+from hafw.ipc.messages import DATAGRAM_BYTES_MAX, Blocked, encode
 from hafw.node.checks import CheckWorker
 from hafw.node.network.uplinks import NamedUplink
+from hafw.process.instance import claim_instance
 from tests.support.checks import Monitored, with_checks
 from tests.support.node_facts import CONFIG
 

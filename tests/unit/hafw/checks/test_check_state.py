@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hafw.checks.probes import HEAD_BYTES_MAX, final_status
 from hafw.checks.schedule import Timeout, repeat
 from hafw.checks.state import PASSING, STARTING, AttemptCounter, CheckState
-from hafw.config.checks import CheckConfig
+from hafw.config.health_checks import CheckConfig
 
 
 def check(**keys):

@@ -14,8 +14,8 @@ import pytest
 from hafw.cli.main import _COMMANDS, main
 from hafw.cli.scope import Scope
 from hafw.cli.status import collect
+from hafw.clients.client import Unavailable
 from hafw.errors import PeerError, StateError
-from hafw.node.local.client import Unavailable
 from hafw.node.membership.keys import init_keys
 from hafw.node.policy.manager import PolicyRecord
 from hafw.paths import NodePaths

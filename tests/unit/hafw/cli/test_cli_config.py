@@ -10,9 +10,9 @@ from click.testing import CliRunner
 
 from hafw.cli.main import cli
 from hafw.cli.scope import Scope
+from hafw.clients.api import Reply, decode_reply, encode
+from hafw.clients.client import Unavailable
 from hafw.errors import HafwError
-from hafw.node.local.api import Reply, decode_reply, encode
-from hafw.node.local.client import Unavailable
 from hafw.policy.reader import pack
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, SLOWER, World
 

@@ -14,10 +14,10 @@ from hafw.cli import members
 from hafw.cli import node as node_commands
 from hafw.cli.main import cli
 from hafw.cli.show.outcome import outcome
+from hafw.clients.client import LocalClient
+from hafw.clients.raft import RaftClient
 from hafw.errors import RefusedError
-from hafw.messages import ProposeReply
-from hafw.node.local.client import LocalClient
-from hafw.node.local.raft import RaftClient
+from hafw.ipc.messages import ProposeReply
 from hafw.paths import NodePaths
 from hafw.setup.node_files import NodeFiles
 from tests.support.node_facts import FOUNDED, IDS, ROOT, acting, agreed, raft

@@ -20,7 +20,7 @@ import pytest
 
 from hafw.cli.main import main
 from hafw.cli.reference import commands
-from hafw.node.local import raft as raft_client
+from hafw.clients import raft as raft_client
 from hafw.node.membership.keys import init_keys
 from hafw.paths import NodePaths
 

@@ -11,9 +11,9 @@ from cluster.raft.state import SetMemberState, encode
 from cluster.raft.state_machine import apply
 from hafw.cli import node as module
 from hafw.cli.main import cli
+from hafw.clients.raft import RaftClient
 from hafw.errors import RefusedError
-from hafw.messages import ProposeReply
-from hafw.node.local.raft import RaftClient
+from hafw.ipc.messages import ProposeReply
 from tests.support.node_facts import ASSIGNMENT, leased, raft
 from tests.support.paths import ROOT
 

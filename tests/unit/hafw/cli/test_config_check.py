@@ -5,8 +5,8 @@ import shutil
 import pytest
 from click.testing import CliRunner
 
-from hafw.check import check_file
 from hafw.cli.main import cli
+from hafw.validation import check_file
 from tests.support.paths import ROOT
 
 LAB = ROOT / "hafw/lab"

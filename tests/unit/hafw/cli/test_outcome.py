@@ -15,8 +15,8 @@ from hafw.cli import cluster, group, node, scope
 from hafw.cli.main import cli
 from hafw.cli.policy.sets import _differs
 from hafw.cli.traffic.rows import stream_rows
-from hafw.messages import ProposeReply
-from hafw.node.local import raft as raft_client
+from hafw.clients import raft as raft_client
+from hafw.ipc.messages import ProposeReply
 from hafw.paths import NodePaths
 from hafw.policy.store.spans import (
     DELETED,

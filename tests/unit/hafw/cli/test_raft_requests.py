@@ -9,10 +9,10 @@ from cluster.raft.state import ClusterMember, Command, Join, SetMemberState, Sta
 from cluster.raft.state_machine import apply
 from hafw.cli import raft as module
 from hafw.cli.scope import Scope
+from hafw.clients import raft as raft_client
+from hafw.clients.client import Unavailable
 from hafw.errors import RefusedError, StateError
-from hafw.messages import ProposeReply, RaftStatus
-from hafw.node.local import raft as raft_client
-from hafw.node.local.client import Unavailable
+from hafw.ipc.messages import ProposeReply, RaftStatus
 from tests.support.node_facts import raft
 
 DONE = ProposeReply(True)

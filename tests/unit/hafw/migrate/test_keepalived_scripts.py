@@ -5,8 +5,8 @@ import subprocess
 import pytest
 
 from hafw.cli.main import main
-from hafw.config.checks import CHECKS_MAX
 from hafw.config.document import parse_document, validate
+from hafw.config.health_checks import CHECKS_MAX
 from hafw.config.model import ClusterConfig
 from hafw.migrate.keepalived.importer import import_files
 from hafw.migrate.keepalived.local_host import LocalHost

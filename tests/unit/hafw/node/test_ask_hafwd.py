@@ -5,11 +5,11 @@ import threading
 import pytest
 import zmq
 
-from hafw.instance import claim_instance
-from hafw.node.local import client
-from hafw.node.local.api import Ping, PolicyApply, Reply, Request, decode_request, encode
-from hafw.node.local.client import Unavailable, ask_hafwd
+from hafw.clients import client
+from hafw.clients.api import Ping, PolicyApply, Reply, Request, decode_request, encode
+from hafw.clients.client import Unavailable, ask_hafwd
 from hafw.paths import NodePaths
+from hafw.process.instance import claim_instance
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ from msgspec import structs
 from msgspec.structs import replace
 
 from hafw.cli.show.causes import causes
+from hafw.clients.client import LocalClient
 from hafw.kernel.nft.blocking_chains import BlockingChain
-from hafw.node.local.client import LocalClient
 from hafw.node.network import foreign_chains
 from hafw.node.network.foreign_chains import ForeignChainMonitor, blocked_groups
 from hafw.node.runtime.component import ForeignRulesChanged, LeasedPolled

@@ -13,11 +13,11 @@ from cluster.lease.burden import WHOLE_GROUP
 from cluster.lease.events import BlockedReported, LeaseParams
 from cluster.lease.fitness import FitnessTracker
 from cluster.leased.daemon import local_event
+from hafw.clients.client import LocalClient
 from hafw.conditions import Condition, fitness
 from hafw.conditions.model import UNCLASSIFIED
+from hafw.ipc.messages import DATAGRAM_BYTES_MAX, Blocked, Fault, decode_leased, encode
 from hafw.kernel.nft.blocking_chains import BlockingChain
-from hafw.messages import DATAGRAM_BYTES_MAX, Blocked, Fault, decode_leased, encode
-from hafw.node.local.client import LocalClient
 from hafw.node.local.faults import FaultReporter
 from hafw.node.network.foreign_chains import ForeignChainMonitor
 from hafw.paths import NodePaths

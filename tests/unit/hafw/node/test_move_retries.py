@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from hafw.messages import POSITION_LATE, MoveReply, MoveRequest
-from hafw.node.local import client
+from hafw.clients import client
+from hafw.ipc.messages import POSITION_LATE, MoveReply, MoveRequest
 from hafw.paths import NodePaths
 
 MOVED = MoveReply(moved=True, released=True, epoch=7, reason="")

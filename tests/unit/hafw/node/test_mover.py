@@ -13,7 +13,7 @@ from cluster.raft.state import (
     SetVotes,
     State,
 )
-from hafw.messages import DampedStatus, LinkStatus
+from hafw.ipc.messages import DampedStatus, LinkStatus
 from hafw.node.membership.mover import (
     BACK_SOON_S,
     REFUSED_S,

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from hafw.errors import RefusedError
-from hafw.messages import HEAVY_S_MAX, HeavyWork, StatusRequest, decode_leased, encode
+from hafw.ipc.messages import HEAVY_S_MAX, HeavyWork, StatusRequest, decode_leased, encode
 from hafw.node.policy.manager import PolicyManager
 from hafw.paths import NodePaths
 from hafw.policy.loader.client import PolicyResult

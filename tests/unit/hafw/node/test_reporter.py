@@ -3,8 +3,8 @@
 import asyncio
 import time
 
+from hafw.ipc.messages import ReceivedReport, ReportsReply
 from hafw.lab.lab import Lab
-from hafw.messages import ReceivedReport, ReportsReply
 from hafw.node.reporter import HOST_S, ReportExchange
 from hafw.status.facts import HostFacts
 from hafw.status.report import NodeReport, encode_report

@@ -8,8 +8,7 @@ from random import Random
 import msgspec
 import pytest
 
-from hafw.errors import RefusedError
-from hafw.keyring import (
+from hafw.crypto.keyring import (
     Keyring,
     RingKey,
     decode_keyring,
@@ -19,6 +18,7 @@ from hafw.keyring import (
     show_fingerprint,
     show_keys,
 )
+from hafw.errors import RefusedError
 from hafw.node.membership.rotation import (
     SETTLED_S,
     PeerKeyUse,

@@ -6,12 +6,12 @@ import os
 from hafw.config.cpus import plan_cpus, usable_cpus
 from hafw.config.load import load_cluster
 from hafw.config.model import CpuConfig
-from hafw.instance import claim_instance, running_pid
 from hafw.lab.config_files import default_config_file
 from hafw.node.processes import Processes
 from hafw.node.run_directory import ChildFiles
 from hafw.node.supervisor import ChildReport, ChildState
 from hafw.paths import NodePaths
+from hafw.process.instance import claim_instance, running_pid
 
 
 def test_a_raftd_that_is_slow_to_start_has_not_lost_the_socket_of_the_one_before(

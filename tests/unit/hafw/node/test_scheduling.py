@@ -11,7 +11,7 @@ import pytest
 
 from cluster.leased.realtime import FIFO_PRIORITY
 from hafw.config.cpus import usable_cpus
-from hafw.messages import LeasedStatus
+from hafw.ipc.messages import LeasedStatus
 from hafw.node.network.scheduling import restore_scheduling
 
 

@@ -17,7 +17,7 @@ from cluster.raft.state import (
     hash_token,
 )
 from cluster.raft.state_machine import apply, dropped_voters_as_members, find_member
-from hafw.messages import VoterSetStatus, VotersRequest
+from hafw.ipc.messages import VoterSetStatus, VotersRequest
 from hafw.node.membership.voters import (
     SETTLED_S,
     VoterPlanner,

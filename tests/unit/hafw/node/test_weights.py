@@ -11,9 +11,9 @@ from cluster.raft.state_machine import apply
 from hafw.cli.main import cli
 from hafw.cli.show.overview import render_overview
 from hafw.cli.show.shares import flows_left
+from hafw.clients.raft import RaftClient
 from hafw.config.load import load_cluster
-from hafw.messages import BalanceStatus, OwnerStatus, ProposeReply, Weights
-from hafw.node.local.raft import RaftClient
+from hafw.ipc.messages import BalanceStatus, OwnerStatus, ProposeReply, Weights
 from hafw.status.document import COLUMNS, merge
 from hafw.status.facts import PeerReportFacts
 from hafw.status.report import (

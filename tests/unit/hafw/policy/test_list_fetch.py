@@ -23,7 +23,7 @@ from hafw.policy.fetch import client, download, feed, resolve
 from hafw.policy.schema.addresses import AddressList, list_of
 from hafw.policy.schema.list_sources import ListSource
 from hafw.policy.store.refreshes import FetchResult, FetchTask, Validators, unpack_ranges
-from hafw.privileges import user_of
+from hafw.process.privileges import user_of
 from hafw.web.certificate import create_self_signed, server_context
 from tests.support.list_servers import FeedServer, serving
 

@@ -2,12 +2,12 @@
 
 import pytest
 
-from hafw.check import check_file
 from hafw.config.document import parse_document
 from hafw.config.load import load_cluster
 from hafw.policy.lint.blocked_forwards import blocked_port_forwards
 from hafw.policy.lint.warnings import policy_warnings
 from hafw.policy.reader import validate_policy
+from hafw.validation import check_file
 from tests.support.paths import ROOT
 
 LAB = load_cluster(ROOT / "hafw/lab/cluster.yaml")

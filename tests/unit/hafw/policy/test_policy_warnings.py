@@ -4,12 +4,12 @@ import re
 
 import pytest
 
-from hafw.check import check_file
 from hafw.config.document import parse_document
 from hafw.config.load import load_cluster
 from hafw.policy.compiler.nat_coverage import coverage_gaps
 from hafw.policy.lint.warnings import WARNINGS_MAX, policy_warnings
 from hafw.policy.reader import validate_policy
+from hafw.validation import check_file
 from tests.support.paths import ROOT
 
 LAB_FOLDER = ROOT / "hafw/lab"

@@ -7,7 +7,6 @@ import re
 
 import pytest
 
-from hafw.check import check_file
 from hafw.config.document import parse_document
 from hafw.config.load import load_cluster
 from hafw.errors import ConfigError
@@ -20,6 +19,7 @@ from hafw.policy.loader.cut_flows import statements
 from hafw.policy.reader import validate_policy
 from hafw.policy.schema.model import Policy
 from hafw.setup.adapt import closed_ssh_ports
+from hafw.validation import check_file
 from tests.support.paths import ROOT
 
 LAB = load_cluster(ROOT / "hafw/lab/cluster.yaml")

@@ -7,7 +7,6 @@ import structlog
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hafw.check import check_file
 from hafw.config.document import parse_document, validate
 from hafw.config.model import ClusterConfig
 from hafw.config.roles import RoleCommand
@@ -15,6 +14,7 @@ from hafw.errors import ConfigError
 from hafw.roles.commands import CommandRunner, RunningCommand
 from hafw.roles.record import RoleRecord
 from hafw.roles.sequence import CommandSequence
+from hafw.validation import check_file
 from tests.support.booted_lab import from_the_page
 from tests.support.own_lab import FOLDER
 from tests.support.waiting import wait_for

@@ -11,6 +11,7 @@ import pytest
 from cluster.checksum import checksum
 from hafw.config.load import load_cluster
 from hafw.errors import ConfigError
+from hafw.kernel.socket_filter import attach_filter
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.compiler.expressions import family_is, meta
 from hafw.policy.compiler.self_test import TICKETS
@@ -29,7 +30,6 @@ from hafw.selftest.wire import (
     Sent,
     probe_packet,
 )
-from hafw.socket_filter import attach_filter
 from tests.support.own_lab import FOLDER
 
 LAB = (FOLDER / "cluster.yaml").read_text()

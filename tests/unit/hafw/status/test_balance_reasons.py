@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 
 from cluster.leased.meters import GONE_DATAGRAMS, FirstCopy, LinkMeter
-from hafw.check import check_file
 from hafw.cli.show.shares import share_lines
 from hafw.config.load import load_cluster
 from hafw.doctor import cards
 from hafw.doctor.findings import CheckedNode
+from hafw.validation import check_file
 from tests.support.paths import ROOT
 
 LAB = ROOT / "hafw/lab"

@@ -23,17 +23,17 @@ from hafw.cli.live.screen import TopData, TopSettings, screen
 from hafw.cli.show.causes import find_causes
 from hafw.cli.show.overview import render_overview
 from hafw.cli.status import _render_status
+from hafw.clients.client import _Question
+from hafw.clients.raft_answers import accept_answer
 from hafw.conditions import comparison, fitness, keys
 from hafw.conditions import status as kinds
 from hafw.conditions.hafwd import CHAIN_DROPS_HEARTBEATS
 from hafw.config.load import load_cluster
 from hafw.doctor.status_findings import findings_from_status
+from hafw.ipc.messages import MoveReply, decode_leased, encode_raft
+from hafw.ipc.messages import encode as encode_message
 from hafw.kernel.nft.blocking_chains import BlockingChain
-from hafw.messages import MoveReply, decode_leased, encode_raft
-from hafw.messages import encode as encode_message
 from hafw.metrics.catalogue import exposition, metric_tables, samples_of
-from hafw.node.local.client import _Question
-from hafw.node.local.raft_answers import accept_answer
 from hafw.node.membership.mover import MovePlanner, PlannedMove
 from hafw.node.membership.raft_relay import RaftRelay, unrecorded_takeovers
 from hafw.node.membership.voters import VoterPlanner

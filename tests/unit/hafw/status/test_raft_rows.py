@@ -18,7 +18,7 @@ from cluster.raft.state import (
 )
 from cluster.raft.state_machine import apply
 from hafw.human import make_epoch
-from hafw.messages import CandidateStatus, DampedStatus, MoveReply
+from hafw.ipc.messages import CandidateStatus, DampedStatus, MoveReply
 from hafw.node.membership.raft_relay import (
     RaftRelay,
     newly_damped,

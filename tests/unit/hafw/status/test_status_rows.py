@@ -13,7 +13,7 @@ from cluster.raft.state import encode
 from hafw.cli.status import _loop, _pretty, _replication, _survival
 from hafw.conditions import fitness, hafwd, status
 from hafw.conditions.model import UNCLASSIFIED
-from hafw.messages import (
+from hafw.ipc.messages import (
     DampedStatus,
     LeasedStatus,
     LinkStatus,

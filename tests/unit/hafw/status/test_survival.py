@@ -4,7 +4,7 @@ from msgspec import structs
 
 from hafw.conditions.fitness import NO_CARRIER
 from hafw.conditions.leased import SOLE_VOTER, TWO_NODE_FALLBACK
-from hafw.messages import LinkStatus
+from hafw.ipc.messages import LinkStatus
 from hafw.status.differences import Difference
 from hafw.status.survival import survival_rows
 from tests.support.node_facts import CONFIG, leased

@@ -5,7 +5,7 @@ import re
 import msgspec
 import pytest
 
-from hafw.messages import ResyncReply, SyncVerdict, VerifyReply
+from hafw.ipc.messages import ResyncReply, SyncVerdict, VerifyReply
 from hafw.status.document import merge
 from hafw.status.rows import build_tables
 from hafw.status.sync_rows import (

@@ -31,7 +31,7 @@ from hafw.node import web, web_requests
 from hafw.node.web import WebDaemon
 from hafw.node.web_requests import WebGuard
 from hafw.paths import NodePaths
-from hafw.privileges import user_of
+from hafw.process.privileges import user_of
 from hafw.web import audit, contract, tokens
 from hafw.web.certificate import certificate_file
 from hafw.web.contract import ApiError, Call, Caller

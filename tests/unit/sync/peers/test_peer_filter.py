@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from hafw.socket_filter import attach_filter
+from hafw.kernel.socket_filter import attach_filter
 from sync.peers.peer_filter import peer_filter
 
 

@@ -7,7 +7,7 @@ from typing import cast
 import pytest
 import zmq
 
-from hafw.keyring import Keyring, RingKey
+from hafw.crypto.keyring import Keyring, RingKey
 from sync.conntrack.dumper import Dumper
 from sync.flows.registry import Registry
 from sync.snapshots.messages import (

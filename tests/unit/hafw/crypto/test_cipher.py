@@ -9,15 +9,15 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hafw.cipher import cipher_factory
-from hafw.cipher_fallback import FallbackCipher
+from hafw.crypto.cipher import cipher_factory
+from hafw.crypto.cipher_fallback import FallbackCipher
 from sync.wire.derivation import hkdf_sha256
 
 KEYS, NONCES = st.binary(min_size=32, max_size=32), st.binary(min_size=12, max_size=12)
 LOADED = """
 import sys
 import cluster.raft.daemon, hafw.node.node, sync.daemon
-from hafw.cipher import cipher_factory
+from hafw.crypto.cipher import cipher_factory
 cipher_factory()(bytes(32)).seal_bytes(bytes(12), b"text", b"")
 print("cryptography" in sys.modules)
 """

@@ -12,16 +12,16 @@ from contextlib import contextmanager
 
 import pytest
 
+from hafw.crypto.keyring import KEY_BYTES, read_key
 from hafw.errors import StateError
-from hafw.instance import (
+from hafw.paths import NodePaths
+from hafw.process.instance import (
     _abstract_name,
     claim_instance,
     prevent_daemon_start,
     running_pid,
     write_atomically,
 )
-from hafw.keyring import KEY_BYTES, read_key
-from hafw.paths import NodePaths
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def holder(paths):
     """Yield another process that holds the node's hafw-leased lock until it is stopped."""
     program = (
         "import sys\n"
-        "from hafw.instance import claim_instance\n"
+        "from hafw.process.instance import claim_instance\n"
         "from hafw.paths import NodePaths\n"
         "held = claim_instance(NodePaths('gw1'), 'leased')\n"
         "print('held', flush=True)\n"

@@ -7,7 +7,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 
 class FallbackCipher:
-    """An implementation of `hafw.cipher.Cipher`."""
+    """An implementation of `hafw.crypto.cipher.Cipher`."""
 
     def __init__(self, key: bytes) -> None:
         self._aead = AESGCM(key)

@@ -25,8 +25,8 @@ from typing import Self
 
 from hafw.errors import StateError
 from hafw.paths import NodePaths
-from hafw.privileges import ACCOUNTS, NOBODY_ID, user_of
-from hafw.root_helper import AsRoot, Descriptor
+from hafw.process.privileges import ACCOUNTS, NOBODY_ID, user_of
+from hafw.process.root_helper import AsRoot, Descriptor
 
 _CLAIM_S_MAX = 0.2
 """How long a claim retries, because a probe (`running_pid`) may hold the lock for microseconds."""

@@ -1,6 +1,6 @@
 """The client for hafw-raftd's Unix socket, with one connection per request. Shell.
 
-As in `hafw.node.local.client`, a daemon that does not answer gives an `Unavailable`. There are
+As in `hafw.clients.client`, a daemon that does not answer gives an `Unavailable`. There are
 blocking methods, and asyncio methods for hafwd, whose event loop must never block.
 """
 
@@ -26,7 +26,9 @@ from cluster.raft.state import (
     encode,
 )
 from cluster.raft.state_machine import apply
-from hafw.messages import (
+from hafw.clients.client import ASK_S, Unavailable, wait_readable
+from hafw.clients.raft_answers import accept_answer
+from hafw.ipc.messages import (
     PACKET_BYTES_MAX,
     ProposeReply,
     ProposeRequest,
@@ -38,8 +40,6 @@ from hafw.messages import (
     encode_raft,
     has_conditions,
 )
-from hafw.node.local.client import ASK_S, Unavailable, wait_readable
-from hafw.node.local.raft_answers import accept_answer
 from hafw.paths import NodePaths
 
 PROPOSE_S = 3.0

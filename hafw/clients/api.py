@@ -123,7 +123,7 @@ class Move(_Request, frozen=True, omit_defaults=True):
 class SyncVerify(_Request, frozen=True):
     """A request to compare the replicated flows with the holder's.
 
-    The result's ``groups`` has a `hafw.messages.SyncVerdict` for each group, with its name.
+    The result's ``groups`` has a `hafw.ipc.messages.SyncVerdict` for each group, with its name.
     """
 
 

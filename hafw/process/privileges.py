@@ -1,8 +1,8 @@
 """The users and capabilities of hafw's daemons, and how they give up root. Shell.
 
 A daemon starts as root, opens what it needs, and calls `drop_privileges` before it starts a
-thread or reads from the network. What needs root after that is in `hafw.root_helper`. The daemon
-may be unable to read its own source files afterwards, so it must have imported everything.
+thread or reads from the network. What needs root after that is in `hafw.process.root_helper`. The
+daemon may be unable to read its own source files afterwards, so it must have imported everything.
 """
 
 from __future__ import annotations

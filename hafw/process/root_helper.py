@@ -32,7 +32,7 @@ from typing import Any, Generic, NoReturn, TypeVar, TypeVarTuple, cast, get_type
 import msgspec
 
 from hafw.errors import HafwError, KernelError, StateError
-from hafw.privileges import Capability, User, drop_privileges
+from hafw.process.privileges import Capability, User, drop_privileges
 
 _CHUNK_BYTES = 96 << 10
 _MORE, _LAST = b"+", b"."

@@ -31,6 +31,6 @@ def cipher_factory() -> Callable[[bytes], Cipher]:
     if codec is not None and not codec.crypto_problem():
         native: Callable[[bytes], Cipher] = codec.Aead
         return native
-    from hafw.cipher_fallback import FallbackCipher
+    from hafw.crypto.cipher_fallback import FallbackCipher
 
     return FallbackCipher

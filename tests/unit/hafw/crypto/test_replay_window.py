@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hafw.replay_window import ReplayWindow
+from hafw.crypto.replay_window import ReplayWindow
 
 
 class DumbWindow:

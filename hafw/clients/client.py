@@ -21,10 +21,11 @@ from typing import Generic, Literal, Self, TypeVar
 
 import msgspec
 
+from hafw.clients.api import Ping, Reply, Request, decode_reply
+from hafw.clients.api import encode as encode_request
 from hafw.conditions import Condition
 from hafw.flow import FlowKey
-from hafw.instance import process_state, running_pid
-from hafw.messages import (
+from hafw.ipc.messages import (
     DATAGRAM_BYTES_MAX,
     POSITION_LATE,
     Blocked,
@@ -53,10 +54,9 @@ from hafw.messages import (
     encode,
     has_conditions,
 )
-from hafw.node.local.api import Ping, Reply, Request, decode_reply
-from hafw.node.local.api import encode as encode_request
+from hafw.ipc.untrusted import sanitized
 from hafw.paths import NodePaths
-from hafw.untrusted import sanitized
+from hafw.process.instance import process_state, running_pid
 
 ASK_S = 0.5
 """How long a status answer is waited for."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import Any
 
-from hafw.optional_imports import hidden_modules
+from hafw.process.optional_imports import hidden_modules
 
 # structlog imports rich for terminal tracebacks, and asyncio for its awaitable methods. We use
 # neither, and they take a third of the start-up time.

@@ -13,8 +13,8 @@ from functools import lru_cache
 from msgspec.structs import replace
 
 from cluster.raft.state import GroupSettings, decode_state, encode
-from hafw.messages import RaftMessage, RaftStatus, decode_raft
-from hafw.untrusted import sanitized
+from hafw.ipc.messages import RaftMessage, RaftStatus, decode_raft
+from hafw.ipc.untrusted import sanitized
 
 _TIME_S_MAX = 1e11
 """In the year 5138. `datetime` cannot represent times after the year 9999."""

@@ -17,8 +17,8 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from hafw.messages import DATAGRAM_BYTES_MAX
-from hafw.root_helper import AsRoot, Descriptor
+from hafw.ipc.messages import DATAGRAM_BYTES_MAX
+from hafw.process.root_helper import AsRoot, Descriptor
 
 _RECEIVE_MAX = 64
 """Datagrams read per wake-up, so that a flood cannot stall the daemon's loop."""

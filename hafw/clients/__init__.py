@@ -1,0 +1,1 @@
+"""The clients for the daemons of this machine."""

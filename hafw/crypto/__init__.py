@@ -1,0 +1,1 @@
+"""The keys, the cipher and the replay protection for traffic between nodes."""

@@ -1,0 +1,1 @@
+"""What every process of hafw needs: its lock, its privileges, its log and a quick start."""
