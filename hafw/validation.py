@@ -17,8 +17,9 @@ from typing import Literal
 from hafw.attraction import attraction_method
 from hafw.config.balance import balance_notes
 from hafw.config.document import Document, read_document, validate
-from hafw.config.model import ClusterConfig, GroupConfig
+from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import read_access_note, write_access_problem
+from hafw.config.sections import GroupConfig
 from hafw.errors import ConfigError, ConfigProblem
 from hafw.human import first_few
 from hafw.policy.compiler.compile import compile_policy, document_rules, policy_hash

@@ -37,7 +37,7 @@ from cluster.gate.program import (
     TERM,
     VERSION,
 )
-from hafw.config.model import LEASE_MS_MAX
+from hafw.config.sections import LEASE_MS_MAX
 from hafw.errors import KernelError, StateError
 from hafw.kernel import bpf
 from hafw.paths import NodePaths

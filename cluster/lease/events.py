@@ -11,13 +11,8 @@ from cluster.lease.settling import SETTLE_MS, Subjects, files_digest, group_subj
 from cluster.lease.wire import TERM_MAX, AdvertisedVoters, Envelope, NodeId
 from hafw.attraction import group_interfaces
 from hafw.conditions import Condition
-from hafw.config.model import (
-    DRIFT,
-    LEASE_MS_MAX,
-    RESTART_WAIT_MS,
-    ClusterConfig,
-    VoterSet,
-)
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import DRIFT, LEASE_MS_MAX, RESTART_WAIT_MS, VoterSet
 from hafw.ipc.messages import (
     Fault,
     MoveReply,

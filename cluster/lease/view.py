@@ -47,7 +47,7 @@ from cluster.lease.wire import (
     receives_multicast_of,
     routes_echo,
 )
-from hafw.config.model import VoterSet
+from hafw.config.sections import VoterSet
 from hafw.human import epoch_counter, epoch_era, make_epoch
 from hafw.ipc.messages import Placement, Position, SyncBeacon
 

@@ -94,7 +94,7 @@ from cluster.lease.events import (
 )
 from cluster.lease.view import NodeView, PeerView
 from cluster.lease.wire import AdvertisedVoters, Beat
-from hafw.config.model import VoterSet
+from hafw.config.sections import VoterSet
 from hafw.human import epoch_era
 
 

@@ -103,7 +103,8 @@ from hafw.conditions.model import accept
 from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.config.daemon_main import daemon_main
 from hafw.config.key_mismatch import key_conditions
-from hafw.config.model import ClusterConfig, VoterSet
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import VoterSet
 from hafw.crypto.keyring import read_key
 from hafw.errors import StateError
 from hafw.ipc.local_socket import LocalSocket

@@ -30,7 +30,8 @@ from cluster.leased.longest_file import read_longest_ms, write_longest_ms
 from cluster.leased.realtime import set_helper_priority
 from cluster.leased.voters_file import encode_voters, read_voters, write_voters
 from hafw.conditions import Condition, leased
-from hafw.config.model import DRIFT, LEASE_MS_MAX, ClusterConfig, VoterSet
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import DRIFT, LEASE_MS_MAX, VoterSet
 from hafw.errors import StateError
 from hafw.paths import NodePaths
 from hafw.process.root_helper import AsRoot

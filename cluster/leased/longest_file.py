@@ -11,7 +11,7 @@ import re
 from pathlib import Path
 
 from cluster.leased.era_file import write_durable
-from hafw.config.model import LEASE_MS_MAX, LONG_LEASE_MS_MAX
+from hafw.config.sections import LEASE_MS_MAX, LONG_LEASE_MS_MAX
 
 
 def read_longest_ms(path: Path) -> int:

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from hafw.conditions import Condition, leased
-from hafw.config.model import DRIFT
+from hafw.config.sections import DRIFT
 from hafw.ipc.messages import DurationStats, LinkStatus, LoopDelay
 
 NS_PER_MS = 1_000_000

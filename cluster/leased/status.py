@@ -11,7 +11,8 @@ from cluster.lease.wire import advertised_files
 from cluster.leased.meters import LinkMeter
 from hafw.conditions import Condition, leased
 from hafw.conditions.model import as_condition, sentences
-from hafw.config.model import ClusterConfig, VoterSet
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import VoterSet
 from hafw.human import format_epoch
 from hafw.ipc.messages import (
     CandidateStatus,

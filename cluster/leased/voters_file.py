@@ -17,7 +17,7 @@ import msgspec
 
 from cluster.lease.events import NEWCOMER, PledgeRecord, VoterRecord, is_valid_voter_set
 from cluster.leased.era_file import write_durable
-from hafw.config.model import VoterSet
+from hafw.config.sections import VoterSet
 
 VERSION = 2
 """The version of a file with a pledge, which an older release must not ignore."""

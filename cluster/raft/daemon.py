@@ -45,7 +45,8 @@ from hafw.conditions import raftd
 from hafw.conditions.model import sentences
 from hafw.config.daemon_main import daemon_main
 from hafw.config.key_mismatch import key_conditions
-from hafw.config.model import ClusterConfig, GroupConfig
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import GroupConfig
 from hafw.crypto.keyring import read_key
 from hafw.errors import StateError
 from hafw.ipc.messages import (

@@ -7,7 +7,7 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, IPv6Interface, ip_interface
 from typing import NamedTuple, Protocol
 
-from hafw.config.model import NodeConfig
+from hafw.config.sections import NodeConfig
 
 
 class AttractionMethod(Protocol):

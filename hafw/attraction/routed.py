@@ -15,7 +15,8 @@ from ipaddress import IPv4Address, IPv6Address
 
 from hafw.attraction.model import GroupInterface, Ingress
 from hafw.attraction.virtual_mac import VirtualMac
-from hafw.config.model import ClusterConfig, NodeConfig
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import NodeConfig
 
 RELAY_DEVICE = "hafw-relay"
 """The VXLAN interface through which gateways pass packets to a group's holder."""

@@ -24,7 +24,7 @@ from ipaddress import IPv4Address, IPv6Address
 
 from cluster.checksum import checksum
 from hafw.attraction.model import GroupInterface, Ingress, eui64_link_local
-from hafw.config.model import GroupConfig, NodeConfig
+from hafw.config.sections import GroupConfig, NodeConfig
 
 _KIND = "macvlan"
 _MODE = "private"

@@ -14,8 +14,8 @@ from typing import Any
 import click
 from pydantic import BaseModel
 
+from hafw.config.constraints import CONSTRAINTS as CLUSTER_RELATIONS
 from hafw.config.fields import PATTERN_DESCRIPTIONS, PATTERN_NAMES
-from hafw.config.model import CONSTRAINTS as CLUSTER_RELATIONS
 from hafw.config.model import ClusterConfig
 from hafw.config.problems import describe_format, describe_range
 from hafw.policy.schema.fields import ANY_TYPE, ICMP_TYPES, ICMPV6_TYPES

@@ -251,7 +251,7 @@ def weights(
 
 def _parse_weights(pairs: tuple[str, ...]) -> dict[str, int]:
     """Parse ``NODE=WEIGHT`` arguments. Raises UsageError."""
-    from hafw.config.model import WEIGHT_MAX
+    from hafw.config.sections import WEIGHT_MAX
 
     given: dict[str, int] = {}
     for pair in " ".join(pairs).replace(",", " ").split():

@@ -33,7 +33,8 @@ from hafw.cli.status import collect
 from hafw.cli.voters import ask_leased, wait_for_change
 from hafw.clients import api
 from hafw.conditions.comparison import CLUSTER_FILE_DIFFERS
-from hafw.config.model import RESTART_WAIT_MS, ClusterConfig
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import RESTART_WAIT_MS
 from hafw.errors import RefusedError
 from hafw.ipc.messages import PeerStatus
 from hafw.node.membership.voters import change_problem

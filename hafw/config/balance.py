@@ -5,7 +5,8 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator
 
-from hafw.config.model import ClusterConfig, GroupConfig
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import GroupConfig
 from hafw.human import first_few
 
 

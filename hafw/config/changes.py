@@ -18,8 +18,9 @@ from typing import Any, NamedTuple
 from hafw.config.balance import handoff_segments, segments_without_ipv4_handoff
 from hafw.config.fields import Model
 from hafw.config.lease_changes import group_resources, moved_between_groups
-from hafw.config.model import ClusterConfig, GroupConfig
+from hafw.config.model import ClusterConfig
 from hafw.config.replicas import omitted_groups
+from hafw.config.sections import GroupConfig
 from hafw.human import first_few
 
 

@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from hafw.config.model import CpuConfig
+from hafw.config.sections import CpuConfig
 from hafw.errors import StateError
 
 _ONLINE = Path("/sys/devices/system/cpu/online")

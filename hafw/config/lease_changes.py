@@ -12,7 +12,8 @@ from collections.abc import Iterator, Mapping
 
 from hafw.config.fields import needs_scope
 from hafw.config.inherited import encode_cluster, encode_part
-from hafw.config.model import ClusterConfig, GroupConfig
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import GroupConfig
 
 
 def cluster_digest(config: ClusterConfig) -> str:

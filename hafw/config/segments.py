@@ -10,7 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address
 
-from hafw.config.model import ClusterConfig, SegmentPort
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import SegmentPort
 
 SEGMENTS_MAX = 8
 """The most segments that one node uses for replication. The first ones are taken."""

@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import TypedDict
 
 from hafw.conditions.model import WARNING
-from hafw.config.model import ClusterConfig, NodeConfig
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import NodeConfig
 
 CHECKS = {
     "kernel": ("features", "jit", "codec"),

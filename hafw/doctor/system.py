@@ -9,7 +9,7 @@ from shlex import quote
 
 from hafw.attraction import group_interfaces
 from hafw.conditions.model import FAILURE
-from hafw.config.model import DRIFT
+from hafw.config.sections import DRIFT
 from hafw.doctor.findings import (
     CheckedNode,
     CheckOutput,

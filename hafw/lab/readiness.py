@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from hafw.clients.client import LocalClient, Unavailable
 from hafw.clients.raft import RaftClient
-from hafw.config.model import ClusterConfig, GroupConfig
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import GroupConfig
 from hafw.ipc.messages import LeasedStatus, SyncdStatus
 from hafw.paths import NodePaths
 

@@ -27,8 +27,9 @@ from hafw.checks.state import PASSING, STARTING, Change, CheckState, Task, one_l
 from hafw.conditions import Condition, checks
 from hafw.config.health_checks import CheckConfig, InterfaceCheck
 from hafw.config.inherited import cluster_memfd
-from hafw.config.model import ClusterConfig, device_of
+from hafw.config.model import ClusterConfig
 from hafw.config.pydantic_shim import inherit_on_fd
+from hafw.config.sections import device_of
 from hafw.errors import KernelError, StateError
 from hafw.ipc.messages import SETTLE_MS_MAX, Fault
 from hafw.kernel.rules import uplink_mark

@@ -20,8 +20,9 @@ import msgspec
 import structlog
 
 from hafw.conditions import Condition, hafwd
+from hafw.config.listeners import addresses_at, listen_addresses
 from hafw.config.metrics import LOOPBACK, MetricsConfig
-from hafw.config.model import ClusterConfig, addresses_at, listen_addresses
+from hafw.config.model import ClusterConfig
 from hafw.errors import StateError
 from hafw.kernel.device_list import vrf_of_address
 from hafw.metrics.endpoint import open_listener

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from hafw.config.model import SegmentPort
+from hafw.config.sections import SegmentPort
 from hafw.roles.frr import ANSWER_BYTES_MAX
 
 

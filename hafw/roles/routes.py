@@ -7,7 +7,8 @@ from ipaddress import ip_address, ip_network
 
 import msgspec
 
-from hafw.config.model import ClusterConfig, device_of
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import device_of
 from hafw.kernel import uapi
 from hafw.kernel.device_list import index_of
 from hafw.kernel.netlink import attribute, try_request, u32

@@ -12,8 +12,9 @@ from ipaddress import IPv4Network, IPv6Network, ip_network
 from pathlib import Path
 from typing import get_args
 
-from hafw.config.model import ClusterConfig, Comparable
+from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands, without_commands
+from hafw.config.sections import Comparable
 from hafw.errors import KernelError
 from hafw.kernel import sysctl
 from hafw.kernel.device_list import index_of, mac_of, mtu_of, read_devices

@@ -23,7 +23,8 @@ from hafw.conditions import Condition
 from hafw.conditions.catalogue import FROM_PEER, UNFIT
 from hafw.conditions.model import FAILURE, UNCLASSIFIED, WARNING, Subject, accept, received
 from hafw.config.fields import NAME_PATTERN
-from hafw.config.model import ClusterConfig, Comparable
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import Comparable
 from hafw.ipc.untrusted import sanitized
 from hafw.node.network.endpoints import PeerEndpoint
 from hafw.status.report import (

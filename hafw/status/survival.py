@@ -18,7 +18,8 @@ from cluster.lease.events import LeaseParams
 from cluster.lease.two_node import would_hear_peer
 from hafw.conditions import Condition, fitness
 from hafw.conditions.model import as_condition
-from hafw.config.model import ClusterConfig, GroupConfig
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import GroupConfig
 from hafw.ipc.messages import SEGMENT_WEIGHT, GroupLeaseStatus, LeasedStatus, PeerStatus
 from hafw.status.condition_rows import unfit_of_leased
 from hafw.status.differences import Difference

@@ -13,7 +13,8 @@ import msgspec
 
 from cluster.lease.candidacy import UNSYNCED_LEASES
 from cluster.lease.handover import POSITION_BEATS, SYNCD_SILENT_MS
-from hafw.config.model import DRIFT, LEASE_MS_MAX, LONG_LEASE_MS_MAX, ClusterConfig, LeaseConfig
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import DRIFT, LEASE_MS_MAX, LONG_LEASE_MS_MAX, LeaseConfig
 from hafw.status.model import LeaseRow, PeerRow
 
 PROFILES = {

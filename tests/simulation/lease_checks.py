@@ -7,7 +7,7 @@ They know nothing about how the core decides.
 from cluster.lease.events import OwnFaults, VoterRecord
 from cluster.lease.move_requests import FORCE_MS
 from cluster.lease.wire import LeaseRelease
-from hafw.config.model import VoterSet
+from hafw.config.sections import VoterSet
 from hafw.human import epoch_era, format_epoch
 from tests.simulation.lease_node import (
     CALM_NS,

@@ -4,7 +4,7 @@ Independent random faults would need hundreds of schedules to do so. Correct cod
 """
 
 from cluster.lease.proposer import ClaimPhase
-from hafw.config.model import VoterSet
+from hafw.config.sections import VoterSet
 from tests.simulation.lease_node import (
     CALM_NS,
     DRIFT_PPM,

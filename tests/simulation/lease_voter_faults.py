@@ -1,7 +1,7 @@
 """Faults that concern the voter set: changes, and outdated or lost voters files."""
 
 from cluster.lease.events import NEWCOMER, VoterRecord
-from hafw.config.model import VoterSet
+from hafw.config.sections import VoterSet
 from tests.simulation.lease_checks import FIRST_SET
 from tests.simulation.lease_faults import Faults
 from tests.simulation.lease_node import LEASE_NS, MS, RESTART_WAIT_NS

@@ -14,7 +14,7 @@ from cluster.lease import voters
 from cluster.lease.events import PledgeParams, RunAloneRequested, StopRequested, VoterRecord
 from cluster.lease.pledges import Pledges
 from cluster.lease.view import NodeView
-from hafw.config.model import VoterSet
+from hafw.config.sections import VoterSet
 from tests.simulation.lease_node import LEASE_NS, MS, NOT_WON, RESTART_WAIT_NS, ViolationError
 from tests.simulation.lease_world import World
 from tests.simulation.runs import Simulation, patched

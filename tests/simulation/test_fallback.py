@@ -6,7 +6,7 @@ import pytest
 
 from cluster.lease.events import LeaseParams
 from cluster.leased.status import _pledge_conditions
-from hafw.config.model import VoterSet
+from hafw.config.sections import VoterSet
 from tests.simulation.fallback_schedule import FALLBACK, MISTAKES, FallbackWorld
 from tests.simulation.lease_node import LEASE_NS, MS
 from tests.simulation.test_pledges import GW1, GW2, SETTLE_NS, WITNESS, Site, break_disk

@@ -6,7 +6,7 @@ import pytest
 
 from cluster.lease.events import VoterRecord
 from cluster.lease.voters import VoterChange
-from hafw.config.model import VoterSet
+from hafw.config.sections import VoterSet
 from tests.simulation.lease_checks import FIRST_SET
 from tests.simulation.lease_node import GROUP, LEASE_NS, MS, RESTART_WAIT_NS, ViolationError
 from tests.simulation.lease_world import World

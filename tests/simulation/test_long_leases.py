@@ -6,7 +6,7 @@ import pytest
 
 from cluster.lease.events import VoterRecord
 from cluster.lease.view import NodeView
-from hafw.config.model import VoterSet
+from hafw.config.sections import VoterSet
 from tests.simulation.lease_node import (
     CALM_NS,
     HEARTBEAT_NS,

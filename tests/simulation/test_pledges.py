@@ -6,7 +6,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from hafw.config.model import VoterSet
+from hafw.config.sections import VoterSet
 from hafw.ipc.messages import Placement
 from tests.simulation.lease_node import LEASE_NS, MS
 from tests.simulation.pledge_schedule import MISTAKES, PARAMS, PLEDGES, PledgeWorld

@@ -15,7 +15,8 @@ from cluster.leased.disk_writer import DiskWriter
 from cluster.leased.meters import DelayMeter, LinkMeter
 from cluster.leased.status import leased_status
 from cluster.leased.voters_file import write_voters
-from hafw.config.model import ClusterConfig, VoterSet
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import VoterSet
 from hafw.errors import StateError
 from hafw.paths import NodePaths
 from hafw.status.survival import survival_rows

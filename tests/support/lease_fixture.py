@@ -38,7 +38,7 @@ from cluster.lease.wire import (
 )
 from cluster.leased.meters import FirstCopy, LinkMeter
 from cluster.leased.status import leased_status
-from hafw.config.model import RESTART_WAIT_MS, VoterSet
+from hafw.config.sections import RESTART_WAIT_MS, VoterSet
 from hafw.ipc.messages import (
     LoopDelay,
     Position,

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from hafw.attraction.model import eui64_link_local
-from hafw.config.model import VIRTUAL_LINK_LOCALS
+from hafw.config.sections import VIRTUAL_LINK_LOCALS
 from hafw.migrate.keepalived.members import OldClusterMember
 from hafw.migrate.keepalived.names import NAME_LENGTH_MAX, group_name, unique_name
 from hafw.migrate.keepalived.plan import PlannedGroup

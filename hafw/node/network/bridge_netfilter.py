@@ -20,7 +20,7 @@ from pathlib import Path
 import structlog
 
 from hafw.conditions import Condition, hafwd
-from hafw.config.model import NodeConfig
+from hafw.config.sections import NodeConfig
 from hafw.errors import KernelError
 from hafw.kernel import sysctl
 from hafw.kernel.bridges import SYSCTLS, TAGGED_SYSCTL, Bridge, read_bridges, set_filtered

@@ -8,7 +8,8 @@ from __future__ import annotations
 from hafw.attraction.model import GroupInterface
 from hafw.conditions import Condition, hafwd
 from hafw.config.gated_devices import name_matches
-from hafw.config.model import ClusterConfig, NodeConfig
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import NodeConfig
 from hafw.errors import StateError
 from hafw.kernel.device_list import DeviceState
 

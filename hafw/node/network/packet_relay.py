@@ -10,7 +10,8 @@ import structlog
 
 from hafw.attraction.routed import RELAY_DEVICE
 from hafw.conditions import Condition, fitness, hafwd
-from hafw.config.model import ClusterConfig, NodeConfig
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import NodeConfig
 from hafw.crypto.keyring import read_keyring
 from hafw.errors import HafwError
 from hafw.ipc.messages import Fault, LeasedStatus

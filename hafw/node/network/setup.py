@@ -54,7 +54,8 @@ from hafw.attraction import group_interfaces
 from hafw.attraction.model import GroupInterface
 from hafw.conditions import Condition, hafwd
 from hafw.config.daemon_main import load_cluster
-from hafw.config.model import ClusterConfig, NodeConfig
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import NodeConfig
 from hafw.errors import HafwError, KernelError, StateError
 from hafw.kernel import sysctl
 from hafw.kernel.bpf import ADMIT_NAME, closing, tcx_remove_named

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container
 
 from hafw.attraction.model import GroupInterface
-from hafw.config.model import NodeConfig
+from hafw.config.sections import NodeConfig
 from hafw.kernel import sysctl
 
 

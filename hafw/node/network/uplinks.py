@@ -34,7 +34,7 @@ from cluster.lease.fitness import upstream_fails
 from hafw.conditions import Condition, hafwd
 from hafw.conditions.leased import UPSTREAM_CHECK_FAILS
 from hafw.conditions.model import sentences
-from hafw.config.model import NodeConfig
+from hafw.config.sections import NodeConfig
 from hafw.errors import KernelError
 from hafw.ipc.messages import LeasedStatus
 from hafw.kernel import sysctl

@@ -8,7 +8,8 @@ from functools import cached_property
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 
 from hafw.attraction import gated_device_groups, node_methods
-from hafw.config.model import ClusterConfig, GroupConfig, NodeConfig
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import GroupConfig, NodeConfig
 from hafw.config.segments import segment_paths
 from hafw.errors import RefusedError
 from hafw.policy.compiler.address_sets import AddressSets

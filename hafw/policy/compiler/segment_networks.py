@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from ipaddress import ip_network, summarize_address_range
 
-from hafw.config.model import ClusterConfig, NodeConfig
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import NodeConfig
 from hafw.policy.compiler.expressions import Ip, Net
 
 

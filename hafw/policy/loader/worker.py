@@ -31,7 +31,7 @@ import msgspec
 
 from hafw.config.cpus import policy_cpu, usable_cpus
 from hafw.config.daemon_main import load_cluster
-from hafw.config.model import CpuConfig
+from hafw.config.sections import CpuConfig
 from hafw.errors import HafwError, KernelError, RefusedError, StateError
 from hafw.kernel.nft.dump import read_tables
 from hafw.kernel.nft.foreign_chains import foreign_base_chains

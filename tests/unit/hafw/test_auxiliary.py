@@ -14,7 +14,7 @@ from hafw.accounting.contract import REPORT_FILE, AcctdReport, config_id
 from hafw.config.accounting import AccountingConfig
 from hafw.config.cpus import plan_cpus, usable_cpus
 from hafw.config.load import load_cluster
-from hafw.config.model import CpuConfig
+from hafw.config.sections import CpuConfig
 from hafw.lab.config_files import default_config_file
 from hafw.node.auxiliary import AccountingDaemon
 from hafw.node.children import Children

@@ -17,7 +17,7 @@ import pytest
 from cluster.gate.deadlines import GateReader
 from hafw.clients.client import LocalClient, Unavailable
 from hafw.config.cpus import policy_cpu, usable_cpus
-from hafw.config.model import RESTART_WAIT_MS
+from hafw.config.sections import RESTART_WAIT_MS
 from hafw.human import epoch_node
 from hafw.lab.checkers.forwarding import build_frame
 from hafw.lab.lab import Lab

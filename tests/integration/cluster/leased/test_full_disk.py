@@ -9,7 +9,7 @@ import pytest
 from cluster.lease.events import VoterRecord
 from cluster.leased.era_file import write_era
 from cluster.leased.voters_file import read_voters, write_voters
-from hafw.config.model import VoterSet
+from hafw.config.sections import VoterSet
 
 pytestmark = pytest.mark.integration
 VOTERS = VoterSet(id=1, members=(1, 2, 9))

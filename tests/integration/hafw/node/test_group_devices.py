@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 import structlog
 
-from hafw.config.model import DeviceConfig
+from hafw.config.sections import DeviceConfig
 from hafw.node.network.group_devices import GroupDevices
 from tests.support.gate_env import built_net
 from tests.support.waiting import wait_5s as wait_for

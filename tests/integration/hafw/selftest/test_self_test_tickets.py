@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from hafw.config.load import load_cluster
-from hafw.config.model import LinkConfig
+from hafw.config.sections import LinkConfig
 from hafw.kernel.netns import entered
 from hafw.policy.compiler.self_test import TICKETS
 from hafw.process.privileges import NOBODY_ID

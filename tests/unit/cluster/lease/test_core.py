@@ -22,7 +22,7 @@ from cluster.lease.wire import (
     Promise,
     Propose,
 )
-from hafw.config.model import VoterSet
+from hafw.config.sections import VoterSet
 from hafw.human import epoch_era, make_epoch
 from hafw.ipc.messages import NewEpochRequest
 from tests.support.lease_fixture import (

@@ -27,7 +27,7 @@ from cluster.lease.wire import (
     Promise,
     Propose,
 )
-from hafw.config.model import VoterSet
+from hafw.config.sections import VoterSet
 from hafw.human import make_epoch
 from hafw.ipc.messages import MoveReply, MoveRequest, Position
 from tests.support.lease_fixture import (

@@ -8,7 +8,7 @@ import pytest
 from cluster.lease import wire
 from cluster.lease.events import PledgeRecord, VoterRecord
 from cluster.leased.voters_file import read_voters, write_voters
-from hafw.config.model import VoterSet
+from hafw.config.sections import VoterSet
 
 VOTERS = VoterSet(id=1, members=(1, 2, 9))
 

@@ -21,7 +21,7 @@ from cluster.lease.wire import (
     Promise,
     Propose,
 )
-from hafw.config.model import VoterSet
+from hafw.config.sections import VoterSet
 from hafw.human import make_epoch
 from tests.support.lease_fixture import (
     FOUR,

@@ -17,7 +17,8 @@ from cluster.leased.disk_writer import DiskWriter
 from cluster.leased.era_file import had_voters, read_era
 from cluster.leased.longest_file import read_longest_ms
 from cluster.leased.voters_file import read_voters, write_voters
-from hafw.config.model import ClusterConfig, VoterSet
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import VoterSet
 from hafw.errors import StateError
 from hafw.paths import NodePaths
 

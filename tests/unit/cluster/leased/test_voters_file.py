@@ -6,7 +6,7 @@ import pytest
 
 from cluster.lease.events import VoterRecord
 from cluster.leased.voters_file import read_voters, write_voters
-from hafw.config.model import VoterSet
+from hafw.config.sections import VoterSet
 
 FOUNDERS = VoterSet(id=1, members=(1, 2, 9))
 NEXT = VoterSet(id=8, members=(1, 2, 3, 9))

@@ -8,7 +8,7 @@ import click
 
 from hafw.cli.traffic import gateways
 from hafw.config import cpus
-from hafw.config.model import CpuConfig
+from hafw.config.sections import CpuConfig
 
 
 def test_from_the_first_table_to_the_end_of_the_command(monkeypatch):

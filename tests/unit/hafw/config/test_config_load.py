@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 
 from hafw.config.load import load_cluster
-from hafw.config.model import ClusterConfig, GroupConfig
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import GroupConfig
 from hafw.errors import ConfigError
 from tests.support.paths import ROOT
 

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from hafw.config.cpus import CpuPlan, lease_cpu, parse_cpus, plan_cpus, policy_cpu, usable_cpus
-from hafw.config.model import CpuConfig
+from hafw.config.sections import CpuConfig
 from hafw.errors import StateError
 
 

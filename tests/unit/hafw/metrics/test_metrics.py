@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from hafw.config.listeners import listen_addresses
 from hafw.config.load import load_cluster
-from hafw.config.model import listen_addresses
 from hafw.errors import ConfigError
 from hafw.metrics.alerts import ALERTS, rule_file
 from hafw.metrics.catalogue import METRICS, exposition, metric_tables, samples_of

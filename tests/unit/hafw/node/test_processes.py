@@ -8,7 +8,7 @@ from pathlib import Path
 from hafw.config.cpus import plan_cpus, usable_cpus
 from hafw.config.inherited import encode_cluster
 from hafw.config.load import load_cluster
-from hafw.config.model import CpuConfig
+from hafw.config.sections import CpuConfig
 from hafw.lab.config_files import default_config_file
 from hafw.node.processes import LEASED_NICE, Processes
 from hafw.node.runtime.worker import WORKER_OOM_SCORE, run_worker

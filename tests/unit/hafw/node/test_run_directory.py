@@ -5,7 +5,7 @@ import os
 
 from hafw.config.cpus import plan_cpus, usable_cpus
 from hafw.config.load import load_cluster
-from hafw.config.model import CpuConfig
+from hafw.config.sections import CpuConfig
 from hafw.lab.config_files import default_config_file
 from hafw.node.processes import Processes
 from hafw.node.run_directory import ChildFiles

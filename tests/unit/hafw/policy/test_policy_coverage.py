@@ -7,7 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hafw.config.document import parse_document, validate
-from hafw.config.model import ClusterConfig, GroupConfig
+from hafw.config.model import ClusterConfig
+from hafw.config.sections import GroupConfig
 from hafw.errors import ConfigError
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.compiler.nat_coverage import coverage_gaps

@@ -7,7 +7,7 @@ import pytest
 from hafw.cli.show.differences import print_differences
 from hafw.conditions.checks import CHECK_FAILS
 from hafw.config.load import load_cluster
-from hafw.config.model import DeviceConfig, MayDifferConfig
+from hafw.config.sections import DeviceConfig, MayDifferConfig
 from hafw.kernel.routes import KernelRoute
 from hafw.kernel.rules import RoutingRule
 from hafw.status.condition_rows import problem_row

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from hafw.cli.main import cli
 from hafw.cli.timers import timers_document
 from hafw.config.load import load_cluster
-from hafw.config.model import LeaseConfig
+from hafw.config.sections import LeaseConfig
 from hafw.status.worst_case import (
     PROFILES,
     MeasuredDelays,

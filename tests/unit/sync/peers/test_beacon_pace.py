@@ -2,7 +2,7 @@
 
 import pytest
 
-from hafw.config.model import SyncConfig
+from hafw.config.sections import SyncConfig
 from sync.peers.beacon_pace import ALLOWED_S, GONE_S, BeaconPace
 from sync.peers.detour import CUT_BEACONS, CUT_S
 

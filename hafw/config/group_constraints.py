@@ -1,0 +1,416 @@
+"""Check the constraints of cluster.yaml on groups, their addresses and their checks. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from ipaddress import (
+    IPv4Address,
+)
+
+from hafw.config.fields import (
+    Address,
+    needs_scope,
+)
+from hafw.config.node_constraints import node_devices, node_interfaces
+from hafw.config.roles import (
+    ActiveAddress,
+    ActiveRoute,
+)
+from hafw.config.sections import VIRTUAL_LINK_LOCALS, ClusterSections, NodeConfig, device_of
+from hafw.errors import Violation
+
+
+def role_problems(cluster: ClusterSections) -> Iterator[Violation]:
+    """Yield the groups' addresses and routes that conflict with the cluster or each other."""
+    nodes = cluster.nodes.values()
+    groups = cluster.groups.values()
+    links = {link.address.network: name for node in nodes for name, link in node.links.items()}
+    segments = {
+        address.network: name
+        for node in nodes
+        for name, port in node.segments.items()
+        for address in port.addresses
+    }
+    virtual = {group.device(segment): segment for group in groups for segment in group.vips}
+    seen: dict[object, str] = {
+        vip: "a VIP" for group in groups for vips in group.routable_vips.values() for vip in vips
+    }
+    for path, one in _addresses_and_routes(cluster):
+        if isinstance(one, ActiveAddress):
+            ip = one.address.ip
+            network = one.address.network
+            key: object = ip
+            if ip.is_multicast or ip.is_unspecified or ip.is_loopback:
+                yield Violation(f"{path}.address", f"{ip} cannot be the address of a node")
+            for near, name in segments.items():
+                if near.overlaps(network):
+                    yield Violation(
+                        f"{path}.address", f"it is on segment {name}: write {ip} in `vips`"
+                    )
+        else:
+            key = (one.to, one.metric, one.table)
+            network = one.to
+            if network in segments and one.table == 254:
+                yield Violation(
+                    f"{path}.to", f"it would hide the hosts of segment {segments[network]}"
+                )
+        for near, name in links.items():
+            wider = isinstance(one, ActiveRoute) and network.prefixlen < near.prefixlen
+            if near.overlaps(network) and not wider:
+                yield Violation(path, f"{network} would hide the nodes on link {name}")
+        if seen.setdefault(key, path) != path:
+            yield Violation(path, f"this is {seen[key]} already")
+        if one.device in virtual:
+            yield Violation(
+                f"{path}.device", f"{one.device} is managed by hafw; write {virtual[one.device]}"
+            )
+        elif one.device and any("*" in device_of(cluster, n, one.device) for n in cluster.nodes):
+            yield Violation(f"{path}.device", f"{one.device} is a pattern; name one, such as ppp0")
+
+
+def _addresses_and_routes(
+    cluster: ClusterSections,
+) -> Iterator[tuple[str, ActiveAddress | ActiveRoute]]:
+    """Yield (dotted path, item) for every entry of the groups' `addresses` and `routes`."""
+    for name, group in cluster.groups.items():
+        for place, address in enumerate(group.addresses):
+            yield f"groups.{name}.addresses.{place}", address
+        for place, route in enumerate(group.routes):
+            yield f"groups.{name}.routes.{place}", route
+
+
+def group_problems(cluster: ClusterSections) -> Iterator[Violation]:
+    """Yield errors in `groups`: reused indexes or VRIDs, and invalid candidates or weights."""
+    seen: dict[tuple[str, int], str] = {}
+    for name, group in cluster.groups.items():
+        for key, number in (("index", group.index), ("vrid", group.vrid)):
+            if number is None:
+                continue
+            if (key, number) in seen:
+                yield Violation(
+                    f"groups.{name}.{key}", f"{number} is already used by {seen[key, number]}"
+                )
+            seen.setdefault((key, number), name)
+        for place, candidate in enumerate(group.order):
+            if candidate in group.order[:place]:
+                yield Violation(f"groups.{name}.order", f"{candidate} is listed twice")
+            elif candidate not in cluster.nodes:
+                yield Violation(f"groups.{name}.order.{place}", f"no node is named {candidate}")
+            elif cluster.nodes[candidate].role != "gateway":
+                yield Violation(f"groups.{name}.order.{place}", f"{candidate} is not a gateway")
+        for weighed in sorted(group.weights.keys() - set(group.order)):
+            there = ", ".join(group.order)
+            yield Violation(
+                f"groups.{name}.weights.{weighed}",
+                f"no candidate has this name; there are {there}",
+            )
+        if not any(map(group.weight, group.order)):
+            yield Violation(f"groups.{name}.weights", "all are 0, but some gateway must forward")
+
+
+def vip_problems(cluster: ClusterSections) -> Iterator[Violation]:
+    """Yield errors for VIPs that are invalid, already in use, or on a missing segment."""
+    own = {str(entry[3].ip): f"{entry[2]} ({entry[1]})" for entry in node_interfaces(cluster)}
+    seen: dict[str, str] = {}
+    for name, group in cluster.groups.items():
+        members = [(n, cluster.nodes[n]) for n in group.order if n in cluster.nodes]
+        for segment, vips in group.vips.items():
+            path = f"groups.{name}.vips.{segment}"
+            for member, node in members:
+                port = node.segments.get(segment)
+                if port is None and node.role == "gateway":
+                    yield Violation(path, f"{member} has no segment {segment}")
+                elif port is not None and port.ipv4 is None and _has_ipv4(vips):
+                    yield Violation(
+                        path, f"{member} needs an IPv4 address of its own on {segment}"
+                    )
+            for place, vip in enumerate(vips):
+                address = f"{vip} on {segment}" if needs_scope(vip) else str(vip)
+                if vip.is_multicast or vip.is_unspecified or vip.is_loopback:
+                    yield Violation(f"{path}.{place}", f"{address} cannot be a VIP")
+                elif needs_scope(vip) and (why := _link_local_problem(cluster, segment, vip)):
+                    yield Violation(f"{path}.{place}", why)
+                elif address in own:
+                    yield Violation(
+                        f"{path}.{place}", f"{address} is an own address of {own[address]}"
+                    )
+                elif address in seen:
+                    yield Violation(
+                        f"{path}.{place}", f"{vip} is already a VIP of {seen[address]}"
+                    )
+                seen.setdefault(address, f"{name} on {segment}")
+
+
+def _link_local_problem(cluster: ClusterSections, segment: str, vip: Address) -> str:
+    """Return why a link-local address cannot be a VIP on a segment, or "" if it can."""
+    if "%" in str(vip):
+        return f"must be without a device; write {str(vip).partition('%')[0]}"
+    if vip in VIRTUAL_LINK_LOCALS:
+        return "the virtual link-local address is created by hafw"
+    for name, node in cluster.nodes.items():
+        port = node.segments.get(segment)
+        if port is not None and any(vip == own.ip for own in port.addresses):
+            return f"{vip} is an own address of {name} (segment {segment})"
+    return ""
+
+
+def proxy_problems(cluster: ClusterSections) -> Iterator[Violation]:
+    """Yield errors for hosts in `proxy_arp` that conflict, or that the group cannot serve."""
+    taken = {entry[3].ip: f"an own address of {entry[2]}" for entry in node_interfaces(cluster)}
+    for name, group in cluster.groups.items():
+        taken |= {vip: f"a VIP of {name}" for vips in group.vips.values() for vip in vips}
+    links = [link.address.network for n in cluster.nodes.values() for link in n.links.values()]
+    segments: dict[Address, str] = {}
+    answered: dict[tuple[Address, str], str] = {}
+    for name, group in cluster.groups.items():
+        for place, host in enumerate(group.proxy_arp):
+            path = f"groups.{name}.proxy_arp.{place}"
+            at = host.address
+            special = at.is_multicast or at.is_unspecified or at.is_loopback or needs_scope(at)
+            if special or "%" in str(at):
+                yield Violation(f"{path}.address", f"{at} cannot be routed to a host")
+            elif at in taken:
+                yield Violation(f"{path}.address", f"{at} is {taken[at]}")
+            elif any(at in network for network in links):
+                yield Violation(f"{path}.address", f"{at} is in the network of a link")
+            elif (first := segments.setdefault(at, host.segment)) != host.segment:
+                yield Violation(f"{path}.segment", f"{at} is on segment {first} already")
+            elif (first := answered.setdefault((at, host.answer_on), path)) != path:
+                yield Violation(path, f"this is {first} already")
+            if host.answer_on == host.segment:
+                yield Violation(f"{path}.answer_on", "the host itself answers on its own segment")
+            for key, segment in (("segment", host.segment), ("answer_on", host.answer_on)):
+                if all(vip.version != at.version for vip in group.vips.get(segment, [])):
+                    text = f"the group has no IPv{at.version} VIP on segment {segment}"
+                    yield Violation(f"{path}.{key}", text)
+
+
+def provider_problems(cluster: ClusterSections) -> Iterator[Violation]:
+    """Yield errors in `send_from_virtual_mac` and `quiet_segments`."""
+    for name, group in cluster.groups.items():
+        for place, segment in enumerate(group.send_from_virtual_mac):
+            if segment not in group.vips:
+                path = f"groups.{name}.send_from_virtual_mac.{place}"
+                yield Violation(path, f"the group has no VIP on segment {segment}")
+    ports = [port for node in cluster.nodes.values() for port in node.segments.items()]
+    known = sorted({name for name, _ in ports})
+    for place, name in enumerate(cluster.quiet_segments):
+        if name not in known:
+            text = f"no segment is named {name}; there are {', '.join(known)}"
+            yield Violation(f"quiet_segments.{place}", text)
+        elif name in (cluster.sync.segments or []):
+            yield Violation(f"quiet_segments.{place}", f"{name} is in sync.segments too")
+    beating = {name for name, port in ports if port.ipv4 is not None}
+    beating -= cluster.routed.segments.keys()
+    falls_back = cluster.lease.two_node_fallback
+    is_all_quiet = beating and beating <= set(cluster.quiet_segments)
+    if is_all_quiet and (falls_back or cluster.quorum == "two-node"):
+        setting = "lease.two_node_fallback" if falls_back else "quorum: two-node"
+        yield Violation(
+            "quiet_segments",
+            f"with {setting} some segment must carry heartbeats, or cutting the links "
+            "causes a split brain",
+        )
+
+
+def device_problems(cluster: ClusterSections) -> Iterator[Violation]:
+    """Yield errors in `devices`. A conflict on several gateways is reported once."""
+    gateways = {name: node for name, node in cluster.nodes.items() if node.role == "gateway"}
+    segments = {segment for node in gateways.values() for segment in node.segments}
+    for name, config in cluster.devices.items():
+        path = f"devices.{name}"
+        if name in segments:
+            yield Violation(
+                path, f"{name} is a segment already, and zones could not tell them apart"
+            )
+        if config.group is not None and config.group not in cluster.groups:
+            known = ", ".join(cluster.groups)
+            yield Violation(
+                f"{path}.group", f"no group is named {config.group}; there are {known}"
+            )
+        if config.group is None and config.vip_port is not None:
+            yield Violation(f"{path}.vip_port", "a device without a group has no VIP")
+        if config.active_only and config.group is None:
+            yield Violation(f"{path}.active_only", "a device without a group has no ACTIVE node")
+        elif config.active_only and any("*" in config.on(node) for node in gateways):
+            yield Violation(f"{path}.active_only", "it needs one interface; give a name without *")
+        for node_name in config.device_on:
+            if node_name not in gateways:
+                known = ", ".join(gateways)
+                yield Violation(
+                    f"{path}.device_on.{node_name}", f"no gateway has this name; there are {known}"
+                )
+    reported: set[str] = set()
+    for node_name, node in gateways.items():
+        for path, problem in _device_conflicts(cluster, node_name, node):
+            if path not in reported:
+                yield Violation(path, problem)
+            reported.add(path)
+
+
+def _device_conflicts(
+    cluster: ClusterSections, node_name: str, node: NodeConfig
+) -> Iterator[tuple[str, str]]:
+    """Yield (dotted path, error) for entries of `devices` whose name a node already uses."""
+    taken = [(device, f"the device of {path}") for path, device in node_devices(node_name, node)]
+    taken += [
+        (group.device(segment), "created by hafw")
+        for group in cluster.groups.values()
+        for segment in group.vips
+    ]
+    taken.append(("lo", "the node itself"))
+    for name, config in cluster.devices.items():
+        names = config.on(node_name)
+        key = f"device_on.{node_name}" if node_name in config.device_on else "device"
+        for other, what in taken:
+            if _overlap(names, other):
+                hint = f"{other} is {what}" if names != other else f"this is {what}"
+                yield f"devices.{name}.{key}", f"{names} cannot be used: {hint}"
+                break
+        taken.append((names, f"the device of devices.{name}"))
+
+
+def _overlap(one: str, other: str) -> bool:
+    """Return True if some interface name matches both patterns. Either may end in ``*``."""
+    if one.endswith("*") and other.endswith("*"):
+        return one[:-1].startswith(other[:-1]) or other[:-1].startswith(one[:-1])
+    if other.endswith("*"):
+        one, other = other, one
+    return other.startswith(one[:-1]) if one.endswith("*") else one == other
+
+
+def ignored_segment_problems(cluster: ClusterSections) -> Iterator[Violation]:
+    """Yield errors for `ignore_conflicts` segments on which the group has no VIP."""
+    for name, group in cluster.groups.items():
+        for place, segment in enumerate(group.ignore_conflicts):
+            if segment not in group.vips:
+                path = f"groups.{name}.ignore_conflicts.{place}"
+                yield Violation(path, f"the group has no VIP on a segment {segment}")
+
+
+def next_hop_problems(cluster: ClusterSections) -> Iterator[Violation]:
+    """Yield errors for `own_next_hop` segments that a candidate lacks or two groups use."""
+    groups: dict[str, str] = {}
+    for name, group in cluster.groups.items():
+        for place, segment in enumerate(group.own_next_hop):
+            path = f"groups.{name}.own_next_hop.{place}"
+            lacking = [
+                member
+                for member in group.order
+                if member in cluster.nodes and segment not in cluster.nodes[member].segments
+            ]
+            if lacking:
+                yield Violation(path, f"{lacking[0]} has no segment {segment}")
+            elif segment in groups:
+                yield (
+                    Violation(
+                        path,
+                        f"{segment} is already used by group {groups[segment]}, and traffic "
+                        "to a node's own address can belong to one group only",
+                    )
+                )
+            groups.setdefault(segment, name)
+
+
+def segment_weight_problems(cluster: ClusterSections) -> Iterator[Violation]:
+    """Yield errors in a group's `optional_segments` and `segment_weights`."""
+    for name, group in cluster.groups.items():
+        optional = group.optional_segments
+        weighted = group.segment_weights
+        unknown = f"the group has no such segment; it has {', '.join(group.segments)}"
+        for place, segment in enumerate(optional):
+            path = f"groups.{name}.optional_segments.{place}"
+            if segment not in group.segments:
+                yield Violation(path, unknown)
+            elif segment in optional[:place]:
+                yield Violation(path, f"{segment} is listed twice")
+        for segment in weighted:
+            path = f"groups.{name}.segment_weights.{segment}"
+            if segment not in group.segments:
+                yield Violation(path, unknown)
+            elif segment in optional:
+                yield Violation(path, f"{segment} is optional, so its faults weigh nothing")
+        if set(optional) >= set(group.segments):
+            yield Violation(
+                f"groups.{name}.optional_segments",
+                "all segments are optional, so a gateway without cables would keep the group",
+            )
+
+
+def upstream_problems(cluster: ClusterSections) -> Iterator[Violation]:
+    """Yield errors for upstream checks with a wrong segment, target or address family."""
+    own = {str(entry[3].ip): f"an own address of {entry[2]}" for entry in node_interfaces(cluster)}
+    for name, group in cluster.groups.items():
+        vips = {str(vip) for found in group.routable_vips.values() for vip in found}
+        for segment, check in group.upstream.items():
+            path = f"groups.{name}.upstream.{segment}"
+            if segment not in group.segments:
+                yield Violation(path, f"the group has no VIP on segment {segment}")
+                continue
+            address = str(check.address)
+            if address in own or address in vips or check.address in group.vips.get(segment, []):
+                what = own.get(address, "a VIP of the group")
+                yield Violation(
+                    f"{path}.address", f"{address} is {what}; ping a host outside the cluster"
+                )
+            for member in group.order:
+                port = (
+                    cluster.nodes[member].segments.get(segment)
+                    if member in cluster.nodes
+                    else None
+                )
+                if port is not None and all(
+                    at.version != check.address.version for at in port.addresses
+                ):
+                    yield (
+                        Violation(
+                            f"{path}.address",
+                            f"{member} has no IPv{check.address.version} address of "
+                            f"its own on {segment} to ping from",
+                        )
+                    )
+
+
+def check_problems(cluster: ClusterSections) -> Iterator[Violation]:
+    """Yield errors for checks that name unknown groups, gateways or segments, or probe a VIP."""
+    gateways = [name for name, node in cluster.nodes.items() if node.role == "gateway"]
+    groups = cluster.groups.values()
+    vips = {vip for group in groups for of in group.routable_vips.values() for vip in of}
+    for name, check in cluster.checks.items():
+        path = f"checks.{name}"
+        interface = check.interface
+        named = [
+            *((f"groups.{n}", at, "group") for n, at in enumerate(check.groups or ())),
+            *((f"nodes.{n}", at, "gateway") for n, at in enumerate(check.nodes or ())),
+            *((f"interface.device_on.{at}", at, "gateway") for at in check.devices_on),
+        ]
+        unknown = [
+            Violation(f"{path}.{key}", f"no {what} is named {at}; there are {', '.join(known)}")
+            for key, at, what in named
+            if at not in (known := list(cluster.groups) if what == "group" else gateways)
+        ]
+        yield from unknown
+        runners = [] if unknown else [at for at in gateways if cluster.runs_check(at, check)]
+        if check.nodes and not (unknown or runners):
+            yield Violation(f"{path}.nodes", "none of them is a candidate of the check's groups")
+        key = "segment"
+        place = check.segment
+        if interface:
+            key = "interface.port_of"
+            place = interface.port_of
+        if check.segment in cluster.devices:
+            if any("*" in device_of(cluster, at, check.segment or "") for at in runners):
+                yield Violation(f"{path}.{key}", f"the device of {place} is a pattern")
+        elif place and (lack := [n for n in runners if place not in cluster.nodes[n].segments]):
+            yield Violation(f"{path}.{key}", f"{lack[0]} has no segment {place}")
+        for key, address in check.targets.items():
+            if address in vips or any(address in of.vips.get(place or "", ()) for of in groups):
+                message = (
+                    f"{address} is a VIP, which every gateway has itself; use another address"
+                )
+                yield Violation(f"{path}.{key}", message)
+
+
+def _has_ipv4(vips: Sequence[object]) -> bool:
+    """Return True if any of the VIPs is an IPv4 address."""
+    return any(isinstance(vip, IPv4Address) for vip in vips)
