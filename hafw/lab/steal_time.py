@@ -8,12 +8,18 @@ from __future__ import annotations
 
 import os
 import threading
+from collections import deque
 from collections.abc import Sequence
 from os import pread  # Bound here, like `monotonic`, because tests patch these modules.
 from time import monotonic
 from typing import Self
 
 SAMPLE_MS = 50
+STOLEN_SHARE_MIN = 0.1
+"""The least share of the time between two samples that a stall must have taken.
+
+The sampler has no priority, so after a stall it waits until the lab's probes have caught up.
+"""
 _STEAL_COLUMN = 8
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
@@ -26,9 +32,9 @@ def read_stolen_ms(stat_fd: int) -> list[int]:
 
 
 def stall_ms(before: Sequence[int], after: Sequence[int], elapsed_ms: float) -> int:
-    """Return the most time stolen from a CPU between two samples, or 0 if it was under half."""
+    """Return the most time stolen from a CPU between two samples, or 0 if its share is small."""
     stolen_ms = max(new - old for old, new in zip(before, after, strict=False))
-    return stolen_ms if stolen_ms >= elapsed_ms / 2 else 0
+    return stolen_ms if stolen_ms >= elapsed_ms * STOLEN_SHARE_MIN else 0
 
 
 class StallWatch:
@@ -43,8 +49,7 @@ class StallWatch:
     def __enter__(self) -> Self:
         # The file stays open, so that sampling needs no free descriptor.
         self._stat_fd = os.open("/proc/stat", os.O_RDONLY)
-        self._stolen_ms = read_stolen_ms(self._stat_fd)
-        self._sampled_s = monotonic()
+        self._samples = deque([(monotonic(), read_stolen_ms(self._stat_fd))], maxlen=2)
         self._thread.start()
         return self
 
@@ -60,11 +65,11 @@ class StallWatch:
         self._sample()
 
     def _sample(self) -> None:
-        """Record the stall since the previous sample, if there was one."""
+        """Record a stall since either of the last two samples, because one may have split it."""
         stolen_ms = read_stolen_ms(self._stat_fd)
         now_s = monotonic()
-        found_ms = stall_ms(self._stolen_ms, stolen_ms, (now_s - self._sampled_s) * 1000)
-        if found_ms >= self._shortest_ms:
-            self.longest_ms = max(self.longest_ms, found_ms)
-        self._stolen_ms = stolen_ms
-        self._sampled_s = now_s
+        for earlier_s, earlier_ms in self._samples:
+            found_ms = stall_ms(earlier_ms, stolen_ms, (now_s - earlier_s) * 1000)
+            if found_ms >= self._shortest_ms:
+                self.longest_ms = max(self.longest_ms, found_ms)
+        self._samples.append((now_s, stolen_ms))

@@ -146,6 +146,26 @@ def test_a_stall_counts_from_half_a_lease(monkeypatch, stolen_ms, expected):
     assert watch.longest_ms == expected
 
 
+@pytest.mark.parametrize(
+    ("samples", "expected"),
+    [
+        pytest.param([(0.2, 70)], 70, id="the-sampler-is-late"),
+        pytest.param([(0.05, 40), (0.1, 80)], 80, id="the-stall-spans-two-samples"),
+        pytest.param([(0.05 * step, 10 * step) for step in range(1, 40)], 0, id="steady-loss"),
+    ],
+)
+def test_a_stall_is_found_wherever_the_samples_fall(monkeypatch, samples, expected):
+    times, totals = map(iter, zip((0, 0), *samples, samples[-1], strict=True))
+    monkeypatch.setattr(steal_time, "read_stolen_ms", lambda _fd: [next(totals)])
+    monkeypatch.setattr(steal_time, "monotonic", lambda: next(times))
+    watch = steal_time.StallWatch(lease_ms=100)
+    ended = iter([*(False for _ in samples), True])
+    monkeypatch.setattr(watch._done, "wait", lambda _seconds: next(ended))
+    with watch:
+        pass
+    assert watch.longest_ms == expected
+
+
 def test_sampling_needs_no_free_descriptor(monkeypatch):
     """Some tests use up all descriptors of the process in which the plugin's thread runs."""
     monkeypatch.setattr(steal_time, "stall_ms", lambda _before, after, _ms: 100 * len(after))
