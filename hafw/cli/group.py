@@ -5,11 +5,13 @@ from __future__ import annotations
 import re
 import time
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
+from hafw.cli.arrival import force_option, lasting_problem
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options
 from hafw.cli.show.outcome import (
     DryRunEnded,
@@ -51,24 +53,28 @@ def group() -> None:
     type=click.FloatRange(0, 60),
     default=0.0,
     metavar="SECONDS",
-    help="Wait this long for NODE to be synced, instead of refusing at once.",
+    help="Wait this long for NODE to be synced, instead of refusing at once. After the move, "
+    "wait as long again for routers or AWS to send the traffic to NODE.",
 )
+@force_option
 @scope_options
 @change_options
 def move(
-    name: str, target: str, yes: bool, wait_s: float, node: str | None, config_file: Path | None
-) -> None:
+    name: str, target: str, yes: bool, wait_s: float, force: bool,
+    node: str | None, config_file: Path | None,
+) -> None:  # fmt: skip
     """Move GROUP to NODE, with its established flows.
 
     The command shows what will move and how NODE differs from the current holder (routes, policy,
     files, table sizes), and asks for confirmation. It refuses, and changes nothing, if NODE is not
-    synced or has worse faults than the holder. The first packets of new flows wait a few
-    milliseconds until NODE has taken over.
+    synced, has worse faults than the holder, or could not attract the traffic. The first packets
+    of new flows wait a few milliseconds until NODE has taken over.
     """
     require_root()
     from hafw.cli.show.differences import print_differences
     from hafw.cli.status import collect
     from hafw.clients import api
+    from hafw.status.attraction import attraction_states, move_obstacle, why_not_arrived
 
     scope = find_scope(node, config_file)
     document = collect(scope)
@@ -80,14 +86,21 @@ def move(
     if holder == target:
         click.echo(f"group {name} is already ACTIVE on {target}; nothing to move", err=True)
         return
+    is_observed = bool(attraction_states(document, name)) and not force
+    obstacle = partial(move_obstacle, group=name, target=target)
+    if is_observed and (problem := lasting_problem(scope, obstacle, wait_s)):
+        raise RefusedError(f"{problem}; nothing was changed. To accept an outage, add --force")
     # Ask the holder if it is on this machine. Any other leased forwards the request to the holder.
     asked = holder if NodePaths(holder).run.is_dir() else scope.nodes[0]
-    _request_move(scope, asked, api.Move(name, target, wait_s, dry_run=True))
+    request_move(scope, asked, api.Move(name, target, wait_s, dry_run=True))
     click.echo(_describe_move(document, name, holder, target, rows[0]), err=True)
     print_differences(document, holder, [target])
     confirm("Move it?", yes=yes)
     with changing():
-        _request_move(scope, asked, api.Move(name, target, wait_s))
+        request_move(scope, asked, api.Move(name, target, wait_s))
+    awaited = partial(why_not_arrived, group=name, target=target)
+    if is_observed and wait_s and (problem := lasting_problem(scope, awaited, wait_s)):
+        raise RefusedError(f"{wait_s:g} s after the move, {problem}; see hafwctl status")
 
 
 @group.command("force-active")
@@ -114,7 +127,7 @@ def force_active(
         raise StateError(
             f"a group can be forced to {target} only on {target} itself: run this there"
         )
-    _request_move(scope, target, api.Move(name, target, 0.0, force=True, dry_run=True))
+    request_move(scope, target, api.Move(name, target, 0.0, force=True, dry_run=True))
     click.echo(
         f"group {name} goes to {target} whether or not it is synced: flows of which it has no "
         "replica are lost. Not overridden: a majority must vote for it, which prevents a split "
@@ -123,7 +136,7 @@ def force_active(
     )
     confirm("Force it?", yes=yes)
     with changing():
-        _request_move(scope, target, api.Move(name, target, 0.0, force=True))
+        request_move(scope, target, api.Move(name, target, 0.0, force=True))
 
 
 @group.command()
@@ -337,7 +350,7 @@ def _describe_move(
     )
 
 
-def _request_move(scope: Scope, asked: str, request: api.Move) -> None:
+def request_move(scope: Scope, asked: str, request: api.Move) -> None:
     """Send a move request to the node `asked`, and print the result.
 
     The request goes to hafwd, or directly to leased if hafwd is down. Raises RefusedError if the

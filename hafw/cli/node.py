@@ -6,11 +6,13 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
+from hafw.cli.arrival import force_option, lasting_problem
 from hafw.cli.raft import ProposalRefusedError, ask_raft, own_node, propose
 from hafw.cli.scope import (
     Scope,
@@ -73,10 +75,11 @@ def _arguments(wait_s: float) -> Callable[[Callable[..., Any]], Callable[..., An
 
 @node.command()
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@force_option
 @_arguments(60.0)
 @change_options
 def drain(
-    name: str | None, yes: bool, why: str, wait_s: float,
+    name: str | None, yes: bool, force: bool, why: str, wait_s: float,
     node: str | None, config_file: Path | None,
 ) -> None:  # fmt: skip
     """Move all groups away from NODE, with their flows, and prefer all other gateways.
@@ -84,23 +87,26 @@ def drain(
     NODE still votes and replicates, and takes a group only if no other synced node is available.
     Flows that were handed off to it move away too. The state survives restarts, until `hafwctl
     node online`. If NODE still holds a group or carries a flow after --wait, the exit code is 1
-    and the drain continues.
+    and the drain continues. The command also waits for routers or AWS to follow, and refuses if no
+    other gateway could attract the traffic.
     """
     require_root()
     scope = find_scope(node, config_file)
     member, state = _member(scope, name)
     _require_transition(state, member, "draining")
+    routed = _routed_groups(scope, member, force=force)
     _confirm(scope, member, state, yes, "will be drained: it hands over")
     _set_state(scope, member, "draining", why)
-    _wait_drained(scope, member, state, wait_s)
+    _complete_drain(scope, member, state, routed, wait_s, force=force)
 
 
 @node.command()
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@force_option
 @_arguments(60.0)
 @change_options
 def maintenance(
-    name: str | None, yes: bool, why: str, wait_s: float,
+    name: str | None, yes: bool, force: bool, why: str, wait_s: float,
     node: str | None, config_file: Path | None,
 ) -> None:  # fmt: skip
     """Drain NODE, and then let it take no group even if all other gateways fail.
@@ -113,10 +119,11 @@ def maintenance(
     scope = find_scope(node, config_file)
     member, state = _member(scope, name)
     _require_transition(state, member, "maintenance")
+    routed = _routed_groups(scope, member, force=force)
     _confirm(scope, member, state, yes, "goes into maintenance: it hands over")
     at_once = member.state == "maintenance" or outcome().dry_run
     _set_state(scope, member, "maintenance" if at_once else "draining", why)
-    _wait_drained(scope, member, state, wait_s)
+    _complete_drain(scope, member, state, routed, wait_s, force=force)
     try:
         _set_state(scope, member, "maintenance", why)
     except (RefusedError, StateError) as error:
@@ -463,6 +470,58 @@ def _confirm(scope: Scope, member: ClusterMember, state: State, yes: bool, what:
     if held:
         _print_differences(scope, member, state, held)
         confirm("Continue?", yes=yes)
+
+
+def _routed_groups(scope: Scope, member: ClusterMember, *, force: bool) -> list[str]:
+    """Return the member's groups that routers or a cloud must follow to another gateway.
+
+    Raises RefusedError if they would not follow, except with `force`.
+    """
+    from hafw.cli.status import collect
+    from hafw.status.attraction import drain_obstacle
+
+    if not scope.config().routed.segments:
+        return []
+    if not force and (problem := drain_obstacle(collect(scope), member.name)):
+        raise RefusedError(f"{problem}; nothing was changed. To accept an outage, add --force")
+    return sorted(group for group, holder in _holders(scope).items() if holder == member.name)
+
+
+def _complete_drain(
+    scope: Scope, member: ClusterMember, state: State, routed: list[str], wait_s: float,
+    *, force: bool,
+) -> None:  # fmt: skip
+    """Wait until a drained member's groups, and the traffic of the `routed` ones, have left."""
+    from hafw.status.attraction import why_not_arrived
+
+    if force:
+        _force_away(scope, member, state, routed)
+    _wait_drained(scope, member, state, wait_s)
+    for group in routed if wait_s and not force else ():
+        problem = lasting_problem(scope, partial(why_not_arrived, group=group), wait_s)
+        if _holders(scope).get(group) == member.name:
+            problem = f"group {group} has come back"
+        if problem:
+            raise RefusedError(
+                f"{problem}, so keep {member.name} running and see hafwctl status; the drain "
+                f"continues until you run: hafwctl node online {member.name}"
+            )
+
+
+def _force_away(scope: Scope, member: ClusterMember, state: State, routed: list[str]) -> None:
+    """Move the groups that the member's hafwd keeps because their traffic would not follow."""
+    from hafw.cli.group import request_move
+    from hafw.cli.status import collect
+    from hafw.clients import api
+    from hafw.status.attraction import move_obstacle
+
+    for group in (group for group in state.groups if group.name in routed):
+        document = collect(scope)
+        usable = {row["peer"] for row in document["peers"] if row["alive"]} | set(scope.nodes)
+        usable &= {other.name for other in state.members if other.state == "online"}
+        targets = [name for name in group.ranked if name in usable and name != member.name]
+        if targets and all(move_obstacle(document, group.name, name) for name in targets):
+            request_move(scope, ask_raft(scope)[0], api.Move(group.name, targets[0], 0.0))
 
 
 def _wait_drained(scope: Scope, member: ClusterMember, state: State, wait_s: float) -> None:

@@ -38,6 +38,7 @@ from hafw.kernel.device_list import read_devices
 from hafw.kernel.nft.tables import OWN_TABLES
 from hafw.metrics.exporter import MetricsExporter
 from hafw.node.api_handler import ApiHandler
+from hafw.node.attraction import AttractionMonitor
 from hafw.node.auxiliary import AccountingDaemon, ClassifierDaemon, RoleDaemon
 from hafw.node.aws import AwsDaemon
 from hafw.node.capacity import CapacityMonitor
@@ -214,9 +215,15 @@ class Node:
         add(ClassifierDaemon(paths, children, policy.classifiers, log))
         drills = add(DrillScheduler(config, paths, cpus.hafwd, arguments, log))
         reporter = add(ReportExchange(config, config_file, name, daemons.raft))
+        attraction = add(
+            AttractionMonitor(
+                config, self.components.observations, reporter.peer_reports,
+                faults.source("attraction"),
+            )
+        )  # fmt: skip
         self.status = status = StatusCollector(
             config, paths, self.components, children, daemons, generations, reporter, drills,
-            weights,
+            weights, attraction,
         )  # fmt: skip
         add(
             DaemonPoller(

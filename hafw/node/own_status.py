@@ -14,6 +14,7 @@ from hafw.clients.raft import RaftClient
 from hafw.conditions import Condition, Severity
 from hafw.config.model import ClusterConfig
 from hafw.ipc.messages import LeasedStatus, RaftStatus, SyncdStatus
+from hafw.node.attraction import AttractionMonitor
 from hafw.node.children import Children
 from hafw.node.drill_scheduler import DrillScheduler
 from hafw.node.policy.generations import GenerationManager
@@ -90,7 +91,9 @@ class StatusCollector:
         reporter: ReportExchange,
         drills: DrillScheduler,
         weights: WeightTracker,
+        attraction: AttractionMonitor,
     ) -> None:
+        self.attraction = attraction
         self._config = config
         self._paths = paths
         self._components = components
@@ -191,6 +194,7 @@ class StatusCollector:
             traffic=read_traffic(self._config, self._node),
             agreed=self._weights.state,
             unlike=self._weights.unlike,
+            attraction=self.attraction.states(),
         )
 
     def _child_facts(self, name: str, answer: object) -> DaemonFacts:

@@ -44,6 +44,7 @@ from hafw.policy.store.kernel_sets import BLOCKED, live_sets, now_ms
 from hafw.policy.store.list_names import Sets, entries_with_timeouts, sets_by_list
 from hafw.policy.store.spans import active_spans
 from hafw.process.logs import LogRateLimiter
+from hafw.status.attraction import drain_obstacle, move_obstacle
 from hafw.status.document import merge
 from hafw.status.model import StatusTables
 from hafw.status.raft_rows import history_rows
@@ -457,9 +458,13 @@ class WebOperations:
         """Move a group, unless the target holds it already. Return whether it moves."""
         _require_known("group", group, self._config.groups)
         _require_known("node", switchover.to, self._config.nodes)
-        rows = build_tables(self._config, await self._status.full_facts())["groups"]
+        tables = build_tables(self._config, await self._status.full_facts())
+        rows = tables["groups"]
         if any(row["group"] == group and row["holder"] == switchover.to for row in rows):
             return False
+        if problem := move_obstacle(tables, group, switchover.to):
+            override = f"hafwctl group move {group} {switchover.to} --force"
+            raise RefusedError(f"{problem}; nothing was changed. To accept an outage: {override}")
         move = api.Move(group, switchover.to, 0.0, dry_run=switchover.dry_run)
         result = await move_group(self._config, self._node, move, f"API token {token}")
         if result["reason"] and not result["moved"]:
@@ -486,6 +491,13 @@ class WebOperations:
             return False
         if refusal := apply(state, command)[1]:
             raise RefusedError(f"{refusal}; nothing was changed")
+        if is_drain and self._config.routed.segments:
+            tables = build_tables(self._config, await self._status.full_facts())
+            if problem := drain_obstacle(tables, request.name):
+                raise RefusedError(
+                    f"{problem}; nothing was changed. To accept an outage: hafwctl node drain "
+                    f"{request.name} --force"
+                )
         if not request.body.dry_run:
             agreed = await asyncio.to_thread(self._raft.agree, command)
             if isinstance(agreed, Unavailable) or not (agreed.ok or agreed.known):

@@ -7,6 +7,7 @@ from typing import Literal
 import msgspec
 
 from cluster.raft.state import State
+from hafw.attraction.observed import AttractionState
 from hafw.conditions import Condition
 from hafw.ipc.messages import LeasedStatus, PolicyFacts, RaftStatus, SyncdStatus
 from hafw.status.model import DaemonState
@@ -103,3 +104,4 @@ class NodeFacts(msgspec.Struct, frozen=True):
     """`agreed` and `unlike` come from `hafw.status.weights.WeightTracker`."""
     conditions: list[Condition] = msgspec.field(default_factory=list)
     """The alarms and notes of hafwd. `alarms` and `notes` are for sentences without a code."""
+    attraction: dict[str, AttractionState] = msgspec.field(default_factory=dict)

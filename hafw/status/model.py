@@ -523,6 +523,19 @@ class FastPathColumns(TypedDict):
     """The share of the last ten seconds' packets that went fast. It is null without packets."""
 
 
+class AttractionColumns(TypedDict):
+    """Whether routers or a cloud would send a group's traffic to a gateway, and if they do."""
+
+    able: bool | None
+    """True if the gateway could attract the traffic."""
+    reason: str
+    """Why it could not."""
+    arrived: bool | None
+    """True if the traffic is sent to this gateway now."""
+    astray: str
+    """Why this gateway thinks that the traffic has not reached the holder."""
+
+
 class ReportRow(TypedDict):
     """What one node reports about itself, as received by the node that was asked."""
 
@@ -587,6 +600,8 @@ class ReportRow(TypedDict):
     """The node's last and next scheduled drill."""
     traffic: NotRequired[TrafficColumns | None]
     fast_path: NotRequired[FastPathColumns | None]
+    attraction: NotRequired[dict[str, AttractionColumns]]
+    """The groups whose traffic the node observes."""
 
 
 # ---- the document ------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ import zlib
 
 import msgspec
 
+from hafw.attraction.observed import AttractionState
 from hafw.conditions import Condition
 from hafw.conditions.fields import Value
 from hafw.conditions.model import accept, received, without_numbers
@@ -39,6 +40,7 @@ class GroupReport(_Part, frozen=True):
     synced: bool | None = None
     reason: str = ""
     lag: int | None = None
+    attraction: AttractionState | None = None
 
 
 class PolicyReport(_Part, frozen=True):
@@ -166,7 +168,7 @@ def encode_report(report: NodeReport) -> bytes:
     """Encode a report in at most `REPORT_BYTES`.
 
     A report that is too long loses the text of its routes first, then the owners of balanced
-    groups, then problems. Hashes and counts stay.
+    groups, then the reasons in `attraction`, then problems. Hashes and counts stay.
     """
     packed = _encoder.encode(report)
     if len(packed) > REPORT_BYTES and report.routes is not None:
@@ -178,12 +180,26 @@ def encode_report(report: NodeReport) -> bytes:
             fewer = report.balance | {name: BalanceReport(group.carried)}
             report = msgspec.structs.replace(report, balance=fewer)
             packed = _encoder.encode(report)
+    if len(packed) > REPORT_BYTES:
+        report = msgspec.structs.replace(report, groups=[*map(_without_texts, report.groups)])
+        packed = _encoder.encode(report)
     while len(packed) > REPORT_BYTES and report.problems:
         report = msgspec.structs.replace(report, problems=report.problems[:-1])
         packed = _encoder.encode(report)
     if len(packed) > REPORT_BYTES:  # Only with texts longer than any that hafw writes.
         packed = _encoder.encode(NodeReport(report.node, report.role, report.release))
     return packed
+
+
+def _without_texts(group: GroupReport) -> GroupReport:
+    """Return a group's report with a short hint in place of each reason in `attraction`."""
+    if (state := group.attraction) is None:
+        return group
+    hint = "see its status"
+    state = AttractionState(
+        state.able, state.reason and hint, state.arrived, state.astray and hint
+    )
+    return msgspec.structs.replace(group, attraction=state)
 
 
 def decode_report(packed: bytes) -> NodeReport | None:

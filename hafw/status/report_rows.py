@@ -35,7 +35,7 @@ def own_report(
         role=config.nodes[facts.node].role,
         release=facts.host.release,
         up=node["up"],
-        groups=[_group(tables, row) for row in tables["groups"] if row["role"] != "-"],
+        groups=[_group(facts, tables, row) for row in tables["groups"] if row["role"] != "-"],
         unfit=[str(reason)[:TEXT_CHARS] for reason in unfit],
         unfit_conditions=[_shortened(reason) for reason in unfit],
         policy=_policy(facts),
@@ -85,7 +85,7 @@ def _short(text: str) -> str:
     return text[: TEXT_CHARS - 4].rpartition(" ")[0] + " ..."
 
 
-def _group(tables: StatusTables, row: GroupRow) -> GroupReport:
+def _group(facts: NodeFacts, tables: StatusTables, row: GroupRow) -> GroupReport:
     """Return the node's role, sync state and lag for one group, for its report."""
     synced = next((r for r in tables["sync"] if r["group"] == row["group"]), None)
     stream = next((r for r in tables["streams"] if r["peer"] == row["holder"]), None)
@@ -95,6 +95,7 @@ def _group(tables: StatusTables, row: GroupRow) -> GroupReport:
         None if synced is None else synced["synced"],
         "" if synced is None else synced["reason"][:TEXT_CHARS],
         None if stream is None or row["role"] == "ACTIVE" else stream["lag_deltas"],
+        facts.attraction.get(row["group"]),
     )
 
 
@@ -165,6 +166,14 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> ReportRow:
             "entries": traffic.entries,
         },
         "fast_path": None if fast is None else {"flows": fast.flows, "percent": fast.percent},
+        "attraction": {
+            group.name: {
+                "able": state.able, "reason": state.reason, "arrived": state.arrived,
+                "astray": state.astray,
+            }
+            for group in report.groups
+            if (state := group.attraction)
+        },
     }  # fmt: skip
 
 

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from cluster.raft.state import State, decode_state
+from hafw.attraction.observed import why_not_followed
 from hafw.conditions import Condition, Severity
 from hafw.conditions.catalogue import FROM_LEASED, FROM_RAFTD, FROM_SYNCD
 from hafw.conditions.leased import (
@@ -39,6 +40,7 @@ from hafw.ipc.messages import (
 )
 from hafw.ipc.untrusted import one_line
 from hafw.node.membership.rotation import conflicts, peers_of, step_of
+from hafw.status.attraction import attraction_states
 from hafw.status.condition_rows import alarm_row, note_row
 from hafw.status.differences import differences_of
 from hafw.status.document import empty_tables
@@ -87,6 +89,11 @@ def build_tables(config: ClusterConfig, facts: NodeFacts) -> StatusTables:
             unfit,
             lambda successor, holder: differences_of(reports, successor, holder),
             _hearing(config, facts),
+            {
+                (group.index, gateway): why_not_followed(gateway, state)
+                for name, group in config.groups.items()
+                for gateway, state in attraction_states(tables, name).items()
+            },
         )
     return tables
 

@@ -65,11 +65,12 @@ def survival_rows(
     unfit: Mapping[str, Sequence[Condition | str]] | None = None,
     differ: Callable[[str, str], Sequence[Difference]] = lambda _successor, _holder: (),
     hearing: Hearing | None = None,
+    unable: Mapping[tuple[int, str], str] | None = None,
 ) -> list[SurvivalRow]:
     """Return a row of the table ``survival`` for each group and each possible single loss.
 
     `unfit` has the reasons why other nodes cannot forward. `differ` returns how a successor
-    differs from the holder.
+    differs from the holder. `unable` says why traffic would not follow, by group index and node.
     """
     view = _ClusterView(
         config,
@@ -78,6 +79,7 @@ def survival_rows(
         {**(unfit or {}), node: unfit_of_leased(leased)},
         differ,
         hearing or Hearing(),
+        unable or {},
     )
     rows: list[SurvivalRow] = []
     for status in leased.groups:
@@ -110,7 +112,9 @@ class _ClusterView:
         unfit: Mapping[str, Sequence[Condition | str]],
         differ: Callable[[str, str], Sequence[Difference]],
         hearing: Hearing,
+        unable: Mapping[tuple[int, str], str],
     ) -> None:
+        self._unable = unable
         self._differ = differ
         self._hearing = hearing
         self._unfit = {name: [*map(as_condition, found)] for name, found in unfit.items() if found}
@@ -202,11 +206,13 @@ class _ClusterView:
         costs = {
             name: at.cost for (at_group, name), at in self._compared.items() if at_group == index
         }
-        without_votes: list[SurvivalVerdict] = []
+        hindered: list[SurvivalVerdict] = []
         for name in sorted(candidates, key=lambda name: costs.get(name, 0)):
-            if self._synced(name, index) and not self._why_worse(name, index, holder):
+            if self._synced(name, index) and (why := self._unable.get((index, name))):
+                hindered.append(SurvivalVerdict(False, why))
+            elif self._synced(name, index) and not self._why_worse(name, index, holder):
                 if verdict := self._lacks_votes(name, gone):
-                    without_votes.append(verdict)
+                    hindered.append(verdict)
                     continue
                 found = self._differ(name, holder)
                 if lost := [one.text for one in found if one.loses]:
@@ -214,8 +220,8 @@ class _ClusterView:
                 what = " and ".join(one.what for one in found)
                 but = f", which differs from the ACTIVE node in {what}" if what else ""
                 return SurvivalVerdict(True, f"{name} takes over{but}", differs=bool(what))
-        if without_votes:
-            return without_votes[0]
+        if hindered:
+            return hindered[0]
         for name in candidates:
             if self._is_available(name, index) and (why := self._why_worse(name, index, holder)):
                 if why == NO_UPSTREAM:

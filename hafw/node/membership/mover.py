@@ -121,6 +121,8 @@ class MovePlanner:
         """The groups that this node has held without a break since its state last changed."""
         self.stuck: dict[str, str] = {}
         """The groups that should leave this node but cannot, with the reason."""
+        self.obstacles: dict[tuple[str, str], str] = {}
+        """Why the traffic would not follow a move, by group and target. The caller sets this."""
 
     def observe(self, leased: LeasedStatus, state: State, *, now: float) -> list[PlannedMove]:
         """Return the moves that this node should start now, given its leases and Raft's state."""
@@ -179,6 +181,8 @@ class MovePlanner:
         others = [member for member in members if member.name != self._node]
         damped = {at.node_id for at in leased.damped if at.group == group.index}
         problems = {m.name: move_target_problem(leased, group.index, m) for m in others}
+        for name in problems:
+            problems[name] = problems[name] or self.obstacles.get((group.name, name), "")
         faults = {m.name: _faults(leased, group.index, m) for m in others}
         worse = {name for name, (_, is_worse) in faults.items() if is_worse}
         if self._is_last_resort(group.name):

@@ -47,6 +47,10 @@ class NodeState(msgspec.Struct, frozen=True, omit_defaults=True):
     not_ready: str = ""
     failures: dict[str, str] = {}
     """The text of each failure in the node's status, by a key that outlasts a restart."""
+    keeps_traffic: str = ""
+    """Why no other gateway could attract this node's traffic."""
+    not_arrived: str = ""
+    """Why the traffic of a group is not known to reach the other gateway that holds it."""
 
 
 class ClusterView(msgspec.Struct, frozen=True):
@@ -118,7 +122,7 @@ def start_problem(roll: Roll, view: ClusterView) -> str:
         state = view.nodes[name]
         # The first node may be the missing vote, which its restart is to bring back.
         needed = "" if view.nodes[first].not_ready else state.needed
-        if problem := state.cannot_start or needed or _drain_refusal(raft, name):
+        if problem := state.cannot_start or needed or _drain_refusal(raft, name, state):
             return f"{name} cannot be restarted: {problem}"
     return ""
 
@@ -157,6 +161,8 @@ def _waits_for(roll: Roll, view: ClusterView) -> tuple[str, Effect | None]:
                 return f"{name} is not drained", SetMemberState(name, "draining", DRAINED_WHY)
             if state.not_drained:
                 return f"{name} is not drained: {state.not_drained}", None
+            if state.not_arrived and _is_drained_by_roll(member):
+                return state.not_arrived, None
             if roll.step == "drain":
                 return "", None
             return f"{name} has not restarted", RestartNode(name)
@@ -205,7 +211,7 @@ def _obstacle(roll: Roll, view: ClusterView) -> str:
         if view.nodes[each].not_ready:
             return f"{each} is not ready: {view.nodes[each].not_ready}"
     state = view.nodes[name]
-    problem = state.cannot_start or state.needed or _drain_refusal(view.raft, name)
+    problem = state.cannot_start or state.needed or _drain_refusal(view.raft, name, state)
     return problem and f"{name} cannot be restarted: {problem}"
 
 
@@ -215,9 +221,12 @@ def _other_leader(roll: Roll, view: ClusterView) -> str:
     return next(others, "")
 
 
-def _drain_refusal(raft: State, name: str) -> str:
-    """Return why Raft would refuse the drain that a node's restart needs, or ""."""
-    if not _is_online_gateway(find_member(raft, name)):
+def _drain_refusal(raft: State, name: str, state: NodeState) -> str:
+    """Return why a node cannot be drained for its restart, or "". An operator's drain stands."""
+    member = find_member(raft, name)
+    if state.keeps_traffic and (_is_online_gateway(member) or _is_drained_by_roll(member)):
+        return f"{state.keeps_traffic}; to accept an outage: hafwctl node drain {name} --force"
+    if not _is_online_gateway(member):
         return ""
     return apply(raft, SetMemberState(name, "draining"))[1]
 

@@ -21,6 +21,7 @@ from hafw.node.policy.policy_files import MAIN, reverts
 from hafw.node.restart.roll import NodeState
 from hafw.paths import NodePaths
 from hafw.policy.store.cluster_text import has_new_edit, read_record, starting_text
+from hafw.status.attraction import attraction_states, drain_obstacle, why_not_arrived
 from hafw.status.condition_rows import condition_of
 from hafw.status.document import merge
 from hafw.status.facts import NodeFacts
@@ -87,7 +88,10 @@ def node_state(config: ClusterConfig, node: str, status: StatusDocument) -> Node
     held = [row["group"] for row in status["groups"] if row["role"] == "ACTIVE"]
     if any(row.get("code") == comparison.CLUSTER_FILE_DIFFERS.code for row in status["problems"]):
         status = _without_differences(status)
+    followed = [row["group"] for row in status["groups"] if row["role"] == "BACKUP"]
     return NodeState(
+        keeps_traffic=drain_obstacle(status, node),
+        not_arrived=next(filter(None, (why_not_arrived(status, name) for name in followed)), ""),
         groups=len(held),
         needed=_why_needed(config, node, status),
         not_drained=f"it holds {', '.join(held)}" if held else _why_not_drained(node, status),
@@ -156,6 +160,10 @@ def _why_not_ready(node: str, status: StatusDocument) -> str:
             return f"it is not synced for group {sync['group']}: {sync['reason']}"
     if any(raft["read_only"] or raft["recovering"] for raft in status["raft"]):
         return "it has not caught up with a Raft leader"
+    for group in status["groups"]:
+        state = attraction_states(status, group["group"]).get(node)
+        if state and state.able is None:
+            return f"it has not checked that it could attract the traffic of {group['group']}"
     return ""
 
 

@@ -16,6 +16,7 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
+from hafw.attraction.observed import Observation
 from hafw.conditions import Condition
 from hafw.ipc.messages import LeasedStatus
 
@@ -137,6 +138,10 @@ class Component:
         """Return the component's counters for `hafwctl status` and the metrics."""
         return {}
 
+    def observations(self) -> list[Observation]:
+        """Return whether this gateway could attract each group's traffic, and whether it has."""
+        return []
+
     def close(self) -> None:
         """Release the component's sockets and files when hafwd exits."""
 
@@ -240,6 +245,10 @@ class Components:
     def conditions(self) -> list[Condition]:
         """Return the failures, warnings and notes of all components."""
         return [condition for component in self._all for condition in component.conditions()]
+
+    def observations(self) -> list[Observation]:
+        """Return what all components know about the groups' traffic."""
+        return [seen for component in self._all for seen in component.observations()]
 
     def counters(self) -> dict[str, int]:
         """Return the counters of all components."""

@@ -31,6 +31,7 @@ from hafw.paths import NodePaths
 from hafw.report.charts import Span, Timeline
 from hafw.report.drill_store import DrillEntry
 from hafw.report.lag import ms_since, sample_lag
+from hafw.status.attraction import move_obstacle, why_not_arrived
 from hafw.status.client import collect_status
 from hafw.status.document import merge
 from hafw.status.model import StatusDocument
@@ -39,6 +40,8 @@ HEALTHY_TIMEOUT_S = 60.0
 """How long the node may take to be synced again, and the cluster to be healthy."""
 TRANSIENT_PROBLEM_S = 10.0
 """How long to wait for a transient problem to clear before the drill is refused."""
+ARRIVAL_S = 30.0
+"""How long routers or a cloud may take to follow a move."""
 CHECK_S = 10.0
 MARGIN_S = 1.0
 """How long the timeline extends before the first move and after the last."""
@@ -79,6 +82,8 @@ class ThereAndBack:
         self._home, self._away = self._holder(), self._node
         if self._home == self._node:
             self._away = next(node for node in group.order if node != self._node)
+        if problem := move_obstacle(self._status(), name, self._away):
+            raise RefusedError(problem)
         if problem := self._request_move(self._away, 0.0, dry_run=True) or self._check_and_verify(
             "before"
         ):
@@ -94,7 +99,7 @@ class ThereAndBack:
             if self._move(self._away, 0.0):
                 self._stay()
             if self._holder() != self._home:
-                self._move(self._home, HEALTHY_TIMEOUT_S)
+                self._move_back()
             time.sleep(MARGIN_S)
         self.problems += [
             f"afterwards: {text}" for text in self._health_problems(HEALTHY_TIMEOUT_S)
@@ -136,7 +141,26 @@ class ThereAndBack:
         self.timeline.marks.append(at_ms)
         what = f"move to {target}{' (not made)' if problem else ''}"
         self.moves.append((what, ms_since(self._began_ns) - at_ms))
-        return not self._note(problem)
+        return not self._note(problem or self._await_traffic(target))
+
+    def _move_back(self) -> None:
+        """Return the group to its first holder, unless the traffic would no longer follow."""
+        if not self._note(move_obstacle(self._status(), self._entry.group, self._home)):
+            self._move(self._home, HEALTHY_TIMEOUT_S)
+
+    def _await_traffic(self, target: str) -> str:
+        """Wait until routers or the cloud have followed a move. Return the problem, or ""."""
+        deadline = time.monotonic() + ARRIVAL_S
+        while problem := why_not_arrived(self._status(), self._entry.group, target):
+            if time.monotonic() >= deadline:
+                return f"{ARRIVAL_S:g} s after the move to {target}, {problem}"
+            time.sleep(0.5)
+        return ""
+
+    def _status(self) -> StatusDocument:
+        """Return the cluster's status as this node sees it."""
+        tables = collect_status(self._config, self._node, NodePaths(self._node))
+        return merge(self._config.name, [tables])
 
     def _request_move(self, target: str, wait_s: float, *, dry_run: bool = False) -> str:
         """Request a move of the group, and return why it was refused, or "" on success."""
@@ -189,8 +213,7 @@ class ThereAndBack:
         """
         deadline = time.monotonic() + within_s
         while True:
-            tables = collect_status(self._config, self._node, NodePaths(self._node))
-            found = reasons_not_to_drill(merge(self._config.name, [tables]))
+            found = reasons_not_to_drill(self._status())
             if not found or time.monotonic() >= deadline:
                 return found
             time.sleep(1.0)

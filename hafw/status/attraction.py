@@ -1,0 +1,83 @@
+"""Tell from the status whether traffic would follow a group, and whether it has. Pure.
+
+A gateway whose state is unknown, as that of an older release is, stands in the way of nothing.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from hafw.attraction.observed import UNKNOWN, AttractionState, why_not_followed
+from hafw.status.model import ReportRow, StatusTables
+from hafw.status.verdict import newest_reports
+
+
+def attraction_states(tables: StatusTables, group: str) -> dict[str, AttractionState]:
+    """Return the state of each reachable gateway that observes a group's traffic."""
+    return {
+        name: msgspec.convert(row["attraction"][group], AttractionState)
+        for name, row in _candidates(tables, group).items()
+        if group in row.get("attraction", {})
+    }
+
+
+def move_obstacle(tables: StatusTables, group: str, target: str) -> str:
+    """Return why the traffic would not follow a group from its holder to `target`, or ""."""
+    states = attraction_states(tables, group)
+    holder = states.get(_holder(tables, group), UNKNOWN)
+    return why_not_followed(target, states.get(target, UNKNOWN), holder)
+
+
+def drain_obstacle(tables: StatusTables, node: str) -> str:
+    """Return why no other online gateway could get the traffic that `node` has, or ""."""
+    away = {row["peer"] for row in tables["peers"] if row["state"] not in ("online", None)}
+    away |= {row["node"] for row in tables["nodes"] if row["state"] not in ("online", None)}
+    for group in dict.fromkeys(row["group"] for row in tables["groups"]):
+        states = attraction_states(tables, group)
+        own = states.get(node, UNKNOWN)
+        if _holder(tables, group) != node and not own.arrived:
+            continue
+        others = sorted(_candidates(tables, group).keys() - away - {node})
+        reasons = [why_not_followed(name, states.get(name, UNKNOWN), own) for name in others]
+        if reasons and all(reasons):
+            return f"group {group}: {'; '.join(reasons)}"
+    return ""
+
+
+def why_not_arrived(tables: StatusTables, group: str, target: str = "") -> str:
+    """Return why a group's traffic is not known to reach `target` or else its holder, or ""."""
+    states = attraction_states(tables, group)
+    if not states:
+        return ""
+    holder = _holder(tables, group)
+    if not holder or target not in ("", holder):
+        return f"group {group} is on {holder or 'no gateway'}"
+    reports = _candidates(tables, group)
+    if [name for name, row in reports.items() if row["roles"][group] == "ACTIVE"] != [holder]:
+        return f"not all gateways have reported the move of group {group}"
+    missing = f"the traffic of group {group} has not arrived at {holder}"
+    state = states.get(holder, UNKNOWN)
+    if state.arrived is False or (state == UNKNOWN and holder in states):
+        return f"{missing} ({state.reason})" if state.reason else missing
+    for name, other in states.items():
+        if other.astray:
+            return f"{missing} ({name}: {other.astray})"
+    return ""
+
+
+def _candidates(tables: StatusTables, group: str) -> dict[str, ReportRow]:
+    """Return the current report of each reachable candidate of a group."""
+    gone = {row["peer"] for row in tables["peers"]}
+    gone -= {row["peer"] for row in tables["peers"] if row["alive"]}
+    reports = newest_reports(tables)
+    return {row["of"]: row for row in reports if group in row["roles"] and row["of"] not in gone}
+
+
+def _holder(tables: StatusTables, group: str) -> str:
+    """Return the holder of a group's newest known lease, or ""."""
+    leases = [
+        (row["epoch_number"] or 0, row["holder"])
+        for row in tables["groups"]
+        if row["group"] == group and row["holder"] and row["holder"] != "-"
+    ]
+    return max(leases)[1] if leases else ""
