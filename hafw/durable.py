@@ -1,9 +1,101 @@
-"""Make the creation, renaming or removal of a file survive a power cut. Shell."""
+"""Write files so that a reader, and a power cut, finds the old content or the new. Shell.
+
+This is the only atomic writer. The era and the voters are the exception: they must be stored on a
+full disk, so `cluster.leased.era_file` writes them into space that it has allocated before.
+"""
 
 from __future__ import annotations
 
+import errno
 import os
+import stat
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from threading import get_native_id
+
+from hafw.errors import StateError
+
+
+def write_atomically(path: Path, content: bytes, *, mode: int) -> None:
+    """Replace one of hafw's own files atomically and durably. Raises StateError."""
+    try:
+        replace_file(path, content, mode=mode)
+    except OSError as error:
+        raise StateError(f"cannot write {path}: {error.strerror}") from None
+
+
+def write_output(path: Path, content: bytes) -> None:
+    """Write a result to a path that the user has named. Raises StateError.
+
+    A symbolic link is followed. A FIFO or a character device is written to, a regular file is
+    replaced atomically, and anything else is refused. So is a FIFO that nobody reads.
+    """
+    try:
+        if path.is_fifo() or path.is_char_device():
+            with open(os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY), "wb") as stream:
+                os.set_blocking(stream.fileno(), True)
+                stream.write(content)
+        else:
+            target = Path(os.path.realpath(path))
+            with staged_file(target, content, mode=0o644) as temporary:
+                os.replace(temporary, target)
+            with suppress(OSError):  # Some network file systems cannot fsync a directory.
+                fsync_directory(target.parent)
+    except OSError as error:
+        reason = "nothing reads from it" if error.errno == errno.ENXIO else error.strerror
+        raise StateError(f"cannot write {path}: {reason}") from None
+
+
+def replace_file(
+    path: Path, content: bytes, *, mode: int, durable: bool = True, temporary: Path | None = None
+) -> None:
+    """Replace a file atomically, with the options of `staged_file`. Raises OSError."""
+    with staged_file(path, content, mode=mode, durable=durable, temporary=temporary) as staged:
+        os.replace(staged, path)
+    if durable:
+        fsync_directory(path.parent)
+
+
+def create_file(path: Path, content: bytes, *, mode: int) -> None:
+    """Create a file atomically and durably. Raises OSError, also if the file exists."""
+    with staged_file(path, content, mode=mode) as temporary:
+        os.link(temporary, path)
+    fsync_directory(path.parent)
+
+
+@contextmanager
+def staged_file(
+    path: Path, content: bytes, *, mode: int, durable: bool = True, temporary: Path | None = None
+) -> Iterator[Path]:
+    """Yield a temporary file with the next content of `path`, and remove it unless it is renamed.
+
+    The umask applies to `mode`. Without `durable`, nothing is fsynced. A file's only writer may
+    give a fixed name as `temporary`, so that crashes leave at most one such file behind. Raises
+    OSError, also if `path` is a device, a FIFO or a socket.
+    """
+    if _is_special(path):
+        raise OSError(errno.EINVAL, "it is not a regular file", str(path))
+    temporary = temporary or path.with_name(f".{path.name}.{get_native_id()}")
+    try:
+        temporary.unlink(missing_ok=True)  # It may have another mode, or be a symbolic link.
+        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+            file.write(content)
+            if durable:
+                file.flush()
+                os.fsync(file.fileno())
+        yield temporary
+    finally:
+        with suppress(OSError):
+            temporary.unlink()
+
+
+def _is_special(path: Path) -> bool:
+    """Return True if the path leads to a device, a FIFO or a socket."""
+    try:
+        return stat.S_IFMT(path.stat().st_mode) not in (stat.S_IFREG, stat.S_IFDIR)
+    except OSError:
+        return False
 
 
 def fsync_directory(folder: Path) -> None:

@@ -32,7 +32,7 @@ from typing import Any
 
 import msgspec
 
-from hafw.durable import fsync_directory
+from hafw.durable import fsync_directory, replace_file
 
 Entry = tuple[bytes, int, int]
 """(command, index, term): the order that pysyncobj expects."""
@@ -256,10 +256,8 @@ class Journal:
         """Sync the journal, and store the commit index if it has changed."""
         self.sync()
         if self._commit != self._commit_written and not self.removed:
-            fresh = self._folder / "commit.new"
             crc = zlib.crc32(self._commit.to_bytes(8, "little"))
-            fresh.write_bytes(_COMMIT.pack(self._commit, crc))
-            os.replace(fresh, self._folder / "commit")
+            _replace(self._folder / "commit", _COMMIT.pack(self._commit, crc), durable=False)
             self._commit_written = self._commit
 
     def _destroy(self) -> None:
@@ -293,15 +291,10 @@ class Journal:
         self._entries, self._ends = parse(content)
 
 
-def _replace(path: Path, content: bytes) -> None:
-    """Replace a file atomically and durably. Raises OSError."""
-    fresh = path.with_name(f"{path.name}.new")
-    with fresh.open("wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-    os.replace(fresh, path)
-    fsync_directory(path.parent)
+def _replace(path: Path, content: bytes, *, durable: bool = True) -> None:
+    """Replace one of Raft's files atomically. Raises OSError."""
+    temporary = path.with_name(f"{path.name}.new")
+    replace_file(path, content, mode=0o666, durable=durable, temporary=temporary)
 
 
 def disk_still_fails(folder: Path) -> bool:
@@ -311,9 +304,8 @@ def disk_still_fails(folder: Path) -> bool:
     except OSError as error:
         return error.errno in DISK_ERRORS
     finally:
-        for name in ("probe", "probe.new"):
-            with suppress(OSError):
-                (folder / name).unlink()
+        with suppress(OSError):
+            (folder / "probe").unlink()
     return False
 
 

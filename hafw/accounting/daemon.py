@@ -36,11 +36,12 @@ from hafw.conditions import Condition, services
 from hafw.conditions.model import sentences
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
+from hafw.durable import write_atomically
 from hafw.errors import HafwError, KernelError, RefusedError, StateError
 from hafw.kernel import bpf, sysctl
 from hafw.kernel.fast_flows import FastFlows
 from hafw.paths import NodePaths
-from hafw.process.instance import Instance, claim_instance, write_atomically
+from hafw.process.instance import Instance, claim_instance
 from hafw.process.logs import configure_logs
 from hafw.process.privileges import Capability, drop_privileges, user_of
 from hafw.process.root_helper import AsRoot, Descriptor, start_helper

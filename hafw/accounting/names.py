@@ -9,10 +9,10 @@ import msgspec
 
 from hafw.accounting.contract import MASK_KEY, NAMES_SET, log_key
 from hafw.accounting.sockets import netfilter_socket
+from hafw.durable import write_atomically
 from hafw.errors import KernelError, StateError
 from hafw.kernel import netlink, uapi
 from hafw.kernel.nft.messages import element_key, parse_comment, read_elements
-from hafw.process.instance import write_atomically
 from hafw.process.root_helper import AsRoot
 
 POLICIES_MAX = 32

@@ -27,10 +27,11 @@ from hafw.aws.model import Call, Ec2Failure, Point, plan_groups
 from hafw.conditions.model import sentences
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
+from hafw.durable import write_atomically
 from hafw.errors import HafwError, StateError
 from hafw.kernel.device_list import mac_of
 from hafw.paths import NodePaths
-from hafw.process.instance import Instance, claim_instance, write_atomically
+from hafw.process.instance import Instance, claim_instance
 from hafw.process.logs import configure_logs
 from hafw.process.privileges import drop_privileges, user_of
 from hafw.process.root_helper import AsRoot, start_helper

@@ -26,9 +26,10 @@ from hafw.classifier.protocol import ClassdReport, ClassifierSpec
 from hafw.classifier.startup import ENDED, START_S_MAX, ClassifierProcess, printable
 from hafw.conditions import services
 from hafw.conditions.model import sentences
+from hafw.durable import write_atomically
 from hafw.errors import HafwError, StateError
 from hafw.paths import NodePaths
-from hafw.process.instance import Instance, claim_instance, write_atomically
+from hafw.process.instance import Instance, claim_instance
 from hafw.process.logs import configure_logs
 from hafw.process.privileges import Capability, drop_privileges
 

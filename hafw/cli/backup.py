@@ -52,8 +52,7 @@ def backup(file: Path, keys: bool, node: str | None, config_file: Path | None) -
     overwritten only if it is a backup. With "-", the backup goes to standard output.
     """
     require_root()
-    from hafw.durable import fsync_directory
-    from hafw.process.instance import write_atomically
+    from hafw.durable import write_atomically
     from hafw.setup.backup_file import decode_backup, encode_backup
 
     to_stdout = str(file) == "-"
@@ -69,7 +68,6 @@ def backup(file: Path, keys: bool, node: str | None, config_file: Path | None) -
         sys.stdout.flush()
     else:
         write_atomically(file, content, mode=0o600)
-        fsync_directory(file.parent)
     give_result(file=str(file), bytes=len(content))
     _describe(saved)
     if keys:

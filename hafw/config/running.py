@@ -13,9 +13,9 @@ from pathlib import Path
 
 from hafw.config.inherited import decode_cluster, encode_cluster
 from hafw.config.model import ClusterConfig
+from hafw.durable import write_atomically
 from hafw.errors import HafwError, StateError
 from hafw.paths import NodePaths
-from hafw.process.instance import write_atomically
 from hafw.process.root_helper import AsRoot, Descriptor
 
 RECORDED = ("syncd", "raftd", "roled")

@@ -28,9 +28,9 @@ from hafw.doctor.findings import (
     Finding,
     read,
 )
+from hafw.durable import write_atomically
 from hafw.errors import HafwError, KernelError, StateError
 from hafw.kernel.device_list import read_devices
-from hafw.process.instance import write_atomically
 
 UNIT = Path("/etc/systemd/system/hafw-doctor.service")
 _UNIT_TEXT = """\

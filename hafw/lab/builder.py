@@ -17,6 +17,7 @@ from pathlib import Path
 from cluster.gate.deadlines import mount_bpffs
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
+from hafw.durable import write_atomically
 from hafw.errors import StateError
 from hafw.lab import bgp, files, labd, machine, topology, wipe
 from hafw.lab.clock import make_clocks
@@ -34,7 +35,6 @@ from hafw.lab.timeouts import IdleTimeout, run_with_idle_timeout
 from hafw.lab.topology import Topology
 from hafw.node.membership.keys import init_keys
 from hafw.paths import NodePaths
-from hafw.process.instance import write_atomically
 
 LABD_START_WAIT_S = 10.0
 LABD_STOP_WAIT_S = labd.STOP_WAIT_S + 3.0

@@ -29,9 +29,9 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Literal
 
+from hafw.durable import write_atomically
 from hafw.errors import RefusedError, StateError
 from hafw.paths import NodePaths
-from hafw.process.instance import write_atomically
 
 MARKER = ".made-by-hafwctl-lab"
 

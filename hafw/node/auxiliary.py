@@ -26,6 +26,7 @@ from hafw.conditions import Condition, hafwd
 from hafw.conditions.catalogue import FROM_SERVICES
 from hafw.conditions.model import received
 from hafw.config.model import ClusterConfig
+from hafw.durable import write_atomically
 from hafw.errors import KernelError, StateError
 from hafw.kernel import sysctl
 from hafw.node.children import Children
@@ -40,7 +41,7 @@ from hafw.node.runtime.component import (
 )
 from hafw.node.supervisor import AuxiliaryTimers, ChildReport
 from hafw.paths import NodePaths
-from hafw.process.instance import running_pid, write_atomically
+from hafw.process.instance import running_pid
 from hafw.roles.record import DAEMON as ROLED
 from hafw.roles.record import read_record, record_file
 

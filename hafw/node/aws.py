@@ -19,6 +19,7 @@ from hafw.aws.contract import (
 from hafw.aws.model import plan_groups
 from hafw.conditions import Condition, aws
 from hafw.config.model import ClusterConfig
+from hafw.durable import write_atomically
 from hafw.errors import StateError
 from hafw.ipc.messages import WEIGHT_MAX, Fault
 from hafw.node.auxiliary import CRASH_ALARM_S
@@ -34,7 +35,7 @@ from hafw.node.runtime.component import (
 )
 from hafw.node.supervisor import AuxiliaryTimers
 from hafw.paths import NodePaths
-from hafw.process.instance import running_pid, write_atomically
+from hafw.process.instance import running_pid
 
 TIMERS = AuxiliaryTimers(backoff_s_max=2.0, kill_after_s=1.0, give_up_after_s=2.0)
 HUNG_POLLS, START_POLLS = 10, 60

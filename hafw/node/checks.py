@@ -30,6 +30,7 @@ from hafw.config.inherited import cluster_memfd
 from hafw.config.model import ClusterConfig
 from hafw.config.pydantic_shim import inherit_on_fd
 from hafw.config.sections import device_of
+from hafw.durable import write_atomically
 from hafw.errors import KernelError, StateError
 from hafw.ipc.messages import SETTLE_MS_MAX, Fault
 from hafw.kernel.rules import uplink_mark
@@ -47,7 +48,7 @@ from hafw.node.runtime.component import (
     Reconciler,
 )
 from hafw.paths import NodePaths
-from hafw.process.instance import running_pid, write_atomically
+from hafw.process.instance import running_pid
 
 STATE_FILE = "checks.json"
 RESTART_S = 1.0

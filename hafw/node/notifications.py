@@ -12,6 +12,7 @@ import structlog
 
 from hafw.conditions import Condition, notifications
 from hafw.config.model import ClusterConfig
+from hafw.durable import write_atomically
 from hafw.errors import RefusedError, StateError
 from hafw.ipc.messages import LeasedStatus, RaftStatus
 from hafw.node.own_status import DaemonClients, StatusCollector
@@ -22,7 +23,6 @@ from hafw.notifications.episodes import ASSESS_S, Episodes
 from hafw.notifications.message import Notice, compose
 from hafw.notifications.outbox import ReceiverOutbox
 from hafw.paths import NodePaths
-from hafw.process.instance import write_atomically
 from hafw.status.log_events import ROUTINE_S, MoveLog
 from hafw.status.rows import build_tables
 from hafw.status.verdict import REPORT_MS_MAX, find_problems, newest_reports

@@ -16,6 +16,7 @@ import msgspec
 import structlog
 
 from hafw.config.model import ClusterConfig
+from hafw.durable import write_atomically
 from hafw.errors import StateError
 from hafw.node.children import Children
 from hafw.node.local.server import ApiServer
@@ -28,7 +29,7 @@ from hafw.node.runtime.component import (
 from hafw.node.runtime.repair_log import RepairLog
 from hafw.node.supervisor import ChildReport, ChildState
 from hafw.paths import NodePaths
-from hafw.process.instance import Instance, running_pid, write_atomically
+from hafw.process.instance import Instance, running_pid
 
 SKIPPED_TICKS = 4
 """How many checks in a row are skipped while the directory's mtime stays the same."""

@@ -23,6 +23,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Self
 
+from hafw.durable import write_atomically
 from hafw.errors import StateError
 from hafw.paths import NodePaths
 from hafw.process.privileges import ACCOUNTS, NOBODY_ID, user_of
@@ -306,22 +307,6 @@ def ensure_run_directory(paths: NodePaths) -> None:
         raise StateError(
             f"cannot create {paths.run}: {error.strerror}; hafw's daemons run as root"
         ) from None
-
-
-def write_atomically(path: Path, content: bytes, *, mode: int) -> None:
-    """Replace a file so that a reader sees the old content or the new. Raises StateError."""
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
-        with os.fdopen(fd, "wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(temporary, path)
-    except OSError as error:
-        with suppress(OSError):
-            temporary.unlink(missing_ok=True)
-        raise StateError(f"cannot write {path}: {error.strerror}") from None
 
 
 def _full_name(daemon: str) -> str:

@@ -16,10 +16,9 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from hafw.durable import fsync_directory
+from hafw.durable import fsync_directory, write_atomically
 from hafw.errors import RefusedError, StateError
 from hafw.paths import NodePaths
-from hafw.process.instance import write_atomically
 
 KEPT = 50
 """The number of finished drills to keep. Older ones are deleted with their reports."""
@@ -122,7 +121,6 @@ class DrillStore:
         try:
             self.folder.mkdir(mode=0o700, exist_ok=True)
             write_atomically(self.file(entry, stage), msgspec.json.encode(entry), mode=0o600)
-            fsync_directory(self.folder)
             fsync_directory(self.folder.parent)
         except OSError as error:
             raise StateError(f"cannot write to {self.folder}: {error.strerror}") from None

@@ -25,10 +25,11 @@ from cluster.leased.role_publisher import wake_socket
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
 from hafw.config.running import ConfigOffers
+from hafw.durable import write_atomically
 from hafw.errors import HafwError, StateError
 from hafw.ipc.local_socket import bind_local
 from hafw.paths import NodePaths
-from hafw.process.instance import Instance, claim_instance, write_atomically
+from hafw.process.instance import Instance, claim_instance
 from hafw.process.logs import configure_logs
 from hafw.roles import routes
 from hafw.roles.announcer import Announcer, relay_marker

@@ -23,9 +23,10 @@ import msgspec
 from cluster.gate.deadlines import GateReader
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
+from hafw.durable import write_atomically
 from hafw.errors import HafwError, StateError
 from hafw.paths import NodePaths
-from hafw.process.instance import claim_instance, write_atomically
+from hafw.process.instance import claim_instance
 from hafw.process.privileges import drop_privileges, user_of
 from hafw.process.root_helper import AsRoot, start_helper
 from hafw.roles.fence import Watchdog

@@ -22,11 +22,12 @@ from hafw.conditions.model import NOTE, sentences
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
 from hafw.crypto.keyring import read_key
+from hafw.durable import write_atomically
 from hafw.errors import HafwError, KernelError, StateError
 from hafw.kernel.counters import conntrack_size
 from hafw.kernel.device_list import has_carrier, mac_of, mtu_of
 from hafw.paths import NodePaths
-from hafw.process.instance import Instance, claim_instance, write_atomically
+from hafw.process.instance import Instance, claim_instance
 from hafw.process.logs import configure_logs
 from hafw.process.privileges import Capability, drop_privileges, user_of
 from hafw.process.root_helper import AsRoot, start_helper

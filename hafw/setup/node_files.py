@@ -13,7 +13,7 @@ import shutil
 import signal
 import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -21,7 +21,7 @@ from hafw.config.on_role_file import has_commands
 from hafw.config.parsed import IgnoredInput
 from hafw.config.text_file import read_text
 from hafw.crypto.keyring import KEY_BYTES, fingerprint
-from hafw.durable import fsync_directory
+from hafw.durable import fsync_directory, staged_file
 from hafw.errors import ConfigError, ConfigProblem, RefusedError, StateError
 from hafw.node.membership.keys import KEY_NAMES
 from hafw.paths import NodePaths
@@ -222,25 +222,20 @@ def install_files(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
     try:
         directory.mkdir(mode=0o755, parents=True, exist_ok=True)
         keys.mkdir(mode=0o700, exist_ok=True)
-        with _block_signals():
-            try:
-                for path, content, mode in new:
-                    path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-                    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-                    written.append((temporary, path))
-                    _write(temporary, content, mode)
-                if any(path.parent == keys for _, path in written):
-                    _delete_generations(NodePaths(files.node))
-                for temporary, path in written:
-                    os.replace(temporary, path)
-                if cluster_mode == 0o600:  # Also if the file was there with the same text.
-                    (directory / CLUSTER).chmod(cluster_mode)
-                for parent in {path.parent for _, path in written}:
-                    fsync_directory(parent)
-            finally:
-                for temporary, _ in written:
-                    with suppress(OSError):
-                        temporary.unlink()
+        with _block_signals(), ExitStack() as staging:
+            for path, content, mode in new:
+                path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+                temporary = staging.enter_context(staged_file(path, content, mode=mode))
+                temporary.chmod(mode)  # The umask must not apply.
+                written.append((temporary, path))
+            if any(path.parent == keys for _, path in written):
+                _delete_generations(NodePaths(files.node))
+            for temporary, path in written:
+                os.replace(temporary, path)
+            if cluster_mode == 0o600:  # Also if the file was there with the same text.
+                (directory / CLUSTER).chmod(cluster_mode)
+            for parent in {path.parent for _, path in written}:
+                fsync_directory(parent)
     except OSError as error:
         raise StateError(f"cannot write {error.filename}: {error.strerror}") from None
     return [path for path, _, _ in new]
@@ -251,16 +246,6 @@ def _delete_generations(paths: NodePaths) -> None:
     for directory in (paths.generations, paths.staged):
         shutil.rmtree(directory, ignore_errors=True)
     (paths.run / "policy.json").unlink(missing_ok=True)
-
-
-def _write(path: Path, content: bytes, mode: int) -> None:
-    """Create a new file with exactly this mode, and flush it to disk."""
-    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
-    with os.fdopen(fd, "wb") as file:
-        os.fchmod(fd, mode)
-        file.write(content)
-        file.flush()
-        os.fsync(fd)
 
 
 def _read(path: Path) -> bytes | None:

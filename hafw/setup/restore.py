@@ -13,14 +13,14 @@ from contextlib import suppress
 from pathlib import Path
 
 from hafw.config.model import ClusterConfig
-from hafw.durable import fsync_directory
+from hafw.durable import write_atomically
 from hafw.errors import ConfigError, RefusedError, StateError
 from hafw.paths import NodePaths
 from hafw.policy.sources import is_pattern
 from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
 from hafw.policy.store.kernel_sets import StoredLists, now_ms
 from hafw.policy.store.spans import active_spans
-from hafw.process.instance import running_pid, write_atomically
+from hafw.process.instance import running_pid
 from hafw.setup.adapt import adapt_cluster, read_cluster
 from hafw.setup.backup_file import Backup, restored_lists
 from hafw.setup.node_files import (
@@ -145,7 +145,6 @@ def install_backup(backup: Backup, files: NodeFiles, digest: str) -> list[Path]:
     paths.lib.mkdir(mode=0o700, exist_ok=True)
     PolicyStore(paths).write(LISTS, encode_with_checksum(stored))
     write_atomically(_marker(paths), digest.encode(), mode=0o600)
-    fsync_directory(paths.lib)
     return written
 
 

@@ -8,9 +8,9 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from hafw.durable import write_atomically
 from hafw.errors import StateError
 from hafw.paths import NodePaths
-from hafw.process.instance import write_atomically
 
 if TYPE_CHECKING:
     import ssl

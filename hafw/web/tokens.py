@@ -13,10 +13,9 @@ from pathlib import Path
 
 import msgspec
 
-from hafw.durable import fsync_directory
+from hafw.durable import write_atomically
 from hafw.errors import StateError
 from hafw.paths import NodePaths
-from hafw.process.instance import write_atomically
 from hafw.web.contract import Scope
 
 TOKENS_MAX = 100
@@ -63,7 +62,6 @@ def write_tokens(paths: NodePaths, tokens: list[StoredToken]) -> None:
     """Replace a node's tokens durably, so that a power cut cannot undo a revocation."""
     content = msgspec.json.format(msgspec.json.encode(tokens)) + b"\n"
     write_atomically(tokens_file(paths), content, mode=0o600)
-    fsync_directory(paths.etc)
 
 
 def find_token(tokens: list[StoredToken], secret: str) -> StoredToken | None:

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import msgspec
 
+from hafw.durable import write_atomically
 from hafw.errors import StateError
 from hafw.paths import NodePaths
-from hafw.process.instance import write_atomically
 from hafw.process.root_helper import AsRoot
 
 

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, NoReturn
 
 import click
 
+from hafw.durable import write_output
+
 if TYPE_CHECKING:
     from hafw.lab.bench.harness import Progress
 
@@ -55,15 +57,16 @@ def ended_by_sigterm() -> Iterator[None]:
 
 
 def check_writable(json_file: Path | None, option: str = "--json") -> None:
-    """Reject an output file whose directory does not exist, before a long run starts."""
-    if json_file is not None and not json_file.resolve().parent.is_dir():
+    """Reject an output file that cannot be written, before a long run starts."""
+    if json_file is None:
+        return
+    if not json_file.resolve().parent.is_dir():
         raise click.BadParameter(f"{json_file.parent} is not a directory", param_hint=option)
+    if json_file.is_block_device() or json_file.is_socket():
+        raise click.BadParameter(f"{json_file} is a disk or a socket", param_hint=option)
 
 
 def write_json(json_file: Path | None, octets: bytes) -> None:
-    """Write bytes to an output file atomically, or do nothing if no file was given."""
-    if json_file is None:
-        return
-    from hafw.process.instance import write_atomically
-
-    write_atomically(json_file.resolve(), octets, mode=0o644)
+    """Write bytes to an output file, or do nothing if no file was given."""
+    if json_file is not None:
+        write_output(json_file, octets)

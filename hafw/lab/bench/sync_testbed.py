@@ -25,6 +25,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from hafw.durable import write_atomically
 from hafw.errors import StateError
 from hafw.flow import hafw_mark
 from hafw.human import make_epoch
@@ -53,7 +54,6 @@ from hafw.lab.bench.harness import (
 )
 from hafw.lab.namespaces import kill_all_in
 from hafw.paths import NodePaths
-from hafw.process.instance import write_atomically
 
 ROLE_REPEAT_S = 0.1
 DAEMON_ANSWERS_S = 15.0

@@ -16,6 +16,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from hafw.durable import write_atomically
 from hafw.errors import StateError
 from hafw.lab import clock as lab_clock
 from hafw.lab.config_files import with_upstream
@@ -25,7 +26,6 @@ from hafw.lab.machine import mount_tmpfs
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.timeouts import wait_until
 from hafw.paths import NodePaths
-from hafw.process.instance import write_atomically
 
 LOOPS_A_CPU = 2
 DISK_BYTES = 1 << 20

@@ -12,10 +12,10 @@ from hafw.clients.client import ASK_S, LocalClient, Unavailable, _Question
 from hafw.config.inherited import encode_cluster
 from hafw.config.lease_changes import cluster_digest
 from hafw.config.model import ClusterConfig
+from hafw.durable import write_atomically
 from hafw.errors import StateError
 from hafw.ipc.messages import ConfigureReply, ConfigureRequest, LeasedStatus, decode_leased, encode
 from hafw.paths import NodePaths
-from hafw.process.instance import write_atomically
 
 CONFIGURE_S = 20.0
 """How long hafw-leased may take. It needs milliseconds, unless the kernel's RTNL lock is held."""

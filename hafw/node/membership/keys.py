@@ -10,12 +10,11 @@ tmpfs.
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
 from hafw.crypto.keyring import KEY_BYTES, read_key, read_key_file
-from hafw.durable import fsync_directory
+from hafw.durable import create_file, replace_file
 from hafw.errors import RefusedError, StateError
 from hafw.paths import NodePaths
 
@@ -49,7 +48,9 @@ def init_keys(
         if role == "witness" and force:
             (paths.etc / "sync.key").unlink(missing_ok=True)
     except FileExistsError as error:
-        raise RefusedError(f"{error.filename} appeared meanwhile; it was not changed") from None
+        raise RefusedError(
+            f"{error.filename2 or error.filename} appeared meanwhile; it was not changed"
+        ) from None
     except OSError as error:
         raise StateError(f"cannot write keys under {paths.etc}: {error.strerror}") from None
     return list(keys)
@@ -97,18 +98,5 @@ def write_key(target: Path, key: bytes, *, force: bool) -> None:
 
     Raises OSError.
     """
-    temporary = target.with_name(f".{target.name}.{os.getpid()}")
-    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    try:
-        with os.fdopen(fd, "wb") as file:
-            file.write(key)
-            file.flush()
-            os.fsync(file.fileno())
-        if force:
-            os.replace(temporary, target)
-        else:
-            os.link(temporary, target)  # Unlike a rename, refuses an existing target.
-    finally:
-        with suppress(FileNotFoundError):
-            temporary.unlink()
-    fsync_directory(target.parent)
+    write = replace_file if force else create_file
+    write(target, key, mode=0o600)

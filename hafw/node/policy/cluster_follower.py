@@ -23,6 +23,7 @@ from hafw.config.changes import Effect, compare_configs, overall_effect
 from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands, without_commands, write_access_problem
+from hafw.durable import write_atomically
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.node.policy.gateway import RestartNeededError
 from hafw.node.policy.policy_files import write_file
@@ -35,7 +36,7 @@ from hafw.policy.store.cluster_text import (
 )
 from hafw.policy.store.files import CLUSTER, PolicyStore, encode_with_checksum
 from hafw.policy.store.generations import UNDONE, ClusterState, content_hash
-from hafw.process.instance import running_pid, write_atomically
+from hafw.process.instance import running_pid
 
 HOLD_S_MAX = 5.0
 """How long a switch waits for the answers to hafwctl's requests, which it would cut off."""

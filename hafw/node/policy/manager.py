@@ -27,6 +27,7 @@ import hafw.policy
 from hafw.classifier.protocol import ClassifierSpec
 from hafw.clients.client import LocalClient
 from hafw.config.model import ClusterConfig
+from hafw.durable import write_atomically
 from hafw.errors import KernelError, RefusedError, StateError
 from hafw.ipc.messages import PolicyFacts
 from hafw.kernel.nft.tables import ruleset_generation
@@ -39,7 +40,6 @@ from hafw.policy.schema.addresses import referenced_files
 from hafw.policy.schema.list_sources import ListSource
 from hafw.policy.sources import MAGIC
 from hafw.policy.store.kernel_sets import fill_messages
-from hafw.process.instance import write_atomically
 
 HEAVY_BYTES = 1 << 18
 """A smaller ruleset is restored without waiting for a long lease."""

@@ -20,13 +20,12 @@ from pathlib import Path, PurePath
 
 import msgspec
 
-from hafw.durable import fsync_directory
+from hafw.durable import fsync_directory, write_atomically
 from hafw.errors import HafwError, StateError
 from hafw.paths import NodePaths
 from hafw.policy.sources import Sources, is_pattern, unpack
 from hafw.policy.store.files import BASES, PolicyStore, encode_with_checksum
 from hafw.policy.store.generations import Decision, Generation, content_hash
-from hafw.process.instance import write_atomically
 
 MAIN = ""
 """The key of the policy file itself among its texts: copies of it have different names."""

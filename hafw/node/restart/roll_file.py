@@ -10,9 +10,9 @@ from contextlib import suppress
 
 import msgspec
 
+from hafw.durable import write_atomically
 from hafw.node.restart.roll import Roll
 from hafw.paths import NodePaths
-from hafw.process.instance import write_atomically
 
 FILE_NAME = "restart.json"
 

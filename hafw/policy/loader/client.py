@@ -15,9 +15,9 @@ from pathlib import Path
 import msgspec
 
 from hafw.classifier.protocol import ClassifierSpec
+from hafw.durable import write_atomically
 from hafw.paths import NodePaths
 from hafw.policy.schema.list_sources import ListSource
-from hafw.process.instance import write_atomically
 
 LOAD_S_MAX = 120.0
 

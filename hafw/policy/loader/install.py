@@ -28,6 +28,7 @@ from msgspec.structs import replace
 from hafw.classifier.protocol import ClassifierSpec
 from hafw.classifier.startup import check_startup
 from hafw.config.model import ClusterConfig
+from hafw.durable import write_atomically
 from hafw.errors import ConfigError, KernelError, StateError
 from hafw.kernel.nfqueue import read_queues
 from hafw.kernel.nft.batch import delete_tables_batch, make_batch, send_batch
@@ -70,7 +71,7 @@ from hafw.policy.reader import read_policy
 from hafw.policy.schema.model import Policy
 from hafw.policy.sources import MAGIC, Sources
 from hafw.policy.store.kernel_sets import BLOCKED, fill_messages, lists_are_long, live_sets
-from hafw.process.instance import claim_instance, write_atomically
+from hafw.process.instance import claim_instance
 
 
 class PreparedPolicy(msgspec.Struct, frozen=True):

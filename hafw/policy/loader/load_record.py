@@ -10,10 +10,10 @@ from pathlib import Path
 
 import msgspec
 
+from hafw.durable import write_atomically
 from hafw.errors import KernelError, StateError
 from hafw.paths import NodePaths
 from hafw.policy.loader.kernel_state import loaded_marker
-from hafw.process.instance import write_atomically
 
 
 class FlowStatement(msgspec.Struct, frozen=True):

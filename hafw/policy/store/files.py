@@ -15,11 +15,10 @@ from typing import TypeVar
 
 import msgspec
 
-from hafw.durable import fsync_directory
+from hafw.durable import fsync_directory, write_atomically
 from hafw.errors import StateError
 from hafw.paths import NodePaths
 from hafw.policy.store.generations import PolicyLedger, content_hash
-from hafw.process.instance import write_atomically
 
 LEDGER = "ledger"
 LISTS = "lists"
@@ -142,6 +141,5 @@ def _write(directory: Path, name: str, content: bytes) -> None:
             directory.mkdir(mode=0o700, parents=True)
             fsync_directory(directory.parent)
         write_atomically(directory / name, content, mode=0o600)
-        fsync_directory(directory)
     except OSError as error:
         raise StateError(f"cannot write {directory}: {error.strerror}") from None

@@ -19,9 +19,10 @@ from hafw.clients import api
 from hafw.clients.client import ask_hafwd
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
+from hafw.durable import write_output
 from hafw.errors import HafwError, StateError
 from hafw.paths import NodePaths
-from hafw.process.instance import process_state, running_pid, write_atomically
+from hafw.process.instance import process_state, running_pid
 from hafw.report import charts
 from hafw.report.drill_store import DrillEntry, DrillStore, State
 from hafw.report.page import Html, page, reasons, table, tag
@@ -101,7 +102,7 @@ def _end(config: ClusterConfig, node: str, entry: DrillEntry, drill: ThereAndBac
     written = ""
     for file in filter(None, (entry.report, str(diary.file(entry, "html")))):
         try:
-            write_atomically(Path(file), content, mode=0o644)
+            write_output(Path(file), content)
         except StateError as error:
             why.append(str(error))
         else:

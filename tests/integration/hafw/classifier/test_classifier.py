@@ -15,6 +15,7 @@ import msgspec
 import pytest
 
 from hafw.classifier.protocol import REPORT_FILE, SPECS_FILE, ClassdReport
+from hafw.durable import write_atomically
 from hafw.flow import (
     HINT_DIRECTOR,
     NEVER_MARK,
@@ -27,7 +28,6 @@ from hafw.kernel.netns import entered
 from hafw.kernel.nft.batch import send_batch
 from hafw.paths import NodePaths
 from hafw.policy.loader.client import read_batch
-from hafw.process.instance import write_atomically
 from tests.support.policy_namespaces import INNER, LAB, OWN_LAN, SERVER, VIP_WAN, silent
 from tests.support.waiting import wait_15s as wait_for
 

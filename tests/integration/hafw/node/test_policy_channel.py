@@ -11,10 +11,10 @@ import pytest
 
 from hafw.config.load import load_cluster
 from hafw.crypto.keyring import Keyring, RingKey, encode_keyring
+from hafw.durable import write_atomically
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.node.policy.channel import CONNECTIONS_MAX, PolicyChannel
 from hafw.paths import NodePaths
-from hafw.process.instance import write_atomically
 from tests.support.own_lab import FOLDER
 
 pytestmark = pytest.mark.integration

@@ -6,10 +6,10 @@ import socket
 import pytest
 
 from hafw.config.load import parse_cluster
+from hafw.durable import write_atomically
 from hafw.errors import RefusedError
 from hafw.node.policy.channel import PolicyChannel
 from hafw.paths import NodePaths
-from hafw.process.instance import write_atomically
 from tests.support.own_lab import FOLDER
 
 KEYS = {"sync.key": b"s" * 32, "raft.key": b"r" * 32, "lease.key": b"l" * 32}

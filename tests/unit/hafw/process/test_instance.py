@@ -13,15 +13,10 @@ from contextlib import contextmanager
 import pytest
 
 from hafw.crypto.keyring import KEY_BYTES, read_key
+from hafw.durable import write_atomically
 from hafw.errors import StateError
 from hafw.paths import NodePaths
-from hafw.process.instance import (
-    _abstract_name,
-    claim_instance,
-    prevent_daemon_start,
-    running_pid,
-    write_atomically,
-)
+from hafw.process.instance import _abstract_name, claim_instance, prevent_daemon_start, running_pid
 
 
 @pytest.fixture
