@@ -74,11 +74,13 @@ class _FlowTest:
 def changed_flows(
     cluster: ClusterConfig, node: str, flows: Iterable[FlowEntry], *, old: Path, new: Path,
     network: list[bytes], lists: list[bytes], old_cluster: ClusterConfig | None = None,
+    any_uplink: bool = False,
 ) -> ChangedFlows:  # fmt: skip
     """Return the flows that the new policy would refuse or translate differently than the old one.
 
     A flow expected by a helper follows its master. `network` and `lists` are copied into the
-    sandbox. `old_cluster` is the old policy's, if that had another. Raises HafwError.
+    sandbox. `old_cluster` is the old policy's, if that had another. With `any_uplink`, a flow
+    also stays on an uplink that the new policy uses only while others are down. Raises HafwError.
     """
     related: dict[FlowKey, list[FlowEntry]] = {}
 
@@ -90,7 +92,7 @@ def changed_flows(
             else:
                 related.setdefault(FlowKey(entry.key.zone, entry.master), []).append(entry)
 
-    with _flow_tester(cluster, node, new, network, lists) as tester:
+    with _flow_tester(cluster, node, new, network, lists, any_uplink=any_uplink) as tester:
         suspects = [case for case in tester.test(masters()) if not case.fits]
     changed = []
     if certain := [case for case in suspects if case.certain]:
@@ -118,12 +120,12 @@ def refused_flows(
 @contextmanager
 def _flow_tester(
     cluster: ClusterConfig, node: str, policy: Path, network: list[bytes], lists: list[bytes],
-    written_for: ClusterConfig | None = None,
+    written_for: ClusterConfig | None = None, *, any_uplink: bool = False,
 ) -> Iterator[_FlowTester]:  # fmt: skip
     """Create a sandbox of the gateway with a policy loaded, and yield a tester for flows in it."""
     with gateway_sandbox(cluster, node, network) as twin:
         batch = prepare(written_for or cluster, node, policy, logged=False).batch
-        yield _FlowTester(twin, DeterministicRuleset(batch), lists)
+        yield _FlowTester(twin, DeterministicRuleset(batch, any_uplink=any_uplink), lists)
 
 
 class _FlowTester:

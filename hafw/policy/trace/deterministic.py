@@ -68,14 +68,12 @@ _RANDOM = {
     "hash": (uapi.NFTA_HASH_DREG, uapi.NFTA_HASH_MODULUS, uapi.NFTA_HASH_OFFSET),
 }
 _SET_NAME = {"lookup": uapi.NFTA_LOOKUP_SET, "dynset": uapi.NFTA_DYNSET_SET_NAME}
-_IS_NOT_ZERO = pack_expression(
-    "cmp",
-    {
-        uapi.NFTA_CMP_SREG: uapi.NFT_REG_1,
-        uapi.NFTA_CMP_OP: uapi.NFT_CMP_NEQ,
-        uapi.NFTA_CMP_DATA: be32(uapi.NFTA_DATA_VALUE, 0),
-    },
-)
+_WITH_ZERO: dict[int, int | bytes] = {
+    uapi.NFTA_CMP_SREG: uapi.NFT_REG_1,
+    uapi.NFTA_CMP_DATA: be32(uapi.NFTA_DATA_VALUE, 0),
+}
+_IS_ZERO = pack_expression("cmp", _WITH_ZERO | {uapi.NFTA_CMP_OP: uapi.NFT_CMP_EQ})
+_IS_NOT_ZERO = pack_expression("cmp", _WITH_ZERO | {uapi.NFTA_CMP_OP: uapi.NFT_CMP_NEQ})
 
 
 class Branch(NamedTuple):
@@ -120,14 +118,22 @@ def _is_unknown(one: Expression) -> bool:
     return one.name != "meta" or one.number(uapi.NFTA_META_KEY) in _UNKNOWN_META
 
 
+def _chooses_uplink(rule: Attributes, expressions: list[Expression]) -> bool:
+    """Return True for the rule of `hafw.policy.compiler.marks` that asks if an uplink is up."""
+    looks_up_route = any(expression.name == "fib" for expression in expressions)
+    return looks_up_route and rule[uapi.NFTA_RULE_CHAIN].startswith(b"take_")
+
+
 class DeterministicRuleset:
     """A ruleset rewritten so that test packets choose the results of limits, hashes and unknown
     fields.
 
-    `batch` is the rewritten transaction. Each NFLOG prefix in it is an index into `tags`.
+    `batch` is the rewritten transaction. Each NFLOG prefix in it is an index into `tags`. With
+    `any_uplink`, it is also a branch whether an uplink was up when the flow began.
     """
 
-    def __init__(self, batch: bytes) -> None:
+    def __init__(self, batch: bytes, *, any_uplink: bool = False) -> None:
+        self._any_uplink = any_uplink
         self.tags: list[Tag] = []
         self._branch_count = 0
         self._sets: dict[bytes, list[tuple[int, bytes]]] = defaultdict(list)
@@ -152,6 +158,8 @@ class DeterministicRuleset:
         rest = parse_expressions(fields)
         made = []
         registers = {}
+        if self._any_uplink and _chooses_uplink(fields, rest):
+            made.append(self._branch(uapi.NFT_REG_1, {0, 1}) + _IS_ZERO)
         while rest:
             one = rest.pop(0)
             if one.name == "immediate":

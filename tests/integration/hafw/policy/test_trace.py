@@ -273,7 +273,7 @@ def made(src, dst, port, *, by=None, to=None, sport=40000, by_port=None, master=
     return FlowEntry(key, reply, 0xE, mark=hafw_mark(1, 1, 1), master=master and master.key.orig)
 
 
-def compare(site, old, new, *, stay=(), go=(), unclear=()):
+def compare(site, old, new, *, stay=(), go=(), unclear=(), **how):
     files = {"old": site.run_root / "old.yaml", "new": site.run_root / "new.yaml"}
     files["old"].write_text(ZONES + old)
     files["new"].write_text(ZONES + new)
@@ -283,7 +283,7 @@ def compare(site, old, new, *, stay=(), go=(), unclear=()):
     table.close()
     flows = [*stay, *go, *unclear]
     found = changed_flows(
-        load_cluster(site.cluster), "gw1", flows, **files, network=network, lists=[]
+        load_cluster(site.cluster), "gw1", flows, **files, network=network, lists=[], **how
     )
     assert (set(found.changed), found.unclear) == (set(go), len(unclear))
 
@@ -398,6 +398,12 @@ nat:
     by_a, others = flows(VIP_WAN[4]), [*flows(CLIENT[4]), made(CLIENT[6], SERVER[6], 80, by=by)]
     compare(gateway, both, policy("{a: 1, b: 99}", "2001:db8:8"), stay=by_a + others)
     compare(gateway, both, policy("a", "2001:db8:9"), stay=by_a, go=others)
+    # After a trial, flows stay on a standby uplink: they may be from a failure of the first one.
+    by_b = flows(CLIENT[4])
+    standby = policy("{a: 1, b: 0}", "2001:db8:8")
+    compare(gateway, both, standby, stay=by_a, go=by_b)
+    compare(gateway, both, standby, stay=by_a + by_b, any_uplink=True)
+    compare(gateway, both, policy("a", "2001:db8:8"), stay=by_a, go=by_b, any_uplink=True)
 
 
 def test_a_trace_takes_the_uplinks_that_are_up_on_the_gateway(gateway):
