@@ -108,7 +108,7 @@ class DevicesReady:
 
     def is_set(self) -> bool:
         """Return True if the node's devices have been checked."""
-        return self._manager._devices_checked
+        return self._manager._exchange.devices_checked
 
     async def wait(self) -> bool:
         """Wait until the node's devices have been checked."""

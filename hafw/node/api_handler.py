@@ -19,7 +19,8 @@ from hafw.node.notifications import NotificationSender
 from hafw.node.own_status import DaemonClients, StatusCollector
 from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.generations import GenerationManager
-from hafw.node.policy.requests import change_lists, change_policy
+from hafw.node.policy.list_sharing import ListSharing
+from hafw.node.policy.manager import PolicyManager
 from hafw.node.reporter import ReportExchange
 from hafw.node.restart.manager import RestartManager
 from hafw.node.revision.leader import RevisionLeader
@@ -49,7 +50,11 @@ class ApiHandler:
         cluster: ClusterFollower,
         revisions: RevisionLeader,
         notifications: NotificationSender,
+        policy: PolicyManager,
+        lists: ListSharing,
     ) -> None:
+        self._policy = policy
+        self._lists = lists
         self._notifications = notifications
         self._restarts = restarts
         self._cluster = cluster
@@ -91,23 +96,20 @@ class ApiHandler:
             case api.PolicyApply(file):
                 self._require_gateway()
                 return await self._apply_locally(file)
-            case api.PolicyChange():
+            case api.PolicyChange() | api.ConfigRequest():
                 self._require_gateway()
-                await self._reporter.receive()
-                async with self._cluster.answering():
-                    return await change_policy(self._generations, request, self._has_generations)
-            case api.ConfigRequest():
-                self._require_gateway()
+                if isinstance(request, api.PolicyChange):
+                    await self._reporter.receive()
                 return await self._revisions.handle(request)
             case api.SetChange():
                 self._require_gateway()
-                return await change_lists(self._generations, request)
+                return await self._lists.change(request)
             case api.LiveSets():
                 sets = await asyncio.to_thread(live_sets)
-                return {"sets": sets, "sources": self._generations.refresher.rows()}
+                return {"sets": sets, "sources": self._lists.refresher.rows()}
             case api.RefreshSet(name, dry_run):
                 self._require_gateway()
-                return await self._generations.refresher.refresh_now(name, dry_run=dry_run)
+                return await self._lists.refresher.refresh_now(name, dry_run=dry_run)
             case api.SendTestMessage(receiver):
                 return {"errors": await self._notifications.send_test(receiver)}
             case api.Move():
@@ -123,14 +125,9 @@ class ApiHandler:
             case _:
                 assert_never(request)
 
-    def _has_generations(self, gateway: str) -> bool:
-        """Return True if a gateway reports that its release supports policy generations."""
-        reports = (peer.report for peer in self._reporter.peer_reports())
-        return any(one.node == gateway and one.policy and one.policy.shares for one in reports)
-
     async def _apply_locally(self, file: str) -> dict[str, Any]:
         """Load a policy file, or the configured one, on this gateway only; describe the result."""
-        policy = self._generations.policy
+        policy = self._policy
         record = await policy.load(Path(file) if file else None, by_hand=True)
         await self._generations.record_local_load()
         policy.decided = True

@@ -75,8 +75,12 @@ from hafw.node.notify import Notifier, ServiceStatus
 from hafw.node.own_status import DaemonClients, StatusCollector
 from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.generations import GenerationManager
+from hafw.node.policy.list_sharing import ListSharing
+from hafw.node.policy.live_lists import LiveLists
 from hafw.node.policy.manager import PolicyManager
+from hafw.node.policy.peers import GatewayPeers
 from hafw.node.policy.reconciler import PolicyReconciler
+from hafw.node.policy.requests import RevisionOperations
 from hafw.node.poller import DaemonPoller
 from hafw.node.readiness import Readiness
 from hafw.node.reporter import ReportExchange
@@ -104,6 +108,7 @@ from hafw.node.switch import LEASED_S_MAX, ConfigSwitch, SwitchServices
 from hafw.node.web import WebDaemon
 from hafw.node.web_requests import WebGuard, WebOperations
 from hafw.paths import NodePaths
+from hafw.policy.store.files import PolicyStore
 from hafw.process.instance import Instance
 from hafw.status.weights import WeightTracker
 from sync.conntrack.table import delete_group
@@ -143,6 +148,7 @@ class Node:
         self.replacement: dict[str, str] | None = None
         """Further environment variables for the hafwd that replaces this one, if one does."""
         self.components = Components()
+        self._peers = GatewayPeers(config, paths)
         self._text = config_text or read_cluster_text(config_file)
         self._cluster_file = self.components.add(
             ClusterFile(
@@ -195,7 +201,7 @@ class Node:
         self._add_segment_upkeep(faults, repairs)
         relay = add(RaftRelay(config, name, daemons.client, daemons.raft, log))
         generations = self._add_generations(policy, policy_checked, chains)
-        add(InspectionMonitor(config, paths, faults.source("inspection"), generations.channel))
+        add(InspectionMonitor(config, paths, faults.source("inspection"), self._peers.channel))
         tunnels = add(TunnelTakeover(config, name, paths, log))
         forwarding = add(ForwardingSwitch(self._set_forwarding, repairs, log))
         self._loader = loader = add(
@@ -227,11 +233,11 @@ class Node:
         )  # fmt: skip
         add(
             DaemonPoller(
-                config, name, status, daemons, children, generations, relay, reporter, drills,
-                weights, tunnels.memory, publish, log,
+                config, name, status, daemons, children, policy, generations, relay, reporter,
+                drills, weights, tunnels.memory, publish, log,
             )
         )  # fmt: skip
-        api = self._add_api(daemons, generations, reporter, drills)
+        api = self._add_api(daemons, policy, generations, reporter, drills)
         if own is not None:
             add(RunDirectory(config, config_file, paths, own, children, api, loader, repairs, log))
         add(LogCopier(paths, children.names))
@@ -265,19 +271,24 @@ class Node:
     def _add_api(
         self,
         daemons: DaemonClients,
+        policy: PolicyManager,
         generations: GenerationManager,
         reporter: ReportExchange,
         drills: DrillScheduler,
     ) -> ApiServer:
         """Add the components that carry out the requests of hafwctl and of HTTP clients."""
-        restarts = self._add_restarts(generations, daemons)
-        revisions = RevisionLeader(generations, self._cluster, restarts, self._log)
+        restarts = self._add_restarts(daemons)
+        operations = RevisionOperations(generations, self._peers, policy, reporter.has_revisions)
+        revisions = RevisionLeader(
+            generations, self._peers, operations, self._cluster, restarts, self._log
+        )
         self.components.add(revisions)
         metrics = self._add_metrics_and_web(generations)
         notifications = self._add_alerting(daemons, reporter)
         self.api_handler = ApiHandler(
             self._config, self._name, self.status, daemons, generations, reporter, drills, metrics,
-            self.components.publish, restarts, self._cluster, revisions, notifications,
+            self.components.publish, restarts, self._cluster, revisions, notifications, policy,
+            self._lists,
         )  # fmt: skip
         return self.components.add(ApiServer(self._paths, self.api_handler.handle))
 
@@ -307,21 +318,27 @@ class Node:
             config, self._config_file, self._text, paths, self.switch, restart, log
         )
         self._cluster: ClusterFollower = cluster
+        peers = self._peers
+        store = PolicyStore(paths)
+        lists = LiveLists(config, store, policy)
         generations = add(
-            GenerationManager(config, paths, policy, policy_checked, chains.withhold, log, cluster)
+            GenerationManager(
+                peers, store, policy, lists, policy_checked, chains.withhold, log, cluster
+            )
+        )
+        self._lists: ListSharing = add(
+            ListSharing(peers, store, policy, lists, lambda: generations.started, log)
         )
         if not self._is_gateway:
-            add(WitnessFollower(cluster, generations.channel))
+            add(WitnessFollower(cluster, self._peers.channel))
         return generations
 
-    def _add_restarts(
-        self, generations: GenerationManager, daemons: DaemonClients
-    ) -> RestartManager:
+    def _add_restarts(self, daemons: DaemonClients) -> RestartManager:
         """Add the component that leads rolling restarts, and restarts this node for them."""
         state = StateReader(self._config, self._config_file, self._name, self.status.full_facts)
         return self.components.add(
             RestartManager(
-                self._config, self._paths, generations.channel, daemons.raft, state.read,
+                self._config, self._paths, self._peers.channel, daemons.raft, state.read,
                 lambda variables: self.replace(stop_children=True, environment=variables),
                 os.environ, self.components.publish, self._log,
             )

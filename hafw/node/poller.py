@@ -22,6 +22,7 @@ from hafw.node.membership.raft_relay import RaftRelay
 from hafw.node.network.endpoints import EndpointTable, from_holder
 from hafw.node.own_status import DaemonAnswers, DaemonClients, StatusCollector
 from hafw.node.policy.generations import GenerationManager
+from hafw.node.policy.manager import PolicyManager
 from hafw.node.reporter import ReportExchange
 from hafw.node.runtime.component import (
     ON_TICK,
@@ -84,6 +85,7 @@ class DaemonPoller(Reconciler):
         status: StatusCollector,
         daemons: DaemonClients,
         children: Children,
+        policy: PolicyManager,
         generations: GenerationManager,
         relay: RaftRelay,
         reporter: ReportExchange,
@@ -99,6 +101,7 @@ class DaemonPoller(Reconciler):
         self._status = status
         self._daemons = daemons
         self._children = children
+        self._policy = policy
         self._generations = generations
         self._relay = relay
         self._reporter = reporter
@@ -158,7 +161,7 @@ class DaemonPoller(Reconciler):
 
     def _own_fingerprint(self) -> object:
         """Return a comparable value of those parts of hafwd's state that the report shows."""
-        policy = self._generations.policy
+        policy = self._policy
         return (
             self._status.alarms(), self._reporter.host, [*self._drills.summary],
             self._generations.gateway.error,
@@ -203,7 +206,7 @@ class DaemonPoller(Reconciler):
     async def _update_weights(self, report: NodeReport, raft: RaftStatus | Unavailable) -> None:
         """Compute each gateway's share of the balanced groups, and tell hafw-syncd."""
         weights = self._weights
-        policy = self._generations.policy
+        policy = self._policy
         if not isinstance(raft, Unavailable):
             await asyncio.to_thread(weights.learn, raft)
         if self._daemons.has_syncd:

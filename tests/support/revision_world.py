@@ -12,7 +12,7 @@ import shutil
 from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, MagicMock
+from unittest.mock import AsyncMock
 
 import msgspec
 
@@ -23,7 +23,8 @@ from hafw.node.policy.channel import PolicyChannel
 from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.manager import PolicyManager
-from hafw.node.policy.requests import change_policy
+from hafw.node.policy.peers import GatewayPeers
+from hafw.node.policy.requests import RevisionOperations
 from hafw.node.revision.leader import RevisionLeader
 from hafw.node.revision.result import RevisionResult
 from hafw.node.revision.witness import WitnessFollower
@@ -53,6 +54,15 @@ class _Silent:
         return lambda *_, **__: None
 
 
+class _NoLists:
+    hash = ""
+    entries = 0
+    blocked = 0
+
+    async def refresh(self):
+        pass
+
+
 class _Clock(selectors.SelectSelector):
     """A selector that advances the time instead of waiting."""
 
@@ -78,7 +88,7 @@ class _Channel(PolicyChannel):
         peer = world.nodes[name].process
         if peer is None or peer.node.is_cut or own.node.is_cut:
             return None
-        task = peer.spawn(peer.manager.channel._dispatch(request))
+        task = peer.spawn(peer.peers.channel._dispatch(request))
         await asyncio.wait([task])
         return None if task.cancelled() else task.result()
 
@@ -106,14 +116,16 @@ class _Policy(PolicyManager):
         return WorkerResult(msgspec.json.encode(result), "")
 
 
-class _Manager(GenerationManager):
-    def now(self):
-        return _process.get().node.uptime_s()
-
+class _Peers(GatewayPeers):
     def heard(self):
         own = _process.get().node
         others = [node for node in own.world.nodes.values() if node is not own]
         return [node.name for node in others if node.has_daemons and not node.is_cut]
+
+
+class _Manager(GenerationManager):
+    def now(self):
+        return _process.get().node.uptime_s()
 
     async def agreed(self):
         own = _process.get().node
@@ -150,14 +162,19 @@ class Process:
             paths, configured=node.policy_file, config_file=node.file, command=[],
             cpus=frozenset(), in_kernel=lambda: node.kernel is not None, running_file=running,
         )  # fmt: skip
+        self.peers = peers = _Peers(config, paths)
+        store = PolicyStore(paths)
         self.manager = manager = _Manager(
-            config, paths, self.policy, self._decide, self._withhold, log, self.cluster
+            peers, store, self.policy, _NoLists(), self._decide, self._withhold, log, self.cluster
         )
         if node.name in GATEWAYS:
-            self.leader = RevisionLeader(manager, self.cluster, Restarts(node), log)
+            operations = RevisionOperations(manager, peers, self.policy, lambda _: True)
+            self.leader = RevisionLeader(
+                manager, peers, operations, self.cluster, Restarts(node), log
+            )
             parts = manager.run, self.leader.run, self._load_first_policy, self._poll_raft
         else:
-            parts = (WitnessFollower(self.cluster, manager.channel).run,)
+            parts = (WitnessFollower(self.cluster, peers.channel).run,)
             node.has_daemons = True
         for part in parts:
             self.spawn(part()).add_done_callback(node.world.ended)
@@ -185,7 +202,7 @@ class Process:
         while True:
             await asyncio.sleep(1)
             if agreed := await self.manager.agreed():
-                self.manager._raft_step = agreed[0]
+                self.manager._exchange.raft_step = agreed[0]
                 await self.manager.gateway.learn_agreed(*agreed)
 
     @property
@@ -313,11 +330,6 @@ class World:
         def uptime_s(_clock):
             return _process.get().node.uptime_s()
 
-        async def nothing(*_):
-            pass
-
-        lists = SimpleNamespace(hash="", error="", entries=0, blocked=0, refresh=nothing)
-        sources = MagicMock(run=AsyncMock(), **{"conditions.return_value": []})
         node, store = "hafw.node.policy", "hafw.policy.store"
         clock = SimpleNamespace(CLOCK_BOOTTIME=0, clock_gettime=uptime_s)
         flush = AsyncMock(return_value=WorkerResult(b"0", ""))
@@ -325,9 +337,7 @@ class World:
             ("asyncio.to_thread", in_this_thread),
             ("hafw.node.runtime.component.until_tick_s", lambda: 1 - self.clock.now % 1),
             (f"{node}.generations.START_POLL_S", 0.2),
-            (f"{node}.generations.PolicyChannel", _Channel),
-            (f"{node}.generations.LiveLists", lambda *_: lists),
-            (f"{node}.generations.ListRefresher", lambda *_, **__: sources),
+            (f"{node}.peers.PolicyChannel", _Channel),
             (f"{node}.manager.LocalClient {node}.generations.RaftClient", lambda _: None),
             (f"{node}.manager._compiler_hash", bytes),
             (f"{node}.manager.referenced_files", lambda _: []),
@@ -389,7 +399,7 @@ class World:
 
     def policy(self, node, verb, **how):
         request = PolicyChange(verb, file=str(node.policy_file) if verb == "apply" else "", **how)
-        return self._finish(node, change_policy(node.process.manager, request, lambda _: True))
+        return self._finish(node, node.process.leader.handle(request))
 
     def in_force(self):
         """Return the one cluster.yaml and policy that all nodes run, or fail."""

@@ -114,6 +114,12 @@ class GenerationFollower:
         return self.ledger.head
 
     @property
+    def packs(self) -> set[str]:
+        """The names of all stored files that the history and the offers refer to."""
+        known = (*self.head.history, *(offer.last for offer in self.ledger.offers))
+        return {pack for revision in known for pack in revision.packs}
+
+    @property
     def behind(self) -> bool:
         """True if the cluster has decided on a policy that this gateway has not loaded yet."""
         return self.head.step > 0 and self.ledger.followed != self.head.rank

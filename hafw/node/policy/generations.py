@@ -1,8 +1,7 @@
-"""Run the cluster's policy generations and live lists in hafwd, and report on them. Shell.
+"""Load the agreed revision on this gateway, and report on it. Shell.
 
-A gateway that starts asks the others, and loads their policy before hafw-leased runs. A running
-gateway that finds that it has missed a generation takes no group until it has loaded it. Neither
-waits for Raft, and neither holds back the only gateway that could forward.
+A gateway that starts asks the others, and loads their policy before hafw-leased runs. It does not
+wait for Raft.
 """
 
 from __future__ import annotations
@@ -12,6 +11,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
+from datetime import datetime
 from pathlib import Path
 
 import msgspec
@@ -20,59 +20,42 @@ import structlog
 from cluster.raft.state import SetPolicy, decode_state
 from hafw.clients.client import Unavailable
 from hafw.clients.raft import RaftClient
-from hafw.conditions import Condition, fitness, hafwd
+from hafw.conditions import Condition, hafwd
 from hafw.config.load import parse_cluster
-from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.ipc.messages import LeasedStatus, PolicyFacts, RaftStatus
-from hafw.ipc.untrusted import one_line
-from hafw.node.policy.channel import PolicyChannel
 from hafw.node.policy.cluster_follower import ClusterFollower
+from hafw.node.policy.exchange import ROUND_S, PeerExchange
 from hafw.node.policy.gateway import GenerationFollower
-from hafw.node.policy.list_refresh import REFRESH_S_MAX, ListRefresher
 from hafw.node.policy.live_lists import LiveLists
 from hafw.node.policy.manager import PolicyManager, hash_of_files
+from hafw.node.policy.peers import GatewayPeers
 from hafw.node.policy.policy_files import PolicyFiles
+from hafw.node.policy.trial_flusher import TrialFlusher
 from hafw.node.runtime.component import (
-    ON_TICK,
     TICK_S,
-    WHEN_WOKEN,
     Component,
-    DevicesChecked,
     NextPass,
     NodeEvent,
     ReconcileLoop,
 )
-from hafw.paths import NodePaths
-from hafw.policy.loader.client import LOAD_S_MAX
 from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
 from hafw.policy.store.generations import (
     AnnounceDecision,
     CompileSummary,
     Decision,
+    Generation,
     GetPack,
     OfferDecision,
     PolicyAnswer,
-    RefreshList,
     Request,
-    ShareLists,
     TryPack,
     TryRevision,
     content_hash,
 )
 
-ROUND_S = 10.0
-"""How often a gateway is asked that had the same policy and lists as this one."""
-START_S = 3.0
-"""How long a start waits for any other gateway, because links come up late."""
 START_POLL_S = 0.02
 """How often a starting gateway checks whether it may go on: hafw-leased waits for that."""
-TELL_S = 5.0
-SEND_S = 30.0
-FAILING_S = 15.0
-"""A gateway that cannot load what another has loaded gives its groups away after this long."""
-FLUSH_TRIES, FLUSH_RETRY_S = 6, 5.0
-"""Ending the flows of an undone trial fails while a group has no ACTIVE gateway."""
 
 
 def describe_decision(before: Decision, head: Decision) -> str:
@@ -93,77 +76,68 @@ def describe_decision(before: Decision, head: Decision) -> str:
 
 
 class GenerationManager(Component):
-    """The component that keeps this gateway on the cluster's policy generation and live lists.
+    """The component that keeps this gateway on the cluster's revision.
 
-    It is the `Machine` of a `GenerationFollower`. `decide` is called when a policy may have come
-    into force. `hold` is called with the groups that this gateway must not carry, and the reasons.
-    `cluster` takes the cluster.yaml that a generation names. On a witness, the component only
-    keeps the channel open.
+    It is the `GatewayHost` of a `GenerationFollower`. `decide` is called when a policy may have
+    come into force, and `withhold` is for the `PeerExchange`. `cluster` takes the cluster.yaml
+    that a revision names. On a witness, the component only keeps the channel open.
     """
 
     def __init__(
         self,
-        config: ClusterConfig,
-        paths: NodePaths,
+        peers: GatewayPeers,
+        store: PolicyStore,
         policy: PolicyManager,
+        lists: LiveLists,
         decide: Callable[[], None],
-        hold: Callable[[dict[int, Condition]], None],
+        withhold: Callable[[dict[int, Condition]], None],
         log: structlog.stdlib.BoundLogger,
         cluster: ClusterFollower | None = None,
     ) -> None:
-        self.config = config
-        self.paths = paths
+        self._peers = peers
+        self.config = peers.config
+        self.paths = peers.paths
+        self.names = peers.names
+        self.channel = peers.channel
         self.policy = policy
+        self.store = store
+        self._policy = policy
+        self.lists = lists
         self._cluster = cluster
         self._decide = decide
-        self._withhold = hold
         self._log = log
-        self.names = [name for name, node in config.nodes.items() if node.role == "gateway"]
-        self._peers = [name for name in self.names if name != paths.node]
-        self._raft = RaftClient(paths)
-        self.store = PolicyStore(paths)
-        self.channel = PolicyChannel(config, paths, self._serve)
-        self.lists = LiveLists(config, self.store, policy)
-        self.refresher = ListRefresher(
-            paths.node, self.store, self.lists, lambda: policy.list_sources, self._active_first,
-            self.ask, log,
-        )  # fmt: skip
-        self._reach: tuple[object, ...] = ()
-        """The loads and roles that decide which servers this gateway reaches."""
+        self._raft = RaftClient(peers.paths)
         self._is_boot = not policy.in_force
-        self.files = PolicyFiles(paths, policy.config_file, policy.configured)
-        ledger = self.store.ledger()
+        self.files = PolicyFiles(peers.paths, policy.config_file, policy.configured)
+        ledger = store.ledger()
         self._logged = ledger.head
         """The newest decision that the log has, from this hafwd or an earlier one."""
         self.gateway = GenerationFollower(self, ledger, booted=policy.record is None)
         self._choose_first_policy()
-        self._leased: LeasedStatus | None = None
-        self._raft_step = 0
-        self._answers: dict[str, PolicyAnswer] = {}
-        """The latest answer of each gateway that answers."""
-        head = self.gateway.head
-        is_switching = policy.in_force and head.last.cluster_back and not self._lacks_cluster
-        self._offered = head.id if is_switching else ""
-        """The id of the last decision that this gateway has taken part in."""
-        self._no_error_at = self._known_at = self.now()
         self._ledger_lock = asyncio.Lock()
         self._files_lock = asyncio.Lock()
-        self._files_error = self._fallback_tried = self._flush_failed = ""
+        self._files_error = ""
+        self._fallback_tried = ""
+        self._error_logged = ""
         self._refused_reload = ""
         """The head's rank when a reload last refused to load a stale edit."""
-        self._following = ReconcileLoop(self._follow_head)
-        self._asking = ReconcileLoop(self._ask_peers)
-        self._flushing = ReconcileLoop(self._flush_undone_trial)
-        self._error_logged = ""
-        self._round_at = 0.0
-        self._devices_checked = self._asked = False
         self.started = False
-        """True once the other gateways were asked, and their generation is loaded or failed."""
+        """True once the other gateways were asked, and their revision is loaded or failed."""
+        self._following = ReconcileLoop(self._follow_head)
+        self._exchange = PeerExchange(peers, self.gateway, lists, withhold, self._maintain_store)
+        self._flusher = TrialFlusher(
+            self.gateway, store, policy, lambda: self.started and not self.has_local_policy, log
+        )
+        head = self.gateway.head
+        if policy.in_force and head.last.cluster_back and not self._lacks_cluster:
+            self._exchange.offered = head.id  # This hafwd has replaced the one that took part.
+        peers.register(self._send_pack, GetPack)
+        peers.register(self._answer, AnnounceDecision, TryPack, TryRevision, OfferDecision)
 
     def _choose_first_policy(self) -> None:
         """Tell the policy manager what to load first, unless that is the configured file."""
         gateway = self.gateway
-        policy = self.policy
+        policy = self._policy
         cluster = self._cluster
         if self._lacks_cluster and policy.in_force:
             return  # The head's policy is loaded after the switch.
@@ -186,21 +160,7 @@ class GenerationManager(Component):
 
     def heard(self) -> list[str]:
         """Return the names of the other nodes whose heartbeats arrive."""
-        peers = self._leased.peers if self._leased else []
-        return [self.config.node_name(peer.node_id) for peer in peers if peer.alive]
-
-    @property
-    def may_decide_alone(self) -> bool:
-        """True if this gateway needs no majority to forward, and so none to change its policy."""
-        leased = self._leased
-        if leased and (leased.sole_voter == self.paths.node or leased.has_fallen_back):
-            return True
-        return self.config.quorum == "two-node"
-
-    def _active_first(self) -> list[str]:
-        """Return the gateways, beginning with those that hold a group and so have its routes."""
-        holders = {group.holder_id for group in self._leased.groups} if self._leased else ()
-        return sorted(self.names, key=lambda name: self.config.nodes[name].id not in holders)
+        return self._peers.heard()
 
     async def sleep(self, seconds: float) -> None:
         """Wait for some seconds on the real clock."""
@@ -208,8 +168,7 @@ class GenerationManager(Component):
 
     async def ask(self, names: Collection[str], request: Request) -> dict[str, PolicyAnswer]:
         """Send a request to these gateways at once, possibly this one too; return the answers."""
-        answers = await asyncio.gather(*(self._ask(name, request) for name in names))
-        return {name: answer for name, answer in zip(names, answers, strict=True) if answer}
+        return await self._peers.ask(names, request)
 
     async def agreed(self) -> tuple[int, str] | None:
         """Return the step and id of the policy that Raft has agreed on; None without a quorum."""
@@ -247,7 +206,7 @@ class GenerationManager(Component):
                 )
         finally:
             self._following.wake()
-            self._asking.wake()
+            self._exchange.wake()
 
     async def fetch(self, pack: str, *, durably: bool = False) -> None:
         """Get a policy pack from another gateway unless it is here. Raises StateError.
@@ -257,13 +216,13 @@ class GenerationManager(Component):
         content = await asyncio.to_thread(self.store.pack, pack)
         if content and (not durably or self.store.on_disk(pack)):
             return
-        for name in sorted(self._peers, key=lambda name: name not in self.heard()):
-            if content is None and (answer := await self._ask(name, GetPack(pack))):
+        for name in sorted(self._peers.others, key=lambda name: name not in self.heard()):
+            if content is None and (answer := await self._peers.ask_gateway(name, GetPack(pack))):
                 content = answer.content if content_hash(answer.content) == pack else None
         if content is None:
             raise StateError("no gateway that answers has the files of this generation")
         try:
-            to_disk = durably or pack in self._packs()
+            to_disk = durably or pack in self.gateway.packs
             await asyncio.to_thread(self.store.write, pack, content, durably=to_disk)
         except StateError:
             if durably:
@@ -280,7 +239,7 @@ class GenerationManager(Component):
 
     async def _try(self, pack: str, cluster: Path | None) -> CompileSummary:
         """Compile and test a stored policy pack, for the running cluster.yaml or another one."""
-        tried = await self.policy.prepare(self.store.path(pack), cluster)
+        tried = await self._policy.prepare(self.store.path(pack), cluster)
         return CompileSummary(tried.hash, 0, tried.rules, tried.seconds, tried.warnings)
 
     async def cluster_text(self, name: str) -> str:
@@ -308,7 +267,9 @@ class GenerationManager(Component):
         text = cluster.record.text
         if cluster.lacks(head.cluster_id):
             await self.gateway.note()  # The next hafwd must find the head.
-            was_away = head.id != self._offered and cluster.record.next_id != head.cluster_id
+            was_away = (
+                head.id != self._exchange.offered and cluster.record.next_id != head.cluster_id
+            )
             if not (was_away and await self._is_overruled(cluster, head)):
                 text = await self.cluster_text(head.cluster)
                 if was_away and not head.last.undone:
@@ -320,7 +281,7 @@ class GenerationManager(Component):
 
         The files were then edited by hand after the revision, for example to add this gateway.
         """
-        answers = await self.ask(self._peers, AnnounceDecision(head))
+        answers = await self.ask(self._peers.others, AnnounceDecision(head))
         states = [answer.cluster for answer in answers.values()]
         return any(one.id == head.cluster_id and cluster.runs_like(one) for one in states)
 
@@ -338,14 +299,14 @@ class GenerationManager(Component):
         """
         if self._cluster and self.gateway.head.cluster_id:
             await self._take_cluster(self._cluster)
-        loaded = await self.policy.ensure(self.store.path(pack))
+        loaded = await self._policy.ensure(self.store.path(pack))
         if loaded:
             self._log.info("generation_loaded", number=self.facts().cluster_generation)
         if pack == self.gateway.head.pack:
             await self._update_files()
         # At a boot, files that were edited before it must still count as edited.
         if loaded or self.started or not self.gateway.ledger.file_hash:
-            await self.gateway.note(file_hash=hash_of_files(self.policy.configured))
+            await self.gateway.note(file_hash=hash_of_files(self._policy.configured))
 
     async def _update_files(self) -> None:
         """Bring the configured policy files up to date, unless an operator has edited them."""
@@ -358,55 +319,26 @@ class GenerationManager(Component):
                 return
             self._files_error = ""
             if current and self._edited():
-                await self.gateway.note(file_hash=hash_of_files(self.policy.configured))
+                await self.gateway.note(file_hash=hash_of_files(self._policy.configured))
 
-    async def _ask(self, name: str, request: Request) -> PolicyAnswer | None:
-        """Send a request to one gateway, which may be this one; return None without a valid
-        answer.
-        """
-        if name == self.paths.node:
-            return await self._answer(request)
-        within_s = TELL_S if isinstance(request, AnnounceDecision) else SEND_S
-        within_s += LOAD_S_MAX if isinstance(request, TryPack | TryRevision) else 0.0
-        if isinstance(request, RefreshList) and request.fetch != "no":
-            within_s = REFRESH_S_MAX
-        encoded = await self.channel.ask(name, msgspec.msgpack.encode(request), within_s)
-        with suppress(ValueError):
-            answer = msgspec.msgpack.decode(encoded or b"", type=PolicyAnswer)
-            error = "\n".join(map(one_line, answer.error.split("\n")))
-            return msgspec.structs.replace(answer, error=error)
-        return None
+    async def _send_pack(self, request: GetPack) -> PolicyAnswer:
+        """Answer a gateway's request for a stored file."""
+        content = await asyncio.to_thread(self.store.pack, request.pack)
+        return PolicyAnswer(content=content or b"")
 
-    async def _serve(self, encoded: bytes) -> bytes:
-        """Decode another gateway's request, handle it, and return the encoded answer."""
-        try:
-            answer = await self._answer(msgspec.msgpack.decode(encoded, type=Request))
-        except msgspec.DecodeError as error:
-            answer = PolicyAnswer(f"its release does not understand this: {error}")
-        return msgspec.msgpack.encode(answer)
-
-    async def _answer(self, request: Request) -> PolicyAnswer:
-        """Handle a request for a pack, for the live lists or about the policy's generations."""
-        match request:
-            case GetPack(pack):
-                content = await asyncio.to_thread(self.store.pack, pack)
-                return PolicyAnswer(content=content or b"")
-            case ShareLists(lists, fetch):
-                await self.lists.merge(lists)
-                return PolicyAnswer(
-                    self.lists.error, content=self.lists.encoded() if fetch else b""
-                )
-            case RefreshList():
-                return await self.refresher.answer(request)
-            case OfferDecision(decision):
-                self._offered = decision.id
+    async def _answer(
+        self, request: AnnounceDecision | TryPack | TryRevision | OfferDecision
+    ) -> PolicyAnswer:
+        """Answer a gateway's request to test, store or learn a revision."""
+        if isinstance(request, OfferDecision):
+            self._exchange.offered = request.decision.id
         try:
             if isinstance(request, TryRevision):
                 return await self._try_revision(request)
             answer = await self.gateway.answer(request)
         except HafwError as error:
             return PolicyAnswer(str(error))
-        if isinstance(request, AnnounceDecision) and (record := self.policy.record):
+        if isinstance(request, AnnounceDecision) and (record := self._policy.record):
             facts = CompileSummary(record.hash, record.generation, record.rules, record.seconds)
             answer = msgspec.structs.replace(answer, facts=facts)
         if isinstance(request, AnnounceDecision) and self._cluster:
@@ -417,21 +349,16 @@ class GenerationManager(Component):
 
     def on_event(self, event: NodeEvent) -> None:
         """Begin to ask the other gateways once the node's devices have been checked."""
-        if isinstance(event, DevicesChecked) and not self._devices_checked:
-            self._devices_checked = True
-            self._asking.wake()
+        self._exchange.on_event(event)
 
     async def on_daemons_polled(
         self, leased: LeasedStatus | None, raft: RaftStatus | Unavailable
     ) -> None:
         """Store hafw-leased's latest status, and adopt the generation that Raft has agreed on."""
-        self._leased = leased
-        if leased and (reach := (self.policy.loads, *self._active_first())) != self._reach:
-            self._reach = reach
-            self.refresher.retry_now()
+        self._peers.leased = leased
         if not isinstance(raft, Unavailable):
             state = decode_state(raft.state)
-            self._raft_step = state.policy_generation
+            self._exchange.raft_step = state.policy_generation
             await self.gateway.learn_agreed(state.policy_generation, state.policy_hash)
 
     async def reload(self, load: Callable[[Path], Awaitable[bool]]) -> None:
@@ -441,7 +368,7 @@ class GenerationManager(Component):
         old one, must not replace the cluster's generation.
         """
         ledger = self.gateway.ledger
-        file = self.policy.configured
+        file = self._policy.configured
         self._refused_reload = ""
         if ledger.head.step and not ledger.own_file:
             await self._update_files()
@@ -450,8 +377,8 @@ class GenerationManager(Component):
                 self._refused_reload = ledger.head.rank
                 self._log.error("stale_policy_file_not_loaded", file=str(file))
             if self._refused_reload or not edited:
-                waits = self._lacks_cluster and self.policy.in_force
-                file = self.policy.wanted_file if waits else self.store.path(ledger.head.pack)
+                waits = self._lacks_cluster and self._policy.in_force
+                file = self._policy.wanted_file if waits else self.store.path(ledger.head.pack)
         if await load(file):
             await self.record_local_load()
 
@@ -459,20 +386,31 @@ class GenerationManager(Component):
         """Return True if the configured policy files have changed since a generation was
         loaded.
         """
-        return self.gateway.ledger.file_hash not in ("", hash_of_files(self.policy.configured))
+        return self.gateway.ledger.file_hash not in ("", hash_of_files(self._policy.configured))
 
     async def _is_stale(self) -> bool:
         """Return whether the configured files would revert changes of the generation in force."""
         found = await asyncio.to_thread(
-            self.files.reverted, self.policy.configured, self.gateway.head
+            self.files.reverted, self._policy.configured, self.gateway.head
         )
         return found is not None and found.refuse
 
     @property
     def has_local_policy(self) -> bool:
         """True if the policy in force was loaded from a local file and is no generation."""
-        record = self.policy.record
+        record = self._policy.record
         return record is not None and not self.store.holds(Path(record.file))
+
+    async def local_revision(self) -> Generation | None:
+        """Store the policy that is in force on this gateway alone; return None if none is."""
+        paths = self._peers.paths
+        if self.has_local_policy and (record := self._policy.record):
+            with suppress(OSError):
+                pack = await asyncio.to_thread(self.store.stage, paths.loaded_pack.read_bytes())
+                at_s = datetime.fromisoformat(record.loaded_at).timestamp()
+                by = f"{paths.node} alone"
+                return Generation(0, pack, "", record.hash, record.rules, record.file, by, at_s)
+        return None
 
     async def record_local_load(self) -> None:
         """Record that an operator has loaded a local policy, which stays until the next
@@ -481,11 +419,11 @@ class GenerationManager(Component):
         if self._cluster:
             self._cluster.forget_former_policy()
         if self.has_local_policy:
-            message = f"policy {self.policy.wanted_file} was loaded on this gateway only"
+            message = f"policy {self._policy.wanted_file} was loaded on this gateway only"
             self._log.info("policy_loaded_locally", message=message)
         if self.gateway.head.step and self.has_local_policy:
             self.gateway.error = self._refused_reload = ""
-            own_file = self.policy.wanted_file.resolve() == self.policy.configured.resolve()
+            own_file = self._policy.wanted_file.resolve() == self._policy.configured.resolve()
             await self.gateway.note(followed=self.gateway.head.rank, own_file=own_file)
 
     # ---- the tasks ---------------------------------------------------------------------------
@@ -495,40 +433,38 @@ class GenerationManager(Component):
         cancelled.
         """
         try:
-            while self.paths.node not in self.names:
-                await self.channel.listen()
+            while self._peers.paths.node not in self._peers.names:
+                await self._peers.channel.listen()
                 await asyncio.sleep(ROUND_S)
             if self._cluster:
                 self._cluster.update_file()
             if self.gateway.head.step:
                 await self.gateway.note()
-            await self.channel.listen()
+            await self._peers.channel.listen()
             async with asyncio.TaskGroup() as group:
-                group.create_task(self._asking.run())
-                group.create_task(self._flushing.run())
-                group.create_task(ReconcileLoop(self._keep_lists).run())
-                group.create_task(self.refresher.run(lambda: self.started))
+                group.create_task(self._exchange.run())
+                group.create_task(self._flusher.run())
                 await self._following.run()
         finally:
-            self.channel.close()
+            self._peers.channel.close()
 
     async def _follow_head(self) -> NextPass:
         """Load the generation that should be in force."""
         gateway = self.gateway
-        if self.policy.decided:
+        if self._policy.decided:
             await gateway.follow()
             error = gateway.error
             if error not in ("", self._error_logged):
                 self._log.error("generation_not_loaded", error=error)
             self._error_logged = error
-            if error and not self.policy.in_force:
+            if error and not self._policy.in_force:
                 await self._fall_back()
-            if self._flush_due(gateway.head):
-                self._flushing.wake()
+            if self._flusher.is_due(gateway.head):
+                self._flusher.wake()
             if self._is_boot and not self.started:  # Do not forward with outdated lists.
                 await self.lists.refresh()
             is_settled = error or gateway.awaits_restart or not gateway.behind
-            if not self.started and self._asked and is_settled:
+            if not self.started and self._exchange.has_asked and is_settled:
                 self.started = True
                 self._decide()
                 if gateway.head.step and not (gateway.behind or self.has_local_policy):
@@ -536,18 +472,12 @@ class GenerationManager(Component):
         poll_s = TICK_S if self.started else START_POLL_S
         return NextPass(poll_s=min(gateway.trial_left_s or poll_s, poll_s), on_tick=True)
 
-    async def _keep_lists(self) -> NextPass:
-        """Update the live lists in the kernel. Long ones take long, so no load waits for this."""
-        if self.started:
-            await self.lists.refresh()
-        return ON_TICK
-
     async def _fall_back(self) -> None:
         """Load the configured file at a boot that cannot load the generation, but only if the file
         equals the generation or was edited on top of it. An older policy may be more open, so
         the gateway rather does not forward."""
         head = self.gateway.head
-        file = self.policy.configured
+        file = self._policy.configured
         attempt = f"{head.rank} {await asyncio.to_thread(hash_of_files, file)}"
         if attempt == self._fallback_tried:
             return
@@ -555,153 +485,26 @@ class GenerationManager(Component):
         is_generation = await asyncio.to_thread(self.files.is_generation, head)
         if is_generation or (self._edited() and not await self._is_stale()):
             with suppress(RefusedError):
-                await self.policy.ensure(file)
+                await self._policy.ensure(file)
                 self._log.warning("policy_file_loaded_instead", file=str(file))
                 self._decide()
 
-    def _flush_due(self, head: Decision) -> bool:
-        """Return True if a trial was undone by its timer or an error, and its flows still
-        exist.
-        """
-        last = head.last
-        gateway = self.gateway
-        expired = last.confirm_s and last.undone and not last.keeps_flows
-        restored = (
-            head.rank == gateway.ledger.followed == gateway.head.rank and not self.has_local_policy
-        )
-        done = head.rank in (gateway.ledger.flushed, self._flush_failed)
-        return bool(expired and restored and last.pack != last.back and self.started and not done)
-
-    async def _flush_undone_trial(self) -> NextPass:
-        """End the flows that only a trial let in, unless an operator rolled the trial back.
-
-        Every gateway does this for the whole cluster, because any of them may fail meanwhile.
-        """
-        head = self.gateway.head
-        for _ in range(FLUSH_TRIES):
-            if not self._flush_due(head):
-                break
-            with suppress(StateError):
-                await self.fetch(head.last.pack)
-            names = filter(None, (head.last.pack, head.pack, head.replaced_cluster))
-            packs = (str(self.store.path(name)) for name in names)
-            result = await self.policy.run_module("hafw.cli.policy.flush_worker", *packs)
-            if not result.error:
-                flows = result.stdout.decode().strip()
-                self._log.info("trial_flows_ended", number=head.last.number, flows=flows)
-                await self.gateway.note(flushed=head.rank)
-                break
-            self._log.warning("trial_flows_not_ended", error=result.error)
-            await asyncio.sleep(FLUSH_RETRY_S)
-        else:
-            self._flush_failed = head.rank
-        return WHEN_WOKEN
-
-    async def _ask_peers(self) -> NextPass:
-        """Exchange heads and live lists with gateways that may differ, and periodically all."""
-        if not self._devices_checked:
-            return WHEN_WOKEN
-        if self._asked:
-            ask_all = self.now() >= self._round_at
-            if self._in_use:
-                await self._exchange(
-                    [n for n in self._peers if ask_all or not self._is_in_step(n)]
-                )
-            if ask_all:
-                self._round_at = self.now() + ROUND_S
-                await self.channel.listen()
-                await self._maintain_store()
-        else:
-            await self._ask_at_start()
-        self._withhold_groups()
-        return ON_TICK
-
-    async def _ask_at_start(self) -> None:
-        """Ask the other gateways until one answers, for at most `START_S`."""
-        until = self.now() + (START_S if self._in_use and self._peers else 0.0)
-        await self._exchange(self._peers)
-        while not self._answers and self.now() < until:
-            await asyncio.sleep(0.1)
-            await self._exchange(self._peers)
-        self._asked = True
-
-    @property
-    def _in_use(self) -> bool:
-        """True if the cluster has ever had a policy generation, or has entries in live lists."""
-        return bool(self._packs() or self._raft_step or self.lists.hash)
-
-    def _is_in_step(self, name: str) -> bool:
-        """Return True if a gateway is reachable and last had the same head and lists as this
-        one.
-        """
-        answer = self._answers.get(name)
-        head = self.gateway.head
-        settled = not self.gateway.behind and self._raft_step <= head.step and name in self.heard()
-        same = answer and (answer.head.rank, answer.lists) == (head.rank, self.lists.hash)
-        return bool(settled and same)
-
-    async def _exchange(self, names: list[str]) -> None:
-        """Exchange heads with these gateways, and merge the live lists of those that differ."""
-        before = self._answers
-        answers = await self.gateway.exchange(names)
-        self._answers = {name: old for name, old in before.items() if name not in names} | answers
-        self._withhold_groups()
-        for name, answer in answers.items():
-            # A change that is being made reaches the others without sending all lists.
-            if answer.lists != self.lists.hash and not (self._asked and self.lists.is_changing):
-                theirs = await self._ask(name, ShareLists(self.lists.encoded(), fetch=True))
-                if theirs and theirs.content:
-                    await self.lists.merge(theirs.content)
-
-    def _withhold_groups(self) -> None:
-        """Keep this gateway from carrying groups while it lacks a generation that a peer has
-        loaded.
-        """
-        gateway = self.gateway
-        leased = self._leased
-        now = self.now()
-        if not gateway.error:
-            self._no_error_at = now
-        if self._raft_step <= gateway.head.step:
-            self._known_at = now
-        unable = {p.node_id for p in leased.peers if not (p.alive and p.able)} if leased else ()
-        better = {
-            name
-            for name, answer in self._answers.items()
-            if answer.followed and answer.head.rank == gateway.head.rank
-            if gateway.behind and self.config.nodes[name].id not in unable
-        }
-        held = {group.group for group in leased.groups if group.active} if leased else ()
-        was_away = gateway.head.id != self._offered
-        failing = now - self._no_error_at > FAILING_S
-        if gateway.head.step:
-            self._withhold(
-                {
-                    group.index: fitness.POLICY_OUTDATED()
-                    for group in self.config.groups.values()
-                    if self.paths.node in group.order and better.intersection(group.order)
-                    if failing or (was_away and group.index not in held)
-                }
-            )
-
-    def _packs(self) -> set[str]:
-        """Return the names of all packs that the ledger's history and offers refer to."""
-        ledger = self.gateway.ledger
-        known = (*ledger.head.history, *(offer.last for offer in ledger.offers))
-        return {pack for one in known for pack in one.packs}
-
     async def _maintain_store(self) -> None:
         """Delete unused packs from the store, and restore a missing ledger and missing packs."""
-        base = await asyncio.to_thread(self.files.base, self.policy.configured, self.gateway.head)
-        await asyncio.to_thread(self.store.tidy, self._packs() | ({base.pack} if base else set()))
+        base = await asyncio.to_thread(self.files.base, self._policy.configured, self.gateway.head)
+        await asyncio.to_thread(
+            self.store.tidy, self.gateway.packs | ({base.pack} if base else set())
+        )
         if not self.gateway.head.step:
             return
         if self._cluster:
             self._cluster.update_file()
         if not self.store.path(LEDGER).exists():
             await self.gateway.note()
-        for pack in sorted(self._packs()):  # Any gateway may be the last one with the history.
-            if self._answers and not self.store.path(pack).exists():
+        for pack in sorted(
+            self.gateway.packs
+        ):  # Any gateway may be the last one with the history.
+            if self._exchange.has_answers and not self.store.path(pack).exists():
                 with suppress(StateError):
                     await self.fetch(pack)
 
@@ -711,7 +514,7 @@ class GenerationManager(Component):
         """Return the policy's state for the status, with its generation, trial and live
         entries.
         """
-        facts = self.policy.facts()
+        facts = self._policy.facts()
         left_s = self.gateway.trial_left_s
         if facts.file and (loaded := self.gateway.head.generation_of(Path(facts.file).name)):
             number = None if facts.hash is None else loaded.number
@@ -721,29 +524,25 @@ class GenerationManager(Component):
             name = f"generation {wanted.number}" if wanted else "the generation"
             error = f"{name} cannot be loaded: {self.gateway.error}"
             if facts.state == "failed":
-                facts = replace(facts, file=str(self.policy.configured), error=error)
+                facts = replace(facts, file=str(self._policy.configured), error=error)
             else:
                 facts = replace(facts, state="kept", error=error)
         return replace(facts, confirm_left_s=left_s, live_entries=self.lists.entries)
 
     def conditions(self) -> list[Condition]:
-        """Return what is wrong with the channel, the live lists, the generation or its store."""
+        """Return what is wrong with the channel, the revision or its store."""
         head = self.gateway.head
         found = []
-        if self.channel.error:
-            found.append(hafwd.POLICY_CHANNEL_FAILED(error=self.channel.error))
-        if self.lists.error:
-            found.append(hafwd.LIVE_LISTS_REFUSED(error=self.lists.error))
-        found += self.refresher.conditions()
+        if self._peers.channel.error:
+            found.append(hafwd.POLICY_CHANNEL_FAILED(error=self._peers.channel.error))
         if (left_s := self.gateway.trial_left_s) is not None:
             kind = hafwd.REVISION_ON_TRIAL if head.cluster_on_trial else hafwd.POLICY_ON_TRIAL
             found.append(kind(generation=head.last.number, left_s=left_s))
         if self.gateway.awaits_restart:
             found.append(hafwd.REVISION_NEEDS_RESTART())
-        if self._raft_step > head.step and self.now() - self._known_at > ROUND_S:
-            found.append(hafwd.POLICY_GENERATION_LOST())
+        found += self._exchange.conditions()
         if self._refused_reload == head.rank:
-            found.append(hafwd.POLICY_RELOAD_REFUSED(file=str(self.policy.configured)))
+            found.append(hafwd.POLICY_RELOAD_REFUSED(file=str(self._policy.configured)))
         if self.store.error:
             found.append(hafwd.POLICY_NOT_STORED(error=self.store.error))
         return found + [
@@ -753,12 +552,12 @@ class GenerationManager(Component):
 
     def counters(self) -> dict[str, int]:
         """Return how many connections to the policy channel failed or were refused."""
-        return {"policy_connections_refused": self.channel.refused}
+        return {"policy_connections_refused": self._peers.channel.refused}
 
     async def full_notes(self) -> list[Condition]:
         """Return the notes for a full status. Unlike `conditions`, this reads the policy files."""
         head = self.gateway.head
-        file = str(self.policy.configured)
+        file = str(self._policy.configured)
         notes = []
         if head.last.undone:
             notes.append(hafwd.POLICY_UNDONE(generation=head.last.number, reason=head.last.undone))
@@ -766,7 +565,7 @@ class GenerationManager(Component):
             notes.append(hafwd.POLICY_LOCAL())
         elif head.step and not await asyncio.to_thread(self.files.is_generation, head):
             notes.append(hafwd.POLICY_FILE_DIFFERS(file=file, error=self._files_error))
-        if self._flush_failed == head.rank:
+        if self._flusher.failed_rank == head.rank:
             notes.append(hafwd.TRIAL_FLOWS_REMAIN(generation=head.last.number))
         if count := self.lists.blocked:
             notes.append(hafwd.ADDRESSES_BLOCKED(count=count))

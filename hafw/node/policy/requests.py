@@ -1,7 +1,8 @@
-"""Carry out `hafwctl policy` and `hafwctl set` for the whole cluster. Shell.
+"""The steps that all commands about revisions share, and revisions of the policy alone. Shell.
 
-hafwd does the work, so that it is completed even if hafwctl or its ssh session ends. Every
-function raises HafwError to refuse.
+hafwd does the work, so that it is completed even if hafwctl or its ssh session ends. A revision of
+the policy alone needs no witness, replaces no hafwd, and works with gateways of earlier releases.
+Every function raises HafwError to refuse.
 """
 
 from __future__ import annotations
@@ -10,9 +11,7 @@ import asyncio
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import datetime
 from pathlib import Path
-from typing import Any
 from uuid import uuid4
 
 import msgspec
@@ -21,103 +20,164 @@ from hafw.clients import api
 from hafw.errors import RefusedError, StateError
 from hafw.node.policy.changes import UNCHANGED, CannotDecideError, GenerationChange
 from hafw.node.policy.generations import GenerationManager
+from hafw.node.policy.manager import PolicyManager
+from hafw.node.policy.peers import GatewayPeers
 from hafw.policy.loader.load_record import read_loaded
-from hafw.policy.store.generations import CompileSummary, Decision, Generation, ShareLists
+from hafw.policy.store.generations import CompileSummary, Decision, Generation
 from hafw.policy.store.kernel_sets import now_ms
-from hafw.policy.store.spans import Lists
+
+ChangeRequest = api.PolicyChange | api.ConfigRequest
 
 
-async def change_policy(
-    keeper: GenerationManager, request: api.PolicyChange, shares: Callable[[str], bool]
-) -> dict[str, Any]:
-    """Check, apply, confirm or roll back a policy on all gateways, and return the API's result.
+class PolicyOutcome(msgspec.Struct, frozen=True):
+    """The result of a `policy` command, with the facts of each gateway that has `done` it."""
 
-    `shares` returns whether a gateway is known to run a release that has generations.
+    done: dict[str, CompileSummary]
+    away: list[str]
+    changed: list[str]
+    head: Decision
+    confirm_left_s: float | None
+    warnings: list[str]
+
+
+class ApplyAlone(msgspec.Struct, frozen=True):
+    """The reason why each gateway must load a policy by itself."""
+
+    alone: str
+
+
+class RevisionOperations:
+    """The operations behind `hafwctl config` and `hafwctl policy` that involve only gateways.
+
+    `shares` returns whether a gateway is known to run a release that has revisions.
     """
-    others = [name for name in keeper.names if name != keeper.paths.node]
-    if unknown := sorted(set(request.without) - set(others)):
-        raise RefusedError(f"--without {unknown[0]}: the other gateways are {', '.join(others)}")
-    # A cluster that has never had a generation, and cannot make one, behaves like older releases.
-    may_apply_alone = request.verb == "apply" and not (
-        request.confirm_s or keeper.gateway.head.step
-    )
-    if may_apply_alone and not keeper.channel.has_keys:
-        return {"alone": "sync.key or raft.key is missing"}
-    names = [name for name in keeper.names if name not in request.without]
-    alone = keeper.may_decide_alone
-    change = GenerationChange(
-        keeper.gateway, names, uuid4().hex, now_ms() / 1e3, alone, dry_run=request.dry_run
-    )
-    warnings: list[str] = []
-    try:
-        done = await _carry_out(keeper, change, request, warnings)
-    except CannotDecideError as error:
-        if may_apply_alone and not keeper.gateway.head.step and not any(map(shares, error.silent)):
-            return {"alone": error.why}
-        raise
-    except RefusedError as error:
-        if not request.file:
-            raise
-        # Errors name a packed file without its directory.
-        inner = rf"(?<!\S){re.escape(Path(request.file).name)}(?=:)"
-        raise RefusedError(re.sub(inner, lambda _: request.file, str(error))) from None
-    return {
-        "done": msgspec.to_builtins(done),
-        "away": [name for name in keeper.names if name not in done],
-        "changed": [n for n in done if request.verb != "check" and n not in change.unchanged],
-        "head": msgspec.to_builtins(change.planned or keeper.gateway.head),
-        "confirm_left_s": keeper.gateway.trial_left_s,
-        "warnings": warnings,
-    }
 
+    def __init__(
+        self,
+        manager: GenerationManager,
+        peers: GatewayPeers,
+        policy: PolicyManager,
+        shares: Callable[[str], bool],
+    ) -> None:
+        self._manager = manager
+        self._gateway = manager.gateway
+        self._peers = peers
+        self._policy = policy
+        self._shares = shares
 
-async def _carry_out(
-    manager: GenerationManager,
-    change: GenerationChange,
-    request: api.PolicyChange,
-    warnings: list[str],
-) -> dict[str, CompileSummary]:
-    """Run the request's verb on the cluster; return each gateway's facts, and add to
-    `warnings`.
-    """
-    head = manager.gateway.head
-    by = f"{request.user}@{manager.paths.node}"
-    if request.verb == "confirm":
-        return await change.confirm()
-    if request.verb == "rollback":
-        if head.on_trial and request.number is None:
-            undone = await change.undo(f"rolled back by {by}", keep_flows=True)
-            # The end of a trial is not tried first, so its warnings come from the load.
-            loaded = await asyncio.to_thread(read_loaded, manager.paths)
-            if loaded and not request.dry_run:
-                warnings += loaded.cut_flows
-            return undone
-        former = _rollback_target(head, request.number, has_local_policy=manager.has_local_policy)
-        pack = former.pack
-        file = former.file
-    else:
+    def begin(self, request: ChangeRequest) -> GenerationChange:
+        """Return a new change in which all gateways take part that the request does not omit."""
+        peers = self._peers
+        others = [name for name in peers.config.nodes if name != peers.paths.node]
+        kind = "nodes"
+        if isinstance(request, api.PolicyChange):
+            others = peers.others
+            kind = "gateways"
+        if unknown := sorted(set(request.without) - set(others)):
+            raise RefusedError(f"--without {unknown[0]}: the other {kind} are {', '.join(others)}")
+        names = [name for name in peers.names if name not in request.without]
+        return GenerationChange(
+            self._gateway, names, uuid4().hex, now_ms() / 1e3, peers.may_decide_alone,
+            request.dry_run, command="config" if kind == "nodes" else "policy",
+        )  # fmt: skip
+
+    def author(self, request: ChangeRequest) -> str:
+        """Return the user and the gateway of a request, for the history."""
+        return f"{request.user}@{self._peers.paths.node}"
+
+    def ends_trial(self, request: ChangeRequest) -> bool:
+        """Return True if a request confirms or undoes a trial, and so makes no new revision."""
+        is_undo = request.verb == "rollback" and request.number is None
+        return request.verb == "confirm" or (is_undo and self._gateway.head.on_trial)
+
+    async def end_trial(
+        self, change: GenerationChange, request: ChangeRequest, warnings: list[str]
+    ) -> dict[str, CompileSummary]:
+        """Confirm or undo the trial; return each gateway's facts, and add to `warnings`."""
+        if request.verb == "confirm":
+            return await change.confirm()
+        head = self._gateway.head
+        done = await change.undo(f"rolled back by {self.author(request)}", keep_flows=True)
+        if request.dry_run:
+            return done
+        if head.last.cluster_back:  # The way back may need a rolling restart.
+            witnesses = self._peers.config.nodes.keys() - {*self._peers.names, *request.without}
+            await self._gateway.note(leads=head.id, led_nodes=(*done, *sorted(witnesses)))
+        elif loaded := await asyncio.to_thread(read_loaded, self._peers.paths):
+            warnings += loaded.cut_flows  # The end of a trial is not tested first.
+        return done
+
+    async def pack(self, file: Path) -> str:
+        """Store a policy with all files that it names, and return the pack's name."""
+        return await self._policy.pack(file)
+
+    async def change_policy(self, request: api.PolicyChange) -> PolicyOutcome | ApplyAlone:
+        """Carry out a request about the policy alone, and wait until the gateways have it."""
+        gateway = self._gateway
+        change = self.begin(request)
+        # A cluster that has never had a revision, and cannot make one, acts like older releases.
+        may_apply_alone = request.verb == "apply" and not (request.confirm_s or gateway.head.step)
+        if may_apply_alone and not self._peers.channel.has_keys:
+            return ApplyAlone("sync.key or raft.key is missing")
+        warnings: list[str] = []
+        operation = self.end_trial if self.ends_trial(request) else self._revise_policy
         try:
-            pack = await manager.policy.pack(Path(request.file))
-            file = request.file
+            done = await operation(change, request, warnings)
+        except CannotDecideError as error:
+            if gateway.head.step or not may_apply_alone or any(map(self._shares, error.silent)):
+                raise
+            return ApplyAlone(error.why)
         except RefusedError as error:
-            raise RefusedError(f"{error} {UNCHANGED}") from None
+            if not request.file:
+                raise
+            # Errors name a packed file without its directory.
+            inner = rf"(?<!\S){re.escape(Path(request.file).name)}(?=:)"
+            raise RefusedError(re.sub(inner, lambda _: request.file, str(error))) from None
+        changed = [name for name in done if name not in change.unchanged]
+        return PolicyOutcome(
+            done,
+            away=[name for name in self._peers.names if name not in done],
+            changed=[] if request.verb == "check" else changed,
+            head=change.planned or gateway.head,
+            confirm_left_s=gateway.trial_left_s,
+            warnings=warnings,
+        )
 
-    async def check_base(newest: Decision) -> None:
-        """Refuse, or warn, if the file would revert changes of a newer generation."""
-        refuse = request.verb == "apply" and not request.force
-        warnings.extend(await check_policy_base(manager, newest, file, pack, refuse=refuse))
+    async def _revise_policy(
+        self, change: GenerationChange, request: ChangeRequest, warnings: list[str]
+    ) -> dict[str, CompileSummary]:
+        """Test or apply a policy; return each gateway's facts, and add to `warnings`."""
+        manager = self._manager
+        is_rollback = request.verb == "rollback"
+        if is_rollback:
+            former = _rollback_target(
+                self._gateway.head, request.number, has_local_policy=manager.has_local_policy
+            )
+            pack = former.pack
+            file = former.file
+        else:
+            file = request.file
+            try:
+                pack = await self.pack(Path(file))
+            except RefusedError as error:
+                raise RefusedError(f"{error} {UNCHANGED}") from None
 
-    if request.verb == "check":
-        tried = await change.check(pack)
-        await check_base(manager.gateway.head)
-        return tried
-    is_rollback = request.verb == "rollback"
-    wanted = Generation(
-        0, pack, file=file, by=by, confirm_s=request.confirm_s, is_rollback=is_rollback
-    )
-    return await change.apply(
-        wanted, await local_generation(manager), None if is_rollback else check_base
-    )
+        async def check_base(newest: Decision) -> None:
+            """Refuse, or warn, if the file would revert changes of a newer revision."""
+            refuse = request.verb == "apply" and not request.force
+            warnings.extend(await check_policy_base(manager, newest, file, pack, refuse=refuse))
+
+        if request.verb == "check":
+            tried = await change.check(pack)
+            await check_base(self._gateway.head)
+            return tried
+        by = self.author(request)
+        wanted = Generation(
+            0, pack, file=file, by=by, confirm_s=request.confirm_s, is_rollback=is_rollback
+        )
+        return await change.apply(
+            wanted, await manager.local_revision(), None if is_rollback else check_base
+        )
 
 
 async def check_policy_base(
@@ -158,29 +218,3 @@ def _rollback_target(head: Decision, number: int | None, *, has_local_policy: bo
     if found is None or not found.pack:
         raise RefusedError("there is no earlier generation: hafwctl policy history")
     return found
-
-
-async def local_generation(manager: GenerationManager) -> Generation | None:
-    """Store the policy that is in force on this gateway alone as a generation; None if none is."""
-    if manager.has_local_policy and (record := manager.policy.record):
-        with suppress(OSError):
-            pack = await asyncio.to_thread(
-                manager.store.stage, manager.paths.loaded_pack.read_bytes()
-            )
-            at_s = datetime.fromisoformat(record.loaded_at).timestamp()
-            by = f"{manager.paths.node} alone"
-            return Generation(0, pack, "", record.hash, record.rules, record.file, by, at_s)
-    return None
-
-
-async def change_lists(keeper: GenerationManager, request: api.SetChange) -> dict[str, Any]:
-    """Send a change of the live lists to all gateways; return their errors, and who is away."""
-    try:
-        wanted = msgspec.msgpack.decode(Path(request.file).read_bytes(), type=Lists)
-    except (OSError, ValueError) as error:
-        raise RefusedError(f"cannot read the entries: {error}") from None
-    answers = await keeper.ask(keeper.names, ShareLists(await keeper.lists.stamped(wanted)))
-    return {
-        "errors": {name: answer.error for name, answer in answers.items()},
-        "away": [name for name in keeper.names if name not in answers],
-    }

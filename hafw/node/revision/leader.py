@@ -1,5 +1,4 @@
-"""Carry out `hafwctl config` on the gateway that got the command, and keep witnesses up to date.
-Shell.
+"""Handle `hafwctl config` and `hafwctl policy` on a gateway, and keep witnesses current. Shell.
 
 A request ends with the decision, because taking the revision replaces this very hafwd. The ledger
 names the decision that the gateway leads, so whichever hafwd runs afterwards watches the nodes. It
@@ -14,13 +13,12 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
-from uuid import uuid4
 
 import msgspec
 import structlog
 from msgspec.structs import replace
 
-from hafw.clients.api import ConfigRequest
+from hafw.clients.api import ConfigRequest, PolicyChange
 from hafw.config.changes import Effect, compare_configs
 from hafw.config.load import parse_cluster, parse_new_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
@@ -35,14 +33,15 @@ from hafw.node.policy.changes import (
     join_errors,
 )
 from hafw.node.policy.cluster_follower import ClusterFollower
-from hafw.node.policy.generations import ROUND_S, GenerationManager
-from hafw.node.policy.requests import check_policy_base, local_generation
+from hafw.node.policy.exchange import ROUND_S
+from hafw.node.policy.generations import GenerationManager
+from hafw.node.policy.peers import GatewayPeers
+from hafw.node.policy.requests import ChangeRequest, RevisionOperations, check_policy_base
 from hafw.node.revision.edits import check_base, is_applied_again
 from hafw.node.revision.result import NodeProgress, RevisionResult
 from hafw.node.revision.witness import WitnessAnswer, WitnessClient
 from hafw.node.runtime.component import ON_TICK, NextPass, Reconciler
 from hafw.policy.store.generations import Decision, Generation, PolicyAnswer, TryRevision
-from hafw.policy.store.kernel_sets import now_ms
 
 POLL_S = 0.2
 AWAY_S = 5.0
@@ -90,20 +89,24 @@ class RevisionLeader(Reconciler):
     def __init__(
         self,
         manager: GenerationManager,
+        peers: GatewayPeers,
+        operations: RevisionOperations,
         cluster: ClusterFollower,
         restarts: Restarts,
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         super().__init__()
         self._manager = manager
+        self._peers = peers
+        self._operations = operations
         self._cluster = cluster
         self._restarts = restarts
         self._log = log
         self._gateway = manager.gateway
-        self._node = manager.paths.node
-        self._witnesses = [name for name in manager.config.nodes if name not in manager.names]
-        self._client = WitnessClient(cluster, manager.channel)
-        self._last_sign = dict.fromkeys(manager.config.nodes, manager.now())
+        self._node = peers.paths.node
+        self._witnesses = [name for name in peers.config.nodes if name not in peers.names]
+        self._client = WitnessClient(cluster, peers.channel)
+        self._last_sign = dict.fromkeys(peers.config.nodes, manager.now())
         self._watched = ""
         self._deadline = 0.0
         """The rank of the decision that is being watched, and when that ends."""
@@ -115,18 +118,17 @@ class RevisionLeader(Reconciler):
 
     # ---- requests ------------------------------------------------------------------------------
 
-    async def handle(self, request: ConfigRequest) -> dict[str, Any]:
+    async def handle(self, request: ChangeRequest) -> dict[str, Any]:
         """Carry out a request of hafwctl, and return its result. Raises HafwError."""
-        if request.verb == "show":
+        result: msgspec.Struct
+        if isinstance(request, PolicyChange):
+            async with self._cluster.answering():
+                result = await self._operations.change_policy(request)
+        elif request.verb == "show":
             return await self._show(request.number)
-        if request.verb == "progress":
+        elif request.verb == "progress":
             result = await self._progress(request.nodes)
         else:
-            others = [name for name in self._manager.config.nodes if name != self._node]
-            if unknown := sorted(set(request.without) - set(others)):
-                raise RefusedError(
-                    f"--without {unknown[0]}: the other nodes are {', '.join(others)}"
-                )
             if self._busy.locked():
                 raise RefusedError(f"another revision is being checked right now {UNCHANGED}")
             async with self._busy, self._cluster.answering():
@@ -134,6 +136,8 @@ class RevisionLeader(Reconciler):
                     result = await self._change(request)
                 except CannotDecideError as error:
                     raise RefusedError(error.for_all) from None
+        if self._leads:
+            self.wake()
         document: dict[str, Any] = msgspec.to_builtins(result)
         return document
 
@@ -149,20 +153,13 @@ class RevisionLeader(Reconciler):
 
     async def _change(self, request: ConfigRequest) -> RevisionResult:
         """Apply, confirm or roll back a revision, up to the decision."""
-        manager = self._manager
         head = self._gateway.head
-        if not manager.channel.has_keys:
+        change = self._operations.begin(request)
+        if not self._peers.channel.has_keys:
             raise RefusedError(f"sync.key or raft.key is missing {UNCHANGED}")
-        change = GenerationChange(
-            self._gateway, [name for name in manager.names if name not in request.without],
-            uuid4().hex, now_ms() / 1e3, manager.may_decide_alone, request.dry_run,
-            command="config",
-        )  # fmt: skip
-        if request.verb == "confirm":
-            done = await change.confirm()
-        elif request.verb == "rollback" and head.on_trial and request.number is None:
-            by = f"{request.user}@{self._node}"
-            done = await change.undo(f"rolled back by {by}", keep_flows=True)
+        warnings: list[str] = []
+        if self._operations.ends_trial(request):
+            done = await self._operations.end_trial(change, request, warnings)
         elif request.dry_run:
             return await self._revise(change, request)
         else:
@@ -174,7 +171,7 @@ class RevisionLeader(Reconciler):
         names = [*done, *(name for name in self._witnesses if name not in request.without)]
         return RevisionResult(
             change.planned or self._gateway.head, changed=True, decided=not request.dry_run,
-            nodes=dict.fromkeys(names, NodeProgress("taking")),
+            nodes=dict.fromkeys(names, NodeProgress("taking")), warnings=warnings,
         )  # fmt: skip
 
     async def _revise(self, change: GenerationChange, request: ConfigRequest) -> RevisionResult:
@@ -195,7 +192,7 @@ class RevisionLeader(Reconciler):
             raise RefusedError(f"{self._node} has not taken the last revision yet {UNCHANGED}")
         pack, back = (manager.store.stage(text.encode()) for text in (wanted.text, in_force))
         new = replace(
-            wanted.generation, by=f"{request.user}@{self._node}", confirm_s=request.confirm_s
+            wanted.generation, by=self._operations.author(request), confirm_s=request.confirm_s
         )
         answers = await change.ask_present(TryRevision(new.pack, pack, bool(new.confirm_s)))
         states = {name: answer.cluster for name, answer in answers.items()}
@@ -206,7 +203,7 @@ class RevisionLeader(Reconciler):
         if restart and request.verb == "apply":  # A rollback may be the way out of a failure.
             await self._check_restart(restart, states, wanted.config)
         tried = {name: answer.facts for name, answer in answers.items()}
-        history = change.extend(head, new, await local_generation(manager), tried)
+        history = change.extend(head, new, await manager.local_revision(), tried)
         warnings += dict.fromkeys(text for facts in tried.values() for text in facts.warnings)
         result = RevisionResult(
             Decision(head.step + 1, change.id, history),
@@ -225,7 +222,6 @@ class RevisionLeader(Reconciler):
             extends_until=manager.now() + LOADED_S,
         )
         decided = await change.decide(history)
-        self.wake()
         return replace(result, head=decided, decided=True)
 
     async def _edited(
@@ -240,18 +236,18 @@ class RevisionLeader(Reconciler):
             if problem := write_access_problem(file, config):
                 raise RefusedError(problem)
             policy = (file.parent / config.policy).resolve()
-            pack = await manager.policy.pack(policy)
+            pack = await self._operations.pack(policy)
         except (ConfigError, RefusedError, OSError, ValueError, RuntimeError) as error:
             raise RefusedError(f"{error} {UNCHANGED}") from None
         file = file.resolve()
         force = request.force
         if not force and file != self._cluster.file.resolve():
             force = await asyncio.to_thread(
-                is_applied_again, manager.paths, head, file,
+                is_applied_again, self._peers.paths, head, file,
                 edit=text, pack=pack, in_force=in_force,
             )  # fmt: skip
         warnings += await asyncio.to_thread(
-            check_base, self._cluster, manager.paths, head, file,
+            check_base, self._cluster, self._peers.paths, head, file,
             edit=text, in_force=in_force, force=force,
         )  # fmt: skip
         # Without the pack, a policy that is unchanged since its base is not excused.
@@ -311,7 +307,7 @@ class RevisionLeader(Reconciler):
         self, restart: list[str], present: Collection[str], new: ClusterConfig
     ) -> None:
         """Raise RefusedError unless these nodes could be restarted one at a time now."""
-        staying = [name for name in self._manager.config.nodes if name in new.nodes]
+        staying = [name for name in self._peers.config.nodes if name in new.nodes]
         if away := [name for name in staying if name not in present]:
             raise RefusedError(
                 f"the revision needs a restart of every node, and {' and '.join(away)} does not "
@@ -403,7 +399,7 @@ class RevisionLeader(Reconciler):
         """Tell these nodes the newest decision; return it, and how far each node is with it."""
         manager = self._manager
         head = self._gateway.head
-        names = [name for name in names if name in manager.config.nodes]
+        names = [name for name in names if name in self._peers.config.nodes]
         witnesses = [name for name in names if name in self._witnesses]
         gateways = [name for name in names if name not in witnesses]
         answers, *told = await asyncio.gather(

@@ -1,0 +1,180 @@
+"""Compare decisions and live lists with the other gateways, at the start and later. Shell.
+
+A running gateway that finds that it has missed a revision takes no group until it has loaded it.
+That never holds back the only gateway that could forward.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from hafw.conditions import Condition, fitness, hafwd
+from hafw.node.policy.gateway import GenerationFollower
+from hafw.node.policy.live_lists import LiveLists
+from hafw.node.policy.peers import GatewayPeers
+from hafw.node.runtime.component import (
+    ON_TICK,
+    WHEN_WOKEN,
+    DevicesChecked,
+    NextPass,
+    NodeEvent,
+    Reconciler,
+)
+from hafw.policy.store.generations import (
+    PolicyAnswer,
+    ShareLists,
+)
+
+ROUND_S = 10.0
+"""How often a gateway is asked that had the same policy and lists as this one."""
+START_S = 3.0
+"""How long a start waits for any other gateway, because links come up late."""
+FAILING_S = 15.0
+"""A gateway that cannot load what another has loaded gives its groups away after this long."""
+
+
+class PeerExchange(Reconciler):
+    """The loop that asks the other gateways.
+
+    `withhold` is called with the groups that this gateway must not carry, and the reasons.
+    `each_round` is called after all gateways were asked.
+    """
+
+    def __init__(
+        self,
+        peers: GatewayPeers,
+        gateway: GenerationFollower,
+        lists: LiveLists,
+        withhold: Callable[[dict[int, Condition]], None],
+        each_round: Callable[[], Awaitable[None]],
+    ) -> None:
+        super().__init__()
+        self._peers = peers
+        self._gateway = gateway
+        self._lists = lists
+        self._withhold = withhold
+        self._each_round = each_round
+        self._now = gateway.machine.now
+        self._answers: dict[str, PolicyAnswer] = {}
+        """The latest answer of each gateway that answers."""
+        self._no_error_at = self._now()
+        self._known_at = self._now()
+        self._round_at = 0.0
+        self.raft_step = 0
+        self.offered = ""
+        """The id of the last decision that this gateway has taken part in."""
+        self.devices_checked = False
+        self.has_asked = False
+
+    @property
+    def has_answers(self) -> bool:
+        """True if another gateway answered when it was last asked."""
+        return bool(self._answers)
+
+    def on_event(self, event: NodeEvent) -> None:
+        """Begin to ask the other gateways once the node's devices have been checked."""
+        if isinstance(event, DevicesChecked) and not self.devices_checked:
+            self.devices_checked = True
+            self.wake()
+
+    def conditions(self) -> list[Condition]:
+        """Return a warning if Raft names a decision that no gateway has."""
+        if self.raft_step > self._gateway.head.step and self._now() - self._known_at > ROUND_S:
+            return [hafwd.POLICY_GENERATION_LOST()]
+        return []
+
+    async def reconcile(self) -> NextPass:
+        """Exchange heads and live lists with gateways that may differ, and periodically all."""
+        if not self.devices_checked:
+            return WHEN_WOKEN
+        if self.has_asked:
+            ask_all = self._now() >= self._round_at
+            if self._in_use:
+                await self._exchange(
+                    [n for n in self._peers.others if ask_all or not self._is_in_step(n)]
+                )
+            if ask_all:
+                self._round_at = self._now() + ROUND_S
+                await self._peers.channel.listen()
+                await self._each_round()
+        else:
+            await self._ask_at_start()
+        self._withhold_groups()
+        return ON_TICK
+
+    async def _ask_at_start(self) -> None:
+        """Ask the other gateways until one answers, for at most `START_S`."""
+        until = self._now() + (START_S if self._in_use and self._peers.others else 0.0)
+        await self._exchange(self._peers.others)
+        while not self._answers and self._now() < until:
+            await asyncio.sleep(0.1)
+            await self._exchange(self._peers.others)
+        self.has_asked = True
+
+    @property
+    def _in_use(self) -> bool:
+        """True if the cluster has ever had a policy generation, or has entries in live lists."""
+        return bool(self._gateway.packs or self.raft_step or self._lists.hash)
+
+    def _is_in_step(self, name: str) -> bool:
+        """Return True if a gateway is reachable and last had the same head and lists as this
+        one.
+        """
+        answer = self._answers.get(name)
+        head = self._gateway.head
+        settled = (
+            not self._gateway.behind
+            and self.raft_step <= head.step
+            and name in self._peers.heard()
+        )
+        same = answer and (answer.head.rank, answer.lists) == (head.rank, self._lists.hash)
+        return bool(settled and same)
+
+    async def _exchange(self, names: list[str]) -> None:
+        """Exchange heads with these gateways, and merge the live lists of those that differ."""
+        before = self._answers
+        answers = await self._gateway.exchange(names)
+        self._answers = {name: old for name, old in before.items() if name not in names} | answers
+        self._withhold_groups()
+        for name, answer in answers.items():
+            # A change that is being made reaches the others without sending all lists.
+            if answer.lists != self._lists.hash and not (
+                self.has_asked and self._lists.is_changing
+            ):
+                theirs = await self._peers.ask_gateway(
+                    name, ShareLists(self._lists.encoded(), fetch=True)
+                )
+                if theirs and theirs.content:
+                    await self._lists.merge(theirs.content)
+
+    def _withhold_groups(self) -> None:
+        """Keep this gateway from carrying groups while it lacks a generation that a peer has
+        loaded.
+        """
+        gateway = self._gateway
+        leased = self._peers.leased
+        now = self._now()
+        if not gateway.error:
+            self._no_error_at = now
+        if self.raft_step <= gateway.head.step:
+            self._known_at = now
+        unable = {p.node_id for p in leased.peers if not (p.alive and p.able)} if leased else ()
+        better = {
+            name
+            for name, answer in self._answers.items()
+            if answer.followed and answer.head.rank == gateway.head.rank
+            if gateway.behind and self._peers.config.nodes[name].id not in unable
+        }
+        held = {group.group for group in leased.groups if group.active} if leased else ()
+        was_away = gateway.head.id != self.offered
+        failing = now - self._no_error_at > FAILING_S
+        if gateway.head.step:
+            self._withhold(
+                {
+                    group.index: fitness.POLICY_OUTDATED()
+                    for group in self._peers.config.groups.values()
+                    if self._peers.paths.node in group.order and better.intersection(group.order)
+                    if failing or (was_away and group.index not in held)
+                }
+            )

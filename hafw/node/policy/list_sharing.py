@@ -1,0 +1,113 @@
+"""Run the live lists in hafwd: changes by operators, by other gateways and by feeds. Shell."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import structlog  # noqa: TID251
+
+from hafw.clients.api import SetChange
+from hafw.conditions import Condition, hafwd
+from hafw.errors import RefusedError
+from hafw.node.policy.list_refresh import ListRefresher
+from hafw.node.policy.live_lists import LiveLists
+from hafw.node.policy.manager import PolicyManager
+from hafw.node.policy.peers import GatewayPeers
+from hafw.node.runtime.component import (
+    ON_TICK,
+    Component,
+    NextPass,
+    ReconcileLoop,
+)
+from hafw.policy.store.files import PolicyStore
+from hafw.policy.store.generations import (
+    PolicyAnswer,
+    RefreshList,
+    ShareLists,
+)
+from hafw.policy.store.spans import Lists
+
+
+class ListSharing(Component):
+    """The component that shares the live lists. It waits for `is_started` to return True."""
+
+    gateway_only = True
+
+    def __init__(
+        self,
+        peers: GatewayPeers,
+        store: PolicyStore,
+        policy: PolicyManager,
+        lists: LiveLists,
+        is_started: Callable[[], bool],
+        log: structlog.stdlib.BoundLogger,
+    ) -> None:
+        self._peers = peers
+        self._policy = policy
+        self._lists = lists
+        self._is_started = is_started
+        self.refresher = ListRefresher(
+            peers.paths.node, store, lists, lambda: policy.list_sources, peers.active_first,
+            peers.ask, log,
+        )  # fmt: skip
+        self._reach: tuple[object, ...] = ()
+        """The loads and roles that decide which servers this gateway reaches."""
+        peers.register(self._merge, ShareLists)
+        peers.register(self.refresher.answer, RefreshList)
+
+    async def run(self) -> None:
+        """Keep the kernel's sets and the refreshed lists current, until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(ReconcileLoop(self._update_kernel).run())
+            group.create_task(ReconcileLoop(self._watch_reach).run())
+            await self.refresher.run(self._is_started)
+
+    async def change(self, request: SetChange) -> dict[str, Any]:
+        """Send an operator's change to all gateways; return their errors, and who is away."""
+        return await send_list_change(self._peers, self._lists, request)
+
+    def conditions(self) -> list[Condition]:
+        """Return the lists that the kernel refuses, or that cannot be refreshed."""
+        found = []
+        if self._lists.error:
+            found.append(hafwd.LIVE_LISTS_REFUSED(error=self._lists.error))
+        return found + self.refresher.conditions()
+
+    async def _merge(self, request: ShareLists) -> PolicyAnswer:
+        """Merge a gateway's entries, and return all lists if it asks for them."""
+        lists = self._lists
+        await lists.merge(request.lists)
+        return PolicyAnswer(lists.error, content=lists.encoded() if request.fetch else b"")
+
+    async def _update_kernel(self) -> NextPass:
+        """Update the live lists in the kernel. Long ones take long, so no load waits for this."""
+        if self._is_started():
+            await self._lists.refresh()
+        return ON_TICK
+
+    async def _watch_reach(self) -> NextPass:
+        """Repeat failed downloads after a new policy or a switchover."""
+        reach = (self._policy.loads, *self._peers.active_first())
+        if self._peers.leased and reach != self._reach:
+            self._reach = reach
+            self.refresher.retry_now()
+        return ON_TICK
+
+
+async def send_list_change(
+    peers: GatewayPeers, lists: LiveLists, request: SetChange
+) -> dict[str, Any]:
+    """Read the entries of a request, and send them to all gateways. Raises RefusedError."""
+    try:
+        wanted = msgspec.msgpack.decode(Path(request.file).read_bytes(), type=Lists)
+    except (OSError, ValueError) as error:
+        raise RefusedError(f"cannot read the entries: {error}") from None
+    answers = await peers.ask(peers.names, ShareLists(await lists.stamped(wanted)))
+    return {
+        "errors": {name: answer.error for name, answer in answers.items()},
+        "away": [name for name in peers.names if name not in answers],
+    }

@@ -1,0 +1,100 @@
+"""Send requests to the gateways, and pass their requests to the right handler. Shell."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from hafw.config.model import ClusterConfig
+from hafw.ipc.messages import LeasedStatus
+from hafw.ipc.untrusted import one_line
+from hafw.node.policy.channel import PolicyChannel
+from hafw.node.policy.list_refresh import REFRESH_S_MAX
+from hafw.paths import NodePaths
+from hafw.policy.loader.client import LOAD_S_MAX
+from hafw.policy.store.generations import (
+    AnnounceDecision,
+    PolicyAnswer,
+    RefreshList,
+    Request,
+    TryPack,
+    TryRevision,
+)
+
+TELL_S = 5.0
+SEND_S = 30.0
+RequestHandler = Callable[[Any], Awaitable[PolicyAnswer]]
+
+
+class GatewayPeers:
+    """This node's client and server for requests about revisions and live lists."""
+
+    def __init__(self, config: ClusterConfig, paths: NodePaths) -> None:
+        self.config = config
+        self.paths = paths
+        self.names = [name for name, node in config.nodes.items() if node.role == "gateway"]
+        self.others = [name for name in self.names if name != paths.node]
+        self.channel = PolicyChannel(config, paths, self._serve)
+        self.leased: LeasedStatus | None = None
+        """The latest status of hafw-leased, which knows whose heartbeats arrive."""
+        self._handlers: dict[type[Request], RequestHandler] = {}
+
+    def register(self, handler: RequestHandler, *kinds: type[Request]) -> None:
+        """Have a function answer the requests of these kinds."""
+        self._handlers |= dict.fromkeys(kinds, handler)
+
+    def heard(self) -> list[str]:
+        """Return the names of the other nodes whose heartbeats arrive."""
+        peers = self.leased.peers if self.leased else []
+        return [self.config.node_name(peer.node_id) for peer in peers if peer.alive]
+
+    @property
+    def may_decide_alone(self) -> bool:
+        """True if this gateway needs no majority to forward, and so none to change its policy."""
+        leased = self.leased
+        if leased and (leased.sole_voter == self.paths.node or leased.has_fallen_back):
+            return True
+        return self.config.quorum == "two-node"
+
+    def active_first(self) -> list[str]:
+        """Return the gateways, beginning with those that hold a group and so have its routes."""
+        holders = {group.holder_id for group in self.leased.groups} if self.leased else ()
+        return sorted(self.names, key=lambda name: self.config.nodes[name].id not in holders)
+
+    async def ask(self, names: Collection[str], request: Request) -> dict[str, PolicyAnswer]:
+        """Send a request to these gateways at once, possibly this one too; return the answers."""
+        answers = await asyncio.gather(*(self.ask_gateway(name, request) for name in names))
+        return {name: answer for name, answer in zip(names, answers, strict=True) if answer}
+
+    async def ask_gateway(self, name: str, request: Request) -> PolicyAnswer | None:
+        """Send a request to one gateway, which may be this one; return None without a valid
+        answer.
+        """
+        if name == self.paths.node:
+            return await self._answer(request)
+        within_s = TELL_S if isinstance(request, AnnounceDecision) else SEND_S
+        within_s += LOAD_S_MAX if isinstance(request, TryPack | TryRevision) else 0.0
+        if isinstance(request, RefreshList) and request.fetch != "no":
+            within_s = REFRESH_S_MAX
+        encoded = await self.channel.ask(name, msgspec.msgpack.encode(request), within_s)
+        with suppress(ValueError):
+            answer = msgspec.msgpack.decode(encoded or b"", type=PolicyAnswer)
+            error = "\n".join(map(one_line, answer.error.split("\n")))
+            return msgspec.structs.replace(answer, error=error)
+        return None
+
+    async def _serve(self, encoded: bytes) -> bytes:
+        """Decode another gateway's request, handle it, and return the encoded answer."""
+        try:
+            answer = await self._answer(msgspec.msgpack.decode(encoded, type=Request))
+        except msgspec.DecodeError as error:
+            answer = PolicyAnswer(f"its release does not understand this: {error}")
+        return msgspec.msgpack.encode(answer)
+
+    async def _answer(self, request: Request) -> PolicyAnswer:
+        """Return the answer of the handler for this kind of request."""
+        return await self._handlers[type(request)](request)
