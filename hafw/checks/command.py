@@ -38,7 +38,7 @@ class CommandProber:
             return f"the command cannot be started: {error}"
         try:
             await _wait(run, Timeout(self._timeout_ms))
-            code = run.process.poll()
+            code = run.poll()
         finally:
             run.kill()
         if code == 0:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import shutil
 import socket
-import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -23,6 +22,7 @@ from hafw.conditions.model import FAILURE
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.paths import NodePaths
 from hafw.process.instance import running_pid
+from hafw.process.runner import ProcessSpec, run_process
 from hafw.setup.node_files import CLUSTER, config_directory
 
 POLL_S = 1.0
@@ -56,11 +56,7 @@ def start_hafwd(node: str, say: Callable[[str], None]) -> None:
 
 def _systemctl(*words: str) -> str | None:
     """Run systemctl, and return its error message, or None on success."""
-    try:
-        done = subprocess.run(["systemctl", *words], capture_output=True, text=True, check=False)
-    except OSError as error:
-        return error.strerror or str(error)
-    return None if done.returncode == 0 else done.stderr.strip() or f"exit code {done.returncode}"
+    return run_process(ProcessSpec(["systemctl", *words], timeout_s=300)).error_output or None
 
 
 def _set_unit_node_name(node: str) -> None:

@@ -30,6 +30,10 @@ CHILD_NOT_STARTED = Kind(
     "hafw-{daemon} is not started: {reason}",
     follows=[_WITHOUT_POLICY],
 )
+COMPONENT_FAILED = Kind(
+    "component_failed", FAILURE, "{error} (in hafwd's {what}, which keeps trying)"
+)
+"""A system call has failed in one part of hafwd. The other parts go on."""
 
 ACCTD_CRASHED = Kind(
     "acctd_crashed", FAILURE, "accounting: hafw-acctd was down, records are missing: {reason}"

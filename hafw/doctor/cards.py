@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import re
 import shutil
-import subprocess
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from shlex import quote
@@ -19,6 +18,7 @@ from hafw.config.cpus import parse_cpus, plan_cpus, usable_cpus
 from hafw.doctor.findings import CheckedNode, CheckOutput, Finding, read
 from hafw.errors import StateError
 from hafw.human import first_few
+from hafw.process.runner import ProcessSpec, run_process
 
 QUEUES_ENOUGH = 8
 _RESETS = (
@@ -68,8 +68,10 @@ def _ethtool(option: str, card: Path) -> str:
     """Return the output of ethtool with one option; empty if the driver does not support it."""
     if not shutil.which("ethtool"):
         raise StateError("ethtool is missing: apt-get install ethtool")
-    asked = ["ethtool", option, card.name]
-    return subprocess.run(asked, capture_output=True, text=True, timeout=30, check=False).stdout
+    result = run_process(ProcessSpec(["ethtool", option, card.name], timeout_s=30))
+    if result.code is None:
+        raise StateError(result.error)
+    return result.text
 
 
 def _is_hardware(card: Path) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import subprocess
 from pathlib import Path
 from shlex import quote
 
@@ -18,6 +17,7 @@ from hafw.kernel.nft.tables import OWN_TABLES
 from hafw.node.membership.keys import KEY_NAMES
 from hafw.node.network.foreign_chains import find_dead_ends
 from hafw.paths import NodePaths
+from hafw.process.runner import ProcessSpec, run_process
 from sync.peers.link_state import HEADERS_BYTES, SIZES
 
 MTU_MIN = SIZES[0] + HEADERS_BYTES
@@ -126,7 +126,10 @@ def _legacy(family: str) -> CheckOutput:
     for table in read(f"/proc/thread-self/net/{family}_tables_names").split():
         program = f"{family}tables-legacy -t {table}"
         asked = [f"{family}tables-legacy-save", "-t", table]
-        saved = subprocess.check_output(asked, text=True, errors="replace", timeout=30)
+        result = run_process(ProcessSpec(asked, timeout_s=30))
+        if result.error:
+            raise StateError(result.error)
+        saved = result.text
         commands = [f"{program} -P {at} ACCEPT" for at in re.findall(r"(?m)^:(\w+) DROP", saved)]
         if re.search(r" -j (DROP|REJECT)\b", saved):
             commands.append(f"{program} -S")

@@ -10,7 +10,6 @@ import ctypes
 import errno
 import os
 import re
-import subprocess
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -31,6 +30,7 @@ from hafw.doctor.findings import (
 from hafw.durable import write_atomically
 from hafw.errors import HafwError, KernelError, StateError
 from hafw.kernel.device_list import read_devices
+from hafw.process.runner import ProcessSpec, run_process
 
 UNIT = Path("/etc/systemd/system/hafw-doctor.service")
 _UNIT_TEXT = """\
@@ -138,7 +138,7 @@ def _examine(examined: CheckedNode, checks: set[str]) -> NodeCheckResult:
                     seen.append(item)
                 elif item.check in checks:
                     result.findings.append(_for_guest(item) if result.guest else item)
-        except (HafwError, OSError, ValueError, subprocess.SubprocessError) as error:
+        except (HafwError, OSError, ValueError) as error:
             result.unknown[subject] = str(error)
     return result
 
@@ -183,11 +183,7 @@ def _check_and_fix(examined: CheckedNode, checks: set[str]) -> NodeCheckResult:
 def _run(finding: Finding) -> str:
     """Run a finding's commands exactly as they are shown. Return the error, or "" on success."""
     script = ["sh", "-ec", "\n".join(finding.commands)]
-    try:
-        done = subprocess.run(script, capture_output=True, text=True, timeout=60, check=False)
-    except subprocess.TimeoutExpired:
-        return "it did not end within a minute"
-    return (done.stderr.strip() or f"exit code {done.returncode}") if done.returncode else ""
+    return run_process(ProcessSpec(script, timeout_s=60)).error_output
 
 
 def _persist(examined: CheckedNode, finding: Finding, *, guest: bool) -> str:

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
 from hafw.kernel.logins import SSH_PORT, TcpSocket, read_tcp_sockets, sshd_port
+from hafw.process.runner import ProcessSpec, run_process
 
 _PROC = Path("/proc")
 _BOOTED = Path("/run/systemd/system")
@@ -101,10 +101,5 @@ def _activated_ports() -> set[int]:
     if not _BOOTED.is_dir():
         return set()
     command = ["systemctl", "show", "--property=Listen", *_SOCKET_UNITS]
-    try:
-        shown = subprocess.run(
-            command, capture_output=True, text=True, check=False, timeout=_SYSTEMCTL_S
-        )
-    except (OSError, subprocess.TimeoutExpired):
-        return set()
-    return {int(port) for port in re.findall(r"(?m)^Listen=\S*:(\d+) \(Stream\)$", shown.stdout)}
+    shown = run_process(ProcessSpec(command, _SYSTEMCTL_S))
+    return {int(port) for port in re.findall(r"(?m)^Listen=\S*:(\d+) \(Stream\)$", shown.text)}

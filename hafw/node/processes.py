@@ -23,10 +23,10 @@ from hafw.config.model import ClusterConfig
 from hafw.config.pydantic_shim import INHERIT_ON_STDIN
 from hafw.config.running import RECORDED, record_config
 from hafw.errors import HafwError
-from hafw.node.runtime.worker import set_oom_score, temporary_affinity
 from hafw.node.supervisor import ChildStarted, StartFailed
 from hafw.paths import NodePaths
 from hafw.process.instance import running_pid
+from hafw.process.runner import set_oom_score, temporary_affinity
 
 _OOM_SCORES = {
     "leased": (-950, 0),

@@ -28,8 +28,8 @@ from hafw.kernel.device_list import vrf_of_address
 from hafw.metrics.endpoint import open_listener
 from hafw.node.auxiliary import CRASH_ALARM_S
 from hafw.node.runtime.component import NextPass, Reconciler
-from hafw.node.runtime.worker import WORKER_OOM_SCORE, set_oom_score
 from hafw.paths import NodePaths
+from hafw.process.runner import WORKER_OOM_SCORE, set_oom_score
 from hafw.web.certificate import certificate_file, create_self_signed, server_context
 from hafw.web.contract import CALL_BYTES_MAX, LENGTH_BYTES, Call, Reply, frame
 from hafw.web.tokens import read_tokens

@@ -36,7 +36,6 @@ from hafw.metrics.exporter import MetricsExporter
 from hafw.node.group_move import move_group
 from hafw.node.own_status import StatusCollector
 from hafw.node.policy.generations import GenerationManager
-from hafw.node.runtime.worker import WORKER_OOM_SCORE, set_oom_score
 from hafw.paths import NodePaths
 from hafw.policy.schema.addresses import list_of
 from hafw.policy.schema.list_files import read_entries
@@ -44,6 +43,7 @@ from hafw.policy.store.kernel_sets import BLOCKED, live_sets, now_ms
 from hafw.policy.store.list_names import Sets, entries_with_timeouts, sets_by_list
 from hafw.policy.store.spans import active_spans
 from hafw.process.logs import LogRateLimiter
+from hafw.process.runner import WORKER_OOM_SCORE, set_oom_score
 from hafw.status.attraction import drain_obstacle, move_obstacle
 from hafw.status.document import merge
 from hafw.status.model import StatusTables

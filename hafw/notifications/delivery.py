@@ -9,8 +9,8 @@ import msgspec
 
 from hafw.config.notifications import ReceiverConfig
 from hafw.ipc.untrusted import one_line
-from hafw.node.runtime.worker import run_worker
 from hafw.notifications.message import Notification
+from hafw.process.runner import ProcessSpec, run_process_async
 
 DELIVERY_S = 15
 """The longest time for one attempt, including the worker's start."""
@@ -28,11 +28,8 @@ class DeliveryTask(msgspec.Struct, frozen=True):
 async def deliver(receiver: ReceiverConfig, message: Notification, cpus: frozenset[int]) -> str:
     """Make one attempt, and return why it has failed or an empty string."""
     task = DeliveryTask(message, receiver.webhook or "", receiver.command or "", receiver.user)
-    result = await run_worker(
-        [sys.executable, "-m", "hafw.notifications.worker"],
-        timeout_s=DELIVERY_S,
-        cpus=cpus,
-        task=msgspec.msgpack.encode(task),
-    )
+    command = [sys.executable, "-m", "hafw.notifications.worker"]
+    spec = ProcessSpec(command, DELIVERY_S, msgspec.msgpack.encode(task), directory="/", cpus=cpus)
+    result = await run_process_async(spec)
     # A command such as curl may quote its URL.
     return one_line(re.sub(r"\w+://\S+", "(URL)", result.error), 200)

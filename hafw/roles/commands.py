@@ -9,12 +9,13 @@ import pwd
 import subprocess
 import time
 from collections.abc import Callable
-from contextlib import suppress
-from pathlib import Path
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING
 
 from hafw.config.roles import RoleCommand
-from hafw.roles.fence import Tether
+from hafw.process.descendants import SessionGuard, kill_tree, session_members
+from hafw.process.runner import WORKER_OOM_SCORE, peek_exit_code, set_oom_score
+from hafw.roles.fence import Tether, adopt_orphans
 from hafw.roles.record import CommandFailure, RoleRecord
 from hafw.roles.sequence import CommandSequence
 
@@ -43,7 +44,9 @@ are repeated: on the ACTIVE node, and after a failure.
 
 
 class RunningCommand:
-    """One started role command, in a process group that dies with hafw-roled.
+    """One started role command or check, in a session that dies with this process.
+
+    The kernel then kills the command's process group at once, and a guard kills the other groups.
 
     `told` is added to its environment. The command is executed only if `may` still returns True
     just before the exec. Raises OSError or SubprocessError, ValueError for a NUL, and KeyError for
@@ -56,17 +59,19 @@ class RunningCommand:
         user = pwd.getpwnam(command.user)
         self.until = time.monotonic() + command.timeout_s
         self.output = b""
-        self._tether = Tether()
+        self._code: int | None = None
 
         def prepare() -> None:
             """Tie the forked child to hafw-roled, drop its privileges, and exit if its role is
             over.
             """
             self._tether.tie()
+            self._guard.watch_own_session()
+            adopt_orphans()
             # A command must not inherit the daemon's priority and OOM score.
             with suppress(OSError):
                 os.setpriority(os.PRIO_PROCESS, 0, 0)
-                Path("/proc/self/oom_score_adj").write_text("500")
+            set_oom_score(os.getpid(), WORKER_OOM_SCORE)
             if user.pw_uid != os.getuid():
                 os.initgroups(user.pw_name, user.pw_gid)
                 os.setgid(user.pw_gid)
@@ -74,7 +79,11 @@ class RunningCommand:
             if not may():
                 os._exit(1)
 
-        try:
+        with ExitStack() as undo:
+            self._tether = Tether()
+            undo.callback(self._tether.cut)
+            self._guard = SessionGuard()
+            undo.callback(self._guard.dismiss)
             self.process = subprocess.Popen(
                 ["/bin/sh", "-c", command.run],
                 stdin=subprocess.DEVNULL,
@@ -86,9 +95,7 @@ class RunningCommand:
                 start_new_session=True,
                 preexec_fn=prepare,
             )
-        except BaseException:
-            self._tether.cut()
-            raise
+            undo.pop_all()
         assert self.process.stdout is not None
         self.pipe = self.process.stdout
         os.set_blocking(self.pipe.fileno(), False)
@@ -103,10 +110,32 @@ class RunningCommand:
             if not more:
                 self.pipe.close()
 
+    def poll(self) -> int | None:
+        """Return the command's exit code or negated signal, or None while it runs.
+
+        A command with background processes is not reaped before `kill`. Its pid names their
+        session, and must not pass to another process.
+        """
+        if self._code is None:
+            self._code = peek_exit_code(self.process.pid)
+            with suppress(OSError):
+                if self._code is not None and not session_members(self.process.pid):
+                    self._release()
+        return self._code
+
     def kill(self) -> None:
-        """Kill the command's whole process group."""
+        """Kill the command and its descendants. A daemon of a finished command is left alone."""
+        if self.process.returncode is None:
+            kill_tree(self.process.pid)
         self._tether.cut()
         self.pipe.close()
+        self._release()
+
+    def _release(self) -> None:
+        """Dismiss the guard, and reap the command if its exit has been seen."""
+        self._guard.dismiss()
+        if self._code is not None:
+            self.process.wait()
 
 
 class CommandRunner:
@@ -185,7 +214,7 @@ class CommandRunner:
         """
         sequence = self._sequence
         self._killed = [run for run in self._killed if run.process.poll() is None]
-        code = self.runs[-1].process.poll() if sequence.running else None
+        code = self.runs[-1].poll() if sequence.running else None
         term = self.fence()
         for run in self.runs:
             run.read()

@@ -12,6 +12,12 @@ import time
 from hafw.errors import KernelError
 
 _libc = ctypes.CDLL(None, use_errno=True)
+_PR_SET_CHILD_SUBREAPER = 36
+
+
+def adopt_orphans() -> None:
+    """Make the caller the parent of its orphaned descendants, also after an exec (prctl(2))."""
+    _libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 class Watchdog:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
 from collections.abc import Iterator
 from glob import glob
 from pathlib import Path
@@ -30,6 +29,7 @@ from hafw.migrate.firewall.ruleset import (
     split_elements,
     written_sets,
 )
+from hafw.process.runner import ProcessSpec, run_process
 
 NFT_S_MAX = 300.0
 INCLUDES_DEEP_MAX = 16
@@ -125,13 +125,11 @@ def _load_and_list(text: str, lines: list[RuleOrigin], report: ImportReport) -> 
     with NamedTemporaryFile("w", encoding="utf-8") as file:
         file.write(text)
         file.flush()
-        try:
-            command = [*unshare, "sh", "-c", script, file.name]
-            done = subprocess.run(command, capture_output=True, timeout=NFT_S_MAX, check=False)
-        except (OSError, subprocess.SubprocessError) as error:
-            raise StateError(f"cannot run nft: {error}") from None
-    if done.returncode == 0:
-        return done.stdout.decode(errors="replace")
+        done = run_process(ProcessSpec([*unshare, "sh", "-c", script, file.name], NFT_S_MAX))
+    if done.code is None:
+        raise StateError(f"cannot run nft: {done.error}")
+    if done.code == 0:
+        return done.text
     stderr = done.stderr.decode(errors="replace").strip()
     if found := re.search(r":(\d+):[\d-]+: Error: (.*)(?:\n(.*)\n[ \t~]*(\^+))?", stderr):
         origin = lines[min(int(found[1]), len(lines)) - 1]

@@ -53,9 +53,7 @@ class ApiServer(Component):
         self.refused = 0
 
     async def run(self) -> None:
-        """Serve requests until cancelled. Any exception of the handler but HafwError ends
-        hafwd.
-        """
+        """Serve requests until cancelled. A bug in the handler ends hafwd."""
         async with asyncio.TaskGroup() as tasks:
             while True:
                 frames: list[bytes] = await self._socket.recv_multipart()
@@ -95,7 +93,7 @@ class ApiServer(Component):
         """Decode one request, run the handler, and send its result or error to the client."""
         try:
             reply = Reply(ok=True, result=await self._handler(decode_request(message)))
-        except HafwError as error:
+        except (HafwError, OSError) as error:
             reply = _refusal(str(error))
         finally:
             self._tasks -= 1

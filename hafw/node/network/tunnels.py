@@ -15,7 +15,6 @@ import shutil
 import socket
 import time
 from pathlib import Path
-from subprocess import DEVNULL, PIPE
 
 import structlog
 
@@ -23,7 +22,7 @@ from cluster.gate.deadlines import GateReader
 from hafw.conditions import Condition, hafwd
 from hafw.config.gated_devices import name_matches
 from hafw.config.model import ClusterConfig
-from hafw.errors import HafwError
+from hafw.errors import HafwError, StateError
 from hafw.kernel.device_list import read_devices
 from hafw.node.network.endpoints import EndpointTable, read_peers, taken_over, with_endpoints
 from hafw.node.runtime.component import (
@@ -32,6 +31,7 @@ from hafw.node.runtime.component import (
     Reconciler,
 )
 from hafw.paths import NodePaths
+from hafw.process.runner import ProcessSpec, run_process_async
 
 GATE_POLL_S = 0.1
 """How often the gate is polled. This time is added to the outage of a tunnel."""
@@ -174,19 +174,14 @@ class TunnelTakeover(Reconciler):
     async def _wg(self, *arguments: str, given: str = "") -> str | None:
         """Run `wg` with `given` as its input; return its output, or None if it fails.
 
-        The output may contain keys, so it is never logged.
+        The output may contain keys, so it is never logged. Raises StateError if `wg` cannot start.
         """
-        process = await asyncio.create_subprocess_exec(
-            "wg", *arguments, stdin=PIPE, stdout=PIPE, stderr=DEVNULL
-        )
-        try:
-            async with asyncio.timeout(COMMAND_S_MAX):
-                output, _ = await process.communicate(given.encode())
-        except TimeoutError:
-            process.kill()
-            await process.wait()
-            output = b""
-        if process.returncode:
-            self._log.warning("wg_failed", command=arguments[0], exit=process.returncode)
+        spec = ProcessSpec(["wg", *arguments], COMMAND_S_MAX, given.encode())
+        result = await run_process_async(spec)
+        if result.start_error:
+            self._has_wg = False  # The package may have been removed.
+            raise StateError(result.error)
+        if result.error:
+            self._log.warning("wg_failed", command=arguments[0], exit=result.code)
             return None
-        return output.decode(errors="replace")
+        return result.text

@@ -115,6 +115,7 @@ class PolicyChannel:
         """Stop listening on all links."""
         for server in self._servers.values():
             server.close()
+        self._servers.clear()
 
     async def ask(self, name: str, request: bytes, timeout_s: float) -> bytes | None:
         """Send a request to a node and return its answer, or None if none comes in time.

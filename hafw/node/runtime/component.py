@@ -12,17 +12,29 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator
+from contextvars import ContextVar
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 import msgspec
+import structlog
 
 from hafw.attraction.observed import Observation
-from hafw.conditions import Condition
+from hafw.conditions import Condition, hafwd
+from hafw.errors import KernelError, StateError
 from hafw.ipc.messages import LeasedStatus
 
 TICK_S = 1.0
 """All periodic work shares one tick, because waking the process costs more than the work."""
 _FIRST_TICK = time.monotonic()
+
+SYSTEM_ERRORS = (OSError, KernelError, StateError)
+"""The errors that a component survives. Any other is a bug, and ends hafwd."""
+RETRY_S = 1.0
+FAILED_ALARM_S = 10.0
+"""How long a component's last error is reported."""
+_on_error: ContextVar[Callable[[Exception], None]] = ContextVar("on_error")
+"""The function that records an error of the component to which the current task belongs."""
 
 
 def until_tick_s() -> float:
@@ -188,7 +200,17 @@ class Reconciler(Component):
             self.woken = self._wake_requested
             self._wake_requested = False
             self._due.clear()
-            await self._wait(await self.reconcile())
+            try:
+                next_pass = await self.reconcile()
+            except SYSTEM_ERRORS as error:
+                on_error = _on_error.get(None)
+                task = asyncio.current_task()
+                if on_error is None or (task and task.cancelling()):
+                    raise
+                on_error(error)  # The component's other loops go on meanwhile.
+                self._wake_requested |= self.woken
+                next_pass = NextPass(rest_s=RETRY_S, poll_s=0.0)
+            await self._wait(next_pass)
 
     async def _wait(self, next_pass: NextPass) -> None:
         """Rest, then wait for a wake-up or the next poll."""
@@ -224,10 +246,17 @@ AnyComponent = TypeVar("AnyComponent", bound=Component)
 
 
 class Components:
-    """The list of hafwd's components, in the order in which they start and receive events."""
+    """The list of hafwd's components, in the order in which they start and receive events.
 
-    def __init__(self) -> None:
+    One of `SYSTEM_ERRORS` in a component becomes a condition, and does not affect the others.
+    """
+
+    def __init__(self, log: structlog.stdlib.BoundLogger | None = None) -> None:
+        self._log = log
         self._all: list[Component] = []
+        self._is_stopping = False
+        self._errors: dict[str, tuple[str, float]] = {}
+        """The last error of each component, and until when it is reported."""
 
     def __iter__(self) -> Iterator[Component]:
         return iter(self._all)
@@ -237,19 +266,53 @@ class Components:
         self._all.append(component)
         return component
 
+    async def run(self, component: Component) -> None:
+        """Run a component, and start it again after each system error. Give it its own task."""
+        _on_error.set(partial(self._record_error, component))
+        while True:
+            try:
+                return await component.run()
+            except* SYSTEM_ERRORS as errors:
+                self._record_error(component, errors)
+            # An error during the clean-up of a cancelled task replaces the cancellation.
+            if self._is_stopping and not component.runs_while_stopping:
+                return None
+            await asyncio.sleep(RETRY_S)
+
     def publish(self, event: NodeEvent) -> None:
         """Pass an event to every component."""
-        for component in self._all:
-            component.on_event(event)
+        self._is_stopping |= isinstance(event, StopRequested)
+        self._for_each(lambda component: component.on_event(event))
 
     def conditions(self) -> list[Condition]:
         """Return the failures, warnings and notes of all components."""
-        return [condition for component in self._all for condition in component.conditions()]
-
-    def observations(self) -> list[Observation]:
-        """Return what all components know about the groups' traffic."""
-        return [seen for component in self._all for seen in component.observations()]
+        found: list[Condition] = []
+        self._for_each(lambda component: found.extend(component.conditions()))
+        for name, (error, until) in self._errors.items():
+            if time.monotonic() < until:
+                found.append(hafwd.COMPONENT_FAILED(what=name, error=error))
+        return found
 
     def counters(self) -> dict[str, int]:
         """Return the counters of all components."""
-        return {name: n for component in self._all for name, n in component.counters().items()}
+        counters: dict[str, int] = {}
+        self._for_each(lambda component: counters.update(component.counters()))
+        return counters
+
+    def _for_each(self, call: Callable[[Component], None]) -> None:
+        """Call a function with every component, and record its system errors."""
+        for component in self._all:
+            try:
+                call(component)
+            except SYSTEM_ERRORS as error:
+                self._record_error(component, error)
+
+    def _record_error(self, component: Component, error: Exception) -> None:
+        """Log a component's error, and keep it for `conditions`."""
+        while isinstance(error, ExceptionGroup):
+            error = error.exceptions[0]
+        name = type(component).__name__
+        text = str(error) or type(error).__name__
+        self._errors[name] = (text, time.monotonic() + FAILED_ALARM_S)
+        if self._log is not None:
+            self._log.error("component_failed", subject=name, error=text)

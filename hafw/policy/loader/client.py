@@ -7,7 +7,6 @@ therefore leaves either the old rules or the new ones, never a mixture.
 from __future__ import annotations
 
 import hashlib
-import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -18,6 +17,7 @@ from hafw.classifier.protocol import ClassifierSpec
 from hafw.durable import write_atomically
 from hafw.paths import NodePaths
 from hafw.policy.schema.list_sources import ListSource
+from hafw.process.runner import ProcessSpec, run_process
 
 LOAD_S_MAX = 120.0
 
@@ -155,13 +155,11 @@ def apply_policy(
     A refused policy or a timeout does not raise: `ok` is then false, and `error` says why.
     """
     command = worker_command(config_file, node, policy_file, check=check, verify=verify)
-    try:
-        done = subprocess.run(command, capture_output=True, timeout=timeout_s, check=False)
-    except subprocess.TimeoutExpired:
+    done = run_process(ProcessSpec(command, timeout_s))
+    if done.timed_out:
         return PolicyResult(ok=False, error=f"the policy worker took more than {timeout_s:g} s")
     result = parse_result(done.stdout)
     if result is not None:
         return result
-    errors = done.stderr.decode(errors="replace").strip().splitlines()
-    reason = errors[-1] if errors else f"exit code {done.returncode}"
+    reason = done.error or "exit code 0"
     return PolicyResult(ok=False, error=f"the policy worker gave no result: {reason}")

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import pickle
-import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -32,6 +31,7 @@ from hafw.policy.compiler.inspection import INSPECT_QUEUE
 from hafw.policy.compiler.names import POLICY_TABLE, TABLES
 from hafw.policy.nft_files import guards, load
 from hafw.policy.schema.model import Nat, Policy
+from hafw.process.runner import ProcessSpec, run_process
 
 DRY_RUN_S_MAX = 20.0
 _LOCAL_ERRORS = ("Interface does not exist", "Message too long", "Operation not permitted")
@@ -120,16 +120,14 @@ def check_nft_syntax(source: Document, policy: Policy, cluster: ClusterConfig) -
     tried = policy.model_copy(update={"rules": rules, "nat": Nat(), "helpers": {}, "marks": []})
     node = next(name for name, node in cluster.nodes.items() if node.role == "gateway")
     as_root = ["unshare", "-Urn"] if os.geteuid() else []
-    with suppress(OSError, subprocess.SubprocessError, msgspec.MsgspecError):
-        done = subprocess.run(
-            [*as_root, sys.executable, "-P", "-m", "hafw.policy.loader.dry_run"],
-            input=pickle.dumps(DryRun(source, tried, cluster, node, numbers)),
-            capture_output=True,
-            timeout=DRY_RUN_S_MAX,
-            check=True,
-        )
-        if not done.stdout:
-            return True
+    command = [*as_root, sys.executable, "-P", "-m", "hafw.policy.loader.dry_run"]
+    task = pickle.dumps(DryRun(source, tried, cluster, node, numbers))
+    done = run_process(ProcessSpec(command, DRY_RUN_S_MAX, task))
+    if done.error:
+        return False
+    if not done.stdout:
+        return True
+    with suppress(msgspec.MsgspecError):
         file, found = msgspec.json.decode(done.stdout, type=tuple[str, list[ConfigProblem]])
         if problems := [
             problem for problem in found if not problem.message.endswith(_LOCAL_ERRORS)

@@ -8,9 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
-import subprocess
-import tempfile
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -28,6 +25,7 @@ from hafw.errors import HafwError, RefusedError
 from hafw.human import first_few
 from hafw.node.group_move import move_group
 from hafw.paths import NodePaths
+from hafw.process.runner import ProcessSpec, run_process
 from hafw.report.charts import Span, Timeline
 from hafw.report.drill_store import DrillEntry
 from hafw.report.lag import ms_since, sample_lag
@@ -256,26 +254,15 @@ def run_check(command: Sequence[str]) -> str:
     """
     # The variables of hafwd's workers would make a hafwctl wait for a configuration on stdin.
     plain = {key: value for key, value in os.environ.items() if key not in INHERIT_ON_STDIN}
-    with tempfile.TemporaryFile() as output:
-        try:
-            process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=plain,
-                start_new_session=True,
-            )  # fmt: skip
-        except OSError as error:
-            return f"{command[0]}: {error.strerror}"
-        try:
-            code = process.wait(CHECK_S)
-        except subprocess.TimeoutExpired:
-            return f"it did not end within {CHECK_S:g} s"
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
-        output.seek(max(output.seek(0, os.SEEK_END) - 200, 0))
-        tail = "".join(
-            c if c.isprintable() else " " for c in output.read().decode(errors="replace")
-        )
+    result = run_process(ProcessSpec(command, CHECK_S, environment=plain, own_session=True))
+    if result.start_error:
+        return f"{command[0]}: {result.start_error.strerror}"
+    if result.timed_out:
+        return f"it did not end within {CHECK_S:g} s"
+    if (code := result.code) is None:
+        return result.error
+    output = (result.stdout + result.stderr)[-200:].decode(errors="replace")
+    tail = "".join(c if c.isprintable() else " " for c in output)
     return f"exit code {code}: {' '.join(tail.split())}".removesuffix(": ") if code else ""
 
 

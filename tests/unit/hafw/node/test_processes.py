@@ -11,9 +11,10 @@ from hafw.config.load import load_cluster
 from hafw.config.sections import CpuConfig
 from hafw.lab.config_files import default_config_file
 from hafw.node.processes import LEASED_NICE, Processes
-from hafw.node.runtime.worker import WORKER_OOM_SCORE, run_worker
+from hafw.node.runtime.worker import run_worker
 from hafw.node.supervisor import ChildStarted
 from hafw.paths import NodePaths
+from hafw.process.runner import WORKER_OOM_SCORE
 
 CONFIG = load_cluster(default_config_file())
 COPY_GIVEN = """

@@ -23,6 +23,7 @@ from hafw.policy.fetch import client, download, feed, resolve
 from hafw.policy.schema.addresses import AddressList, list_of
 from hafw.policy.schema.list_sources import ListSource
 from hafw.policy.store.refreshes import FetchResult, FetchTask, Validators, unpack_ranges
+from hafw.process import runner
 from hafw.process.privileges import user_of
 from hafw.web.certificate import create_self_signed, server_context
 from tests.support.list_servers import FeedServer, serving
@@ -260,7 +261,7 @@ def fetch(url):
 
 def test_the_worker_downloads_without_root_and_without_showing_its_url(server, monkeypatch):
     pids, seen = [], {}
-    monkeypatch.setattr(client, "set_oom_score", lambda pid, _: pids.append(pid))
+    monkeypatch.setattr(runner, "set_oom_score", lambda pid, _: pids.append(pid))
 
     def page(output):
         seen.update({n: Path(f"/proc/{pids[0]}/{n}").read_text() for n in ("status", "cmdline")})
@@ -300,10 +301,10 @@ worker.main()
 )
 def test_a_worker_that_misbehaves_is_an_error_and_is_gone(code, limit_s, monkeypatch):
     pids = []
-    monkeypatch.setattr(client, "set_oom_score", lambda pid, _: pids.append(pid))
+    monkeypatch.setattr(runner, "set_oom_score", lambda pid, _: pids.append(pid))
     monkeypatch.setattr(client, "COMMAND", (sys.executable, "-c", code))
     monkeypatch.setattr(client, "FETCH_S_MAX", limit_s)
     monkeypatch.setattr(client, "OUTPUT_BYTES_MAX", 1 << 16)
-    monkeypatch.setattr(client, "KILL_S", 60)
+    monkeypatch.setattr(runner, "KILLED_S_MAX", 60)
     assert (fetch("file:///unused").error == client.INVALID) == (limit_s > 1)
     assert not Path(f"/proc/{pids[0]}").exists()
