@@ -164,7 +164,7 @@ class DaemonPoller(Reconciler):
         policy = self._policy
         return (
             self._status.alarms(), self._reporter.host, [*self._drills.summary],
-            self._generations.gateway.error,
+            self._generations.gateway.error, self._status.attraction.states(),
             policy.record, policy.loading, policy.in_force, policy.failures, policy.failed_file,
         )  # fmt: skip
 
@@ -183,6 +183,7 @@ class DaemonPoller(Reconciler):
         if not isinstance(raft, Unavailable):
             children.record_answer("raftd")
             if not isinstance(leased, Unavailable):
+                self._relay.mover.obstacles = self._status.attraction.obstacles()
                 await self._relay.on_daemons_polled(leased, raft)
         syncd = await daemons.ask_syncd()
         if isinstance(syncd, SyncdStatus):
