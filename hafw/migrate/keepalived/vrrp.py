@@ -236,7 +236,7 @@ class _VrrpReader:
     def _read_instance(self, block: Statement) -> VrrpInstance:
         """Parse a `vrrp_instance` block."""
         made = VrrpInstance(block.value, block.file, block.line, self._device)
-        devices: dict[str, str] = {}
+        vmac_names: list[str] = []
         addresses: list[Statement] = []
         for statement in block.inner:
             match statement.keyword:
@@ -252,7 +252,7 @@ class _VrrpReader:
                     )
                 case "use_vmac":
                     made.keeps_mac = True
-                    devices[statement.value] = ""
+                    vmac_names.append(statement.value)
                 case keyword if keyword in _SHARED_WORDS:
                     _add_shared(made, statement, "INSTANCE", made.name)
                 case "virtual_routes":
@@ -274,10 +274,10 @@ class _VrrpReader:
         # nopreempt has no effect on an instance that starts as MASTER.
         if not made.is_master and any(at.keyword == "nopreempt" for at in block.inner):
             made.preempt_delay_s = None
-        made.vmacs = [name or f"vrrp.{made.vrid}" for name in devices]
+        made.vmacs = [name or f"vrrp.{made.vrid}" for name in dict.fromkeys(vmac_names)]
         # A VIP may name the interface that use_vmac creates.
         for statement in addresses:
-            made.vips += self._read_vip(statement, made.device, devices)
+            made.vips += self._read_vip(statement, made.device, made.vmacs)
         return made
 
     def _read_byte_value(self, statement: Statement, default: int | None) -> int | None:
@@ -291,7 +291,7 @@ class _VrrpReader:
         return default
 
     def _read_vip(
-        self, statement: Statement, device: str, made: dict[str, str]
+        self, statement: Statement, device: str, vmacs: list[str]
     ) -> Iterator[VrrpAddress]:
         """Yield the VIP of one `virtual_ipaddress` line, or report the line as invalid."""
         words = statement.words
@@ -305,7 +305,7 @@ class _VrrpReader:
         yield VrrpAddress(
             found[0],
             bits if bits < found[0].max_prefixlen else None,
-            device if named in made else named,
+            device if named in vmacs else named,
             statement.file,
             statement.line,
         )

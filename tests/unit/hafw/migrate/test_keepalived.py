@@ -290,9 +290,10 @@ def test_ipv6_beside_ipv4_is_the_same_group_and_segment(imported):
     assert "fe80::200:5eff:fe00:133" in row.instead
 
 
-def test_the_virtual_mac_that_hosts_know_stays(imported):
-    text = instance("VI_A") + instance("VI_B", "198.51.100.10/24", " use_vmac vb", 52, "eth1")
-    text = text.replace("198.51.100.10/24", "198.51.100.10/24 dev vb")
+@pytest.mark.parametrize(("vmac", "device"), [(" use_vmac vb", "vb"), (" use_vmac", "vrrp.52")])
+def test_the_virtual_mac_that_hosts_know_stays(imported, vmac, device):
+    text = instance("VI_A") + instance("VI_B", "198.51.100.10/24", vmac, 52, "eth1")
+    text = text.replace("198.51.100.10/24", f"198.51.100.10/24 dev {device}")
     found = parse_document("x", imported({"keepalived.conf": text}).text).value
     assert found["groups"]["main"]["vrid"] == 52
     assert {s["device"] for s in found["nodes"]["gw1"]["segments"].values()} == {"eth0", "eth1"}
