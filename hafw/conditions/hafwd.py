@@ -212,6 +212,12 @@ REVISION_NEEDS_RESTART = Kind(
     "the node has stored a revision that it takes when its daemons restart",
     "if no restart is under way: `hafwctl cluster restart`, or `hafwctl config rollback`",
 )
+REVISION_NOT_IN_FORCE = Kind(
+    "revision_not_in_force",
+    WARNING,
+    "the node runs a local configuration instead of the agreed revision",
+    "on a gateway with the right files: `hafwctl config diff`, then `hafwctl config apply`",
+)
 REVISION_NOT_TAKEN = Kind(
     "revision_not_taken", WARNING, "the witness cannot take the revision: {error}"
 )
@@ -322,7 +328,7 @@ CLUSTER_TAG_IGNORED = Kind(
 CLUSTER_FILE_INVALID = Kind(
     "cluster_file_invalid",
     WARNING,
-    "{file} is missing or invalid, so hafwd could not start again",
+    "{file} is missing or invalid, so the node keeps its stored revision",
     "on {node}: `hafwctl check /etc/hafw/cluster.yaml`, and correct the file",
 )
 REPAIRED = Kind("repaired", WARNING, "{text} ({age_s:.0f} s ago[, {count} times so far])")

@@ -99,15 +99,21 @@ def run_hafwd(arguments: argparse.Namespace, parts: HafwdDependencies) -> None:
     if lacking := parts.missing_features(config, name):
         raise StateError("\n".join(f"cannot be a {role}: {line}" for line in lacking))
     if role == "gateway":
-        _require_trusted(config_file, config)
+        _require_trusted(config_file, config, text, paths)
     os.umask(0o077)
     _serve(config, config_file, text, paths, parts, arguments.stop_children_on_exit)
 
 
-def _require_trusted(config_file: Path, config: ClusterConfig) -> None:
+def _require_trusted(
+    config_file: Path, config: ClusterConfig, text: str, paths: NodePaths
+) -> None:
     """Raise StateError if somebody other than root could choose the `on_role` commands."""
     from hafw.config.on_role_file import write_access_problem
+    from hafw.policy.store.cluster_text import read_record
 
+    record = read_record(paths)
+    if config.start_from == "revision" and record and text in (record.text, record.next_text):
+        return
     if problem := write_access_problem(config_file, config):
         raise StateError(problem)
 
@@ -119,10 +125,10 @@ def _load(config_file: Path, paths: NodePaths) -> tuple[ClusterConfig, str]:
     """
     skip_pydantic_plugins()
     from hafw.config.load import parse_cluster
-    from hafw.policy.store.cluster_text import starting_text
+    from hafw.policy.store.cluster_text import config_if_valid, starting_text
 
     text = starting_text(paths, config_file)
-    return parse_cluster(config_file, text), text
+    return config_if_valid(text) or parse_cluster(config_file, text), text
 
 
 def _serve(

@@ -63,7 +63,7 @@ from hafw.node.network.interfaces import interface_conditions, require_free_name
 from hafw.node.policy.manager import PolicyManager
 from hafw.node.runtime.component import TICK_S, Component, ConfigTaken, DevicesChecked, Publish
 from hafw.paths import NodePaths
-from hafw.policy.store.cluster_text import starting_text
+from hafw.policy.store.cluster_text import starting_text, waiting_revision
 from hafw.process.instance import running_pid
 
 POLL_S = 0.05
@@ -276,7 +276,7 @@ class ConfigSwitch(Component):
             raise RefusedError(obstacle)
         if lacking := self._services.missing_features(new, self._paths.node):
             raise RefusedError("; ".join(lacking))  # The new hafwd would not start.
-        if changes:
+        if changes or waiting_revision(self._paths):
             self._restore_record()
             if recorded_config(self._paths, "hafwd") is None:
                 raise RefusedError(f"cannot write to {self._paths.run}")

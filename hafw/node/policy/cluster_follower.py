@@ -19,23 +19,38 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
+from hafw.conditions import Condition, hafwd
 from hafw.config.changes import Effect, compare_configs, overall_effect
 from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands, without_commands, write_access_problem
-from hafw.durable import write_atomically
+from hafw.durable import write_atomically  # noqa: F401
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.node.policy.gateway import RestartNeededError
+from hafw.node.policy.manager import hash_of_files
 from hafw.node.policy.policy_files import write_file
 from hafw.paths import NodePaths
 from hafw.policy.store.cluster_text import (
     ClusterRecord,
+    LocalRevision,
+    config_if_valid,
     read_record,
+    stored_head,
+    stored_text,
     text_after_trial,
     text_or_nothing,
+    waiting_revision,
 )
-from hafw.policy.store.files import CLUSTER, PolicyStore, encode_with_checksum
+from hafw.policy.store.files import (
+    CLUSTER,
+    LEDGER,
+    LOCAL,
+    OWN_POLICY,
+    PolicyStore,
+    encode_with_checksum,
+)
 from hafw.policy.store.generations import UNDONE, ClusterState, content_hash
+from hafw.policy.store.revisions import running_policy
 from hafw.process.instance import running_pid
 
 HOLD_S_MAX = 5.0
@@ -84,23 +99,98 @@ class ClusterFollower:
         self._store = PolicyStore(paths)
         self._open_requests = 0
         self._write_error = ""
-        self.former_policy = paths.lib / "policy-before-revision"
-        """A pack of the policy in force, kept while the cluster's first revision is undecided."""
+        self.starts_from_revision = config.start_from == "revision"
+        self.has_waiting_revision = False
+        """True if a local revision was left for the next start of all daemons."""
         stored = read_record(paths)
         self._is_recorded = stored is not None
-        self.record = stored or ClusterRecord(text, text)
-        if text != self.record.text:
-            self._save(self._started_with(text))
+        self.record = stored or ClusterRecord(text, text, never_applied=True)
+        if not file.is_fifo():
+            self._record_start(text)
+
+    def _record_start(self, text: str) -> None:
+        """Store the text with which this hafwd has started, and how it relates to the agreed."""
+        head = stored_head(self._paths)
+        local = waiting_revision(self._paths)
+        record = self.record
+        if local and local.text == text:
+            record = self._take_local(local)
+        elif text != record.text:
+            record = self._started_with(text)
+        agreed = record.agreed
+        if record.id == head.cluster_id:
+            agreed = stored_text(self._store, head.cluster) or agreed
+        if agreed == text or (self._is_witness and not record.id):
+            agreed = ""
+        self._save(replace(record, agreed=agreed, file=str(self.file)))
+        self.has_waiting_revision = local is not None and local.text != text
+        if not self.has_waiting_revision:
+            self._store.remove(LOCAL)
 
     def _started_with(self, text: str) -> ClusterRecord:
         """Return the record for a start with another text than the recorded one."""
         record = self.record
         if text == text_after_trial(self._paths, record):
             return replace(record, text=text, id=record.id + UNDONE, on_trial=False)
-        if text != record.next_text:  # An edit by hand, which also overrules a waiting revision.
-            record = replace(record, base=text, written=False, ignored="")
-            self.forget_former_policy()
-        return replace(record, text=text, id=record.next_id or record.id, next_id="", next_text="")
+        if text == record.next_text:
+            return self._running(text)
+        return replace(
+            self._running(text), base=text, written=False, ignored="", ignored_policy=""
+        )
+
+    def _running(self, text: str) -> ClusterRecord:
+        """Return the record with another text, which completes or overrules a waiting revision."""
+        record = self.record
+        return replace(
+            record, text=text, agreed=record.next_text or record.agreed or record.text,
+            id=record.next_id or record.id, next_id="", next_text="",
+        )  # fmt: skip
+
+    def _take_local(self, local: LocalRevision) -> ClusterRecord:
+        """Make a local revision's policy the one to load, and return the record for its text.
+
+        Each step can be repeated after a kill.
+        """
+        head = stored_head(self._paths)
+        is_own = bool(local.policy) and content_hash(local.policy) != head.pack
+        if is_own and not (head.step or self.record.agreed_policy):
+            self._save(replace(self.record, agreed_policy=running_policy(self._paths)))
+        if is_own:
+            with suppress(StateError):
+                self._store.write(OWN_POLICY, local.policy)
+        if head.step:
+            followed = head.rank if is_own else ""
+            ledger = replace(self._store.ledger(), head=head, own_file=is_own, followed=followed)
+            with suppress(StateError):
+                self._store.write(LEDGER, encode_with_checksum(ledger))
+        if local.policy:
+            with suppress(OSError):
+                self._paths.load_begun.touch()
+        record = self._running(local.text)
+        if record.agreed_policy == local.policy:
+            record = replace(record, agreed_policy=b"")
+        return replace(
+            record, id=head.cluster_id or record.id, on_trial=False, never_applied=False,
+            ignored=self._file_hash(), ignored_policy=self._policy_hash() if is_own else "",
+        )  # fmt: skip
+
+    def mark_agreed(self) -> None:
+        """Record that this node's configuration is the cluster's, because all gateways run it."""
+        self._save(replace(self.record, agreed="", agreed_policy=b""))
+
+    def conditions(self) -> list[Condition]:
+        """Return a warning if the node waits for a restart, or runs a cluster.yaml of its own."""
+        record = self.record
+        self.has_waiting_revision = self.has_waiting_revision and bool(
+            waiting_revision(self._paths)
+        )
+        if self.has_waiting_revision:
+            return [hafwd.REVISION_NEEDS_RESTART()]
+        # Without revisions, editing each node's file is the normal way to change it.
+        has_revision = record.id or self.starts_from_revision
+        if has_revision and record.agreed and config_if_valid(record.agreed) != self._config:
+            return [hafwd.REVISION_NOT_IN_FORCE()]
+        return []
 
     @cached_property
     def _meaning(self) -> str:
@@ -113,7 +203,7 @@ class ClusterFollower:
         record = self.record
         return ClusterState(
             record.next_id or record.id,
-            meaning="" if record.next_id or not record.id else self._meaning,
+            meaning="" if record.next_id else self._meaning,
             waiting=self._switch.waiting_for,
             restart=bool(record.next_id),
         )
@@ -143,7 +233,7 @@ class ClusterFollower:
             raise RefusedError("\n".join(problems))
         differs = bool(changes) if self._is_witness else text != self.record.text
         return ClusterState(
-            differs=differs or bool(self.record.next_id),
+            differs=differs or bool(self.record.next_id or self.record.agreed),
             restart=overall_effect(changes) is not Effect.LIVE,
         )
 
@@ -187,7 +277,9 @@ class ClusterFollower:
         if changes:
             await self._wait_for_answers()
         before = self.record
-        record = replace(before, ignored=self._file_hash(), next_id="", next_text="")
+        record = replace(
+            before, ignored=self._file_hash(), never_applied=False, next_id="", next_text=""
+        )
         if id_ == before.id + UNDONE and before.base == before.text and not before.written:
             record = replace(record, base=text)  # The operator's edit counts as unapplied again.
         if overall_effect(changes) is not Effect.LIVE:
@@ -196,7 +288,7 @@ class ClusterFollower:
                 raise RestartNeededError
             self._restart()  # The node neither votes nor forwards yet.
         else:
-            self._save(replace(record, id=id_, text=text, on_trial=on_trial))
+            self._save(replace(record, id=id_, text=text, on_trial=on_trial, agreed=""))
             if not changes:
                 return
             try:
@@ -236,49 +328,54 @@ class ClusterFollower:
         A refusal, or the function that is yielded, makes the edit an ordinary one again.
         `is_first` says that there is no generation, so that a start would load an edited policy.
         """
-        before = self.record.ignored
-        if is_first:
-            with suppress(OSError, StateError):
-                self._paths.lib.mkdir(parents=True, exist_ok=True)
-                pack = self._paths.loaded_pack.read_bytes()
-                write_atomically(self.former_policy, pack, mode=0o600)
-        self._save(replace(self.record, ignored=self._file_hash()))
-        taken = self.record.id, self.record.next_id
+        before = self.record
+        ignored_policy = self._policy_hash() if is_first else before.ignored_policy
+        self._save(
+            replace(
+                before, ignored=self._file_hash(), ignored_policy=ignored_policy,
+                never_applied=False,
+            )
+        )  # fmt: skip
 
         def withdraw() -> None:
             """Undo the above, unless another revision has come meanwhile."""
-            if taken == (self.record.id, self.record.next_id):
-                self._save(replace(self.record, ignored=before))
-            self.forget_former_policy()
+            record = self.record
+            if (before.id, before.next_id) == (record.id, record.next_id):
+                self._save(
+                    replace(record, ignored=before.ignored, ignored_policy=before.ignored_policy)
+                )
 
         try:
             yield withdraw
         except RefusedError:
             withdraw()
             raise
-        self.forget_former_policy()
+
+    @property
+    def former_policy(self) -> Path:
+        """The stored pack of the last policy that was in force and was not a generation."""
+        return self._store.path(OWN_POLICY)
 
     def needs_former_policy(self, policy: Path) -> bool:
-        """Return True if the first revision was interrupted, and `policy` still has its edit."""
-        with suppress(OSError):
-            is_older = policy.stat().st_mtime_ns <= self.former_policy.stat().st_mtime_ns
-            return is_older and bool(self.record.ignored)
-        return False
+        """Return True if the configured `policy` is a draft, which a start must not load."""
+        ignored = self.record.ignored_policy
+        return self.starts_from_revision or bool(ignored and ignored == hash_of_files(policy))
 
     def forget_former_policy(self) -> None:
-        """Let the next start load the configured policy again, if there is no generation."""
-        with suppress(OSError):
-            self.former_policy.unlink()
+        """Note that an operator has loaded a policy file, which is thus no longer a draft."""
+        self._save(replace(self.record, ignored_policy=""))
 
     def update_file(self) -> None:
-        """Write the running text to the file, unless it is on trial or the file was edited."""
+        """Write the running text to the file, if the text is agreed and the file is unedited."""
         record = self.record
-        if not self._is_recorded or record.on_trial:
+        if record.never_applied or record.on_trial:
             return
         found = text_or_nothing(self.file)
         if found == record.text != record.base:
             self._save(replace(record, base=found, written=False, ignored=""))
-        elif found == record.base != record.text and not self._belongs_to_gateway():
+        elif found == record.base != record.text and not (
+            record.agreed or self._belongs_to_gateway()
+        ):
             try:
                 if has_commands(self._config):  # They may hold secrets.
                     self.file.chmod(self.file.stat().st_mode & 0o660)
@@ -302,6 +399,10 @@ class ClusterFollower:
     def _file_hash(self) -> str:
         """Return the hash of the file's present text."""
         return content_hash(text_or_nothing(self.file).encode())
+
+    def _policy_hash(self) -> str:
+        """Return the hash of the configured policy's present files."""
+        return hash_of_files(self.file.parent / self._config.policy)
 
     def _save(self, record: ClusterRecord) -> None:
         """Store a changed record. This blocks, so that no two changes can overlap."""

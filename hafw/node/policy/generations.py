@@ -29,6 +29,7 @@ from hafw.node.policy.exchange import ROUND_S, PeerExchange
 from hafw.node.policy.gateway import GenerationFollower
 from hafw.node.policy.live_lists import LiveLists
 from hafw.node.policy.manager import PolicyManager, hash_of_files
+from hafw.node.policy.own_revision import OwnRevision
 from hafw.node.policy.peers import GatewayPeers
 from hafw.node.policy.policy_files import PolicyFiles
 from hafw.node.policy.trial_flusher import TrialFlusher
@@ -113,6 +114,8 @@ class GenerationManager(Component):
         self._logged = ledger.head
         """The newest decision that the log has, from this hafwd or an earlier one."""
         self.gateway = GenerationFollower(self, ledger, booted=policy.record is None)
+        self.own = cluster and OwnRevision(cluster, self.gateway, peers, store, policy, log)
+        self._reads_drafts = not (cluster and cluster.starts_from_revision)
         self._choose_first_policy()
         self._ledger_lock = asyncio.Lock()
         self._files_lock = asyncio.Lock()
@@ -138,14 +141,13 @@ class GenerationManager(Component):
         """Tell the policy manager what to load first, unless that is the configured file."""
         gateway = self.gateway
         policy = self._policy
-        cluster = self._cluster
         if self._lacks_cluster and policy.in_force:
             return  # The head's policy is loaded after the switch.
         own = self.has_local_policy or gateway.ledger.own_file
         if gateway.behind or (gateway.head.step and not own):
             policy.begin_with(self.store.path(gateway.head.pack))
-        elif not gateway.head.step and cluster and cluster.needs_former_policy(policy.configured):
-            policy.begin_with(cluster.former_policy)
+        elif self.own:
+            self.own.choose_first_policy()
 
     @property
     def _lacks_cluster(self) -> bool:
@@ -364,22 +366,23 @@ class GenerationManager(Component):
     async def reload(self, load: Callable[[Path], Awaitable[bool]]) -> None:
         """Choose the policy for SIGHUP and `load` it: an edited file, or else the generation.
 
-        An edited file is loaded on this gateway alone. A file that is merely old, or an edit of an
-        old one, must not replace the cluster's generation.
+        With `start_from: file`, an edited file is loaded on this gateway alone. A file that is
+        merely old, or an edit of an old one, must not replace the cluster's generation.
         """
         ledger = self.gateway.ledger
-        file = self._policy.configured
+        file = self.own.policy_to_load() if self.own else self._policy.configured
         self._refused_reload = ""
         if ledger.head.step and not ledger.own_file:
             await self._update_files()
-            edited = self._edited()
+            file = self._policy.configured
+            edited = self._reads_drafts and self._edited()
             if edited and await self._is_stale():
                 self._refused_reload = ledger.head.rank
                 self._log.error("stale_policy_file_not_loaded", file=str(file))
             if self._refused_reload or not edited:
                 waits = self._lacks_cluster and self._policy.in_force
                 file = self._policy.wanted_file if waits else self.store.path(ledger.head.pack)
-        if await load(file):
+        if await load(file) and not (self.own and self.own.runs_copy):
             await self.record_local_load()
 
     def _edited(self) -> bool:
@@ -409,7 +412,8 @@ class GenerationManager(Component):
                 pack = await asyncio.to_thread(self.store.stage, paths.loaded_pack.read_bytes())
                 at_s = datetime.fromisoformat(record.loaded_at).timestamp()
                 by = f"{paths.node} alone"
-                return Generation(0, pack, "", record.hash, record.rules, record.file, by, at_s)
+                file = self.facts().file or record.file
+                return Generation(0, pack, "", record.hash, record.rules, file, by, at_s)
         return None
 
     async def record_local_load(self) -> None:
@@ -425,6 +429,8 @@ class GenerationManager(Component):
             self.gateway.error = self._refused_reload = ""
             own_file = self._policy.wanted_file.resolve() == self._policy.configured.resolve()
             await self.gateway.note(followed=self.gateway.head.rank, own_file=own_file)
+        if self.own:
+            await self.own.store_copy()
 
     # ---- the tasks ---------------------------------------------------------------------------
 
@@ -444,6 +450,8 @@ class GenerationManager(Component):
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._exchange.run())
                 group.create_task(self._flusher.run())
+                if self.own:
+                    group.create_task(self.own.run())
                 await self._following.run()
         finally:
             self._peers.channel.close()
@@ -459,6 +467,10 @@ class GenerationManager(Component):
             self._error_logged = error
             if error and not self._policy.in_force:
                 await self._fall_back()
+            if self.own:
+                if await self.own.fall_back():
+                    self._decide()
+                await self.own.store_copy()
             if self._flusher.is_due(gateway.head):
                 self._flusher.wake()
             if self._is_boot and not self.started:  # Do not forward with outdated lists.
@@ -483,7 +495,7 @@ class GenerationManager(Component):
             return
         self._fallback_tried = attempt
         is_generation = await asyncio.to_thread(self.files.is_generation, head)
-        if is_generation or (self._edited() and not await self._is_stale()):
+        if is_generation or (self._reads_drafts and self._edited() and not await self._is_stale()):
             with suppress(RefusedError):
                 await self._policy.ensure(file)
                 self._log.warning("policy_file_loaded_instead", file=str(file))
@@ -516,6 +528,8 @@ class GenerationManager(Component):
         """
         facts = self._policy.facts()
         left_s = self.gateway.trial_left_s
+        if self.own and self.own.runs_copy:
+            facts = replace(facts, file=str(self._policy.configured))
         if facts.file and (loaded := self.gateway.head.generation_of(Path(facts.file).name)):
             number = None if facts.hash is None else loaded.number
             facts = replace(facts, file=loaded.file, cluster_generation=number)
@@ -540,6 +554,8 @@ class GenerationManager(Component):
             found.append(kind(generation=head.last.number, left_s=left_s))
         if self.gateway.awaits_restart:
             found.append(hafwd.REVISION_NEEDS_RESTART())
+        elif self.own and self._peers.paths.node in self._peers.names:
+            found += self.own.conditions()
         found += self._exchange.conditions()
         if self._refused_reload == head.rank:
             found.append(hafwd.POLICY_RELOAD_REFUSED(file=str(self._policy.configured)))
@@ -565,6 +581,8 @@ class GenerationManager(Component):
             notes.append(hafwd.POLICY_LOCAL())
         elif head.step and not await asyncio.to_thread(self.files.is_generation, head):
             notes.append(hafwd.POLICY_FILE_DIFFERS(file=file, error=self._files_error))
+        elif not head.step and self.own and await asyncio.to_thread(self.own.has_policy_draft):
+            notes.append(hafwd.POLICY_FILE_DIFFERS(file=file, error=""))
         if self._flusher.failed_rank == head.rank:
             notes.append(hafwd.TRIAL_FLOWS_REMAIN(generation=head.last.number))
         if count := self.lists.blocked:

@@ -272,6 +272,12 @@ def by_name(unpacked: Texts) -> dict[str, str]:
     return {MAIN: main, **dict(named)}
 
 
+def equals_pack(file: Path, pack: bytes) -> bool:
+    """Return whether a policy file and the files that it names equal a valid pack."""
+    texts = by_name(unpack(pack))
+    return _read(file, texts) == texts
+
+
 def reverts(base: Texts, in_force: Texts, edit: Texts) -> bool:
     """Return whether `edit` lacks any of the changes that lead from `base` to `in_force`."""
     for name in {*base, *in_force}:

@@ -15,6 +15,7 @@ from hafw.node.policy.changes import UNCHANGED
 from hafw.node.policy.cluster_follower import ClusterFollower
 from hafw.node.policy.policy_files import MAIN, reverts
 from hafw.paths import NodePaths
+from hafw.policy.store.cluster_text import stored_text
 from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.generations import Decision, Generation
 
@@ -33,7 +34,8 @@ def is_applied_again(
     """
     store = PolicyStore(paths)
     return any(
-        one.pack == pack and edit == (_text(store, head.cluster_during(one.number)) or in_force)
+        one.pack == pack
+        and edit == (stored_text(store, head.cluster_during(one.number)) or in_force)
         for one in _applied_from(copy, paths.node, head)
     )
 
@@ -54,6 +56,8 @@ def check_base(
 
     is_own = file == cluster.file.resolve()
     base = cluster.record.base if is_own else _base_of_copy(store, paths.node, head, file)
+    if is_own and base == cluster.record.text and not cluster.lacks(head.cluster_id):
+        base = in_force  # The node runs this edit, which it took after the agreed revision.
     if is_own and newest in _applied_from(file, paths.node, head):
         base = in_force  # The record lags behind if the file was edited again during a trial.
     if lacks_changes_since(base):
@@ -67,7 +71,7 @@ def check_base(
         )
     # An old copy may have been saved over the file. That looks like any other edit.
     elsewhere = newest and not newest.is_rollback and not newest.by.endswith(f"@{paths.node}")
-    if newest and elsewhere and lacks_changes_since(_text(store, newest.cluster_back)):
+    if newest and elsewhere and lacks_changes_since(stored_text(store, newest.cluster_back)):
         return [f"{file} modifies or reverts changes of {what}"]
     return []
 
@@ -82,7 +86,7 @@ def _base_of_copy(store: PolicyStore, node: str, head: Decision, copy: Path) -> 
         base = text
     for one in _applied_from(copy, node, head):
         if one.number > number:
-            base = _text(store, head.cluster_during(one.number))
+            base = stored_text(store, head.cluster_during(one.number))
     return base
 
 
@@ -94,8 +98,3 @@ def _applied_from(copy: Path, node: str, head: Decision) -> list[Generation]:
         if one.cluster_file == str(copy) and one.by.endswith(f"@{node}")
         if not (one.undone or one.is_rollback)
     ]
-
-
-def _text(store: PolicyStore, name: str) -> str:
-    """Return a stored cluster.yaml, or "" if it is missing."""
-    return ((name and store.pack(name)) or b"").decode()

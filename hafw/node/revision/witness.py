@@ -98,7 +98,9 @@ class WitnessFollower(Reconciler):
         """Return a warning if the witness cannot take the revision, or waits for a restart."""
         if self._error:
             return [hafwd.REVISION_NOT_TAKEN(error=self._error)]
-        return [hafwd.REVISION_NEEDS_RESTART()] if self._cluster.record.next_id else []
+        if self._cluster.record.next_id:
+            return [hafwd.REVISION_NEEDS_RESTART()]
+        return self._cluster.conditions()
 
 
 class WitnessClient:

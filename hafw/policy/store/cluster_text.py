@@ -1,23 +1,25 @@
-"""Decide which text of cluster.yaml a node runs: its file's, or a revision's (ADR 0039). Shell.
+"""Decide which text of cluster.yaml a node runs (ADR 0060). Shell.
 
-Until the first `hafwctl config apply` a node has no record, and runs its file. Afterwards it runs
-the recorded text, because the file may hold an edit that is not applied, or was rolled back. Only
-a start of all daemons takes the file, and only if it was changed since hafw last looked at it.
+A node runs the text in its record, and its file is a draft. Only with `start_from: file` does a
+start take an edit of the file, unless that edit is invalid or repeats a rejected trial.
 """
 
 from __future__ import annotations
 
 import time
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
 import msgspec
 
-from hafw.config.load import read_cluster_text
+from hafw.config.load import parse_cluster, read_cluster_text
+from hafw.config.model import ClusterConfig
+from hafw.config.rejected import repeats_change
 from hafw.errors import ConfigError
 from hafw.paths import NodePaths
-from hafw.policy.store.files import CLUSTER, PolicyStore
-from hafw.policy.store.generations import content_hash
+from hafw.policy.store.files import CLUSTER, LOCAL, PolicyStore
+from hafw.policy.store.generations import Decision, content_hash
 from hafw.process.instance import running_pid
 
 
@@ -40,12 +42,62 @@ class ClusterRecord(msgspec.Struct, frozen=True):
     """The id and text of a revision that waits for the next start of all daemons."""
     rank: str = ""
     """On a witness, the rank of the newest decision that a gateway has sent."""
+    file: str = ""
+    """The path of the node's own file. Earlier releases did not record it."""
+    never_applied: bool = False
+    """True while `text` is only a copy of the file, because no `config apply` has come here."""
+    agreed: str = ""
+    """The cluster's text, while this node runs an edit by hand or a local revision instead."""
+    agreed_policy: bytes = b""
+    """The pack of revision 0, while a local revision has replaced it."""
+    ignored_policy: str = ""
+    """The hash of policy files that a start must not take, as `ignored` is for cluster.yaml."""
+
+
+class LocalRevision(msgspec.Struct, frozen=True):
+    """A configuration that an operator has chosen for one node, and that waits for its hafwd."""
+
+    text: str
+    policy: bytes
+    """The policy's pack, or nothing on a witness."""
+    is_live: bool
+    """True if running daemons can take the text. Otherwise it waits until they all start."""
+    after: str
+    """The node's `newest_decision` at that time. A later decision cancels the local revision."""
 
 
 def read_record(paths: NodePaths) -> ClusterRecord | None:
     """Return a node's record, or None if it has none or it cannot be read."""
     with suppress(OSError):
         return PolicyStore(paths).read(CLUSTER, ClusterRecord)
+    return None
+
+
+def newest_decision(paths: NodePaths) -> str:
+    """Return a name for the newest decision that a gateway or a witness has stored."""
+    record = read_record(paths)
+    return PolicyStore(paths).ledger().head.id or (record.rank if record else "")
+
+
+def waiting_revision(paths: NodePaths) -> LocalRevision | None:
+    """Return the local revision that a node has yet to take, if there is one."""
+    with suppress(OSError):
+        local = PolicyStore(paths).read(LOCAL, LocalRevision)
+        if local and local.after == newest_decision(paths):
+            return local
+    return None
+
+
+def stored_text(store: PolicyStore, name: str) -> str:
+    """Return the cluster.yaml that a revision names, or "" if it is missing."""
+    return ((name and store.pack(name)) or b"").decode()
+
+
+@lru_cache(maxsize=4)
+def config_if_valid(text: str) -> ClusterConfig | None:
+    """Return the configuration in a text, or None if the text is invalid."""
+    with suppress(ConfigError):
+        return parse_cluster(Path("cluster.yaml"), text)
     return None
 
 
@@ -58,8 +110,12 @@ def text_or_nothing(file: Path) -> str:
 
 def has_new_edit(record: ClusterRecord, file: Path) -> bool:
     """Return True if the file has changed since a revision was applied or taken on this node."""
-    found = text_or_nothing(file)
-    return found != record.base and content_hash(found.encode()) != record.ignored
+    return _is_new_edit(record, text_or_nothing(file))
+
+
+def _is_new_edit(record: ClusterRecord, text: str) -> bool:
+    """Return True if the file's text is neither its base nor an edit that has been dealt with."""
+    return text != record.base and content_hash(text.encode()) != record.ignored
 
 
 def starting_text(paths: NodePaths, file: Path, *, cold: bool | None = None) -> str:
@@ -67,13 +123,58 @@ def starting_text(paths: NodePaths, file: Path, *, cold: bool | None = None) -> 
 
     `cold` says that it finds no daemons to adopt; the default is how things are now.
     """
-    if (record := read_record(paths)) is None:
-        return read_cluster_text(file)
     if cold is None:
         cold = running_pid(paths, "leased") is None
-    if cold and has_new_edit(record, file):
+    if (local := waiting_revision(paths)) and (cold or local.is_live):
+        return local.text
+    if (record := read_record(paths)) is None:
+        return _text_for_damaged_record(paths) or read_cluster_text(file)
+    stored = text_after_trial(paths, record) or (record.next_text if cold else "") or record.text
+    if (config := config_if_valid(stored)) is None:  # A later release has stored it.
         return read_cluster_text(file)
-    return text_after_trial(paths, record) or (record.next_text if cold else "") or record.text
+    if config.start_from == "file" and (cold or record.never_applied) and not record.on_trial:
+        edit = text_or_nothing(file)
+        if _is_new_edit(record, edit) and _may_take(paths, record, config, edit):
+            return edit
+    return stored
+
+
+def _text_for_damaged_record(paths: NodePaths) -> str:
+    """Return the agreed revision's text if the node has a record that it cannot read, or ""."""
+    store = PolicyStore(paths)
+    with suppress(OSError):
+        if store.path(CLUSTER).exists():
+            return stored_text(store, stored_head(paths).cluster)
+    return ""
+
+
+def _may_take(paths: NodePaths, record: ClusterRecord, stored: ClusterConfig, edit: str) -> bool:
+    """Return True if an edit is valid for this node, and has no change of a rejected revision."""
+    edited = config_if_valid(edit)
+    if edited is None or paths.node not in edited.nodes:
+        return False
+    if record.ignored in ("", content_hash(record.base.encode())):
+        return True  # The file had no edit when the last revision came or went.
+    store = PolicyStore(paths)
+    rejected = (
+        config_if_valid(stored_text(store, revision.cluster))
+        for revision in stored_head(paths).history
+        if revision.undone and revision.cluster_back
+    )
+    return not any(trial and repeats_change(stored, trial, edited) for trial in rejected)
+
+
+def stored_head(paths: NodePaths) -> Decision:
+    """Return a gateway's newest decision. A trial that is over is undone, even without hafwd."""
+    ledger = PolicyStore(paths).ledger()
+    head = ledger.head
+    if not head.on_trial:
+        return head
+    if not (paths.run / "policy.json").exists():
+        return head.undo("a gateway booted before it was confirmed")
+    if time.clock_gettime(time.CLOCK_BOOTTIME) >= ledger.trial_ends:
+        return head.undo(f"not confirmed in {head.last.confirm_s:g} s")
+    return head
 
 
 def text_after_trial(paths: NodePaths, record: ClusterRecord) -> str:
@@ -81,18 +182,19 @@ def text_after_trial(paths: NodePaths, record: ClusterRecord) -> str:
 
     A trial therefore ends even if its text keeps hafwd from starting.
     """
-    store = PolicyStore(paths)
-    ledger = store.ledger()
-    last = ledger.head.last
-    if not (last.confirm_s and last.cluster_back and last.cluster_id == record.id):
-        return ""
-    booted = not (paths.run / "policy.json").exists()
-    if last.undone or booted or time.clock_gettime(time.CLOCK_BOOTTIME) >= ledger.trial_ends:
-        return (store.pack(last.cluster_back) or b"").decode()
+    last = stored_head(paths).last
+    if last.confirm_s and last.undone and last.cluster_id == record.id:
+        return stored_text(PolicyStore(paths), last.cluster_back)
     return ""
 
 
 def current_text(paths: NodePaths, file: Path) -> str:
-    """Return the text that hafwctl works with: a new edit, else what runs. Raises ConfigError."""
+    """Return the text that hafwctl works with: what the node runs. Raises ConfigError.
+
+    A `file` other than the node's own was named on purpose, and is read.
+    """
     record = read_record(paths)
-    return read_cluster_text(file) if not record or has_new_edit(record, file) else record.text
+    if record is None:
+        return read_cluster_text(file)
+    is_other = record.file and Path(record.file).resolve() != file.resolve()
+    return read_cluster_text(file) if is_other and has_new_edit(record, file) else record.text

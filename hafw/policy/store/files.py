@@ -25,7 +25,10 @@ LISTS = "lists"
 BASES = "bases"
 SOURCES = "sources"
 CLUSTER = "cluster"
-_CHANGING = (LEDGER, LISTS, BASES, SOURCES, CLUSTER)
+LOCAL = "local-revision"
+OWN_POLICY = "own-policy"
+"""The pack with which a gateway starts while its policy is not a generation."""
+_CHANGING = (LEDGER, LISTS, BASES, SOURCES, CLUSTER, LOCAL, OWN_POLICY)
 UNUSED_S = 600.0
 """An unreferenced file is kept this long, because it may belong to a change in progress."""
 Stored = TypeVar("Stored")
@@ -50,8 +53,8 @@ class PolicyStore:
         return (self._memory if in_memory else self._disk) / name
 
     def holds(self, file: Path) -> bool:
-        """Return True if a path lies in one of the store's two directories."""
-        return file.parent in (self._disk, self._memory)
+        """Return True if a path is that of a generation's file in the store."""
+        return file.parent in (self._disk, self._memory) and file.name != OWN_POLICY
 
     def on_disk(self, name: str) -> bool:
         """Return True if the current version of a file is on disk."""
@@ -103,6 +106,13 @@ class PolicyStore:
             # A pack stays in RAM, where a worker may be about to read it.
             if durably and name in _CHANGING:
                 (self._memory / name).unlink(missing_ok=True)
+
+    def remove(self, name: str) -> None:
+        """Remove a file, as far as the disk allows."""
+        for directory in (self._disk, self._memory):
+            with self._writing, suppress(OSError):
+                (directory / name).unlink()
+                fsync_directory(directory)
 
     def stage(self, pack: bytes) -> str:
         """Store a policy pack temporarily and return its name. Raises StateError."""
