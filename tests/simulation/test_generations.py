@@ -96,18 +96,39 @@ def test_a_planted_mistake_is_caught(monkeypatch, mistake):
         list(map(simulate, range(500)))
 
 
-def test_a_decision_without_raft_does_not_undo_a_later_one_when_its_gateway_returns():
+@pytest.mark.parametrize("has_witness", [False, True])
+@pytest.mark.parametrize("alone", [0, 1], ids=["alone first", "agreed first"])
+def test_the_later_decision_wins_when_a_gateway_without_raft_returns(has_witness, alone):
     world = World(1)
-    world.two_node = True
     world.done = set()
     first, second = world.nodes.values()
-    first.cut = True
+    (first, second)[alone].cut = True
     for node, pack in ((first, "earlier"), (second, "later")):
+        world.two_node = node.cut or not has_witness
         world.spawn(world.operate(node, pack, 0, confirms=False), node)
         world.run(30)
     first.cut = False
+    second.cut = False
     world.run(30)
     for _, _, task, _, _ in world.tasks:
         task.close()
     assert world.done == {"earlier", "later"}
     assert first.kernel == second.kernel == "later"
+
+
+def test_one_of_two_concurrent_changes_wins_while_a_third_gateway_is_away():
+    world = World(0)
+    world.done = set()
+    first, second, third = world.nodes.values()
+    third.cut = True
+    clocks = {first: 1e6, second: 2e6}
+    world.change = lambda node: GenerationChange(
+        node.gateway, list(world.nodes), node.name, clocks[node]
+    )
+    for node in clocks:
+        world.spawn(world.operate(node, node.name, 0, confirms=False), node)
+    world.run(30)
+    for _, _, task, _, _ in world.tasks:
+        task.close()
+    assert len({id_ for _, id_ in world.raft[1:]}) == 1
+    assert {first.kernel, second.kernel} == world.done

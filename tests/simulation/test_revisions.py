@@ -7,7 +7,6 @@ from itertools import count
 import pytest
 
 from hafw.errors import HafwError, RefusedError
-from hafw.policy.store.cluster_text import ClusterRecord
 from tests.support import revision_world
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, SLOWER, World
 
@@ -165,9 +164,10 @@ def test_the_witness_keeps_checks_without_secrets(world):
 
 @pytest.mark.parametrize("text", [SECRET, OLD.replace("  wit:", "  other:"), "name: ["])
 def test_the_witness_takes_only_a_text_for_a_witness(world, text):
+    before = world.wit.process.cluster.record
     with pytest.raises(HafwError):
         world._finish(world.wit, world.wit.process.cluster.take("x", text, on_trial=False))
-    assert world.wit.process.cluster.record == ClusterRecord(OLD, OLD)
+    assert world.wit.process.cluster.record == before
 
 
 @pytest.mark.parametrize("name", ["gw1", "gw2", "wit"])

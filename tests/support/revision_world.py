@@ -226,7 +226,7 @@ class Node:
         self.world, self.name, self.paths = world, name, NodePaths(name)
         self.file, self.policy_file = directory / "cluster.yaml", directory / "policy.yaml"
         directory.mkdir()
-        self.edit(OLD, OLD_POLICY if name in GATEWAYS else None)
+        self.edit(world.first_text, OLD_POLICY if name in GATEWAYS else None)
         self.process = self.kernel = self.daemons_run = self.cannot_load = self.roll = None
         self.has_daemons = self.is_cut = False
         self.problems, self.booted_at = [], world.clock.now
@@ -290,7 +290,8 @@ class Restarts:
 class World:
     """The cluster, with its clock and its Raft."""
 
-    def __init__(self, directory, monkeypatch):
+    def __init__(self, directory, monkeypatch, cluster=OLD):
+        self.first_text = cluster
         self.clock = _Clock()
         self.loop = asyncio.SelectorEventLoop(self.clock)
         self.loop.time = lambda: self.clock.now
@@ -328,7 +329,8 @@ class World:
                 return parse_cluster(file, text)
 
         def uptime_s(_clock):
-            return _process.get().node.uptime_s()
+            process = _process.get(None)  # hafwctl runs outside of any hafwd.
+            return (process.node if process else self.gw1).uptime_s()
 
         node, store = "hafw.node.policy", "hafw.policy.store"
         clock = SimpleNamespace(CLOCK_BOOTTIME=0, clock_gettime=uptime_s)
@@ -346,7 +348,7 @@ class World:
             (f"{store}.cluster_text.running_pid {node}.cluster_follower.running_pid", running_pid),
             (f"{store}.files.fsync_directory {node}.policy_files.fsync_directory", lambda _: None),
             (f"{store}.files.write_atomically {node}.policy_files.write_atomically", write),
-            (f"{node}.manager.write_atomically {node}.cluster_follower.write_atomically", write),
+            (f"{node}.manager.write_atomically", write),
             (f"{node}.cluster_follower.parse_cluster", parse),
             ("hafw.node.revision.leader.parse_cluster", parse),
         ):  # fmt: skip

@@ -77,6 +77,10 @@ class GenerationChange:
     _alone: bool = False
     command: str = "policy"
     """The command of hafwctl that messages suggest."""
+    skips_nodes: bool = False
+    """True if the operator has left nodes out, which `names` therefore lacks."""
+    _raft_step: int = 0
+    """The step that is proposed. Concurrent changes propose the same, so that only one wins."""
 
     async def check(self, pack: str) -> dict[str, CompileSummary]:
         """Have every reachable gateway compile and test a pack, without loading it."""
@@ -209,11 +213,11 @@ class GenerationChange:
                 raise CannotDecideError(silent)
             await machine.sleep(POLL_S)
         await gateway.end_trial_if_due()
-        floor = agreed[0] if agreed else 0
-        if not agreed or (self.two_node and len(self._present) == 1):
+        self._raft_step = 1 + max(gateway.head.step, agreed[0] if agreed else 0)
+        self._step = self._raft_step
+        if not agreed or self.skips_nodes or len(self._present) < len(self.names):
             # An absent gateway may have decided without Raft, and the later decision must win.
-            floor = max(floor, int(self.at_s))
-        self._step = 1 + max(gateway.head.step, floor)
+            self._step = max(self._step, 1 + int(self.at_s))
         return gateway.head
 
     async def _ask_all(self, request: TryPack | OfferDecision) -> dict[str, CompileSummary]:
@@ -239,19 +243,22 @@ class GenerationChange:
         if self._alone:
             await gateway.learn(decision)
         until = machine.now() + AGREE_S
-        while gateway.head.step < decision.step:
+        while gateway.head.step < self._raft_step:
             if machine.now() >= until:
                 raise StateError(
                     "it is not known whether Raft has agreed: all gateways will load it, or none. "
                     f"See: hafwctl {self.command} history"
                 )
-            await machine.propose(decision.step, decision.id)
+            await machine.propose(self._raft_step, decision.id)
             if agreed := await machine.agreed():
                 await gateway.learn_agreed(*agreed)
             await gateway.exchange(self._present)
             await machine.sleep(POLL_S)
         head = gateway.head
         if head.id == decision.id:
+            if decision.step > self._raft_step and not self._alone:
+                # The next agreed decision then outranks this one, whatever its gateway's clock.
+                await machine.propose(decision.step, decision.id)
             return decision
         if len({(one.pack, one.cluster, one.on_trial) for one in (head, decision)}) == 1:
             return head  # The same file, on several gateways at once.

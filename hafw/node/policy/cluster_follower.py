@@ -24,7 +24,6 @@ from hafw.config.changes import Effect, compare_configs, overall_effect
 from hafw.config.load import parse_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import has_commands, without_commands, write_access_problem
-from hafw.durable import write_atomically  # noqa: F401
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.node.policy.gateway import RestartNeededError
 from hafw.node.policy.manager import hash_of_files

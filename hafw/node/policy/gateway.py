@@ -173,7 +173,7 @@ class GenerationFollower:
     async def learn_agreed(self, step: int, id_: str) -> None:
         """Adopt the stored offer that Raft has chosen, if this gateway has it."""
         for offer in self.ledger.offers:
-            if (offer.step, offer.id) == (step, id_):
+            if offer.id == id_ and offer.step >= step:
                 await self.learn(offer)
 
     async def _restart_trial(self) -> None:

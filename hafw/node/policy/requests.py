@@ -79,6 +79,7 @@ class RevisionOperations:
         return GenerationChange(
             self._gateway, names, uuid4().hex, now_ms() / 1e3, peers.may_decide_alone,
             request.dry_run, command="config" if kind == "nodes" else "policy",
+            skips_nodes=len(names) < len(peers.names),
         )  # fmt: skip
 
     def author(self, request: ChangeRequest) -> str:

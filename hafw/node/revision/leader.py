@@ -19,7 +19,7 @@ import structlog
 from msgspec.structs import replace
 
 from hafw.clients.api import ConfigRequest, PolicyChange
-from hafw.config.changes import Effect, compare_configs
+from hafw.config.changes import Effect, compare_configs, overall_effect
 from hafw.config.load import parse_cluster, parse_new_cluster, read_cluster_text
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import write_access_problem
@@ -145,8 +145,12 @@ class RevisionLeader(Reconciler):
         """Return the cluster.yaml and the policy pack of a revision, or of the one in force."""
         self._cluster.update_file()
         head = self._gateway.head
+        if not (head.step or number):
+            return {"number": 0, "text": await self._text_of(head, None), "pack": ""}
         if number is None:
-            return {"number": head.in_force, "text": self._cluster.record.text, "pack": ""}
+            await self._manager.fetch(head.pack)
+            text = await self._text_of(head, None)
+            return {"number": head.in_force, "text": text, "pack": head.pack}
         pack = head.numbered(number).pack
         await self._manager.fetch(pack)
         return {"number": number, "text": await self._text_of(head, number), "pack": pack}
@@ -179,11 +183,15 @@ class RevisionLeader(Reconciler):
         manager = self._manager
         warnings = list[str]()
         head = await change.begin()
-        in_force = await self._text_of(head, None)
+        agreed = await self._text_of(head, None)
+        in_force = await self._shared_edit(head, agreed) or agreed
         if request.verb == "rollback":
-            wanted = await self._earlier(head, request.number)
+            unchanged = agreed if self._cluster.starts_from_revision else in_force
+            wanted = await self._earlier(head, request.number, unchanged)
         else:
             wanted = await self._edited(head, request, in_force, warnings)
+        if wanted.text == in_force != agreed and _is_live(in_force, agreed):
+            in_force = agreed  # The shared edit is itself the change.
         old = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), in_force)
         changes = compare_configs(old, wanted.config)
         if refused := [f"{c.text}: {c.reason}" for c in changes if c.effect is Effect.REFUSED]:
@@ -203,7 +211,8 @@ class RevisionLeader(Reconciler):
         if restart and request.verb == "apply":  # A rollback may be the way out of a failure.
             await self._check_restart(restart, states, wanted.config)
         tried = {name: answer.facts for name, answer in answers.items()}
-        history = change.extend(head, new, await manager.local_revision(), tried)
+        own = await self._policy_before(head, is_shared_edit=in_force != agreed)
+        history = change.extend(head, new, own, tried)
         warnings += dict.fromkeys(text for facts in tried.values() for text in facts.warnings)
         result = RevisionResult(
             Decision(head.step + 1, change.id, history),
@@ -258,29 +267,54 @@ class RevisionLeader(Reconciler):
             Generation(0, pack, file=str(policy), cluster_file=str(file)), text, config
         )
 
-    async def _earlier(self, head: Decision, number: int | None) -> _Candidate:
-        """Return the revision with this number, or else what was in force before the last one."""
+    async def _earlier(self, head: Decision, number: int | None, unchanged: str) -> _Candidate:
+        """Return the revision with this number, or else what was in force before the last one.
+
+        `unchanged` is its cluster.yaml if no revision has changed that file since.
+        """
         if number is not None:
             pack = head.numbered(number).pack
-            text = await self._text_of(head, number)
+            cluster = head.cluster_during(number)
         else:
             last = [one for one in head.history if not one.undone][-1:]
             if not (last and last[0].back):
                 raise RefusedError("there is no earlier revision: hafwctl config history")
             pack = last[0].back
-            back = last[0].cluster_back
-            text = await (self._manager.cluster_text(back) if back else self._text_of(head, None))
+            cluster = last[0].cluster_back
+        text = await self._manager.cluster_text(cluster) if cluster else unchanged
         await self._manager.fetch(pack)
         former = head.generation_of(pack) or head.last
         config = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), text)
         return _Candidate(Generation(0, pack, file=former.file, is_rollback=True), text, config)
 
     async def _text_of(self, head: Decision, number: int | None) -> str:
-        """Return the cluster.yaml of a revision, or the one that should be in force now."""
+        """Return the cluster.yaml of a revision, or of the agreed one."""
         name = "" if number is None else head.cluster_during(number)
-        if not name and self._cluster.lacks(head.cluster_id):
-            name = head.cluster
-        return await self._manager.cluster_text(name) if name else self._cluster.record.text
+        if name := name or head.cluster:
+            return await self._manager.cluster_text(name)
+        return self._cluster.record.agreed or self._cluster.record.text
+
+    async def _shared_edit(self, head: Decision, agreed: str) -> str:
+        """Return a text that all gateways run and that a rollback must keep, or "" (ADR 0060)."""
+        cluster = self._cluster
+        running = cluster.record.text
+        own = self._manager.own
+        if running == agreed or cluster.lacks(head.cluster_id) or own is None:
+            return ""
+        if cluster.starts_from_revision and _is_live(running, agreed):
+            return ""
+        return running if await own.all_gateways_run_alike() else ""
+
+    async def _policy_before(self, head: Decision, *, is_shared_edit: bool) -> Generation | None:
+        """Return the policy to which a new revision goes back, if the history lacks it."""
+        own = await self._manager.local_revision()
+        if own is None or is_shared_edit:
+            return own
+        if head.step:
+            return None
+        if first := self._cluster.record.agreed_policy:
+            return replace(own, pack=self._manager.store.stage(first), hash="", rules=0)
+        return own
 
     async def _ask_witnesses(
         self, wanted: _Candidate, request: ConfigRequest
@@ -429,6 +463,13 @@ class RevisionLeader(Reconciler):
                 state = answer.cluster if done else replace(answer.cluster, restart=False)
                 return {name: PolicyAnswer(error, head, followed=done, cluster=state)}
         return {}
+
+
+def _is_live(old_text: str, new_text: str) -> bool:
+    """Return True if running nodes can change from one cluster.yaml to the other."""
+    old = parse_cluster(Path("cluster.yaml"), old_text)
+    new = parse_cluster(Path("cluster.yaml"), new_text)
+    return overall_effect(compare_configs(old, new)) is Effect.LIVE
 
 
 def _progress_of(answer: PolicyAnswer, head: Decision) -> NodeProgress:
