@@ -299,6 +299,10 @@ class Components:
         self._for_each(lambda component: counters.update(component.counters()))
         return counters
 
+    def observations(self) -> list[Observation]:
+        """Return what all components know about the groups' traffic."""
+        return [seen for component in self._all for seen in component.observations()]
+
     def _for_each(self, call: Callable[[Component], None]) -> None:
         """Call a function with every component, and record its system errors."""
         for component in self._all:
