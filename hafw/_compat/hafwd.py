@@ -156,7 +156,7 @@ class ClassifierKeeper(_SupervisedAlone):
         log: Log,
     ) -> None:
         children = Children(config, paths, cpus, {}, log)
-        super().__init__(children, ClassifierDaemon(paths, children, orders, log))
+        super().__init__(children, ClassifierDaemon(paths, children, orders))
 
     def policy_changed(self) -> None:
         """Start hafw-classd if the policy has begun to use a classifier."""

@@ -19,7 +19,7 @@ from hafw.paths import NodePaths
 from hafw.process.root_helper import AsRoot, Descriptor
 
 RECORDED = ("syncd", "raftd", "roled")
-"""The children of hafwd that have a record. hafwd has one too, of what was last in force."""
+"""The children whose records a switch needs. hafwd and hafw-healthd have a record too."""
 
 
 def _record_file(paths: NodePaths, daemon: str) -> Path:

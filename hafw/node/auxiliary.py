@@ -1,19 +1,13 @@
-"""The components for the daemons that only some gateways run: acctd, classd and roled. Shell.
-
-Each component tells `Children` when its daemon is wanted, and reports the daemon's conditions and
-counters. Like the main daemons, these outlive hafwd and are adopted by the next one.
-"""
+"""The components for the daemons that only some gateways run: acctd, classd and roled. Shell."""
 
 from __future__ import annotations
 
 import asyncio
-import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 import msgspec
-import structlog
 
 from hafw.accounting.contract import DAEMON as ACCTD
 from hafw.accounting.contract import REPORT_FILE as ACCTD_REPORT_FILE
@@ -29,24 +23,19 @@ from hafw.config.model import ClusterConfig
 from hafw.durable import write_atomically
 from hafw.errors import KernelError, StateError
 from hafw.kernel import sysctl
+from hafw.node.auxiliary_base import AuxiliaryDaemon, AuxiliaryDaemonSpec
 from hafw.node.children import Children
 from hafw.node.runtime.component import (
     WHEN_WOKEN,
-    Component,
     LeasedPolled,
     NextPass,
     NodeEvent,
     PolicyChecked,
-    Reconciler,
 )
-from hafw.node.supervisor import AuxiliaryTimers, ChildReport
+from hafw.node.supervisor import AuxiliaryTimers
 from hafw.paths import NodePaths
-from hafw.process.instance import running_pid
 from hafw.roles.record import DAEMON as ROLED
 from hafw.roles.record import read_record, record_file
-
-CRASH_ALARM_S = 60.0
-"""How long a crash of hafw-acctd or hafw-classd is reported."""
 
 ACCTD_TIMERS = AuxiliaryTimers(
     backoff_s_max=2.0, kill_after_s=ACCTD_STOP_S + 1, give_up_after_s=ACCTD_STOP_S + 1
@@ -56,9 +45,7 @@ ACCTD_SILENT_S = 30.0
 
 CLASSD_TIMERS = AuxiliaryTimers(backoff_s_max=0.5, kill_after_s=1.0, give_up_after_s=2.0)
 CLASSD_POLL_S = 0.5
-CLASSD_HUNG_POLLS, CLASSD_START_POLLS = 6, 60
-"""The polls without a sign of life after which a running, or a starting, hafw-classd is killed.
-They are not counted in seconds, because the whole machine may have been paused."""
+CLASSD_HUNG_POLLS = 6
 
 ROLED_TIMERS = AuxiliaryTimers(backoff_s_max=1.0, kill_after_s=None, give_up_after_s=4.0)
 """hafw-roled is never killed: its commands for BACKUP go on after hafwd has exited."""
@@ -70,7 +57,7 @@ ROLE_CONDITIONS_MAX = 4
 """The most conditions of one kind that are listed, because a node's report must stay small."""
 
 
-class AccountingDaemon(Component):
+class AccountingDaemon(AuxiliaryDaemon):
     """The component that runs hafw-acctd if cluster.yaml has `accounting`.
 
     A hafw-acctd that hangs is reported but not killed, because its queue in the kernel would be
@@ -78,42 +65,37 @@ class AccountingDaemon(Component):
     it is created, or never. `arguments` are ``--node`` and ``--config`` with their values.
     """
 
-    gateway_only = True
-
     def __init__(
         self, config: ClusterConfig, paths: NodePaths, children: Children, arguments: Sequence[str]
     ) -> None:
+        accounting = config.accounting if config.nodes[paths.node].role == "gateway" else None
+        # A restarted hafw-acctd continues from the report of the previous one.
+        report_file = "" if accounting else ACCTD_REPORT_FILE
+        spec = AuxiliaryDaemonSpec(ACCTD, "hafw.accounting.daemon", ACCTD_TIMERS, report_file)
+        super().__init__(spec, paths, children, arguments, wanted=bool(accounting))
         self._config = config
-        self._paths = paths
-        self._children = children
-        self._wanted = config.accounting if config.nodes[paths.node].role == "gateway" else None
-        command = [sys.executable, "-m", "hafw.accounting.daemon", *arguments]
-        children.add_auxiliary(ACCTD, command, ACCTD_TIMERS, self._remove_unwanted_report)
-        if self._wanted and self._wanted.flows:
+        if accounting and accounting.flows:
             with suppress(KernelError):  # hafw-acctd tries too, and reports why it failed.
                 sysctl.apply(SYSCTLS)
 
     async def run(self) -> None:
-        """Have the supervisor run hafw-acctd, and restart one that has an earlier cluster.yaml."""
-        running = running_pid(self._paths, ACCTD) is not None
-        if self._wanted or running:
-            self._children.want(ACCTD, once=not self._wanted)
-        if not running:
-            self._remove_unwanted_report()
-        elif read_report(self._paths).config != config_id(self._config):
-            self._children.restart(ACCTD)
+        """Start or adopt hafw-acctd. There is nothing to poll."""
+        self._start_or_adopt(wanted=self._wanted)
+
+    def _is_current(self) -> bool:
+        """Compare the digest in hafw-acctd's report with that of cluster.yaml."""
+        return read_report(self._paths).config == config_id(self._config)
 
     def conditions(self) -> list[Condition]:
         """Return hafw-acctd's own conditions, and whether it has crashed lately or hangs."""
         if not self._wanted:
             return []
         report = read_report(self._paths)
-        child = self._children.report(ACCTD)
         alarms = received(report.alarms, report.conditions, FROM_SERVICES)
-        if _crashed_lately(child):
-            alarms.append(hafwd.ACCTD_CRASHED(reason=child.last_crash))
-        elif min(time.monotonic() - report.at, child.up_s or 0.0) > ACCTD_SILENT_S:
-            alarms = [hafwd.ACCTD_HANGS(pid=report.pid or child.pid or 0)]
+        if crash := self._recent_crash(hafwd.ACCTD_CRASHED):
+            alarms += crash
+        elif self._silent_s(report.at, now=time.monotonic()) > ACCTD_SILENT_S:
+            alarms = [hafwd.ACCTD_HANGS(pid=report.pid or self._child.pid or 0)]
         return alarms + [hafwd.ACCOUNTING_NOTE(text=text) for text in report.notes]
 
     def counters(self) -> dict[str, int]:
@@ -121,14 +103,8 @@ class AccountingDaemon(Component):
         counters = read_report(self._paths).counters if self._wanted else {}
         return {f"accounting_{name}": count for name, count in counters.items()}
 
-    def _remove_unwanted_report(self) -> None:
-        """Delete hafw-acctd's report file if accounting is not configured."""
-        if not self._wanted:
-            with suppress(OSError):
-                (self._paths.run / ACCTD_REPORT_FILE).unlink()
 
-
-class ClassifierDaemon(Reconciler):
+class ClassifierDaemon(AuxiliaryDaemon):
     """The component that runs hafw-classd while the loaded policy asks a classifier.
 
     A hafw-classd that hangs is killed. It holds packets, and the kernel applies the fail mode to
@@ -136,35 +112,25 @@ class ClassifierDaemon(Reconciler):
     while it is not known which policy is loaded.
     """
 
-    gateway_only = True
-
     def __init__(
         self,
         paths: NodePaths,
         children: Children,
         classifiers: Callable[[], Sequence[ClassifierSpec] | None],
-        log: structlog.stdlib.BoundLogger,
     ) -> None:
-        super().__init__()
-        self._paths = paths
-        self._children = children
-        self._log = log
+        spec = AuxiliaryDaemonSpec(
+            CLASSD, "hafw.classifier.daemon", CLASSD_TIMERS, CLASSD_REPORT_FILE
+        )
+        super().__init__(spec, paths, children, ["--node", paths.node], wanted=False)
         self._classifiers = classifiers
-        command = [sys.executable, "-m", "hafw.classifier.daemon", "--node", paths.node]
-        children.add_auxiliary(CLASSD, command, CLASSD_TIMERS, self._on_exit)
         self._in_use: bool | None = None
         """Whether the policy had classifiers at the last pass; None while that is not known."""
         self._written: Sequence[ClassifierSpec] = ()
         self._write_error = ""
-        self._touched_ns = self._lock_mtime_ns()
-        self._polls_left = CLASSD_START_POLLS
 
-    async def run(self) -> None:
-        """Adopt a running hafw-classd as it is, then follow the policy until cancelled."""
-        if running_pid(self._paths, CLASSD) is not None:
-            self._children.want(CLASSD, once=True)
-            self._polls_left = CLASSD_HUNG_POLLS
-        await super().run()
+    def _is_current(self) -> bool:
+        """Return True, because a running hafw-classd follows the file of its classifiers."""
+        return True
 
     def on_event(self, event: NodeEvent) -> None:
         """Wake the idle loop if the policy has begun to use a classifier."""
@@ -180,7 +146,7 @@ class ClassifierDaemon(Reconciler):
             if not self._in_use:
                 self._children.want(CLASSD)
             self._in_use = True
-            self._kill_if_hung()
+            self._kill_if_hung(CLASSD_HUNG_POLLS)
         elif classifiers is not None:
             self._children.stop(CLASSD, "the policy asks no classifier")
             self._in_use = False
@@ -196,15 +162,13 @@ class ClassifierDaemon(Reconciler):
         found = received(report.alarms, report.conditions, FROM_SERVICES)
         if self._write_error:
             found.append(hafwd.CLASSD_NOT_CONFIGURED(error=self._write_error))
-        if _crashed_lately(child := self._children.report(CLASSD)):
-            found.append(hafwd.CLASSD_CRASHED(reason=child.last_crash))
-        return found
+        return found + self._recent_crash(hafwd.CLASSD_CRASHED)
 
     def counters(self) -> dict[str, int]:
         """Return the counters from hafw-classd's report, and how often it has crashed."""
         if not self._classifiers():
             return {}
-        crashes = self._children.report(CLASSD).crashes
+        crashes = self._child.crashes
         return self._read_report().counters | {"classd_ended": crashes}
 
     def _read_report(self) -> ClassdReport:
@@ -225,39 +189,20 @@ class ClassifierDaemon(Reconciler):
         except StateError as error:
             self._write_error = str(error)
 
-    def _lock_mtime_ns(self) -> int:
+    def _sign_of_life(self) -> float:
         """Return when hafw-classd last touched its lock file as a sign of life, or 0."""
         with suppress(OSError):
             return self._paths.lock(CLASSD).stat().st_mtime_ns
         return 0
 
-    def _kill_if_hung(self) -> None:
-        """Kill hafw-classd if it has shown no sign of life for too many polls."""
-        self._polls_left -= 1
-        if (touched_ns := self._lock_mtime_ns()) != self._touched_ns:
-            self._touched_ns = touched_ns
-            self._polls_left = CLASSD_HUNG_POLLS
-        elif self._polls_left == 0:
-            self._log.error("child_hung", child=CLASSD)
-            self._children.kill(CLASSD)
 
-    def _on_exit(self) -> None:
-        """Delete the report of an exited hafw-classd, and give the next one time to start."""
-        self._touched_ns = self._lock_mtime_ns()
-        self._polls_left = CLASSD_START_POLLS
-        with suppress(OSError):
-            (self._paths.run / CLASSD_REPORT_FILE).unlink()
-
-
-class RoleDaemon(Reconciler):
+class RoleDaemon(AuxiliaryDaemon):
     """The component that runs hafw-roled if addresses, routes or commands follow the node's roles.
 
     If hafw-roled hangs, the kernel kills it. `arguments` are ``--node`` and ``--config`` with
     their values. The node's first hafw-roled waits for `settled`, because its commands and routes
     may need new VIPs.
     """
-
-    gateway_only = True
 
     def __init__(
         self,
@@ -267,36 +212,33 @@ class RoleDaemon(Reconciler):
         arguments: Sequence[str],
         settled: asyncio.Event | None = None,
     ) -> None:
-        super().__init__()
-        self._paths = paths
-        self._children = children
+        spec = AuxiliaryDaemonSpec(ROLED, "hafw.roles.daemon", ROLED_TIMERS)
+        wanted = bool(config.followed_groups(paths.node))
+        super().__init__(spec, paths, children, arguments, wanted=wanted)
         self._settled = settled
-        self._wanted = bool(config.followed_groups(paths.node))
-        self._is_first_pass = True
-        command = [sys.executable, "-m", "hafw.roles.daemon", *arguments]
-        children.add_auxiliary(ROLED, command, ROLED_TIMERS)
+
+    async def run(self) -> None:
+        """Start or adopt hafw-roled once the VIPs are there, and reconcile until cancelled."""
+        if self._wanted and self._settled is not None and not record_file(self._paths).exists():
+            await self._settled.wait()
+        await super().run()
+
+    def _is_current(self) -> bool:
+        """Return True if hafw-roled is wanted, because it takes a new cluster.yaml as it runs."""
+        return self._wanted
 
     async def reconcile(self) -> NextPass:
-        """Have the supervisor run hafw-roled, if only to undo what an earlier cluster.yaml
-        left."""
-        if self._wanted:
-            if self._settled is not None and not record_file(self._paths).exists():
-                await self._settled.wait()
-            self._children.want(ROLED)
-            return WHEN_WOKEN
-        if not record_file(self._paths).exists():
+        """Run an unwanted hafw-roled until it has undone what an earlier cluster.yaml left."""
+        if self._wanted or not record_file(self._paths).exists():
             return WHEN_WOKEN
         self._children.want(ROLED, once=True)
-        if self._is_first_pass and running_pid(self._paths, ROLED) is not None:
-            self._children.restart(ROLED)  # It still follows the earlier cluster.yaml.
-        self._is_first_pass = False
         return NextPass(poll_s=ROLED_TIMERS.backoff_s_max)
 
     def conditions(self) -> list[Condition]:
         """Return whether hafw-roled is down, and which routes and commands have failed."""
         if not self._wanted:
             return []
-        child = self._children.report(ROLED)
+        child = self._child
         record = read_record(self._paths)
         now = time.monotonic()
         down = []
@@ -313,11 +255,6 @@ class RoleDaemon(Reconciler):
             *(hafwd.ROLE_COMMAND_FAILED(text=text) for text in _shortened(recent)),
             *(hafwd.ROLE_COMMAND_FAILED_EARLIER(text=text) for text in _shortened(old)),
         ]
-
-
-def _crashed_lately(child: ChildReport) -> bool:
-    """Return True if the daemon has exited unexpectedly within `CRASH_ALARM_S`."""
-    return child.since_crash_s is not None and child.since_crash_s < CRASH_ALARM_S
 
 
 def _shortened(lines: list[str]) -> list[str]:

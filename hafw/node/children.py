@@ -105,6 +105,7 @@ class Children(Reconciler):
 
     def kill(self, name: str) -> None:
         """Send SIGKILL to a daemon that hangs. Its exit counts as a crash."""
+        self._log.error("child_hung", child=name)
         self._processes.signal(name, kill=True)
 
     async def stop_all(self) -> None:

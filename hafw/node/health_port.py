@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Sequence
-from contextlib import suppress
 
 from hafw.conditions import Condition, fitness, hafwd
 from hafw.config.model import ClusterConfig
+from hafw.config.running import recorded_config
 from hafw.ipc.messages import Fault
+from hafw.node.auxiliary_base import AuxiliaryDaemon, AuxiliaryDaemonSpec
 from hafw.node.children import Children
 from hafw.node.local.faults import FaultSource
-from hafw.node.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, Reconciler
+from hafw.node.runtime.component import ON_TICK, WHEN_WOKEN, NextPass
 from hafw.node.supervisor import AuxiliaryTimers
 from hafw.paths import NodePaths
-from hafw.process.instance import running_pid
 from hafw.roles.health_port import DAEMON, health_ports, read_port_errors, report_file
 
 TIMERS = AuxiliaryTimers(backoff_s_max=1.0, kill_after_s=1.0, give_up_after_s=2.0)
@@ -23,13 +22,11 @@ SETTLE_MS = 2200
 """How much later another gateway may notice the same fault: a retry, and a poll."""
 
 
-class HealthPortDaemon(Reconciler):
+class HealthPortDaemon(AuxiliaryDaemon):
     """The component that runs hafw-healthd if a group of this gateway has a `health_port`.
 
     `arguments` are ``--node`` and ``--config`` with their values.
     """
-
-    gateway_only = True
 
     def __init__(
         self,
@@ -39,23 +36,17 @@ class HealthPortDaemon(Reconciler):
         faults: FaultSource,
         arguments: Sequence[str],
     ) -> None:
-        super().__init__()
-        self._paths = paths
-        self._children = children
         self._faults = faults
         self._ports = health_ports(config, paths.node)
-        command = [sys.executable, "-m", "hafw.roles.health_port", *arguments]
-        children.add_auxiliary(DAEMON, command, TIMERS, self._remove_report)
+        spec = AuxiliaryDaemonSpec(
+            DAEMON, "hafw.roles.health_port", TIMERS, report_file(paths).name
+        )
+        super().__init__(spec, paths, children, arguments, wanted=bool(self._ports))
 
-    async def run(self) -> None:
-        """Start or adopt hafw-healthd, end one that has other ports, and read its reports."""
-        running = running_pid(self._paths, DAEMON) is not None
-        if self._ports or running:
-            self._children.want(DAEMON, once=not self._ports)
-        is_current = self._ports and read_port_errors(self._paths).keys() == self._ports.keys()
-        if running and not is_current:
-            self._children.restart(DAEMON)
-        await super().run()
+    def _is_current(self) -> bool:
+        """Return True if hafw-healthd was started with the same ports for the same groups."""
+        config = recorded_config(self._paths, DAEMON)
+        return config is not None and health_ports(config, self._paths.node) == self._ports
 
     async def reconcile(self) -> NextPass:
         """Report the groups whose port cannot be opened. No balancer would send their packets."""
@@ -71,12 +62,7 @@ class HealthPortDaemon(Reconciler):
 
     def conditions(self) -> list[Condition]:
         """Return a failure from a crash of hafw-healthd until its successor has reported."""
-        child = self._children.report(DAEMON)
+        child = self._child
         if self._ports and child.crashes and not report_file(self._paths).exists():
             return [hafwd.CHILD_EXITED(daemon=DAEMON, reason=child.last_crash)]
         return []
-
-    def _remove_report(self) -> None:
-        """Delete the report of a hafw-healthd that no longer runs."""
-        with suppress(OSError):
-            report_file(self._paths).unlink()

@@ -147,7 +147,7 @@ class Node:
         self.stop_children = True
         self.replacement: dict[str, str] | None = None
         """Further environment variables for the hafwd that replaces this one, if one does."""
-        self.components = Components()
+        self.components = Components(log)
         self._peers = GatewayPeers(config, paths)
         self._text = config_text or read_cluster_text(config_file)
         self._cluster_file = self.components.add(
@@ -218,7 +218,7 @@ class Node:
         add(FastPathPermission(config, name, daemons.client, lambda: policy.stays_slow))
         add(AccountingDaemon(config, paths, children, arguments))
         add(SelfTestDaemon(config, paths, children, faults, arguments, switch.settled))
-        add(ClassifierDaemon(paths, children, policy.classifiers, log))
+        add(ClassifierDaemon(paths, children, policy.classifiers))
         drills = add(DrillScheduler(config, paths, cpus.hafwd, arguments, log))
         reporter = add(ReportExchange(config, config_file, name, daemons.raft))
         attraction = add(
@@ -367,7 +367,7 @@ class Node:
                 closing.callback(component.close)
             async with asyncio.TaskGroup() as group:
                 tasks = {
-                    component: group.create_task(component.run())
+                    component: group.create_task(self.components.run(component))
                     for component in self.components
                     if self._is_gateway or not component.gateway_only
                 }

@@ -130,7 +130,7 @@ class Processes:
         # raftd may not remove its old socket. If that stayed, the new socket of a slowly starting
         # daemon would look as if somebody had replaced it (`hafw.node.run_directory`).
         (self._paths.run / f"{name}.sock").unlink(missing_ok=True)
-        if self._cluster and name in RECORDED:
+        if self._cluster and name in (*RECORDED, "healthd"):
             record_config(self._paths, name, self._cluster)
         log = self._log_file(name)
         offset = self._log_size(name)

@@ -26,7 +26,7 @@ from hafw.config.model import ClusterConfig
 from hafw.errors import StateError
 from hafw.kernel.device_list import vrf_of_address
 from hafw.metrics.endpoint import open_listener
-from hafw.node.auxiliary import CRASH_ALARM_S
+from hafw.node.auxiliary_base import CRASH_ALARM_S
 from hafw.node.runtime.component import NextPass, Reconciler
 from hafw.paths import NodePaths
 from hafw.process.runner import WORKER_OOM_SCORE, set_oom_score

@@ -301,7 +301,9 @@ class Components:
 
     def observations(self) -> list[Observation]:
         """Return what all components know about the groups' traffic."""
-        return [seen for component in self._all for seen in component.observations()]
+        found: list[Observation] = []
+        self._for_each(lambda component: found.extend(component.observations()))
+        return found
 
     def _for_each(self, call: Callable[[Component], None]) -> None:
         """Call a function with every component, and record its system errors."""

@@ -4,6 +4,8 @@ import asyncio
 import signal
 import subprocess
 import sys
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -16,7 +18,8 @@ from hafw.config.cpus import plan_cpus, usable_cpus
 from hafw.config.load import load_cluster
 from hafw.config.sections import CpuConfig
 from hafw.lab.config_files import default_config_file
-from hafw.node.auxiliary import AccountingDaemon
+from hafw.node import auxiliary_base, health_port
+from hafw.node.auxiliary import CLASSD_HUNG_POLLS, AccountingDaemon, ClassifierDaemon
 from hafw.node.children import Children
 from hafw.node.supervisor import ChildState
 from hafw.paths import NodePaths
@@ -92,3 +95,57 @@ def test_only_what_it_uses_makes_it_outdated():
     assert config_id(edited(on)) == config_id(edited(on, DMZ))
     for edit in ({"accounting.files": 3}, {"groups.second": SECOND}):
         assert config_id(edited(on)) != config_id(edited(on, edit))
+
+
+def with_health_ports(*ports):
+    groups = {
+        port: SimpleNamespace(health_port=port, index=index, order=["gw1"])
+        for index, port in enumerate(ports, 1)
+    }
+    return SimpleNamespace(groups=groups)
+
+
+async def first_pass(component):
+    task = asyncio.create_task(component.run())
+    await asyncio.sleep(0)
+    assert task.cancel()
+
+
+@pytest.fixture
+def running(monkeypatch, tmp_path):
+    """The paths of a node on which every auxiliary daemon seems to run."""
+    monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path))
+    monkeypatch.setattr(auxiliary_base, "running_pid", lambda *_: 7)
+    paths = NodePaths("gw1")
+    paths.run.mkdir(parents=True, exist_ok=True)
+    return paths
+
+
+@pytest.mark.parametrize(("ports", "restarts"), [((80, 81), 0), ((81, 80), 1), ((), 1)])
+def test_healthd_restarts_if_a_port_has_another_group(running, monkeypatch, ports, restarts):
+    monkeypatch.setattr(health_port, "recorded_config", lambda *_: with_health_ports(80, 81))
+    children = Mock()
+    daemon = health_port.HealthPortDaemon(with_health_ports(*ports), running, children, Mock(), [])
+    asyncio.run(first_pass(daemon))
+    children.want.assert_called_once_with("healthd", once=not ports)
+    assert children.restart.call_count == restarts
+
+
+def test_a_hung_daemon_is_killed_and_its_successor_gets_time_to_start(running):
+    running.lock("classd").touch()
+    children = Mock()
+    daemon = ClassifierDaemon(running, children, lambda: ["a classifier"])
+    on_exit = children.add_auxiliary.call_args.args[-1]
+
+    async def polls_until_killed():
+        children.kill.reset_mock()
+        for polls in range(1, 1000):
+            await daemon.reconcile()
+            if children.kill.called:
+                return polls
+        return None
+
+    asyncio.run(first_pass(daemon))
+    assert asyncio.run(polls_until_killed()) == CLASSD_HUNG_POLLS
+    on_exit()
+    assert asyncio.run(polls_until_killed()) == auxiliary_base.START_POLLS
