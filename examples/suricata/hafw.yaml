@@ -1,6 +1,6 @@
 %YAML 1.1
 ---
-# Settings for Suricata 7 on a hafw gateway. See docs/operating/inspection.md.
+# Settings for Suricata 7 and 8 on a hafw gateway. See docs/operating/inspection.md.
 # Each key here overrides the same key of suricata.yaml.
 
 runmode: workers
@@ -14,6 +14,10 @@ nfq.fail-open: no
 # By default it would drop them.
 stream.midstream: true
 stream.midstream-policy: ignore
+# When a group comes back, Suricata has missed a part of each connection. The parsers of TLS and SMTP
+# take that for an error, and by default the connection would be dropped. With this setting, any
+# connection that a parser rejects goes on, and signatures for that protocol no longer see it.
+app-layer.error-policy: ignore
 
 # This list replaces the outputs of suricata.yaml, so copy those that you need.
 outputs:
@@ -24,10 +28,11 @@ outputs:
       types:
         - alert
   # hafwd ends each blocked TCP connection on all gateways. Replace NODE with this node's name.
+  # Suricata does not start with a second output of type `drop`. hafwd logs a summary of this one.
   - eve-log:
       enabled: yes
       filetype: unix_stream
-      filename: /run/hafw/NODE/inspection.sock
+      filename: /run/hafw-NODE-inspection.sock
       types:
         - drop:
             alerts: no

@@ -29,4 +29,16 @@ INSPECTION_NOT_SHARED = Kind(
     "{error}",
     "on {node}: load ifb, nft_dup_ipv4 and nft_dup_ipv6, or set inspection.balance: false",
 )
+DROP_LOG_MISSING = Kind(
+    "inspection_drop_log_missing",
+    WARNING,
+    "Suricata does not log its drops to {file}, so blocked connections can continue after a move",
+    "on {node}: correct the socket's name in /etc/suricata/hafw.yaml, and restart Suricata",
+)
+DROPS_AFTER_MOVES = Kind(
+    "inspection_drops_after_moves",
+    WARNING,
+    "Suricata would end TLS and SMTP connections when their group moves away and back",
+    "on {node}: add app-layer.error-policy: ignore to hafw.yaml, and restart Suricata",
+)
 INSPECTION_RUNS = Kind("inspection_runs", NOTE, "the inspection engine reads all its queues")

@@ -52,8 +52,18 @@ def read_queues() -> dict[int, QueueSample]:
 
 def _socket_overruns() -> dict[int, int]:
     """Return how many messages each netfilter socket had no room for, by port id."""
+    return {int(row[2]): int(row[8]) for row in _netfilter_sockets()}
+
+
+def socket_inode(port_id: int) -> int | None:
+    """Return the inode of the netfilter socket with this port id, if any. Raises OSError."""
+    return next((int(row[9]) for row in _netfilter_sockets() if int(row[2]) == port_id), None)
+
+
+def _netfilter_sockets() -> list[list[str]]:
+    """Return the columns of each netfilter socket in /proc/net/netlink."""
     rows = (line.split() for line in (_NET / "netlink").read_text().splitlines()[1:])
-    return {int(row[2]): int(row[8]) for row in rows if int(row[1]) == uapi.NETLINK_NETFILTER}
+    return [row for row in rows if int(row[1]) == uapi.NETLINK_NETFILTER]
 
 
 class QueueWatch:

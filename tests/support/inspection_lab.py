@@ -1,9 +1,11 @@
 """A lab with strict TCP, NAT and an inspection engine on each gateway, and traffic for it."""
 
+import os
 import select
 import socket
 import subprocess
 import sys
+import tempfile
 from contextlib import ExitStack, contextmanager
 from itertools import product
 from pathlib import Path
@@ -22,7 +24,7 @@ from tests.support.running import Running
 from tests.support.waiting import wait_for
 
 HAFWCTL = Path(sys.executable).with_name("hafwctl")
-SURICATA = ROOT / "build/suricata"
+SURICATA = ROOT / os.environ.get("HAFW_SURICATA", "build/suricata")
 PLAIN_PORT, PORT = 6000, 8080
 POLICY = """
 zones: {lan: [lan], wan: [wan]}
@@ -53,11 +55,13 @@ class Cluster(Running):
         self.engines, self._folder, self._uses_suricata = {}, folder, uses_suricata
 
     def start_engine(self, node):
+        """Start a node's engine. On gw2, Suricata runs without root."""
         command = [sys.executable, inspection_engine.__file__]
         command += [self.lab.paths(node).inspection_socket, "4", "5"]
         if self._uses_suricata:
             assert (SURICATA / ".installed").exists(), "run `make suricata-test`"
             (own := self._folder / node).mkdir(exist_ok=True)
+            own.chmod(0o777)
             settings = (ROOT / "examples/suricata/hafw.yaml").read_text()
             (own / "hafw.yaml").write_text(settings.replace("NODE", node))
             (own / "rules").write_text(RULE)
@@ -66,6 +70,7 @@ class Cluster(Running):
                 "--include", own / "hafw.yaml", "-S", own / "rules", "-l", own,
                 "--set", "unix-command.enabled=no", "--set", "stream.reassembly.depth=0",
             ]  # fmt: skip
+            command += ["--user", "nobody"] if node == "gw2" else []
         self.engines[node] = subprocess.Popen([*self.lab.nsenter(node), *command])
         self.expect(node, "notes", "inspection_runs")
 
@@ -98,7 +103,9 @@ def running_cluster(folder, cluster_text, uses_suricata):
     """Run a lab with `POLICY` and an engine on each gateway."""
     (folder / "cluster.yaml").write_text(cluster_text + "damping: {quiet_s: 1, quiet_s_max: 2}\n")
     (folder / "policy.yaml").write_text(POLICY)
-    made = Cluster(Lab(folder / "cluster.yaml"), folder, uses_suricata)
+    engines = tempfile.TemporaryDirectory(dir="/run")  # Only root can enter `folder`.
+    Path(engines.name).chmod(0o755)
+    made = Cluster(Lab(folder / "cluster.yaml"), Path(engines.name), uses_suricata)
     made.lab.up(heartbeat_ms=100, lease_ms=1000)
     try:
         for node in made.gateways:
@@ -109,6 +116,7 @@ def running_cluster(folder, cluster_text, uses_suricata):
         for node in [*made.engines]:
             made.kill_engine(node)
         made.lab.down()
+        engines.cleanup()
 
 
 @contextmanager

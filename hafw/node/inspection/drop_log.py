@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import time
 from collections.abc import Awaitable, Callable, Collection
@@ -12,6 +13,7 @@ from pathlib import Path
 from hafw.errors import HafwError
 from hafw.flow import Tuple
 from hafw.node.inspection.drops import (
+    DropTally,
     blocked_connection,
     end_connections,
     end_hairpin_connections,
@@ -32,10 +34,16 @@ Report = Callable[[Collection[Tuple]], Awaitable[None]]
 class DropLog(Reconciler):
     """The reader of the engine's log. Its loop searches for the flows that no lookup finds."""
 
-    def __init__(self, file: Path, held: Callable[[], list[int]], report: Report) -> None:
+    def __init__(
+        self, file: Path, held: Callable[[], list[int]], report: Report, link: Path
+    ) -> None:
         """`held` returns the groups that this node holds. `report` informs the other holders."""
         super().__init__()
         self._file = file
+        self._link = link
+        self._uid: int | None = None
+        self.writers = 0
+        self.tally = DropTally()
         self._held = held
         self._report = report
         self._server: asyncio.Server | None = None
@@ -45,15 +53,22 @@ class DropLog(Reconciler):
         self.ended = 0
         self.error = ""
 
-    async def listen(self) -> None:
-        """Create the socket unless it exists. Only root may connect. Raises OSError."""
-        if self._server is not None and self._file.exists():
-            return
+    async def listen(self, uid: int = 0) -> None:
+        """Create the socket unless it exists. Only root and `uid` may connect. Raises OSError."""
+        if self._server is None or not self._link.exists():
+            await self._bind()
+        if uid != self._uid:
+            os.chown(self._file, uid, -1)
+            self._uid = uid
+
+    async def _bind(self) -> None:
+        """Create the socket and the link to it. Raises OSError."""
         self.close()
         with socket.socket(socket.AF_UNIX) as bound:
             bound.bind(str(self._file))
             self._file.chmod(0o600)
             self._server = await asyncio.start_unix_server(self._read, sock=bound.dup())
+        self._link.symlink_to(self._file)
 
     def close(self) -> None:
         """Stop listening, and remove the socket's file."""
@@ -61,6 +76,8 @@ class DropLog(Reconciler):
             self._server.close()
         self._server = None
         self.error = ""
+        self._uid = None
+        self._link.unlink(missing_ok=True)
         self._file.unlink(missing_ok=True)
 
     async def reconcile(self) -> NextPass:
@@ -95,13 +112,17 @@ class DropLog(Reconciler):
     async def _read(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Act on the lines of one connection until it ends, or until hafwd does."""
         rest = b""
+        self.writers += 1
         with suppress(OSError, asyncio.CancelledError):
             while chunk := await reader.read(READ_BYTES):
                 *lines, rest = (rest[:READ_BYTES] + chunk).split(b"\n")
+                for line in lines:
+                    self.tally.add(line)
                 if packets := set(filter(None, map(blocked_connection, lines))):
                     async with self._looking_up:
                         await asyncio.gather(self._end(packets), self._report(packets))
                 await asyncio.sleep(READ_REST_S)
+        self.writers -= 1
         writer.close()
 
     async def _end(self, packets: set[Tuple]) -> None:

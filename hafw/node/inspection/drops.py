@@ -28,9 +28,12 @@ from hafw.flow import (
     is_inspected,
     mark_group,
 )
+from hafw.ipc.untrusted import one_line
 from sync.conntrack.replies import parse_dump
 from sync.conntrack.table import DumpFilter, LocalConntrackTable
 
+TALLY_S = 60.0
+REASONS_MAX = 32
 _Port = Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
 
 
@@ -55,6 +58,54 @@ class _Record(msgspec.Struct):
 
 
 _DECODER = msgspec.json.Decoder(_Record)
+
+
+class _Reason(msgspec.Struct):
+    """Why the engine has dropped a packet."""
+
+    reason: str = ""
+
+
+class _AnyRecord(msgspec.Struct):
+    """A record of type `drop`, for any protocol and reason."""
+
+    drop: _Reason
+    proto: str = ""
+    src_ip: str = ""
+    dest_ip: str = ""
+    dest_port: _Port = 0
+
+
+class DropTally:
+    """The engine's drops by reason, for hafwd's log. Suricata can write only one drop log."""
+
+    def __init__(self) -> None:
+        self._found: dict[str, tuple[int, _AnyRecord]] = {}
+        self._due = 0.0
+
+    def add(self, line: bytes) -> None:
+        """Count a line of the log, if it reports a drop."""
+        try:
+            record = msgspec.json.decode(line, type=_AnyRecord)
+        except (ValueError, RecursionError):
+            return
+        count, first = self._found.get(record.drop.reason, (0, record))
+        if count or len(self._found) < REASONS_MAX:
+            self._found[record.drop.reason] = (count + 1, first)
+
+    def take(self, *, now: float) -> list[dict[str, object]]:
+        """Return the count and the first packet of each reason, at most once in `TALLY_S`."""
+        if not self._found or now < self._due:
+            return []
+        self._due = now + TALLY_S
+        rows: list[dict[str, object]] = []
+        for reason, (count, first) in self._found.items():
+            packet = f"{first.proto} from {first.src_ip} to {first.dest_ip} port {first.dest_port}"
+            rows.append(
+                {"reason": one_line(reason, 40), "packets": count, "first": one_line(packet, 120)}
+            )
+        self._found = {}
+        return rows
 
 
 def blocked_connection(line: bytes) -> Tuple | None:

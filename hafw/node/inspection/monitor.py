@@ -11,6 +11,9 @@ import errno
 import struct
 import time
 from contextlib import closing
+from pathlib import Path
+
+import structlog
 
 from cluster.gate.deadlines import GateReader
 from hafw.conditions import Condition, fitness, inspection
@@ -22,6 +25,7 @@ from hafw.kernel.nfqueue import QueueWatch, read_queues
 from hafw.kernel.nft.messages import element_key, read_elements
 from hafw.kernel.nft.tables import inet_table_exists
 from hafw.node.inspection.drop_log import DropLog
+from hafw.node.inspection.engine import Engine, examine_engine
 from hafw.node.inspection.sharing import TOPIC, EngineSharing, reported_connections
 from hafw.node.local.faults import FaultSource
 from hafw.node.policy.channel import PolicyChannel
@@ -64,7 +68,12 @@ class InspectionMonitor(Reconciler):
     gateway_only = True
 
     def __init__(
-        self, config: ClusterConfig, paths: NodePaths, faults: FaultSource, channel: PolicyChannel
+        self,
+        config: ClusterConfig,
+        paths: NodePaths,
+        faults: FaultSource,
+        channel: PolicyChannel,
+        log: structlog.stdlib.BoundLogger,
     ) -> None:
         super().__init__()
         self._groups = [at.index for at in config.groups.values()]
@@ -72,7 +81,14 @@ class InspectionMonitor(Reconciler):
         self._paths = paths
         self._watch = QueueWatch()
         self._sharing = EngineSharing(config, paths, channel)
-        self._drop_log = DropLog(paths.inspection_socket, self._held_groups, self._sharing.report)
+        # Only root can enter the run directory. The link there serves settings of older releases.
+        self._socket = Path(f"{paths.run.parent}-{paths.node}-inspection.sock")
+        self._drop_log = DropLog(
+            self._socket, self._held_groups, self._sharing.report, paths.inspection_socket
+        )
+        self._log = log
+        self._engine = Engine()
+        self._engine_port: int | None = None
         channel.serve(TOPIC, self._on_report)
         self._queues: dict[int, bool] = {}
         self._is_outdated = True
@@ -110,6 +126,10 @@ class InspectionMonitor(Reconciler):
             found.append(inspection.INSPECTION_OVERLOADED())
         if error := self._error or self._drop_log.error:
             found.append(inspection.INSPECTION_UNWATCHED(error=error))
+        if self._engine.lacks_drop_log and not self._drop_log.writers:
+            found.append(inspection.DROP_LOG_MISSING(file=str(self._socket)))
+        if self._engine.drops_after_gaps:
+            found.append(inspection.DROPS_AFTER_MOVES())
         if self._sharing.error:
             found.append(inspection.INSPECTION_NOT_SHARED(error=self._sharing.error))
         return found
@@ -133,12 +153,14 @@ class InspectionMonitor(Reconciler):
                 self._drop_log.close()
                 return WHEN_WOKEN
             await self._judge_engine()
-            await self._drop_log.listen()
+            await self._drop_log.listen(self._engine.uid)
         except (KernelError, OSError) as error:
             self._error = str(error)
             self._is_outdated = True
             return ON_TICK
         self._error = ""
+        for facts in self._drop_log.tally.take(now=time.monotonic()):
+            self._log.info("inspection_dropped", **facts)
         return NextPass(rest_s=POLL_S, poll_s=0)
 
     def _held_groups(self) -> list[int]:
@@ -174,3 +196,16 @@ class InspectionMonitor(Reconciler):
             for group in self._groups
             if failure
         )
+        ports = (
+            samples[number].port_id for number in sorted(self._queues.keys() & samples.keys())
+        )
+        await self._follow_engine(next(ports, None))
+
+    async def _follow_engine(self, port_id: int | None) -> None:
+        """Examine each new engine once, because later edits of its files do not affect it."""
+        if port_id is None:
+            self._engine = Engine(self._engine.uid)
+        elif port_id != self._engine_port:
+            sockets = (self._socket, self._paths.inspection_socket)
+            self._engine = await asyncio.to_thread(examine_engine, port_id, sockets)
+        self._engine_port = port_id

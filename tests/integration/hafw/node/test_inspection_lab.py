@@ -9,6 +9,7 @@ import time
 
 import pytest
 
+from tests.support.conversations import conversations
 from tests.support.inspection_engine import SIGNATURE
 from tests.support.inspection_lab import (
     HAFWCTL,
@@ -56,6 +57,30 @@ def test_a_split_signature_is_blocked_late_in_a_connection_and_in_either_directi
     attack(inspected + plain)
     assert [server.recv(99) for _, server in plain] == [SIGNATURE[10:]] * 2
     assert_silent(inspected)
+
+
+@pytest.mark.sample
+def test_real_protocols_survive_a_series_of_moves(cluster, connect, tmp_path):
+    """An engine misses first a few bytes of each connection, and then more than a window."""
+    with conversations(connect, tmp_path) as talk:
+        for _ in range(3):
+            talk(1)
+        for rounds, lines in [(3, 1), (3, 1), (20, 1000), (3, 1)]:
+            code, output = cluster.move(cluster.backup())
+            assert not code, output
+            for _ in range(rounds):
+                talk(lines)
+
+
+@pytest.mark.sample
+def test_the_drop_log_of_each_engine_ends_connections(cluster, connect):
+    for _ in cluster.gateways:
+        node = cluster.active()
+        attack(bad := connect(["snat"]))
+        wait_for("they end", lambda n=node, bad=bad: not any(cluster.tracks(n, c) for c in bad))
+        assert not [row for row in cluster.rows(node, "alarms") if "inspection" in row["code"]]
+        code, output = cluster.move(cluster.backup())
+        assert not code, output
 
 
 def test_a_blocked_connection_stays_blocked_when_the_engine_crashes(cluster, connect):

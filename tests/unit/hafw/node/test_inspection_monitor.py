@@ -22,8 +22,10 @@ def test_blocked_hairpin_connections_end_before_the_fault_is_reported(tmp_path, 
         monkeypatch.setattr(drop_log, "end_hairpin_connections", search)
         config = SimpleNamespace(groups={"main": SimpleNamespace(index=1)})
         faults = SimpleNamespace(report=lambda found: [*found] and events.put_nowait("fault"))
-        paths = SimpleNamespace(node="gw1", inspection_socket=tmp_path / "s")
-        component = monitor.InspectionMonitor(config, paths, faults, Mock())
+        paths = SimpleNamespace(
+            node="gw1", inspection_socket=tmp_path / "s", run=tmp_path / "hafw/gw1"
+        )
+        component = monitor.InspectionMonitor(config, paths, faults, Mock(), Mock())
         await component.reconcile()
         running = asyncio.create_task(component.run())
         _, engine = await asyncio.open_unix_connection(paths.inspection_socket)
