@@ -7,6 +7,7 @@ from zlib import crc32
 
 import msgspec
 
+from hafw.attraction.observed import Observation
 from hafw.aws.model import plan_groups
 from hafw.conditions import Condition, aws
 from hafw.conditions.catalogue import codes_of
@@ -18,6 +19,8 @@ DAEMON = "awsd"
 REPORT_FILE = "awsd.report"
 PEER_FILE = "awsd.peer"
 """In two-node mode, hafwd stores here the monotonic time at which the peer was last reachable."""
+_REPORT_VERSION = 2
+"""Part of `awsd_config_id`, so that hafwd replaces a daemon that writes an older report."""
 _CODES = frozenset(codes_of(aws))
 
 
@@ -31,13 +34,12 @@ class AwsdReport(msgspec.Struct):
     """Every read and dry run has a result from a call that began at this time or later."""
     counters: dict[str, int] = {}
     conditions: list[Condition] = []
-    unable: list[str] = []
-    """The groups whose traffic this node could not attract."""
+    observations: list[Observation] = []
 
 
 def awsd_config_id(config: ClusterConfig, node: str) -> int:
     """Return a checksum of the part of the configuration that hafw-awsd uses."""
-    return crc32(msgspec.json.encode(plan_groups(config, node)))
+    return crc32(msgspec.json.encode(plan_groups(config, node)), _REPORT_VERSION)
 
 
 def read_report(paths: NodePaths) -> AwsdReport:
@@ -46,5 +48,11 @@ def read_report(paths: NodePaths) -> AwsdReport:
         report = msgspec.json.decode((paths.run / REPORT_FILE).read_bytes(), type=AwsdReport)
         unknown = "AWS: hafw-awsd reports an unknown condition"
         report.conditions = [accept(at, unknown, _CODES) for at in report.conditions]
+        report.observations = [
+            msgspec.structs.replace(
+                seen, unable=seen.unable and accept(seen.unable, unknown, _CODES)
+            )
+            for seen in report.observations
+        ]
         return report
     return AwsdReport()

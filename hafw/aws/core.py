@@ -18,6 +18,7 @@ from typing import assert_never
 
 from msgspec import Struct
 
+from hafw.attraction.observed import Observation
 from hafw.aws.model import (
     AwsPlan,
     Call,
@@ -34,6 +35,7 @@ from hafw.aws.model import (
     action_of,
 )
 from hafw.conditions import Condition, aws
+from hafw.conditions.model import FAILURE
 from hafw.human import first_few
 
 WATCH_S, WATCH_INTERVAL_S = 60.0, 1.0
@@ -49,6 +51,8 @@ NOT_MOVED_S = 10.0
 """How long a target may point elsewhere before the holder reports it."""
 WRITES_IN_FLIGHT_MAX = 32
 DRY_RUNS_IN_FLIGHT_MAX = 2
+DRY_RUN_SPREAD_S = 4.0
+"""Dry runs are spread over this long for each, or many would use up a takeover's quota."""
 WRITES_ALONE_MAX = 3
 """In two-node mode, how often a new holder writes a target while its peer is silent."""
 SAME_CODE_MAX = 4
@@ -126,6 +130,8 @@ class AwsReconciler:
         # A key is absent until it has been read. The value None means that EC2 has no such thing.
         self._interfaces: dict[str, Eni | None] = {}
         self._pointers: dict[Target, Pointer | None] = {}
+        self._accepted: set[Target] = set()
+        """The targets whose write EC2 has accepted, and no read has shown yet."""
         self._term: int | None = None
         self._term_began = self._watch_until = self._peer_at = self._requested_at = 0.0
 
@@ -142,7 +148,9 @@ class AwsReconciler:
                 elif call.term:
                     self._on_write(call, result, now)
                 else:
-                    self._record(self._dry_runs[call.target], result, now, self._plan.interval_s)
+                    spread_s = DRY_RUN_SPREAD_S * len(self._dry_runs) * self._jitter()
+                    pause_s = max(self._plan.interval_s, spread_s)
+                    self._record(self._dry_runs[call.target], result, now, pause_s)
             case CheckRequested():
                 self._requested_at = now
                 for schedule in (*self._reads.values(), *self._dry_runs.values()):
@@ -275,6 +283,7 @@ class AwsReconciler:
         else:
             move.needed_since = None
             move.written_at = now
+            self._accepted.add(call.target)
             move.writes += 1
             move.unconfirmed += 1
 
@@ -286,6 +295,8 @@ class AwsReconciler:
                 self._interfaces = {at: result.interfaces.get(at) for at in self._plan.devices}
             for target in self._targets.get(read, ()):
                 self._pointers[target] = result.pointers.get(target)
+                if not self._term or self._points_here(target):
+                    self._accepted.discard(target)
                 if self._term and self._interfaces:
                     self._compare(target, schedule.began, now)
         watches = now < self._watch_until and read is not Describe.INTERFACES
@@ -321,18 +332,35 @@ class AwsReconciler:
         possible = [at for target, at in self._dry_runs.items() if self._point(target, 0)]
         return min(at.checked_at for at in (*self._reads.values(), *possible))
 
-    def is_unable(self) -> bool:
-        """Return True if another gateway should be preferred for the group.
+    def observation(self) -> Observation:
+        """Return whether this gateway could move the targets, and whether they point here.
 
-        A holder that has the traffic needs no API, and moving its group would only interrupt
-        that traffic. Throttling does not count, because it affects the whole account.
+        Throttling is no inability, because it affects the whole account.
         """
-        if any(self._interface_conditions()):
-            return True
-        existing = [move for at, move in self._moves.items() if self._pointers.get(at, True)]
-        if self._term and all(move.wrong_since is None for move in existing):
-            return False
-        return any(failure.trouble is not Trouble.THROTTLED for _, failure in self._failures())
+        unable = next(self._interface_conditions(), None)
+        arrived: bool | None = False
+        if unable is None:
+            failures = (found for found in self._call_conditions() if found.severity is FAILURE)
+            unable = next(failures, None)
+            arrived = self._has_traffic(is_able=unable is None)
+        return Observation(
+            self._plan.group, unable, is_total=True, is_pending=not self.checked_at(),
+            arrived=arrived,
+        )  # fmt: skip
+
+    def _has_traffic(self, *, is_able: bool) -> bool | None:
+        """Return whether all existing targets point here, or None if some were never read.
+
+        While the API works, only a read after this term's write counts. Without the API, the
+        last read or accepted write is the best knowledge that any gateway has.
+        """
+        if not self._interfaces or len(self._pointers) < len(self._moves):
+            return None
+        existing = [target for target, pointer in self._pointers.items() if pointer]
+        away = {target for target in existing if not self._points_here(target)}
+        if not is_able:
+            return away <= self._accepted
+        return not away and all(self._moves[target].wrong_since is None for target in existing)
 
     def conditions(self, *, now: float) -> list[Condition]:
         """Return what is wrong, and notes on where the targets point."""
@@ -379,6 +407,8 @@ class AwsReconciler:
             place = {"interface": device, "region": region, "eni": eni.id}
             if eni.checks_source:
                 yield aws.SOURCE_CHECK(**place)
+            for network in eni.unrouted or ():
+                yield aws.NO_INTERNET(group=group, interface=device, network=network)
             for target in (at for at in self._plan.addresses if at.device == device):
                 if (public := eni.secondary.get(target.private)) is None:
                     yield aws.NO_SECONDARY(group=group, address=target.private, **place)
@@ -390,6 +420,13 @@ class AwsReconciler:
         group = self._plan.group
         if missing := [target for target, pointer in self._pointers.items() if pointer is None]:
             yield aws.NOT_FOUND(group=group, what=_listed(missing), region=self._plan.region)
+        unused = [
+            target for target, found in self._pointers.items() if found and not found.is_used
+        ]
+        if unused:
+            yield aws.TABLE_UNUSED(group=group, what=_listed(unused))
+        if any(eni and eni.unrouted is None for eni in self._interfaces.values()):
+            yield aws.SUBNET_UNCHECKED(group=group)
         wrong = defaultdict(list)
         places = defaultdict(list)
         for target, move in self._moves.items():

@@ -127,7 +127,7 @@ class Awsd:
         report.conditions = conditions
         report.counters = {}
         report.checked_at = min((core.checked_at() for core in cores), default=now)
-        report.unable = [group for group, core in self._cores.items() if core.is_unable()]
+        report.observations = [core.observation() for core in cores]
         for name, count in (item for core in cores for item in core.counters.items()):
             report.counters[name] = report.counters.get(name, 0) + count
         with suppress(StateError, OSError):

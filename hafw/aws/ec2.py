@@ -18,7 +18,7 @@ from typing import Any, NoReturn
 
 import botocore.session
 from botocore.config import Config
-from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
+from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError, ReadTimeoutError
 
 from hafw.aws.core import WRITES_IN_FLIGHT_MAX
 from hafw.aws.model import (
@@ -41,6 +41,8 @@ CONNECT_S = 2
 ANSWER_S = 10
 _SYSTEM_CERTIFICATES = Path("/etc/ssl/certs/ca-certificates.crt")
 _TROUBLES = {"UnauthorizedOperation": Trouble.DENIED, "RequestLimitExceeded": Trouble.THROTTLED}
+_TO_INTERNET = ("igw-", "vpce-", "eni-")
+"""The next hops with which an Elastic IP works: the Internet gateway, or a firewall before it."""
 _NEXT_HOPS = (
     "NetworkInterfaceId", "NatGatewayId", "GatewayId", "EgressOnlyInternetGatewayId",
     "TransitGatewayId", "VpcPeeringConnectionId", "LocalGatewayId", "CarrierGatewayId",
@@ -91,6 +93,7 @@ class Ec2:
         self._lock = threading.Lock()
         self._thread = threading.local()
         self._client: Any = None
+        self._pooled_term = 0
 
         def abort(**_: object) -> NoReturn:
             raise _NotSentError
@@ -127,6 +130,8 @@ class Ec2:
         except Exception as error:  # noqa: BLE001  # botocore's parser raises many types.
             if isinstance(error.__context__, _NotSentError):
                 return Ec2Failure(Trouble.FENCED, "the gate has closed")
+            if isinstance(error, ReadTimeoutError):
+                self.close()  # The other idle connections may lead to the same dead endpoint.
             is_clear = isinstance(error, BotoCoreError)
             return Ec2Failure(
                 Trouble.OTHER, one_line(str(error) if is_clear else repr(error), 200)
@@ -162,6 +167,10 @@ class Ec2:
                     raise NoCredentialsError
                 self._client = self._create_client()
                 self._client.meta.events.register("before-send.ec2", self._fence)
+            if self._thread.term not in (0, self._pooled_term):
+                # Idle connections may end in the zone whose loss has caused this takeover.
+                self._pooled_term = self._thread.term
+                self.close()
             return self._client
 
     def _fence(self, request: Any, **_: object) -> None:
@@ -203,8 +212,35 @@ class Ec2:
                     for at in private
                     if not at["Primary"]
                 }
-                found[device] = Eni(eni["NetworkInterfaceId"], eni["SourceDestCheck"], secondary)
+                unrouted = self._unrouted(client, device, eni)
+                found[device] = Eni(
+                    eni["NetworkInterfaceId"], eni["SourceDestCheck"], secondary, unrouted
+                )
         return found
+
+    def _unrouted(self, client: Any, device: str, eni: Any) -> tuple[str, ...] | None:
+        """Return the default routes that the subnet of an interface with an Elastic IP lacks."""
+        if not any(address.device == device for address in self._plan.addresses):
+            return ()
+        explicit = _filter("association.subnet-id", eni["SubnetId"])
+        main = _filter("association.main", "true") + _filter("vpc-id", eni["VpcId"])
+        try:
+            tables = client.describe_route_tables(Filters=explicit)["RouteTables"]
+            tables = tables or client.describe_route_tables(Filters=main)["RouteTables"]
+        except ClientError as error:
+            if _TROUBLES.get(error.response["Error"]["Code"]) is Trouble.DENIED:
+                return None  # A group without routes can take over without this permission.
+            raise
+        moved = {(route.table, route.to) for route in self._plan.routes}
+        needed = {"0.0.0.0/0"} | {to for _, to in moved if to == "::/0"}
+        for table in tables:
+            for route in table["Routes"]:
+                to = _destination(route)
+                is_usable = route.get("State") != "blackhole"
+                is_usable &= (table["RouteTableId"], to) not in moved
+                if is_usable and (":" in to or _next_hop(route).startswith(_TO_INTERNET)):
+                    needed.discard(to)
+        return tuple(sorted(needed))
 
     def _routes(self, client: Any) -> dict[Target, Pointer]:
         """Return where the group's routes point. Propagated routes cannot be replaced."""
@@ -212,12 +248,16 @@ class Ec2:
         tables = _filter("route-table-id", *(table for table, _ in wanted))
         found: dict[Target, Pointer] = {}
         for table in client.describe_route_tables(Filters=tables)["RouteTables"]:
+            is_used = any(
+                association.get("AssociationState", {}).get("State", "associated") == "associated"
+                for association in table.get("Associations", [])
+            )
             for route in table["Routes"]:
-                to = route.get("DestinationCidrBlock") or route.get("DestinationIpv6CidrBlock")
+                to = _destination(route)
                 if not to or route.get("Origin") in ("EnableVgwRoutePropagation", "Advertisement"):
                     continue
                 if target := wanted.get((table["RouteTableId"], ip_network(to, strict=False))):
-                    found[target] = Pointer(next(filter(None, map(route.get, _NEXT_HOPS)), ""))
+                    found[target] = Pointer(_next_hop(route), is_used=is_used)
         return found
 
     def _addresses(self, client: Any) -> dict[Target, Pointer]:
@@ -231,6 +271,16 @@ class Ec2:
             )
             for at in client.describe_addresses(Filters=_filter("public-ip", *wanted))["Addresses"]
         }
+
+
+def _destination(route: dict[str, str]) -> str:
+    """Return a route's IPv4 or IPv6 destination, or "" for a prefix list."""
+    return route.get("DestinationCidrBlock") or route.get("DestinationIpv6CidrBlock", "")
+
+
+def _next_hop(route: dict[str, str]) -> str:
+    """Return the ID of a route's target."""
+    return next(filter(None, map(route.get, _NEXT_HOPS)), "")
 
 
 def _filter(name: str, *values: str) -> list[dict[str, object]]:

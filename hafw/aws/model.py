@@ -71,8 +71,8 @@ def plan_groups(config: ClusterConfig, node: str) -> list[AwsPlan]:
         ]
         plans.append(
             AwsPlan(
-                name, group.index, aws.region, aws.endpoint, aws.interval_s,
-                config.quorum == "two-node", devices, routes, addresses,
+                name, group.index, aws.region, aws.endpoints.get(node, aws.endpoint),
+                aws.interval_s, config.quorum == "two-node", devices, routes, addresses,
             )
         )  # fmt: skip
     return plans
@@ -115,6 +115,8 @@ class Eni(Struct, frozen=True):
     checks_source: bool
     secondary: dict[str, str]
     """The public address of each secondary private address, or "" if it has none."""
+    unrouted: tuple[str, ...] | None = ()
+    """The default routes that its subnet needs and lacks; None if EC2 refuses to tell."""
 
 
 class Pointer(Struct, frozen=True):
@@ -123,6 +125,8 @@ class Pointer(Struct, frozen=True):
     to: str
     private: str = ""
     allocation: str = ""
+    is_used: bool = True
+    """False for a route whose table is associated with no subnet and no gateway."""
 
 
 class Ec2Answer(Struct, frozen=True):

@@ -74,8 +74,25 @@ SECONDARY_IN_USE = Kind(
     _AWS + "{address} has the public address {what}, which breaks connections at a takeover",
     "disassociate that address, or put another secondary address into stands_for",
 )
+NO_INTERNET = Kind(
+    "aws_no_internet_route",
+    FAILURE,
+    _AWS + "the subnet of {interface} has no route for {network} to the Internet gateway",
+    "associate that subnet with a route table that has this route and is not in aws.routes",
+)
+SUBNET_UNCHECKED = Kind(
+    "aws_subnet_unchecked",
+    NOTE,
+    _AWS + "without ec2:DescribeRouteTables, the routes of this node's subnet are not checked",
+)
+TABLE_UNUSED = Kind(
+    "aws_table_unused",
+    WARNING,
+    _AWS + "no traffic uses {what}, because the route table has no association",
+    "associate the route table with the hosts' subnets, or with the Internet gateway",
+)
 UNABLE = Kind("aws_unable", FAILURE, "cannot move the routes and addresses in AWS")
-"""The reason for a gateway's lower rank. Other conditions name the cause."""
+"""The reason for a gateway's lower rank while its hafw-awsd does not work."""
 NO_BOTOCORE = Kind(
     "aws_no_botocore",
     FAILURE,

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import operator
 import re
 from collections.abc import Collection, Iterator, Mapping
 from ipaddress import IPv4Address
 from typing import Self
 
-from hafw.config.fields import Model, Network, SegmentName, raise_problems
+from hafw.config.fields import Model, Name, Network, SegmentName, raise_problems
 from hafw.config.pydantic_shim import Field, model_validator
 from hafw.errors import Violation
 
@@ -40,6 +41,12 @@ class AwsConfig(Model):
     endpoint: str | None = Field(
         None, description="The API's `https://` URL, if it is not the region's usual one."
     )
+    endpoints: dict[Name, str] = Field(
+        default={},
+        description="The API's URL for single gateways, such as that of an interface endpoint in "
+        "the gateway's own zone. It overrides `endpoint`.",
+        exclude_if=operator.not_,
+    )
     interval_s: int = Field(
         30,
         ge=1,
@@ -59,11 +66,14 @@ class AwsConfig(Model):
         ]
         if not re.fullmatch(r"[a-z]{2,4}(?:-[a-z]{1,16}){1,3}-[0-9]{1,2}", self.region):
             problems.append(Violation("region", "must be a region such as us-east-1, not a zone"))
+        endpoints = {f"endpoints.{node}": given for node, given in self.endpoints.items()}
         if self.endpoint is not None:
-            url = re.fullmatch(_ENDPOINT, self.endpoint)
+            endpoints["endpoint"] = self.endpoint
+        for key, endpoint in endpoints.items():
+            url = re.fullmatch(_ENDPOINT, endpoint)
             if url is None or not 0 < int(url[1] or 443) < 65536:
                 text = "must be https://HOST or https://HOST:PORT; http:// is only for 127.0.0.1"
-                problems.append(Violation("endpoint", text))
+                problems.append(Violation(key, text))
         if not 1 <= (count := len(list(self.resources()))) <= TARGETS_MAX:
             text = f"expected 1 to {TARGETS_MAX} routes and elastic_ips in total, found {count}"
             problems.append(Violation("routes", text))
@@ -88,6 +98,8 @@ class AwsConfig(Model):
         `vips` has the group's VIPs by routed segment, and `stood_for` has the VIPs in each
         candidate's `stands_for`.
         """
+        for node in sorted(self.endpoints.keys() - stood_for.keys()):
+            yield Violation(f"{path}.endpoints.{node}", f"{node} is not in the group's order")
         for place, route in enumerate(self.routes):
             if route.segment not in vips:
                 text = f"{route.segment} is not a routed segment of the group"

@@ -20,6 +20,7 @@ from hafw.process.instance import running_pid
 AWS_CHECKS: dict[str, tuple[Kind, ...]] = {
     "aws-api": (kinds.CALL_FAILS, kinds.THROTTLED, kinds.NOT_FOUND, kinds.NO_INTERFACE),
     "aws-permissions": (kinds.DENIED,),
+    "aws-routes": (kinds.NO_INTERNET, kinds.TABLE_UNUSED),
     "source-check": (kinds.SOURCE_CHECK,),
     "secondary-address": (kinds.NO_SECONDARY, kinds.SECONDARY_IN_USE),
 }

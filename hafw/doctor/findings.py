@@ -21,7 +21,7 @@ CHECKS = {
     "clock": ("clock-rate", "chrony", "clocksource"),
     "keys": ("key-mode", "key-file", "witness-key", "writable"),
     "rules": ("drops-all", "may-drop", "legacy", "service"),
-    "aws": ("aws-api", "aws-permissions", "source-check", "secondary-address"),
+    "aws": ("aws-api", "aws-permissions", "aws-routes", "source-check", "secondary-address"),
     "cluster": ("differs", "status"),
 }
 """The checks of each subject. The names are a contract: JSON, ``--only``, ``--skip`` and the

@@ -7,6 +7,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from importlib.util import find_spec
 
+from msgspec.structs import replace
+
+from hafw.attraction.observed import Observation
 from hafw.aws.contract import (
     DAEMON,
     PEER_FILE,
@@ -20,14 +23,12 @@ from hafw.conditions import Condition, aws
 from hafw.config.model import ClusterConfig
 from hafw.durable import write_atomically
 from hafw.errors import StateError
-from hafw.ipc.messages import WEIGHT_MAX, Fault
 from hafw.node.auxiliary_base import (
     START_POLLS,
     AuxiliaryDaemon,
     AuxiliaryDaemonSpec,
 )
 from hafw.node.children import Children
-from hafw.node.local.faults import FaultSource
 from hafw.node.runtime.component import (
     ON_TICK,
     WHEN_WOKEN,
@@ -41,15 +42,12 @@ from hafw.paths import NodePaths
 TIMERS = AuxiliaryTimers(backoff_s_max=2.0, kill_after_s=1.0, give_up_after_s=2.0)
 SPEC = AuxiliaryDaemonSpec(DAEMON, "hafw.aws.daemon", TIMERS, REPORT_FILE)
 HUNG_POLLS = 10
-SETTLE_MS = 5000
 
 
 class AwsDaemon(AuxiliaryDaemon):
     """The component that runs hafw-awsd on the candidates of groups with `aws`.
 
-    A gateway that could not attract a group's traffic gets a soft fault of the greatest weight.
-    It still takes the group if no other gateway can. `arguments` are ``--node`` and ``--config``
-    with their values.
+    `arguments` are ``--node`` and ``--config`` with their values.
     """
 
     def __init__(
@@ -57,16 +55,17 @@ class AwsDaemon(AuxiliaryDaemon):
         config: ClusterConfig,
         paths: NodePaths,
         children: Children,
-        faults: FaultSource,
         arguments: Sequence[str],
     ) -> None:
         super().__init__(SPEC, paths, children, arguments, wanted=False)  # It needs botocore.
         self._config = config
-        self._faults = faults
         self._plans = plan_groups(config, paths.node)
         self._report = AwsdReport()
-        self._unable = read_report(paths).unable
-        """The last verdict, which stays in force until a restarted daemon has its own."""
+        self._observed = {
+            plan.group: Observation(plan.group, is_total=True, is_pending=True)
+            for plan in self._plans
+        }
+        self._learn(read_report(paths))
         self._is_started = self._lacks_botocore = False
 
     def _is_current(self) -> bool:
@@ -90,7 +89,7 @@ class AwsDaemon(AuxiliaryDaemon):
                         write_atomically(self._paths.run / PEER_FILE, b"%f" % at, mode=0o600)
 
     async def reconcile(self) -> NextPass:
-        """Start hafw-awsd once botocore is installed, read its report, and pass on its faults."""
+        """Start hafw-awsd once botocore is installed, and read its report."""
         if not self._plans:
             return WHEN_WOKEN
         if not self._is_started:
@@ -101,16 +100,25 @@ class AwsDaemon(AuxiliaryDaemon):
         self._report = read_report(self._paths)
         if self._is_started:
             self._kill_if_hung(HUNG_POLLS)
-        if self._lacks_botocore or self._silent_polls >= START_POLLS:
-            self._unable = [plan.group for plan in self._plans]
-        elif self._report.checked_at or self._report.unable:
-            self._unable = self._report.unable
-        self._faults.report(
-            Fault(plan.index, "aws", aws.UNABLE(), WEIGHT_MAX, settle_ms=SETTLE_MS, soft=True)
-            for plan in self._plans
-            if plan.group in self._unable
-        )
+        self._learn(self._report)
         return ON_TICK
+
+    def _learn(self, report: AwsdReport) -> None:
+        """Store a report's observations. What a restarted daemon does not know yet stays valid."""
+        for seen in report.observations:
+            before = self._observed.get(seen.group)
+            if before and (seen.unable or not seen.is_pending):
+                arrived = before.arrived if seen.arrived is None else seen.arrived
+                self._observed[seen.group] = replace(
+                    before, unable=seen.unable, is_pending=False, arrived=arrived
+                )
+
+    def observations(self) -> list[Observation]:
+        """Return for each group whether this gateway could move its targets, and has them."""
+        if self._lacks_botocore or self._silent_polls >= START_POLLS:
+            why = aws.NO_BOTOCORE() if self._lacks_botocore else aws.UNABLE()
+            return [replace(seen, unable=why) for seen in self._observed.values()]
+        return list(self._observed.values())
 
     def conditions(self) -> list[Condition]:
         """Return hafw-awsd's conditions, and why it does not run or has not run."""

@@ -201,7 +201,9 @@ class Node:
         self._add_segment_upkeep(faults, repairs)
         relay = add(RaftRelay(config, name, daemons.client, daemons.raft, log))
         generations = self._add_generations(policy, policy_checked, chains)
-        add(InspectionMonitor(config, paths, faults.source("inspection"), self._peers.channel))
+        add(
+            InspectionMonitor(config, paths, faults.source("inspection"), self._peers.channel, log)
+        )
         tunnels = add(TunnelTakeover(config, name, paths, log))
         forwarding = add(ForwardingSwitch(self._set_forwarding, repairs, log))
         self._loader = loader = add(
@@ -214,7 +216,7 @@ class Node:
         add(Readiness(config, name, setup, policy, generations, forwarding, children, log))
         add(LeaseLoopScheduling(cpus.lease, repairs, log))
         self._add_role_followers(faults)
-        add(AwsDaemon(config, paths, children, faults.source("aws"), arguments))
+        add(AwsDaemon(config, paths, children, arguments))
         add(FastPathPermission(config, name, daemons.client, lambda: policy.stays_slow))
         add(AccountingDaemon(config, paths, children, arguments))
         add(SelfTestDaemon(config, paths, children, faults, arguments, switch.settled))

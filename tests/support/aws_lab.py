@@ -58,7 +58,7 @@ class Cloud:
         for node in ENIS:
             with entered(namespace_of(node)):
                 macs[node] = mac_of(DEVICE)
-        self.ec2 = MockEc2(macs, self._apply)
+        self.ec2 = MockEc2(macs, self._apply, lag_s=0.2)
         # The router's own ICMP errors come back to it from a gateway.
         self.run(self.router, "sysctl -qw net.ipv4.conf.all.accept_local=1")
         for eni, at in self.ec2.interfaces.items():
@@ -125,7 +125,8 @@ class Cloud:
         return wait_for(lambda: [self.report(node) for node in ENIS], settled, READY_S)
 
     def move(self, node):
-        well("group", "move", "main", node, "--yes", "--wait", "20")
+        """Move the group, without waiting for the cloud."""
+        well("group", "move", "main", node, "--yes", "--wait", "20", "--force")
 
     def cut_zone(self, node):
         """Cut a gateway off from the other zones and from the API. Return the time."""

@@ -1,7 +1,8 @@
 """A mock of the five EC2 actions that hafw uses, for the VPC of examples/aws.
 
-It listens on loopback only, and enforces the example's IAM policy. It can delay, throttle and hold
-back calls, and answer reads from an earlier state. It does not verify signatures.
+It listens on loopback only, and enforces the example's IAM policy. As in AWS, each action
+has a token bucket, a write takes effect after its answer, and reads show an earlier state. Calls
+can also be delayed, refused or held back. The mock does not verify signatures.
 """
 
 import json
@@ -9,6 +10,7 @@ import os
 import ssl
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler
@@ -22,6 +24,8 @@ INSIDE, EDGE = "rtb-0aaaaaaaaaaaaaaaa", "rtb-0bbbbbbbbbbbbbbbb"
 PUBLIC, ALLOCATION = "203.0.113.1", "eipalloc-0cccccccccccccccc"
 ENIS = {"gw1": "eni-01111111111111111", "gw2": "eni-02222222222222222"}
 ROUTES = ((INSIDE, "0.0.0.0/0"), (INSIDE, "::/0"), (EDGE, "2001:db8:0:80::/64"))
+OUTSIDE = "rtb-0dddddddddddddddd"
+"""The table of the gateways' subnets. `INSIDE` is the main table."""
 KEY = "dummy"
 _ARN = "arn:aws:ec2:eu-central-1:111122223333:"
 _RESOURCES = {
@@ -55,6 +59,21 @@ class MockInterface:
     primary: str
     secondary: list[str]
     checks_source: bool = False
+    is_in_public_subnet: bool = True
+
+
+class TokenBuckets:
+    """The account's limits from "Request throttling for the Amazon EC2 API"."""
+
+    def __init__(self):
+        self._levels = {}
+
+    def admit(self, action, now):
+        size, per_s = (50, 5) if action in _RESOURCES else (100, 20)
+        tokens, then = self._levels.get(action, (size, now))
+        tokens = min(size, tokens + (now - then) * per_s)
+        self._levels[action] = (tokens - 1 if tokens >= 1 else tokens, now)
+        return tokens >= 1
 
 
 @dataclass
@@ -80,10 +99,13 @@ class MockEc2:
     """The state of the VPC. `on_change(target, value)` applies a write to a real network.
 
     In `state`, a route (table, destination) has its target's ID, and `PUBLIC` has an interface's
-    ID and a private address.
+    ID and a private address. `lag_s` is the normal value of `effect_s` and `stale_s`.
     """
 
-    def __init__(self, macs, on_change=lambda target, value: None):
+    def __init__(self, macs, on_change=lambda target, value: None, lag_s=0.0):
+        self._lag_s = lag_s
+        self._effects = ThreadPoolExecutor(1)
+        self._buckets = TokenBuckets()
         self.interfaces = {
             eni: MockInterface(macs[node], f"10.0.{n}.10", [f"10.0.{n}.20"])
             for n, (node, eni) in enumerate(ENIS.items(), 1)
@@ -99,7 +121,12 @@ class MockEc2:
 
     def heal(self):
         """End all faults."""
-        self.delay_s = self.stale_s = 0.0
+        self.delay_s = 0.0
+        self.effect_s = self._lag_s
+        """How long after its answer a write moves the traffic."""
+        self.stale_s = self._lag_s
+        """How long after its effect a write shows in reads."""
+        self.associated = {INSIDE, EDGE}
         self.throttled_writes = 0
         """How many of the next writes are refused."""
         self.mangle = lambda body: body
@@ -133,6 +160,9 @@ class MockEc2:
         """Carry out a call and return its result. Raises ApiError."""
         action, caller = query["Action"], self.callers[node]
         time.sleep(self.delay_s)
+        with self._lock:
+            if not self._buckets.admit(action, time.monotonic()):
+                raise ApiError(503, "RequestLimitExceeded")
         if action in caller.denied or not self._is_allowed(query):
             raise ApiError(403, "UnauthorizedOperation")
         if query.get("DryRun") == "true":
@@ -146,10 +176,17 @@ class MockEc2:
             caller.held += not caller.released.is_set()
         caller.released.wait()
         target, value = self._parse_write(query)
+        due = time.monotonic() + self.effect_s
+        effect = self._effects.submit(self._take_effect, node, target, value, due)
+        if not self.effect_s:
+            effect.result()
+        return {"return": True}
+
+    def _take_effect(self, node, target, value, due):
+        time.sleep(max(0.0, due - time.monotonic()))
         with self._lock:
             self.change(target, value)
             self.writes.append((node, target))
-        return {"return": True}
 
     def _is_allowed(self, query):
         action = query["Action"]
@@ -186,20 +223,27 @@ class MockEc2:
                 address |= {"networkInterfaceId": eni, "privateIpAddress": private}
                 return {"addressesSet": [address] if PUBLIC in values else []}
             case "DescribeRouteTables", "route-table-id":
-                return {
-                    "routeTableSet": [_table(at, state) for at in (INSIDE, EDGE) if at in values]
-                }
+                names = [name for name in (INSIDE, EDGE) if name in values]
+                return {"routeTableSet": [_table(name, state, self.associated) for name in names]}
+            case "DescribeRouteTables", "association.main":
+                return {"routeTableSet": [_table(INSIDE, state, self.associated)]}
+            case "DescribeRouteTables", "association.subnet-id":
+                interface = self.interfaces[values[0].replace("subnet", "eni")]
+                routes = {(OUTSIDE, to): "igw-0123" for to in ("0.0.0.0/0", "::/0")}
+                table = _table(OUTSIDE, routes, {OUTSIDE})
+                return {"routeTableSet": [table] if interface.is_in_public_subnet else []}
             case "DescribeNetworkInterfaces", "mac-address":
                 found = [(name, at) for name, at in self.interfaces.items() if at.mac in values]
                 return {"networkInterfaceSet": [_interface(*at, private) for at in found]}
         raise ApiError(400, "InvalidParameterValue")
 
 
-def _table(table, state):
+def _table(table, state, associated):
+    keys = {"eni": "networkInterfaceId", "nat": "natGatewayId", "igw": "gatewayId"}
     routes = [
         {
             "destinationIpv6CidrBlock" if ":" in route[1] else "destinationCidrBlock": route[1],
-            "networkInterfaceId" if target.startswith("eni-") else "natGatewayId": target,
+            keys[target[:3]]: target,
             "origin": "CreateRoute",
         }
         for route, target in state.items()
@@ -214,12 +258,15 @@ def _table(table, state):
             "origin": "EnableVgwRoutePropagation",
         },
     ]
-    return {"routeTableId": table, "routeSet": routes + others}
+    associations = [{"associationState": {"state": "associated"}}] if table in associated else []
+    return {"routeTableId": table, "routeSet": routes + others, "associationSet": associations}
 
 
 def _interface(eni, interface, associated):
     return {
         "networkInterfaceId": eni,
+        "vpcId": "vpc-0123",
+        "subnetId": eni.replace("eni", "subnet"),
         "macAddress": interface.mac,
         "sourceDestCheck": interface.checks_source,
         "privateIpAddressesSet": [

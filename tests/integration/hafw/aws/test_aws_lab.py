@@ -19,6 +19,7 @@ from cluster.checksum import checksum
 from hafw.aws.core import WRITES_ALONE_MAX
 from hafw.kernel.netns import entered
 from hafw.lab.namespaces import namespace_of
+from hafw.lab.timeouts import wait_until
 from hafw.process.instance import running_pid
 from tests.support.aws_lab import DEVICE, checked_load, mock_cloud
 from tests.support.aws_load import IPV4
@@ -45,6 +46,17 @@ def doctor():
     diagnosis = json.loads(hafwctl("doctor", "--only", "aws", "--json").stdout)
     assert {(at["node"], at["unknown"]) for at in diagnosis["subjects"]} == {(n, "") for n in ENIS}
     return {(at["node"], at["check"]): at["commands"][0] for at in diagnosis["findings"]}
+
+
+@contextmanager
+def api_outage(cloud):
+    for caller in cloud.ec2.callers.values():
+        caller.is_cut = True
+    try:
+        yield
+    finally:
+        cloud.ec2.heal()
+        doctor()  # This ends the gateways' back-off.
 
 
 @contextmanager
@@ -124,13 +136,16 @@ class TestWithWitness:
         interface, writes = cloud.ec2.interfaces[ENIS[backup]], len(cloud.ec2.writes)
         cloud.ec2.callers[backup].denied.add("ReplaceRoute")
         interface.checks_source, secondary = True, interface.secondary.pop()
+        interface.is_in_public_subnet = False
+        cloud.ec2.associated = {INSIDE}
         try:
             found = doctor()
         finally:
+            interface.is_in_public_subnet = True
             interface.checks_source, interface.secondary = False, [secondary]
             cloud.ec2.heal()
-        checks = ("aws-permissions", "source-check", "secondary-address")
-        assert found.keys() == {(backup, check) for check in checks}
+        checks = ("aws-permissions", "aws-routes", "source-check", "secondary-address")
+        assert found.keys() == {(backup, check) for check in checks} | {(holder, "aws-routes")}
         assert ENIS[backup] in found[backup, "source-check"]
         assert secondary in found[backup, "secondary-address"]
         assert doctor() == {}
@@ -154,6 +169,52 @@ class TestWithWitness:
             assert load.lost_ns, "the late calls did not move any traffic"
         assert cloud.settle() == (new, old)
         assert cloud.report(new).counters["throttled"] == TARGETS
+
+    def test_a_switchover_waits_until_aws_has_followed(self, cloud):
+        _, backup = cloud.settle()
+        cloud.ec2.effect_s = 1.5
+        well("group", "move", "main", backup, "--yes", "--wait", "30")
+        assert cloud.ec2.points_at(backup)
+
+    def test_without_the_api_the_group_stays_with_its_traffic(self, cloud):
+        holder, backup = cloud.settle()
+        move = ("group", "move", "main", backup, "--yes")
+        with connection() as (near, far), api_outage(cloud):
+            doctor()
+            wait_20s("hafwd knows", lambda: "--force" in hafwctl(*move, "--dry-run").stderr)
+            for command in (move, ("node", "drain", holder, "--yes")):
+                assert hafwctl(*command).returncode == 1
+            assert cloud.holders() == [holder]
+            cloud.move(backup)
+            wait_for("the group returns", lambda: cloud.holders() == [holder], 40)
+            near.sendall(b"back")
+            assert far.recv(4) == b"back"
+
+    @long
+    def test_a_drain_into_an_unnoticed_outage_fails_and_only_force_makes_it_last(self, cloud):
+        holder, backup = cloud.settle()
+        cloud.ec2.callers[backup].released.clear()
+        try:
+            drain = ("node", "drain", holder, "--yes")
+            assert hafwctl(*drain, "--wait", "5").returncode == 1
+            assert cloud.holders() == [backup]
+            with api_outage(cloud):
+                wait_for("the group returns", lambda: cloud.holders() == [holder], 60)
+                well("node", "online", holder)
+                refusal = hafwctl("cluster", "restart", "--yes")
+                assert (refusal.returncode, "--force" in refusal.stderr) == (1, True)
+                well(*drain, "--force")
+                assert not wait_until(10, lambda: cloud.holders() == [holder])
+        finally:
+            well("node", "online", holder)
+
+    @long
+    def test_a_rolling_restart_loses_no_flow(self, cloud):
+        cloud.settle()
+        with checked_load(200) as load:
+            well("cluster", "restart", "--yes")
+            assert cloud.ec2.points_at(cloud.holders()[0])
+            assert load.lost_flows() == []
 
     @long
     def test_a_holder_that_may_not_write_gives_the_group_back(self, cloud):
@@ -210,8 +271,9 @@ class TestWithWitness:
             f"{len(lost)} lost, outage {outage_s:.2f} s\n"
         )
         assert lost == []
-        assert outage_s > delay_s
-        assert_in_time(outage_s <= lease_s + delay_s + MARGIN_S, f"{outage_s:.2f} s")
+        cloud_s = delay_s + cloud.ec2.effect_s
+        assert outage_s > cloud_s
+        assert_in_time(outage_s <= lease_s + cloud_s + MARGIN_S, f"{outage_s:.2f} s")
 
 
 @pytest.mark.parametrize("flows", [400, pytest.param(10_000, marks=long)])

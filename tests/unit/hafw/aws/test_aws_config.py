@@ -7,11 +7,11 @@ from unittest.mock import Mock
 import pytest
 
 from hafw.aws.contract import awsd_config_id
+from hafw.aws.model import plan_groups
 from hafw.config.changes import Effect, compare_configs, overall_effect
 from hafw.config.load import load_cluster
 from hafw.errors import ConfigError
 from hafw.node.aws import AwsDaemon
-from hafw.node.local.faults import FaultSource
 from hafw.paths import NodePaths
 from tests.support.mock_ec2 import EDGE, EXAMPLE, INSIDE
 
@@ -51,6 +51,8 @@ def example(tmp_path):
         ),
         ("elastic_ips: [203.0.113.1]", "elastic_ips: [203.0.113.2]", "elastic_ips.0"),
         ("[{address: 10.0.2.20, vip: 203.0.113.1}]", "[]", "elastic_ips.0"),
+        (REGION, f"{REGION}\n      endpoints: {{gw1: ec2.example}}", "endpoints.gw1"),
+        (REGION, f"{REGION}\n      endpoints: {{gw9: 'https://ec2.example'}}", "endpoints.gw9"),
         *(
             (REGION, f"{REGION}\n      endpoint: {url}", "endpoint")
             for url in ("http://ec2.example", "ec2.example", "https://ec2.example:70000")
@@ -76,16 +78,22 @@ def test_only_changes_that_concern_the_daemon_restart_it(example):
     assert awsd_config_id(example(("10.0.1.20", "10.0.1.21")), "gw1") != before
 
 
+def test_a_gateway_can_have_its_own_endpoint(example):
+    config = example((REGION, f"{REGION}\n      endpoints: {{gw2: 'https://b.example'}}"))
+    endpoints = [plan_groups(config, node)[0].endpoint for node in ("gw1", "gw2")]
+    assert endpoints == [None, "https://b.example"]
+
+
 def test_without_botocore_a_gateway_says_so_until_it_is_installed(example, monkeypatch, tmp_path):
     monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path))
-    children, faults = Mock(), []
+    children = Mock()
     children.report.return_value.since_crash_s = None
-    component = AwsDaemon(example(), NodePaths("gw1"), children, FaultSource(faults.extend), [])
+    component = AwsDaemon(example(), NodePaths("gw1"), children, [])
     with monkeypatch.context() as patch:
         patch.setitem(sys.modules, "botocore", None)
         asyncio.run(component.reconcile())
     assert [at.code for at in component.conditions()] == ["aws_no_botocore"]
-    assert [(at.group, at.soft) for at in faults] == [(1, True)]
+    assert [seen.unable.code for seen in component.observations()] == ["aws_no_botocore"]
     children.want.assert_not_called()
     asyncio.run(component.reconcile())
     assert component.conditions() == []

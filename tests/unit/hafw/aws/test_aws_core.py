@@ -22,6 +22,7 @@ from hafw.aws.model import (
     action_of,
 )
 from hafw.conditions.model import NOTE, accept
+from tests.support.mock_ec2 import TokenBuckets
 
 PUBLIC = "203.0.113.1"
 
@@ -115,6 +116,10 @@ class Vpc:
     def writes(self, node):
         return [at for at, by, call in self.calls if by == node and getattr(call, "term", 0)]
 
+    def is_cut_off(self, node):
+        seen = self.cores[node].observation()
+        return bool(seen.unable) and not seen.arrived
+
     def problems(self, node):
         found = self.cores[node].conditions(now=self.now)
         assert [accept(at, "") for at in found] == found
@@ -205,7 +210,7 @@ def test_throttled_writes_back_off_and_move_no_group():
     assert pauses[0] <= core.RETRY_S < pauses[2]
     assert max(pauses) == pytest.approx(core.WRITE_RETRY_S_MAX)
     assert vpc.problems("a") == {"aws_throttled", "aws_not_moved"}
-    assert not vpc.cores["a"].is_unable()
+    assert not vpc.is_cut_off("a")
 
 
 def test_stale_reads_cause_few_writes():
@@ -221,9 +226,33 @@ def test_an_outage_of_the_api_disqualifies_only_a_node_without_the_traffic():
     vpc.trouble = lambda *_: Trouble.OTHER
     vpc.run(40)
     assert vpc.problems("a") == vpc.problems("b") == {"aws_call_fails"}
-    assert [at.is_unable() for at in vpc.cores.values()] == [False, True]
+    assert [vpc.is_cut_off(node) for node in "ab"] == [False, True]
     vpc.elect("b")
-    assert vpc.cores["b"].is_unable()
+    vpc.run(40)
+    assert [vpc.is_cut_off(node) for node in "ab"] == [False, True]
+
+
+def test_an_accepted_write_counts_if_the_api_fails_before_a_read_shows_it():
+    vpc = held_by_a()
+    vpc.stale_s = 10
+    vpc.elect("b")
+    vpc.run(3)
+    assert vpc.cores["b"].observation().arrived is False
+    vpc.trouble = lambda *_: Trouble.OTHER
+    vpc.run(10)
+    assert vpc.cores["b"].observation().arrived
+
+
+def test_the_largest_group_moves_nearly_as_fast_as_the_token_bucket_allows():
+    vpc = Vpc(tables=127)
+    buckets = TokenBuckets()
+    vpc.trouble = lambda _, action: None if buckets.admit(action, vpc.now) else Trouble.THROTTLED
+    vpc.run(80)
+    vpc.elect("a")
+    vpc.run(15)
+    assert vpc.cores["a"].observation().arrived is False
+    vpc.run(15)
+    assert vpc.cores["a"].observation().arrived
 
 
 def test_a_node_whose_writes_failed_is_not_preferred_at_once_for_its_dry_runs():
@@ -233,9 +262,9 @@ def test_a_node_whose_writes_failed_is_not_preferred_at_once_for_its_dry_runs():
     vpc.run(10)
     vpc.elect("a")
     vpc.run(core.DISTRUST_S - 5)
-    assert [at.is_unable() for at in vpc.cores.values()] == [False, True]
+    assert [vpc.is_cut_off(node) for node in "ab"] == [False, True]
     vpc.run(10)
-    assert not vpc.cores["b"].is_unable()
+    assert not vpc.is_cut_off("b")
 
 
 def test_a_dry_run_finds_a_missing_permission_which_stops_no_other_target():
@@ -257,6 +286,7 @@ def test_a_dry_run_finds_a_missing_permission_which_stops_no_other_target():
     [
         (None, "aws_no_interface"),
         (Eni("b", True, {"10.0.2.20": ""}), "aws_source_check"),
+        (Eni("b", False, {"10.0.2.20": ""}, ("::/0",)), "aws_no_internet_route"),
         (Eni("b", False, {}), "aws_no_secondary"),
         (Eni("b", False, {"10.0.2.20": "203.0.113.77"}), "aws_secondary_in_use"),
     ],
@@ -265,7 +295,7 @@ def test_a_wrong_interface_disqualifies_a_node(eni, code):
     vpc = held_by_a()
     vpc.enis["b"] = eni
     vpc.run(31)
-    assert (vpc.problems("b"), vpc.cores["b"].is_unable()) == ({code}, True)
+    assert (vpc.problems("b"), vpc.is_cut_off("b")) == ({code}, True)
 
 
 def test_a_missing_target_is_reported_and_taken_once_it_exists():
@@ -273,7 +303,7 @@ def test_a_missing_target_is_reported_and_taken_once_it_exists():
     vpc.point(PUBLIC, None)
     vpc.run(60)
     assert (vpc.problems("a"), vpc.writes("a")) == ({"aws_not_found"}, [])
-    assert not vpc.cores["a"].is_unable()
+    assert not vpc.is_cut_off("a")
     vpc.point(PUBLIC, Pointer(""))
     vpc.run(32)
     assert vpc.targets() == {"a"}

@@ -68,6 +68,22 @@ def test_an_interface_with_the_same_mac_in_another_vpc_is_ignored(api):
     assert api.call(Describe.INTERFACES).interfaces["ens5"].id == ENI
 
 
+def test_a_subnet_whose_table_the_group_moves_has_no_way_to_the_internet(api):
+    api.mock.interfaces[ENI].is_in_public_subnet = False
+    assert api.call(Describe.INTERFACES).interfaces["ens5"].unrouted == ("0.0.0.0/0", "::/0")
+    api.mock.callers["gw1"].denied.add("DescribeRouteTables")
+    assert api.call(Describe.INTERFACES).interfaces["ens5"].unrouted is None
+
+
+def test_a_new_term_uses_no_earlier_connection(api, monkeypatch):
+    opened = []
+    connect = socket.socket.connect
+    monkeypatch.setattr(socket.socket, "connect", lambda *given: opened.append(connect(*given)))
+    for call in (Describe.ROUTES, *api.writes, Describe.ROUTES):
+        assert isinstance(api.call(call), Ec2Answer)
+    assert len(opened) == 2
+
+
 def test_dry_runs_need_no_lease_and_change_nothing(api):
     api.term, dry_runs = 0, [replace(write, term=0) for write in api.writes]
     assert [api.call(call) for call in dry_runs] == [Ec2Answer()] * 4
