@@ -99,7 +99,7 @@ def check_generation(file: Path, report: CheckReport) -> None:
                 continue
             tried.add(pack)
             name = f"generation {generation.number} of the policy"
-            if problems := _policy_errors(store.path(pack), cluster):
+            if problems := policy_errors(store.path(pack), cluster):
                 text = f"{name}, which a boot loads, does not fit this file: {'; '.join(problems)}"
                 hint = "first apply a policy that fits both: hafwctl policy apply"
                 report.problems.append(ConfigProblem("", text, hint=hint))
@@ -130,7 +130,7 @@ def _cluster_name(scope: Scope) -> str | None:
         return None
 
 
-def _policy_errors(pack: Path, cluster: ClusterConfig) -> list[str]:
+def policy_errors(pack: Path, cluster: ClusterConfig) -> list[str]:
     """Return the errors of a stored policy when it is compiled for each gateway of `cluster`."""
     try:
         document, policy = read_policy(pack, cluster)

@@ -97,9 +97,11 @@ def print_changes(changes: Iterable[Mapping[str, str]]) -> None:
         give_result(f"{change['effect']:<8} {change['text']}{reason}")
 
 
-def ask_about_config(paths: NodePaths, request: ConfigRequest) -> dict[str, Any]:
+def ask_about_config(
+    paths: NodePaths, request: ConfigRequest, within_s: float = ANSWER_S_MAX
+) -> dict[str, Any]:
     """Send a request to a gateway's hafwd and return the result. Raises HafwError."""
-    reply = ask_hafwd(paths, request, ANSWER_S_MAX)
+    reply = ask_hafwd(paths, request, within_s)
     if isinstance(reply, Unavailable):
         if reply.state == "down":
             raise RefusedError(f"{paths.node}: {reply.reason} (nothing was changed)")

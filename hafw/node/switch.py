@@ -148,7 +148,7 @@ def _users(config: ClusterConfig, node: str) -> set[str]:
     return {at.user for at in commands} | {at.user for at in checks}
 
 
-def _obstacle(old: ClusterConfig, new: ClusterConfig, paths: NodePaths) -> str:
+def switch_obstacle(old: ClusterConfig, new: ClusterConfig, paths: NodePaths) -> str:
     """Return why the running daemons cannot change from one configuration to another, or ""."""
     changes = compare_configs(old, new)
     for change in changes:
@@ -192,7 +192,7 @@ class ConfigSwitch(Component):
             record_config(paths, "hafwd", old := config)
         self.old = old
         """The configuration that was last completely in force."""
-        self._obstacle = _obstacle(old, config, paths)
+        self._obstacle = switch_obstacle(old, config, paths)
         self._is_resumed = is_adopted and self._marker.exists()
         self._is_switch = (self._is_resumed or old != config) and not self._obstacle
         self.may_load = asyncio.Event()
@@ -251,7 +251,7 @@ class ConfigSwitch(Component):
             yield str(error)
         changes = compare_configs(old, new)
         if changes and overall_effect(changes) is Effect.LIVE:
-            obstacle = _obstacle(self.old, new, self._paths)
+            obstacle = switch_obstacle(self.old, new, self._paths)
             if not obstacle and self.taken and services.configure_leased(old).outcome == "older":
                 obstacle = "hafw-leased is of an earlier release"
             if obstacle:
@@ -272,7 +272,7 @@ class ConfigSwitch(Component):
         if self._is_gateway and (problem := write_access_problem(self._file, new)):
             raise RefusedError(problem)
         changes = compare_configs(self._config, new)
-        if obstacle := _obstacle(self.old, new, self._paths):
+        if obstacle := switch_obstacle(self.old, new, self._paths):
             raise RefusedError(obstacle)
         if lacking := self._services.missing_features(new, self._paths.node):
             raise RefusedError("; ".join(lacking))  # The new hafwd would not start.

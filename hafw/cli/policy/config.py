@@ -18,6 +18,12 @@ import click
 
 from hafw.cli.policy.commands import warn_of_leftovers, warn_of_lockout
 from hafw.cli.policy.common import Duration, local_gateway, warn
+from hafw.cli.policy.local_revision import (
+    apply_locally,
+    has_local_edit,
+    roll_back_locally,
+    why_rollback_is_local,
+)
 from hafw.cli.revision import apply_revision, ask_about_config, change_revision, print_changes
 from hafw.cli.scope import Scope, find_scope, require_root, running_gateway, scope_options
 from hafw.cli.show.outcome import (
@@ -44,13 +50,22 @@ from hafw.node.revision.result import RevisionResult
 from hafw.paths import NodePaths
 from hafw.policy.reader import pack
 from hafw.policy.sources import is_pattern, unpack
-from hafw.policy.store.files import PolicyStore
+from hafw.policy.store.cluster_text import stored_head
+from hafw.policy.store.files import CLUSTER, PolicyStore
 from hafw.policy.store.generations import content_hash
+from hafw.policy.store.revisions import read_revision
 
+NOTIFY_S = 5.0
+"""How long `show --to` waits for a hafwd that may be hanging."""
 Command = Callable[..., Any]
 _number = click.argument("revision", required=False, type=click.IntRange(0, 1 << 32))
 _force = click.option(
     "--force", is_flag=True, help="Apply even if the files are based on an older revision."
+)
+_local = click.option(
+    "--local",
+    is_flag=True,
+    help="Change only this node, until the next revision. Works without hafwd or a majority.",
 )
 _without = click.option(
     "--without",
@@ -131,8 +146,11 @@ def diff(
 @config.command()
 @click.argument("path", required=False, type=click.Path(exists=True, path_type=Path))
 @_force
+@_local
 @_revision_options
-def apply(path: Path | None, node: str | None, config_file: Path | None, **how: Any) -> None:
+def apply(
+    path: Path | None, local: bool, node: str | None, config_file: Path | None, **how: Any
+) -> None:
     """Apply cluster.yaml and its policy on all nodes, or on none if a node refuses them.
 
     PATH is a cluster.yaml or its directory, and defaults to this gateway's own. Every node tests
@@ -143,6 +161,10 @@ def apply(path: Path | None, node: str | None, config_file: Path | None, **how: 
     command refuses files that are based on an older revision and would undo newer changes.
     """
     scope = find_scope(node, config_file)
+    if local:
+        _refuse_cluster_options(how)
+        apply_locally(scope, path)
+        return
     _check_logins(scope, apply_revision(scope, path, **how))
 
 
@@ -204,10 +226,31 @@ def confirm_(node: str | None, config_file: Path | None, **how: Any) -> None:
 
 @config.command()
 @_number
+@_local
 @_revision_options
-def rollback(revision: int | None, node: str | None, config_file: Path | None, **how: Any) -> None:
-    """Undo the revision that is on trial, or return to the previous revision or to REVISION."""
+def rollback(
+    revision: int | None, local: bool, node: str | None, config_file: Path | None, **how: Any
+) -> None:
+    """Undo the revision that is on trial, or return to the previous revision or to REVISION.
+
+    After a local apply, the command returns to the agreed revision. If hafwd is not running or
+    has no majority, only this gateway is rolled back.
+    """
     scope = find_scope(node, config_file)
+    paths = _gateway(scope)
+    if local:
+        _refuse_cluster_options(how)
+    elif not _has_cluster_options(how) and (reason := why_rollback_is_local(scope, paths)):
+        warn(f"{reason}, so only {paths.node} is rolled back")
+        local = True
+    elif revision is None and scope.config().start_from == "revision":
+        head = stored_head(paths)
+        if not head.on_trial and has_local_edit(paths):
+            revision = head.in_force
+            local = not (head.step or _has_cluster_options(how))
+    if local:
+        roll_back_locally(paths, revision)
+        return
     _check_logins(scope, change_revision(scope, "rollback", number=revision, **how))
 
 
@@ -230,7 +273,7 @@ def history(node: str | None, config_file: Path | None, fmt: str) -> None:
             }
         )
     if not rows:
-        click.echo("No revision yet. To create one: hafwctl config apply", err=True)
+        click.echo("No change yet: the nodes run revision 0.", err=True)
     click.echo(render(rows, fmt), nl=False)
 
 
@@ -265,13 +308,30 @@ def show(
         _write(scope, directory, targets, *base)
     give_result(*targets)
     warn_of_leftovers((directory / files.config.policy).parent, files.policy)
-    ask_about_config(paths, ConfigRequest("show"))  # hafwd notes that its file is current again.
+    with suppress(RefusedError, StateError):  # A running hafwd notes that its file is current.
+        ask_about_config(paths, ConfigRequest("show"), NOTIFY_S)
 
 
 def _gateway(scope: Scope) -> NodePaths:
-    """Return the paths of the local gateway, even if its cluster.yaml is invalid."""
+    """Return the paths of the local gateway, even if its hafwd is not running."""
     require_root()
-    return running_gateway(scope)
+    try:
+        return running_gateway(scope)
+    except StateError:
+        return local_gateway(scope)
+
+
+def _has_cluster_options(how: dict[str, Any]) -> bool:
+    """Return True if an option is given that only a change of the whole cluster can have."""
+    return any(value for name, value in how.items() if name not in ("yes", "force"))
+
+
+def _refuse_cluster_options(how: dict[str, Any]) -> None:
+    """Raise a usage error if --local comes with an option that needs the whole cluster."""
+    if _has_cluster_options(how):
+        raise click.UsageError(
+            "--confirm, --flush-changed and --without cannot be used with --local"
+        )
 
 
 def _check_logins(scope: Scope, result: RevisionResult) -> None:
@@ -299,15 +359,15 @@ def _read_files(file: Path) -> RevisionFiles:
 
 
 def _read_revision(paths: NodePaths, number: int | None) -> tuple[RevisionFiles, int]:
-    """Return the files and the number of a revision, by default of the one in force."""
-    found = ask_about_config(paths, ConfigRequest("show", number=number))
-    file = PolicyStore(paths).path(found["pack"]) if found["pack"] else paths.loaded_pack
-    if not file.exists():
-        raise StateError(f"no policy was loaded on {paths.node}: hafwctl policy show")
-    parsed = parse_cluster(Path("cluster.yaml"), found["text"])
-    return RevisionFiles(found["text"], parsed, by_name(unpack(file.read_bytes()))), found[
-        "number"
-    ]
+    """Return the files and the number of a revision, by default of the agreed one."""
+    try:
+        stored = read_revision(paths, number)
+    except StateError:
+        with suppress(RefusedError):  # A running hafwd fetches missing files from its peers.
+            ask_about_config(paths, ConfigRequest("show", number=number))
+        stored = read_revision(paths, number)
+    parsed = parse_cluster(Path("cluster.yaml"), stored.text)
+    return RevisionFiles(stored.text, parsed, by_name(unpack(stored.policy))), stored.number
 
 
 def _differences(old: RevisionFiles, new: RevisionFiles, old_name: str, new_name: str) -> str:
@@ -368,13 +428,13 @@ def _write(
         ):
             cluster_file.chmod(cluster_file.stat().st_mode & 0o660)
         for file, text in targets.items():
-            # A new file gets the owner and mode of the loaded pack, so only root can read it.
-            write_file(file, text, paths.loaded_pack)
+            # A new file gets the owner and mode of the stored text, so only root can read it.
+            write_file(file, text, PolicyStore(paths).path(CLUSTER))
     except OSError as error:
         raise StateError(f"cannot write {error.filename}: {error.strerror}") from None
-    head = PolicyStore(paths).ledger().head
-    loaded = content_hash(paths.loaded_pack.read_bytes())
-    _policy_files(scope, base).record_fetched(directory / base.config.policy, head, loaded)
+    head = stored_head(paths)
+    agreed = content_hash(read_revision(paths).policy)
+    _policy_files(scope, base).record_fetched(directory / base.config.policy, head, agreed)
 
 
 def _run_editor(*files: Path) -> None:

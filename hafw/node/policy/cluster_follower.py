@@ -99,8 +99,6 @@ class ClusterFollower:
         self._open_requests = 0
         self._write_error = ""
         self.starts_from_revision = config.start_from == "revision"
-        self.has_waiting_revision = False
-        """True if a local revision was left for the next start of all daemons."""
         stored = read_record(paths)
         self._is_recorded = stored is not None
         self.record = stored or ClusterRecord(text, text, never_applied=True)
@@ -122,8 +120,7 @@ class ClusterFollower:
         if agreed == text or (self._is_witness and not record.id):
             agreed = ""
         self._save(replace(record, agreed=agreed, file=str(self.file)))
-        self.has_waiting_revision = local is not None and local.text != text
-        if not self.has_waiting_revision:
+        if local is None or local.text == text:
             self._store.remove(LOCAL)
 
     def _started_with(self, text: str) -> ClusterRecord:
@@ -180,10 +177,7 @@ class ClusterFollower:
     def conditions(self) -> list[Condition]:
         """Return a warning if the node waits for a restart, or runs a cluster.yaml of its own."""
         record = self.record
-        self.has_waiting_revision = self.has_waiting_revision and bool(
-            waiting_revision(self._paths)
-        )
-        if self.has_waiting_revision:
+        if self._store.path(LOCAL).exists() and waiting_revision(self._paths):
             return [hafwd.REVISION_NEEDS_RESTART()]
         # Without revisions, editing each node's file is the normal way to change it.
         has_revision = record.id or self.starts_from_revision

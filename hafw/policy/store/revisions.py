@@ -31,6 +31,16 @@ class StoredRevision(NamedTuple):
     policy: bytes
 
 
+def stored_nodes() -> list[str]:
+    """Return the names of this machine's nodes that have a stored revision."""
+    names = []
+    for directory in sorted(NodePaths("node").lib.parent.glob("*")):
+        with suppress(RefusedError):  # The directory is not a node's.
+            if read_record(NodePaths(directory.name)):
+                names.append(directory.name)
+    return names
+
+
 def read_revision(paths: NodePaths, number: int | None = None) -> StoredRevision:
     """Return a gateway's revision with this number, or the agreed one. Raises HafwError."""
     head = stored_head(paths)

@@ -1,8 +1,9 @@
 """Test the commands of `hafwctl config` against simulated nodes with real files."""
 
 import json
+import os
 import sys
-from contextlib import closing
+from contextlib import closing, nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -21,7 +22,24 @@ ALL_TAKEN = dict.fromkeys(("gw1", "gw2", "wit"), "taken")
 
 
 @pytest.fixture
-def world(tmp_path, monkeypatch):
+def first_text():
+    return OLD
+
+
+@pytest.fixture
+def world(tmp_path, monkeypatch, first_text):
+    def running_pid(paths, daemon):
+        node = made.nodes[paths.node]
+        is_running = node.process if daemon == "hafwd" else node.has_daemons
+        return node if is_running else None
+
+    def recorded_config(paths, _daemon):
+        process = made.nodes[paths.node].process
+        return process and process.config
+
+    def ask_raft(scope, **_):
+        return "", SimpleNamespace(read_only=made.nodes[scope.nodes[0]].is_cut)
+
     def ask_hafwd(paths, request, _timeout_s):
         node = made.nodes[paths.node]
         try:
@@ -32,11 +50,21 @@ def world(tmp_path, monkeypatch):
             return Unavailable("silent", "hafwd ended before it answered")
         return decode_reply(encode(Reply(ok=True, result=result)))
 
-    with closing(World(tmp_path, monkeypatch)) as made:
+    with closing(World(tmp_path, monkeypatch, first_text)) as made:
+        system = SimpleNamespace(**vars(os))
+        system.kill = lambda node, _signal: node.replace(daemons=False)
         clock = SimpleNamespace(sleep=made.run, monotonic=lambda: made.clock.now)
         for name, value in (
             ("revision.ask_hafwd", ask_hafwd),
             ("revision.time", clock),
+            ("policy.local_revision.time", clock),
+            ("policy.local_revision.missing_features", lambda *_, **__: []),
+            ("policy.local_revision.os", system),
+            ("policy.local_revision.running_pid", running_pid),
+            ("policy.local_revision.recorded_config", recorded_config),
+            ("policy.local_revision.ask_raft", ask_raft),
+            ("policy.local_revision.ask_hafwd", lambda *_: Reply(ok=True)),
+            ("policy.local_revision.node_namespace", lambda *_: nullcontext()),
             ("revision.running_gateway", lambda scope: made.nodes[scope.nodes[0]].paths),
             ("policy.config.running_gateway", lambda scope: made.nodes[scope.nodes[0]].paths),
             ("revision.read_roll", lambda paths: made.nodes[paths.node].roll),
@@ -189,3 +217,113 @@ def test_show_warns_of_a_deleted_file_that_a_pattern_would_include_again(world, 
     (copy / "deleted.rules").touch()
     where = ["--node", "gw1", "--config", str(world.gw1.file), "--to", str(copy)]
     assert "deleted.rules" in CliRunner().invoke(cli, ["config", "show", *where]).stderr
+
+
+# ---- without hafwd or a majority ---------------------------------------------------------------
+
+KEY = "start_from: revision\n"
+
+
+def boot(world, node):
+    node.stop(power=True)
+    world.later(0, node.start)
+    world.run(10)
+
+
+def codes(node):
+    return [condition.code for condition in node.process.manager.conditions()]
+
+
+@pytest.mark.parametrize("first_text", [OLD, KEY + OLD], ids=["file", "revision"])
+@pytest.mark.parametrize("fault", ["hafwd is down", "no majority"])
+def test_a_lone_gateway_shows_and_rolls_back_its_revision(world, first_text, fault):
+    gw1 = world.gw1
+    changed = first_text.replace(OLD, NEW)
+    gw1.edit(changed, NEW_POLICY)
+    config(gw1, "apply")
+    gw1.edit("name: [", "zones: [")
+    gw1.is_cut = True
+    if fault == "hafwd is down":
+        gw1.stop(power=True)
+    config(gw1, "show", "--to", gw1.file.parent)
+    assert (gw1.file.read_text(), gw1.policy_file.read_text()) == (changed, NEW_POLICY)
+    done = config(gw1, "rollback")
+    assert (done["local"], done["revision"], done["changed"]) == (True, 0, True)
+    world.later(0, gw1.start)
+    world.run(10)
+    assert gw1.kernel == (OLD_POLICY, first_text)
+    gw1.is_cut = False
+    boot(world, gw1)
+    assert (gw1.kernel, world.gw2.kernel) == ((OLD_POLICY, first_text), (NEW_POLICY, changed))
+    assert (codes(gw1), config(gw1, "show")["cluster"]) == (["revision_not_in_force"], changed)
+    config(gw1, "rollback")
+    assert (world.in_force(), codes(gw1)) == ((first_text, OLD_POLICY), [])
+
+
+@pytest.mark.parametrize("first_text", [KEY + OLD], ids=["revision"])
+@pytest.mark.parametrize("has_history", [False, True])
+@pytest.mark.parametrize("ending", ["apply", "rollback", "apply --confirm 5s"])
+def test_a_local_apply_lasts_until_the_cluster_takes_or_drops_it(world, has_history, ending):
+    gw1 = world.gw1
+    if has_history:
+        config(gw1, "apply")
+        world.policy(gw1, "apply")
+    gw1.edit(KEY + NEW, NEW_POLICY)
+    assert config(gw1, "apply", "--local")["nodes"] == {"gw1": "taken"}
+    assert not config(gw1, "apply", "--local", "--dry-run")["changed"]
+    boot(world, gw1)
+    assert (gw1.kernel, codes(gw1)) == ((NEW_POLICY, KEY + NEW), ["revision_not_in_force"])
+    assert "+# needs 192.0.2.253" in config(gw1, "diff")["diff"]
+    config(gw1, *ending.split())
+    world.run(15)
+    wanted = (KEY + NEW, NEW_POLICY) if ending == "apply" else (KEY + OLD, OLD_POLICY)
+    assert (world.in_force(), codes(gw1)) == (wanted, [])
+
+
+@pytest.mark.parametrize("first_text", [KEY + OLD], ids=["revision"])
+def test_a_change_that_nodes_cannot_differ_in_is_made_while_they_are_stopped(world):
+    world.gw1.edit(KEY + NEW)
+    config(world.gw1, "apply")
+    renamed = KEY + NEW.replace("name: lab", "name: other")
+    for node in world.nodes.values():
+        node.edit(renamed)
+        config(node, "apply", "--local", code=1)
+        node.stop(daemons=True)
+        assert config(node, "apply", "--local")["restart"] == [node.name]
+    for node in world.nodes.values():
+        boot(world, node)
+    config(world.gw2, "apply")
+    assert (world.in_force()[0], codes(world.gw1)) == (renamed, [])
+    assert config(world.gw1, "show")["cluster"] == renamed
+
+
+def test_a_later_revision_cancels_a_local_one_that_waits_for_a_restart(world):
+    world.gw1.edit(SLOWER)
+    assert config(world.gw1, "apply", "--local")["nodes"] == {"gw1": "restart"}
+    assert codes(world.gw1) == ["revision_needs_restart"]
+    world.gw2.edit(NEW)
+    config(world.gw2, "apply")
+    boot(world, world.gw1)
+    assert (world.in_force()[0], codes(world.gw1)) == (NEW, [])
+
+
+def test_a_trial_is_rolled_back_while_hafwd_is_down(world):
+    world.gw1.edit(*AFTER)
+    config(world.gw1, "apply", "--confirm", "1h")
+    world.gw1.stop()
+    config(world.gw1, "apply", "--local", code=1)
+    config(world.gw1, "rollback")
+    world.later(0, world.gw1.start)
+    world.run(15)
+    assert world.in_force() == BEFORE
+
+
+@pytest.mark.parametrize(
+    "files",
+    [("name: [", None), (OLD.replace("gw1", "gw7"), None), (None, "zones: {dmz: [dmz]}")],
+    ids=["syntax", "no node", "misfit"],
+)
+def test_a_local_apply_stores_no_invalid_file(world, files):
+    world.gw1.edit(*files)
+    assert config(world.gw1, "apply", "--local", code=1)["changed"] is False
+    assert codes(world.gw1) == []
