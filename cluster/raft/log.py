@@ -165,7 +165,6 @@ class RaftLog:
         self.state = State()
         self._counters = counters
         self._log = tell
-        self._folder = folder
         self._journal = Journal(folder, shown, tell)
         self.amnesia = self._journal.amnesia
         self._amnesia_until = time.monotonic() + RECOVERY_WAIT_S

@@ -8,6 +8,7 @@ busy, so anything that has not happened after that much idle time will not happe
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -62,6 +63,28 @@ def wait_until(
             return False
         time.sleep(poll_s)
     return True
+
+
+def wait_for_one(
+    bound_s: float, find: Callable[[], list[str]], what: str, poll_s: float = POLL_S
+) -> str:
+    """Poll until `find` returns exactly one node, and return that node.
+
+    Raises StateError at the timeout. Its text is `what`, followed by the nodes that were found.
+    """
+    timeout = IdleTimeout(bound_s)
+    while len(nodes := find()) != 1:
+        if timeout.is_over:
+            raise StateError(f"{what} {', '.join(nodes) or 'no node'}")
+        time.sleep(poll_s)
+    return nodes[0]
+
+
+def run_hafwctl(words: Sequence[str], bound_s: float) -> None:
+    """Run a command of hafwctl. Raises StateError if it fails or times out."""
+    done = run_with_idle_timeout([str(Path(sys.executable).with_name("hafwctl")), *words], bound_s)
+    if done.returncode:
+        raise StateError(f"hafwctl {' '.join(words[:2])}: {done.stderr.strip()}")
 
 
 def run_with_idle_timeout(

@@ -198,22 +198,22 @@ def set_liberal(key: FlowKey, *, seq: int = 0) -> bytes:
     return _tcp_flags(key, _LIBERAL_ON, seq)
 
 
-def set_offloaded(key: FlowKey, *, seq: int = 0) -> bytes:
+def set_offloaded(key: FlowKey) -> bytes:
     """Build a request that leaves the window check of a TCP flow to the fast path."""
-    return _tcp_flags(key, _OFFLOADED_ON, seq)
+    return _tcp_flags(key, _OFFLOADED_ON)
 
 
-def forget_acks(key: FlowKey, *, seq: int = 0) -> bytes:
+def forget_acks(key: FlowKey) -> bytes:
     """Build a request after which the kernel does not compare a RST with the flow's last ACKs."""
-    return _tcp_flags(key, _MAXACK_OFF, seq)
+    return _tcp_flags(key, _MAXACK_OFF)
 
 
-def recheck_windows(key: FlowKey, *, seq: int = 0) -> bytes:
+def recheck_windows(key: FlowKey) -> bytes:
     """Build a request that clears the MAXACK_SET flags of a TCP flow, and notes that it has."""
-    return _tcp_flags(key, _RECHECK_ON, seq, reply=_MAXACK_OFF)
+    return _tcp_flags(key, _RECHECK_ON, reply=_MAXACK_OFF)
 
 
-def _tcp_flags(key: FlowKey, change: bytes, seq: int, *, reply: bytes = b"") -> bytes:
+def _tcp_flags(key: FlowKey, change: bytes, seq: int = 0, *, reply: bytes = b"") -> bytes:
     """Build a request that changes a TCP flow's flags: on both sides, unless `reply` is given."""
     parts = [*_address(key), _TCP_FLAGS_ONLY, nl.TCP_D, change, nl.TCP_E, reply or change]
     return _message(nl.CT_NEW, nl.NLM_F_REQUEST, seq, key.orig.family, parts)

@@ -8,10 +8,8 @@ handed off.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
 from hafw.errors import StateError
 from hafw.lab.balance.monitor import LoadMonitor, LoadTotals
@@ -21,7 +19,7 @@ from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.faults import DRILL_GROUP
 from hafw.lab.drills.steps import TAKEN_T, all_restarted
 from hafw.lab.probes.loop import now_ns
-from hafw.lab.timeouts import run_with_idle_timeout
+from hafw.lab.timeouts import run_hafwctl
 
 EVEN = 50
 COMMAND_S = 20.0
@@ -128,10 +126,7 @@ class _BalanceSteps:
 
 def _set_weights(words: list[str]) -> None:
     """Run `hafwctl group weights` with `NODE=WEIGHT` arguments. Raises StateError on failure."""
-    hafwctl = str(Path(sys.executable).with_name("hafwctl"))
-    done = run_with_idle_timeout([hafwctl, "group", "weights", DRILL_GROUP, *words], COMMAND_S)
-    if done.returncode:
-        raise StateError(f"hafwctl group weights: {done.stderr.strip()}")
+    run_hafwctl(["group", "weights", DRILL_GROUP, *words], COMMAND_S)
 
 
 def _shares(steps: _BalanceSteps) -> None:

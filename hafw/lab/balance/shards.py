@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import socket
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
@@ -32,7 +31,7 @@ from hafw.lab.drills.steps import allowed_ms
 from hafw.lab.files import lab_directory
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import namespace_of
-from hafw.lab.timeouts import run_with_idle_timeout, wait_until
+from hafw.lab.timeouts import run_hafwctl, wait_until
 
 STEPS = ("rehash", "power-cut", "add-node")
 FIRST_SYN_S = 0.9
@@ -194,10 +193,7 @@ class ShardDrill:
     def _hafwctl(self, *words: str) -> None:
         """Run a command of hafwctl. Raises StateError if it fails."""
         self._say(f"hafwctl {' '.join(words)}")
-        program = str(Path(sys.executable).with_name("hafwctl"))
-        done = run_with_idle_timeout([program, *words], COMMAND_S)
-        if done.returncode:
-            raise StateError(f"hafwctl {words[0]} {words[1]}: {done.stderr.strip()}")
+        run_hafwctl(words, COMMAND_S)
 
     def _routers_use(self, gateways: set[str]) -> CheckedRequirement:
         """Wait until both routers spread their traffic over exactly these gateways."""

@@ -40,7 +40,7 @@ from hafw.lab.checkers.processes import ArpChecker
 from hafw.lab.drills.report import table
 from hafw.lab.probes.plan import ProbeSet, Snapshot, lab_addresses, plan_probes
 from hafw.lab.probes.record import lost_reason, outage_ns
-from hafw.lab.timeouts import wait_until
+from hafw.lab.timeouts import wait_for_one, wait_until
 
 LOADS = ("idle", "starved")
 DEFAULT_SYSTEMS = (
@@ -455,15 +455,7 @@ class CutSeries:
         Call this just before the cut, because the VIP can move without a fault on a starved
         machine.
         """
-        found: list[str] = []
-
-        def one() -> bool:
-            found[:] = self._cluster.holders()
-            return len(found) == 1
-
-        if not wait_until(HEALTHY_BOUND_S, one, poll_s=POLL_S):
-            raise StateError(f"the VIP is on {' and '.join(found) or 'no node'}")
-        return found[0]
+        return wait_for_one(HEALTHY_BOUND_S, self._cluster.holders, "the VIP is on", POLL_S)
 
     def _outage_ms(self, after: Snapshot, start_ns: int, end_ns: int) -> float:
         """Return the longest gap in any UDP probe flow between two times."""

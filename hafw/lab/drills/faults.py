@@ -35,7 +35,7 @@ from hafw.lab.probes.plan import lab_addresses
 from hafw.lab.probes.process import LineProcess, spawn_here
 from hafw.lab.subnets import plan_subnets
 from hafw.lab.switch import Direction
-from hafw.lab.timeouts import wait_until
+from hafw.lab.timeouts import wait_for_one, wait_until
 from hafw.lab.topology import port_name
 from hafw.paths import NodePaths
 from sync.conntrack.requests import build_delete
@@ -131,15 +131,8 @@ class ClusterObserver:
 
         Raises StateError unless exactly one gate is open within `HOLDER_WAIT_S`.
         """
-        found: list[str] = []
-
-        def one() -> bool:
-            found[:] = self.open_gateways()
-            return len(found) == 1
-
-        if not wait_until(HOLDER_WAIT_S, one):
-            raise StateError(f"group {DRILL_GROUP} is ACTIVE on {', '.join(found) or 'no node'}")
-        return self.as_active(found[0])
+        node = wait_for_one(HOLDER_WAIT_S, self.open_gateways, f"group {DRILL_GROUP} is ACTIVE on")
+        return self.as_active(node)
 
     def as_active(self, node: str) -> ActiveNode:
         """Return the epoch and the counters of a gateway whose gate is open."""

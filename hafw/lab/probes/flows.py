@@ -7,13 +7,14 @@ connection puts the flow in state `failed` with the errno's name, and it counts 
 from __future__ import annotations
 
 import errno
+import select
 import socket
 from typing import Protocol
 
 import msgspec
 
 from hafw.lab.probes.loop import Loop
-from hafw.lab.probes.record import FlowRecorder, FlowReport
+from hafw.lab.probes.record import FlowRecorder, FlowReport, recorded_report
 
 MS = 1_000_000
 
@@ -61,19 +62,47 @@ def error_name(error: OSError) -> str:
     return errno.errorcode.get(error.errno or 0, str(error.errno))
 
 
-class BaseFlow:
+class ProbeSocket:
+    """The client's or the server's end of a probe flow: its socket, recorder and state."""
+
+    def __init__(self, loop: Loop, sock: socket.socket, resolution_ns: int, state: str) -> None:
+        self._loop = loop
+        self._socket = sock
+        self._fd = sock.fileno()
+        self._record = FlowRecorder(resolution_ns)
+        self._state = state
+        self._error = ""
+
+    def close(self) -> None:
+        """Stop watching the flow's socket, and close it."""
+        self._loop.forget(self._fd)
+        self._socket.close()
+
+    def _fail(self, why: str) -> None:
+        """Mark the flow as failed, keeping the first reason, and stop watching its socket."""
+        if self._state != "failed":
+            self._state = "failed"
+            self._error = why
+            self._loop.forget(self._fd)
+
+    def _receive(self, mask: int, size: int) -> bytes:
+        """Read from a stream if the event mask allows. Its end fails the flow. Raises OSError."""
+        if not mask & (select.EPOLLIN | select.EPOLLHUP | select.EPOLLERR):
+            return b""
+        octets = self._socket.recv(size)
+        if not octets:
+            self._fail("closed by the other side")
+        return octets
+
+
+class BaseFlow(ProbeSocket):
     """The base class of client-side probe flows, with their socket, state and report."""
 
     def __init__(
         self, loop: Loop, spec: FlowSpec, sock: socket.socket, resolution_ns: int
     ) -> None:
-        self._loop = loop
+        super().__init__(loop, sock, resolution_ns, "connecting")
         self.spec = spec
-        self._socket = sock
-        self._fd = sock.fileno()
-        self._record = FlowRecorder(resolution_ns)
-        self._state = "connecting"
-        self._error = ""
         self._opened_ns = 0
         self._sent = 0
         self._written = 0
@@ -87,36 +116,22 @@ class BaseFlow:
 
     def report(self) -> FlowReport:
         """Return the flow's current state and counters."""
-        record = self._record
         local = ("", 0)
         if self._state != "failed":
             local = self._socket.getsockname()[:2]
-        return FlowReport(
-            flow=self.spec.flow,
-            state=self._state,
+        return msgspec.structs.replace(
+            recorded_report(self.spec.flow, self._record, self._state),
             error=self._error,
             local=local,
             remote=(self.spec.remote, self.spec.port),
             opened_ns=self._opened_ns,
-            exchanges=record.exchanges,
-            octets=record.octets,
             written=self._written,
             sent=self._sent,
-            wrong=record.wrong,
-            wrong_why=record.wrong_why,
-            last_ns=record.last_ns,
-            resolution_ns=record.resolution_ns,
-            gaps=list(record.gaps),
         )
 
     def forget(self) -> None:
         """Clear the recorded gaps."""
         self._record.gaps = []
-
-    def close(self) -> None:
-        """Stop watching the flow's socket, and close it."""
-        self._loop.forget(self._fd)
-        self._socket.close()
 
     def _due(self, now: int) -> bool:
         """Return True if the next request is due, and if so schedule the one after it."""
@@ -126,13 +141,6 @@ class BaseFlow:
         # After a late tick, restart the schedule instead of sending a burst.
         self._next_ns = max(self._next_ns + interval_ns, now + interval_ns // 2)
         return True
-
-    def _fail(self, why: str) -> None:
-        """Mark the flow as failed, keeping the first reason, and stop watching its socket."""
-        if self._state != "failed":
-            self._state = "failed"
-            self._error = why
-            self._loop.forget(self._fd)
 
 
 def family_of(spec: FlowSpec) -> socket.AddressFamily:

@@ -151,3 +151,24 @@ def merge_sides(
         wrong_why=opener.wrong_why or accepter.wrong_why,
         arrived=accepter.exchanges,
     )
+
+
+def recorded_report(flow: int, record: FlowRecorder, state: str) -> FlowReport:
+    """Build a `FlowReport` with only the state and what the flow's recorder knows."""
+    return FlowReport(
+        flow=flow,
+        state=state,
+        error="",
+        local=("", 0),
+        remote=("", 0),
+        opened_ns=0,
+        exchanges=record.exchanges,
+        octets=record.octets,
+        written=0,
+        sent=0,
+        wrong=record.wrong,
+        wrong_why=record.wrong_why,
+        last_ns=record.last_ns,
+        resolution_ns=record.resolution_ns,
+        gaps=list(record.gaps),
+    )

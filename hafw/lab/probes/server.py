@@ -12,9 +12,9 @@ import socket
 import msgspec
 
 from hafw.lab.probes.datagrams import RESOLUTION_NS, enlarge_receive_buffer
-from hafw.lab.probes.flows import error_name
+from hafw.lab.probes.flows import ProbeSocket, error_name
 from hafw.lab.probes.loop import Loop, now_ns
-from hafw.lab.probes.record import FlowRecorder, FlowReport
+from hafw.lab.probes.record import FlowRecorder, FlowReport, recorded_report
 from hafw.lab.probes.stream import (
     ANSWER,
     FRAME_BYTES,
@@ -53,7 +53,7 @@ class DatagramServer:
     def reports(self) -> list[FlowReport]:
         """Return one report per flow seen. Flow 0 collects datagrams that belong to no flow."""
         records = {0: self._unknown, **self._records}
-        return [_report(flow, record, "open") for flow, record in records.items()]
+        return [recorded_report(flow, record, "open") for flow, record in records.items()]
 
     def close(self) -> None:
         """Stop answering probe datagrams, and close the socket."""
@@ -90,45 +90,31 @@ class DatagramServer:
             return  # No route or no buffer. The client counts the answer as lost.
 
 
-class AcceptedConnection:
+class AcceptedConnection(ProbeSocket):
     """The server side of one TCP probe: echoes, receives or sends data, as the hello requests."""
 
     def __init__(self, loop: Loop, sock: socket.socket, wrong_peer: str) -> None:
-        self._loop = loop
-        self._socket = sock
-        self._fd = sock.fileno()
-        self._record = FlowRecorder(RESOLUTION_NS)
+        super().__init__(loop, sock, RESOLUTION_NS, "open")
         if wrong_peer:
             self._record.mark_wrong(wrong_peer)
         self._buffer = b""
         self._hello: ProbeHello | None = None
         self._check = StreamCheck(0)
         self._source: StreamSource | None = None
-        self._state = "open"
-        self._error = ""
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         loop.watch(self._fd, self._on_event)
 
     def report(self) -> FlowReport:
         """Return the connection's state. Its flow number is 0 until the hello has arrived."""
-        report = _report(self._hello.flow if self._hello else 0, self._record, self._state)
+        report = recorded_report(self._hello.flow if self._hello else 0, self._record, self._state)
         written = self._source.written if self._source else 0
         return msgspec.structs.replace(report, error=self._error, written=written)
-
-    def close(self) -> None:
-        """Stop serving this probe connection, and close it."""
-        self._loop.forget(self._fd)
-        self._socket.close()
 
     def _on_event(self, mask: int) -> None:
         """Read from the socket and write stream data to it, as the event mask allows."""
         try:
-            if mask & (select.EPOLLIN | select.EPOLLHUP | select.EPOLLERR):
-                octets = self._socket.recv(READ_BYTES)
-                if not octets:
-                    self._fail("closed by the other side")
-                    return
+            if octets := self._receive(mask, READ_BYTES):
                 self._on_octets(octets)
             if mask & select.EPOLLOUT and self._source and self._state == "open":
                 self._source.write()
@@ -187,15 +173,6 @@ class AcceptedConnection:
         self._record.mark_wrong(why)
         self._fail("wrong content")
 
-    def _fail(self, why: str) -> None:
-        """Mark the connection as failed, keeping the first reason, and stop watching its
-        socket.
-        """
-        if self._state != "failed":
-            self._state = "failed"
-            self._error = why
-            self._loop.forget(self._fd)
-
 
 class TcpServer:
     """A TCP listener that accepts probe connections on one address."""
@@ -241,24 +218,3 @@ class TcpServer:
 def _expected(peers: frozenset[str]) -> str:
     """Format the expected peer addresses as "A or B"."""
     return " or ".join(sorted(peers))
-
-
-def _report(flow: int, record: FlowRecorder, state: str) -> FlowReport:
-    """Build the server side's `FlowReport` from a flow's recorder."""
-    return FlowReport(
-        flow=flow,
-        state=state,
-        error="",
-        local=("", 0),
-        remote=("", 0),
-        opened_ns=0,
-        exchanges=record.exchanges,
-        octets=record.octets,
-        written=0,
-        sent=0,
-        wrong=record.wrong,
-        wrong_why=record.wrong_why,
-        last_ns=record.last_ns,
-        resolution_ns=record.resolution_ns,
-        gaps=list(record.gaps),
-    )

@@ -69,11 +69,7 @@ class TcpFlow(BaseFlow):
             if self._state == "connecting":
                 self._finish_connect()
                 return
-            if mask & (select.EPOLLIN | select.EPOLLHUP | select.EPOLLERR):
-                octets = self._socket.recv(READ_BYTES)
-                if not octets:
-                    self._fail("closed by the other side")
-                    return
+            if octets := self._receive(mask, READ_BYTES):
                 self.on_octets(octets)
             if mask & select.EPOLLOUT and self._state == "open":
                 self.on_writable()

@@ -204,11 +204,9 @@ class _VrrpReader:
         """Report a statement that has no equivalent in cluster.yaml."""
         self._left_out.append(explain_keepalived_statement(statement, is_global=is_global))
 
-    def _report_invalid(
-        self, statement: Statement, what: str, why: str, instead: str = ""
-    ) -> None:
+    def _report_invalid(self, statement: Statement, what: str, why: str) -> None:
         """Report a statement whose value is invalid."""
-        self._left_out.append(LeftOutStatement(statement.file, statement.line, what, why, instead))
+        self._left_out.append(LeftOutStatement(statement.file, statement.line, what, why, ""))
 
     def _read_globals(self, block: Statement) -> None:
         """Read the node's name and defaults from `global_defs`, and report the rest."""

@@ -163,7 +163,6 @@ class RaftRelay(Component):
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         self._config = config
-        self._node = node
         self._client = client
         self._raft = raft
         self._log = log
