@@ -33,6 +33,7 @@ from hafw.cli.status import collect
 from hafw.cli.voters import ask_leased, wait_for_change
 from hafw.clients import api
 from hafw.conditions.comparison import CLUSTER_FILE_DIFFERS
+from hafw.config.load import load_installed_cluster
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import RESTART_WAIT_MS
 from hafw.errors import RefusedError
@@ -86,10 +87,11 @@ def _apply_edit(scope: Scope, running: ClusterConfig, name: str, *, yes: bool) -
     if running.quorum == "two-node":
         raise RefusedError(
             "a third node ends `quorum: two-node`, and the two gateways must not differ in that. "
-            f"Stop hafwd on both, add {name} to cluster.yaml and remove that line on both, and "
-            "start hafwd. Then run this command again; nothing was changed"
+            f"Stop hafwd on both. On each, add {name} to cluster.yaml, remove that line, run "
+            "hafwctl config apply --local and start hafwd. Then run this command again; nothing "
+            "was changed"
         )
-    if name not in scope.config().nodes:
+    if name not in load_installed_cluster(scope.config_file).nodes:
         raise RefusedError(
             f"{scope.config_file} has no node {name}. Add it under `nodes` with an unused id, add "
             "a gateway to the `order` of its groups too, and run this command again"
@@ -213,7 +215,7 @@ class Newcomer:
     def _files(self, *, by_hand: bool) -> NodeFiles:
         """Return the files in force, from which the node gets its own. Raises HafwError."""
         files = with_policy_at(self._config.policy, files_in_force(NodePaths(self._gateway)))
-        if by_hand:  # `hafwctl setup pack` reads the files on the disk.
+        if by_hand and self._config.start_from == "file":  # `setup pack` then reads the files.
             found = existing_files(self._gateway, for_others=True)
             same_policy = (found.policy, found.named) == (files.policy, files.named)
             if not same_policy or read_cluster(found.cluster) != self._config:

@@ -166,7 +166,9 @@ def setup(
     if no_start:
         say("Pass --no-start to the other nodes too, or hafwd starts there when they join.")
     files = distribute(files, by_hand=by_hand, minutes=minutes)
-    if not no_start:
+    if no_start:
+        say("If you edit a node's files before its start, run there: hafwctl config apply --local")
+    else:
         _start(ctx, files.node, ask=not yes)
     if files.policy:
         _warn_if_nothing_is_forwarded(files.cluster, files.policy)
@@ -489,5 +491,36 @@ def pack(name: str) -> None:
 
     if sys.stdout.isatty():
         raise click.UsageError("these are keys: pipe them to ssh, or into a file on a memory disk")
-    sys.stdout.buffer.write(packed(name, existing_files(None, for_others=True)))
+    sys.stdout.buffer.write(packed(name, stored_files() or existing_files(None, for_others=True)))
     sys.stdout.flush()
+
+
+def stored_files() -> NodeFiles | None:
+    """Return what this gateway runs, if its files in /etc are only drafts. Raises HafwError."""
+    from hafw.policy.sources import unpack
+    from hafw.policy.store.cluster_text import (
+        config_if_valid,
+        read_record,
+        stored_head,
+        waiting_revision,
+    )
+    from hafw.policy.store.revisions import running_policy, stored_nodes
+    from hafw.setup import node_files
+
+    names = [key.parent.name for key in node_files.config_directory().glob("*/sync.key")]
+    stored = [name for name in names if name in stored_nodes()]
+    if len(stored) != 1:
+        return None
+    paths = NodePaths(stored[0])
+    waiting = waiting_revision(paths)
+    record = waiting or read_record(paths)
+    config = config_if_valid(record.text) if record else None
+    policy_pack = waiting.policy if waiting else running_policy(paths)
+    if not (record and config and policy_pack) or config.start_from == "file":
+        return None
+    if stored_head(paths).on_trial:
+        raise RefusedError("a revision is on trial: confirm it or roll it back, and try again")
+    node_files.require_keys(paths.node, "gateway")
+    (_, policy), *named = unpack(policy_pack).items()
+    files = node_files.own_files(paths.node, record.text, policy, "gateway")
+    return node_files.with_policy_at(config.policy, replace(files, named=dict(named)))

@@ -79,8 +79,8 @@ VOTERS_UNKNOWN = Kind(
     FAILURE,
     "this node is new and votes once it knows the voters: it waits for a node that knows them, "
     "or until all nodes of cluster.yaml are reachable and new[ (missing: {peers}). If a node "
-    "cannot be started, remove it from cluster.yaml on all the others and restart hafwd there; "
-    "add it again when it is available]",
+    "cannot be started, remove it from cluster.yaml on all the others, run hafwctl config apply "
+    "--local and restart hafwd there; add it again when it is available]",
 )
 VOTER_NOT_CONFIGURED = Kind(
     "voter_not_configured",

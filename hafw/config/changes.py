@@ -48,7 +48,10 @@ class ConfigChange(NamedTuple):
     reason: str = ""
 
 
-_STOP_ALL = "stop hafwd on all nodes, change the file on each, and start them again"
+_STOP_ALL = (
+    "stop hafwd on all nodes, run hafwctl config apply --local with the new file on each, and "
+    "start them again"
+)
 _LIVE = Rule(Effect.LIVE)
 _AT_START = Rule(Effect.RESTART, "the daemons read it only when they start")
 _MEMBERS = Rule(Effect.RESTART, "the daemons read the members and links only when they start")

@@ -28,6 +28,8 @@ from hafw.paths import NodePaths
 from hafw.policy.loader.dry_run import check_nft_syntax
 from hafw.policy.reader import pack, read_policy
 from hafw.policy.sources import Sources, is_pattern, unpack
+from hafw.policy.store.cluster_text import config_if_valid
+from hafw.policy.store.revisions import store_first_revision
 from hafw.process.instance import running_pid
 from hafw.setup.adapt import for_witness, read_cluster
 from hafw.validation import CheckReport, check_file
@@ -203,7 +205,7 @@ def _cluster_mode(text: str) -> int:
 def install_files(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
     """Install a node's new or changed files, all or none, and return their paths.
 
-    Raises StateError.
+    They are also stored as its first revision. Raises StateError.
     """
     directory = config_directory()
     keys = NodePaths(files.node).etc
@@ -238,7 +240,23 @@ def install_files(files: NodeFiles, *, with_named: bool = False) -> list[Path]:
                 fsync_directory(parent)
     except OSError as error:
         raise StateError(f"cannot write {error.filename}: {error.strerror}") from None
+    # A resumed setup must not turn the draft of a node that has run into its revision.
+    if new or with_named or not NodePaths(files.node).era.exists():
+        _store_revision(files)
     return [path for path, _, _ in new]
+
+
+def _store_revision(files: NodeFiles) -> None:
+    """Store the installed files as the node's revision, unless hafwd runs. Raises StateError."""
+    paths = NodePaths(files.node)
+    config = config_if_valid(files.cluster)
+    if config is None or running_pid(paths, "hafwd") is not None:
+        return
+    policy = b""
+    if files.policy != NO_POLICY:
+        with suppress(ConfigError):  # If a file is yet to be copied, hafwd stores the policy.
+            policy = pack(config_directory() / config.policy, is_installed=True)
+    store_first_revision(paths, config_directory() / CLUSTER, files.cluster, policy)
 
 
 def _delete_generations(paths: NodePaths) -> None:

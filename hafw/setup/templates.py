@@ -15,6 +15,7 @@ def cluster_text(plan: ClusterPlan) -> str:
     lines = [
         "# The same file on every node. All keys: /usr/share/doc/hafw/reference/cluster.md",
         f"name: {plan.name}",
+        "start_from: revision            # an edit takes effect with hafwctl config apply",
         *(() if plan.routed else (_SELF_TEST,)),  # Routed segments carry no probes.
         "nodes:",
     ]

@@ -421,6 +421,7 @@ def set_up(machines):
     assert (typed.returncode, len(joining)) == (0, 2), "".join(said)
     for machine in machines.values():
         machine.run("cat >> /etc/hafw/cluster.yaml", given=SLOW)
+        machine.run("hafwctl config apply --local")
 
 
 def test_every_command_of_the_install_page_works(machines):

@@ -41,7 +41,11 @@ def render_cluster_yaml(plan: PlannedCluster, files: Iterable[str]) -> str:
         lines.append(
             f"# {PLACEHOLDER} marks what you must fill in; hafwctl check lists each place."
         )
-    lines += [_commented_line("name: firewall", "choose any name"), "nodes:"]
+    lines += [
+        _commented_line("name: firewall", "choose any name"),
+        _commented_line("start_from: revision", "an edit takes effect with hafwctl config apply"),
+        "nodes:",
+    ]
     for number, node in enumerate(plan.nodes, 1):
         lines += _node_lines(node, number)
     if len(plan.nodes) == 2:

@@ -26,6 +26,7 @@ from tests.support.waiting import wait_for
 pytestmark = pytest.mark.integration
 PAGE = (ROOT / "docs/emergency.md").read_text()
 CLUSTER = (FOLDER / "cluster.yaml").read_text() + (
+    "start_from: revision\n"
     "lease: {heartbeat_ms: 100, lease_ms: 1000, announce_interval_s: 0.5, alone_after_s: 600}\n"
 )
 DISK_BYTES = 16 << 20
@@ -151,18 +152,22 @@ def leave_a_dead_switch_port(site, reader):
     site.lab.heal("gw1")
 
 
-def repair_a_file_that_stops_hafwd(site, reader):
-    site.lab.power_off("gw1")
+def boot_with_a_half_typed_file_and_roll_back_without_hafwd(site, reader):
     file = site.machines["gw1"].etc / "cluster.yaml"
-    file.write_text(f"{CLUSTER}half_typed: 1\n")
+    file.write_text(f"{CLUSTER}metrics: {{rules_max: 1}}\n")
+    site.run("gw1", "config", "apply", "--local")
+    wait_for("the warning", lambda: "revision_not_in_force" in problems(site), WAIT_S)
+    site.lab.power_off("gw1")
+    file.write_text(f"{CLUSTER}half_typed: [\n")
     site.lab.start("gw1")
-    site.machines["gw1"].ends(site.start_hafwd("gw1"), 1)
-    assert "half_typed" in reader.type_next("hafwd does not start")
-    assert "half_typed" in reader.type_next("hafwd does not start", codes=(1,))
-    site.run("gw2", "config", "show")
-    file.write_text(site.machines["gw2"].output.read_text())
+    reader.type_next("hafwd does not start")
+    assert "rules_max" in reader.type_next("hafwd does not start")
     reader.type_next("hafwd does not start")
     wait_for("gw1 runs", lambda: ("gw1", "leased") in site.pids("leased"), WAIT_S)
+    wait_for("the file is reported", lambda: "cluster_file_invalid" in problems(site), WAIT_S)
+    assert "revision_not_in_force" not in problems(site)
+    reader.type_next("hafwd does not start")
+    assert file.read_text() == CLUSTER
 
 
 def free_a_full_disk(site, reader):
@@ -203,7 +208,7 @@ def test_the_commands_of_the_page_end_each_emergency(site):
     recover_from_lockout(site, reader)
     find_and_undo_a_bad_rule(site, reader)
     leave_a_dead_switch_port(site, reader)
-    repair_a_file_that_stops_hafwd(site, reader)
+    boot_with_a_half_typed_file_and_roll_back_without_hafwd(site, reader)
     free_a_full_disk(site, reader)
     run_the_last_gateway_alone(site, reader)
     end_a_split_brain(site, reader)

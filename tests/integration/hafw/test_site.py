@@ -1,8 +1,8 @@
-"""Run fixed plans and one seed of the site test. `make site-test` draws others."""
+"""Run fixed plans of the site test. `make site-test` draws others."""
 
 import pytest
 
-from tests.site.plan import draw, parse
+from tests.site.plan import parse
 from tests.site.runner import BUILD, run
 
 pytestmark = [pytest.mark.integration, pytest.mark.system]
@@ -14,7 +14,8 @@ PLANS = {
     # Twice no node may hold the group, and then gw1 returns without flows.
     "vacant": "two-node: dead guest; move main gw1; off gw1; undo off gw1; off gw1; "
     "kill gw2 syncd; undo off gw1",
-    "seed": str(draw(seed=18, count=5)),
+    "seed": "balance classifier second-vip two-groups: stop gw1; fill wit disk; move main gw2; "
+    "fill gw2 disk; undo fill wit disk",
 }
 
 

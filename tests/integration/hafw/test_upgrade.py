@@ -1,5 +1,7 @@
 """Test the node-by-node upgrade from each release that docs/operating/upgrade.md describes."""
 
+import json
+
 import msgspec
 import pytest
 
@@ -50,13 +52,16 @@ class Operator:
 
 def changed_over(folder, commit, releases, kinds=KINDS, families=(4,)):
     """Start at `commit`, take all nodes through `releases`, and return the drill's result."""
-    with (
-        first_release_lab(folder, commit) as lab,
-        Conductor(
-            lab, print, octets_s=OCTETS_S, frames=kinds is None, kinds=kinds, families=families,
-            lossless=True,
-        ) as conductor,
-    ):  # fmt: skip
+    with first_release_lab(folder, commit) as lab:
+        return change_under_traffic(lab, releases, kinds, families)
+
+
+def change_under_traffic(lab, releases, kinds=KINDS, families=(4,)):
+    """Take all nodes of a lab through `releases`, and return the drill's result."""
+    with Conductor(
+        lab, print, octets_s=OCTETS_S, frames=kinds is None, kinds=kinds, families=families,
+        lossless=True,
+    ) as conductor:  # fmt: skip
         if conductor.frame_checker:
             leave_out_own_packets(conductor.frame_checker)
         conductor.establish()
@@ -84,9 +89,35 @@ def leave_out_own_packets(judge):
     judge.take = taken
 
 
-@pytest.mark.parametrize("commit", [*RELEASES, "406c472b"])
+@pytest.mark.parametrize("commit", RELEASES)
 def test_an_upgrade_node_by_node_loses_no_packet(lab_alone, tmp_path, commit):
     assert_drill_passed(changed_over(tmp_path / "lab", commit, ["today"]))
+
+
+def history(lab, gateway):
+    output = lab.hafwctl(gateway, "config", "history", "--json")
+    return json.loads(output[output.index("[") :])  # An empty history comes with a hint.
+
+
+@pytest.mark.parametrize("has_revisions", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_an_upgrade_from_406c472b_keeps_traffic_and_history(lab_alone, tmp_path, has_revisions):
+    with first_release_lab(tmp_path / "lab", "406c472b") as lab:
+        texts = [lab.config_file.read_text()]
+        for number in (1, 2) if has_revisions else ():
+            texts.append(f"{texts[0]}metrics: {{rules_max: {number}}}\n")
+            lab.config_file.write_text(texts[-1])
+            lab.hafwctl("gw1", "config", "apply")
+        before = history(lab, "gw1")
+        assert len(before) == (3 if has_revisions else 0)
+        result = change_under_traffic(lab, ["today"])
+        for gateway in lab.gateways:
+            assert history(lab, gateway) == before
+            for number, text in enumerate(texts):
+                assert lab.hafwctl(gateway, "config", "show", str(number)) == text
+        assert_drill_passed(result)
+        if has_revisions:
+            lab.hafwctl("gw2", "config", "rollback")
+            assert lab.hafwctl("gw1", "config", "show") == texts[1]
 
 
 @pytest.mark.long
