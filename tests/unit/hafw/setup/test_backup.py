@@ -22,6 +22,7 @@ from hafw.policy.reader import pack
 from hafw.policy.store.files import LEDGER, LISTS, PolicyStore, encode_with_checksum
 from hafw.policy.store.generations import Decision, Generation, PolicyLedger
 from hafw.policy.store.kernel_sets import StoredLists, now_ms, read_lists
+from hafw.policy.store.revisions import read_revision
 from hafw.policy.store.spans import DELETED, FOREVER, spans_of
 from hafw.setup import backup_file, discovery, restore
 from hafw.setup.backup_file import decode_backup
@@ -158,6 +159,12 @@ def test_an_interface_that_setup_would_not_propose_is_accepted(bare):
     bare.refuses()
     bare.machine = MachineInventory(tuple(others), configured=(lan,))
     assert bare.restore() == 0, bare.err
+
+
+def test_a_restore_stores_the_first_revision(bare):
+    bare.restore()
+    stored = read_revision(NodePaths("gw1"))
+    assert (stored.number, stored.text) == (0, (bare.root / "etc/cluster.yaml").read_text())
 
 
 def test_a_policy_with_a_url_is_private(bare):

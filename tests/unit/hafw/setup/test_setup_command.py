@@ -7,6 +7,8 @@ import pytest
 from hafw.cli import setup_command
 from hafw.cli.main import main
 from hafw.errors import RefusedError
+from hafw.paths import NodePaths
+from hafw.policy.store.cluster_text import starting_text
 from hafw.setup import discovery, vrid
 from hafw.setup.adapt import read_cluster
 from hafw.setup.plan import FoundDevice, MachineInventory
@@ -66,6 +68,17 @@ def test_an_imported_cluster_gets_a_first_policy(setup, tmp_path):
     code, said = setup("--node", "gw1")
     assert (code, "policy.yaml is not there yet" in said) == (0, True)
     assert policy.read_text() == proposed
+
+
+def test_a_draft_after_setup_is_neither_started_nor_packed(setup, tmp_path):
+    assert setup(*PLAN)[0] == 0
+    files = [tmp_path / "etc/cluster.yaml", tmp_path / "etc/policy.yaml"]
+    written = [file.read_text() for file in files]
+    for file in files:
+        file.write_text(f"{file.read_text()}# A draft.\n")
+    assert starting_text(NodePaths("gw1"), files[0]) == written[0]
+    packed = setup_command.stored_files()
+    assert [packed.cluster, packed.policy] == written
 
 
 def written_vrid(tmp_path):
