@@ -1,5 +1,6 @@
 """Conversations in TLS, HTTP, SMTP and DNS, on connections whose both ends a test holds."""
 
+import select
 import socket
 import ssl
 import struct
@@ -40,7 +41,18 @@ def _start_tls(client, server, certificate):
     trusting = ssl.create_default_context(cafile=certificate)
     with ThreadPoolExecutor(1) as pool:
         accepted = pool.submit(server_context(certificate).wrap_socket, server, server_side=True)
-        return trusting.wrap_socket(client, server_hostname="example.org"), accepted.result()
+        return trusting.wrap_socket(client, server_hostname=SERVER[4]), accepted.result()
+
+
+def _send_datagram(sender, receiver, data):
+    """Repeat a lost datagram, as a resolver would. Return the source that the receiver sees."""
+    for _ in range(4):
+        sender.send(data)
+        if select.select([receiver], [], [], 5)[0]:
+            received, source = receiver.recvfrom(512)
+            assert received == data
+            return source
+    raise TimeoutError
 
 
 def _udp_flow(stack, family):
@@ -48,12 +60,10 @@ def _udp_flow(stack, family):
     for host in ("client", "server"):
         with entered(f"hafw-{host}"):
             ends.append(stack.enter_context(socket.socket(FAMILY[family], socket.SOCK_DGRAM)))
-        ends[-1].settimeout(20)
     client, server = ends
     server.bind((SERVER[family], 53))
     client.connect((SERVER[family], 53))
-    client.send(_QUERY)
-    server.connect(server.recvfrom(512)[1])
+    server.connect(_send_datagram(client, server, _QUERY))
     return client, server
 
 
@@ -61,7 +71,7 @@ def _udp_flow(stack, family):
 def conversations(connect, directory):
     """Open each protocol in both families. Yield a function that makes a transaction on each."""
     certificate = directory / "server.pem"
-    create_self_signed(certificate, "example.org", ["example.org"])
+    create_self_signed(certificate, "example.org", [SERVER[4]])
     with ExitStack() as stack:
         flows = [(*ends, _http) for ends in connect(["snat"], 80)]
         flows += [(*ends, _dns_in_tcp) for ends in connect(["snat"], 53)]
@@ -76,10 +86,11 @@ def conversations(connect, directory):
 
         def talk(lines):
             for client, server, script in flows:
+                send = _send_datagram if client.type == socket.SOCK_DGRAM else carry
                 for request, response in script(b"A harmless line of text.\r\n" * lines):
                     try:
-                        carry(client, server, request)
-                        carry(server, client, response)
+                        send(client, server, request)
+                        send(server, client, response)
                     except OSError as error:
                         raise AssertionError(f"{client} has ended") from error
 

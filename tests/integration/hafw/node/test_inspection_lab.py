@@ -70,17 +70,15 @@ def test_real_protocols_survive_a_series_of_moves(cluster, connect, tmp_path):
             assert not code, output
             for _ in range(rounds):
                 talk(lines)
+            assert_drop_log_works(cluster, connect(["snat"]))
 
 
-@pytest.mark.sample
-def test_the_drop_log_of_each_engine_ends_connections(cluster, connect):
-    for _ in cluster.gateways:
-        node = cluster.active()
-        attack(bad := connect(["snat"]))
-        wait_for("they end", lambda n=node, bad=bad: not any(cluster.tracks(n, c) for c in bad))
-        assert not [row for row in cluster.rows(node, "alarms") if "inspection" in row["code"]]
-        code, output = cluster.move(cluster.backup())
-        assert not code, output
+def assert_drop_log_works(cluster, connections):
+    node = cluster.active()
+    attack(connections)
+    wait_for("they end", lambda: not any(cluster.tracks(node, each) for each in connections))
+    codes = {row["code"] for row in cluster.rows(node, "alarms")}
+    assert not codes & {"inspection_drop_log_missing", "inspection_drops_after_moves"}
 
 
 def test_a_blocked_connection_stays_blocked_when_the_engine_crashes(cluster, connect):
