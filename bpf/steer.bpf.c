@@ -11,6 +11,10 @@
 #define BUCKETS        1024
 #define ICMP_HEADER    8
 
+// The probes of hafw/node/network/relay_probes.py.
+#define TUNNEL_PROBE_TYPE 0x88b5
+#define ANSWER_BYTES      64
+
 enum use { OUTSIDE, INSIDE, ASSIGNED, VIP, LOCAL };
 
 // A key of the tries. An IPv4 address is in the last word.
@@ -49,6 +53,7 @@ const volatile struct {
 	bool has_stand_ins, has_choice;
 	__u16 health_ports[GROUP_INDEX_MAX + 1];
 	__u8 buckets[BUCKETS];
+	__u16 self_test_port; // 0 unless the self-test covers routed segments.
 } settings;
 
 #define MAP(name, kind, key_type, value_type) \
@@ -63,6 +68,9 @@ MAP(segments, BPF_MAP_TYPE_LPM_TRIE, struct address, struct segment);
 MAP(interfaces, BPF_MAP_TYPE_HASH, __u8[ETH_ALEN], __u32); // The groups' interfaces, by MAC.
 MAP(tunnels, BPF_MAP_TYPE_HASH, __u32, struct tunnel);     // The way to each gateway, by node id.
 MAP(stand_ins, BPF_MAP_TYPE_HASH, __be32, struct stand_in); // What replaces an address.
+MAP(testers, BPF_MAP_TYPE_HASH, struct address, __u8); // The peers' addresses for the self-test.
+// The packets relayed to each group's interface, by its MAC. The zero MAC has those received.
+MAP(relay_counts, BPF_MAP_TYPE_PERCPU_HASH, __u8[ETH_ALEN], __u64);
 
 struct packet {
 	struct address source, destination;
@@ -187,6 +195,45 @@ int hafw_steer_egress(struct __sk_buff *skb)
 	return replace_address(skb, &packet, true, stand_in->address) ? VERDICT_DROP : VERDICT_NEXT;
 }
 
+// ---- the self-test -------------------------------------------------------------------------------
+
+// What follows the ticket in a probe that routers carry (probe_packet in hafw/selftest/wire.py).
+struct onward {
+	__be32 destination[4];
+	__be16 group, balance;
+};
+
+// Give a probe for this node's own address its real destination, which must be another gateway.
+// The ruleset then requires a ticket. Return the probe's group, or 0 to leave the packet here.
+static __always_inline __u32 unwrap_probe(struct __sk_buff *skb, const struct packet *packet)
+{
+	__u32 offset = packet->payload + sizeof(struct udphdr) + 4;
+	struct address destination = packet->destination;
+	struct onward onward, zeros = {};
+	struct udphdr udp;
+	long error;
+
+	if (!settings.self_test_port || packet->protocol != IPPROTO_UDP ||
+	    bpf_skb_load_bytes(skb, packet->payload, &udp, sizeof(udp)) ||
+	    bpf_ntohs(udp.dest) != settings.self_test_port ||
+	    bpf_skb_load_bytes(skb, offset, &onward, sizeof(onward)))
+		return 0;
+	__builtin_memcpy(destination.words, onward.destination, 16);
+	if (!bpf_map_lookup_elem(&testers, &packet->source) ||
+	    !bpf_map_lookup_elem(&testers, &destination))
+		return 0;
+	// Thanks to `balance`, the two changes cancel out in the UDP checksum.
+	if (destination.version == 4)
+		error = replace_in_header(skb, ETH_HLEN, false, packet->destination.words[3],
+					  destination.words[3]);
+	else
+		error = bpf_skb_store_bytes(skb, ETH_HLEN + offsetof(struct ipv6hdr, daddr),
+					    destination.words, 16, BPF_F_RECOMPUTE_CSUM);
+	if (error || bpf_skb_store_bytes(skb, offset, &zeros, sizeof(zeros), BPF_F_RECOMPUTE_CSUM))
+		return 0;
+	return bpf_ntohs(onward.group) & GROUP_INDEX_MAX;
+}
+
 // ---- the choice of the group ---------------------------------------------------------------------
 
 #define CLAIM_USE(claim)   ((claim) >> 16)
@@ -232,6 +279,14 @@ static __always_inline bool is_refused_probe(struct __sk_buff *skb, const struct
 	return false;
 }
 
+static __always_inline void count_relayed(const __u8 *mac)
+{
+	__u64 *packets = bpf_map_lookup_elem(&relay_counts, mac);
+
+	if (packets)
+		*packets += 1;
+}
+
 static __always_inline int relay(struct __sk_buff *skb, const struct tunnel *tunnel)
 {
 	struct bpf_tunnel_key key = {.tunnel_id = settings.vni, .tunnel_ttl = 64};
@@ -266,8 +321,10 @@ static __always_inline int deliver(struct __sk_buff *skb, const __u8 *mac)
 	if (holder != settings.node && !is_active(group)) {
 		struct tunnel *tunnel = bpf_map_lookup_elem(&tunnels, &holder);
 
-		if (tunnel)
+		if (tunnel) {
+			count_relayed(mac);
 			return relay(skb, tunnel);
+		}
 		count(&gate->dropped_in);
 		return VERDICT_DROP;
 	}
@@ -305,8 +362,13 @@ int hafw_steer_ingress(struct __sk_buff *skb)
 	if (CLAIM_USE(claim) >= VIP) {
 		if (is_refused_probe(skb, &packet, CLAIM_USE(claim) == VIP))
 			return VERDICT_DROP;
-		if (CLAIM_USE(claim) == LOCAL)
-			return VERDICT_NEXT;
+		if (CLAIM_USE(claim) == LOCAL) {
+			claim = unwrap_probe(skb, &packet);
+			if (!claim)
+				return VERDICT_NEXT;
+			if (!is_active(claim))
+				return VERDICT_DROP; // The group has just moved.
+		}
 	} else if (settings.has_choice) {
 		// An ICMP error belongs to the connection that it quotes, whoever has sent it.
 		bool is_error = parse_quoted(skb, &packet, &quoted);
@@ -324,26 +386,51 @@ int hafw_steer_ingress(struct __sk_buff *skb)
 	return deliver(skb, segment.mac);
 }
 
+// Return the start of a tunnel probe to its sender. The last byte of its MAC marks it as an answer.
+static __always_inline int answer_probe(struct __sk_buff *skb, const struct bpf_tunnel_key *key,
+					bool is_ipv6)
+{
+	struct tunnel back = {.ifindex = skb->ifindex, .version = is_ipv6 ? 6 : 4};
+	__u8 is_answer = 1;
+
+	if (is_ipv6) {
+		__builtin_memcpy(back.local, key->local_ipv6, 16);
+		__builtin_memcpy(back.remote, key->remote_ipv6, 16);
+	} else {
+		back.local[3] = bpf_htonl(key->local_ipv4);
+		back.remote[3] = bpf_htonl(key->remote_ipv4);
+	}
+	if (bpf_skb_change_tail(skb, ANSWER_BYTES, 0) ||
+	    bpf_skb_store_bytes(skb, ETH_ALEN - 1, &is_answer, 1, 0))
+		return VERDICT_DROP;
+	return relay(skb, &back);
+}
+
 // Take a relayed packet out of the VXLAN interface. It meets the gate, and is not relayed again.
 SEC("tc")
 int hafw_steer_relayed(struct __sk_buff *skb)
 {
 	struct bpf_tunnel_key key;
 	struct ethhdr ethernet;
+	bool is_ipv6 = bpf_skb_get_tunnel_key(skb, &key, sizeof(key), 0);
 
-	if ((bpf_skb_get_tunnel_key(skb, &key, sizeof(key), 0) &&
-	     bpf_skb_get_tunnel_key(skb, &key, sizeof(key), BPF_F_TUNINFO_IPV6)) ||
+	if ((is_ipv6 && bpf_skb_get_tunnel_key(skb, &key, sizeof(key), BPF_F_TUNINFO_IPV6)) ||
 	    bpf_skb_load_bytes(skb, 0, &ethernet, sizeof(ethernet)))
 		return VERDICT_DROP;
 
 	__u32 difference = key.tunnel_id ^ settings.vni;
 	for (int at = 0; at < ETH_ALEN; at++)
 		difference |= ethernet.h_source[at] ^ settings.source_mac[at];
+	if (difference)
+		return VERDICT_DROP;
+	if (ethernet.h_proto == bpf_htons(TUNNEL_PROBE_TYPE))
+		return ethernet.h_dest[ETH_ALEN - 1] ? VERDICT_NEXT : answer_probe(skb, &key, is_ipv6);
 
 	__u32 *ifindex = bpf_map_lookup_elem(&interfaces, ethernet.h_dest);
 	__u8 nobody[ETH_ALEN] = {}; // Logged packets must not show the secret.
-	if (difference || !ifindex || bpf_skb_store_bytes(skb, ETH_ALEN, nobody, ETH_ALEN, 0))
+	if (!ifindex || bpf_skb_store_bytes(skb, ETH_ALEN, nobody, ETH_ALEN, 0))
 		return VERDICT_DROP;
+	count_relayed(nobody);
 	return bpf_redirect(*ifindex, BPF_F_INGRESS);
 }
 

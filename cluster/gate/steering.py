@@ -31,13 +31,14 @@ TUNNELS_PIN = "relay-tunnels"
 _PREFIX = "hafw_s_"
 _NEVER_FORWARDED = ("224.0.0.0/4", "255.255.255.255", "fe80::/10", "ff00::/8")
 _NODES_MAX = 64
-_SETTINGS = struct.Struct("=I6sB?8s??16H1024s2x")
+_SETTINGS = struct.Struct("=I6sB?8s??16H1024sH")
 _TUNNEL = struct.Struct("=II16s16s")
 _TABLES: dict[str, tuple[Literal["trie", "hash"], int, int]] = {
     "uses": ("trie", 24, 2),
     "segments": ("trie", 24, 8),
     "interfaces": ("hash", 6, 4),
     "stand_ins": ("hash", 4, 12),
+    "testers": ("hash", 24, 1),
 }
 """The kind of each table, and the sizes of its keys and values."""
 
@@ -53,6 +54,35 @@ class SteerProgram(NamedTuple):
     tables: dict[str, dict[bytes, bytes]]
 
 
+class RelayCounters:
+    """The packets that the programs have relayed, without probes. The owner closes `fd`."""
+
+    def __init__(self, places: Iterable[tuple[int, str]] = ()) -> None:
+        self._keys = {place: _mac(internal_mac(*place)) for place in places}
+        self._map = bpf.Map("hafw_relayed", "per_cpu", 6, 8, len(self._keys) + 1)
+        self.fd = self._map.fd
+        for key in (bytes(6), *self._keys.values()):
+            self._map.put(key, bytes(8))
+
+    def sent(self) -> dict[tuple[int, str], int]:
+        """Return the packets sent to other gateways, by group index and segment."""
+        return {place: self._read(key) for place, key in self._keys.items()}
+
+    def received(self) -> int:
+        """Return the packets received from other gateways."""
+        return self._read(bytes(6))
+
+    def _read(self, key: bytes) -> int:
+        """Add up a counter over all CPUs."""
+        return sum(memoryview(self._map.get(key) or bytes(8)).cast("Q"))
+
+
+def relay_secret(flow_secret: bytes) -> tuple[int, bytes]:
+    """Return the VNI and the inner source MAC of relayed packets. Pure."""
+    secret = hmac.digest(flow_secret, b"hafw relay 1", "sha256")
+    return int.from_bytes(secret[:3]), secret[3:9]
+
+
 def wanted_programs(
     config: ClusterConfig, node_name: str, devices: list[DeviceState], flow_secret: bytes
 ) -> dict[Attachment, SteerProgram]:
@@ -63,7 +93,14 @@ def wanted_programs(
     uses = _address_uses(config, node_name, steering, devices)
     created = [at for at in group_interfaces(config, node_name) if at.routed]
     interfaces = {_mac(at.mac): struct.pack("=I", indexes.get(at.name, 0)) for at in created}
-    secret = hmac.digest(flow_secret, b"hafw relay 1", "sha256")
+    testers = {
+        _trie_key(ip_network(address.ip)): b"\1"
+        for peer in config.nodes.values()
+        for port in peer.segments.values()
+        for address in port.addresses
+        if peer is not node and not address.ip.is_link_local
+    }
+    is_tested = config.self_test.enabled and config.self_test.routed
     ports = [0] * (GROUP_INDEX_MAX + 1)
     for group in config.groups.values():
         ports[group.index] = group.health_port or 0
@@ -72,8 +109,9 @@ def wanted_programs(
     def settings(segment: bytes = b"", *, is_shared: bool = False, swaps: bool = False) -> bytes:
         """Encode the constants of a program."""
         return _SETTINGS.pack(
-            int.from_bytes(secret[:3]), secret[3:9], node.id, is_shared, segment, swaps,
+            *relay_secret(flow_secret), node.id, is_shared, segment, swaps,
             len(config.groups) > 1, *ports, steering.buckets,
+            config.self_test.probe_port if is_tested else 0,
         )  # fmt: skip
 
     found = {}
@@ -98,6 +136,7 @@ def wanted_programs(
             "segments": segments,
             "interfaces": interfaces,
             "stand_ins": inward,
+            "testers": testers,
         }
         found[indexes[device], bpf.TCX_INGRESS] = SteerProgram("ingress", constants, tables)
         if outward := {at.vip.packed: at.address.packed + segment for at, segment in swaps}:
@@ -164,10 +203,13 @@ def store_tunnels(
             tunnels.delete(key)
 
 
-def load_steer_program(program: SteerProgram, gate_fd: int, tunnels_fd: int) -> int:
+def load_steer_program(
+    program: SteerProgram, gate_fd: int, tunnels_fd: int, counters: RelayCounters | None = None
+) -> int:
     """Create a program's tables and load it. Return its descriptor."""
     with ExitStack() as stack:
-        maps = {"tunnels": tunnels_fd}
+        relayed = counters.fd if counters else stack.enter_context(bpf.closing(RelayCounters().fd))
+        maps = {"tunnels": tunnels_fd, "relay_counts": relayed}
         for name, (kind, key_bytes, value_bytes) in _TABLES.items():
             entries = program.tables.get(name, {})
             table = bpf.Map(f"hafw_{name}", kind, key_bytes, value_bytes, len(entries) or 1)
@@ -187,10 +229,16 @@ def attached_ids(place: Attachment) -> list[int]:
     return []
 
 
-def attach_program(place: Attachment, program: SteerProgram, gate_fd: int, tunnels_fd: int) -> int:
+def attach_program(
+    place: Attachment,
+    program: SteerProgram,
+    gate_fd: int,
+    tunnels_fd: int,
+    counters: RelayCounters | None = None,
+) -> int:
     """Attach a program after all others, or in the place of its predecessor. Return its id."""
     name = f"interface {place[0]}"
-    with bpf.closing(load_steer_program(program, gate_fd, tunnels_fd)) as fd:
+    with bpf.closing(load_steer_program(program, gate_fd, tunnels_fd, counters)) as fd:
         if earlier := attached_ids(place):
             with bpf.closing(bpf.open_program(earlier[0])) as old:
                 bpf.tcx_replace(old, fd, *place, name)

@@ -57,9 +57,31 @@ ROLE_ROUTE_REFUSED = Kind("role_route_refused", FAILURE, "{text}")
 NOTHING_ANNOUNCED = Kind(
     "nothing_announced",
     FAILURE,
-    "segment {segment}: the BGP neighbours get no IPv{family} prefix",
+    "segment {segment}: the BGP neighbours get no IPv{family} prefix of a group",
     "on {node}: check the routing daemon's export filters; FRR also needs "
     "`no bgp network import-check`",
+)
+PREFIX_NOT_ANNOUNCED = Kind(
+    "prefix_not_announced",
+    FAILURE,
+    "segment {segment}: no BGP neighbour gets {network}[ and {count} more]",
+    "on {node}: permit {network} in the routing daemon's export filters",
+)
+METRIC_NOT_ANNOUNCED = Kind(
+    "metric_not_announced",
+    WARNING,
+    "segment {segment}: the BGP neighbours get {network} without hafw's metric",
+    "on {node}: let the export filters pass the metric as MED, or routers may keep a dead gateway",
+)
+STILL_RELAYING = Kind(
+    "still_relaying",
+    WARNING,
+    "segment {segment}: routers send traffic of {group} here, although {peer} is ACTIVE",
+    "check that the routers accept all prefixes from {peer}, and compare MED or the AS path",
+    follows=[
+        Follows(code, node="peer", segment="segment")
+        for code in ("nothing_announced", "prefix_not_announced", "no_bgp_neighbour")
+    ],
 )
 ROLE_COMMAND_FAILED = Kind("role_command_failed", FAILURE, "{text}")
 """An `on_role` command or a systemd target has failed."""
@@ -352,6 +374,35 @@ WEBD_CRASHED = Kind(
 
 RELAY_FAILED = Kind(
     "relay_failed", FAILURE, "packets cannot be relayed to or from other gateways: {error}"
+)
+_PEER_CANNOT_ANSWER = [
+    Follows("relay_failed", node="peer"),
+    Follows("policy_missing", node="peer"),
+    Follows("peer_unreachable", node="peer", peer="node"),
+]
+RELAY_BLOCKED = Kind(
+    "relay_blocked",
+    FAILURE,
+    "the relay to {peer} passes no packets on any link",
+    "let UDP port {port} pass between {node} and {peer} in both directions",
+    follows=[
+        *_PEER_CANNOT_ANSWER,
+        Follows("other_keys", peer="peer"),
+        Follows("other_keys", peer="node"),
+    ],
+)
+RELAY_LINK_BLOCKED = Kind(
+    "relay_link_blocked",
+    WARNING,
+    "the relay to {peer} passes no packets on link {link}, and uses another link",
+    "let UDP port {port} pass on {link} in both directions",
+    follows=[Follows("link_unreachable", node="peer", peer="node", link="link")],
+)
+RELAY_LOSES_LARGE = Kind(
+    "relay_loses_large",
+    WARNING,
+    "the relay to {peer} loses full-size packets on link {link}",
+    "raise the MTU to {size} along the whole link, or let IPv4 fragments pass",
 )
 RELAY_DROPS = Kind(
     "relay_drops",

@@ -19,7 +19,7 @@ SEGMENT_LOSES = Kind(
     "self_test_segment",
     FAILURE,
     _PROBES + " to or from {peer} do not cross segment {segment}",
-    "check both gateways' cables, switch ports and VLANs on {segment}",
+    "check both gateways' cables, switch ports, VLANs and routes on {segment}",
     follows=[
         Follows("self_test_port", node="node", segment="segment"),
         Follows("self_test_port", node="peer", segment="segment"),

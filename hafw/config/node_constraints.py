@@ -230,14 +230,26 @@ def sync_segment_problems(cluster: ClusterSections) -> Iterator[Violation]:
             yield Violation(f"sync.segments.{place}", f"{name} is listed twice")
 
 
+def _hides_probes(node: NodeConfig, segment: str) -> bool:
+    """Return True if a node could not tell a routed segment's probes by their addresses."""
+    port = node.segments.get(segment)
+    devices = [other.device for other in node.segments.values()]
+    return port is not None and (bool(port.stands_for) or devices.count(port.device) > 1)
+
+
 def self_test_problems(cluster: ClusterSections) -> Iterator[Violation]:
-    """Yield errors for unknown segments in `self_test.skip`, and for ports that are in use."""
+    """Yield errors for unknown or unsuitable segments, and for ports that are in use."""
     config = cluster.self_test
     known = sorted({name for node in cluster.nodes.values() for name in node.segments})
     for place, name in enumerate(config.skip):
         if name not in known:
             message = f"no segment is named {name}; there are {', '.join(known)}"
             yield Violation(f"self_test.skip.{place}", message)
+    probed = cluster.routed.segments.keys() - {*config.skip} if config.routed else set()
+    for name in sorted(probed):
+        if any(_hides_probes(node, name) for node in cluster.nodes.values()):
+            message = f"{name} shares its interface or has stands_for; put it into self_test.skip"
+            yield Violation("self_test.routed", message)
     taken = {cluster.lease.port: "lease", cluster.sync.port: "sync", cluster.raft.port: "raft"}
     for key, port in (("port", config.port), ("probe_port", config.probe_port)):
         if config.enabled and port in taken:

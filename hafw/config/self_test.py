@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import operator
+
 from hafw.config.fields import Model, Port, SegmentName
 from hafw.config.pydantic_shim import Field
 
@@ -14,6 +16,12 @@ class SelfTestConfig(Model):
     enabled: bool = Field(False, description="Run the self-test.")
     skip: tuple[SegmentName, ...] = Field(
         (), max_length=256, description="The segments that carry no probes."
+    )
+    routed: bool = Field(
+        False,
+        description="Probe routed segments too. On each, the gateways need routes to each "
+        "other's addresses, and the routers must pass `probe_port`.",
+        exclude_if=operator.not_,
     )
     failover: bool = Field(
         True,

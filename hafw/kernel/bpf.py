@@ -52,6 +52,7 @@ _MAP_KINDS = {
     "hash": (_MAP_TYPE_HASH, 1),
     "lru": (9, 0),
     "trie": (11, 1),
+    "per_cpu": (5, 0),
     "queue": (22, 0),
     "array": (_MAP_TYPE_ARRAY, _F_MMAPABLE),  # The flag aligns the first value with a page.
 }
@@ -182,7 +183,7 @@ class Map:
     def __init__(
         self,
         name: str,
-        kind: Literal["hash", "lru", "trie", "queue", "array"],
+        kind: Literal["hash", "lru", "trie", "queue", "array", "per_cpu"],
         key_bytes: int,
         value_bytes: int,
         entries: int,
@@ -196,6 +197,9 @@ class Map:
         self.fd = create() if path is None else open_or_pin(path, create)
         self._name = name
         self._key = ctypes.create_string_buffer(key_bytes)
+        if kind == "per_cpu":  # A hash with one value for each CPU that could come online.
+            possible = Path("/sys/devices/system/cpu/possible").read_text()
+            value_bytes *= int(possible.replace(",", "-").rpartition("-")[2]) + 1
         self._value = ctypes.create_string_buffer(value_bytes)
         self._key_attr = struct.pack("=IIQ", self.fd, 0, _address(self._key) if key_bytes else 0)
         self._entry_attr = self._key_attr + struct.pack("=Q", _address(self._value))

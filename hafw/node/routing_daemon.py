@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Callable
 from contextlib import suppress
 
 from cluster.leased.placement_file import read_placement
 from cluster.leased.role_publisher import wake_roled
-from hafw.conditions import Condition, fitness, hafwd
+from hafw.attraction.observed import Observation
+from hafw.conditions import Condition, fitness
 from hafw.config.model import ClusterConfig
+from hafw.config.routed import ANNOUNCE_TABLE
+from hafw.errors import KernelError
 from hafw.ipc.messages import Fault, LeasedStatus
+from hafw.kernel.routes import routes_of_protocol
 from hafw.node.local.faults import FaultSource
 from hafw.node.runtime.component import (
     ON_TICK,
@@ -22,17 +27,28 @@ from hafw.node.runtime.component import (
 )
 from hafw.paths import NodePaths
 from hafw.roles.announcer import relay_marker
-from hafw.roles.neighbours import BgpSession, read_sessions
+from hafw.roles.exports import ExportCheck
+from hafw.roles.neighbours import Advertised, BgpSession, read_advertised, read_sessions
+from hafw.roles.routes import PROTOCOL
 
 ANSWER_S = 1.5
 HUNG_POLLS = 2
 """One late answer proves nothing, because the whole machine may have been paused."""
 SETTLE_MS = 2200
 """How much later another gateway may notice the same fault: a poll, and a keepalive of 1 s."""
-UNSENT_POLLS = 10
-"""The polls after which a daemon that sends no prefix to a segment is reported."""
+LISTING_POLLS = 15
+RELISTING_POLLS = 2
+"""How often the advertised routes are listed while nothing changes, and while they are wrong."""
 DOUBTFUL_POLLS = 2
 """The polls without a known holder after which this gateway counts as unable to relay."""
+
+
+def _export_checks(config: ClusterConfig, group: str) -> list[ExportCheck]:
+    """Return a check for each segment and family in which a group announces prefixes."""
+    prefixes: dict[tuple[str, int], list[str]] = {}
+    for segment, prefix in dict.fromkeys(config.announced_by(group)):
+        prefixes.setdefault((segment, prefix.version), []).append(str(prefix))
+    return [ExportCheck(*place, listed) for place, listed in sorted(prefixes.items())]
 
 
 class RoutingDaemonMonitor(Reconciler):
@@ -43,22 +59,33 @@ class RoutingDaemonMonitor(Reconciler):
 
     gateway_only = True
 
-    def __init__(self, config: ClusterConfig, paths: NodePaths, faults: FaultSource) -> None:
+    def __init__(
+        self,
+        config: ClusterConfig,
+        paths: NodePaths,
+        faults: FaultSource,
+        is_blocked: Callable[[str], bool] = lambda _peer: False,
+    ) -> None:
         super().__init__()
         self._paths = paths
         self._faults = faults
         self._routed = config.routed
         self._ports = config.nodes[paths.node].segments
+        self._config = config
+        self._is_blocked = is_blocked
         self._needs = {
-            group.index: sorted({(segment, prefix.version) for segment, prefix in announced})
-            for name, group in config.followed_groups(paths.node).items()
-            if (announced := config.announced_by(name))
+            name: checks
+            for name in config.followed_groups(paths.node)
+            if (checks := _export_checks(config, name))
         }
         """The segments and families in which each group needs a neighbour."""
+        self._checks = [check for checks in self._needs.values() for check in checks]
         self._timeouts = self._doubts = 0
         self._is_announcing = False
-        self._unsent: dict[tuple[str, int], int] = {}
-        """For how many polls the neighbours of a segment and family have had no prefix."""
+        self._has_polled = False
+        self._advertised: dict[BgpSession, Advertised | None] = {}
+        self._listed_for: dict[str, int] = {}
+        self._listing_age = 0
 
     def on_event(self, event: NodeEvent) -> None:
         """Follow the gateway's fitness and maintenance."""
@@ -66,11 +93,19 @@ class RoutingDaemonMonitor(Reconciler):
             self._judge_relaying(event.status)
 
     def conditions(self) -> list[Condition]:
-        """Return a failure for each segment whose neighbours get no prefix."""
+        """Return the differences between the advertised routes and `announce`."""
+        found = [check.failure() or check.warning() for check in self._checks]
+        return list(dict.fromkeys(filter(None, found)))
+
+    def observations(self) -> list[Observation]:
+        """Return for each group whether the neighbours get all its prefixes."""
         return [
-            hafwd.NOTHING_ANNOUNCED(segment=segment, family=family)
-            for (segment, family), polls in self._unsent.items()
-            if polls >= UNSENT_POLLS
+            Observation(
+                name,
+                unable=next(filter(None, (check.failure() for check in checks)), None),
+                is_pending=not self._has_polled or any(check.is_pending for check in checks),
+            )
+            for name, checks in self._needs.items()
         ]
 
     async def reconcile(self) -> NextPass:
@@ -97,34 +132,71 @@ class RoutingDaemonMonitor(Reconciler):
         else:
             self._timeouts = 0
             self._report_sessions(sessions)
+            with suppress(KernelError):  # The next poll reads the table again.
+                await self._compare_exports(self._routed.daemon, path, sessions)
+            self._has_polled = True
         return ON_TICK
 
     def _report_down(self, reason: str) -> None:
         """Make the gateway unfit for every group that announces prefixes."""
         why = fitness.ROUTING_DAEMON_DOWN(program=self._routed.daemon or "", reason=reason)
-        self._unsent = {}
-        self._faults.report(Fault(at, why.code, why, settle_ms=SETTLE_MS) for at in self._needs)
+        self._has_polled = True
+        for check in self._checks:
+            check.compare({}, [])
+        indexes = (self._config.groups[name].index for name in self._needs)
+        self._faults.report(Fault(index, why.code, why, settle_ms=SETTLE_MS) for index in indexes)
+
+    def _neighbours(self, check: ExportCheck, sessions: list[BgpSession]) -> list[BgpSession]:
+        """Return the sessions of one segment and family."""
+        port = self._ports[check.segment]
+        return [
+            session
+            for session in sessions
+            if session.family == check.family and session.is_on(port)
+        ]
 
     def _report_sessions(self, sessions: list[BgpSession]) -> None:
         """Report a fault of each segment that lacks a neighbour in an announced family."""
         faults = []
-        unsent: dict[tuple[str, int], int] = {}
-        for index, needs in self._needs.items():
-            for segment, family in needs:
-                port = self._ports[segment]
-                found = [at for at in sessions if at.family == family and at.is_on(port)]
-                if not found:
-                    why = fitness.NO_BGP_NEIGHBOUR(segment=segment, family=family)
-                    name = f"{why.code} {family}"
-                    faults.append(Fault(index, name, why, segment=segment, settle_ms=SETTLE_MS))
-                elif self._is_announcing and not any(at.sent for at in found):
-                    unsent[segment, family] = self._unsent.get((segment, family), 0) + 1
-        self._unsent = unsent
+        for group, checks in self._needs.items():
+            index = self._config.groups[group].index
+            for check in checks:
+                if not self._neighbours(check, sessions):
+                    why = fitness.NO_BGP_NEIGHBOUR(segment=check.segment, family=check.family)
+                    name = f"{why.code} {check.family}"
+                    faults.append(
+                        Fault(index, name, why, segment=check.segment, settle_ms=SETTLE_MS)
+                    )
         self._faults.report(faults)
 
+    async def _compare_exports(self, daemon: str, path: str, sessions: list[BgpSession]) -> None:
+        """Compare the advertised routes with those of hafw-roled. Raises KernelError.
+
+        A listing walks the daemon's whole table, so it is reused while the counts stay equal.
+        """
+        placed = {route.to: route.metric for route in routes_of_protocol(ANNOUNCE_TABLE, PROTOCOL)}
+        neighbours = {check: self._neighbours(check, sessions) for check in self._checks}
+        used = {session for found in neighbours.values() for session in found}
+        differs = any(check.differs for check in self._checks)
+        self._listing_age += 1
+        is_due = self._listing_age >= (RELISTING_POLLS if differs else LISTING_POLLS)
+        if is_due or placed != self._listed_for or used != self._advertised.keys():
+            self._listing_age = 0
+            self._listed_for = placed
+            self._advertised = dict.fromkeys(used)
+            with suppress(TimeoutError):  # A slow listing is no fault of the gateway.
+                async with asyncio.timeout(ANSWER_S):
+                    for session in used:
+                        self._advertised[session] = await read_advertised(daemon, path, session)
+        for check, found in neighbours.items():
+            check.compare(placed, [self._advertised[session] for session in found])
+
     def _judge_relaying(self, leased: LeasedStatus | None) -> None:
-        """Keep the marker for hafw-roled while the gateway is fit, online and knows a holder."""
-        knows_holder = leased is not None and any(group.holder_id for group in leased.groups)
+        """Keep the marker for hafw-roled while the gateway is fit, online and reaches a holder."""
+        knows_holder = leased is not None and any(
+            group.holder_id and not self._is_blocked(self._config.node_name(group.holder_id))
+            for group in leased.groups
+        )
         self._doubts = 0 if knows_holder else self._doubts + 1
         if 0 < self._doubts < DOUBTFUL_POLLS:
             return  # The poll may have fallen into a takeover.

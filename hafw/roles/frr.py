@@ -18,7 +18,7 @@ from contextlib import suppress
 
 import msgspec
 
-AUDIT_S = 3.0
+AUDIT_S = 1.0
 """How often bgpd's configuration is read, because a reload or a restart loses the statements."""
 RETRY_S = 0.5
 ANSWER_S = 3.0

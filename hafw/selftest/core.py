@@ -42,7 +42,9 @@ from hafw.selftest.verdict import (
     recovery_s,
 )
 from hafw.selftest.wire import (
+    HOP_LIMIT,
     PACKET_BYTES_MAX,
+    ROUTED_HOP_LIMIT_MIN,
     SMALL_BYTES,
     AskHosts,
     Diagnosis,
@@ -164,6 +166,8 @@ class SendProbe:
     interface: str
     mac: str
     packet: bytes
+    routed_to: Ip | None = None
+    """If set, the packet follows the interface's route to this address instead."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -342,9 +346,13 @@ class SelfTest:
     # ---- as the tested node --------------------------------------------------------------------
 
     def _doubted_segments(self) -> set[str]:
-        """Return the segments on which the latest diagnosis of a path has found a cut."""
+        """Return the segments on which the latest diagnosis of a path has found a cut.
+
+        Routed segments are left out, because the gateways have no hosts in common there.
+        """
         findings = (record.latest for record in self._records.values())
-        return {finding.segment for finding in findings if finding and finding.hop is Hop.SEGMENT}
+        cut = {finding.segment for finding in findings if finding and finding.hop is Hop.SEGMENT}
+        return cut.difference(self._cluster.routed.segments)
 
     def _diagnoses(self) -> list[tuple[_Round, Diagnosis]]:
         """Return the running rounds that are diagnoses."""
@@ -448,8 +456,18 @@ class SelfTest:
                 one.came_in.add(tapped.ticket)
                 # A host that intercepts a probe could pass on a copy that must be dropped.
                 if tapped.ticket == diagnosis.small:
-                    genuine = self._packet(one.path.peer, one.path, diagnosis.small, SMALL_BYTES)
-                    one.altered |= tapped.packet != genuine
+                    one.altered |= not self._is_genuine(one.path, tapped)
+
+    def _is_genuine(self, path: ProbePath, tapped: PacketTapped) -> bool:
+        """Return True if a small probe has come in as it was sent, apart from routers' hops."""
+        hop_limit = HOP_LIMIT
+        if path.ingress in self._cluster.routed.segments:
+            hop_limit = max(tapped.packet[8 if path.family == 4 else 7], ROUTED_HOP_LIMIT_MIN)
+        # A BACKUP taps its own interface, where the probe is still wrapped.
+        via = self._routed_address(self._node, path) if tapped.ticket & BACKUP_BIT else None
+        return tapped.packet == self._packet(
+            path.peer, path, tapped.ticket, SMALL_BYTES, via=via, hop_limit=hop_limit
+        )
 
     def _judge(self, one: _Round, outcome: Outcome, now: float) -> None:
         """Record the result of a complete round, and schedule a diagnosis if it needs one."""
@@ -478,7 +496,10 @@ class SelfTest:
                 outward_arrived=more.outward in outcome.seen,
                 conntrack_full=self._host.conntrack_full,
             )
-            record.add(locate(path, evidence), unaltered=not one.altered, now=now)
+            finding = locate(path, evidence)
+            if finding.hop is Hop.GROUP_MAC and path.ingress in self._cluster.routed.segments:
+                finding = finding._replace(hop=Hop.SEGMENT)  # No switch knows the group's MAC.
+            record.add(finding, unaltered=not one.altered, now=now)
         if record.suspected and (record.alarm is None or 0 < record.proven < RESIGN_ROUNDS):
             self._due[path] = now
         self._decide(path, record, outcome, now)
@@ -514,6 +535,10 @@ class SelfTest:
         if (
             invite.ticket in self._served
             or len(self._served) >= SERVED_MAX
+            or (
+                invite.ingress in self._cluster.routed.segments
+                and invite.group not in self._cluster.groups
+            )
             or not all(segment in ports for segment in segments)
             or not all(
                 (node, segment, invite.family) in self._addresses
@@ -527,10 +552,11 @@ class SelfTest:
         more = invite.diagnosis
         sizes |= {more.small: SMALL_BYTES} if more else {}
         device = self._device(invite.ingress)
-        effects: list[Effect] = [
-            SendProbe(invite.ticket, device, invite.mac, self._packet(self._node, mirror, *probe))
-            for probe in sizes.items()
-        ]
+        via = self._routed_address(peer, mirror)
+        effects: list[Effect] = []
+        for probe in sizes.items():
+            packet = self._packet(self._node, mirror, *probe, via=via)
+            effects.append(SendProbe(invite.ticket, device, invite.mac, packet, via))
         expected = frozenset((*sizes, more.outward) if more else sizes)
         self._served[invite.ticket] = _Served(mirror, expected, now + ROUND_S_MAX)
         if more:
@@ -575,13 +601,34 @@ class SelfTest:
         """Return this node's own interface on a segment."""
         return self._cluster.nodes[self._node].segments[segment].device
 
-    def _packet(self, sender: str, path: ProbePath, ticket: int, size: int) -> bytes:
-        """Build the probe that `sender` sends to itself along a path."""
+    def _routed_address(self, node: str, path: ProbePath) -> Ip | None:
+        """Return a node's address on the path's way in, if that segment is routed."""
+        if path.ingress not in self._cluster.routed.segments:
+            return None
+        return self._addresses[node, path.ingress, path.family]
+
+    def _packet(
+        self,
+        sender: str,
+        path: ProbePath,
+        ticket: int,
+        size: int,
+        *,
+        via: Ip | None,
+        hop_limit: int = HOP_LIMIT,
+    ) -> bytes:
+        """Build the probe that `sender` sends to itself along a path, wrapped if `via` is set."""
         source, destination = (
             self._addresses[sender, segment, path.family]
             for segment in (path.ingress, path.egress)
         )
-        return probe_packet(source, destination, self._cluster.self_test.probe_port, ticket, size)
+        wrapping = None
+        if via:
+            wrapping = via, 0 if ticket & BACKUP_BIT else self._cluster.groups[path.group].index
+        port = self._cluster.self_test.probe_port
+        return probe_packet(
+            source, destination, port, ticket, size, via=wrapping, hop_limit=hop_limit
+        )
 
     def _datagram(self, path: ProbePath, segment: str, ticket: int) -> SendDatagram:
         """Return the effect that sends a ticket straight to the path's peer on a segment."""

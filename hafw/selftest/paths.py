@@ -29,10 +29,16 @@ class Entrance(NamedTuple):
     mac: str
 
 
+def skipped_segments(cluster: ClusterConfig) -> set[str]:
+    """Return the segments that carry no probes."""
+    silent = cluster.quiet_segments if cluster.self_test.routed else cluster.silent_segments
+    return {*cluster.self_test.skip, *silent}
+
+
 def probe_address(cluster: ClusterConfig, node: str, segment: str, family: int) -> Ip | None:
     """Return a gateway's address for probes on a segment, or None if it carries none."""
     port = cluster.nodes[node].segments.get(segment)
-    if port is None or segment in (*cluster.self_test.skip, *cluster.silent_segments):
+    if port is None or segment in skipped_segments(cluster):
         return None
     routable = (at.ip for at in port.addresses if not at.ip.is_link_local)
     return next((address for address in routable if address.version == family), None)

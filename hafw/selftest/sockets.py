@@ -170,7 +170,16 @@ class ProbeSockets:
         return f"::ffff:{address}" if is_mapped else address, self._config.port
 
     def send_probe(self, probe: SendProbe) -> bool:
-        """Send a probe as a frame. Return False if this node could not send it."""
+        """Send a probe. Return False if this node could not send it. No route means a loss."""
+        if probe.routed_to:
+            family = socket.AF_INET if probe.routed_to.version == 4 else socket.AF_INET6
+            kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
+            with suppress(OSError), socket.socket(family, kind, socket.IPPROTO_RAW) as sock:
+                sock.setsockopt(
+                    socket.SOL_SOCKET, socket.SO_BINDTODEVICE, probe.interface.encode()
+                )
+                sock.sendto(probe.packet, (str(probe.routed_to), 0))
+            return True
         mac = bytes.fromhex(probe.mac.replace(":", ""))
         ethertype = _ETHERTYPES[probe.packet[0] >> 4]
         try:

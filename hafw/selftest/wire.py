@@ -5,6 +5,8 @@ after the HMAC is verified. Unknown fields are skipped, so that a later release 
 answer counts only for the round whose random number it repeats, so a replay is no evidence.
 
 A probe is a UDP datagram that begins with a random 32-bit *ticket*, followed by zeros.
+Routers would not bring it to the tested node, so on a routed segment it is *wrapped*: it goes to
+that node's own address and carries its real destination, which ``bpf/steer.bpf.c`` puts in place.
 """
 
 from __future__ import annotations
@@ -26,6 +28,8 @@ SMALL_BYTES = 128
 PACKET_BYTES_MAX = 65535
 MESSAGE_BYTES_MAX = 1024
 HOP_LIMIT = 255
+ROUTED_HOP_LIMIT_MIN = 224
+"""The least hop limit with which a probe may arrive after it has crossed routers."""
 HOSTS_MAX = 8
 """The most hosts in one message."""
 _TAG_BYTES = 32
@@ -128,10 +132,21 @@ class MessageCodec:
         return (sender, message) if receiver == self._node else None
 
 
-def probe_packet(source: Ip, destination: Ip, port: int, ticket: int, size: int) -> bytes:
+def probe_packet(
+    source: Ip,
+    destination: Ip,
+    port: int,
+    ticket: int,
+    size: int,
+    *,
+    via: tuple[Ip, int] | None = None,
+    hop_limit: int = HOP_LIMIT,
+) -> bytes:
     """Build a probe as an IP packet of `size` bytes that may not be fragmented.
 
     The source port follows from the ticket, so that each probe is the first packet of a flow.
+    `via` wraps the probe. It has the tested node's address, and the index of the group whose gate
+    the probe must pass, or 0 for a BACKUP.
     """
     ends = source.packed + destination.packed
     length = size - TICKET_OFFSETS[source.version] + 8
@@ -139,9 +154,15 @@ def probe_packet(source: Ip, destination: Ip, port: int, ticket: int, size: int)
     # The padding is zeros, which add nothing to the checksum (RFC 768; RFC 8200, section 8.1).
     total = checksum(ends + struct.pack("!HH", _UDP, length) + ports + TICKET.pack(ticket))
     udp = ports + struct.pack("!H", total or 0xFFFF) + TICKET.pack(ticket)
+    if via:
+        address, group_index = via
+        ends = source.packed + address.packed
+        group = group_index.to_bytes(2)
+        balance = checksum(address.packed + group)  # It keeps the UDP checksum as it is.
+        udp += destination.packed.rjust(16, b"\0") + group + balance.to_bytes(2)
     if source.version == 4:
-        header = struct.pack("!BBHHHBB", 0x45, 0, size, 0, _DONT_FRAGMENT, HOP_LIMIT, _UDP)
+        header = struct.pack("!BBHHHBB", 0x45, 0, size, 0, _DONT_FRAGMENT, hop_limit, _UDP)
         header += struct.pack("!H", checksum(header + ends))
     else:
-        header = struct.pack("!IHBB", 6 << 28, length, _UDP, HOP_LIMIT)
+        header = struct.pack("!IHBB", 6 << 28, length, _UDP, hop_limit)
     return (header + ends + udp).ljust(size, b"\0")

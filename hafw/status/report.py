@@ -158,6 +158,8 @@ class NodeReport(_Part, frozen=True):
     """None if the fast path is not in use."""
     receipts: list[int] = []
     """The notifications that have been delivered (`hafw.notifications.outbox`)."""
+    answers_relay_probes: bool = False
+    """True if the node has routed segments, and its release returns the probes of tunnels."""
 
 
 _encoder = msgspec.msgpack.Encoder()

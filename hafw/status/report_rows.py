@@ -52,6 +52,9 @@ def own_report(
         traffic=facts.traffic,
         fast_path=fast_path_report(facts.syncd),
         problem_count=len(problems),
+        answers_relay_probes=any(
+            name in config.routed.segments for name in config.nodes[facts.node].segments
+        ),
     )
 
 

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Collection, Mapping
+import time
+from collections.abc import Callable, Collection, Mapping
 
 import structlog
 
-from hafw.attraction.routed import RELAY_DEVICE
 from hafw.conditions import Condition, fitness, hafwd
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import NodeConfig
 from hafw.crypto.keyring import read_keyring
 from hafw.errors import HafwError
 from hafw.ipc.messages import Fault, LeasedStatus
-from hafw.kernel.counters import device_counts
 from hafw.kernel.device_list import has_carrier, mtu_of
 from hafw.node.local.faults import FaultSource
 from hafw.node.network.relay_path import RelayPath, remove_relay_path
+from hafw.node.network.relay_probes import RelayProbes
 from hafw.node.runtime.component import (
     WHEN_WOKEN,
     InterfacesChanged,
@@ -28,27 +28,39 @@ from hafw.node.runtime.component import (
     Reconciler,
 )
 from hafw.paths import NodePaths
+from hafw.status.facts import PeerReportFacts
 
 REST_S = 0.05
 """The shortest pause between two passes, however often interfaces change."""
+ROUND_S = 0.7
+"""The shortest time between two rounds of probes. Each tick usually has one."""
+ANSWER_S = 0.05
+"""How long a pass waits for answers that could change a link. The next pass reads later ones."""
 OVERHEAD_BYTES = {4: 50, 6: 70}
 """What VXLAN adds to an IP packet, by the IP version of the link."""
 
 
 def choose_link(
-    own: NodeConfig, peer: NodeConfig, alive: Collection[str], usable: Mapping[str, bool]
+    own: NodeConfig,
+    peer: NodeConfig,
+    alive: Collection[str],
+    usable: Mapping[str, bool],
+    small: Collection[str] = (),
+    full: Collection[str] = (),
 ) -> str:
     """Return the best link to a peer, and of equal links the first. Pure.
 
     `alive` has the links on which the peer is heard. `usable` has those with a carrier, and tells
-    whether their MTU is large enough.
+    whether their MTU is large enough. `small` and `full` have those on which such probes pass,
+    and are empty for a peer of an older release.
     """
     shared = [name for name in own.links if name in peer.links]
 
     def rank(name: str) -> tuple[bool, ...]:
         """Rank a link. With a small MTU, IPv4 fragments full-size packets, and IPv6 drops them."""
         fits = usable.get(name, False)
-        return name in usable, name in alive, fits, fits or own.links[name].address.version == 4
+        carries_all = fits or own.links[name].address.version == 4
+        return name in usable, name in small, name in alive, name in full, fits, carries_all
 
     return max(shared, key=rank)
 
@@ -67,6 +79,7 @@ class PacketRelay(Reconciler):
         paths: NodePaths,
         faults: FaultSource,
         log: structlog.stdlib.BoundLogger,
+        peer_reports: Callable[[], list[PeerReportFacts]] = list,
     ) -> None:
         super().__init__()
         self._config = config
@@ -81,7 +94,12 @@ class PacketRelay(Reconciler):
             name: peer for name, peer in config.nodes.items() if peer.segments and peer is not node
         }
         self._path = RelayPath(config, paths)
+        self._peer_reports = peer_reports
+        self._probes = RelayProbes(config, paths.node, self._peers)
+        self._next_round = 0.0
+        self._heard: dict[int, set[str]] = {}
         self._alive: dict[int, set[str]] = {}
+        """The links on which each node is heard, or was heard last."""
         self._links: dict[str, str] = {}
         self._too_small: dict[str, int] = {}
         """The MTU that each link in use would need, if it has less."""
@@ -96,10 +114,13 @@ class PacketRelay(Reconciler):
                 self.wake()
             case LeasedPolled(LeasedStatus(peers=peers)):
                 heard = {p.node_id: {at.name for at in p.links if at.alive} for p in peers}
+                self._heard = heard
                 alive = self._alive | {node: links for node, links in heard.items() if links}
                 if alive != self._alive:
                     self._alive = alive
                     self.wake()
+            case LeasedPolled():
+                self._heard = {}
 
     def conditions(self) -> list[Condition]:
         """Return a failure if the relay does not work, and the links whose MTU is too small."""
@@ -110,13 +131,52 @@ class PacketRelay(Reconciler):
             kind = hafwd.RELAY_DROPS if link.address.version == 6 else hafwd.RELAY_FRAGMENTS
             if link.address.version == 6 or self._config.shards:
                 found.append(kind(link=name, interface=link.device, size=needed))
+        for peer in () if error else self._links:
+            found += self._tunnel_conditions(peer)
         return found
+
+    def _tunnel_conditions(self, peer: str) -> list[Condition]:
+        """Return what the probes to a peer have found."""
+        port = self._config.routed.relay_port
+        if self.is_blocked(peer):
+            return [hafwd.RELAY_BLOCKED(peer=peer, port=port)]
+        small = self._probes.small[peer]
+        found = [
+            hafwd.RELAY_LINK_BLOCKED(peer=peer, link=link, port=port)
+            for link in sorted(small)
+            if small[link].fails
+        ]
+        link = self._links[peer]
+        is_known = link in self._too_small and self._node_config.links[link].address.version == 6
+        if self._probes.full[peer][link].fails and not small[link].lost and not is_known:
+            found.append(
+                hafwd.RELAY_LOSES_LARGE(peer=peer, link=link, size=self._needed_mtu(link))
+            )
+        return found
+
+    def is_blocked(self, peer: str) -> bool:
+        """Return True if a gateway is heard and should answer probes, but does so on no link."""
+        tunnels = self._probes.small.get(peer, {}).values()
+        return any(series.fails for series in tunnels) and not any(
+            series.passes for series in tunnels
+        )
+
+    def sent(self) -> dict[tuple[int, str], int]:
+        """Return how many packets this gateway has relayed, by group index and segment."""
+        return self._path.counters.sent() if self._path.counters else {}
 
     def counters(self) -> dict[str, int]:
         """Return how many packets this gateway has relayed, and got from others."""
-        if not (self._devices and (counts := device_counts().get(RELAY_DEVICE))):
+        if (counters := self._path.counters) is None:
             return {}
-        return {"relay_sent": counts.sent_packets, "relay_received": counts.received_packets}
+        return {"relay_sent": sum(counters.sent().values()), "relay_received": counters.received()}
+
+    def close(self) -> None:
+        """Close the socket of the probes, and the counters."""
+        self._probes.close()
+        if counters := self._path.counters:
+            self._path.counters = None
+            os.close(counters.fd)
 
     async def reconcile(self) -> NextPass:
         """Repair the path after a change. A gateway that cannot steer is unfit."""
@@ -129,8 +189,11 @@ class PacketRelay(Reconciler):
                 self._error = ""
                 return WHEN_WOKEN
             has_failed = self._error or self._key_error or self._path.relay_error
-            if self.woken or has_failed or not self._path.is_intact():
-                await asyncio.to_thread(self._set_up)
+            # Probing first keeps a new hafwd off the link that its predecessor has avoided.
+            await self._probe()
+            links = self._choose_links()
+            if self.woken or has_failed or links != self._links or not self._path.is_intact():
+                await asyncio.to_thread(self._set_up, links)
         except (HafwError, OSError) as failure:
             error = str(failure)
         if error and error != self._error:
@@ -142,21 +205,48 @@ class PacketRelay(Reconciler):
         self._error = error
         return NextPass(rest_s=REST_S * self.woken, on_tick=True)
 
-    def _set_up(self) -> None:
-        """Choose the links, and bring the kernel to the wanted state."""
+    async def _probe(self) -> None:
+        """Start a round of probes if one is due, and read the answers."""
+        if time.monotonic() >= self._next_round:
+            reports = (facts.report for facts in self._peer_reports())
+            heard = {
+                report.node: self._heard.get(self._config.nodes[report.node].id, set())
+                for report in reports
+                if report.answers_relay_probes
+            }
+            self._probes.start_round(self._read_secret(), max(map(mtu_of, self._devices)), heard)
+            self._next_round = time.monotonic() + ROUND_S
+            if self._probes.awaits_news():
+                await asyncio.sleep(ANSWER_S)
+        self._probes.read_answers()
+
+    def _needed_mtu(self, link: str) -> int:
+        """Return the size of a full-size relayed packet on a link."""
+        version = self._node_config.links[link].address.version
+        return max(map(mtu_of, self._devices)) + OVERHEAD_BYTES[version]
+
+    def _choose_links(self) -> dict[str, str]:
+        """Return the link to each peer, and note those whose MTU is too small."""
         node = self._node_config
-        largest = max(map(mtu_of, self._devices))
-        needed = {n: largest + OVERHEAD_BYTES[at.address.version] for n, at in node.links.items()}
         usable = {
-            name: mtu_of(link.device) >= needed[name]
+            name: mtu_of(link.device) >= self._needed_mtu(name)
             for name, link in node.links.items()
             if has_carrier(link.device)
         }
-        links = {
-            name: choose_link(node, peer, self._alive.get(peer.id, ()), usable)
-            for name, peer in self._peers.items()
+        links = {}
+        for name, peer in self._peers.items():
+            small = [link for link, series in self._probes.small[name].items() if series.passes]
+            full = [link for link, series in self._probes.full[name].items() if series.passes]
+            links[name] = choose_link(
+                node, peer, self._alive.get(peer.id, ()), usable, small, full
+            )
+        self._too_small = {
+            link: self._needed_mtu(link) for link in links.values() if not usable.get(link, True)
         }
-        self._too_small = {at: needed[at] for at in links.values() if not usable.get(at, True)}
+        return links
+
+    def _set_up(self, links: dict[str, str]) -> None:
+        """Bring the kernel to the wanted state."""
         self._path.set_up(links, self._read_secret())
         if links != self._links:
             self._links = links

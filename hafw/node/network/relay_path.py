@@ -29,6 +29,7 @@ class RelayPath:
         self._attached: dict[steering.Attachment, tuple[int, steering.SteerProgram]] = {}
         """The id and the content of each program that this process has attached."""
         self._map_ids = 0, 0
+        self.counters: steering.RelayCounters | None = None
         self.relay_error = ""
         """Why the VXLAN interface is unusable. The gateway still forwards for its own groups."""
 
@@ -48,6 +49,11 @@ class RelayPath:
             self.relay_error = ""
         except KernelError as error:
             self.relay_error = str(error)
+        self.counters = self.counters or steering.RelayCounters(
+            (group.index, segment)
+            for group in config.groups.values()
+            for segment in config.routed_segments_of(group)
+        )
         devices = read_devices()
         wanted = steering.wanted_programs(config, name, devices, flow_secret)
         ends = {
@@ -66,7 +72,9 @@ class RelayPath:
             for place, program in wanted.items():
                 number, content = earlier.get(place, (0, None))
                 if content != program or steering.attached_ids(place) != [number]:
-                    number = steering.attach_program(place, program, gate, tunnels.fd)
+                    number = steering.attach_program(
+                        place, program, gate, tunnels.fd, self.counters
+                    )
                 attached[place] = number, program
         steering.detach_programs(devices, wanted)
         self._attached = attached

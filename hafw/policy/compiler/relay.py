@@ -12,6 +12,7 @@ from hafw.flow import USER_MARK_MASK
 from hafw.policy.compiler.expressions import (
     ACCEPT,
     DROP,
+    RETURN,
     Expression,
     TableWriter,
     address_in,
@@ -25,6 +26,7 @@ from hafw.policy.compiler.expressions import (
     payload,
 )
 from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.self_test import backup_probes
 
 _UNSTEERED = "unsteered"
 _RELAY = "relay"
@@ -39,6 +41,8 @@ def add_relay_rules(table: TableWriter, site: GatewayView) -> None:
     own = sorted({site.device(at) for at in routed})
     table.chain(_UNSTEERED)
     table.rule(_UNSTEERED, iifname(RELAY_DEVICE), count("other_way"), DROP)
+    for matches in backup_probes(site) if site.cluster.self_test.routed else ():
+        table.rule(_UNSTEERED, *matches, RETURN)
     vips = payload("ip", "daddr", "@vips4"), payload("ip6", "daddr", "@vips6")
     for destination in (destination_is_remote(), *vips):
         table.rule(_UNSTEERED, destination, count("held_elsewhere"), DROP)

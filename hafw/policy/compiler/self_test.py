@@ -52,7 +52,8 @@ from hafw.policy.compiler.expressions import (
 from hafw.policy.compiler.gateway_view import GatewayView, Ip
 from hafw.policy.compiler.nat import source_parts
 from hafw.selftest.contract import TICKET_S
-from hafw.selftest.paths import probe_address, probe_paths
+from hafw.selftest.paths import probe_address, probe_paths, skipped_segments
+from hafw.selftest.wire import HOP_LIMIT, ROUTED_HOP_LIMIT_MIN
 
 COUNTERS = {"self_test_forged": "packets that look like probes of the self-test and lack a ticket"}
 TICKETS = "self_test_tickets"
@@ -103,7 +104,9 @@ def add_probe_raw_rules(table: TableWriter, site: GatewayView) -> None:
     spend = {"set": {"op": "delete", "elem": _MARK, "set": f"@{TICKETS}"}}
     zone = {"mangle": {"key": {"ct": {"key": "zone"}}, "value": PROBE_ZONE}}
     valid = [_LOAD_TICKET, in_set(_MARK, TICKETS)]
-    table.rule(_TICKET, *valid, spend, meta_set("mark", 0), zone, RETURN)
+    # The `networks` of a routed segment may contain a peer's address on another segment.
+    verdict = ACCEPT if config.routed else RETURN
+    table.rule(_TICKET, *valid, spend, meta_set("mark", 0), zone, verdict)
     table.rule(_TICKET, count("self_test_forged"), DROP)
 
     own = [payload("udp", "sport", config.port), payload("udp", "dport", config.port)]
@@ -133,7 +136,8 @@ def _incoming_matches(site: GatewayView) -> Iterator[tuple[list[Expression], Exp
     config = site.cluster.self_test
     for way in link_matches(site).values():
         yield [payload("udp", "dport", config.port), *way], None
-    skipped = (*config.skip, *site.cluster.silent_segments)
+    skipped = skipped_segments(site.cluster)
+    hop_limit = ROUTED_HOP_LIMIT_MIN if config.routed else HOP_LIMIT - 1
     devices = sorted(site.device(at) for at in site.segments if at not in skipped)
     for family, protocol in _PROTOCOLS.items():
         if devices and (others := site.other_gateways(family)):
@@ -141,7 +145,7 @@ def _incoming_matches(site: GatewayView) -> Iterator[tuple[list[Expression], Exp
                 payload("udp", "dport", config.probe_port),
                 iifname(one_of(devices)),
                 arrives_at(family, f"own{family}"),
-                payload(protocol, "ttl" if family == 4 else "hoplimit", 254, ">="),
+                payload(protocol, "ttl" if family == 4 else "hoplimit", hop_limit, ">="),
             ]
             yield matches, payload_set("ip", "saddr", str(others[0])) if family == 4 else None
 

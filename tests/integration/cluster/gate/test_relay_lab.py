@@ -17,10 +17,10 @@ import pytest
 from cluster.gate import steering
 from hafw.attraction.routed import RELAY_DEVICE, internal_mac
 from hafw.attraction.steering import Steering
-from hafw.kernel.counters import device_counts
 from hafw.kernel.device_list import read_devices
 from hafw.kernel.netns import entered
 from hafw.lab.config_files import routed_cluster_yaml
+from hafw.status.client import collect_status
 from tests.support.commands import hafwctl
 from tests.support.own_lab import own_lab
 from tests.support.policy_namespaces import FAMILY, SERVER, datagram, ip_frame
@@ -114,9 +114,14 @@ def codes():
     return {row["code"] for table in ("problems", "notes") for row in status[table]}
 
 
-def received(node, device):
-    with entered(f"hafw-{node}"):
-        return device_counts()[device].received_packets
+def counter(lab, node, name):
+    rows = collect_status(lab.config, node, lab.paths(node))["counters"]
+    return next(row["value"] for row in rows if row["counter"] == name)
+
+
+def filtered(router, match):
+    chain = f"chain c {{ type filter hook forward priority 0; udp dport 7417 {match} drop; }}"
+    return planted(router, f"nft 'table inet acl {{ {chain}; }}'", "nft delete table inet acl")
 
 
 @pytest.mark.parametrize("family", [4, 6])
@@ -134,7 +139,8 @@ def test_each_shard_carries_streams_fragments_and_icmp_errors(lab, family):
                 assert select.select([client], [], [], 5)[0], (name, hops)
                 with pytest.raises(OSError, match="No route to host"):
                     client.recv(1)
-    assert received("gw3", RELAY_DEVICE)
+    assert counter(lab, "gw1", "relay_sent") > 10
+    assert counter(lab, "gw3", "relay_received") > 10
 
 
 @pytest.mark.parametrize("family", [4, 6])
@@ -176,10 +182,12 @@ def test_vxlan_from_a_peers_address_needs_the_clusters_secret(lab):
     source, mac = clients(lab, 4)["group3"], bytes.fromhex(internal_mac(3, "lan").replace(":", ""))
     with opened("server", SERVER[4]) as server, opened("gw1", "10.8.1.10") as peer:
         text = datagram(4, source, SERVER[4], 9, server.getsockname()[1], b"hi")
-        before = received("gw3", RELAY_DEVICE)
         frame = ip_frame(4, source, SERVER[4], 17, text, mac)
-        peer.sendto(b"\x08" + bytes(7) + frame, ("10.8.3.10", lab.config.routed.relay_port))
-        wait_for("it has arrived", lambda: received("gw3", RELAY_DEVICE) > before)
+        with entered("hafw-gw3"), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as tap:
+            tap.bind((RELAY_DEVICE, 3))  # ETH_P_ALL
+            tap.settimeout(10)
+            peer.sendto(b"\x08" + bytes(7) + frame, ("10.8.3.10", lab.config.routed.relay_port))
+            wait_for("it has arrived", lambda: tap.recv(2000) == frame)
         with pytest.raises(TimeoutError):
             server.recv(9)
 
@@ -192,6 +200,39 @@ def test_the_relay_takes_the_other_link_when_one_goes_silent(lab):
         with planted("gw1", *(f"ip link set sync1 mtu {at}" for at in (1500, 1600))):
             wait_for("a warning", lambda: "relay_drops" in codes(), 20)
             assert exchange(clients(lab, 4)["group3"], 1472) is None
+
+
+def test_the_relay_leaves_a_link_that_blocks_its_port_and_reports_the_last(lab):
+    with filtered("r-sync0", ""):
+        wait_for("a warning", lambda: "relay_link_blocked" in codes(), 30)
+        wait_for("the IPv6 link is used", lambda: all_answered(lab))
+        with filtered("r-sync1", ""):
+            wait_for("a failure", lambda: "relay_blocked" in codes(), 30)
+    wait_for("its end", lambda: not {"relay_blocked", "relay_link_blocked"} & codes(), 30)
+
+
+@pytest.mark.long
+def test_the_relay_leaves_a_link_that_loses_only_large_packets(lab):
+    address = clients(lab, 4)["group3"]
+    with filtered("r-sync0", "meta length ge 1550"):
+        wait_for("the IPv6 link is used", lambda: exchange(address, 1472), 20)
+        with filtered("r-sync1", "meta length ge 1570"):
+            wait_for("a warning", lambda: "relay_loses_large" in codes(), 30)
+            assert exchange(address, 1472) is None
+            assert exchange(address, 1471)
+
+
+@pytest.mark.long
+def test_probes_need_no_hafwd_on_the_peer_and_do_not_count_as_relayed(lab):
+    def probes_sent():
+        return int(on("gw2", f"grep {RELAY_DEVICE} /proc/net/dev").split()[10])
+
+    pid = lab.pids("gw2")["hafwd"]
+    before = counter(lab, "gw3", "relay_sent")
+    with planted("gw2", f"kill -STOP {pid}", f"kill -CONT {pid}"):
+        goal = probes_sent() + 16
+        wait_for("gw2 answers", lambda: probes_sent() >= goal)
+    assert counter(lab, "gw3", "relay_sent") == before
 
 
 def test_an_ipv4_link_with_a_small_mtu_fragments(lab):

@@ -2,8 +2,11 @@
 
 import json
 import os
+import re
 import signal
 import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
@@ -22,8 +25,10 @@ from hafw.roles.health_port import CLIENTS_MAX, REQUEST_BYTES_MAX, read_port_err
 from tests.support.announcing import changed
 from tests.support.changing_lab import ChangingLab
 from tests.support.commands import hafwctl, well
-from tests.support.probed_lab import on
-from tests.support.waiting import wait_20s
+from tests.support.paths import ROOT
+from tests.support.policy_namespaces import SERVER
+from tests.support.probed_lab import ProbedLab, on, planted
+from tests.support.waiting import wait_20s, wait_for
 
 pytestmark = pytest.mark.integration
 VIPS = ("203.0.113.1", "2001:db8:f::1")
@@ -56,11 +61,16 @@ def wait_routed_to(lab, *gateways, segment="wan", prefixes=PREFIXES):
     wait_20s(lambda: f"{found()} are {gateways}", lambda: found() == [{*gateways}] * len(prefixes))
 
 
-def wait_reported(code):
-    def codes():
-        return [at["code"] for at in json.loads(hafwctl("status", "--json").stdout)["problems"]]
+def status():
+    return json.loads(hafwctl("status", "--json").stdout)
 
-    wait_20s(lambda: f"{code} is in {codes()}", lambda: code in codes())
+
+def codes():
+    return [row["code"] for row in status()["problems"]]
+
+
+def wait_reported(code):
+    wait_for(lambda: f"{code} is in {codes()}", lambda: code in codes(), 45)
 
 
 @contextmanager
@@ -143,6 +153,157 @@ def test_ecmp_drops_a_frozen_gateway_whose_sessions_stay_up(lab_alone, kind):
         wait_routed_to(lab, *lab.gateways, segment="lan", prefixes=defaults)
 
 
+def tell_frr(host, *lines):
+    """Send configuration commands to bgpd, as vtysh does. Return its configuration."""
+    with socket.socket(socket.AF_UNIX) as bgpd:
+        bgpd.settimeout(10)
+        bgpd.connect(str(bgp.directory_of(host) / "bgpd.vty"))
+        ending = ("end", "clear bgp * soft out") if lines else ("end",)
+        for line in ("enable", "configure terminal", *lines, *ending, "show running-config"):
+            bgpd.send(line.encode() + b"\0")
+            answer = bgpd.recv(65536)
+            while answer[-4:-1] != bytes(3):
+                more = bgpd.recv(65536)
+                assert more, (line, (bgp.directory_of(host) / "log").read_text()[-3000:])
+                answer += more
+            assert answer[-1] == 0, (line, answer)
+    return answer.decode()
+
+
+def edit_bird(host, old, new):
+    file = bgp.directory_of(host) / "bird.conf"
+    assert old in file.read_text()
+    file.write_text(file.read_text().replace(old, new))
+    on(host, f"kill -HUP {bgp.pid_of(host, 'bird')}")
+
+
+@contextmanager
+def translated_stream():
+    """Keep a TCP connection busy through the NAT, and fail if it stalls for five seconds."""
+    stopping = threading.Event()
+    listener = call_in("hafw-server", lambda: socket.create_server((SERVER[4], 0)))
+    with listener, connect(*listener.getsockname(), "client") as client:
+        server, source = listener.accept()
+        server.settimeout(5)
+        assert source[0] == VIPS[0]
+
+        def exchange():
+            server.send(b"x")
+            client.send(client.recv(1))
+            assert server.recv(1) == b"x"
+
+        def repeat():
+            while not stopping.wait(0.05):
+                exchange()
+            exchange()
+
+        with server, ThreadPoolExecutor() as pool:
+            running = pool.submit(repeat)
+            try:
+                yield
+            finally:
+                stopping.set()
+            running.result()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["frr", "bird"])
+def test_a_group_leaves_a_gateway_whose_filter_lacks_a_prefix(lab_alone, kind):
+    with started(kind) as lab, translated_stream():
+        first, second = roles(lab)
+        if kind == "frr":
+            tell_frr(first, f"no ipv6 prefix-list to-wan permit {PREFIXES[1]}")
+            router = lab.config.nodes[second].segments["lan"].addresses[0].network[1]
+            tell_frr(
+                second, "route-map fixed permit 1", "set metric 7", "exit", "router bgp 65000",
+                "address-family ipv4 unicast", f"neighbor {router} route-map fixed out",
+            )  # fmt: skip
+        else:
+            edit_bird(first, f"{PREFIXES[1]}, ", "")
+            edit_bird(second, "bgp_med = krt_metric;", "")
+        wait_reported("prefix_not_announced")
+        wait_20s("the group moves", lambda: roles(lab)[0] == second)
+        wait_reported("metric_not_announced")
+        refused = hafwctl("group", "move", "main", first, "--yes")
+        assert refused.returncode
+        assert PREFIXES[1] in refused.stderr
+        assert {row["survives"] for row in status()["survival"] if row["losing"] == second} == {
+            False
+        }
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["frr", "bird"])
+def test_a_router_that_ignores_the_metric_is_reported_and_follows_prepending(lab_alone, kind):
+    page = (ROOT / "docs/operating/bgp.md").read_text()
+    for_frr, for_bird = page.split("## Routers in another AS")[1].split("```")[1:4:2]
+    with started(kind) as lab, translated_stream():
+        well("group", "move", "main", "gw1", "--yes", "--wait", "20")
+        if kind == "frr":
+            tell_frr(
+                "r-wan", "bgp route-map delay-timer 1", "route-map gateways permit 1",
+                "set metric 1", "exit", "router bgp 65002", "bgp bestpath compare-routerid",
+                "address-family ipv4 unicast", "maximum-paths 1",
+            )  # fmt: skip
+        else:
+            fixed = "bgp_med = 2; if from = 10.2.1.10 then bgp_med = 1; accept;"
+            edit_bird("r-wan", "import all", f"import filter {{ {fixed} }}")
+        assert hafwctl("group", "move", "main", "gw2", "--yes", "--wait", "8").returncode
+        assert roles(lab)[0] == "gw2"
+        wait_reported("still_relaying")
+        if kind == "frr":
+            tell_frr("gw1", *for_frr.strip().splitlines())
+        else:
+            edit_bird("gw1", "  accept;", f"{for_bird} accept;")
+        wait_routed_to(lab, "gw2", prefixes=PREFIXES[:1])
+        wait_20s("the warning ends", lambda: "still_relaying" not in codes())
+        well("group", "move", "main", "gw1", "--yes", "--wait", "20")
+
+
+@pytest.mark.long
+def test_a_connection_survives_a_reload_of_frr_on_one_gateway_and_on_all(lab_alone):
+    """A reload removes whatever frr.conf lacks, which is all of hafw's statements."""
+    with started("frr") as lab, translated_stream():
+        before = ClusterObserver(lab).holder()
+        for gateways in ([before.node], lab.gateways):
+            for gateway in gateways:
+                running = tell_frr(gateway)
+                lines = ["router bgp 65000"]
+                for statement in re.findall(r"network \S+ route-map \S+", running):
+                    family = f"address-family ipv{6 if ':' in statement else 4} unicast"
+                    lines += [family, f"no {statement}", "exit-address-family"]
+                assert lines[1:]
+                [metric] = set(bgp.announced_metrics(gateway).values())
+                tell_frr(gateway, *lines, "exit", f"no route-map hafw-{metric}")
+            wait_20s(
+                "the repair",
+                lambda: all("network ::/0" in tell_frr(name) for name in lab.gateways),
+            )
+            lab.wait_ready(READY_S)
+        assert ClusterObserver(lab).holder() == before
+
+
+@pytest.mark.long
+def test_the_self_test_crosses_routers_and_moves_a_group(lab_alone):
+    with started("static") as lab:
+        probed = ProbedLab(lab)
+        settings = {"enabled": True, "routed": True}
+        ChangingLab(lab, None).switch(changed(lab.config, {"self_test": settings}))
+        for number in (1, 2):
+            on(f"gw{number}", f"ip route replace 10.1.0.0/16 via 10.1.{number}.1")
+            on(f"gw{number}", f"ip route replace 2001:db8:a::/48 via 2001:db8:a:{number}::1")
+        probed.settle()
+        assert probed.report("gw1").conditions[0].fields["limit"] == 4
+        rule = "ip rule {} to 10.1.0.0/16 ipproto udp dport 7416 blackhole".format
+        with planted("r-lan", rule("add"), rule("del")):
+            probed.alarm("gw1", "self_test_segment", segment="lan", family=4)
+            probed.stays()
+        rule = "ip -6 rule {} iif hr1-lan blackhole".format
+        with planted("gw1", rule("add"), rule("del")):
+            wait_for("the group moves", lambda: probed.holder() == "gw2", 30)
+            assert probed.report("gw1").unfit
+
+
 def connect(address, port, host="r-wan", timeout_s=5.0):
     return call_in(f"hafw-{host}", lambda: socket.create_connection((address, port), timeout_s))
 
@@ -196,9 +357,9 @@ def test_the_health_port_answers_on_the_active_node_even_without_hafwd(lab_alone
         wait_20s("the port is open", lambda: listen_on(7420))
         check_only_the_active_node_answers(lab, 7420)
         check_slow_clients_are_bounded(7420)
-        status = Path(f"/proc/{running_pid(lab.paths(active), 'healthd')}/status").read_text()
-        assert "Uid:\t0" not in status
-        assert "CapPrm:\t0000000000000000" in status
+        process = Path(f"/proc/{running_pid(lab.paths(active), 'healthd')}/status").read_text()
+        assert "Uid:\t0" not in process
+        assert "CapPrm:\t0000000000000000" in process
 
         cluster.switch(changed(lab.config, {"groups.main.health_port": 7421}))
         wait_20s("the new port is open", lambda: listen_on(7421))

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import pytest
 
+from hafw.roles.exports import UNSENT_POLLS, ExportCheck
 from hafw.roles.frr import (
     ANSWER_S,
     RETRY_S,
@@ -16,7 +17,13 @@ from hafw.roles.frr import (
     parse_running_config,
     split_answers,
 )
-from hafw.roles.neighbours import BgpSession, parse_bird_sessions, parse_frr_sessions
+from hafw.roles.neighbours import (
+    BgpSession,
+    parse_bird_advertised,
+    parse_bird_sessions,
+    parse_frr_advertised,
+    parse_frr_sessions,
+)
 from tests.support.announcing import announcing_config
 
 RUNNING = """
@@ -82,6 +89,13 @@ BIRD = """0001 BIRD 2.0.12 ready.
 1006-  Channel ipv4
      State:          UP
 """
+FRR_ROUTES = '{"advertisedRoutes": {"::/0": {"metric": 70}, "192.0.2.0/24": {}}}'
+BIRD_ROUTES = """1007-Table hafw6:
+ ::/0                 blackhole [kernel2 10:00:00.000] * (10)
+1012-\tBGP.med: 70
+1007-192.0.2.0/24       blackhole [kernel1 10:00:00.000] * (10)
+1012-\tKernel.metric: 70
+"""
 OK = b"\0\0\0\0"
 
 
@@ -107,8 +121,48 @@ def test_damaged_answers_raise_nothing_unexpected_and_inject_no_command():
         with suppress(ValueError):
             sessions += parse_frr_sessions(damaged(FRR))
         assert {at.family for at in sessions} <= {4, 6}
+        for parse, routes in (
+            (parse_frr_advertised, FRR_ROUTES),
+            (parse_bird_advertised, BIRD_ROUTES),
+        ):
+            with suppress(ValueError):
+                assert all(map(str.isprintable, parse(damaged(routes))))
         for text, _ in split_answers(damaged(RUNNING).encode() + OK):
             assert all(map(str.isprintable, commands_for(parse_running_config(text), {})))
+
+
+def test_advertised_routes_are_read_with_their_metrics():
+    expected = {"::/0": 70, "192.0.2.0/24": None}
+    assert parse_frr_advertised(FRR_ROUTES) == parse_bird_advertised(BIRD_ROUTES) == expected
+    assert parse_bird_advertised(BIRD_ROUTES.replace("BGP.med", "bgp_med")) == expected
+
+
+HALVES = {"::/1": 70, "8000::/1": 70}
+
+
+@pytest.mark.parametrize(
+    ("neighbours", "code"),
+    [
+        ([{"::/1": 70}, {"8000::/1": 70}], None),
+        ([{}, None], None),
+        ([], None),
+        ([{"::/1": 70}], "prefix_not_announced"),
+        ([{"2001:db8::1/128": 0}], "nothing_announced"),
+        ([{"::/1": 70, "8000::/1": None}], "metric_not_announced"),
+    ],
+)
+def test_only_a_lasting_difference_in_the_exports_is_reported(neighbours, code):
+    check = ExportCheck("lan", 6, list(HALVES))
+    for _ in range(UNSENT_POLLS):
+        assert (check.failure(), check.warning()) == (None, None)
+        check.compare(HALVES, neighbours)
+    found = check.failure() or check.warning()
+    assert (found and found.code) == code
+    failure = check.failure()
+    check.compare({}, [{}])
+    assert check.failure() == failure, "a withdrawal neither causes nor ends a failure"
+    check.compare(HALVES, [{**HALVES}])
+    assert not check.differs
 
 
 def test_only_own_statements_change_and_a_new_metric_withdraws_nothing():
