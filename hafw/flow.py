@@ -88,6 +88,10 @@ CHOSEN_SHIFT = 16
 NEVER_MARK = 63 << CHOSEN_SHIFT
 """The mark of a forwarded flow that is never replicated: group 0 and an unused node id."""
 
+UPLINK_SHIFT = 8
+UPLINK_ID_MAX = 0x7F
+"""If the policy has uplinks, bits 14 to 8 of the user's half hold the id of the flow's uplink."""
+
 USER_LABELS = 32
 """With `vrf: true`, the conntrack labels from this number on belong to hafw."""
 

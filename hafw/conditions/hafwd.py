@@ -187,6 +187,12 @@ UPLINK_DOWN = Kind("uplink_down", NOTE, _UPLINK + " takes no new flows: {reason}
 UPLINK_ROUTE_REFUSED = Kind("uplink_route_refused", FAILURE, "{error}")
 """The kernel has refused the default route of an uplink."""
 UPLINKS_NOT_SET_UP = Kind("uplinks_not_set_up", FAILURE, "uplinks cannot be set up: {error}")
+STALE_FLOWS_NOT_ENDED = Kind(
+    "stale_flows_not_ended",
+    WARNING,
+    "flows whose address or uplink is gone cannot be ended: {error}",
+    "find them with `hafwctl conntrack list`, and end them with `hafwctl conntrack delete`",
+)
 
 # ---- nftables ----------------------------------------------------------------------------------
 

@@ -58,6 +58,7 @@ from hafw.node.log_copier import LogCopier
 from hafw.node.membership.raft_relay import RaftRelay
 from hafw.node.network.bridge_netfilter import BridgeNetfilter
 from hafw.node.network.devices import DeviceReconciler, DeviceSetup, Faults, devices_used
+from hafw.node.network.flow_cleanup import FlowCleanup
 from hafw.node.network.foreign_chains import ForeignChainMonitor
 from hafw.node.network.forwarding import ForwardingSwitch
 from hafw.node.network.group_devices import GroupDevices
@@ -192,11 +193,12 @@ class Node:
         chains = add(ForeignChainMonitor(config, name, faults.source("blocked"), dead_ends, log))
         upstream = add(FallbackUpstreamChecks(plan_checks(config, name), lambda: daemons.leased))
         checks = add(CheckMonitor(config, paths, faults.source("checks"), publish, log))
-        add(
+        uplinks = add(
             UplinkRouting(
                 config.nodes[name], upstream.leased, repairs, log, checks.failing_uplinks
             )
         )
+        add(FlowCleanup(config, switch.old, paths, uplinks.states, log))
         add(GroupDevices(config, name, paths, log, switch.unsettled))
         self._add_segment_upkeep(faults, repairs)
         relay = add(RaftRelay(config, name, daemons.client, daemons.raft, log))

@@ -36,11 +36,19 @@ from hafw.conditions.leased import UPSTREAM_CHECK_FAILS
 from hafw.conditions.model import sentences
 from hafw.config.sections import NodeConfig
 from hafw.errors import KernelError
+from hafw.flow import UPLINK_SHIFT
 from hafw.ipc.messages import LeasedStatus
-from hafw.kernel import sysctl
-from hafw.kernel.device_list import has_carrier, index_of, is_up
-from hafw.kernel.netlink import text
-from hafw.kernel.nft.messages import element_key, read_elements
+from hafw.kernel import sysctl, uapi
+from hafw.kernel.device_list import has_carrier, index_of, is_up, mtu_of
+from hafw.kernel.netlink import attribute, text
+from hafw.kernel.nft.batch import send_batch
+from hafw.kernel.nft.messages import (
+    element_key,
+    name_set,
+    nft_request,
+    pack_element,
+    read_elements,
+)
 from hafw.kernel.nft.tables import inet_table_exists
 from hafw.kernel.routes import MAIN_TABLE, set_uplink_route, uplink_route
 from hafw.kernel.rules import (
@@ -60,7 +68,13 @@ from hafw.node.runtime.component import (
     Reconciler,
 )
 from hafw.node.runtime.repair_log import RepairLog
-from hafw.policy.compiler.names import CHECKED_UPLINK_SET, POLICY_TABLE
+from hafw.policy.compiler.names import (
+    CHECKED_UPLINK_SET,
+    POLICY_TABLE,
+    UPLINK_MTU_SET,
+    UPLINK_MTU_SHIFT,
+    UPLINK_MTUS,
+)
 
 PRIORITY = 32000
 TABLES_FROM = 74100
@@ -196,6 +210,28 @@ def _update_route(way: LoadedUplink) -> bool:
     return differs
 
 
+def update_uplink_mtus(uplinks: Collection[LoadedUplink]) -> None:
+    """Write the uplinks' MTUs into the ruleset, if it has `clamp_mss`. Raises KernelError."""
+    wanted = set()
+    for uplink in uplinks:
+        mtu = mtu_of(uplink.device)
+        if UPLINK_MTUS[0] <= mtu <= UPLINK_MTUS[-1]:
+            rounded = max(step for step in UPLINK_MTUS if step <= mtu)
+            wanted.add(struct.pack("=I", rounded << UPLINK_MTU_SHIFT | uplink.id << UPLINK_SHIFT))
+    try:
+        if wanted == set(map(element_key, read_elements(POLICY_TABLE, UPLINK_MTU_SET))):
+            return
+        named = name_set(POLICY_TABLE, UPLINK_MTU_SET)
+        batch = nft_request(uapi.NFT_MSG_DELSETELEM, named)
+        for key in wanted:
+            element = attribute(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, pack_element(key))
+            batch += nft_request(uapi.NFT_MSG_NEWSETELEM, named + element, uapi.NLM_F_CREATE)
+        send_batch(batch)
+    except KernelError as error:
+        if error.errno != errno.ENOENT:
+            raise
+
+
 class UplinkRouting(Reconciler):
     """The component that maintains the ip rules and routing tables of the policy's uplinks.
 
@@ -228,6 +264,10 @@ class UplinkRouting(Reconciler):
         """Wake the loop if an interface, a check or the policy has changed."""
         if isinstance(event, InterfacesChanged | ChecksChanged | OwnTablesChanged):
             self.wake()
+
+    def states(self) -> Mapping[LoadedUplink, str]:
+        """Return each uplink with the reason why it is down, or ""."""
+        return self._uplinks or {}
 
     def conditions(self) -> list[Condition]:
         """Return the failures to set up routes, and a note on each uplink."""
@@ -264,7 +304,10 @@ class UplinkRouting(Reconciler):
             return RouteUpdate(changed=False, refusals=[])
         checks = {number: f"check {name} fails" for number, name in self._failing().items()}
         self._uplinks = {way: self._why_down(way.device) or checks.get(way.id, "") for way in ways}
-        return update_uplink_routes(ways, {way.id for way, why in self._uplinks.items() if why})
+        update = update_uplink_routes(ways, {way.id for way, why in self._uplinks.items() if why})
+        if ways:
+            update_uplink_mtus(ways)
+        return update
 
     def _why_down(self, device: str) -> str:
         """Return why the uplink on a device takes no new flows, or "" if it is up."""

@@ -30,11 +30,9 @@ from hafw.policy.compiler.cluster_traffic import (
     add_peer_sets,
     protect_cluster_ports,
 )
-from hafw.policy.compiler.event_masks import CHAIN as TCP_ENDS
 from hafw.policy.compiler.expressions import (
     ACCEPT,
     DROP,
-    Expression,
     TableWriter,
     address_in,
     count,
@@ -53,6 +51,7 @@ from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.handoff_hints import add_hint_chains
 from hafw.policy.compiler.helpers import accept_established, add_helper_rules
 from hafw.policy.compiler.inspection import add_inspection_chains
+from hafw.policy.compiler.mss import add_mss_rules
 from hafw.policy.compiler.nat import accept_translated
 from hafw.policy.compiler.rule import add_synproxy_ack_rules, log_statements
 from hafw.policy.compiler.self_test import accept_probes
@@ -106,7 +105,7 @@ def add_filter_rules(table: TableWriter, site: GatewayView, *, merged: bool = Tr
     add_helper_rules(table, site)
     add_early_forward_rules(table, site)
     if site.policy.clamp_mss:
-        _clamp_mss(table)
+        add_mss_rules(table, site)
     add_sync_class_chains(table, site)
     add_inspection_chains(table, site)
     add_hint_chains(table, site)
@@ -122,16 +121,6 @@ def add_filter_rules(table: TableWriter, site: GatewayView, *, merged: bool = Tr
     table.rule("input", payload("ip6", "daddr", "@vips6"), count("vip_refused"), DROP)
     for chain in ("input", ROUTED):
         table.rule(chain, count("input_refused"))
-
-
-def _clamp_mss(table: TableWriter) -> None:
-    """Add the rule that clamps the TCP MSS of forwarded SYN packets to the route's MTU.
-
-    The kernel only ever lowers the value (nft_exthdr.c: nft_exthdr_tcp_set_eval).
-    """
-    size: Expression = {"tcp option": {"name": "maxseg", "field": "size"}}
-    lowered: Expression = {"mangle": {"key": size, "value": {"rt": {"key": "mtu"}}}}
-    table.rule(TCP_ENDS, tcp_flags(("syn",), (), "!="), lowered, comment="clamp_mss")
 
 
 def _log_refused(table: TableWriter, site: GatewayView, log: Log | bool) -> None:

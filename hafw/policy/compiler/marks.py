@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from itertools import product
 
-from hafw.flow import USER_MARK_MASK
+from hafw.flow import UPLINK_ID_MAX, UPLINK_SHIFT, USER_MARK_MASK
 from hafw.kernel.rules import UPLINK_ASKED, UPLINK_BITS, uplink_mark
 from hafw.policy.compiler.expressions import (
     ACCEPT,
@@ -50,7 +50,7 @@ from hafw.policy.compiler.names import CHECKED_UPLINK_SET
 from hafw.policy.compiler.nat import by_weight, rule_comment
 from hafw.policy.compiler.zones import zone_cases
 from hafw.policy.schema.conditions import enabled
-from hafw.policy.schema.marks import UPLINK_ID_MAX, UPLINK_SHIFT, Mark, uplink_id
+from hafw.policy.schema.marks import Mark, uplink_id
 
 _ALL = 0xFFFFFFFF
 _CT_UPLINK_MASK = UPLINK_ID_MAX << UPLINK_SHIFT

@@ -18,3 +18,11 @@ INSPECT_QUEUES_SET = "inspect_queues"
 """The set with the number of each inspection queue, and 1 for `fail: accept`."""
 INSPECT_DEVICES_SET = "inspect_devices"
 """The set of the interfaces between which inspection is shared. hafwd fills it."""
+FIXED_SOURCES_SET = "fixed_sources"
+"""The set with the first and last address of each IPv4 range that the policy names for source NAT.
+It exists if a device is `active_only`."""
+UPLINK_MTU_SET = "uplink_mtus"
+"""The set with each uplink's bits of the ct mark, and its MTU above them. hafwd fills it."""
+UPLINK_MTU_SHIFT = 16
+UPLINK_MTUS = (576, 1000, 1200, 1280, 1340, 1380, 1400, 1420, 1440, 1460, 1480, 1492, 1500)
+"""The values to which the MTUs in that set are rounded down."""

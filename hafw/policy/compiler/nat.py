@@ -23,7 +23,9 @@ Each rule is first expanded to `SourcePart` and `DestinationPart` values, which
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import IPv4Address
 from itertools import product
@@ -52,17 +54,19 @@ from hafw.policy.compiler.expressions import (
 from hafw.policy.compiler.gateway_view import GatewayView, Ip, Net
 from hafw.policy.compiler.handoff_hints import hint_jump
 from hafw.policy.compiler.matches import rule_matches
+from hafw.policy.compiler.names import FIXED_SOURCES_SET
 from hafw.policy.compiler.sync_classes import accept_as
 from hafw.policy.compiler.zones import leaves_by, zone_set
 from hafw.policy.schema.addresses import list_of, set_elements
 from hafw.policy.schema.fields import TargetAddress
-from hafw.policy.schema.nat import Dnat, Masquerade, Netmap, Pool, Redirect, Snat
+from hafw.policy.schema.nat import Dnat, Masquerade, Netmap, Pool, Redirect, Snat, parse_pool
 
 _SEED = 0x68616677
 """Without a seed each kernel picks a random one. Changing it would move every sticky source."""
 _ICMP = {4: 1, 6: 58}
 LEASED_ADDRESS = Pool(IPv4Address(0), IPv4Address(0))
 """The placeholder for the IPv4 address that an `active_only` device has at the moment."""
+_NFT_SNAT = re.compile(r"\bsnat\b[^\n;]*?\bto\s+([\d./-]+)")
 _Chosen = TypeVar("_Chosen")
 
 
@@ -108,6 +112,21 @@ def add_nat_rules(table: TableWriter, site: GatewayView) -> None:
     for path, snat in site.policy.nat.sources:
         _add_snat_rules(table, site, snat, rule_comment(path, snat.comment))
     _add_hairpin_rules(table, site)
+    if any(device.active_only for device in site.cluster.devices.values()):
+        _add_fixed_sources(table, site)
+
+
+def _add_fixed_sources(table: TableWriter, site: GatewayView) -> None:
+    """Add the set by which hafwd tells the policy's NAT addresses from expired dynamic ones."""
+    nat = site.policy.nat
+    pools = [pool for _, rule in nat.sources if isinstance(rule, Snat) for pool in rule.address]
+    pools += [Pool.of(rule.outside) for _, rule in nat.maps]
+    for written in _NFT_SNAT.findall(site.policy.nft_text.code):
+        with suppress(ValueError):
+            pools.append(parse_pool(written))
+    ranges = sorted({(str(pool.first), str(pool.last)) for pool in pools if pool.version == 4})
+    elements = [{"concat": list(ends)} for ends in ranges]
+    table.set(FIXED_SOURCES_SET, ["ipv4_addr", "ipv4_addr"], elements)
 
 
 def rule_comment(path: str, comment: str | None) -> str:

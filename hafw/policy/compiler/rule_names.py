@@ -18,7 +18,7 @@ from zlib import crc32
 
 from hafw.accounting.contract import MASK_KEY, NAMES_SET, log_key
 from hafw.config.model import ClusterConfig
-from hafw.flow import USER_MARK_MASK
+from hafw.flow import UPLINK_ID_MAX, UPLINK_SHIFT, USER_MARK_MASK
 from hafw.policy.compiler.expressions import (
     COMMENT_BYTES_MAX,
     Expression,
@@ -28,7 +28,7 @@ from hafw.policy.compiler.expressions import (
     mark_set,
     truncate_utf8,
 )
-from hafw.policy.schema.marks import UPLINK_ID_MAX, UPLINK_SHIFT, mark_mask
+from hafw.policy.schema.marks import mark_mask
 from hafw.policy.schema.model import Policy
 
 _UPLINK, _NO_UPLINK = UPLINK_ID_MAX << UPLINK_SHIFT, 0x8000

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from itertools import chain, islice
 
 from hafw.config.model import ClusterConfig
@@ -17,6 +16,7 @@ from hafw.policy.lint.nft_files import file_warnings
 from hafw.policy.lint.own_networks import list_warnings
 from hafw.policy.lint.shadowed import shadowed_rules
 from hafw.policy.lint.unmatchable import unmatchable_conditions
+from hafw.policy.lint.uplinks import uplink_warnings
 from hafw.policy.schema.model import Policy
 
 WARNINGS_MAX = 20
@@ -37,14 +37,7 @@ def policy_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
         shadowed_rules(policy, cluster),
         unmatchable_conditions(policy, cluster),
         hint_warnings(policy, cluster),
-        _unknown_uplinks(policy, cluster),
+        uplink_warnings(policy, cluster),
     )
     shown = list(islice(found, WARNINGS_MAX))
     return [*shown, "there are more such warnings"] if next(found, None) else shown
-
-
-def _unknown_uplinks(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
-    """Yield a warning for each check of cluster.yaml whose uplink the policy does not have."""
-    for name, check in cluster.checks.items():
-        if check.uplink and check.uplink not in policy.uplinks:
-            yield f"uplinks: there is no {check.uplink}, so the check {name} cannot run"

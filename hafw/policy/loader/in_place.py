@@ -34,8 +34,9 @@ from hafw.kernel.nft.batch import empty_table_batch
 from hafw.kernel.nft.dump import INET, TableContents, object_definition, read_tables
 from hafw.kernel.nft.messages import TABLE_ATTRIBUTE, parse_comment
 from hafw.policy.compiler.entry_ids import LIMIT_PREFIX
-from hafw.policy.compiler.names import INSPECT_DEVICES_SET, POLICY_TABLE
+from hafw.policy.compiler.names import INSPECT_DEVICES_SET, POLICY_TABLE, UPLINK_MTU_SET
 
+_STATEFUL_SETS = (LIMIT_PREFIX, "live_", INSPECT_DEVICES_SET, UPLINK_MTU_SET)
 _RULE = NFTABLES | uapi.NFT_MSG_NEWRULE
 _ELEMENTS = NFTABLES | uapi.NFT_MSG_NEWSETELEM
 _TABLE = string(TABLE_ATTRIBUTE, POLICY_TABLE)
@@ -73,9 +74,7 @@ def stateful_names(document: dict[str, Any], wanted: TableContents) -> tuple[str
         for command in document["nftables"]
         for kind, made in command.get("add", {}).items()
         if kind in ("counter", "limit")
-        or (
-            kind == "set" and made["name"].startswith((LIMIT_PREFIX, "live_", INSPECT_DEVICES_SET))
-        )
+        or (kind == "set" and made["name"].startswith(_STATEFUL_SETS))
     )
     return tuple(name for name in names if name not in prefilled)
 

@@ -14,7 +14,12 @@ from pydantic import BeforeValidator, Field
 
 from hafw.config.fields import Model, Name, SegmentName
 from hafw.errors import Violation
-from hafw.flow import HANDOVER_MARK, USER_MARK_MASK
+from hafw.flow import (
+    HANDOVER_MARK,
+    UPLINK_ID_MAX,
+    UPLINK_SHIFT,
+    USER_MARK_MASK,
+)
 from hafw.policy.schema.conditions import Comment, Conditions, Names, OnlyAddresses, unknown_name
 from hafw.policy.schema.fields import ValueIfGiven
 from hafw.policy.schema.nat import Weight, own_addresses, unknown_places, vips_on
@@ -22,8 +27,6 @@ from hafw.policy.schema.nat import Weight, own_addresses, unknown_places, vips_o
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
 
-UPLINK_ID_MAX = 0x7F
-UPLINK_SHIFT = 8
 OWN_PACKET_MARKS = range(HANDOVER_MARK, HANDOVER_MARK + 4)
 """Packet marks that hafw uses itself; see `hafw.flow` and `hafw.policy.compiler.gate_marks`."""
 

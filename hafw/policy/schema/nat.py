@@ -73,7 +73,7 @@ class Pool:
         return str(self.first) if self.size == 1 else f"{self.first}-{self.last}"
 
 
-def _parse_pool(value: Any) -> Pool:
+def parse_pool(value: Any) -> Pool:
     """Parse an address, network or FIRST-LAST range into a NAT pool. Raises ValueError."""
     if isinstance(value, Pool):
         return value
@@ -88,7 +88,7 @@ def _parse_pool(value: Any) -> Pool:
 
 AddressPool = Annotated[
     Pool,
-    PlainValidator(_parse_pool),
+    PlainValidator(parse_pool),
     PlainSerializer(str),
     WithJsonSchema({"type": "string", "format": "network"}),
 ]
@@ -421,7 +421,8 @@ def nat_site_problems(policy: _WithNat, cluster: ClusterConfig) -> Iterator[Viol
                     Violation(
                         f"{path}.to",
                         f"device {place} has no VIP; use snat, with an address that every "
-                        "gateway has there",
+                        "gateway has there; for an address from DHCP or PPP, give the device "
+                        "`active_only: true` in cluster.yaml",
                     )
                 )
             elif place in every and not vips_on(cluster, [place]):

@@ -11,7 +11,7 @@ from cluster.health.upstream_sockets import echo_request as echo_request_of_chec
 from cluster.health.upstream_sockets import is_echo_reply, open_ping_socket
 from hafw.flow import HANDOVER_MARK, HOST_PROBE_MARK
 from hafw.kernel.netns import entered
-from hafw.node.network.uplinks import loaded_uplinks, update_uplink_routes
+from hafw.node.network.uplinks import loaded_uplinks, update_uplink_mtus, update_uplink_routes
 from tests.support.ct_namespaces import inside, spaces
 from tests.support.helped_flows import EVERY, SPOKEN, announce, begin, helpers_in
 from tests.support.nat_cases import (
@@ -40,6 +40,7 @@ CASES = TOUCHED | LEFT
 def keep(site, down=()):
     with entered(site.gateway):
         kept = update_uplink_routes(loaded_uplinks() or [], down)
+        update_uplink_mtus(loaded_uplinks() or [])
     assert not kept.refusals
     return kept.changed
 
@@ -251,6 +252,26 @@ def test_a_tunnel_is_an_uplink_and_flows_of_others_go_on_when_it_is_added(site, 
         for family in (4, 6):
             flows.connect(Case("client lan.10 far.1 22", "server routed.99 far.1 22"), family)
         assert alive(held) == {4, 6}
+
+
+def test_the_mss_of_both_ends_follows_the_mtu_of_their_uplink(site, flows):
+    def mtus(name):
+        overhead = {4: 52, 6: 72}  # With the timestamp option.
+        return {
+            end.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) + overhead[family]
+            for family in (4, 6)
+            for end in flows.connect(TOUCHED[name], family)
+        }
+
+    with loaded(site, POLICY + "clamp_mss: true"):
+        for mtu in (1400, 1492, 1500):
+            site.ip(site.gateway, f"link set wan2 mtu {mtu}")
+            site.ip(site.gateway, f"link set hv1-wan2 mtu {mtu}")
+            keep(site)
+            if mtu == 1400:  # A load keeps what hafwd has written.
+                assert site.apply(POLICY + "clamp_mss: true\nlog_refused: true").ok
+            assert mtus("uplink") == mtus("answer by its uplink") == {mtu}
+            assert mtus("dnat") == {1500}
 
 
 def routing(site):

@@ -8,11 +8,11 @@ from contextlib import closing
 
 import pytest
 
+from hafw import flow as mark_layout
 from hafw.accounting import ipfix
 from hafw.accounting.files import LOG_GROUP, JsonLinesFile
 from hafw.accounting.flows import FlowAccountingRecord, InterimStartTimes
 from hafw.accounting.ipfix import data_sets
-from hafw.policy.schema import marks
 
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="it changes the group of files")
 
@@ -56,7 +56,7 @@ def test_plain_records_count_the_flow_once(protocol, dport, counts, expected):
 
 def test_the_uplink_is_read_where_the_policy_writes_it():
     ours = ipfix._UPLINK_SHIFT, ipfix._UPLINK_ID_MAX
-    assert ours == (marks.UPLINK_SHIFT, marks.UPLINK_ID_MAX)
+    assert ours == (mark_layout.UPLINK_SHIFT, mark_layout.UPLINK_ID_MAX)
 
 
 def write_as_hafwd_would(path):

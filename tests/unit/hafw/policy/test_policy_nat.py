@@ -187,3 +187,19 @@ def test_what_is_written_twice_agrees():
     assert set(OWN_PACKET_MARKS) == {HANDOVER_MARK, HOST_PROBE_MARK, GATE_OPEN_MARK, SHUT_MARK}
     assert get_args(HelperName) == tuple(KERNEL_HELPERS)
     assert all(f"`{name}`" in PAGE for name in KERNEL_HELPERS)
+
+
+@pytest.mark.parametrize(
+    ("text", "count"),
+    [
+        ("notrack: [{from: lan, to: wan2, services: ntp}]", 1),
+        ("notrack: [{from: lan, to: lan, services: ntp}]", 0),
+        ("rules: [{from: wan2, to: lan, services: http, action: accept, synproxy: true}]", 1),
+        ("rules: [{from: self, to: wan2, action: drop}]", 1),
+        ("rules: [{from: self, to: [wan, wan2], action: drop}]", 0),
+    ],
+)
+def test_entries_that_follow_the_main_table_are_warned_of(text, count):
+    uplinks = "uplinks: {a: {segment: wan, via: wan.10}, b: {segment: wan2, via: wan2.10}}\n"
+    warnings = policy_warnings(read(uplinks + text), ONE)
+    assert sum("uplink" in warning for warning in warnings) == count

@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 from hafw import flow
 from hafw.config.load import load_cluster
 from hafw.kernel import rules
-from hafw.policy.schema import marks
 from sync.handoff import routing
 from sync.handoff.director import Director
 from sync.handoff.ipsec import IpsecPolicies, Selector
@@ -81,7 +80,7 @@ def test_an_ipsec_policy_covers_both_directions_before_and_after_nat():
 
 
 def test_uplinks_are_looked_up_as_the_policy_marks_them():
-    assert (marks.UPLINK_ID_MAX, marks.UPLINK_SHIFT) == (routing.UPLINK_IDS, routing.UPLINK_SHIFT)
+    assert (flow.UPLINK_ID_MAX, flow.UPLINK_SHIFT) == (routing.UPLINK_IDS, routing.UPLINK_SHIFT)
     assert (rules.UPLINK_PROTOCOL, rules.uplink_mark(1)) == (routing.OF_UPLINKS, 1 << 24)
 
 

@@ -1,0 +1,57 @@
+"""The rules of table hafw_policy for `clamp_mss`. Pure.
+
+``rt mtu`` is the smaller MTU of the packet's route and of the route back to its source. The kernel
+looks the latter up without a mark (nft_rt.c: get_tcpmss), and so misses the uplink on which a SYN
+has arrived. hafwd therefore keeps the uplinks' MTUs in a set (`hafw.node.network.uplinks`). There
+is a rule for each common MTU, because nft 1.0.6 cannot take a TCP option from a map.
+
+The kernel only ever lowers the MSS (nft_exthdr.c: nft_exthdr_tcp_set_eval).
+"""
+
+from __future__ import annotations
+
+from hafw.policy.compiler.event_masks import CHAIN as TCP_ENDS
+from hafw.policy.compiler.expressions import (
+    Expression,
+    TableWriter,
+    family_is,
+    iifname,
+    in_set,
+    jump,
+    one_of,
+    tcp_flags,
+)
+from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.names import UPLINK_MTU_SET, UPLINK_MTU_SHIFT, UPLINK_MTUS
+
+_HEADER_BYTES = {4: 40, 6: 60}
+
+
+def add_mss_rules(table: TableWriter, site: GatewayView) -> None:
+    """Add the rules that clamp the MSS of forwarded SYN packets to the MTU in both directions."""
+    syn = tcp_flags(("syn",), (), "!=")
+    table.rule(TCP_ENDS, syn, _lower_mss({"rt": {"key": "mtu"}}), comment="clamp_mss")
+    devices = {
+        device
+        for uplink in site.policy.uplinks.values()
+        if site.has(uplink.segment)
+        for device in (site.egress_device(uplink.segment), *site.virtual_devices(uplink.segment))
+    }
+    if not devices:
+        return
+    # The flag exempts the elements from the comparison of the ruleset.
+    table.set(UPLINK_MTU_SET, "mark", [], flags=["timeout"])
+    from_uplink = iifname(one_of(sorted(devices)))
+    uplink_bits = {"&": [{"ct": {"key": "mark"}}, site.names.uplink_mask]}
+    for family, header_bytes in _HEADER_BYTES.items():
+        chain = f"uplink_mss{family}"
+        table.chain(chain)
+        table.rule(TCP_ENDS, syn, family_is(family), from_uplink, jump(chain), comment="clamp_mss")
+        for mtu in UPLINK_MTUS:
+            has_mtu = in_set({"|": [uplink_bits, mtu << UPLINK_MTU_SHIFT]}, UPLINK_MTU_SET)
+            table.rule(chain, has_mtu, _lower_mss(mtu - header_bytes), comment="clamp_mss")
+
+
+def _lower_mss(value: Expression | int) -> Expression:
+    """Return the statement that lowers the MSS option to a value."""
+    return {"mangle": {"key": {"tcp option": {"name": "maxseg", "field": "size"}}, "value": value}}
