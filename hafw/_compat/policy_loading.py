@@ -7,7 +7,8 @@ from pathlib import Path
 from hafw.config.model import ClusterConfig
 from hafw.paths import NodePaths
 from hafw.policy.loader.client import PolicyResult
-from hafw.policy.loader.install import install_prepared, prepare
+from hafw.policy.loader.install import prepare
+from hafw.policy.loader.prepared import install_prepared
 
 
 def load(cluster: ClusterConfig, paths: NodePaths, file: Path, *, only_try: bool) -> PolicyResult:

@@ -105,15 +105,21 @@ def ask_hafwd(
     try:
         with context.socket(zmq.DEALER) as dealer:
             dealer.setsockopt(zmq.LINGER, 0)
+            dealer.setsockopt(zmq.RECONNECT_IVL, 10)  # hafwd may be replacing itself.
+            called = _socket_identity(paths) if paths.hafwd_socket.exists() else None
             dealer.connect(f"ipc://{paths.hafwd_socket}")
             asked = [(Ping(), ALIVE_S)] if timeout_s > ALIVE_S else []
             answering = None
             for question, within_s in (*asked, (request, timeout_s)):
                 dealer.send(encode_request(question))
                 until = time.monotonic() + within_s
-                while not dealer.poll(round(min(within_s, 0.5) * 1e3)):
+                while not dealer.poll(round(min(within_s, 0.05) * 1e3)):
+                    if question is not request and called not in (None, _socket_identity(paths)):
+                        return ask_hafwd(paths, request, timeout_s)  # The ping may be lost.
                     is_replaced = answering not in (None, _socket_identity(paths))
                     if is_replaced or running_pid(paths, "hafwd") != pid:
+                        if dealer.poll(50):  # It has answered just before it ended.
+                            break
                         return Unavailable("silent", "hafwd ended before it answered")
                     if time.monotonic() >= until:
                         return Unavailable("silent", f"hafwd did not answer in {within_s:g} s")

@@ -7,7 +7,8 @@ from hafw.config.load import load_cluster
 from hafw.kernel.netns import entered
 from hafw.paths import NodePaths
 from hafw.policy.loader.client import read_batch
-from hafw.policy.loader.install import install_prepared, prepare
+from hafw.policy.loader.install import prepare
+from hafw.policy.loader.prepared import install_prepared
 from tests.support.policy_namespaces import VIRTUAL_MAC, datagram, ip_frame
 
 ZONES = "zones: {lan: [lan], wan: [wan]}\n"

@@ -94,7 +94,7 @@ class _Channel(PolicyChannel):
 
 
 class _Policy(PolicyManager):
-    async def _run_worker(self, file, *options):
+    async def _run_worker(self, file, *options, cluster=None):
         process = _process.get()
         node = process.node
         await asyncio.sleep(0.3)

@@ -26,6 +26,8 @@ from hafw.paths import NodePaths
 MESSAGE_BYTES_MAX = 65536
 REQUESTS_MAX = 16
 UNBIND_S = 0.1
+LINGER_MS = 500
+"""How long a hafwd that ends waits for its last replies to leave."""
 
 Handler = Callable[[Request], Awaitable[dict[str, Any]]]
 
@@ -43,7 +45,7 @@ class ApiServer(Component):
         self._file = paths.hafwd_socket
         self._context = zmq.asyncio.Context()
         self._socket = self._context.socket(zmq.ROUTER)
-        self._socket.setsockopt(zmq.LINGER, 0)
+        self._socket.setsockopt(zmq.LINGER, LINGER_MS)
         self._socket.setsockopt(zmq.MAXMSGSIZE, MESSAGE_BYTES_MAX)
         # The caller holds hafwd's lock: a socket file found here has no owner; bind unlinks it.
         self._address = f"ipc://{paths.hafwd_socket}"

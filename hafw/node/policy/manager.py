@@ -27,8 +27,9 @@ import hafw.policy
 from hafw.classifier.protocol import ClassifierSpec
 from hafw.clients.client import LocalClient
 from hafw.config.model import ClusterConfig
+from hafw.config.plain_yaml import read_plain
 from hafw.durable import write_atomically
-from hafw.errors import KernelError, RefusedError, StateError
+from hafw.errors import ConfigError, KernelError, RefusedError, StateError
 from hafw.ipc.messages import PolicyFacts
 from hafw.kernel.nft.tables import ruleset_generation
 from hafw.node.policy.long_lease import HeavyWorkTracker
@@ -38,11 +39,13 @@ from hafw.policy.loader.client import LOAD_S_MAX, PolicyResult, parse_result, re
 from hafw.policy.loader.kernel_state import send_ruleset
 from hafw.policy.schema.addresses import referenced_files
 from hafw.policy.schema.list_sources import ListSource
-from hafw.policy.sources import MAGIC
+from hafw.policy.sources import MAGIC, Sources, unpack
+from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.kernel_sets import fill_messages
 
 HEAVY_BYTES = 1 << 18
 """A smaller ruleset is restored without waiting for a long lease."""
+SHORT_POLICY_BYTES = 1 << 15
 VERIFY_S_MAX = 60.0
 MODULE_S_MAX = 600.0
 LOAD_WAIT_S_MAX = 5.0
@@ -317,6 +320,9 @@ class PolicyManager:
         """Store a policy with all files that it names; return the pack's name. Raises
         RefusedError.
         """
+        if content := await asyncio.to_thread(pack_rule_edit, file, self._paths.loaded_pack):
+            with suppress(StateError):  # The worker reports it.
+                return await asyncio.to_thread(PolicyStore(self._paths).stage, content)
         return self._require_ok(await self._run_worker(file, "--pack"), with_hint=False).hash
 
     async def run_module(self, module: str, *arguments: str) -> WorkerResult:
@@ -445,7 +451,9 @@ class PolicyManager:
         options = [f"--staged={self._staged_file(source)}"]
         if is_new:
             options.append("--new")
-        result = await self._run_worker(file, *options)
+        # With the configuration and the result of a check, the worker starts much faster.
+        cluster = self._cluster if self._staged_file(source).exists() else None
+        result = await self._run_worker(file, *options, cluster=cluster)
         report = parse_result(result.stdout)
         error = (report.error if report is not None else "") or result.error
         if not error and (report is None or not report.ok):
@@ -485,13 +493,16 @@ class PolicyManager:
         self._paths.load_begun.unlink(missing_ok=True)
         return msgspec.structs.replace(record, warnings=report.warnings)
 
-    async def _run_worker(self, file: Path, *options: str) -> WorkerResult:
+    async def _run_worker(
+        self, file: Path, *options: str, cluster: ClusterConfig | None = None
+    ) -> WorkerResult:
         """Run the policy worker on a file with these options, and keep leases long meanwhile."""
         async with self._heavy.piece():
             return await run_worker(
                 [*self._command, "--policy", str(file), *options],
                 timeout_s=LOAD_S_MAX,
                 cpus=self._cpus,
+                cluster=cluster,
             )
 
     def _save_record(self, loaded: PolicyRecord) -> PolicyRecord:
@@ -522,6 +533,25 @@ class PolicyManager:
     def _source_hash(self, file: Path) -> str:
         """Return a hash of a policy's files, the running cluster.yaml and the compiler."""
         return hash_of_files(file, self._running_file, seed=_compiler_hash())
+
+
+def pack_rule_edit(file: Path, loaded_pack: Path) -> bytes | None:
+    """Pack a short policy without a worker, if only its rules differ from the loaded policy's.
+
+    The worker validates the other keys, to find the files that they name.
+    """
+    with suppress(OSError, ConfigError):
+        if max(file.stat().st_size, loaded_pack.stat().st_size) > SHORT_POLICY_BYTES:
+            return None
+        loaded, *named_files = unpack(loaded_pack.read_bytes()).values()
+        if named_files or len(loaded) > SHORT_POLICY_BYTES:
+            return None
+        sources = Sources(file)
+        old = read_plain(loaded)
+        new = None if sources.is_installed else read_plain(sources.text(sources.policy))
+        if old and new and {**old, "rules": None} == {**new, "rules": None}:
+            return sources.packed()
+    return None
 
 
 def hash_of_files(policy: Path, *more: Path, seed: bytes = b"") -> str:

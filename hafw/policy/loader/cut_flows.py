@@ -11,25 +11,16 @@ from __future__ import annotations
 import hashlib
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.matches import service_matches
-from hafw.policy.loader.load_record import FlowStatement
+from hafw.policy.loader.load_record import FLOW_STATEMENTS, FlowStatement
 from hafw.policy.nft_files.variables import definitions
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Notrack
 from hafw.policy.schema.nft_text import Line, NftText
-
-PLACES_MAX = 3
-"""Maximum number of locations that one warning names."""
-_STATEMENTS = {
-    "notrack": r"\bnotrack\b",
-    "ct zone": r"\bct\s+(?:original\s+|reply\s+)?zone\s+set\b",
-    "tproxy": r"\btproxy\b",
-    "stateless NAT": r"\b(?:ip6?\s+[sd]addr|(?:tcp|udp|th)\s+[sd]port)\s+set\b",
-}
 
 
 def statements(site: GatewayView) -> dict[str, FlowStatement]:
@@ -42,47 +33,9 @@ def statements(site: GatewayView) -> dict[str, FlowStatement]:
         _fingerprint(_scope(site, item)): FlowStatement("notrack", f"notrack.{number}")
         for number, item in enabled(site.policy.notrack)
     }
-    if site.policy.nft_text.says("|".join(_STATEMENTS.values())):
+    if site.policy.nft_text.says("|".join(FLOW_STATEMENTS.values())):
         found |= _file_statements(site)
     return found
-
-
-def cut_flows(
-    before: Mapping[str, FlowStatement], after: Mapping[str, FlowStatement]
-) -> Iterator[str]:
-    """Yield a warning for each way in which the change cuts established flows."""
-    for kind in _STATEMENTS:
-        removed = _only_in(before, after, kind)
-        added = _only_in(after, before, kind)
-        if kind == "notrack":
-            if removed:
-                yield (
-                    f"notrack is removed or changed ({removed} of the previous policy): "
-                    "established TCP connections that are no longer exempt have no conntrack "
-                    "entry and are cut"
-                )
-            if added:
-                yield (
-                    f"notrack is new or changed ({added}): established flows that become "
-                    "untracked are cut if they use NAT or synproxy"
-                )
-        elif removed or added:
-            place = added or f"{removed} of the previous policy"
-            yield (
-                f"{kind} is added, changed or removed ({place}): established flows that it now "
-                "treats differently are cut"
-            )
-
-
-def _only_in(
-    one: Mapping[str, FlowStatement], other: Mapping[str, FlowStatement], kind: str
-) -> str:
-    """Return, as text, the locations of the statements of a kind that are in `one` but not
-    `other`.
-    """
-    places = [found.place for key, found in one.items() if key not in other and found.kind == kind]
-    more = f" and {len(places) - PLACES_MAX} more" if len(places) > PLACES_MAX else ""
-    return ", ".join(places[:PLACES_MAX]) + more
 
 
 def _fingerprint(parts: object) -> str:
@@ -131,7 +84,7 @@ def _file_statements(site: GatewayView) -> dict[str, FlowStatement]:
             kind, f"{command.line.file}:{command.line.number}"
         )
         for command in commands
-        for kind, pattern in _STATEMENTS.items()
+        for kind, pattern in FLOW_STATEMENTS.items()
         if re.search(pattern, command.code)
     }
 

@@ -5,6 +5,7 @@ hafwd reads it too, so this module does not import the compiler.
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,6 +15,15 @@ from hafw.durable import write_atomically
 from hafw.errors import KernelError, StateError
 from hafw.paths import NodePaths
 from hafw.policy.loader.kernel_state import loaded_marker
+
+PLACES_MAX = 3
+"""Maximum number of locations that one warning names."""
+FLOW_STATEMENTS = {
+    "notrack": r"\bnotrack\b",
+    "ct zone": r"\bct\s+(?:original\s+|reply\s+)?zone\s+set\b",
+    "tproxy": r"\btproxy\b",
+    "stateless NAT": r"\b(?:ip6?\s+[sd]addr|(?:tcp|udp|th)\s+[sd]port)\s+set\b",
+}
 
 
 class FlowStatement(msgspec.Struct, frozen=True):
@@ -60,3 +70,41 @@ def write_loaded(paths: NodePaths, loaded: LoadedPolicy) -> None:
 def _file(paths: NodePaths) -> Path:
     """Return the path of the load record."""
     return paths.run / "changeover.json"
+
+
+def cut_flows(
+    before: Mapping[str, FlowStatement], after: Mapping[str, FlowStatement]
+) -> Iterator[str]:
+    """Yield a warning for each way in which the change cuts established flows."""
+    for kind in FLOW_STATEMENTS:
+        removed = _only_in(before, after, kind)
+        added = _only_in(after, before, kind)
+        if kind == "notrack":
+            if removed:
+                yield (
+                    f"notrack is removed or changed ({removed} of the previous policy): "
+                    "established TCP connections that are no longer exempt have no conntrack "
+                    "entry and are cut"
+                )
+            if added:
+                yield (
+                    f"notrack is new or changed ({added}): established flows that become "
+                    "untracked are cut if they use NAT or synproxy"
+                )
+        elif removed or added:
+            place = added or f"{removed} of the previous policy"
+            yield (
+                f"{kind} is added, changed or removed ({place}): established flows that it now "
+                "treats differently are cut"
+            )
+
+
+def _only_in(
+    one: Mapping[str, FlowStatement], other: Mapping[str, FlowStatement], kind: str
+) -> str:
+    """Return, as text, the locations of the statements of a kind that are in `one` but not
+    `other`.
+    """
+    places = [found.place for key, found in one.items() if key not in other and found.kind == kind]
+    more = f" and {len(places) - PLACES_MAX} more" if len(places) > PLACES_MAX else ""
+    return ", ".join(places[:PLACES_MAX]) + more

@@ -31,6 +31,8 @@ import msgspec
 
 from hafw.config.cpus import policy_cpu, usable_cpus
 from hafw.config.daemon_main import load_cluster
+from hafw.config.model import ClusterConfig
+from hafw.config.pydantic_shim import INHERIT_ON_STDIN, inherits_cluster
 from hafw.config.sections import CpuConfig
 from hafw.errors import HafwError, KernelError, RefusedError, StateError
 from hafw.kernel.nft.dump import read_tables
@@ -81,6 +83,9 @@ def run(
     if verify:
         _pin(cluster.cpus)
         return _verify(paths, started)
+    if inherits_cluster() and policy:
+        result = _load_without_compiler(cluster, paths, policy, staged)
+        return msgspec.structs.replace(result, seconds=round(time.monotonic() - started, 3))
     # Verifying runs once a minute and should not pay for importing the compiler.
     from hafw.policy.loader.install import check_policy, load_staged
 
@@ -91,6 +96,20 @@ def run(
     else:
         result = load_staged(cluster, paths, file, staged, _is_awaited, is_new=is_new)
     return msgspec.structs.replace(result, seconds=round(time.monotonic() - started, 3))
+
+
+def _load_without_compiler(
+    cluster: ClusterConfig, paths: NodePaths, file: Path, staged: Path | None
+) -> PolicyResult:
+    """Load what a check has staged. If that is gone or damaged, start again to compile it."""
+    from hafw.policy.loader.prepared import load_prepared, take_staged
+
+    if (prepared := take_staged(staged)) is None:
+        # A process that has inherited its configuration cannot validate a policy.
+        environment = {key: os.environ[key] for key in os.environ.keys() - INHERIT_ON_STDIN}
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
+    _pin(cluster.cpus)
+    return load_prepared(cluster, paths, file, prepared, _is_awaited)
 
 
 def _is_awaited() -> bool:

@@ -1,6 +1,8 @@
 """Test that a load keeps the state of unchanged limits and counters, and nothing else."""
 
+import asyncio
 import errno
+import os
 import re
 import time
 from ipaddress import ip_address
@@ -12,9 +14,10 @@ from hafw.errors import KernelError
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.batch import send_batch
 from hafw.kernel.nft.tables import ruleset_generation
+from hafw.node.runtime.worker import run_worker
 from hafw.paths import NodePaths
-from hafw.policy.loader import install, worker
-from hafw.policy.loader.client import read_batch
+from hafw.policy.loader import install, prepared, worker
+from hafw.policy.loader.client import parse_result, read_batch, worker_command
 from hafw.policy.store import kernel_sets
 from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
 from hafw.policy.store.spans import FOREVER, spans_of
@@ -149,12 +152,12 @@ def test_the_state_of_nft_files_starts_again(site):
 
 def test_a_kernel_that_refuses_the_update_gets_the_whole_table(site, monkeypatch):
     def refuse_once(_batch):
-        monkeypatch.setattr(install, "send_ruleset", send)
+        monkeypatch.setattr(prepared, "send_ruleset", send)
         raise KernelError(errno.EBUSY, "an nft transaction", "a test")
 
     apply(site, OTHER)
-    send = install.send_ruleset
-    monkeypatch.setattr(install, "send_ruleset", refuse_once)
+    send = prepared.send_ruleset
+    monkeypatch.setattr(prepared, "send_ruleset", refuse_once)
     assert len(apply(site, "- {udp: 1, action: accept}\n").warnings) == 1
     assert arrived(site, [1, 2]) == [1]
 
@@ -209,3 +212,19 @@ def test_short_live_lists_are_written_again(site):
     site.nft("add element inet hafw_policy live_feed_4 { 192.0.2.10 }")
     apply(site, *FEED)
     assert arrived(site, SOURCES) == [(1, 10)]
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_load_takes_the_staged_work_or_compiles_again(site, tmp_path, is_damaged):
+    file = tmp_path / "policy.yaml"
+    file.write_text(f"{ZONES}\nrules:\n{OTHER}")
+    staged = tmp_path / "staged"
+    cluster = load_cluster(site.cluster)
+    command = [*worker_command(site.cluster, "gw1", file), f"--staged={staged}"]
+    cpus = frozenset(os.sched_getaffinity(0))
+    with entered(site.gateway):
+        checked = install.check_policy(cluster, PATHS, file, staged)
+        (staged if is_damaged else file).write_text("[")
+        done = asyncio.run(run_worker(command, timeout_s=60, cpus=cpus, cluster=cluster))
+        assert (done.error, parse_result(done.stdout).ruleset) == ("", checked.ruleset)
+        worker._verify(PATHS, time.monotonic())

@@ -19,7 +19,7 @@ from hafw.kernel.nft.batch import send_batch
 from hafw.kernel.nft.libnftables import Nftables, NftError
 from hafw.paths import NodePaths
 from hafw.policy.compiler.names import TABLES
-from hafw.policy.loader import install, worker
+from hafw.policy.loader import prepared, worker
 from hafw.policy.loader.client import (
     parse_result,
     read_batch,
@@ -278,7 +278,7 @@ def test_a_kernel_that_does_not_take_it_back_is_given_the_document(site, monkeyp
     def refuse(_batch):
         raise KernelError(errno.EINVAL, "an nft transaction", "a test")
 
-    monkeypatch.setattr(install, "send_ruleset", refuse)
+    monkeypatch.setattr(prepared, "send_ruleset", refuse)
     mine = os.sched_getaffinity(0)
     site.nft("flush ruleset")
     try:

@@ -13,9 +13,10 @@ import pytest
 
 from hafw.errors import RefusedError
 from hafw.ipc.messages import HEAVY_S_MAX, HeavyWork, StatusRequest, decode_leased, encode
-from hafw.node.policy.manager import PolicyManager
+from hafw.node.policy.manager import PolicyManager, pack_rule_edit
 from hafw.paths import NodePaths
 from hafw.policy.loader.client import PolicyResult
+from hafw.policy.reader import pack
 from tests.support.node_facts import leased
 
 WORKER = """
@@ -95,3 +96,26 @@ def test_leased_hears_that_a_load_is_over_that_failed(paths, there):
     with pytest.raises(RefusedError, match="line 3: no such zone"):
         asyncio.run(there.during(loading))
     assert there.heard == [HeavyWork(HEAVY_S_MAX), "load", HeavyWork(0.0)]
+
+
+ZONES = "zones: {lan: [lan], wan: [wan]}\n"
+LISTED = f"{ZONES}addresses: {{office: {{file: office.txt}}}}\n"
+
+
+@pytest.mark.parametrize(
+    ("loaded", "edit", "is_packed"),
+    [
+        (ZONES, f"{ZONES}rules: [{{from: lan, action: accept}}]\n", True),
+        (ZONES, f"{ZONES}rules: [{{from: ! lan, action: accept}}]\n", False),
+        (ZONES, f"{ZONES}rules: [", False),
+        (ZONES, LISTED, False),
+        (LISTED, LISTED, False),
+    ],
+)
+def test_only_an_edit_of_rules_is_packed_without_the_worker(tmp_path, loaded, edit, is_packed):
+    file = tmp_path / "policy.yaml"
+    file.write_text(loaded)
+    (tmp_path / "office.txt").write_text("192.0.2.1\n")
+    (tmp_path / "loaded").write_bytes(pack(file))
+    file.write_text(edit)
+    assert pack_rule_edit(file, tmp_path / "loaded") == (pack(file) if is_packed else None)

@@ -4,7 +4,8 @@ import pytest
 
 from hafw.config.load import load_cluster
 from hafw.policy.compiler.gateway_view import GatewayView
-from hafw.policy.loader.cut_flows import cut_flows, statements
+from hafw.policy.loader.cut_flows import statements
+from hafw.policy.loader.load_record import cut_flows
 from hafw.policy.reader import load_policy
 from tests.support.paths import ROOT
 
