@@ -34,6 +34,9 @@ SILENT_S_MAX = 60.0
 TAKEN_S_MAX = 300.0
 """Longer than hafwd waits for the nodes to take a revision, and then to undo it."""
 POLL_S = 0.2
+QUICK_POLL_S = 0.03
+QUICK_S = 2.0
+"""A small change is complete within this time, in which hafwctl asks more often."""
 REPORT_AFTER_S = 10.0
 
 
@@ -120,11 +123,18 @@ def _request(paths: NodePaths, request: ConfigRequest) -> RevisionResult:
 def wait_until_taken(paths: NodePaths, decision: Decision, nodes: Iterable[str]) -> RevisionResult:
     """Wait until these nodes have taken a decision, with any restart. Raises HafwError."""
     found = _wait_until_settled(paths, decision, tuple(nodes))
-    head = found.head
-    last = found.head.last
-    if (roll := read_roll(paths)) and roll.key == head.rank:
-        follow_roll(paths)
+    followed = ""
+    while (roll := read_roll(paths)) and followed != roll.key == found.head.rank:
+        followed = roll.key
+        try:
+            follow_roll(paths)
+        except UnknownOutcomeError as error:
+            if not found.head.on_trial:
+                raise
+            click.echo(f"The trial is being undone, because {error}", err=True)
         found = _wait_until_settled(paths, decision, tuple(nodes))
+    head = found.head
+    last = head.last
     open_ = {n: at for n, at in found.nodes.items() if at.state not in ("taken", "away")}
     where = "; ".join(
         f"{name}: {node.detail or 'it needs a restart'}" for name, node in open_.items()
@@ -134,6 +144,11 @@ def wait_until_taken(paths: NodePaths, decision: Decision, nodes: Iterable[str])
             f"not back yet: {where}" if where else f"revision {head.in_force} is in force again"
         )
         raise UnknownOutcomeError(f"revision {last.number} was undone: {last.undone} ({state})")
+    if found.error and last.undone:
+        raise StateError(
+            f"the trial is over, but no rolling restart is possible: {found.error}. The nodes "
+            "that still run it restart by themselves; see hafwctl status"
+        )
     if found.error:
         raise StateError(
             f"revision {head.in_force} is stored, but its restart has not begun: {found.error}. "
@@ -174,4 +189,4 @@ def _wait_until_settled(
                 f"revision {decision.last.number} is agreed, but hafwd on {paths.node} does not "
                 "answer: see journalctl -u hafwd, and hafwctl status on another gateway"
             )
-        time.sleep(POLL_S)
+        time.sleep(QUICK_POLL_S if now - begun < QUICK_S else POLL_S)

@@ -14,10 +14,12 @@ Signals are blocked meanwhile, and reach the new hafwd.
 from __future__ import annotations
 
 import argparse
+import gc
 import os
 import signal
 import sys
 from contextlib import ExitStack, closing, suppress
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
@@ -47,6 +49,7 @@ def main(argv: list[str] | None = None) -> NoReturn:
     """Run hafwd as a console script, and exit with code 1 if it cannot start."""
     arguments = parse_arguments(argv)
     skip_final_collections()
+    gc.disable()  # The imports make no garbage. `_serve` enables it again.
     try:
         run_hafwd(arguments, real_dependencies())
     except HafwError as error:
@@ -142,6 +145,7 @@ def _serve(
     """Take hafwd's lock and run the node's event loop, then start a new hafwd if one is wanted."""
     with hidden_modules(ssl=None):  # No connection of hafwd uses TLS.
         import asyncio
+    import_module("hafw.process.logs")  # It loads structlog without the optional rich.
 
     from hafw.config.cpus import plan_cpus, usable_cpus
     from hafw.node.node import Node
@@ -150,6 +154,8 @@ def _serve(
     from hafw.node.runtime.log_output import LogOutput
     from hafw.process.logs import configure_logs
 
+    gc.freeze()
+    gc.enable()
     notifier = Notifier(os.environ)
     name = paths.node
     # The log's threads inherit the mask, so that no signal can end the process through them.
@@ -190,6 +196,8 @@ def _serve(
         passed_on = notifier.variables | node.replacement | {_KEPT_LOCK: own.keep_for_exec()}
     with suppress(OSError):  # The exec would name the process after Python.
         passed_on[_KEPT_NAME] = _PROCESS_NAME.read_text().strip()
+    with suppress(OSError):  # Like any new hafwd, it may use all CPUs for its imports.
+        os.sched_setaffinity(0, cpus.all)
     try:
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], os.environ | passed_on)
     except OSError as error:

@@ -66,7 +66,7 @@ from hafw.paths import NodePaths
 from hafw.policy.store.cluster_text import starting_text, waiting_revision
 from hafw.process.instance import running_pid
 
-POLL_S = 0.05
+POLL_S = 0.01
 LEASED_S_MAX = 5.0
 """The time limit of one attempt to give hafw-leased the configuration."""
 START_S_MAX = 10.0
@@ -213,6 +213,11 @@ class ConfigSwitch(Component):
     def taken(self) -> bool:
         """True once devices, policy and daemons all follow this hafwd's configuration."""
         return not self.waiting_for
+
+    @property
+    def needs_restart(self) -> bool:
+        """True if the daemons can take this hafwd's configuration only by a restart."""
+        return bool(self._obstacle)
 
     def unsettled(self) -> ClusterConfig | None:
         """Return the old configuration while interfaces or the policy may still follow it."""

@@ -185,11 +185,10 @@ def test_any_node_can_refuse(world, name):
         (OLD, NEW_POLICY, {}),
         ("name: [", None, {}),
         (OLD.replace("name: lab", "name: other"), None, {}),
-        (SLOWER, None, {"confirm_s": 60.0}),
         (SLOWER, None, {"without": ("wit",)}),
         (NEW, None, {"without": ("gw9",)}),
     ],
-    ids=["misfit", "invalid", "never", "trial with restart", "restart without all", "no node"],
+    ids=["misfit", "invalid", "never", "restart without all", "no node"],
 )
 def test_what_is_refused(world, cluster, policy, how):
     with pytest.raises(RefusedError):
@@ -276,6 +275,65 @@ def test_a_trial_ends_on_gateways_that_are_cut_off(world):
     assert (world.in_force(), files(world.gw1)) == (BEFORE, AFTER)
     apply(world, world.gw1, None)
     assert world.in_force() == files(world.gw2) == AFTER
+
+
+TRIED = (SLOWER, "# other\n")
+
+
+def try_with_restart(world):
+    """Begin a trial that is shorter than its rolling restart, and wait for the restart's end."""
+    apply(world, world.gw1, *TRIED, confirm_s=8.0)
+    world.run(13)
+    assert (world.in_force(), files(world.gw2)) == (TRIED, BEFORE)
+    assert 3 < world.gw2.process.manager.gateway.trial_left_s <= 8
+
+
+@pytest.mark.parametrize("verb", ["confirm", "rollback", None])
+def test_a_trial_begins_after_its_restart_and_is_undone_by_another(world, verb):
+    try_with_restart(world)
+    if verb:
+        world.config(world.gw2, verb)
+    wanted = TRIED if verb == "confirm" else BEFORE
+    for _ in range(28):
+        world.run(1)
+        assert files(world.gw2) == wanted
+    assert (world.in_force(), world.wit.file.read_text()) == (wanted, wanted[0])
+    assert len(world.rolls) == (1 if verb == "confirm" else 2)
+
+
+@pytest.mark.parametrize("hafwd_crashes", [False, True])
+def test_nodes_leave_a_trial_in_turn_if_no_rolling_restart_is_possible(world, hafwd_crashes):
+    try_with_restart(world)
+    world.gw1.stop(power=True)
+    world.run(10)
+    if hafwd_crashes:
+        world.gw2.replace(daemons=False)
+    world.run(100)
+    assert world.gw2.daemons_run.lease.lease_ms != world.wit.daemons_run.lease.lease_ms == 500
+    assert world.gw2.kernel == (OLD_POLICY, OLD)
+    world.run(60)
+    world.later(0, world.gw1.start)
+    world.run(SETTLED_S)
+    assert (world.in_force(), len(world.rolls)) == (BEFORE, 1)
+
+
+def test_a_trial_whose_restart_fails_is_undone_at_once(world):
+    world.gw1.edit(*TRIED)
+    world.config(world.gw1, "apply", confirm_s=600.0)
+    world.run(4)
+    with pytest.raises(RefusedError, match=r"^gw2 "):
+        world.config(world.gw1, "confirm")
+    world.gw1.roll.error = "gw1 is not ready"
+    world.run(SETTLED_S)
+    assert (world.in_force(), head(world).last.undone) == (BEFORE, "gw1 is not ready")
+
+
+def test_a_new_node_cannot_be_on_trial(world):
+    config = world.gw1.process.config
+    new = config.nodes["wit"].model_copy(update={"id": 9})
+    larger = config.model_copy(update={"nodes": config.nodes | {"wit2": new}})
+    [reason] = world.gw1.process.cluster._why_no_trial(larger)
+    assert "wit2" in reason
 
 
 def test_the_edit_of_a_first_policy_trial_outlives_the_trial(world):

@@ -27,6 +27,7 @@ from hafw.node.policy.peers import GatewayPeers
 from hafw.node.policy.requests import RevisionOperations
 from hafw.node.revision.leader import RevisionLeader
 from hafw.node.revision.result import RevisionResult
+from hafw.node.revision.undo_restart import UndoRestart
 from hafw.node.revision.witness import WitnessFollower
 from hafw.node.runtime.component import DevicesChecked
 from hafw.node.runtime.worker import WorkerResult
@@ -176,7 +177,10 @@ class Process:
         else:
             parts = (WitnessFollower(self.cluster, peers.channel).run,)
             node.has_daemons = True
-        for part in parts:
+        undo = UndoRestart(
+            config, node.name, self.cluster, lambda: node.replace(daemons=True), manager.now
+        )
+        for part in (*parts, undo.run):
             self.spawn(part()).add_done_callback(node.world.ended)
 
     def spawn(self, coroutine):
@@ -209,6 +213,10 @@ class Process:
     def waiting_for(self):
         is_loaded = self.node.name not in GATEWAYS or self.policy.up_to_date()
         return "" if is_loaded else "the policy"
+
+    @property
+    def needs_restart(self):
+        return self.node.daemons_run.lease != self.config.lease
 
     async def problems(self, _new):
         return self.node.problems
@@ -273,14 +281,20 @@ class Restarts:
         return self.node.roll
 
     async def start(self, nodes, *, why, key="", dry_run=False):
+        if any(node.is_cut or not node.process for node in self.node.world.nodes.values()):
+            raise RefusedError("a node does not answer")
+        if self.roll and self.roll.state == "running":
+            raise RefusedError("a rolling restart is under way")
         if not dry_run:
             self.node.world.rolls[key] = why
-            self.node.roll = SimpleNamespace(key=key, state="running")
+            self.node.roll = SimpleNamespace(key=key, state="running", error="")
             self.node.world.later(1, lambda roll=self.roll: self._go_on(roll, nodes))
 
     def _go_on(self, roll, names):
         world = self.node.world
-        if roll is self.roll and names:
+        if roll.error:
+            roll.state = "failed"
+        elif roll is self.roll and names:
             world.nodes[names[0]].replace(daemons=True)
             world.later(5, lambda: self._go_on(roll, names[1:]))
         else:

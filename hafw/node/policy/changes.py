@@ -77,6 +77,7 @@ class GenerationChange:
     _alone: bool = False
     command: str = "policy"
     """The command of hafwctl that messages suggest."""
+    _restarting: list[str] = field(default_factory=list)
     skips_nodes: bool = False
     """True if the operator has left nodes out, which `names` therefore lacks."""
     _raft_step: int = 0
@@ -163,7 +164,12 @@ class GenerationChange:
             )
         if not head.on_trial:
             raise RefusedError("no generation waits for a confirmation")
-        history = (*head.history[:-1], replace(last, confirm_s=0.0))
+        if self._restarting:
+            raise RefusedError(
+                f"{' and '.join(self._restarting)} has not restarted with revision {last.number} "
+                f"yet {UNCHANGED}; to follow the restart: hafwctl cluster restart"
+            )
+        history = (*head.history[:-1], replace(last, confirm_s=0.0, restart_s=0.0))
         if self.dry_run:
             return self._plan(replace(head, history=history))
         return await self._wait_until_loaded(await self.decide(history), may_undo=False)
@@ -204,6 +210,7 @@ class GenerationChange:
             answers = await gateway.exchange(self.names)
             self._present = list(answers)
             self._hashes = {name: answer.facts.hash for name, answer in answers.items()}
+            self._restarting = [name for name in answers if answers[name].cluster.restart]
             heard = machine.heard()
             silent = [name for name in self.names if name in heard and name not in self._present]
             self._alone = self.two_node and not agreed and len(self._present) == 1
@@ -253,7 +260,8 @@ class GenerationChange:
             if agreed := await machine.agreed():
                 await gateway.learn_agreed(*agreed)
             await gateway.exchange(self._present)
-            await machine.sleep(POLL_S)
+            if gateway.head.step < decision.step:
+                await machine.sleep(POLL_S)
         head = gateway.head
         if head.id == decision.id:
             if decision.step > self._raft_step and not self._alone:

@@ -54,7 +54,7 @@ from hafw.process.instance import running_pid
 
 HOLD_S_MAX = 5.0
 """How long a switch waits for the answers to hafwctl's requests, which it would cut off."""
-POLL_S = 0.1
+POLL_S = 0.02
 REPLACED_S_MAX = 30.0
 
 
@@ -62,6 +62,10 @@ class Switch(Protocol):
     """The means by which a running node takes another text: `hafw.node.switch.ConfigSwitch`."""
 
     waiting_for: str
+
+    @property
+    def needs_restart(self) -> bool:
+        """True if the daemons can take this hafwd's configuration only by a restart."""
 
     async def problems(self, new: ClusterConfig) -> list[str]:
         """Return why this node could not run a configuration."""
@@ -198,8 +202,16 @@ class ClusterFollower:
             record.next_id or record.id,
             meaning="" if record.next_id else self._meaning,
             waiting=self._switch.waiting_for,
-            restart=bool(record.next_id),
+            restart=bool(record.next_id) or self.needs_restart_to_undo,
         )
+
+    @property
+    def needs_restart_to_undo(self) -> bool:
+        """True if the daemons run a revision that was undone, and only a restart ends that."""
+        record = self.record
+        if record.next_id and record.next_id != record.id:
+            return record.next_id.endswith(UNDONE)
+        return record.id.endswith(UNDONE) and self._switch.needs_restart
 
     def lacks(self, id_: str) -> bool:
         """Return True if a decision names a cluster.yaml that this node has not taken."""
@@ -215,13 +227,7 @@ class ClusterFollower:
         changes = compare_configs(self._config, new)
         problems = [f"{c.text}: {c.reason}" for c in changes if c.effect is Effect.REFUSED]
         if on_trial:
-            both = (*changes, *compare_configs(new, self._config))
-            problems += [
-                f"{change.text}, which needs a restart and so cannot be rolled back by a timer: "
-                "apply this change on its own, without --confirm"
-                for change in both
-                if change.effect is Effect.RESTART
-            ][:1]
+            problems = problems or self._why_no_trial(new)
         if problems := problems or await self.obstacles(new):
             raise RefusedError("\n".join(problems))
         differs = bool(changes) if self._is_witness else text != self.record.text
@@ -229,6 +235,18 @@ class ClusterFollower:
             differs=differs or bool(self.record.next_id or self.record.agreed),
             restart=overall_effect(changes) is not Effect.LIVE,
         )
+
+    def _why_no_trial(self, new: ClusterConfig) -> list[str]:
+        """Return the first change that a timer could not undo safely, if there is one."""
+        added = sorted(new.nodes.keys() - self._config.nodes.keys())
+        reasons = [f"the new node {name} may be a voter by then" for name in added]
+        for change in compare_configs(new, self._config):
+            if change.effect is Effect.REFUSED:
+                reasons.append(f"{change.text}: {change.reason}")
+        return [
+            f"a timer cannot undo this ({reason}): apply it without --confirm"
+            for reason in reasons[:1]
+        ]
 
     async def obstacles(self, new: ClusterConfig) -> list[str]:
         """Return what this machine lacks for another configuration. Raises KernelError."""
@@ -276,7 +294,8 @@ class ClusterFollower:
         if id_ == before.id + UNDONE and before.base == before.text and not before.written:
             record = replace(record, base=text)  # The operator's edit counts as unapplied again.
         if overall_effect(changes) is not Effect.LIVE:
-            self._save(replace(record, next_id=id_, next_text=text, on_trial=False))
+            on_trial |= before.on_trial  # The text of an undone trial must not reach the file.
+            self._save(replace(record, next_id=id_, next_text=text, on_trial=on_trial))
             if running_pid(self._paths, "leased") is not None:
                 raise RestartNeededError
             self._restart()  # The node neither votes nor forwards yet.

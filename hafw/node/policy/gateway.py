@@ -167,7 +167,7 @@ class GenerationFollower:
             await self.note(
                 head=head,
                 offers=tuple(offer for offer in self.ledger.offers if offer.step > head.step),
-                trial_ends=self.machine.now() + head.last.confirm_s,
+                trial_ends=self.machine.now() + head.last.restart_s + head.last.confirm_s,
             )
 
     async def learn_agreed(self, step: int, id_: str) -> None:
@@ -179,7 +179,7 @@ class GenerationFollower:
     async def _restart_trial(self) -> None:
         """Start the confirmation time of the policy on trial again, unless it is over."""
         ends = self.machine.now() + self.head.last.confirm_s
-        if self.trial_left_s and ends >= self.ledger.trial_ends + TRIAL_STEP_S:
+        if self.trial_left_s and abs(ends - self.ledger.trial_ends) >= TRIAL_STEP_S:
             await self.note(trial_ends=ends)
 
     async def exchange(

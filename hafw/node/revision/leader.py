@@ -44,6 +44,8 @@ from hafw.node.runtime.component import ON_TICK, NextPass, Reconciler
 from hafw.policy.store.generations import Decision, Generation, PolicyAnswer, TryRevision
 
 POLL_S = 0.2
+RESTART_S = 180.0
+"""The time that a trial gets for the restart of each node."""
 AWAY_S = 5.0
 """A node is not waited for once neither answers nor heartbeats have come for this long."""
 
@@ -58,6 +60,10 @@ class RollState(Protocol):
     @property
     def state(self) -> str:
         """Whether it is running, done or failed."""
+
+    @property
+    def error(self) -> str:
+        """Why it has failed, or ""."""
 
 
 class Restarts(Protocol):
@@ -202,13 +208,24 @@ class RevisionLeader(Reconciler):
         new = replace(
             wanted.generation, by=self._operations.author(request), confirm_s=request.confirm_s
         )
-        answers = await change.ask_present(TryRevision(new.pack, pack, bool(new.confirm_s)))
+        answers, witnesses = await asyncio.gather(
+            change.ask_present(TryRevision(new.pack, pack, bool(new.confirm_s))),
+            self._ask_witnesses(wanted, request),
+            return_exceptions=True,
+        )
+        if isinstance(answers, BaseException):
+            raise answers
+        if isinstance(witnesses, BaseException):
+            raise witnesses
         states = {name: answer.cluster for name, answer in answers.items()}
-        states |= {n: a.cluster for n, a in (await self._ask_witnesses(wanted, request)).items()}
+        states |= {name: answer.cluster for name, answer in witnesses.items()}
         if in_force != wanted.text or any(state.differs for state in states.values()):
             new = replace(new, cluster=pack, cluster_back=back, cluster_id=change.id)
         restart = [name for name, state in states.items() if state.restart]
-        if restart and request.verb == "apply":  # A rollback may be the way out of a failure.
+        if new.confirm_s:
+            new = replace(new, restart_s=RESTART_S * len(restart))
+        # A rollback may be the way out of a failure.
+        if restart and (request.verb == "apply" or new.confirm_s):
             await self._check_restart(restart, states, wanted.config)
         tried = {name: answer.facts for name, answer in answers.items()}
         own = await self._policy_before(head, is_shared_edit=in_force != agreed)
@@ -353,11 +370,11 @@ class RevisionLeader(Reconciler):
 
     async def _progress(self, names: Sequence[str]) -> RevisionResult:
         """Return the newest decision, and how far these nodes are with it."""
-        leading = self._watches
+        leading = self._is_deciding
         head, nodes = await self._ask_nodes(names)
         rank, error = self._restart_error
         return RevisionResult(
-            head, nodes=nodes, leading=leading or self._watches or head != self._gateway.head,
+            head, nodes=nodes, leading=leading or self._is_deciding or head != self._gateway.head,
             confirm_left_s=self._gateway.trial_left_s, error=error if rank == head.rank else "",
         )  # fmt: skip
 
@@ -377,14 +394,43 @@ class RevisionLeader(Reconciler):
         """True while this gateway may still undo the newest decision or begin its restart."""
         return self._leads and self._roll is None
 
+    @property
+    def _is_deciding(self) -> bool:
+        """True if this gateway leads the newest decision, and no restart is running for it."""
+        return self._leads and not (self._roll and self._roll.state == "running")
+
+    @property
+    def _must_lead_undo(self) -> bool:
+        """True if this gateway's trial has ended by itself, and nodes may have to restart."""
+        head = self._gateway.head
+        last = head.last
+        if not last.undone or last.keeps_flows or last.by.rpartition("@")[2] != self._node:
+            return False
+        is_handled = self._leads or self._roll or self._watched == head.rank
+        return not is_handled and bool(last.restart_s or self._cluster.needs_restart_to_undo)
+
+    async def _finish(self, head: Decision, error: str = "") -> None:
+        """Stop leading a decision. After its restart, a trial begins, or ends with the `error`."""
+        gateway = self._gateway
+        if head.on_trial and head.last.restart_s:
+            if error:
+                await gateway.learn(head.undo(error[:500]))
+                return
+            await gateway.exchange(self._peers.names, restart_trial=True)
+        if gateway.ledger.leads == head.id and gateway.head.rank == head.rank:
+            await gateway.note(leads="", led_nodes=())
+
     async def reconcile(self) -> NextPass:
         """Watch the revision that this gateway leads, and bring the witnesses up to date."""
+        if self._must_lead_undo:
+            everyone = tuple(self._peers.config.nodes)
+            await self._gateway.note(leads=self._gateway.head.id, led_nodes=everyone)
         if self._watches:
             await self._watch()
             return NextPass(poll_s=POLL_S)
         # A reboot loses the rolling restart, so the ledger keeps the revision until its end.
         if self._leads and self._roll and self._roll.state != "running":
-            await self._gateway.note(leads="", led_nodes=())
+            await self._finish(self._gateway.head, self._roll.error)
         head = self._gateway.head
         now = self._manager.now()
         if head.cluster_id and (self._told != head.rank or now >= self._tell_at):
@@ -400,6 +446,7 @@ class RevisionLeader(Reconciler):
         if self._watched != gateway.head.rank:
             self._watched, self._deadline = gateway.head.rank, self._manager.now() + LOADED_S
         extends = self._manager.now() < gateway.ledger.extends_until  # Even if hafwd keeps dying.
+        extends &= not gateway.head.last.restart_s
         head, nodes = await self._ask_nodes(gateway.ledger.led_nodes, restart_trial=extends)
         if head != gateway.head or head.rank != self._watched:
             return
@@ -422,10 +469,9 @@ class RevisionLeader(Reconciler):
                     return
                 self._restart_error = head.rank, str(error)
                 self._log.error("revision_restart_not_begun", message=str(error))
-            else:
-                return
-        if gateway.ledger.leads == head.id:
-            await gateway.note(leads="", led_nodes=())
+                await self._finish(head, str(error))
+        else:
+            await self._finish(head)
 
     async def _ask_nodes(
         self, names: Sequence[str], *, restart_trial: bool = False

@@ -183,7 +183,7 @@ def text_after_trial(paths: NodePaths, record: ClusterRecord) -> str:
     A trial therefore ends even if its text keeps hafwd from starting.
     """
     last = stored_head(paths).last
-    if last.confirm_s and last.undone and last.cluster_id == record.id:
+    if last.confirm_s and last.undone and last.cluster_id in (record.id, record.next_id):
         return stored_text(PolicyStore(paths), last.cluster_back)
     return ""
 

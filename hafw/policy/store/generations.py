@@ -56,6 +56,8 @@ class Generation(msgspec.Struct, frozen=True):
     cluster_back: PackName = ""
     """The cluster.yaml that was in force before. It is empty if `cluster` is only inherited."""
     cluster_file: str = ""
+    restart_s: float = 0.0
+    """The time that a trial gets for its rolling restart, before `confirm_s` counts."""
 
     @property
     def packs(self) -> list[str]:

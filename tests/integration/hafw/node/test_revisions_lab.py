@@ -297,7 +297,13 @@ def test_new_timers_are_rolled_out_with_the_rest(tmp_path):
     with own_files(tmp_path) as nodes:
         cluster, slower = nodes.cluster, DMZ.replace("lease_ms: 1000", "lease_ms: 900")
         nodes.edit("gw2", slower, DMZ_POLICY)
-        assert nodes.type("gw2", "config", "apply", "--confirm", "60s", code=1)["changed"] is False
+        tried = nodes.type("gw2", "config", "apply", "--confirm", "10s", "--yes")
+        assert 0 < tried["confirm_left_s"] <= 10
+        assert nodes.runs(slower, DMZ_POLICY)
+        wait_for("the trial is undone", lambda: nodes.runs(PLAIN, POLICY), 200)
+        wait_for("the second restart has ended", lambda: not nodes.ledger("gw2").leads, 100)
+        nodes.settle()
+        assert nodes.texts("gw1") == (PLAIN, POLICY)
         done = nodes.type("gw2", "config", "apply", "--yes")
         assert (done["restart"], done["nodes"]) == ([*ALL_TAKEN], ALL_TAKEN)
         assert nodes.runs(slower, DMZ_POLICY)
