@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from os import environ
 from pathlib import Path
 from typing import Any
@@ -21,7 +20,7 @@ from hafw.cli.scope import Scope, require_root, running_gateway
 from hafw.cli.show.outcome import UnknownOutcomeError, attempting, confirm, give_result, outcome
 from hafw.clients.api import ConfigRequest
 from hafw.clients.client import Unavailable, ask_hafwd
-from hafw.errors import ConfigError, RefusedError, StateError
+from hafw.errors import RefusedError, StateError
 from hafw.node.revision.result import RevisionResult
 from hafw.paths import NodePaths
 from hafw.policy.store.generations import Decision
@@ -78,9 +77,7 @@ def change_revision(scope: Scope, verb: Any, *, yes: bool, **how: Any) -> Revisi
             click.echo(f"Revision {result.head.in_force} is in force already.", err=True)
         return result
     taken = wait_until_taken(paths, result.head, result.nodes)
-    nodes: dict[str, str] = {}
-    with suppress(ConfigError):  # The gateway's own file may be half edited.
-        nodes = dict.fromkeys(scope.config().nodes, "away")
+    nodes: dict[str, str] = dict.fromkeys(taken.members or scope.config().nodes, "away")
     nodes |= {name: node.state for name, node in taken.nodes.items()}
     give_result(confirm_left_s=taken.confirm_left_s, nodes=nodes)
     for name in (name for name in nodes if nodes[name] == "away"):

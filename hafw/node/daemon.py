@@ -56,6 +56,8 @@ def main(argv: list[str] | None = None) -> NoReturn:
         for line in str(error).splitlines():
             sys.stderr.write(f"hafwd: error: {line}\n")
         sys.exit(1)
+    finally:
+        gc.enable()
     sys.exit(0)
 
 

@@ -8,7 +8,7 @@ determined is None, with the reason beside it; nothing is cached.
 from __future__ import annotations
 
 import time
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import suppress
 from pathlib import Path
 
 from cluster.gate.attachment import attached
@@ -16,13 +16,13 @@ from cluster.gate.deadlines import GateReader
 from hafw.attraction import node_methods
 from hafw.attraction.model import GroupInterface
 from hafw.clients.client import LocalClient, Unavailable
+from hafw.clients.namespace import node_namespace as node_namespace
 from hafw.clients.raft import RaftClient
 from hafw.conditions import Condition
 from hafw.conditions.status import GATE_ALWAYS_PASSES, GATE_UNREADABLE
 from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError
 from hafw.ipc.messages import PolicyFacts, ReportsReply, ReportsRequest
-from hafw.kernel import netns
 from hafw.kernel.counters import conntrack_size, device_counts
 from hafw.kernel.device_list import is_up
 from hafw.kernel.nft.tables import own_tables_exist
@@ -210,20 +210,6 @@ def _devices_from_outside(config: ClusterConfig, node: str, paths: NodePaths) ->
             DeviceFacts(at.group, at.segment, at.name, None, None, None)
             for at in _configured_interfaces(config, node)
         ]
-
-
-def node_namespace(node: str, paths: NodePaths) -> AbstractContextManager[None]:
-    """Return a context manager that enters the node's network namespace.
-
-    That is the namespace of one of the node's daemons, or else of the lab's node. Without either,
-    the process is assumed to be in the right namespace already.
-    """
-    home = netns.path_of(f"hafw-{node}")
-    for daemon in ("hafwd", "leased", "syncd", "raftd"):
-        pid = running_pid(paths, daemon)
-        if pid is not None:
-            home = Path(f"/proc/{pid}/ns/net")
-    return netns.entered(home) if home.exists() else nullcontext()
 
 
 def _has_gate(paths: NodePaths, device: str) -> bool | None:

@@ -285,7 +285,7 @@ def try_with_restart(world):
     apply(world, world.gw1, *TRIED, confirm_s=8.0)
     world.run(13)
     assert (world.in_force(), files(world.gw2)) == (TRIED, BEFORE)
-    assert 3 < world.gw2.process.manager.gateway.trial_left_s <= 8
+    assert 3 < world.config(world.gw2, "progress").confirm_left_s <= 8
 
 
 @pytest.mark.parametrize("verb", ["confirm", "rollback", None])

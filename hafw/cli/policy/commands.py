@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from difflib import unified_diff
@@ -16,7 +16,15 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from hafw.cli.policy.common import Duration, ask_gateway, gateways_of, local_gateway, warn
+from hafw.cli.policy.common import ask_gateway, gateways_of, local_gateway, warn
+from hafw.cli.policy.precautions import (
+    flush_option,
+    flush_replaced,
+    refuse_flush_on_trial,
+    trial_option,
+    warn_of_lockout,
+    warn_of_second_rollback,
+)
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options
 from hafw.cli.show.outcome import (
     attempting,
@@ -31,9 +39,7 @@ from hafw.cli.show.outcome import (
 from hafw.cli.show.render import format_option, print_rows, render
 from hafw.clients import api
 from hafw.errors import HafwError, RefusedError, StateError
-from hafw.human import first_few
 from hafw.ipc.untrusted import file_line
-from hafw.kernel.logins import SSH_PORT
 from hafw.paths import NodePaths
 from hafw.policy.sources import unpack
 from hafw.policy.store.files import PolicyStore
@@ -45,18 +51,8 @@ APPLY_S_MAX = 130.0
 _file = click.argument(
     "file", required=False, type=click.Path(exists=True, dir_okay=False, path_type=Path)
 )
-_number = click.argument("generation", required=False, type=click.IntRange(0, 1 << 32))
-_trial = click.option(
-    "--confirm",
-    "confirm_s",
-    type=Duration("2s", "1d"),
-    help="Roll back unless `hafwctl policy confirm` is run within this time, such as 60s.",
-)
-_flush = click.option(
-    "--flush-changed",
-    "flush",
-    is_flag=True,
-    help="End the flows that the new policy would refuse or translate differently.",
+_number = click.argument(
+    "generation", metavar="[REVISION]", required=False, type=click.IntRange(0, 1 << 32)
 )
 
 
@@ -72,9 +68,10 @@ def _cluster_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 @click.group()
 def policy() -> None:
-    """Manage the cluster's policy from any gateway.
+    """Import rules, or change the policy without cluster.yaml.
 
-    FILE defaults to the policy that cluster.yaml names.
+    Normally use `hafwctl config`. These commands make the same revisions, but keep the
+    cluster.yaml in force. FILE defaults to the policy that cluster.yaml names.
     """
 
 
@@ -100,8 +97,8 @@ def check(
 
 @policy.command()
 @_file
-@_trial
-@_flush
+@trial_option
+@flush_option
 @click.option(
     "--local",
     is_flag=True,
@@ -139,10 +136,12 @@ def apply(
         raise click.UsageError(
             "--confirm, --flush-changed and --without cannot be used with --local or --node"
         )
-    _refuse_flush_on_trial(flush, how["confirm_s"])
+    refuse_flush_on_trial(flush, how["confirm_s"])
+    if not how["confirm_s"]:
+        warn_of_lockout(scope, file)
     result = {} if local else _change(scope, verb="apply", file=str(file), force=force, **how)
     if "done" in result:
-        _report_change(scope, result, fmt, flush=flush)
+        _report_change(scope, result, fmt, flush=flush, has_warned=True)
     elif flush:
         raise RefusedError(f"--flush-changed requires all gateways: {result['alone']}")
     else:
@@ -152,11 +151,10 @@ def apply(
         _show(rows, fmt)
         if not local:
             warn(f"the gateways cannot share it yet ({result['alone']}): apply it on each")
-        warn_of_lockout(scope, file if outcome().dry_run else None)
 
 
 @policy.command()
-@_flush
+@flush_option
 @_cluster_options
 @dry_run_option
 def confirm(flush: bool, node: str | None, config_file: Path | None, fmt: str, **how: Any) -> None:
@@ -171,8 +169,8 @@ def confirm(flush: bool, node: str | None, config_file: Path | None, fmt: str, *
 
 @policy.command()
 @_number
-@_trial
-@_flush
+@trial_option
+@flush_option
 @_cluster_options
 @dry_run_option
 def rollback(
@@ -184,8 +182,10 @@ def rollback(
     **how: Any,
 ) -> None:
     """Return to the previous policy, or to that of GENERATION."""
-    _refuse_flush_on_trial(flush, how["confirm_s"])
+    refuse_flush_on_trial(flush, how["confirm_s"])
     scope = find_scope(node, config_file)
+    if generation is None:
+        warn_of_second_rollback(local_gateway(scope))
     _report_change(
         scope, _change(scope, verb="rollback", number=generation, **how), fmt, flush=flush
     )
@@ -212,7 +212,7 @@ def history(node: str | None, config_file: Path | None, fmt: str) -> None:
     ]
     if not rows:
         click.echo("No generation yet. To create one: hafwctl policy apply", err=True)
-    click.echo(render(rows, fmt), nl=False)
+    click.echo(render(_for_people(rows, fmt), fmt), nl=False)
 
 
 @policy.command()
@@ -292,18 +292,9 @@ def show(
     if not rows:
         raise RefusedError("there is no gateway among the nodes asked: a witness has no policy")
     shown = [with_cluster_generation(row) for row in rows] if fmt == "pretty" else rows
-    print_rows(shown, fmt)
+    print_rows(_for_people(shown, fmt), fmt)
     if any(row["state"] not in ("in force", "recorded") for row in rows):
         raise RefusedError("a policy is not in force as it should be")
-
-
-def _refuse_flush_on_trial(flush: bool, confirm_s: int | None) -> None:
-    """Raise UsageError if --flush-changed is combined with --confirm."""
-    if flush and confirm_s:
-        raise click.UsageError(
-            "--flush-changed cannot be used with --confirm, because it cannot be undone. Leave "
-            "it out now, and later run: hafwctl policy confirm --flush-changed"
-        )
 
 
 def _policy_path(scope: Scope, file: Path | None) -> Path:
@@ -377,10 +368,16 @@ def _try_locally(scope: Scope, paths: NodePaths, file: Path) -> dict[str, Any]:
     return {"node": paths.node, **facts, "file": str(file)}
 
 
+def _for_people(rows: Sequence[Mapping[str, Any]], fmt: str) -> list[dict[str, Any]]:
+    """Give the released columns clearer headings, unless the output is for scripts."""
+    headings = {"generation": "revision", "rules": "kernel_rules"} if fmt == "pretty" else {}
+    return [{headings.get(key, key): value for key, value in row.items()} for row in rows]
+
+
 def _show(rows: list[dict[str, Any]], fmt: str) -> None:
     """Print the rows' warnings, each once, and then the rows as a table."""
     _warn_of_rows(rows)
-    print_rows(rows, fmt)
+    print_rows(_for_people(rows, fmt), fmt)
 
 
 def _warn_of_rows(rows: list[dict[str, Any]]) -> None:
@@ -389,7 +386,9 @@ def _warn_of_rows(rows: list[dict[str, Any]]) -> None:
         warn(warning)
 
 
-def _report_change(scope: Scope, result: dict[str, Any], fmt: str, *, flush: bool) -> None:
+def _report_change(
+    scope: Scope, result: dict[str, Any], fmt: str, *, flush: bool, has_warned: bool = False
+) -> None:
     """Print the result of a cluster-wide policy change, and with `flush` end the affected
     flows.
     """
@@ -410,7 +409,7 @@ def _report_change(scope: Scope, result: dict[str, Any], fmt: str, *, flush: boo
             row["generation"] = row.pop("cluster_generation")
     _warn_of_rows(rows)
     if fmt != "json":
-        print_rows(rows, fmt)
+        print_rows(_for_people(rows, fmt), fmt)
     for warning in result.get("warnings", ()):
         warn(warning)
     for name in result["away"]:
@@ -421,41 +420,12 @@ def _report_change(scope: Scope, result: dict[str, Any], fmt: str, *, flush: boo
     if (left_s := None if dry_run else result["confirm_left_s"]) is not None:
         words += f" It is undone in {left_s:.0f} s, unless: hafwctl policy confirm"
     click.echo(words, err=True)
-    if left_s is None:  # A trial is undone automatically, so it cannot lock anybody out.
+    if left_s is None and not has_warned:  # A trial cannot lock anybody out for long.
         warn_of_lockout(scope, store.path(loaded.pack) if dry_run else None)
-    replaced = head.last.pack if head.last.undone else loaded.back
-    ended = 0
-    if flush and replaced:
-        from hafw.cli.traffic.policy_flush import flush_changed
-
-        old = store.path(replaced)
-        new = store.path(loaded.pack)
-        former = store.path(head.replaced_cluster) if head.replaced_cluster else None
-        with attempting():
-            ended = flush_changed(scope, old, new, dry_run=dry_run, old_cluster=former)
-        outcome().note(ended > 0)
+    ended = flush_replaced(scope, head) if flush else 0
     if fmt == "json":  # It comes last, because flows that were ended are a change too.
         changed = result["done"] if ended else result["changed"]
         print_rows([row | {"changed": row["node"] in changed} for row in rows], fmt)
-
-
-def warn_of_lockout(scope: Scope, file: Path | None = None) -> None:
-    """Warn if `file`, or else the policy in force, would refuse a new login of an ssh client."""
-    from hafw.cli.traffic.lockout import locked_out
-
-    paths = local_gateway(scope)
-    try:
-        logins = locked_out(scope, paths, file or paths.loaded_pack)
-    except HafwError as error:
-        warn(f"it is not known whether ssh still gets in; try a new login ({error})")
-        return
-    if clients := list(dict.fromkeys(str(login.client) for login in logins)):
-        remedy = "add a rule to self" if logins[0].port != SSH_PORT else "add to ssh_from"
-        then = "" if file else ", and apply again before you log out"
-        warn(
-            f"this policy lets no new ssh login from {first_few(clients)} reach {paths.node}; "
-            f"open sessions go on. If that is not intended, {remedy}{then}"
-        )
 
 
 def _policy_texts(paths: NodePaths, which: str | None) -> dict[str, str]:

@@ -7,23 +7,34 @@ The first packet of each session is therefore sent through a copy of the gateway
 from __future__ import annotations
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from hafw.cli.scope import Scope
+from hafw.clients.namespace import node_namespace
 from hafw.flow import AF_INET, AF_INET6, IPPROTO_TCP, FlowEntry, FlowKey, Tuple, inverse
 from hafw.kernel.logins import SSH_PORT, Login, read_logins
 from hafw.kernel.sshd import ssh_connection, sshd_ports
 from hafw.paths import NodePaths
-from hafw.status.gather import node_namespace
+
+if TYPE_CHECKING:
+    from hafw.config.model import ClusterConfig
 
 
-def locked_out(scope: Scope, paths: NodePaths, policy: Path) -> list[Login]:
-    """Return the ssh logins on one gateway that `policy` would not allow again. Raises
-    HafwError.
-    """
+def ssh_logins(paths: NodePaths) -> list[Login]:
+    """Return a node's ssh logins. They are read from the kernel, so sudo does not hide them."""
     connection = ssh_connection()
     with node_namespace(paths.node, paths):
-        logins = read_logins(SSH_PORT, *sorted(set(sshd_ports(connection)) - {SSH_PORT}))
-    if not logins:
+        return read_logins(SSH_PORT, *sorted(set(sshd_ports(connection)) - {SSH_PORT}))
+
+
+def locked_out(
+    scope: Scope, paths: NodePaths, policy: Path, cluster: ClusterConfig | None = None
+) -> list[Login]:
+    """Return the ssh logins on one gateway that `policy` would not allow again.
+
+    `cluster` is the cluster.yaml that comes with the policy, if any. Raises HafwError.
+    """
+    if not (logins := ssh_logins(paths)):
         return []
     # These modules are slow to import.
     from hafw.cli.traffic.gateways import ClusterTables
@@ -42,10 +53,22 @@ def locked_out(scope: Scope, paths: NodePaths, policy: Path) -> list[Login]:
     packets = [entry.key.orig for entry in flows.values()]
     with node_namespace(paths.node, paths):
         lists = live_elements(lambda: looked_up_addresses(load_policy(policy), packets))
+    running = scope.config()
     refused = refused_flows(
-        scope.config(), paths.node, flows.values(), policy, list(table.network()), lists
+        running, paths.node, flows.values(), policy, list(table.network()), lists, cluster
     )
-    return [login for login, entry in flows.items() if entry in refused]
+    removed = _vips(running) - _vips(cluster or running)
+    return [
+        login
+        for login, entry in flows.items()
+        if entry in refused or entry.key.orig.dst in removed
+    ]
+
+
+def _vips(cluster: ClusterConfig) -> set[bytes]:
+    """Return the packed VIPs of all groups."""
+    groups = cluster.groups.values()
+    return {vip.packed for group in groups for vips in group.vips.values() for vip in vips}
 
 
 def _reply_tuple(login: Login) -> Tuple:

@@ -131,7 +131,8 @@ class ClusterFollower:
         """Return the record for a start with another text than the recorded one."""
         record = self.record
         if text == text_after_trial(self._paths, record):
-            return replace(record, text=text, id=record.id + UNDONE, on_trial=False)
+            id_ = stored_head(self._paths).cluster_id
+            return replace(record, text=text, id=id_, on_trial=False, next_id="", next_text="")
         if text == record.next_text:
             return self._running(text)
         return replace(
@@ -209,7 +210,7 @@ class ClusterFollower:
     def needs_restart_to_undo(self) -> bool:
         """True if the daemons run a revision that was undone, and only a restart ends that."""
         record = self.record
-        if record.next_id and record.next_id != record.id:
+        if record.next_id:
             return record.next_id.endswith(UNDONE)
         return record.id.endswith(UNDONE) and self._switch.needs_restart
 
@@ -240,9 +241,11 @@ class ClusterFollower:
         """Return the first change that a timer could not undo safely, if there is one."""
         added = sorted(new.nodes.keys() - self._config.nodes.keys())
         reasons = [f"the new node {name} may be a voter by then" for name in added]
-        for change in compare_configs(new, self._config):
-            if change.effect is Effect.REFUSED:
-                reasons.append(f"{change.text}: {change.reason}")
+        reasons += [
+            f"{change.text}: {change.reason}"
+            for change in compare_configs(new, self._config)
+            if change.effect is Effect.REFUSED
+        ]
         return [
             f"a timer cannot undo this ({reason}): apply it without --confirm"
             for reason in reasons[:1]

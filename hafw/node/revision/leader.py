@@ -376,6 +376,7 @@ class RevisionLeader(Reconciler):
         return RevisionResult(
             head, nodes=nodes, leading=leading or self._is_deciding or head != self._gateway.head,
             confirm_left_s=self._gateway.trial_left_s, error=error if rank == head.rank else "",
+            members=list(self._peers.config.nodes),
         )  # fmt: skip
 
     @property

@@ -34,3 +34,5 @@ class RevisionResult(msgspec.Struct, frozen=True):
     confirm_left_s: float | None = None
     error: str = ""
     """Why the rolling restart could not begin."""
+    members: list[str] = []
+    """All nodes of cluster.yaml. Earlier releases leave it empty."""

@@ -107,12 +107,12 @@ def changed_flows(
 
 def refused_flows(
     cluster: ClusterConfig, node: str, flows: Iterable[FlowEntry], policy: Path,
-    network: list[bytes], lists: list[bytes],
+    network: list[bytes], lists: list[bytes], written_for: ClusterConfig | None = None,
 ) -> list[FlowEntry]:  # fmt: skip
     """Return the flows that a policy would certainly refuse or translate differently. Raises
     HafwError.
     """
-    with _flow_tester(cluster, node, policy, network, lists) as tester:
+    with _flow_tester(cluster, node, policy, network, lists, written_for) as tester:
         cases = tester.test(iter(flows))
         return [case.entry for case in cases if case.made and case.certain and not case.fits]
 

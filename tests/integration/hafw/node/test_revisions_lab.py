@@ -6,9 +6,10 @@ In the long tests each node has its own cluster.yaml, as on real machines.
 import json
 import os
 import signal
+import socket
 import sys
 import time
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ import pytest
 from hafw.config.load import parse_cluster
 from hafw.config.on_role_file import without_commands
 from hafw.config.running import recorded_config
+from hafw.kernel.netns import entered, path_of
 from hafw.lab.files import lab_directory
 from hafw.policy.sources import unpack
 from hafw.policy.store.cluster_text import read_record
@@ -177,6 +179,38 @@ def test_a_vip_is_added_on_one_gateway_and_rolled_back_on_the_other(tmp_path):
         assert table("config", "rollback", "--node", "gw2")["nodes"] == ALL_TAKEN
         assert not any("192.0.2.253" in on(node, "ip address") for node in lab.gateways)
         assert lab.config_file.read_text() == before
+        lock_ssh_out(lab)
+
+
+def lock_ssh_out(lab):
+    """Refuse two logins, which only their sockets reveal, as under sudo. Then end their flows."""
+
+    def config(*words):
+        argv = [HAFWCTL, "config", *words, "--json"]
+        process = lab.spawn("gw1", argv, stdout=-1, stderr=-1, text=True)
+        out, err = process.communicate(timeout=100)
+        assert process.returncode == 0, err
+        return json.loads(out), err
+
+    policy = lab.config_file.with_name("policy.yaml")
+    zones = "zones: {lan: [lan], wan: [wan]}\n"
+    policy.write_text(f"{zones}rules: [{{from: lan, to: self, tcp: 22, action: accept}}]\n")
+    config("apply")
+    with ExitStack() as sockets:
+        with entered(path_of("hafw-gw1")):
+            server = socket.create_server(("::", 22), family=socket.AF_INET6, dualstack_ipv6=True)
+            sockets.enter_context(server)
+        with entered(path_of("hafw-client")):
+            for address in ("192.0.2.1", "2001:db8:1::1"):
+                sockets.enter_context(socket.create_connection((address, 22), 20))
+        assert "ssh" not in config("apply", "--dry-run")[1]
+        policy.write_text(zones)
+        done, messages = config("apply", "--flush-changed")
+        first = messages.splitlines()[0]
+        assert all(word in first for word in ("ssh", "192.0.2.10", "2001:db8:1::")), messages
+        assert done["flows_ended"] >= 2
+        assert "no new ssh" not in config("rollback")[1]
+        assert "no new ssh" in config("rollback", "--dry-run")[1]
 
 
 @long

@@ -14,6 +14,7 @@ from hafw.cli.scope import Scope
 from hafw.clients.api import Reply, decode_reply, encode
 from hafw.clients.client import Unavailable
 from hafw.errors import HafwError
+from hafw.paths import NodePaths
 from hafw.policy.reader import pack
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, SLOWER, World
 
@@ -66,10 +67,10 @@ def world(tmp_path, monkeypatch, first_text):
             ("policy.local_revision.ask_hafwd", lambda *_: Reply(ok=True)),
             ("policy.local_revision.node_namespace", lambda *_: nullcontext()),
             ("revision.running_gateway", lambda scope: made.nodes[scope.nodes[0]].paths),
-            ("policy.config.running_gateway", lambda scope: made.nodes[scope.nodes[0]].paths),
+            ("policy.revision_files.running_gateway", lambda scope: NodePaths(scope.nodes[0])),
             ("revision.read_roll", lambda paths: made.nodes[paths.node].roll),
             ("revision.follow_roll", lambda _: made.run(20)),
-            ("policy.config.warn_of_lockout", lambda _: None),
+            ("traffic.lockout.ssh_logins", lambda _: []),
         ):  # fmt: skip
             monkeypatch.setattr(f"hafw.cli.{name}", value)
         monkeypatch.setattr("os.geteuid", lambda: 0)
@@ -327,3 +328,22 @@ def test_a_local_apply_stores_no_invalid_file(world, files):
     world.gw1.edit(*files)
     assert config(world.gw1, "apply", "--local", code=1)["changed"] is False
     assert codes(world.gw1) == []
+
+
+def test_a_second_rollback_says_what_it_brings_back_and_can_be_stopped(world, monkeypatch):
+    terminal = SimpleNamespace(isatty=lambda: True)
+    streams = SimpleNamespace(stdin=terminal, stderr=terminal)
+    monkeypatch.setattr("hafw.cli.policy.precautions.sys", streams)
+    world.gw1.edit(*AFTER)
+    config(world.gw1, "apply")
+    words = ["config", "rollback", "--node", "gw1", "--config", str(world.gw1.file)]
+    assert CliRunner().invoke(cli, words).exit_code == 0
+    second = CliRunner().invoke(cli, words, input="n\n")
+    assert "brings back revision 1" in second.stderr
+    assert (second.exit_code, world.in_force()) == (1, BEFORE)
+    config(world.gw1, "rollback")  # A script is not asked.
+    assert world.in_force() == AFTER
+
+
+def test_flows_cannot_be_ended_on_trial(world):
+    config(world.gw1, "apply", "--flush-changed", "--confirm", "60s", code=2)

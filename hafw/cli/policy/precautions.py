@@ -1,0 +1,110 @@
+"""The options and warnings that `hafwctl config` and `hafwctl policy` share."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from hafw.cli.policy.common import Duration, local_gateway, warn
+from hafw.cli.scope import Scope
+from hafw.cli.show.outcome import attempting, confirm, outcome
+from hafw.errors import ConfigError, HafwError
+from hafw.human import first_few
+from hafw.kernel.logins import SSH_PORT
+from hafw.paths import NodePaths
+from hafw.policy.store.files import PolicyStore
+from hafw.policy.store.generations import Decision
+
+if TYPE_CHECKING:
+    from hafw.config.model import ClusterConfig
+
+trial_option = click.option(
+    "--confirm",
+    "confirm_s",
+    type=Duration("2s", "1d"),
+    help="Roll back unless `hafwctl config confirm` is run within this time, such as 60s.",
+)
+flush_option = click.option(
+    "--flush-changed",
+    "flush",
+    is_flag=True,
+    help="End the flows that the new policy would refuse or translate differently.",
+)
+
+
+def refuse_flush_on_trial(flush: bool, confirm_s: int | None) -> None:
+    """Raise UsageError if --flush-changed is combined with --confirm."""
+    if flush and confirm_s:
+        raise click.UsageError(
+            "--flush-changed cannot be used with --confirm, because it cannot be undone. Leave "
+            "it out now, and later run: hafwctl config confirm --flush-changed"
+        )
+
+
+def flush_replaced(scope: Scope, head: Decision) -> int:
+    """End the flows that a decision treats unlike the policy before it, and return how many."""
+    from hafw.cli.traffic.policy_flush import flush_changed
+
+    dry_run = bool(outcome().dry_run)
+    loaded = head.generation_of(head.pack) or head.last
+    replaced = head.last.pack if head.last.undone else loaded.back
+    if not replaced:
+        return 0
+    store = PolicyStore(local_gateway(scope))
+    if dry_run and head.cluster != store.ledger().head.cluster:
+        warn("the flows to end can be counted only once the new cluster.yaml is in force")
+        return 0
+    old = store.path(replaced)
+    new = store.path(loaded.pack)
+    former = store.path(head.replaced_cluster) if head.replaced_cluster else None
+    with attempting():
+        ended = flush_changed(scope, old, new, dry_run=dry_run, old_cluster=former)
+    outcome().note(ended > 0)
+    return ended
+
+
+def warn_of_lockout(
+    scope: Scope, file: Path | None = None, cluster: ClusterConfig | None = None
+) -> bool:
+    """Warn and return True if `file`, or else the policy in force, locks an ssh client out."""
+    from hafw.cli.traffic.lockout import locked_out
+
+    paths = local_gateway(scope)
+    try:
+        logins = locked_out(scope, paths, file or paths.loaded_pack, cluster)
+    except ConfigError:
+        return False  # hafwd refuses an invalid file, and gives the reason.
+    except HafwError as error:
+        warn(f"it is not known whether ssh still gets in; try a new login ({error})")
+        return False
+    if clients := list(dict.fromkeys(str(login.client) for login in logins)):
+        remedy = "a rule to self" if logins[0].port != SSH_PORT else "ssh_from"
+        warn(
+            f"this configuration lets no new ssh login from {first_few(clients)} reach "
+            f"{paths.node} at {logins[0].server}. If that is not intended, keep that address and "
+            f"allow the client with {remedy} before you log out"
+        )
+    return bool(clients)
+
+
+def warn_of_second_rollback(paths: NodePaths) -> bool:
+    """Warn and return True if a rollback without a number would undo the last rollback."""
+    head = PolicyStore(paths).ledger().head
+    lasting = [revision for revision in head.history if not revision.undone]
+    if head.on_trial or len(lasting) < 2 or not lasting[-1].is_rollback:
+        return False
+    warn(
+        f"revision {lasting[-1].number} is itself a rollback, so this brings back revision "
+        f"{lasting[-2].number}, which was rolled back. To go further back, give a number from: "
+        "hafwctl config history"
+    )
+    return True
+
+
+def ask_after_warning(*, yes: bool) -> None:
+    """Let an operator at a terminal stop the command. A script goes on. Raises Abort."""
+    if sys.stdin and sys.stdin.isatty() and sys.stderr.isatty() and not outcome().json:
+        confirm("Continue?", yes=yes)

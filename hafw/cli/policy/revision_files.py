@@ -1,0 +1,283 @@
+"""Compare, edit and write the files of a revision.
+
+`hafwctl config` imports this module late, because an apply needs neither parser.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import subprocess
+import tempfile
+from contextlib import suppress
+from difflib import unified_diff
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import click
+
+from hafw.cli.policy.commands import warn_of_leftovers
+from hafw.cli.policy.common import local_gateway, warn
+from hafw.cli.policy.precautions import (
+    warn_of_lockout,
+)
+from hafw.cli.revision import apply_revision, ask_about_config, print_changes
+from hafw.cli.scope import Scope, require_root, running_gateway
+from hafw.cli.show.outcome import (
+    changing,
+    confirm,
+    give_result,
+    outcome,
+    print_document,
+)
+from hafw.clients.api import ConfigRequest
+from hafw.config.changes import compare_configs
+from hafw.config.load import parse_cluster, parse_new_cluster, read_cluster_text
+from hafw.config.model import ClusterConfig
+from hafw.config.on_role_file import has_commands
+from hafw.errors import ConfigError, RefusedError, StateError
+from hafw.ipc.untrusted import file_line
+from hafw.node.policy.policy_files import PolicyFiles, by_name, write_file
+from hafw.node.revision.edits import base_note
+from hafw.paths import NodePaths
+from hafw.policy.reader import pack
+from hafw.policy.sources import is_pattern, unpack
+from hafw.policy.store.cluster_text import stored_head
+from hafw.policy.store.files import CLUSTER, PolicyStore
+from hafw.policy.store.generations import content_hash
+from hafw.policy.store.revisions import previous_revision, read_revision
+
+NOTIFY_S = 5.0
+"""How long `show --to` waits for a hafwd that may be hanging."""
+
+
+class RevisionFiles(NamedTuple):
+    """The texts of one revision, or of an edit. `policy` has the policy itself under `MAIN`."""
+
+    cluster: str
+    config: ClusterConfig
+    policy: dict[str, str]
+
+    def by_path(self) -> dict[str, str]:
+        """Return the policy's texts by their paths, relative to cluster.yaml."""
+        main = Path(self.config.policy)
+        return {
+            str(main.parent / name if name else main): text
+            for name, text in self.policy.items()
+            if not is_pattern(name)
+        }
+
+
+def print_diff(scope: Scope, sides: tuple[str, ...], *, exit_code: bool) -> None:
+    """Print the differences between two paths or revisions."""
+    both = (None, *(sides or [str(scope.config_file)]))[-2:]
+    old, new = (_read_side(scope, side) for side in both)
+    new_name = sides[-1] if sides else scope.config_file.parent
+    text = _differences(old, new, f"({both[0] or 'in force'})", f"({new_name})")
+    changes = [change._asdict() for change in compare_configs(old.config, new.config)]
+    give_result(*text.splitlines(), *([""] if changes else []))
+    print_changes(changes)
+    give_result(differs=bool(text), changes=changes, diff=text)
+    if not text:
+        click.echo("No difference.", err=True)
+    elif exit_code:
+        print_document(indent=2)
+        click.get_current_context().exit(1)
+
+
+def edit_and_apply(scope: Scope, *, yes: bool, **how: Any) -> None:
+    """Let the operator edit a copy of the agreed revision, and apply the copy."""
+    paths = own_gateway(scope)
+    old, number = _read_revision(paths, None)
+    directory = Path(tempfile.mkdtemp(prefix="edit-", dir=paths.run))
+    copy = directory / scope.config_file.name
+    is_kept = False
+    try:
+        targets = _targets(scope, directory, old)
+        _write(scope, directory, targets, old, number)
+        try:
+            _run_editor(copy, directory / old.config.policy)
+        finally:
+            is_kept = _any_differs(targets)  # An editor may fail after it has saved.
+        is_kept = True
+        new = _read_files(copy)
+        if text := _differences(old, new, "(in force)", "(edited)"):
+            click.echo(text, err=True)
+            print_changes(c._asdict() for c in compare_configs(old.config, new.config) if not yes)
+            if not how["confirm_s"]:
+                files_lock_out(scope, copy)
+            confirm("Apply?", yes=yes)
+            result = apply_revision(scope, copy, yes=True, **how)
+            is_kept = not result.decided and result.changed
+        else:
+            is_kept = False
+            click.echo("No difference.", err=True)
+    finally:
+        if is_kept:
+            click.echo(
+                f"The edit is kept. To apply it: hafwctl config apply {directory}", err=True
+            )
+        else:
+            shutil.rmtree(directory, ignore_errors=True)
+
+
+def show_revision(scope: Scope, revision: int | None, directory: Path | None) -> None:
+    """Print a revision's cluster.yaml, or write all its files into a directory."""
+    paths = own_gateway(scope)
+    files, number = _read_revision(paths, revision)
+    give_result(revision=number)
+    if not directory:
+        give_result(*files.cluster.splitlines(), cluster=files.cluster, policy=files.by_path())
+        return
+    targets = _targets(scope, directory, files)
+    give_result(files=list(map(str, targets)))
+    with changing(lambda: _any_differs(targets)):
+        # Fetching an older revision counts as a deliberate edit of the one in force.
+        base = (files, number) if revision is None else _read_revision(paths, None)
+        _write(scope, directory, targets, *base)
+    give_result(*targets)
+    warn_of_leftovers((directory / files.config.policy).parent, files.policy)
+    with suppress(RefusedError, StateError):  # A running hafwd notes that its file is current.
+        ask_about_config(paths, ConfigRequest("show"), NOTIFY_S)
+
+
+def files_lock_out(scope: Scope, path: Path) -> bool:
+    """Warn and return True if a cluster.yaml and its policy would lock an ssh client out."""
+    file = path / scope.config_file.name if path.is_dir() else path
+    with suppress(ConfigError):  # The apply reports it.
+        cluster = parse_new_cluster(file, read_cluster_text(file))
+        return warn_of_lockout(scope, file.parent / cluster.policy, cluster)
+    return False
+
+
+def rollback_locks_out(scope: Scope, number: int | None) -> bool:
+    """Warn and return True if a revision, or the previous one, would lock an ssh client out."""
+    paths = own_gateway(scope)
+    try:
+        stored = previous_revision(paths) if number is None else read_revision(paths, number)
+        cluster = parse_cluster(Path("cluster.yaml"), stored.text)
+    except (ConfigError, RefusedError, StateError):  # The rollback reports it.
+        return False
+    with os.fdopen(os.memfd_create("policy"), "wb", buffering=0) as file:
+        file.write(stored.policy)
+        return warn_of_lockout(scope, Path(f"/proc/self/fd/{file.fileno()}"), cluster)
+
+
+def own_gateway(scope: Scope) -> NodePaths:
+    """Return the paths of the local gateway, even if its hafwd is not running."""
+    require_root()
+    try:
+        return running_gateway(scope)
+    except StateError:
+        return local_gateway(scope)
+
+
+def _read_side(scope: Scope, side: str | None) -> RevisionFiles:
+    """Return the files at a path, of a revision's number, or for None those in force."""
+    if side is None or side.isdecimal():
+        if side and int(side) > 1 << 32:
+            raise RefusedError(f"there is no revision {side}: hafwctl config history")
+        return _read_revision(own_gateway(scope), None if side is None else int(side))[0]
+    path = Path(side)
+    return _read_files(path / scope.config_file.name if path.is_dir() else path)
+
+
+def _read_files(file: Path) -> RevisionFiles:
+    """Read a cluster.yaml with its policy. Raises ConfigError."""
+    text = read_cluster_text(file)
+    parsed = parse_new_cluster(file, text)
+    return RevisionFiles(text, parsed, by_name(unpack(pack(file.parent / parsed.policy))))
+
+
+def _read_revision(paths: NodePaths, number: int | None) -> tuple[RevisionFiles, int]:
+    """Return the files and the number of a revision, by default of the agreed one."""
+    try:
+        stored = read_revision(paths, number)
+    except StateError:
+        with suppress(RefusedError):  # A running hafwd fetches missing files from its peers.
+            ask_about_config(paths, ConfigRequest("show", number=number))
+        stored = read_revision(paths, number)
+    parsed = parse_cluster(Path("cluster.yaml"), stored.text)
+    return RevisionFiles(stored.text, parsed, by_name(unpack(stored.policy))), stored.number
+
+
+def _differences(old: RevisionFiles, new: RevisionFiles, old_name: str, new_name: str) -> str:
+    """Return a unified diff of all files, without characters that would control a terminal."""
+    before, after = ({"cluster.yaml": one.cluster, **one.by_path()} for one in (old, new))
+    return "".join(
+        f"{file_line(line)}\n"
+        for name in after | before
+        for line in unified_diff(
+            before.get(name, "").splitlines(), after.get(name, "").splitlines(),
+            name, name, old_name, new_name, lineterm="",
+        )
+    )  # fmt: skip
+
+
+def _policy_files(scope: Scope, files: RevisionFiles) -> PolicyFiles:
+    """Return the object that knows the bases of the local gateway's policy files."""
+    configured = scope.config_file.parent / files.config.policy
+    return PolicyFiles(own_gateway(scope), scope.config_file, configured)
+
+
+def _targets(scope: Scope, directory: Path, files: RevisionFiles) -> dict[Path, str]:
+    """Return the text for each file of a revision in a directory. Raises RefusedError."""
+    known = _policy_files(scope, files)
+    main = directory / files.config.policy
+    cluster_file = directory / scope.config_file.name
+    targets = {}
+    for name, text in files.by_path().items():
+        file = directory / name
+        if not file.resolve().is_relative_to(directory.resolve()):
+            if file == main:
+                raise RefusedError(f"the policy {name} is not below the directory of cluster.yaml")
+            warn(f"the policy names {name}, which is outside of {directory} and is not written")
+            continue
+        why = "is the cluster's configuration" if file == cluster_file else ""
+        if why := why or ("" if file == main else known.why_protected(file, files.policy)):
+            raise RefusedError(f"{file} {why} (nothing was written): use another directory")
+        targets[file] = text
+    return targets | {cluster_file: files.cluster}
+
+
+def _any_differs(targets: dict[Path, str]) -> bool:
+    """Return True if any of these files is missing, or has another text."""
+    return any(not f.is_file() or f.read_bytes() != text.encode() for f, text in targets.items())
+
+
+def _write(
+    scope: Scope, directory: Path, targets: dict[Path, str], base: RevisionFiles, number: int
+) -> None:
+    """Write files into a directory, and note that edits of them are based on a revision."""
+    paths = own_gateway(scope)
+    cluster_file = directory / scope.config_file.name
+    if cluster_file.resolve() != scope.config_file.resolve():
+        targets = targets | {base_note(cluster_file): f"{number}\n{base.cluster}"}
+    try:
+        if cluster_file.exists() and has_commands(
+            parse_new_cluster(cluster_file, targets[cluster_file])
+        ):
+            cluster_file.chmod(cluster_file.stat().st_mode & 0o660)
+        for file, text in targets.items():
+            # A new file gets the owner and mode of the stored text, so only root can read it.
+            write_file(file, text, PolicyStore(paths).path(CLUSTER))
+    except OSError as error:
+        raise StateError(f"cannot write {error.filename}: {error.strerror}") from None
+    head = stored_head(paths)
+    agreed = content_hash(read_revision(paths).policy)
+    _policy_files(scope, base).record_fetched(directory / base.config.policy, head, agreed)
+
+
+def _run_editor(*files: Path) -> None:
+    """Let the operator edit files. Raises RefusedError if the editor fails."""
+    editor = os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi"
+    output = 2 if outcome().json else None  # With --json, stdout is for the document alone.
+    try:
+        code = subprocess.run(
+            [*shlex.split(editor), *files], stdout=output, check=False
+        ).returncode
+    except (OSError, ValueError) as error:
+        raise RefusedError(f"cannot run the editor {editor}: {error}") from None
+    if code:
+        raise RefusedError(f"the editor has ended with status {code} (nothing was changed)")
