@@ -88,6 +88,7 @@ from hafw.node.reporter import ReportExchange
 from hafw.node.restart.manager import RestartManager
 from hafw.node.restart.state import StateReader
 from hafw.node.revision.leader import RevisionLeader
+from hafw.node.revision.undo_restart import UndoRestart
 from hafw.node.revision.witness import WitnessFollower
 from hafw.node.routing_daemon import RoutingDaemonMonitor
 from hafw.node.run_directory import RunDirectory
@@ -335,7 +336,14 @@ class Node:
         )
         if not self._is_gateway:
             add(WitnessFollower(cluster, self._peers.channel))
+        add(UndoRestart(config, self._name, cluster, self._restart_to_undo, generations.now))
         return generations
+
+    def _restart_to_undo(self) -> None:
+        """Restart all daemons without a drain, and log why."""
+        message = "all daemons restart to leave an undone revision: no rolling restart has come"
+        self._log.warning("restarting", message=message)
+        self.replace(stop_children=True)
 
     def _add_restarts(self, daemons: DaemonClients) -> RestartManager:
         """Add the component that leads rolling restarts, and restarts this node for them."""
