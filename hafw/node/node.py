@@ -64,6 +64,7 @@ from hafw.node.network.forwarding import ForwardingSwitch
 from hafw.node.network.group_devices import GroupDevices
 from hafw.node.network.inside_routes import InsideRouteMonitor
 from hafw.node.network.packet_relay import PacketRelay
+from hafw.node.network.relayed_traffic import RelayedTraffic
 from hafw.node.network.routing_rules import RoutingRuleMonitor
 from hafw.node.network.scheduling import LeaseLoopScheduling
 from hafw.node.network.segment_options import SegmentOptions
@@ -201,7 +202,8 @@ class Node:
         )
         add(FlowCleanup(config, switch.old, paths, uplinks.states, log))
         add(GroupDevices(config, name, paths, log, switch.unsettled))
-        self._add_segment_upkeep(faults, repairs)
+        reporter = add(ReportExchange(config, config_file, name, daemons.raft))
+        self._add_segment_upkeep(faults, repairs, reporter)
         relay = add(RaftRelay(config, name, daemons.client, daemons.raft, log))
         generations = self._add_generations(policy, policy_checked, chains)
         add(
@@ -225,7 +227,6 @@ class Node:
         add(SelfTestDaemon(config, paths, children, faults, arguments, switch.settled))
         add(ClassifierDaemon(paths, children, policy.classifiers))
         drills = add(DrillScheduler(config, paths, cpus.hafwd, arguments, log))
-        reporter = add(ReportExchange(config, config_file, name, daemons.raft))
         attraction = add(
             AttractionMonitor(
                 config, self.components.observations, reporter.peer_reports,
@@ -249,14 +250,18 @@ class Node:
         add(ServiceStatus(notifier, status.summary))
         add(repairs)
 
-    def _add_segment_upkeep(self, faults: FaultReporter, repairs: RepairLog) -> None:
+    def _add_segment_upkeep(
+        self, faults: FaultReporter, repairs: RepairLog, reporter: ReportExchange
+    ) -> None:
         """Add the components that look after the segments' own interfaces."""
         config = self._config
         paths = self._paths
         log = self._log
         add = self.components.add
         add(SegmentOptions(config, paths, log))
-        add(PacketRelay(config, paths, faults.source("relay"), log))
+        relay = add(PacketRelay(config, paths, faults.source("relay"), log, reporter.peer_reports))
+        add(RelayedTraffic(config, self._name, relay.sent, relay.is_blocked))
+        add(RoutingDaemonMonitor(config, paths, faults.source("routing"), relay.is_blocked))
         add(InsideRouteMonitor(config, self._name, faults.source("routes")))
         add(ArpResolver(config, self._name))
         add(BridgeNetfilter(config.nodes[self._name], paths.run, repairs, log))
@@ -270,7 +275,6 @@ class Node:
         add = self.components.add
         arguments = self._arguments
         add(RoleDaemon(config, paths, children, arguments, self.switch.settled))
-        add(RoutingDaemonMonitor(config, paths, faults.source("routing")))
         add(HealthPortDaemon(config, paths, children, faults.source("health"), arguments))
 
     def _add_api(
