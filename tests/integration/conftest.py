@@ -14,6 +14,7 @@ from hafw.paths import NodePaths
 from sync.conntrack.sockets import EventSocket, RequestSocket
 from tests.support.ct_gateways import gateways_of
 from tests.support.ct_namespaces import inside, spaces, strict
+from tests.support.own_lab import TOLERANT_TIMERS
 from tests.support.policy_namespaces import policy_site
 from tests.support.running import Running, wait_for
 from tests.support.syncd_fixture import syncd_world
@@ -27,12 +28,20 @@ def _root():
 
 @pytest.fixture(scope="module")
 def shared_lab(_lab_lock):
-    """Return the default lab, repaired, ready and with damping cleared.
+    """Return a lab with tolerant timers. It stays up for the next module, so leave it intact."""
+    return _ready_lab(TOLERANT_TIMERS)
 
-    The lab stays up for the next module, so tests must leave it intact.
-    """
+
+@pytest.fixture(scope="module")
+def default_lab(lab_alone):
+    """Return a lab with the default timers, for tests in which these are the subject."""
+    return _ready_lab({})
+
+
+def _ready_lab(timers):
+    """Return the lab, built or repaired, ready and with damping cleared."""
     lab = Lab()
-    built = lab.up()
+    built = lab.up(**timers)
     lab.heal_all()
     lab.wait_ready(30)
     if not built:

@@ -16,6 +16,7 @@ from unittest import mock
 import pytest
 
 from hafw.lab.lab import Lab
+from tests.support.own_lab import TOLERANT_TIMERS
 
 RELEASES = ("17b8730", "52ede1a")
 ROOT = Path(__file__).resolve().parents[2]
@@ -124,7 +125,7 @@ def first_release_lab(folder, commit=RELEASES[0], source=None):
     lab = MixedLab(folder, commit, source)
     try:
         with mock.patch.object(sys, "executable", str(lab.first / "python")):  # It runs labd.
-            lab.up()
+            lab.up(**({} if source else TOLERANT_TIMERS))
         lab.wait_ready(READY_S)
         yield lab
     finally:

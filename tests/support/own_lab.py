@@ -8,6 +8,12 @@ from hafw.lab.lab import Lab
 
 FOLDER = Path(hafw.lab.__file__).parent
 READY_S = 60.0
+TOLERANT_TIMERS = {"heartbeat_ms": 50, "lease_ms": 250}
+"""The timers for tests whose bounds are multiples of the lease.
+
+A kernel without preemption can hold both CPUs for most of the default lease, for example while it
+compacts memory. That is not steal time, so it excuses no failure.
+"""
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from tests.support.tiers import source_of
 
 SPLIT_DIRECTORIES = ("tests/integration/", "tests/packaging/", "tests/simulation/test_lease")
 """Here single tests take long enough to be scheduled one by one; elsewhere whole files are."""
-SHARED_FIXTURE = re.compile(r'scope="module"|\b(lab_alone|bare_lab|shared_lab|afresh)\b')
+SHARED_FIXTURE = re.compile(r'scope="module"|\b(lab_alone|(bare|default|shared)_lab|afresh)\b')
 DRILLS = "drills"
 """The scope of all files with this marker. The probes and checkers of a drill outrank the daemons.
 Two drills leave a restarting daemon so little of two CPUs that it needs a minute to start."""

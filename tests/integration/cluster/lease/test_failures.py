@@ -31,7 +31,7 @@ QUICK = frozenset(
         ("cold-start", ""), ("unfit", "policy"), ("unfit-backup", "route"), ("small-loss", ""),
     }
 )  # fmt: skip
-HELD_UP_S = 1.0
+HELD_UP_S = 2.5
 IN_TEST_DRILLS = frozenset({"power-cut", "freeze", "kill", "there-and-back"})
 ALL_ROWS = [
     pytest.param(
@@ -203,7 +203,7 @@ OCCUPY_CPU = """
 import os, sys, time
 os.sched_setaffinity(0, {int(sys.argv[1])})
 os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(99))
-end = time.monotonic() + 0.12
+end = time.monotonic() + 0.3
 while time.monotonic() < end:
     pass
 """
@@ -223,7 +223,7 @@ def test_a_row_is_repeated_only_if_the_hypervisor_took_the_lease_cpu(lab, monkey
         at_ns = cut(self, *words)
         cpu = lease_cpu(lab.config.cpus, usable_cpus())
         subprocess.run([sys.executable, "-c", OCCUPY_CPU, str(cpu)], check=True)
-        stolen_ms[0] = 120 if stolen else 0
+        stolen_ms[0] = 300 if stolen else 0
         return at_ns
 
     monkeypatch.setattr(FaultInjector, "cut", cut_and_stall_once)

@@ -12,6 +12,7 @@ from hafw.lab.lab import Lab
 from hafw.lab.probes.plan import Addresses, ProbeSet, plan_probes
 from hafw.paths import NodePaths
 from tests.support.commands import table, well
+from tests.support.own_lab import TOLERANT_TIMERS
 from tests.support.running import boottime_ns
 from tests.support.time_bounds import assert_lease_kept
 from tests.support.waiting import wait_15s as wait_for
@@ -63,7 +64,7 @@ def cluster(request, lab_alone, tmp_path):
     policy = default_config_file().with_name("policy.yaml").read_text()
     file.with_name("policy.yaml").write_text(policy)
     lab = Lab(file)
-    lab.up()
+    lab.up(**TOLERANT_TIMERS)
     try:
         lab.wait_ready(30)
         yield Cluster(lab)

@@ -14,10 +14,10 @@ from tests.support.waiting import wait_for
 pytestmark = [pytest.mark.integration, pytest.mark.timed]
 
 
-def test_a_loop_gives_up_its_cpu_before_it_has_read_a_backlog(shared_lab):
-    cluster = Running(shared_lab)
-    pids = shared_lab.pids(cluster.backup())
-    leased, port = pids["leased"], f":{shared_lab.config.lease.port:04X}"
+def test_a_loop_gives_up_its_cpu_before_it_has_read_a_backlog(default_lab):
+    cluster = Running(default_lab)
+    pids = default_lab.pids(cluster.backup())
+    leased, port = pids["leased"], f":{default_lab.config.lease.port:04X}"
 
     def waiting_bytes():
         rows = map(str.split, Path(f"/proc/{leased}/net/udp").read_text().splitlines())

@@ -25,10 +25,10 @@ def rests(cluster, node):
 
 
 @pytest.mark.parametrize("cut", [["sync0"], ["sync0", "sync1"], ["wan"]], ids="-".join)
-def test_a_silent_path_ends_the_rest_and_not_the_lease(shared_lab, cut):
-    cluster = Running(shared_lab)
+def test_a_silent_path_ends_the_rest_and_not_the_lease(default_lab, cut):
+    cluster = Running(default_lab)
     active = cluster.active()
-    node, epoch = shared_lab.config.nodes[active], cluster.epoch(active)
+    node, epoch = default_lab.config.nodes[active], cluster.epoch(active)
     addresses = {name: link.address for name, link in node.links.items()}
     addresses["wan"] = node.segments["wan"].ipv4
     networks = ", ".join(str(addresses[name].network) for name in cut)
@@ -40,7 +40,7 @@ def test_a_silent_path_ends_the_rest_and_not_the_lease(shared_lab, cut):
 
     wait_for("the rest", lambda: rests(cluster, active), PATIENCE_S)
     assert not silent()
-    with dropped_in_switch(f"ip saddr {{ {networks} }} udp dport {shared_lab.config.lease.port}"):
+    with dropped_in_switch(f"ip saddr {{ {networks} }} udp dport {default_lab.config.lease.port}"):
         wait_for("the silent paths", lambda: silent() == {*cut})
         assert not rests(cluster, active)
     wait_for("the next rest", lambda: rests(cluster, active), PATIENCE_S)

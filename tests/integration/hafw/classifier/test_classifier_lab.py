@@ -70,8 +70,8 @@ def judges(lab, text, bits):
         wait_for("replicas", lambda c=listing: all(run(*lab.nsenter(n), *c) for n in lab.gateways))
 
 
-def test_the_life_of_a_classifier(shared_lab, tmp_path):
-    lab, policy = shared_lab, tmp_path / "policy.yaml"
+def test_the_life_of_a_classifier(default_lab, tmp_path):
+    lab, policy = default_lab, tmp_path / "policy.yaml"
 
     def pids(daemon):
         return [running_pid(lab.paths(node), daemon) for node in lab.gateways]

@@ -14,6 +14,7 @@ from hafw.lab.drills.faults import ClusterObserver, FaultInjector
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import call_in, namespace_of
+from tests.support.own_lab import TOLERANT_TIMERS
 from tests.support.running import run
 from tests.support.time_bounds import excused
 from tests.support.waiting import wait_15s as wait_for
@@ -22,6 +23,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.alone]
 HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 ALL_WAIT_S = 180
 """The timeout for all drills, not counting setup."""
+TIMERS = [f"--{key.replace('_', '-')}={value}" for key, value in TOLERANT_TIMERS.items()]
 CLASSIC = ("power-cut", "freeze", "kill", "there-and-back")
 """The drills tested here. The others are rows of `test_failures.py`."""
 
@@ -29,7 +31,7 @@ CLASSIC = ("power-cut", "freeze", "kill", "there-and-back")
 @pytest.fixture
 def lab(shared_lab):
     """Return the lab without the faults that a drill leaves behind when its timeout kills it."""
-    shared_lab.up()
+    shared_lab.up(**TOLERANT_TIMERS)
     shared_lab.heal_all()
     shared_lab.wait_ready(30)
     return shared_lab
@@ -48,7 +50,7 @@ def read(file):
 
 def test_drills_pass_and_leave_the_lab_up(lab, tmp_path):
     file = tmp_path / "drills.json"
-    done = hafwctl("drill", "run", *CLASSIC, "--json", str(file))
+    done = hafwctl("drill", "run", *CLASSIC, *TIMERS, "--json", str(file))
     reasons = [line for line in done.stdout.splitlines() if "FAILED" in line]
     assert done.returncode == 0, "\n".join([*reasons, done.stdout, done.stderr])
     report = read(file)
@@ -98,7 +100,15 @@ def test_drills_pass_and_leave_the_lab_up(lab, tmp_path):
 def test_ten_times_all_drills_lose_nothing(lab, tmp_path):
     file = tmp_path / "drills.json"
     done = hafwctl(
-        "drill", "run", *CLASSIC, "--repeat", "10", "--json", str(file), wait_s=10 * ALL_WAIT_S
+        "drill",
+        "run",
+        *CLASSIC,
+        *TIMERS,
+        "--repeat",
+        "10",
+        "--json",
+        str(file),
+        wait_s=10 * ALL_WAIT_S,
     )
     report = read(file)
     if report["unjudged"]:
@@ -117,7 +127,7 @@ def test_ten_times_all_drills_lose_nothing(lab, tmp_path):
 def test_somebody_elses_fault_is_refused_and_left_alone(lab):
     lab.silence("wit")
     try:
-        done = hafwctl("drill", "run", "freeze", wait_s=60)
+        done = hafwctl("drill", "run", "freeze", *TIMERS, wait_s=60)
         assert done.returncode == 1
         assert "wit: frames are dropped by an earlier fault" in done.stderr
         assert "Traceback" not in done.stderr
@@ -131,9 +141,9 @@ def test_one_drill_a_lab(lab):
     def ignore(_text): ...
 
     with (
-        lab_for_drills(Lab(), ignore),
+        lab_for_drills(Lab(), ignore, **TOLERANT_TIMERS),
         pytest.raises(RefusedError, match="a drill is running in this lab already"),
-        lab_for_drills(Lab(), ignore),
+        lab_for_drills(Lab(), ignore, **TOLERANT_TIMERS),
     ):
         pass
     assert lab.exists()

@@ -13,8 +13,8 @@ from hafw.lab.bench.idle import measure_rest, render_rest
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
 
 
-def test_every_figure_is_produced_and_could_be_true(shared_lab):
-    report = measure_rest(shared_lab, 2.0, lambda _text: None)
+def test_every_figure_is_produced_and_could_be_true(default_lab):
+    report = measure_rest(default_lab, 2.0, lambda _text: None)
     text = render_rest(report)
     found = {
         (figure.name.replace(" (ACTIVE)", ""), figure.system): figure for figure in report.figures
@@ -32,10 +32,10 @@ def test_every_figure_is_produced_and_could_be_true(shared_lab):
         if system in ("leased", "syncd", "all"):
             assert figure.floor, (name, text)
             assert figure.ratio == pytest.approx(figure.value / figure.floor)
-    shared_lab.wait_ready(30)
+    default_lab.wait_ready(30)
 
 
-def test_root_helpers_are_metered_with_their_daemons(shared_lab, monkeypatch):
+def test_root_helpers_are_metered_with_their_daemons(default_lab, monkeypatch):
     metered = set()
 
     def meter(*pids, **options):
@@ -44,8 +44,8 @@ def test_root_helpers_are_metered_with_their_daemons(shared_lab, monkeypatch):
         return UsageMeter(*pids, **options)
 
     monkeypatch.setattr(idle, "UsageMeter", meter)
-    idle._sample_daemons(shared_lab, 0.0)
-    pids = shared_lab.pids("gw1")
+    idle._sample_daemons(default_lab, 0.0)
+    pids = default_lab.pids("gw1")
     expected = {
         (pids["leased"], "leased-helper"),
         (pids["syncd"], "syncd-helper"),
@@ -55,5 +55,5 @@ def test_root_helpers_are_metered_with_their_daemons(shared_lab, monkeypatch):
 
 
 @pytest.mark.parametrize(("daemon", "library"), [("hafwd", "libssl"), ("leased", "liblzma")])
-def test_a_daemon_does_not_map_a_library_that_it_never_uses(shared_lab, daemon, library):
-    assert library not in Path(f"/proc/{shared_lab.pids('wit')[daemon]}/maps").read_text()
+def test_a_daemon_does_not_map_a_library_that_it_never_uses(default_lab, daemon, library):
+    assert library not in Path(f"/proc/{default_lab.pids('wit')[daemon]}/maps").read_text()
