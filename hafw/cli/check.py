@@ -37,7 +37,7 @@ def check(file: Path, cluster: Path | None) -> None:
     The check loads nothing, contacts no daemon and does not need root. Each problem is reported
     with its line and a hint. `nft:` conditions are tested in a separate network namespace, if the
     user may create one. When root runs the check on a gateway, a cluster.yaml must also be
-    compatible with the policy generation in force, because that generation is loaded at boot.
+    compatible with the revision in force, because that revision is loaded at boot.
     """
     report = check_file(file, cluster)
     if report.kind == "cluster" and not report.problems and file.is_file():
@@ -76,14 +76,14 @@ def _show(report: CheckReport) -> None:
 
 
 def check_generation(file: Path, report: CheckReport) -> None:
-    """Add to `report` whether the policy generation in force is compatible with a cluster.yaml.
+    """Add to `report` whether the revision in force is compatible with a cluster.yaml.
 
-    A boot loads the stored generation and not policy.yaml. `file` must be valid.
+    A boot loads the stored revision and not policy.yaml. `file` must be valid.
     """
     cluster = load_cluster(file)
     if os.geteuid() != 0:
         if file.resolve() == DEFAULT_CONFIG:
-            report.notes.append("the generation in force was not tested: run this as root")
+            report.notes.append("the revision in force was not tested: run this as root")
         return
     tried: set[str] = set()
     for paths in _local_gateways(file, cluster):
@@ -98,7 +98,7 @@ def check_generation(file: Path, report: CheckReport) -> None:
             if generation is None or pack in tried or not store.pack(pack):
                 continue
             tried.add(pack)
-            name = f"generation {generation.number} of the policy"
+            name = f"revision {generation.number} of the policy"
             if problems := policy_errors(store.path(pack), cluster):
                 text = f"{name}, which a boot loads, does not fit this file: {'; '.join(problems)}"
                 hint = "first apply a policy that fits both: hafwctl policy apply"
@@ -108,7 +108,7 @@ def check_generation(file: Path, report: CheckReport) -> None:
 
 
 def _local_gateways(file: Path, cluster: ClusterConfig) -> list[NodePaths]:
-    """Return the paths of the local gateways that belong to this cluster and store generations."""
+    """Return the paths of the local gateways that belong to this cluster and store revisions."""
     found = []
     for name, node in cluster.nodes.items():
         paths = NodePaths(name)

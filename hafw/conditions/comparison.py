@@ -63,7 +63,7 @@ LINK_CUT = Kind(
 
 _MAY_DIFFER = ", or name it in cluster.yaml (may_differ)"
 _ADD_ROUTE = "[`{command}`|add {route}]" + _MAY_DIFFER
-_APPLY = "on {other} or {peer}, where policy.yaml is right: `hafwctl policy apply`"
+_APPLY = "on {other} or {peer}, where policy.yaml is right: `hafwctl config apply`"
 
 CLUSTER_FILE_DIFFERS = Kind(
     "cluster_file_differs",

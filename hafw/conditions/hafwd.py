@@ -225,8 +225,8 @@ FOREIGN_CHAIN = Kind("foreign_chain", NOTE, "foreign nftables chain: {text}")
 POLICY_ON_TRIAL = Kind(
     "policy_on_trial",
     WARNING,
-    "generation {generation} of the policy is on trial: undone in {left_s:.0f} s",
-    "`hafwctl policy confirm`, or `hafwctl policy rollback`",
+    "revision {generation} of the policy is on trial: undone in {left_s:.0f} s",
+    "`hafwctl config confirm`, or `hafwctl config rollback`",
 )
 REVISION_ON_TRIAL = Kind(
     "revision_on_trial",
@@ -256,7 +256,7 @@ POLICY_TAG_IGNORED = Kind(
     FAILURE,
     "the policy in force ignores the ! in line {what}, so a rule may mean its opposite",
     "remove the mark, or use a key such as except_to or except_source; then "
-    "`hafwctl policy apply`",
+    "`hafwctl config apply`",
 )
 POLICY_CHANNEL_FAILED = Kind("policy_channel_failed", FAILURE, "{error}")
 """hafwd cannot listen for the other gateways' policies and live lists."""
@@ -272,8 +272,8 @@ POLICY_GENERATION_LOST = Kind(
 POLICY_RELOAD_REFUSED = Kind(
     "policy_reload_refused",
     FAILURE,
-    "the reload did not load {file}, because it lacks changes of the generation in force",
-    "`hafwctl policy diff`",
+    "the reload did not load {file}, because it lacks changes of the revision in force",
+    "`hafwctl config diff`",
     inline=True,
 )
 POLICY_NOT_STORED = Kind(
@@ -286,7 +286,7 @@ POLICY_STORE_DAMAGED = Kind(
     FAILURE,
     "{file} is damaged, and no other gateway has supplied its content",
 )
-POLICY_UNDONE = Kind("policy_undone", NOTE, "generation {generation} was undone: {reason}")
+POLICY_UNDONE = Kind("policy_undone", NOTE, "revision {generation} was undone: {reason}")
 POLICY_LOCAL = Kind(
     "policy_local",
     NOTE,
@@ -296,13 +296,13 @@ POLICY_FILE_DIFFERS = Kind(
     "policy_file_differs",
     NOTE,
     "{file} is not the policy in force[ ({error})]",
-    "`hafwctl policy diff`",
+    "`hafwctl config diff`",
     inline=True,
 )
 TRIAL_FLOWS_REMAIN = Kind(
     "trial_flows_remain",
     NOTE,
-    "flows that generation {generation} let in could not be ended",
+    "flows that revision {generation} let in could not be ended",
     "`hafwctl conntrack delete`",
     inline=True,
 )

@@ -189,7 +189,7 @@ POLICY_MISSING = Kind(
 POLICY_KEPT = Kind(
     "policy_kept",
     FAILURE,
-    "the new policy failed, [generation {generation}|what was loaded from {file}] is kept"
+    "the new policy failed, [revision {generation}|what was loaded from {file}] is kept"
     "[: {error}]",
     _APPLY,
 )

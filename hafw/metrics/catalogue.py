@@ -108,7 +108,7 @@ segments segment
   segment_sent_packets_total sent_packets: Packets sent on the segment's interface.
   segment_sent_bytes_total sent_bytes: Bytes sent on the segment's interface.
 policy
-  policy_generation cluster_generation: The cluster's generation that is loaded.
+  policy_generation cluster_generation: The cluster's revision that is loaded.
 rules section rule
   rule_packets_total packets: Packets matched by rules with this comment since they changed.
   rule_bytes_total bytes: Bytes matched by rules with this comment since they changed.

@@ -102,9 +102,9 @@ def check(
 @click.option(
     "--local",
     is_flag=True,
-    help="Load the policy on this gateway only, until the next generation.",
+    help="Load the policy on this gateway only, until the next revision.",
 )
-@click.option("--force", is_flag=True, help="Apply even if FILE is based on an older generation.")
+@click.option("--force", is_flag=True, help="Apply even if FILE is based on an older revision.")
 @_cluster_options
 @dry_run_option
 def apply(
@@ -124,7 +124,7 @@ def apply(
     it forwards again. --node implies --local, but HAFW_NODE does not.
 
     Each gateway updates its policy.yaml and the files that it names, unless someone has edited
-    them there. The command refuses a FILE that is based on an older generation and would undo
+    them there. The command refuses a FILE that is based on an older revision and would undo
     newer changes.
     """
     scope = find_scope(node, config_file)
@@ -158,7 +158,7 @@ def apply(
 @_cluster_options
 @dry_run_option
 def confirm(flush: bool, node: str | None, config_file: Path | None, fmt: str, **how: Any) -> None:
-    """Keep the policy generation that is on trial.
+    """Keep the revision that is on trial.
 
     Run the command in a new ssh session, to prove that you can still log in. An established
     session keeps working even if the policy locks you out.
@@ -181,7 +181,7 @@ def rollback(
     fmt: str,
     **how: Any,
 ) -> None:
-    """Return to the previous policy, or to that of GENERATION."""
+    """Return to the previous policy, or to that of REVISION."""
     refuse_flush_on_trial(flush, how["confirm_s"])
     scope = find_scope(node, config_file)
     if generation is None:
@@ -195,7 +195,7 @@ def rollback(
 @scope_options
 @format_option
 def history(node: str | None, config_file: Path | None, fmt: str) -> None:
-    """List the recent policy generations: who applied each, when, and its state."""
+    """List the recent revisions: who applied each, when, and its state."""
     head = PolicyStore(local_gateway(find_scope(node, config_file))).ledger().head
     rows = [
         {
@@ -211,7 +211,7 @@ def history(node: str | None, config_file: Path | None, fmt: str) -> None:
         if one.pack
     ]
     if not rows:
-        click.echo("No generation yet. To create one: hafwctl policy apply", err=True)
+        click.echo("No revision yet. To create one: hafwctl config apply", err=True)
     click.echo(render(_for_people(rows, fmt), fmt), nl=False)
 
 
@@ -225,7 +225,7 @@ def diff(
 ) -> None:
     """Show what an apply would change in the policy and the files that it names.
 
-    OLD and NEW are files or generation numbers. OLD defaults to the policy in force.
+    OLD and NEW are files or revision numbers. OLD defaults to the policy in force.
     """
     if len(sides) > 2:
         raise click.UsageError("at most two: OLD and NEW")
@@ -252,12 +252,12 @@ def diff(
 
 @policy.command()
 @_number
-@click.option("--text", is_flag=True, help="Print the generation's policy.yaml.")
+@click.option("--text", is_flag=True, help="Print the revision's policy.yaml.")
 @click.option(
     "--to",
     "directory",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Write all the generation's files into this directory, replacing existing ones.",
+    help="Write all the revision's files into this directory, replacing existing ones.",
 )
 @scope_options
 @format_option
@@ -270,7 +270,7 @@ def show(
     config_file: Path | None,
     fmt: str,
 ) -> None:
-    """Show whether the policy is in force on each gateway, or print the text of GENERATION."""
+    """Show whether the policy is in force on each gateway, or print the text of REVISION."""
     if not directory:
         only_reading()
     require_root()
@@ -313,7 +313,7 @@ def _change(scope: Scope, **what: Any) -> dict[str, Any]:
     before = PolicyStore(paths).ledger() if now.json and not now.dry_run else None
     try:
         with attempting():
-            result = ask_gateway(paths, request, "hafwctl policy history")
+            result = ask_gateway(paths, request, "hafwctl config history")
     except RefusedError:
         if before and PolicyStore(paths).ledger() != before:  # It failed after it was offered.
             now.changed = None
@@ -349,7 +349,7 @@ def _apply_locally(scope: Scope, file: Path) -> list[dict[str, Any]]:
 
 
 def _has_local_policy(paths: NodePaths, file: Path) -> bool:
-    """Return whether a gateway has exactly these files in force, and not as a generation."""
+    """Return whether a gateway has exactly these files in force, and not as a revision."""
     from hafw.policy.reader import pack
 
     with suppress(HafwError, OSError):
@@ -416,7 +416,7 @@ def _report_change(
         warn(f"{name} is not known to have it: it loads it when it is back")
     dry_run = bool(outcome().dry_run)
     store = PolicyStore(local_gateway(scope))
-    words = f"Generation {loaded.number} {'would be' if dry_run else 'is'} in force."
+    words = f"Revision {loaded.number} {'would be' if dry_run else 'is'} in force."
     if (left_s := None if dry_run else result["confirm_left_s"]) is not None:
         words += f" It is undone in {left_s:.0f} s, unless: hafwctl policy confirm"
     click.echo(words, err=True)
@@ -431,7 +431,7 @@ def _report_change(
 def _policy_texts(paths: NodePaths, which: str | None) -> dict[str, str]:
     """Return the texts of a policy's files by name.
 
-    `which` is a generation number, the path of a policy file, or None for the policy in force.
+    `which` is a revision number, the path of a policy file, or None for the policy in force.
     """
     if which is None:
         if not paths.loaded_pack.exists():
@@ -444,9 +444,7 @@ def _policy_texts(paths: NodePaths, which: str | None) -> dict[str, str]:
     store = PolicyStore(paths)
     content = store.pack(store.ledger().head.numbered(int(which)).pack)
     if content is None:
-        raise StateError(
-            f"{paths.node} lacks the files of generation {which}: ask another gateway"
-        )
+        raise StateError(f"{paths.node} lacks the files of revision {which}: ask another gateway")
     return unpack(content)
 
 
@@ -456,7 +454,7 @@ def _has_text(file: Path, text: str) -> bool:
 
 
 def _write(scope: Scope, directory: Path, unpacked: dict[str, str], *, in_force: bool) -> None:
-    """Write a generation's files, or none of them if one would replace something else."""
+    """Write a revision's files, or none of them if one would replace something else."""
     from hafw.node.policy.policy_files import MAIN, PolicyFiles, by_name, write_file
     from hafw.policy.sources import is_pattern
 
@@ -492,10 +490,10 @@ def _write(scope: Scope, directory: Path, unpacked: dict[str, str], *, in_force:
 
 
 def warn_of_leftovers(directory: Path, texts: dict[str, str]) -> None:
-    """Warn of other files beside a written generation that its next apply would include."""
+    """Warn of other files beside a written revision that its next apply would include."""
 
     from hafw.policy.sources import is_pattern
 
     for pattern in filter(is_pattern, texts):
         for name in sorted(set(glob(pattern, root_dir=directory)) - set(texts)):
-            warn(f"{directory / name} is not part of the generation, but {pattern} includes it")
+            warn(f"{directory / name} is not part of the revision, but {pattern} includes it")

@@ -121,7 +121,7 @@ class GenerationChange:
         head = await self._gather()
         if head.on_trial:
             raise RefusedError(
-                f"generation {head.last.number} of {head.last.by} is on trial {UNCHANGED}; first: "
+                f"revision {head.last.number} of {head.last.by} is on trial {UNCHANGED}; first: "
                 f"hafwctl {self.command} confirm, or hafwctl {self.command} rollback"
             )
         return head
@@ -157,13 +157,12 @@ class GenerationChange:
         head = await self._gather()
         last = head.last
         if last.undone:
-            noun = "revision" if self.command == "config" else "generation"
             raise RefusedError(
-                f"{noun} {last.number} was undone: {last.undone}. To have it again: "
+                f"revision {last.number} was undone: {last.undone}. To have it again: "
                 f"hafwctl {'config' if last.cluster_back else self.command} rollback {last.number}"
             )
         if not head.on_trial:
-            raise RefusedError("no generation waits for a confirmation")
+            raise RefusedError("no revision waits for a confirmation")
         if self._restarting:
             raise RefusedError(
                 f"{' and '.join(self._restarting)} has not restarted with revision {last.number} "
@@ -319,4 +318,4 @@ def _overtaken(head: Decision) -> RefusedError:
     """Return the error for a change that another generation, or an undo, has superseded."""
     last = head.last
     what = f"was undone: {last.undone}" if last.undone else "has come in between"
-    return RefusedError(f"generation {last.number} of {last.by} {what}; see: hafwctl policy diff")
+    return RefusedError(f"revision {last.number} of {last.by} {what}; see: hafwctl config diff")

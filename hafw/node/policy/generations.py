@@ -62,7 +62,7 @@ START_POLL_S = 0.02
 def describe_decision(before: Decision, head: Decision) -> str:
     """Say what has happened to the cluster's policy between two decisions, for the log."""
     last = head.last
-    name = f"{'revision' if last.cluster_back else 'policy generation'} {last.number}"
+    name = f"revision {last.number}"
     if last.undone:
         return f"{name} was undone: {last.undone}"
     if before.step and (before.last.number, before.last.pack) == (last.number, last.pack):
@@ -71,7 +71,7 @@ def describe_decision(before: Decision, head: Decision) -> str:
     if last.is_rollback:
         earlier = [one.number for one in head.history[:-1] if one.pack == last.pack]
         earlier = [] if last.cluster_back else earlier
-        source = "as a rollback" + (f" to generation {earlier[-1]}" if earlier else "")
+        source = "as a rollback" + (f" to revision {earlier[-1]}" if earlier else "")
     trial = f"; it is undone unless confirmed within {last.confirm_s:g} s" if head.on_trial else ""
     return f"{name} was applied by {last.by} {source}{trial}"
 
@@ -180,7 +180,7 @@ class GenerationManager(Component):
         state = decode_state(raft.state)
         if state.policy_generation >> 62:
             raise StateError(
-                "the generation number in Raft has reached its limit: a member has sent an "
+                "the revision number in Raft has reached its limit: a member has sent an "
                 "invalid one"
             )
         return state.policy_generation, state.policy_hash
@@ -222,7 +222,7 @@ class GenerationManager(Component):
             if content is None and (answer := await self._peers.ask_gateway(name, GetPack(pack))):
                 content = answer.content if content_hash(answer.content) == pack else None
         if content is None:
-            raise StateError("no gateway that answers has the files of this generation")
+            raise StateError("no gateway that answers has the files of this revision")
         try:
             to_disk = durably or pack in self.gateway.packs
             await asyncio.to_thread(self.store.write, pack, content, durably=to_disk)
@@ -535,7 +535,7 @@ class GenerationManager(Component):
             facts = replace(facts, file=loaded.file, cluster_generation=number)
         if self.gateway.error and facts.state in ("in force", "failed"):
             wanted = self.gateway.head.generation_of(self.gateway.head.pack)
-            name = f"generation {wanted.number}" if wanted else "the generation"
+            name = f"revision {wanted.number}" if wanted else "the revision"
             error = f"{name} cannot be loaded: {self.gateway.error}"
             if facts.state == "failed":
                 facts = replace(facts, file=str(self._policy.configured), error=error)

@@ -227,7 +227,7 @@ class PolicyFiles:
         if name not in old and file.exists():
             text = _read(self.configured, {name: ""}).get(name)
             if text is None or all(texts.get(name) != text for texts in self._history(head)):
-                return "exists and belongs to no generation"
+                return "exists and belongs to no revision"
         return ""
 
     def _history(self, head: Decision) -> Iterator[Texts]:

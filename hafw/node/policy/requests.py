@@ -196,11 +196,11 @@ async def check_policy_base(
     found = await asyncio.to_thread(manager.files.reverted, Path(file), head, pack)
     if found is None:
         return []
-    changes = f"changes of generation {found.generation.number} by {found.generation.by}"
+    changes = f"changes of revision {found.generation.number} by {found.generation.by}"
     if found.refuse and refuse:
         command, given = ("config", cluster_file) if cluster_file else ("policy", Path(file))
         raise RefusedError(
-            f"{file} is based on an older generation and would revert {changes} {UNCHANGED}. "
+            f"{file} is based on an older revision and would revert {changes} {UNCHANGED}. "
             f"To compare: hafwctl {command} diff {given}. To get the current files, save your "
             f"edit, then: hafwctl {command} show --to {given.parent}. To apply it all the "
             "same: --force"
@@ -217,5 +217,5 @@ def _rollback_target(head: Decision, number: int | None, *, has_local_policy: bo
     ]
     found = head.generation_of(head.pack if has_local_policy else "".join(backs[-1:]))
     if found is None or not found.pack:
-        raise RefusedError("there is no earlier generation: hafwctl policy history")
+        raise RefusedError("there is no earlier revision: hafwctl config history")
     return found

@@ -155,7 +155,7 @@ class Decision(msgspec.Struct, frozen=True):
         for one in self.history:
             if one.number == number and one.pack:
                 return one
-        raise RefusedError(f"there is no generation {number}: hafwctl policy history")
+        raise RefusedError(f"there is no revision {number}: hafwctl config history")
 
     def undo(self, why: str, *, keep_flows: bool = False) -> Decision:
         """Return a copy in which the newest generation is marked as undone for the reason

@@ -58,7 +58,7 @@ def test_the_files_pass_check_without_a_warning_after_every_edit(tmp_path):
 def test_every_edit_is_put_in_force_at_once():
     following = {
         CLUSTER: Command("gw1", "hafwctl config apply"),
-        POLICY: Command("gw1", "hafwctl policy apply"),
+        POLICY: Command("gw1", "hafwctl config apply"),
     }
     for item, after in pairwise(ITEMS):
         if isinstance(item, File) and not item.is_new:

@@ -249,7 +249,7 @@ class TestWithAWitness:
         [row, _] = cluster.type("gw1", f"policy apply {cluster.file('newer', rules=rule)} --json")
         assert rule in cluster.configured.read_text()
         copy.write_text(copy.read_text() + "log_refused: true\n")
-        assert "based on an older generation" in cluster.type("gw2", f"policy apply {copy}", 1)
+        assert "based on an older revision" in cluster.type("gw2", f"policy apply {copy}", 1)
         assert cluster.all_have("newer")
         assert "reverts changes" in cluster.type("gw2", f"policy apply {copy} --force")
         assert cluster.configured.read_text() == copy.read_text()
@@ -605,4 +605,4 @@ def test_beside_the_first_release(lab_alone, tmp_path):
         assert "apply it on each" in said[0]
         assert cluster.all_have("gw2")
         lab.power_off("gw1")  # Now Raft needs the witness for a majority.
-        assert "Generation 2 is" in cluster.type("gw2", f"policy apply {cluster.file('last')}")
+        assert "Revision 2 is" in cluster.type("gw2", f"policy apply {cluster.file('last')}")

@@ -237,7 +237,7 @@ def test_no_generation_writes_over_the_configuration_or_keys(gw2, monkeypatch, n
 
 def test_a_file_of_somebody_else_is_not_replaced(gw2):
     (gw2.etc / "bad.txt").write_text("notes\n")
-    with pytest.raises(StateError, match="belongs to no generation"):
+    with pytest.raises(StateError, match="belongs to no revision"):
         gw2.gw1_applies(policy(more=LIST % "bad.txt"), {"bad.txt": "203.0.113.1\n"})
 
 
@@ -247,6 +247,6 @@ def test_check_tries_the_generation_that_a_boot_would_load(gw2):
     write_hafwd_record(NodePaths("gw2"), gw2.config, "lab")
     result = CliRunner().invoke(check, [str(gw2.config)])
     assert result.exit_code == 1
-    assert "generation 1 of the policy" in result.stderr
+    assert "revision 1 of the policy" in result.stderr
     gw2.gw1_applies(policy(1))
     assert CliRunner().invoke(check, [str(gw2.config)]).exit_code == 0

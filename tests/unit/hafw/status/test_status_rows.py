@@ -363,7 +363,7 @@ def test_unsynced_says_why():
         (PolicyFacts("failed", error="line 3"), "no policy is in force: line 3"),
         (
             PolicyFacts("kept", "c0ffee" * 8, 7, error="line 3", cluster_generation=2),
-            "the new policy failed, generation 2 is kept: line 3",
+            "the new policy failed, revision 2 is kept: line 3",
         ),
         (
             PolicyFacts("kept", "c0ffee" * 8, 7, file="/etc/hafw/policy.yaml", error="line 3"),
@@ -386,7 +386,7 @@ def test_different_policies_are_a_problem():
     ]
     # Either gateway may have the wrong policy.
     assert (
-        "gw2, where policy.yaml is right: hafwctl policy apply"
+        "gw2, where policy.yaml is right: hafwctl config apply"
         in document(nodes)["problems"][0]["do"]
     )
 
