@@ -11,11 +11,9 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 
 from hafw.config.fields import Model
+from hafw.policy.compiler.names import LIMIT_PREFIX
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Policy
-
-LIMIT_PREFIX = "limit_"
-"""The name prefix of the sets and objects that hold the state of a rule's limits."""
 
 
 def entry_ids(policy: Policy) -> dict[str, str]:

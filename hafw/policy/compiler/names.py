@@ -26,3 +26,5 @@ UPLINK_MTU_SET = "uplink_mtus"
 UPLINK_MTU_SHIFT = 16
 UPLINK_MTUS = (576, 1000, 1200, 1280, 1340, 1380, 1400, 1420, 1440, 1460, 1480, 1492, 1500)
 """The values to which the MTUs in that set are rounded down."""
+LIMIT_PREFIX = "limit_"
+"""The name prefix of the sets and objects that hold the state of a rule's limits."""
