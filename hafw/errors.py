@@ -107,3 +107,15 @@ class StateError(HafwError):
 
 class RefusedError(HafwError):
     """A valid command was refused, and nothing was changed. The message says why."""
+
+
+class UnknownOutcomeError(RefusedError):
+    """A change that has failed, but may have been made nevertheless, or partly."""
+
+
+class ProposalRefusedError(RefusedError):
+    """A command that the cluster has refused for `reason`, so that nothing was changed."""
+
+    def __init__(self, reason: str) -> None:
+        self.reason = reason
+        super().__init__(f"{reason}; nothing was changed")

@@ -6,7 +6,7 @@ import re
 from typing import Any
 
 from hafw._compat.status import Row
-from hafw.cli.show.causes import find_causes
+from hafw.status.causes import find_causes
 
 HEARS_NOBODY = "hears no other node"
 

@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterable, Sequence
 from cluster.lease.wire import VERSION
 from cluster.leased.meters import ClockRate
 from hafw._compat.causes import causes
-from hafw.cli.show.overview import root_causes
 from hafw.conditions import Condition, Severity, fitness
 from hafw.conditions.leased import HEARTBEAT_VERSION_DIFFERS, TWO_NODE_QUORUM
 from hafw.conditions.model import sentences
@@ -21,6 +20,7 @@ from hafw.status.differences import different_releases
 from hafw.status.facts import GateFacts
 from hafw.status.gather import read_gates
 from hafw.status.model import ProblemRow, ReportRow
+from hafw.status.overview import root_causes
 from hafw.status.rows import rotation_conflicts, rotation_progress, voter_conditions
 from hafw.status.verdict import SAID_ABOVE
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from hafw.cli.show.layout import GAP, paragraph
+from hafw.status.layout import GAP, paragraph
 
 
 def records(heads: Sequence[str], rows: Sequence[Sequence[str]], width: int) -> list[str]:

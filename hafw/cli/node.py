@@ -439,14 +439,12 @@ def _set_state(
     scope: Scope, member: ClusterMember, to: Literal["online", "draining", "maintenance"], why: str
 ) -> None:
     """Commit a member's new state, with the operator's reason, through Raft."""
-    from cluster.raft.state import SetMemberState
+    from hafw.operations.raft import member_state_command
 
     if len(why) > WHY_CHARS_MAX:
         raise click.UsageError(f"--why takes {WHY_CHARS_MAX} characters at most")
-    asked, _ = ask_raft(scope)
-    repeated = (member.state, member.why) == (to, why)
-    at_s = member.since_s if repeated else round(time.time())
-    propose(asked, SetMemberState(member.name, to, why, at_s))
+    asked, status = ask_raft(scope)
+    propose(asked, member_state_command(status, member.name, to, why))
 
 
 def _print_differences(scope: Scope, member: ClusterMember, state: State, held: list[str]) -> None:
@@ -592,8 +590,8 @@ def _may_carry(scope: Scope, member: ClusterMember) -> bool:
 
 def _wait_for_flows(scope: Scope, name: str, deadline: float, wait_s: float) -> None:
     """Wait until no flow is or will be handed off to the node. Raises RefusedError on timeout."""
-    from hafw.cli.show.shares import flows_left
     from hafw.cli.status import collect
+    from hafw.status.shares import flows_left
 
     print_at = 0.0
     while left := flows_left(collect(scope), name):

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 import click
 
 from hafw.cli.scope import DEFAULT_CONFIG, Scope
-from hafw.cli.show.outcome import UnknownOutcomeError, changing, outcome
-from hafw.errors import RefusedError, StateError
+from hafw.cli.show.outcome import changing, outcome
+from hafw.errors import ProposalRefusedError as ProposalRefusedError
+from hafw.errors import StateError
 from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
@@ -71,32 +72,16 @@ def own_node(scope: Scope) -> str:
     return scope.nodes[0]
 
 
-class ProposalRefusedError(RefusedError):
-    """A command that the cluster has refused for `reason`, so that nothing was changed."""
-
-    def __init__(self, reason: str) -> None:
-        self.reason = reason
-        super().__init__(f"{reason}; nothing was changed")
-
-
 def propose(name: str, command: Command) -> None:
     """Commit a command through the named node's raftd, even across a change of leader.
 
     Raises StateError if raftd does not answer, and RefusedError if the cluster refuses. A dry
     run ends here.
     """
-    from hafw.clients.client import Unavailable
-    from hafw.clients.raft import RaftClient
+    from hafw.operations.raft import commit
 
     with changing(lambda: _changes_state(name, command)):
-        answer = RaftClient(NodePaths(name)).agree(command)
-        if isinstance(answer, Unavailable):
-            doubt = "" if answer.state == "down" else "; the outcome is unknown"
-            raise StateError(answer.reason + doubt)
-        if not answer.ok and answer.known:
-            raise ProposalRefusedError(answer.reason)
-        if not answer.ok:
-            raise UnknownOutcomeError(f"{answer.reason}; the outcome is unknown")
+        commit(name, command)
 
 
 def _changes_state(name: str, command: Command) -> bool:
@@ -104,18 +89,16 @@ def _changes_state(name: str, command: Command) -> bool:
 
     A dry run is refused here if the cluster would refuse it. Raises StateError or RefusedError.
     """
-    from cluster.raft.state import decode_state
-    from cluster.raft.state_machine import apply
     from hafw.clients.raft import LEADER_S
+    from hafw.operations.raft import would_change
 
     _, status = ask_raft(Scope([name], DEFAULT_CONFIG), within_s=LEADER_S)
-    state = decode_state(status.state)
-    after, refusal = apply(state, command)
-    if status.read_only:  # The state may be outdated.
-        refusal = "there is no Raft leader, which requires a majority of the members"
-    if refusal and outcome().dry_run:
-        raise ProposalRefusedError(refusal)
-    return bool(refusal) or after != state
+    try:
+        return would_change(status, command)
+    except ProposalRefusedError:
+        if outcome().dry_run:
+            raise
+        return True
 
 
 def print_alarms(status: RaftStatus) -> None:

@@ -6,56 +6,19 @@ machine.
 
 from __future__ import annotations
 
-import json
-import os
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from hafw.errors import RefusedError, StateError
+from hafw.operations.scope import Scope as Scope
+from hafw.operations.scope import hafwd_record
+from hafw.operations.scope import require_root as require_root
 from hafw.paths import NodePaths
 
-if TYPE_CHECKING:
-    from hafw.config.model import ClusterConfig
-
-
 DEFAULT_CONFIG = Path("/etc/hafw/cluster.yaml")
-
-
-@dataclass(frozen=True, slots=True)
-class Scope:
-    """The nodes that a command applies to, and the path of their cluster.yaml.
-
-    The file is read only on demand, because `status` must work while the file is invalid.
-    """
-
-    nodes: list[str]
-    config_file: Path
-
-    def config(self) -> ClusterConfig:
-        """Load cluster.yaml, or the revision that runs in its place. Raises ConfigError."""
-        from hafw.config.load import load_installed_cluster, parse_cluster
-
-        paths = NodePaths(self.nodes[0]) if self.nodes else None
-        if paths is None or not os.path.exists(paths.generations):
-            return load_installed_cluster(self.config_file)
-        from hafw.policy.store.cluster_text import current_text
-
-        return parse_cluster(self.config_file, current_text(paths, self.config_file))
-
-    def cluster_name(self) -> str:
-        """Return the cluster name that hafwd recorded, or else the one in cluster.yaml.
-
-        Raises ConfigError.
-        """
-        for node in self.nodes:
-            name = _hafwd_record(NodePaths(node)).get("cluster")
-            if isinstance(name, str):
-                return name
-        return self.config().name
 
 
 def wait_option(default_s: float, help_text: str) -> Callable[..., Any]:
@@ -131,22 +94,7 @@ def _config_of(node: str, lab_file: Path) -> Path:
     """Return the path of a node's cluster.yaml: as hafwd recorded it, the lab's, or the
     default.
     """
-    named = _hafwd_record(NodePaths(node)).get("config")
+    named = hafwd_record(NodePaths(node)).get("config")
     if isinstance(named, str):
         return Path(named)
     return lab_file if lab_file.exists() else DEFAULT_CONFIG
-
-
-def _hafwd_record(paths: NodePaths) -> dict[str, Any]:
-    """Read hafwd.json, which the node's last hafwd wrote about itself; empty if unreadable."""
-    try:
-        record = json.loads((paths.run / "hafwd.json").read_text())
-    except (OSError, ValueError):
-        return {}
-    return record if isinstance(record, dict) else {}
-
-
-def require_root() -> None:
-    """Raise StateError unless the user is root, who alone can reach the daemons' sockets."""
-    if os.geteuid() != 0:
-        raise StateError(f"only root may talk to the daemons (uid is {os.geteuid()})")

@@ -6,7 +6,6 @@ import json
 import sys
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -15,12 +14,12 @@ from click.core import ParameterSource
 
 from hafw.cli.main import EXIT_REFUSED, EXIT_UNKNOWN
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options
-from hafw.cli.show.causes import find_causes
 from hafw.cli.show.outcome import print_error
-from hafw.cli.show.overview import first_line, render_overview
 from hafw.cli.show.render import Row, format_option, render, render_tables, terminal_width
 from hafw.errors import HafwError, StateError
 from hafw.human import format_duration_s
+from hafw.operations.status import collect as collect
+from hafw.status.causes import find_causes
 from hafw.status.model import (
     CounterRow,
     GroupRow,
@@ -31,10 +30,10 @@ from hafw.status.model import (
     RaftRow,
     ReportRow,
     StatusDocument,
-    StatusTables,
     StreamRow,
     SyncRow,
 )
+from hafw.status.overview import first_line, render_overview
 
 WATCH_S = 1.0
 
@@ -159,43 +158,6 @@ def _log_line(document: StatusDocument) -> str:
         f"{row['scope']}: {row['problem']}" for row in find_causes(document["problems"])[:1]
     ]
     return " - ".join([f"{now} {first_line(document)}", *problems]) + "\n"
-
-
-def collect(scope: Scope, *, alone: bool = False) -> StatusDocument:
-    """Ask all nodes of the scope in parallel, and return the merged status document.
-
-    With `alone`, the problems that other nodes report do not count. Raises HafwError if the scope
-    has a single node and its status is unavailable.
-    """
-    from hafw.status.document import merge
-
-    with ThreadPoolExecutor(len(scope.nodes)) as pool:
-        parts = pool.map(lambda node: _collect_node(scope, node), scope.nodes)
-        return merge(scope.cluster_name(), list(parts), alone=alone)
-
-
-def _collect_node(scope: Scope, node: str) -> StatusTables:
-    """Return a node's tables from its hafwd, or gathered directly, or with only the error."""
-    from hafw.clients.client import Unavailable
-    from hafw.paths import NodePaths
-    from hafw.status.client import collect_status, gather_tables
-    from hafw.status.document import unknown_tables
-
-    paths = NodePaths(node)
-    try:
-        return collect_status(scope.config, node, paths)
-    except HafwError as failure:
-        error = failure
-    try:
-        config = scope.config()
-        if node in config.nodes:
-            hafwd = Unavailable("silent", str(error))
-            return gather_tables(config, node, paths, hafwd=hafwd)
-    except HafwError as failure:
-        error = failure
-    if len(scope.nodes) == 1:
-        raise error
-    return unknown_tables(node, str(error))
 
 
 # ---- for people ---------------------------------------------------------------------------------

@@ -11,9 +11,9 @@ import click
 
 from hafw.cli.main import EXIT_REFUSED
 from hafw.cli.scope import find_scope, require_root, scope_options
-from hafw.cli.show.layout import paragraph
 from hafw.cli.show.render import format_option, render, render_tables, terminal_width
 from hafw.human import format_duration_s
+from hafw.status.layout import paragraph
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig

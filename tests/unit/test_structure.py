@@ -10,15 +10,16 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 LAYERS = """
-hafw._compat hafw.api hafw.web.server
+hafw._compat hafw.api
 hafw.cli.live hafw.cli.policy
 hafw.cli.doctor hafw.cli.traffic
 hafw.cli
 hafw.cli.bench hafw.report.scheduled
+hafw.cli.show
 hafw.lab.balance hafw.lab.bench hafw.node
-hafw.node.restart
-hafw.cli.show hafw.doctor hafw.lab.drills hafw.metrics hafw.node.revision hafw.web
-hafw.notifications
+hafw.node.restart hafw.web.server
+hafw.doctor hafw.lab.drills hafw.metrics hafw.node.revision hafw.web
+hafw.notifications hafw.operations
 hafw.node.inspection hafw.setup hafw.status
 hafw.validation hafw.lab.checkers hafw.node.policy hafw.policy.trace
 hafw.checks hafw.lab hafw.migrate.firewall hafw.policy.fetch hafw.policy.loader sync

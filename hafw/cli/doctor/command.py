@@ -12,7 +12,6 @@ import click
 from hafw.cli.doctor.text import as_text
 from hafw.cli.main import EXIT_REFUSED, EXIT_UNKNOWN
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options
-from hafw.cli.show.causes import find_causes
 from hafw.cli.show.outcome import attempting, dry_run_option, only_reading, outcome, print_error
 from hafw.cli.show.render import format_option, render_tables, terminal_width
 from hafw.cli.status import collect
@@ -32,6 +31,7 @@ from hafw.kernel import netns
 from hafw.kernel.device_list import read_devices
 from hafw.node.network.interfaces import interface_conditions
 from hafw.paths import NodePaths
+from hafw.status.causes import find_causes
 from hafw.status.condition_rows import problem_row
 from hafw.status.gather import node_namespace
 from hafw.status.model import ProblemRow

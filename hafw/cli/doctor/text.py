@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 
-from hafw.cli.show.layout import paragraph
 from hafw.conditions import Severity
 from hafw.doctor.findings import Diagnosis, FindingRow
+from hafw.status.layout import paragraph
 
 _INDENT = " " * 4
 

@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from hafw.cli.live.events import Watcher, WatchEvent, printable
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option
 from hafw.cli.status import collect
 from hafw.errors import HafwError, StateError
 from hafw.paths import NodePaths
 from hafw.status.model import MoveRow
+from hafw.status.watch_events import Watcher, WatchEvent, printable
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig

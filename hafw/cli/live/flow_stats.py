@@ -21,10 +21,10 @@ from operator import itemgetter
 from typing import Any
 
 from hafw import flow
-from hafw.cli.traffic.flow_query import FlowQuery, parse_port, parse_protocol
-from hafw.cli.traffic.rows import flow_row, format_endpoints
+from hafw.cli.traffic.rows import format_endpoints
 from hafw.kernel import uapi
 from hafw.kernel.fast_flows import FastFlows
+from hafw.operations.flow_query import FlowQuery, flow_row, parse_port, parse_protocol
 from sync.conntrack import attributes as nl
 from sync.conntrack.selection import entry_of
 

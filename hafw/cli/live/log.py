@@ -23,15 +23,15 @@ import msgspec
 from hafw.accounting.flows import PROTOCOL_NAMES
 from hafw.attraction import group_interfaces
 from hafw.cli.live.commands import NICE
-from hafw.cli.live.packet_reader import PacketEvent, PacketReader
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option, render, terminal_width
 from hafw.cli.traffic.filters import parse_network
-from hafw.cli.traffic.flow_query import parse_port, parse_protocol
 from hafw.config.cpus import off_the_lease_cpu
 from hafw.config.model import ClusterConfig
 from hafw.errors import RefusedError, StateError
 from hafw.ipc.untrusted import one_line
+from hafw.operations.flow_query import parse_port, parse_protocol
+from hafw.operations.packet_reader import PacketEvent, PacketReader
 from hafw.paths import NodePaths
 from hafw.policy.compiler.segment_networks import shared_interfaces
 from hafw.process.privileges import Capability, drop_privileges, user_of

@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 
 from rich.cells import cell_len, set_cell_size
 
-from hafw.cli.live.events import describe_move, holders, member_states, printable
 from hafw.cli.live.flow_stats import FlowStats, Talker
-from hafw.cli.show.overview import first_line, root_causes
 from hafw.cli.traffic.rows import endpoints
 from hafw.status.model import StatusDocument, TrafficColumns
+from hafw.status.overview import first_line, root_causes
 from hafw.status.verdict import newest_reports
+from hafw.status.watch_events import describe_move, holders, member_states, printable
 
 Line = tuple[str, str]
 """A line's text and its style."""

@@ -18,6 +18,7 @@ from typing import Any
 import click
 
 from hafw.errors import RefusedError
+from hafw.errors import UnknownOutcomeError as UnknownOutcomeError
 
 Callback = Callable[..., Any]
 
@@ -48,10 +49,6 @@ class Outcome:
 
 class DryRunEnded(Exception):  # noqa: N818 It is not an error.
     """Raised in place of the first change of a dry run."""
-
-
-class UnknownOutcomeError(RefusedError):
-    """A change that has failed, but may have been made nevertheless, or partly."""
 
 
 def outcome() -> Outcome:

@@ -16,9 +16,9 @@ from typing import Any
 
 import click
 
-from hafw.cli.show.layout import columns as columns_of
-from hafw.cli.show.layout import fits, transposed
 from hafw.cli.show.outcome import note_format, outcome
+from hafw.status.layout import columns as columns_of
+from hafw.status.layout import fits, transposed
 
 FORMATS = ("pretty", "tsv", "json")
 

@@ -19,19 +19,13 @@ from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.outcome import attempting, confirm, dry_run_option, outcome
 from hafw.cli.show.render import format_option, print_rows, render
 from hafw.cli.traffic.filters import comma_list, filter_options
-from hafw.cli.traffic.flow_query import PROTOCOLS, FlowEndpoint
-from hafw.cli.traffic.gateways import ClusterTables, end_flows
-from hafw.cli.traffic.rows import (
-    COLUMNS,
-    FlowRow,
-    flow_row,
-    format_flow_count,
-    stream_rows,
-    tsv_line,
-)
+from hafw.cli.traffic.gateways import ClusterTables
+from hafw.cli.traffic.rows import format_flow_count, stream_rows, tsv_line
 from hafw.config.replicas import replicating_gateways
 from hafw.errors import RefusedError
 from hafw.flow import FlowEntry, FlowKey, Tuple
+from hafw.operations.flow_query import COLUMNS, PROTOCOLS, FlowEndpoint, FlowRow, flow_row
+from hafw.operations.gateways import GatewayTables, end_flows
 from hafw.paths import NodePaths
 from hafw.status.gather import node_namespace
 from sync.conntrack.attributes import PROTOS_WITH_PORTS
@@ -87,7 +81,7 @@ def _build_filter(**given: Any) -> Filter:
     return wanted
 
 
-def _prepare(**given: Any) -> tuple[ClusterTables, Filter]:
+def _prepare(**given: Any) -> tuple[GatewayTables, Filter]:
     """Require root, and return the cluster's tables and the complete filter for a subcommand."""
     wanted = _build_filter(**given)
     require_root()
@@ -95,7 +89,7 @@ def _prepare(**given: Any) -> tuple[ClusterTables, Filter]:
     return cluster, replace(wanted, group=cluster.group_index(given["group"]))
 
 
-def _find_all(cluster: ClusterTables, wanted: Filter) -> Iterator[tuple[str, FlowEntry]]:
+def _find_all(cluster: GatewayTables, wanted: Filter) -> Iterator[tuple[str, FlowEntry]]:
     """Yield each matching flow of all reachable gateways once, with the gateway that has it."""
     return ((node, entry) for node in cluster.reached for entry in cluster.find(node, wanted))
 
@@ -164,7 +158,7 @@ def flush(yes: bool, fmt: str, **given: Any) -> None:
     _confirm_and_end(cluster, replace(wanted, spared=frozenset(cluster.addresses())), yes, fmt)
 
 
-def _confirm_and_end(cluster: ClusterTables, wanted: Filter, yes: bool, fmt: str) -> int:
+def _confirm_and_end(cluster: GatewayTables, wanted: Filter, yes: bool, fmt: str) -> int:
     """End the matching flows after confirmation, then print and return how many."""
     cluster.require_holders(wanted.group)
     ended = 0
@@ -184,7 +178,7 @@ def _confirm_and_end(cluster: ClusterTables, wanted: Filter, yes: bool, fmt: str
     return ended
 
 
-def _confirm(cluster: ClusterTables, wanted: Filter) -> int:
+def _confirm(cluster: GatewayTables, wanted: Filter) -> int:
     """Show the first matching flows and ask whether to end them. Return how many match."""
     found = _find_all(cluster, wanted)
     if not (first := list(islice(found, SHOWN_BEFORE_ASKING))):
@@ -236,7 +230,7 @@ def events(kinds: tuple[str, ...], fmt: str, **given: Any) -> None:
             sys.stdout.write(json.dumps(row) + "\n" if fmt == "json" else tsv_line(row))
 
 
-def _listening_node(cluster: ClusterTables, only: str | None) -> str:
+def _listening_node(cluster: GatewayTables, only: str | None) -> str:
     """Return the local gateway that has the most of the wanted groups, and warn of the others."""
     groups = [name for name in cluster.config.groups if only in (None, name)]
     storing = {name: replicating_gateways(cluster.config, name) for name in groups}
@@ -290,7 +284,7 @@ def _kind(event: CtEvent) -> str:
     return "NEW" if by_packet and state_of(event.entry) == "ESTABLISHED" else event.kind.name
 
 
-def _show(cluster: ClusterTables, found: Iterable[tuple[str, FlowEntry]], fmt: str) -> None:
+def _show(cluster: GatewayTables, found: Iterable[tuple[str, FlowEntry]], fmt: str) -> None:
     """Print flows as conntrack-style lines with a count, or as TSV or JSON."""
     if fmt != "pretty":
         stream_rows((_row(cluster, *each) for each in found), fmt, (*COLUMNS, *MORE_COLUMNS))
@@ -303,7 +297,7 @@ def _show(cluster: ClusterTables, found: Iterable[tuple[str, FlowEntry]], fmt: s
     click.echo(format_flow_count(shown), err=True)
 
 
-def _group_and_owner(cluster: ClusterTables, node: str, mark: int) -> tuple[str | None, str]:
+def _group_and_owner(cluster: GatewayTables, node: str, mark: int) -> tuple[str | None, str]:
     """Return a flow's group and owner from its ct mark. A flow without a group belongs to
     `node`.
     """
@@ -311,14 +305,14 @@ def _group_and_owner(cluster: ClusterTables, node: str, mark: int) -> tuple[str 
     return group, node if group is None else cluster.owner(group, mark)
 
 
-def _row(cluster: ClusterTables, node: str, entry: FlowEntry) -> FlowRow:
+def _row(cluster: GatewayTables, node: str, entry: FlowEntry) -> FlowRow:
     """Build a flow's TSV or JSON row, including its timeout, mark, assured flag and helper."""
     more = (entry.timeout_s, entry.mark, bool(entry.status & flow.IPS_ASSURED), entry.helper)
     row = flow_row(*_group_and_owner(cluster, node, entry.mark), entry)
     return row | dict(zip(MORE_COLUMNS, more, strict=True))
 
 
-def _format_entry(cluster: ClusterTables, node: str, entry: FlowEntry) -> str:
+def _format_entry(cluster: GatewayTables, node: str, entry: FlowEntry) -> str:
     """Format a flow like `conntrack -L`, for existing scripts, followed by its group and owner."""
     proto = entry.key.orig.proto
     group, owner = _group_and_owner(cluster, node, entry.mark)

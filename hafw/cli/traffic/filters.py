@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from hafw import flow
-from hafw.cli.traffic.flow_query import parse_port, parse_protocol
+from hafw.operations.flow_query import parse_port, parse_protocol
 from sync.conntrack.selection import STATUS, Network
 
 

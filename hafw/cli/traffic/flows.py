@@ -8,7 +8,6 @@ For any other group they read the table of one of its candidates.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
 from ipaddress import IPv4Network, IPv6Network
 from itertools import islice
 from pathlib import Path
@@ -18,21 +17,28 @@ import click
 from hafw import flow
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option, render
-from hafw.cli.traffic import fast_path
 from hafw.cli.traffic.filters import parse_network
-from hafw.cli.traffic.flow_query import FlowQuery, parse_flow, parse_port, parse_protocol
-from hafw.cli.traffic.gateways import ClusterTables, mark_of, scan
-from hafw.cli.traffic.rows import FlowRow, flow_row, format_endpoints, labelled_lines, stream_rows
-from hafw.cli.traffic.steering import why_steered
+from hafw.cli.traffic.gateways import ClusterTables
+from hafw.cli.traffic.rows import format_endpoints, labelled_lines, stream_rows
 from hafw.clients.client import LocalClient
 from hafw.errors import RefusedError
 from hafw.flow import FlowEntry, FlowKey
 from hafw.human import format_ago_s
 from hafw.ipc.messages import FlowReply
 from hafw.kernel.bpf_inspection import inspecting_node
+from hafw.operations import fast_path
+from hafw.operations.flow_query import (
+    FlowQuery,
+    FlowRow,
+    flow_row,
+    parse_flow,
+    parse_port,
+    parse_protocol,
+)
+from hafw.operations.gateways import find_flows, scan
+from hafw.operations.steering import why_steered
 from hafw.paths import NodePaths
 from sync.conntrack.selection import entry_of
-from sync.conntrack.table import DumpFilter
 
 SHOWN = 40
 EXPLAINED_MAX = 5
@@ -93,7 +99,7 @@ def flows(
         if name is not None and name not in known:
             raise RefusedError(f"no {what} is named {name}; there are {', '.join(known)}")
     wanted = FlowQuery(protocol or (), networks, ports)
-    found = _flows(cluster, [group] if group else groups, owner, wanted)
+    found = find_flows(cluster, [group] if group else groups, owner, wanted)
     rows = (flow_row(name, by, entry_of(message)) for name, by, message in found)
     if fmt != "pretty" and not summary:
         stream_rows(islice(rows, limit), fmt)
@@ -113,22 +119,6 @@ def flows(
         click.echo("no flows", err=True)
     if 0 < len(listed) < counts.total():
         click.echo(f"{len(listed)} of {counts.total()} are listed; all: --format tsv", err=True)
-
-
-def _flows(
-    cluster: ClusterTables, groups: list[str], only: str | None, wanted: FlowQuery
-) -> Iterator[tuple[str, str, bytes]]:
-    """Yield the group, owner and netlink message of each matching flow; `only` selects an
-    owner.
-    """
-    for group in groups:
-        mark = cluster.config.groups[group].index << flow.GROUP_SHIFT
-        owners = [cluster.owner(group, node_id << flow.OWNER_SHIFT) for node_id in range(64)]
-        table = cluster.table(cluster.source(group))
-        for message in scan(table, wanted, DumpFilter(mark=mark, mask=flow.GROUP_MASK)):
-            owner = owners[flow.mark_owner(mark_of(message))]
-            if only in (None, owner):
-                yield group, owner, message
 
 
 def _summary(cluster: ClusterTables, counts: Counter[tuple[str, str]]) -> list[FlowRow]:

@@ -5,33 +5,11 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Iterable, Sequence
-from typing import Any
 
-from hafw import flow
-from hafw.cli.show.layout import paragraph
 from hafw.cli.show.outcome import outcome
 from hafw.cli.show.render import terminal_width
-from hafw.cli.traffic.flow_query import PROTOCOLS, endpoints_of
-from hafw.flow import FlowEntry
-
-FlowRow = dict[str, Any]
-"""A row about flows. Each command adds its own columns to those in `COLUMNS`."""
-
-COLUMNS = (
-    "group", "owner", "protocol", "state", "src", "sport", "dst", "dport", "nat_src", "nat_sport",
-    "nat_dst", "nat_dport", "zone",
-)  # fmt: skip
-
-
-def flow_row(group: str | None, owner: str, entry: FlowEntry) -> FlowRow:
-    """Convert a conntrack entry to a table row with the keys in `COLUMNS`."""
-    proto = entry.key.orig.proto
-    state = "REPLIED" if entry.status & flow.IPS_SEEN_REPLY else "UNREPLIED"
-    if entry.tcp is not None:
-        state = flow.TCP_STATES[entry.tcp.state]
-    ends = [part for end in endpoints_of(entry) for part in (end.host, end.port)]
-    values = (group, owner, PROTOCOLS.get(proto, str(proto)), state, *ends, entry.key.zone)
-    return dict(zip(COLUMNS, values, strict=True))
+from hafw.operations.flow_query import COLUMNS, FlowRow
+from hafw.status.layout import paragraph
 
 
 def format_endpoints(row: FlowRow, prefix: str = "") -> str:

@@ -8,7 +8,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from hafw.cli.show.shares import flows_left
 from hafw.conditions import comparison, raftd
 from hafw.conditions.model import FAILURE
 from hafw.conditions.status import PEER_UNREACHABLE
@@ -27,6 +26,7 @@ from hafw.status.document import merge
 from hafw.status.facts import NodeFacts
 from hafw.status.model import StatusDocument
 from hafw.status.rows import build_tables
+from hafw.status.shares import flows_left
 from hafw.status.verdict import newest_reports
 
 

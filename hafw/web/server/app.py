@@ -20,8 +20,8 @@ from tornado.http1connection import HTTP1Connection
 from tornado.iostream import IOStream, StreamClosedError
 from tornado.web import Application, RequestHandler, stream_request_body
 
-from hafw.cli.live.events import Watcher, WatchEvent
 from hafw.metrics.endpoint import CLIENT_S
+from hafw.status.watch_events import Watcher, WatchEvent
 from hafw.web import model
 from hafw.web.contract import TOKEN_PATTERN, ApiError, Authorize, Caller, Read, Request
 from hafw.web.server.limits import RateLimiter

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from hafw.cli.live.events import holders
-from hafw.cli.show.overview import (
+from hafw.status.model import StatusDocument
+from hafw.status.overview import (
     holders_first,
     node_rows,
     root_causes,
     summary,
     survival_sentence,
 )
-from hafw.status.model import StatusDocument
 from hafw.status.verdict import HOLDER_MISSING
+from hafw.status.watch_events import holders
 from hafw.web.model import Cause, NodeCells, Overview, Topology
 
 

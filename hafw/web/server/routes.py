@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 from msgspec import Meta
 
-from hafw.cli.traffic.flow_query import parse_protocol
+from hafw.operations.flow_query import parse_protocol
 from hafw.status.model import StatusDocument
 from hafw.web import contract, model
 from hafw.web.contract import ApiError, ErrorCode, Name, Request, Scope

@@ -4,10 +4,10 @@ from contextlib import closing
 
 import pytest
 
-from hafw.cli.live import packet_reader
-from hafw.cli.live.packet_reader import PacketReader
 from hafw.errors import StateError
 from hafw.kernel.netns import entered
+from hafw.operations import packet_reader
+from hafw.operations.packet_reader import PacketReader
 from hafw.policy.compiler import log_points
 from tests.support.policy_namespaces import OWN_LAN, VIP_LAN, datagram
 from tests.support.policy_packets import load, passing, udp

@@ -1,7 +1,7 @@
 """Test that `hafwctl status` shows root causes and groups their consequences under them."""
 
-from hafw.cli.show.causes import find_causes
 from hafw.conditions import comparison, fitness, hafwd, keys, leased, raftd, status, syncd
+from hafw.status.causes import find_causes
 from hafw.status.condition_rows import problem_row as row
 
 

@@ -6,9 +6,11 @@ from unittest.mock import Mock
 
 import click
 
-from hafw.cli.traffic import gateways
+from hafw.cli.traffic.gateways import ClusterTables
 from hafw.config import cpus
 from hafw.config.sections import CpuConfig
+from hafw.operations import gateways
+from tests.support.node_facts import CONFIG, document, facts
 
 
 def test_from_the_first_table_to_the_end_of_the_command(monkeypatch):
@@ -17,8 +19,9 @@ def test_from_the_first_table_to_the_end_of_the_command(monkeypatch):
     monkeypatch.setattr(cpus, "usable_cpus", lambda: frozenset({4, 5, 6}))
     monkeypatch.setattr(gateways, "node_namespace", lambda *_: nullcontext())
     monkeypatch.setattr(gateways, "LocalConntrackTable", Mock())
-    cluster = Mock(_tables={}, local=["gw1"], config=Mock(cpus=CpuConfig(lease=5)))
+    monkeypatch.setattr(gateways, "collect", lambda _: document({"gw1": facts("gw1")}))
+    config = CONFIG.model_copy(update={"cpus": CpuConfig(lease=5)})
     with click.Context(click.Command("list")):
-        gateways.ClusterTables.table(cluster, "gw1")
+        ClusterTables(Mock(nodes=["gw1"], config=lambda: config)).table("gw1")
         assert given == [{4, 6}]
     assert given == [{4, 6}, before]

@@ -7,12 +7,12 @@ from msgspec import structs
 from msgspec.structs import replace
 
 from hafw._compat.layout import records
-from hafw.cli.show.layout import columns, fits, paragraph
-from hafw.cli.show.overview import render_overview
 from hafw.conditions.hafwd import CHILD_EXITED
 from hafw.human import format_ago_s
 from hafw.status.document import merge, unknown_tables
 from hafw.status.facts import DaemonFacts, PeerReportFacts
+from hafw.status.layout import columns, fits, paragraph
+from hafw.status.overview import render_overview
 from hafw.status.report import GroupReport, NodeReport, PolicyReport, ProblemReport
 from hafw.status.rows import build_tables
 from tests.support.node_facts import CONFIG, document, facts, healthy

@@ -12,10 +12,10 @@ from rich.cells import cell_len
 
 from hafw.cli.live import flow_stats
 from hafw.cli.live.app import Lines, Top
-from hafw.cli.live.events import Watcher
 from hafw.cli.live.screen import TopData, TopSettings, screen
 from hafw.kernel.netlink import attribute, message
 from hafw.status.report import TrafficReport
+from hafw.status.watch_events import Watcher
 from tests.support.node_facts import document, facts, healthy
 
 NODES = {"gw1": "gateway", "gw2": "gateway", "wit": "witness"}

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from hafw.accounting.packets import LoggedPacket
 from hafw.cli.live.log import PacketFilter, format_packet, log, place_names
-from hafw.cli.live.packet_reader import PacketEvent, packet_event
+from hafw.operations.packet_reader import PacketEvent, packet_event
 from hafw.policy.compiler.log_points import LogPoint
 from tests.support.node_facts import CONFIG
 

@@ -6,7 +6,6 @@ import pytest
 from msgspec import structs
 from msgspec.structs import replace
 
-from hafw.cli.show.overview import first_line, render_overview
 from hafw.conditions import fitness
 from hafw.conditions.model import sentences
 from hafw.conditions.status import GATES_UNKNOWN, NO_ACTIVE_NODE
@@ -14,6 +13,7 @@ from hafw.status import report_rows
 from hafw.status.condition_rows import problem_row
 from hafw.status.document import merge
 from hafw.status.facts import HostFacts, PeerReportFacts
+from hafw.status.overview import first_line, render_overview
 from hafw.status.report import GroupReport, NodeReport, ProblemReport
 from hafw.status.rows import build_tables
 from tests.support.node_facts import CONFIG, document, facts, healthy, leased

@@ -13,10 +13,10 @@ from cluster.raft.state import encode
 from cluster.raft.state_machine import apply
 from hafw.cli import cluster, group, node, scope
 from hafw.cli.main import cli
-from hafw.cli.policy.sets import _differs
 from hafw.cli.traffic.rows import stream_rows
 from hafw.clients import raft as raft_client
 from hafw.ipc.messages import ProposeReply
+from hafw.operations.lists import _differs
 from hafw.paths import NodePaths
 from hafw.policy.store.spans import (
     DELETED,

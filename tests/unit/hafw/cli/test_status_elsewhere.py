@@ -49,7 +49,9 @@ def on_gw1(tmp_path, monkeypatch):
         tables["sync"][0]["synced"] = False
         for row in tables["peers"]:
             row["alive"] = alive
-        monkeypatch.setattr(module, "_collect_node", lambda _scope, node: {"gw1": tables}[node])
+        monkeypatch.setattr(
+            "hafw.operations.status._collect_node", lambda _scope, node: {"gw1": tables}[node]
+        )
         return CliRunner().invoke(cli, ["status", "--node", *words])
 
     return ask

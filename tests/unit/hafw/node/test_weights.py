@@ -9,13 +9,12 @@ from msgspec.structs import replace
 from cluster.raft.state import Configure, GroupSettings, SetMemberState, SetWeights, digest, encode
 from cluster.raft.state_machine import apply
 from hafw.cli.main import cli
-from hafw.cli.show.overview import render_overview
-from hafw.cli.show.shares import flows_left
 from hafw.clients.raft import RaftClient
 from hafw.config.load import load_cluster
 from hafw.ipc.messages import BalanceStatus, OwnerStatus, ProposeReply, Weights
 from hafw.status.document import COLUMNS, merge
 from hafw.status.facts import PeerReportFacts
+from hafw.status.overview import render_overview
 from hafw.status.report import (
     BalanceReport,
     NodeReport,
@@ -27,6 +26,7 @@ from hafw.status.report import (
     encode_report,
 )
 from hafw.status.rows import build_report, build_tables
+from hafw.status.shares import flows_left
 from hafw.status.weights import DIFFERS_S, WeightTracker
 from tests.support.node_facts import ASSIGNMENT, CONFIG, ROOT, agreed, facts, raft
 

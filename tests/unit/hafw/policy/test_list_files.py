@@ -6,10 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hafw.cli.policy.sets import routed_networks
 from hafw.config.load import load_cluster
 from hafw.kernel.routes import KernelRoute
-from hafw.policy.lint.own_networks import cut_off, own_networks
+from hafw.policy.lint.own_networks import cut_off, own_networks, routed_networks
 from hafw.policy.lint.warnings import policy_warnings
 from hafw.policy.reader import load_policy
 from hafw.policy.schema.addresses import AddressList, from_ranges, list_of

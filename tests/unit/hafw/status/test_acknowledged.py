@@ -3,12 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
-from hafw.cli.show.overview import render_overview
 from hafw.conditions import capacity
 from hafw.config.load import parse_cluster
 from hafw.errors import ConfigError
 from hafw.status.document import merge
 from hafw.status.facts import PeerReportFacts
+from hafw.status.overview import render_overview
 from hafw.status.rows import build_report, build_tables
 from tests.support.node_facts import CONFIG, ROOT, facts
 from tests.unit.hafw.status.test_golden_status import NOW

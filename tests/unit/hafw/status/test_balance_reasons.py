@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from cluster.leased.meters import GONE_DATAGRAMS, FirstCopy, LinkMeter
-from hafw.cli.show.shares import share_lines
 from hafw.config.load import load_cluster
 from hafw.doctor import cards
 from hafw.doctor.findings import CheckedNode
+from hafw.status.shares import share_lines
 from hafw.validation import check_file
 from tests.support.paths import ROOT
 

@@ -11,16 +11,16 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from hafw.cli.live.events import Watcher
-from hafw.cli.show.causes import find_causes
-from hafw.cli.show.overview import render_overview
 from hafw.doctor.status_findings import findings_from_status
 from hafw.metrics.catalogue import exposition, metric_tables, samples_of
+from hafw.status.causes import find_causes
 from hafw.status.document import merge
 from hafw.status.facts import PeerReportFacts
+from hafw.status.overview import render_overview
 from hafw.status.peer_report import accept_report
 from hafw.status.report import encode_report
 from hafw.status.rows import build_report, build_tables
+from hafw.status.watch_events import Watcher
 from tests.support.node_facts import CONFIG, IDS, document, healthy
 from tests.support.status_faults import FAULTS
 

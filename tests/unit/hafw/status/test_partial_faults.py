@@ -4,11 +4,11 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.lease.burden import EXTENT_BITS
-from hafw.cli.show.causes import find_causes
 from hafw.conditions import fitness
 from hafw.conditions import leased as of_leased
 from hafw.conditions.status import OPTIONAL_LINK_UNREACHABLE
 from hafw.ipc.messages import CandidateStatus, VoterSetStatus, has_conditions, without_conditions
+from hafw.status.causes import find_causes
 from hafw.status.condition_rows import problem_row
 from hafw.status.rows import build_tables
 from hafw.status.survival import survival_rows

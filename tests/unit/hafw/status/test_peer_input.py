@@ -18,10 +18,7 @@ from msgspec.structs import replace
 
 from cluster.leased.placement_file import placement_of
 from cluster.raft.state import DampedNode, MoveRecord, decode_state, encode
-from hafw.cli.live.events import Watcher
 from hafw.cli.live.screen import TopData, TopSettings, screen
-from hafw.cli.show.causes import find_causes
-from hafw.cli.show.overview import render_overview
 from hafw.cli.status import _render_status
 from hafw.clients.client import _Question
 from hafw.clients.raft_answers import accept_answer
@@ -38,9 +35,11 @@ from hafw.node.membership.mover import MovePlanner, PlannedMove
 from hafw.node.membership.raft_relay import RaftRelay, unrecorded_takeovers
 from hafw.node.membership.voters import VoterPlanner
 from hafw.node.network.endpoints import PeerEndpoint, from_holder
+from hafw.status.causes import find_causes
 from hafw.status.condition_rows import problem_row
 from hafw.status.document import merge
 from hafw.status.facts import HostFacts, PeerReportFacts
+from hafw.status.overview import render_overview
 from hafw.status.peer_report import accept_report
 from hafw.status.raft_rows import group_rows, history_rows, member_rows
 from hafw.status.report import (
@@ -55,6 +54,7 @@ from hafw.status.report import (
     encode_report,
 )
 from hafw.status.rows import build_tables
+from hafw.status.watch_events import Watcher
 from tests.support.node_facts import ASSIGNMENT, IDS, ROOT, facts, leased, raft
 
 KEY = base64.b64encode(bytes(range(32))).decode()

@@ -8,8 +8,8 @@ from contextlib import ExitStack, closing, suppress
 import msgspec
 import pytest
 
-from hafw.cli.show.overview import summary
 from hafw.metrics.endpoint import CLIENTS_MAX
+from hafw.status.overview import summary
 from hafw.web import contract
 from hafw.web.contract import ApiError
 from hafw.web.server import app, limits, listener

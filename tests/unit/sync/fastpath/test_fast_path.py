@@ -7,7 +7,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hafw.cli.traffic.fast_path import predict, why_never_fast, why_slow_now
 from hafw.config.changes import replication_settings
 from hafw.config.load import load_cluster
 from hafw.flow import (
@@ -27,6 +26,7 @@ from hafw.kernel.fast_flows import FastCounts
 from hafw.kernel.netlink import attribute
 from hafw.kernel.rtnetlink import neighbour_body
 from hafw.lab.bench.forward import LAB_CLUSTER
+from hafw.operations.fast_path import predict, why_never_fast, why_slow_now
 from hafw.policy.lint.fast_path import fast_path_blocker
 from hafw.policy.lint.warnings import policy_warnings
 from hafw.policy.reader import load_policy

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 
-from hafw.cli.show.layout import columns, paragraph
 from hafw.human import first_few
+from hafw.status.layout import columns, paragraph
 from hafw.status.model import BalanceRow, StatusDocument
 
 HEADS = ("group", "owner", "weight", "share", "long flows", "packets", "load", "dispatched over")

@@ -8,17 +8,17 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from datetime import datetime
 
-from hafw.cli.show.causes import find_causes
-from hafw.cli.show.layout import columns, paragraph
-from hafw.cli.show.shares import engine_lines, newest_shares, share_lines
 from hafw.conditions import aws, fitness, hafwd, status, syncd
 from hafw.conditions.catalogue import UNFIT
 from hafw.conditions.model import FAILURE
 from hafw.conditions.notifications import ACKNOWLEDGED
 from hafw.human import format_ago_s
 from hafw.report.text import drill_lines
+from hafw.status.causes import find_causes
 from hafw.status.condition_rows import condition_of, headline
+from hafw.status.layout import columns, paragraph
 from hafw.status.model import ProblemRow, ReportRow, StatusDocument
+from hafw.status.shares import engine_lines, newest_shares, share_lines
 from hafw.status.verdict import HOLDER_MISSING, SAID_ABOVE, newest_reports
 
 HEADS = ("node", "role", "fit", "synced", "lag", "policy", "last move")

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from hafw.cli.show.causes import find_causes
-from hafw.cli.show.overview import summary
+from hafw.status.causes import find_causes
 from hafw.status.condition_rows import condition_columns, condition_of
 from hafw.status.model import GroupRow, MoveRow, ProblemRow, StatusDocument
+from hafw.status.overview import summary
 from hafw.status.verdict import newest_reports
 
 WatchEvent = dict[str, Any]

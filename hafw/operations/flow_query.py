@@ -7,8 +7,9 @@ import socket
 from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Network, ip_address
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from hafw import flow
 from hafw.flow import AF_INET, AF_INET6, IPPROTO_ICMPV6, FlowEntry, FlowKey, Tuple
 from sync.conntrack.selection import ICMP
 
@@ -20,6 +21,14 @@ _NAMED = {name: (number,) for number, name in PROTOCOLS.items()} | {
     "icmp": ICMP, "ping": ICMP, "icmp6": (IPPROTO_ICMPV6,),
 }  # fmt: skip
 _FILLERS = ("from", "to", "port", "id", "ip", "ip6", "-")
+
+FlowRow = dict[str, Any]
+"""A row about flows. Each command adds its own columns to those in `COLUMNS`."""
+
+COLUMNS = (
+    "group", "owner", "protocol", "state", "src", "sport", "dst", "dport", "nat_src", "nat_sport",
+    "nat_dst", "nat_dport", "zone",
+)  # fmt: skip
 
 
 class FlowEndpoint(NamedTuple):
@@ -195,3 +204,14 @@ def _parse_endpoint(word: str) -> FlowEndpoint:
             continue
         return FlowEndpoint(address.packed, None if port == "*" else parse_port(port))
     raise ValueError(f"{word} is neither a protocol nor an address")
+
+
+def flow_row(group: str | None, owner: str, entry: FlowEntry) -> FlowRow:
+    """Convert a conntrack entry to a table row with the keys in `COLUMNS`."""
+    proto = entry.key.orig.proto
+    state = "REPLIED" if entry.status & flow.IPS_SEEN_REPLY else "UNREPLIED"
+    if entry.tcp is not None:
+        state = flow.TCP_STATES[entry.tcp.state]
+    ends = [part for end in endpoints_of(entry) for part in (end.host, end.port)]
+    values = (group, owner, PROTOCOLS.get(proto, str(proto)), state, *ends, entry.key.zone)
+    return dict(zip(COLUMNS, values, strict=True))

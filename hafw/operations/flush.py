@@ -1,0 +1,53 @@
+"""End the flows that a new policy would refuse or translate differently. Shell."""
+
+from __future__ import annotations
+
+from itertools import chain
+from pathlib import Path
+
+from hafw.config.load import load_installed_cluster
+from hafw.flow import FlowEntry
+from hafw.operations.gateways import GatewayTables, end_flows
+from hafw.paths import NodePaths
+from hafw.policy.trace.changed import changed_flows
+from hafw.policy.trace.sandbox import live_elements
+from hafw.status.gather import node_namespace
+from sync.conntrack.selection import Filter
+
+
+def end_changed_flows(
+    cluster: GatewayTables,
+    old: Path,
+    new: Path,
+    *,
+    dry_run: bool = False,
+    old_cluster: Path | None = None,
+) -> tuple[int, int]:
+    """End the flows that the policy `new` treats differently from `old`. Raises HafwError.
+
+    Return how many were ended, and how many were left alone because their verdict is unclear.
+    Each gateway's flows are evaluated with its own devices and routes. `old_cluster` is the
+    cluster.yaml of `old`, if that had another.
+    """
+    with node_namespace(cluster.local[0], NodePaths(cluster.local[0])):
+        lists = live_elements()
+    before = load_installed_cluster(old_cluster) if old_cluster else None
+    unclear: dict[str, int] = {}
+
+    def choose(cluster: GatewayTables, node: str) -> list[FlowEntry]:
+        """Return the flows of one gateway that the policy change affects."""
+        network = list(cluster.table(node).network())
+        flows = cluster.find(node, Filter())
+        if (first := next(flows, None)) is None:
+            return []
+        changed, unclear[node] = changed_flows(
+            cluster.config, node, chain([first], flows), old=old, new=new, network=network,
+            lists=lists, old_cluster=before,
+        )  # fmt: skip
+        return changed
+
+    if dry_run:
+        count = sum(len(choose(cluster, node)) for node in cluster.reached)
+    else:
+        count = end_flows(cluster, choose)
+    return count, sum(unclear.values())
