@@ -104,6 +104,11 @@ class NodePaths:
         return self.run / "policy"
 
     @property
+    def recorder_socket(self) -> Path:
+        """The socket of the API's recorder of refused packets."""
+        return self.run / "recorder.sock"
+
+    @property
     def loaded_pack(self) -> Path:
         """The file that bundles the loaded policy's files, as they were when it was loaded."""
         return self.run / "ruleset.pack"

@@ -22,12 +22,11 @@ from hafw.kernel.netlink import (
     NFTABLES,
     attribute,
     attributes,
-    each_attribute,
     nfgenmsg,
-    string,
     text,
 )
-from hafw.kernel.nft.messages import TABLE_ATTRIBUTE, list_items, parse_comment
+from hafw.kernel.nft.counters import commented_counters
+from hafw.kernel.nft.messages import TABLE_ATTRIBUTE
 from hafw.kernel.nft.tables import FAMILIES, FILE_TABLE_PREFIX, OWN_TABLES
 from hafw.metrics.catalogue import MetricTables
 
@@ -36,8 +35,6 @@ WAIT_S = 0.01
 WORK_S = 0.004
 PAUSE_S = 0.012
 
-_COUNTER = string(uapi.NFTA_EXPR_NAME, "counter")
-_COUNTS = {uapi.NFTA_COUNTER_BYTES, uapi.NFTA_COUNTER_PACKETS}
 _SELECTORS = (TABLE_ATTRIBUTE, uapi.NFTA_RULE_CHAIN)
 """The attributes that narrow a dump. NFTA_SET_ELEM_LIST_SET has the number of the second."""
 _TITLED = re.compile(r"([a-z_.]+)\.\d+: (.+)")
@@ -193,21 +190,8 @@ def _counters(place: Place, payload: bytes) -> Iterator[tuple[Key, dict[int, byt
                 attributes(fields[uapi.NFTA_OBJ_DATA]),
             )
         return
-    if kind == uapi.NFT_MSG_GETRULE:
-        found = [
-            (fields.get(uapi.NFTA_RULE_USERDATA, b""), fields.get(uapi.NFTA_RULE_EXPRESSIONS, b""))
-        ]
-    else:
-        elements = list_items(fields.get(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, b""))
-        found = [
-            (one.get(uapi.NFTA_SET_ELEM_USERDATA, b""), one.get(uapi.NFTA_SET_ELEM_EXPR, b""))
-            for one in elements
-        ]
-    for user_data, expressions in found:
-        _, data = next(each_attribute(expressions.partition(_COUNTER)[2]), (0, b""))
-        counter = attributes(data)
-        if counter.keys() >= _COUNTS and (comment := parse_comment(user_data)):
-            if not compiled:
-                yield (False, table, comment), counter
-            elif titled := _TITLED.fullmatch(comment):
-                yield (False, titled[1], titled[2]), counter
+    for comment, counter in commented_counters(kind, fields):
+        if not compiled:
+            yield (False, table, comment), counter
+        elif titled := _TITLED.fullmatch(comment):
+            yield (False, titled[1], titled[2]), counter

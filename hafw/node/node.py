@@ -110,6 +110,7 @@ from hafw.node.self_test import SelfTestDaemon
 from hafw.node.switch import LEASED_S_MAX, ConfigSwitch, SwitchServices
 from hafw.node.web import WebDaemon
 from hafw.node.web_requests import WebGuard, WebOperations
+from hafw.node.web_workers import WebWorkers
 from hafw.paths import NodePaths
 from hafw.policy.store.files import PolicyStore
 from hafw.process.instance import Instance
@@ -368,7 +369,8 @@ class Node:
         log = self._log
         add = self.components.add
         metrics = add(MetricsExporter(config, self._name, status.recent_facts, log))
-        operations = WebOperations(config, paths, status, generations, metrics, self._arguments)
+        workers = add(WebWorkers(paths, self._cluster_file.running, self._cpus.hafwd))
+        operations = WebOperations(config, paths, status, generations, metrics, workers)
         guard = WebGuard(paths, operations, log, enabled=config.api.enabled)
         add(WebDaemon(config, paths, guard.answer, log))
         return metrics

@@ -2,18 +2,15 @@
 
 hafw-webd is not trusted. `WebGuard` checks the token of every call itself and writes the audit
 log, so a compromised hafw-webd can do only what the tokens that pass through it allow.
-`WebOperations` does the work. It runs hafwctl for flow searches and list changes, which are too
-heavy for hafwd and have safety checks that must not differ from those of the command line.
+`WebOperations` does the work. It leaves the requests that are too heavy for hafwd to a worker.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
-import sys
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -23,8 +20,7 @@ from typing import Any, Protocol, assert_never
 import msgspec
 import structlog
 
-from cluster.raft.state import SetMemberState, decode_state
-from cluster.raft.state_machine import apply, find_member
+from cluster.raft.state import decode_state
 from hafw.clients import api
 from hafw.clients.client import Unavailable
 from hafw.clients.raft import RaftClient
@@ -36,6 +32,8 @@ from hafw.metrics.exporter import MetricsExporter
 from hafw.node.group_move import move_group
 from hafw.node.own_status import StatusCollector
 from hafw.node.policy.generations import GenerationManager
+from hafw.node.web_workers import WebWorkers
+from hafw.operations.raft import commit, member_state_command, would_change
 from hafw.paths import NodePaths
 from hafw.policy.schema.addresses import list_of
 from hafw.policy.schema.list_files import read_entries
@@ -43,14 +41,14 @@ from hafw.policy.store.kernel_sets import BLOCKED, live_sets, now_ms
 from hafw.policy.store.list_names import Sets, entries_with_timeouts, sets_by_list
 from hafw.policy.store.spans import active_spans
 from hafw.process.logs import LogRateLimiter
-from hafw.process.runner import WORKER_OOM_SCORE, set_oom_score
-from hafw.status.attraction import drain_obstacle, move_obstacle
+from hafw.status.attraction import move_obstacle
 from hafw.status.document import merge
 from hafw.status.model import StatusTables
 from hafw.status.raft_rows import history_rows
 from hafw.status.rows import build_tables
 from hafw.web import audit, contract, model
 from hafw.web.contract import ApiError, Call, Caller, Reply, Scope
+from hafw.web.redaction import without_urls
 from hafw.web.tokens import StoredToken, find_token, read_tokens
 
 FRESH_S, PROBE_FRESH_S = 0.9, 0.2
@@ -58,9 +56,6 @@ FRESH_S, PROBE_FRESH_S = 0.9, 0.2
 WAITING_MAX = 4
 """The most changes, and the most searches, that may be open. Each kind runs one at a time."""
 AUDITED_ENTRIES_MAX = 100
-HAFWCTL = (sys.executable, "-c", "from hafw.cli.main import main; main()")
-HAFWCTL_S = 100.0
-_WARNING = "hafwctl: warning: "
 
 
 class Operations(Protocol):
@@ -118,7 +113,7 @@ class WebGuard:
         try:
             return Reply(call.number, await self._carry_out(call.caller, call.request))
         except (HafwError, OSError) as error:
-            return Reply(call.number, code=_code_of(error), error=str(error))
+            return Reply(call.number, code=contract.error_code(error), error=str(error))
         except (LookupError, TypeError, ValueError):  # A bug must not let a client end hafwd.
             self._log.exception("api_request_failed", request=type(call.request).__name__)
             return Reply(call.number, code="internal", error="hafwd has a bug; see its log")
@@ -180,7 +175,9 @@ class WebGuard:
             outcome = await self._operations.change(request, token, client)
         except (HafwError, OSError) as error:
             with suppress(StateError):
-                await self._audit("failed", **facts, code=_code_of(error), error=str(error))
+                await self._audit(
+                    "failed", **facts, code=contract.error_code(error), error=str(error)
+                )
             raise
         with suppress(StateError):
             await self._audit("done", **facts, changed=outcome["changed"])
@@ -194,18 +191,8 @@ class WebGuard:
         await asyncio.to_thread(audit.record, self._paths, event, **facts)
 
 
-def _code_of(error: HafwError | OSError) -> contract.ErrorCode:
-    """Return the API's code for an error."""
-    if isinstance(error, ApiError):
-        return error.code
-    return "refused" if isinstance(error, RefusedError) else "unavailable"
-
-
 class WebOperations:
-    """The operations of the HTTP API on one node.
-
-    `arguments` are ``--node`` and ``--config`` with their values.
-    """
+    """The operations of the HTTP API on one node."""
 
     def __init__(
         self,
@@ -214,14 +201,14 @@ class WebOperations:
         status: StatusCollector,
         generations: GenerationManager,
         metrics: MetricsExporter,
-        arguments: Sequence[str],
+        workers: WebWorkers,
     ) -> None:
         self._config = config
         self._node = paths.node
         self._status = status
         self._generations = generations
         self._metrics = metrics
-        self._arguments = arguments
+        self._workers = workers
         self._raft = RaftClient(paths)
         self._cache: dict[str, tuple[float, Any]] = {}
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -239,7 +226,11 @@ class WebOperations:
             case contract.ReadList(name, limit):
                 return msgspec.json.encode(await asyncio.to_thread(self._entries, name, limit))
             case contract.FindFlows():
-                return msgspec.json.encode(await self._flows(request))
+                self._require_gateway("flows")
+                return await self._workers.carry_out(request)
+            case contract.ReadTable() | contract.CompareRevisions() | contract.TracePacket():
+                self._require_gateway("policy")
+                return await self._workers.carry_out(request)
             case _:
                 assert_never(request)
 
@@ -247,11 +238,10 @@ class WebOperations:
         self, request: contract.WriteRequest, token: str, client: str
     ) -> model.Changed:
         """Make a change, given the name of the token and the address of the client."""
-        warnings: list[str] = []
         try:
             match request:
                 case contract.ChangeList(name, change):
-                    changed, warnings = await self._change_list(name, change, client)
+                    return await self._change_list(name, change, client)
                 case contract.MoveGroup(name, switchover):
                     changed = await self._move(name, switchover, token)
                 case contract.DrainNode() | contract.SetNodeOnline():
@@ -260,7 +250,7 @@ class WebOperations:
                     assert_never(request)
         finally:
             self._cache = {}
-        return {"changed": changed, "dry_run": request.body.dry_run, "warnings": warnings}
+        return {"changed": changed, "dry_run": request.body.dry_run, "warnings": []}
 
     async def _cached(self, key: str, fresh_s: float, make: Callable[[], Awaitable[Any]]) -> Any:
         """Return the result of `make`, reusing one that is at most `fresh_s` old."""
@@ -292,6 +282,9 @@ class WebOperations:
                 document = await asyncio.to_thread(self._lists)
             case "revisions":
                 document = self._revisions()
+            case "refused":
+                self._require_gateway("policy")
+                document = await self._workers.refused_packets()
             case _:
                 assert_never(what)
         return msgspec.json.encode(document)
@@ -356,11 +349,12 @@ class WebOperations:
         """Return the counters of the named rules, from the metrics."""
         _, tables = await self._metrics.tables()
         [walk] = tables.get("walk", [{"age_s": None, "left_out": 0}])
+        rules = [{**row, "rule": without_urls(row["rule"])} for row in tables.get("rules", [])]
         return {
             "node": self._node,
             "age_s": walk["age_s"],
             "left_out": walk["left_out"],
-            "rules": msgspec.convert(tables.get("rules", []), list[model.RuleCounter]),
+            "rules": msgspec.convert(rules, list[model.RuleCounter]),
             "counters": msgspec.convert(tables.get("named", []), list[model.NamedCounter]),
         }
 
@@ -371,7 +365,7 @@ class WebOperations:
         return {
             "revisions": [
                 {
-                    "generation": one.number, "state": head.state_of(one),
+                    "revision": one.number, "generation": one.number, "state": head.state_of(one),
                     "when": datetime.fromtimestamp(one.at_s, UTC).isoformat(timespec="seconds"),
                     "by": one.by, "hash": one.hash, "rules": one.rules, "file": one.file,
                     "changes": one.changed_files(),
@@ -380,16 +374,6 @@ class WebOperations:
                 if one.pack
             ]
         }  # fmt: skip
-
-    async def _flows(self, search: contract.FindFlows) -> model.Flows:
-        """Return the first flows that match a search."""
-        self._require_gateway("flows")
-        options = [f"--protocol={search.protocol}"] if search.protocol else []
-        options += [f"--address={network}" for network in search.networks]
-        options += [f"--port={port}" for port in search.ports]
-        rows, _ = await self._hafwctl(["flows", f"--limit={search.limit + 1}", *options])
-        truncated = len(rows) > search.limit
-        return {"node": self._node, "truncated": truncated, "flows": rows[: search.limit]}
 
     # ---- live lists ----------------------------------------------------------------------------
 
@@ -437,20 +421,15 @@ class WebOperations:
 
     async def _change_list(
         self, name: str, change: contract.ListChange, client: str
-    ) -> tuple[bool, list[str]]:
-        """Change a live list with `hafwctl set`. Return whether it changed, and the warnings."""
+    ) -> model.Changed:
+        """Change a live list, unless that would block the client."""
         sets = await asyncio.to_thread(self._sets_of, name)
         blocks = change.action != "remove" and set(sets.values()) <= set(BLOCKED.values())
         if blocks and change.except_local:
             blocks = not await asyncio.to_thread(_is_local, client, self._config)
         await asyncio.to_thread(_check_entries, change.entries, client if blocks else "")
-        words = ["set", "del" if change.action == "remove" else change.action, name, "--from=-"]
-        if change.action != "remove":
-            words += [f"--timeout={change.timeout_s:.0f}s"] if change.timeout_s else []
-            words += ["--except-local"] if change.except_local else []
-        words += ["--dry-run"] if change.dry_run else []
-        document, warnings = await self._hafwctl(words, "\n".join(change.entries))
-        return document["changed"], warnings
+        body = await self._workers.carry_out(contract.ChangeList(name, change))
+        return msgspec.json.decode(body, type=model.Changed)
 
     # ---- groups and nodes ----------------------------------------------------------------------
 
@@ -475,36 +454,17 @@ class WebOperations:
         return True
 
     async def _set_state(self, request: contract.DrainNode | contract.SetNodeOnline) -> bool:
-        """Commit a member's new state, unless it has that state. Return whether it changes."""
+        """Commit a member's state and its reason. Return whether that changes anything."""
         _require_known("node", request.name, self._config.nodes)
         answer = await self._raft_status()
-        if answer.read_only:
-            raise RefusedError("there is no Raft leader; nothing was changed")
-        why = "".join(c if c.isprintable() else " " for c in request.body.why)
         is_drain = isinstance(request, contract.DrainNode)
-        command = SetMemberState(
-            request.name, "draining" if is_drain else "online", why, round(time.time())
+        command = member_state_command(
+            answer, request.name, "draining" if is_drain else "online", request.body.why
         )
-        state = decode_state(answer.state)
-        member = find_member(state, request.name)
-        if member is not None and member.state == command.state:
-            return False
-        if refusal := apply(state, command)[1]:
-            raise RefusedError(f"{refusal}; nothing was changed")
-        if is_drain and self._config.routed.segments:
-            tables = build_tables(self._config, await self._status.full_facts())
-            if problem := drain_obstacle(tables, request.name):
-                raise RefusedError(
-                    f"{problem}; nothing was changed. To accept an outage: hafwctl node drain "
-                    f"{request.name} --force"
-                )
+        changed = would_change(answer, command)
         if not request.body.dry_run:
-            agreed = await asyncio.to_thread(self._raft.agree, command)
-            if isinstance(agreed, Unavailable) or not (agreed.ok or agreed.known):
-                raise StateError(f"{agreed.reason}; the outcome is unknown")
-            if not agreed.ok:
-                raise RefusedError(f"{agreed.reason}; nothing was changed")
-        return True
+            await asyncio.to_thread(commit, self._node, command)
+        return changed
 
     # ---- parts ---------------------------------------------------------------------------------
 
@@ -512,34 +472,6 @@ class WebOperations:
         """Raise RefusedError if this node is a witness."""
         if self._config.nodes[self._node].role != "gateway":
             raise RefusedError(f"{self._node} is a witness and has no {what}: ask a gateway")
-
-    async def _hafwctl(self, words: list[str], given: str = "") -> tuple[Any, list[str]]:
-        """Run hafwctl with `given` as its input, and return its JSON document and warnings.
-
-        Raises RefusedError if it refuses, and StateError if the outcome is unknown.
-        """
-        pipe = asyncio.subprocess.PIPE
-        process = await asyncio.create_subprocess_exec(
-            *HAFWCTL, *words, "--json", *self._arguments,
-            stdin=pipe, stdout=pipe, stderr=pipe, cwd="/",
-        )  # fmt: skip
-        set_oom_score(process.pid, WORKER_OOM_SCORE)
-        try:
-            async with asyncio.timeout(HAFWCTL_S):
-                stdout, stderr = await process.communicate(given.encode())
-            document = json.loads(stdout)
-        except (TimeoutError, ValueError):
-            raise StateError(f"hafwctl {words[0]} has not finished") from None
-        finally:
-            with suppress(ProcessLookupError):
-                process.kill()
-            await process.wait()
-        if process.returncode:
-            facts = document if isinstance(document, dict) else {}
-            error = RefusedError if facts.get("changed", False) is False else StateError
-            raise error(facts.get("error", f"hafwctl {words[0]} has failed"))
-        lines = stderr.decode(errors="replace").splitlines()
-        return document, [at.removeprefix(_WARNING) for at in lines if at.startswith(_WARNING)]
 
 
 def _require_known(what: str, name: str, known: dict[str, Any]) -> None:

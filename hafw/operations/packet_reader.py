@@ -6,6 +6,7 @@ The packets come straight from the kernel, so no daemon is involved.
 from __future__ import annotations
 
 import errno
+import socket
 import time
 from contextlib import ExitStack, suppress
 
@@ -32,6 +33,9 @@ from hafw.status.gather import node_namespace
 
 NAMES_S = 1.0
 """How long the names of interfaces are cached."""
+STOP = b"q"
+"""The request that ends `hafw.web.recorder`."""
+STOP_S = 5.0
 
 
 class PacketEvent(msgspec.Struct):
@@ -90,7 +94,7 @@ class PacketReader:
                     f"{node}: another hafwctl log is running, or another program reads NFLOG "
                     f"group {GROUP}; the kernel allows only one reader"
                 ) from None
-            opened.enter_context(self._group.socket)
+            opened.callback(self.pause)
             self._nftables = opened.enter_context(netfilter_socket())
             self._opened = opened.pop_all()
 
@@ -101,6 +105,14 @@ class PacketReader:
     def close(self) -> None:
         """End the subscription. The kernel stops copying packets."""
         self._opened.close()
+
+    def pause(self) -> None:
+        """Unsubscribe until `resume`, and discard the queued packets."""
+        self._group.socket.close()
+
+    def resume(self) -> None:
+        """Subscribe again. The caller must be in the gateway's namespace. Raises OSError."""
+        self._group = NflogSocket(GROUP)
 
     def read(self) -> list[PacketEvent]:
         """Return one batch of the queued packets without blocking."""
@@ -144,6 +156,15 @@ class PacketReader:
         reply = netlink.request(self._nftables, netlink.NFTABLES | uapi.NFT_MSG_GETSETELEM, body)
         element = next(parse_elements(reply[netlink.NFGENMSG_BYTES :]), {})
         return parse_comment(element.get(uapi.NFTA_SET_ELEM_USERDATA, b""))
+
+
+def stop_recorder(node: str) -> None:
+    """End the API's recorder of refused packets, if it runs. The kernel allows only one reader."""
+    with suppress(OSError), socket.socket(socket.AF_UNIX) as recorder:
+        recorder.settimeout(STOP_S)
+        recorder.connect(str(NodePaths(node).recorder_socket))
+        recorder.sendall(STOP)
+        recorder.recv(1)
 
 
 def _require_log_points(node: str) -> None:

@@ -14,7 +14,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from hafw.errors import HafwError
+from hafw.errors import HafwError, RefusedError, UnknownOutcomeError
 
 DAEMON = "webd"
 CALL_BYTES_MAX = 2 << 20
@@ -26,7 +26,10 @@ NAME_PATTERN = r"^[a-z][a-z0-9-]{0,31}$"
 TOKEN_PATTERN = r"[A-Za-z0-9._~+/=-]{32,128}"
 
 Scope = Literal["read", "write"]
-Document = Literal["status", "topology", "history", "traffic", "rules", "lists", "revisions"]
+Document = Literal[
+    "status", "topology", "history", "traffic", "rules", "lists", "revisions", "refused"
+]
+Table = Literal["rules", "nat", "marks", "notrack", "nft"]
 ErrorCode = Literal[
     "invalid", "unauthorized", "forbidden", "not_found", "not_allowed", "refused", "too_large",
     "rate_limited", "internal", "unavailable",
@@ -35,6 +38,10 @@ ErrorCode = Literal[
 Name = Annotated[str, Meta(pattern=NAME_PATTERN, max_length=32)]
 Addresses = Annotated[str, Meta(pattern=r"^[0-9a-fA-F:.][0-9a-fA-F:./-]{1,90}$", max_length=91)]
 """An address, a network or a range."""
+Address = Annotated[str, Meta(pattern=r"^[0-9a-fA-F:.]{2,45}$", max_length=45)]
+Port = Annotated[int, Meta(ge=0, le=65535)]
+Word = Annotated[str, Meta(pattern=r"^[^\s/-]\S*$", max_length=200)]
+Number = Annotated[int, Meta(ge=0, le=1 << 32)]
 DryRun = Annotated[bool, Meta(description="Make all checks, and change nothing.")]
 
 
@@ -44,6 +51,15 @@ class ApiError(HafwError):
     def __init__(self, code: ErrorCode, text: str) -> None:
         super().__init__(text)
         self.code: ErrorCode = code
+
+
+def error_code(error: HafwError | OSError) -> ErrorCode:
+    """Return the API's code for an error. "refused" promises that nothing was changed."""
+    if isinstance(error, ApiError):
+        return error.code
+    if isinstance(error, RefusedError) and not isinstance(error, UnknownOutcomeError):
+        return "refused"
+    return "unavailable"
 
 
 class _Strict(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -133,8 +149,57 @@ class FindFlows(_Request, frozen=True):
 
     protocol: Annotated[str, Meta(pattern=r"^[a-z0-9]*$", max_length=8)] = ""
     networks: Annotated[tuple[Addresses, ...], Meta(max_length=4)] = ()
-    ports: Annotated[tuple[Annotated[int, Meta(ge=0, le=65535)], ...], Meta(max_length=4)] = ()
+    ports: Annotated[tuple[Port, ...], Meta(max_length=4)] = ()
     limit: Annotated[int, Meta(ge=1, le=1000)] = 100
+
+
+class ReadTable(_Request, frozen=True):
+    """A request for the rows of one of the policy's tables that contain all the words."""
+
+    table: Table = "rules"
+    words: Annotated[tuple[Word, ...], Meta(max_length=100)] = ()
+    offset: Number = 0
+    limit: Annotated[int, Meta(ge=1, le=1000)] = 100
+
+
+class CompareRevisions(_Request, frozen=True):
+    """A request for the differences between two revisions."""
+
+    old: Number
+    new: Number
+
+
+class Packet(_Strict, frozen=True):
+    """The first packet of a flow. A port of 0 is one that is not given."""
+
+    protocol: Annotated[str, Meta(pattern=r"^[a-z0-9]+$", max_length=8, examples=["tcp"])]
+    src: Address
+    dst: Address
+    sport: Port = 0
+    dport: Port = 0
+    ingress: Annotated[
+        str,
+        Meta(
+            pattern=r"^([A-Za-z0-9][A-Za-z0-9_.-]*)?$",
+            max_length=32,
+            description="The segment or device on which the packet arrives. By default, the "
+            "route to its source decides.",
+        ),
+    ] = msgspec.field(default="", name="in")
+    group: Annotated[
+        str,
+        Meta(
+            pattern=r"^([a-z][a-z0-9-]*)?$",
+            max_length=32,
+            description="The group to whose virtual MAC the packet is sent.",
+        ),
+    ] = ""
+
+
+class TracePacket(_Request, frozen=True):
+    """A request to trace a packet through a copy of the gateway."""
+
+    packet: Packet
 
 
 class ChangeList(_Request, frozen=True):
@@ -166,7 +231,9 @@ class SetNodeOnline(_Request, frozen=True):
 
 
 PublicRequest = Metrics | Health | Active
-ReadRequest = Read | ReadList | FindFlows
+HeavyRead = FindFlows | ReadTable | CompareRevisions | TracePacket
+WorkerRequest = HeavyRead | ChangeList
+ReadRequest = Read | ReadList | HeavyRead
 WriteRequest = ChangeList | MoveGroup | DrainNode | SetNodeOnline
 Request = PublicRequest | Authorize | ReadRequest | WriteRequest
 OPERATIONS = {
@@ -198,6 +265,14 @@ class Reply(msgspec.Struct, frozen=True):
     body: bytes = b""
     code: ErrorCode | None = None
     error: str = ""
+
+
+class WorkerTask(msgspec.Struct, frozen=True):
+    """A request that hafwd passes on to `hafw.web.worker`. hafw-webd cannot send this type."""
+
+    node: str
+    config_file: str
+    request: WorkerRequest
 
 
 def frame(message: Call | Reply) -> bytes:

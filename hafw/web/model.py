@@ -187,6 +187,97 @@ class Flows(TypedDict):
     node: str
     truncated: bool
     flows: list[Flow]
+    warnings: list[str]
+
+
+# ---- the policy in force -----------------------------------------------------------------------
+
+
+class TableRow(TypedDict):
+    """An entry of the policy, such as `rules.3`, with the keys that it sets as text for people.
+
+    The counters are null if the kernel has none for the entry, as for a disabled rule.
+    """
+
+    rule: str
+    settings: dict[str, str]
+    packets: int | None
+    bytes: int | None
+
+
+class TableRows(TypedDict):
+    """A part of a table that has `total` rows, of which `matching` match the search."""
+
+    node: str
+    total: int
+    matching: int
+    rows: list[TableRow]
+
+
+class RefusedPacket(TypedDict):
+    """A dropped or rejected packet, as in `hafwctl log --json`.
+
+    For one of hafw's built-in rules, `comment` explains the rule.
+    """
+
+    time: str
+    action: str
+    rule: str | None
+    comment: str | None
+    in_device: str | None
+    out_device: str | None
+    protocol: str | None
+    src: str | None
+    sport: int | None
+    dst: str | None
+    dport: int | None
+    icmp_type: int | None
+    icmp_code: int | None
+    tcp_flags: list[str] | None
+
+
+class RefusedPackets(TypedDict):
+    """The latest packets that one gateway has refused after the time `since`, newest first.
+
+    `sampled` is true if packets have come too fast for all of them to be recorded.
+    """
+
+    node: str
+    since: str
+    sampled: bool
+    packets: list[RefusedPacket]
+
+
+class TraceStep(TypedDict):
+    """An entry of the policy that a traced packet has matched. One in an nft file has no `key`."""
+
+    key: str | None
+    file: str
+    line: int | None
+    text: str
+
+
+class Trace(TypedDict):
+    """What would happen to a packet, as in `hafwctl trace`."""
+
+    node: str
+    verdict: str
+    why: str
+    in_device: str
+    out_device: str | None
+    protocol: str
+    src: str
+    sport: int | None
+    dst: str
+    dport: int | None
+    nat_src: str
+    nat_sport: int | None
+    nat_dst: str
+    nat_dport: int | None
+    group: str | None
+    owner: str | None
+    steps: list[TraceStep]
+    notes: list[str]
 
 
 # ---- lists and revisions -----------------------------------------------------------------------
@@ -222,8 +313,9 @@ class ListEntries(TypedDict):
 
 
 class Revision(TypedDict):
-    """A revision, as in `hafwctl policy history --json`, and which files it has changed."""
+    """A revision, and which files it has changed. `generation` is an older key for `revision`."""
 
+    revision: int
     generation: int
     state: str
     when: str
@@ -238,3 +330,22 @@ class Revisions(TypedDict):
     """The recent revisions of cluster.yaml and the policy, oldest first."""
 
     revisions: list[Revision]
+
+
+class FileDifference(TypedDict):
+    """The changed settings of a file, without secrets. `truncated` is true if there are more.
+
+    A line starts with `-`, `+`, or a space if it is unchanged. `@@` stands for omitted lines.
+    """
+
+    file: str
+    lines: list[str]
+    truncated: bool
+
+
+class RevisionDifference(TypedDict):
+    """The files that differ between two revisions."""
+
+    old: int
+    new: int
+    files: list[FileDifference]

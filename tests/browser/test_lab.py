@@ -52,6 +52,7 @@ def test_the_page_follows_a_failover(lab_alone, tmp_path):
         tab.wait("#timeline li:first-child", f"Failover of main: {active} → {backup}")
         wait_until_sending(tab, backup)
         tab.wait("#rule-list", "the LAN goes anywhere")
+        tab.wait("#policy-list", "the LAN goes anywhere")
         tab.type("#flow-words", "198.51.100.0/24")
         tab.press("Enter")
         tab.wait("#flow-list", "NAT 198.51.100.254")

@@ -10,7 +10,15 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from hafw.web.contract import ApiError, FindFlows, WriteRequest
+from hafw.web.contract import (
+    ApiError,
+    CompareRevisions,
+    FindFlows,
+    Packet,
+    ReadTable,
+    TracePacket,
+    WriteRequest,
+)
 from tests.support.chromium import SCREENSHOTS, chromium, wait_until
 from tests.support.node_facts import healthy
 from tests.support.status_faults import FAULTS, Cluster
@@ -363,6 +371,50 @@ def test_the_flow_search_shows_nat_ipv6_and_refusals(page, backend):
     assert page.texts("#flow-list td") == []
 
 
+# ---- the policy --------------------------------------------------------------------------------
+
+
+def trace(tab):
+    for name, text in (("src", "192.0.2.10"), ("dst", " 198.51.100.10"), ("dport", "443")):
+        tab.type(f"#trace-{name}", text)
+    tab.press("Enter")
+
+
+def click(tab, selector):
+    tab.wait(selector)
+    tab.run(f"document.querySelector({selector!r}).click()")
+
+
+def add_revision(backend):
+    revisions = backend.answers["revisions"]["revisions"]
+    revisions[:] = [revisions[0] | {"state": "replaced"}, revisions[0] | {"revision": 2}]
+
+
+def test_rules_are_paged_and_packets_traced_and_revisions_compared(tab, backend):
+    def wait_for_request(request):
+        wait_until(lambda: request in backend.requests, lambda: f"{request} has not arrived")
+
+    table = backend.answers["policy"]
+    rows = [table["rows"][0] | {"rule": f"rules.{number}"} for number in range(100)]
+    table |= {"total": 10_000, "matching": 10_000, "rows": rows}
+    add_revision(backend)
+    sign_in(tab)
+    click(tab, "#policy-next")
+    wait_for_request(ReadTable(offset=100))
+    tab.wait("#policy-summary", "200 of 10,000")
+    tab.type("#policy-words", "lan /24")
+    tab.press("Enter")
+    wait_for_request(ReadTable(words=("lan", "24")))
+    tab.wait("#refusal-list", "rules.1")
+    trace(tab)
+    wait_for_request(TracePacket(Packet("tcp", "192.0.2.10", "198.51.100.10", dport=443)))
+    tab.wait("#trace-list", "policy.yaml:6")
+    click(tab, "#diff-form button")
+    wait_for_request(CompareRevisions(1, 2))
+    tab.wait("#diff-list ins", "clamp_mss: true")
+    photograph(tab, "policy")
+
+
 # ---- hostile text and the keyboard -------------------------------------------------------------
 
 
@@ -375,8 +427,16 @@ def test_text_from_rules_and_peers_stays_text(tab, backend):
     answers["history"]["moves"][0]["why"] = HOSTILE
     answers["rules"]["rules"][0]["rule"] = answers["rules"]["counters"][0]["counter"] = HOSTILE
     answers["flows"] = ApiError("invalid", HOSTILE)
+    answers["policy"]["rows"][0]["settings"] |= {"comment": HOSTILE, "nft": HOSTILE}
+    answers["refused"]["packets"][0]["comment"] = HOSTILE
+    answers["trace"]["steps"][0]["text"] = HOSTILE
+    answers["diff"]["files"][0]["lines"] = [f"+{HOSTILE}"]
+    add_revision(backend)
     sign_in(tab)
-    tab.wait("#flows")
+    click(tab, "#diff-form button")
+    trace(tab)
+    for place in ("#policy-list", "#refusal-list", "#trace-list", "#diff-list"):
+        tab.wait(place, HOSTILE_SHOWN)
     search(tab, "tcp")
     for place in (".remedy", "#notes", "#picture", "#timeline", "#rule-list", "#flow-summary"):
         tab.wait(place, HOSTILE_SHOWN)
@@ -389,7 +449,9 @@ def test_the_tab_key_reaches_every_control(page, backend):
     backend.show(FAULTS["no carrier"]().nodes)
     page.wait(".condition summary")
     page.wait("#rule-list", "web")
-    controls = "a, button, input, summary, [tabindex]"
+    for place in ("#policy-list", "#refusal-list", "#revision-list"):
+        page.wait(f"{place} td")
+    controls = "a, button, input, select, summary, [tabindex]"
     page.run("window.seen = new Set(); addEventListener('focusin', (at) => seen.add(at.target))")
     page.run("document.querySelector('nav a').focus()")
     count = len(page.texts(controls))

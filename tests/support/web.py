@@ -18,6 +18,20 @@ from tests.support.node_facts import document, facts
 
 READ_TOKEN, WRITE_TOKEN = "r" * 40, "w" * 40
 SEGMENTS = ["lan", "wan"]
+REQUIRED_QUERIES = {
+    "trace": "?protocol=tcp&src=192.0.2.10&dst=198.51.100.10&dport=443",
+    "revision_diff": "?old=1&new=1",
+}
+ANSWER_NAMES = {
+    contract.Health: "health", contract.Active: "active", contract.ReadList: "entries",
+    contract.FindFlows: "flows", contract.ReadTable: "policy", contract.TracePacket: "trace",
+    contract.CompareRevisions: "diff",
+}  # fmt: skip
+
+
+def example_path(route, name="blocked"):
+    """Return the path of a valid request for a route."""
+    return route.path.replace("{name}", name) + REQUIRED_QUERIES.get(route.operation, "")
 
 
 def default_answers():
@@ -51,7 +65,7 @@ def default_answers():
             "counters": [{"table": "hafw_policy", "counter": "invalid", **counts}],
         },
         "flows": {
-            "node": "gw1", "truncated": False,
+            "node": "gw1", "truncated": False, "warnings": [],
             "flows": [flow | ends | {f"nat_{key}": value for key, value in ends.items()}],
         },
         "lists": {"lists": [{"list": "blocked4", "entries": 1, "in_use": True}]},
@@ -60,9 +74,28 @@ def default_answers():
             "entries": [{"entry": "203.0.113.0/24", "left_s": None}],
         },
         "revisions": {"revisions": [{
-            "generation": 1, "state": "in force", "when": when, "by": "root@gw1",
+            "revision": 1, "generation": 1, "state": "in force", "when": when, "by": "root@gw1",
             "hash": "c0ffee" * 8, "rules": 31, "file": "/etc/hafw/policy.yaml",
             "changes": ["policy"],
+        }]},
+        "policy": {"node": "gw1", "total": 1, "matching": 1, "rows": [{
+            "rule": "rules.0", **counts,
+            "settings": {"from": "lan", "to": "wan, dmz", "action": "accept", "comment": "web"},
+        }]},
+        "refused": {"node": "gw1", "since": when, "sampled": False, "packets": [{
+            "time": when, "action": "drop", "rule": "rules.1", "comment": "banned", **ends,
+            "in_device": "lan0", "out_device": "wan0", "protocol": "tcp", "icmp_type": None,
+            "icmp_code": None, "tcp_flags": ["syn"],
+        }]},
+        "trace": {
+            "node": "gw1", "verdict": "forwarded", "why": "rules.0 accepts it", "protocol": "tcp",
+            "in_device": "lan0", "out_device": "wan0", "group": "main", "owner": "gw1", **ends,
+            **{f"nat_{key}": value for key, value in ends.items()}, "notes": [],
+            "steps": [{"key": "rules.0", "file": "policy.yaml", "line": 6, "text": "{to: wan}"}],
+        },
+        "diff": {"old": 1, "new": 2, "files": [{
+            "file": "policy.yaml", "truncated": False,
+            "lines": [" zones.lan: [lan]", "-clamp_mss: false", "@@", "+clamp_mss: true"],
         }]},
         "health": {"node": "gw1", "ok": True},
         "active": {"node": "gw1", "ok": True},
@@ -95,8 +128,7 @@ class FakeBackend:
         elif isinstance(request, contract.Read):
             answer = self.answers[request.what]
         else:
-            names = {contract.ReadList: "entries", contract.FindFlows: "flows"}
-            answer = self.answers[names.get(type(request), type(request).__name__.lower())]
+            answer = self.answers[ANSWER_NAMES[type(request)]]
         if isinstance(answer, ApiError):
             raise answer
         return msgspec.json.encode(answer)

@@ -31,7 +31,7 @@ from hafw.config.model import ClusterConfig
 from hafw.errors import RefusedError, StateError
 from hafw.ipc.untrusted import one_line
 from hafw.operations.flow_query import parse_port, parse_protocol
-from hafw.operations.packet_reader import PacketEvent, PacketReader
+from hafw.operations.packet_reader import PacketEvent, PacketReader, stop_recorder
 from hafw.paths import NodePaths
 from hafw.policy.compiler.segment_networks import shared_interfaces
 from hafw.process.privileges import Capability, drop_privileges, user_of
@@ -190,6 +190,7 @@ def _open_readers(gateways: list[str], opened: ExitStack) -> list[PacketReader]:
         try:
             if not NodePaths(name).run.exists():
                 raise StateError(f"{name} does not run on this machine: run hafwctl log there")
+            stop_recorder(name)
             readers.append(opened.enter_context(closing(PacketReader(name))))
         except StateError as error:
             errors.append(str(error))

@@ -26,6 +26,23 @@ from hafw.policy.compiler.expressions import (
 GROUP = 0x6866
 """The NFLOG group of all log points: 26726, or "hf" in ASCII."""
 
+DROPS = {
+    "forward_refused": "no rule accepts it",
+    "input_refused": "no rule with `to: self` accepts it",
+    "vip_refused": "it is for a VIP, and neither a dnat nor a rule with `to: self` takes it",
+    "spoofed": "its source belongs to another segment than the one it arrives on",
+    "blocked": "its source is blocked: hafwctl set list blocked, or if nft has put it there, "
+    "nft list table inet hafw_state",
+    "other_way": "it comes to the gateway's own MAC or by a link. Only what is sent to a VIP's "
+    "MAC is forwarded, unless the segment is in the group's own_next_hop",
+    "invalid": "it belongs to no known flow and begins none, as a SYN or an ICMP query would",
+    "vip_invalid": "it is for a VIP, belongs to no known flow, and begins none",
+    "untracked": "it is exempt from connection tracking, and no `notrack` entry accepts it",
+    "held_elsewhere": "no group that is ACTIVE here takes packets from its device",
+    "handover": "its packet mark says that the group is being handed over",
+}
+"""The explanation for each of hafw's built-in drops, by the name of its counter."""
+
 _BY_CHAIN_POLICY = ("forward_refused", "input_refused")
 """The counters of the last rules of chains, after which the chain's policy drops the packet."""
 _DOLLAR = "\N{FULLWIDTH DOLLAR SIGN}"

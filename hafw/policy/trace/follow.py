@@ -18,6 +18,7 @@ from hafw.kernel.netlink import text
 from hafw.kernel.nft.libnftables import Nftables
 from hafw.kernel.nft.messages import parse_verdict
 from hafw.kernel.nft.tables import FAMILIES, FILE_TABLE_PREFIX
+from hafw.policy.compiler.log_points import DROPS
 from hafw.policy.compiler.rule_names import RuleNumbers
 from hafw.policy.loader.install import prepare
 from hafw.policy.reader import read_policy
@@ -34,22 +35,6 @@ _VERDICTS = {
 }  # fmt: skip
 _LISTED_AS = 1 << 2 | 1 << 3 | 1 << 11
 """NFT_CTX_OUTPUT_STATELESS, uapi.NFTA_TRACE_RULE_HANDLE and _TERSE."""
-DROPS = {
-    "forward_refused": "no rule accepts it",
-    "input_refused": "no rule with `to: self` accepts it",
-    "vip_refused": "it is for a VIP, and neither a dnat nor a rule with `to: self` takes it",
-    "spoofed": "its source belongs to another segment than the one it arrives on",
-    "blocked": "its source is blocked: hafwctl set list blocked, or if nft has put it there, "
-    "nft list table inet hafw_state",
-    "other_way": "it comes to the gateway's own MAC or by a link. Only what is sent to a VIP's "
-    "MAC is forwarded, unless the segment is in the group's own_next_hop",
-    "invalid": "it belongs to no known flow and begins none, as a SYN or an ICMP query would",
-    "vip_invalid": "it is for a VIP, belongs to no known flow, and begins none",
-    "untracked": "it is exempt from connection tracking, and no `notrack` entry accepts it",
-    "held_elsewhere": "no group that is ACTIVE here takes packets from its device",
-    "handover": "its packet mark says that the group is being handed over",
-}
-"""The explanation for each of hafw's built-in drops, by the name of its counter."""
 
 
 class TraceStep(NamedTuple):

@@ -97,6 +97,12 @@ class RuleLocations:
             key=key[0], file=self._document.file, line=mark.line if mark else None, text=text
         )
 
+    def of_nft_files(self) -> Iterator[tuple[Chain, RuleLocation]]:
+        """Yield the chain and the origin of each listed rule that comes from an nft file."""
+        for handle, (chain, _, _) in self._listed.items():
+            if self._written.get(chain) and (place := self.of_rule(*handle)).file:
+                yield chain, place
+
     def of_policy(self, chain: Chain, verdict: str) -> RuleLocation:
         """Return the location of the declaration that sets a chain's policy."""
         place = RuleLocation(f"policy {verdict}")

@@ -37,7 +37,7 @@ export const muted = (...children) => html("p", { class: "muted" }, children);
 /** Return a table. Each column is a heading and the class of its cells. */
 export function table(caption, columns, rows) {
   const head = ([name, kind]) => html("th", { scope: "col", class: kind }, name);
-  const cell = (content, index) => html("td", { class: columns[index][1] }, content);
+  const cell = (content, index) => html("td", { class: columns[index][1], "data-heading": columns[index][0] }, content);
   return html(
     "table",
     { class: "data" },
@@ -45,6 +45,15 @@ export function table(caption, columns, rows) {
     html("thead", {}, html("tr", {}, columns.map(head))),
     html("tbody", {}, rows.map((row) => html("tr", {}, row.map(cell)))),
   );
+}
+
+/** Return a table whose rows become blocks on a phone. Empty columns and an empty table are left out. */
+export function records(columns, rows) {
+  if (rows.length === 0) return null;
+  const isUsed = (_, index) => rows.some((row) => row[index] || row[index] === 0);
+  const element = table("", columns.filter(isUsed), rows.map((row) => row.filter(isUsed)));
+  element.classList.add("records");
+  return element;
 }
 
 /**

@@ -5,9 +5,14 @@ import { showConditions } from "./conditions.js";
 import { byId, show } from "./dom.js";
 import { searchFlows } from "./flows.js";
 import { showPicture } from "./picture.js";
+import { startPolicy } from "./policy.js";
+import { onSubmit } from "./query.js";
+import { showRefusals } from "./refusals.js";
+import { compareRevisions, showRevisions } from "./revisions.js";
 import { showRules } from "./rules.js";
 import { signIn, signOut } from "./session.js";
 import { showTimeline } from "./timeline.js";
+import { tracePacket, updatePortFields } from "./trace.js";
 import { showGateways, showSegments } from "./traffic.js";
 import { showUnknown, showVerdict } from "./verdict.js";
 
@@ -39,6 +44,7 @@ async function refreshState() {
     showPicture(overview, status);
     showGateways(overview, status);
     showVerdict(overview);
+    if (!last) startPolicyPanels(overview);
     last = { overview, timeMs: Date.now(), current: true };
   } catch (error) {
     if (last) last.current = false;
@@ -61,14 +67,25 @@ function pollPanel(id, path, intervalMs, showAnswer) {
   });
 }
 
+/** Start the panels about the policy, or hide them on a witness, which has none. */
+function startPolicyPanels({ node, topology }) {
+  if (topology.nodes.some((row) => row.node === node && row.role === "witness")) {
+    for (const element of document.querySelectorAll(".gateway-only")) element.hidden = true;
+    return;
+  }
+  startPolicy();
+  pollPanel("refusal-list", "refused", POLL_MS, showRefusals);
+  pollPanel("revision-list", "revisions", RULES_POLL_MS, showRevisions);
+}
+
 await signIn();
 for (const id of ["menu", "sign-out", "dashboard"]) byId(id).hidden = false;
 byId("sign-out").addEventListener("click", () => signOut({ refused: false }));
 byId("rule-filter").addEventListener("input", () => showRules());
-byId("flow-search").addEventListener("submit", (event) => {
-  event.preventDefault();
-  searchFlows();
-});
+byId("trace-protocol").addEventListener("change", updatePortFields);
+onSubmit(byId("flow-search"), searchFlows);
+onSubmit(byId("trace-form"), tracePacket);
+onSubmit(byId("diff-form"), compareRevisions);
 document.addEventListener("visibilitychange", withdrawOldVerdict);
 
 repeat(POLL_MS, refreshState);

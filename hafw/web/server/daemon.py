@@ -30,7 +30,7 @@ from hafw.web.server.app import api_application, metrics_application
 from hafw.web.server.listener import HttpPort
 
 QUICK_S, SLOW_S = 10.0, 120.0
-"""How long hafwd may take to answer. Changes and flow searches are slow."""
+"""How long hafwd may take to answer. Changes, searches and traces are slow."""
 CALLS_MAX = 256
 """The most calls that may wait for a hafwd that does not answer."""
 
@@ -47,7 +47,9 @@ class HafwdClient:
     async def call(self, caller: Caller, request: Request) -> bytes:
         """Return hafwd's answer to a request. Raises ApiError."""
         number = next(self._numbers)
-        is_slow = isinstance(request, contract.WriteRequest | contract.FindFlows)
+        is_slow = isinstance(
+            request, contract.WriteRequest | contract.HeavyRead | contract.ReadList
+        )
         future = self._waiting[number] = asyncio.get_running_loop().create_future()
         try:
             self._unsent.put_nowait(Call(number, caller, request))

@@ -15,7 +15,7 @@ _MEANINGS: dict[ErrorCode, str] = {
     "invalid": "A parameter or the body is invalid.",
     "unauthorized": "The token is missing or unknown.",
     "forbidden": "The token may only read.",
-    "not_found": "There is no such node, group or list.",
+    "not_found": "There is no such node, group, list or revision.",
     "refused": "The request is valid, but cannot be carried out on this node or now.",
     "too_large": "The body is too large.",
     "rate_limited": "There are too many requests. Repeat this one after `Retry-After` seconds.",
@@ -45,10 +45,15 @@ def openapi_document() -> dict[str, Any]:
 
 def _operation(route: Route, references: Mapping[Any, Any]) -> dict[str, Any]:
     """Describe one route. `references` has the schema of each named type."""
-    query = msgspec.json.schema(route.query)["$defs"][route.query.__name__]["properties"]
+    query = msgspec.json.schema(route.query)["$defs"][route.query.__name__]
     parameters: list[dict[str, Any]] = [
-        {"name": name, "in": "query", "schema": _without_empty_default(schema)}
-        for name, schema in query.items()
+        {
+            "name": name,
+            "in": "query",
+            "required": name in query["required"],
+            "schema": _without_empty_default(schema),
+        }
+        for name, schema in query["properties"].items()
     ]
     if "{name}" in route.path:
         name = {"name": "name", "in": "path", "required": True}
@@ -79,7 +84,7 @@ def _responses(route: Route, references: Mapping[Any, Any]) -> dict[str, Any]:
         codes += ["unauthorized", "refused"]
     if route.body:
         codes += ["forbidden", "too_large"]
-    if "{name}" in route.path or route.operation == "active":
+    if "{name}" in route.path or route.operation in ("active", "revision_diff"):
         codes.append("not_found")
     content: dict[str, Any]
     if isinstance(route.answer, str):

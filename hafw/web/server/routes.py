@@ -64,6 +64,22 @@ class FlowSearch(NoQuery, frozen=True):
     limit: Annotated[int, Meta(ge=1, le=1000)] = 100
 
 
+class TableQuery(NoQuery, frozen=True):
+    """The parameters for the rows of one of the policy's tables."""
+
+    table: contract.Table = "rules"
+    q: Annotated[str, Meta(max_length=200, description="Words that a row must all contain.")] = ""
+    offset: contract.Number = 0
+    limit: Annotated[int, Meta(ge=1, le=1000)] = 100
+
+
+class RevisionPair(NoQuery, frozen=True):
+    """The numbers of the revisions to compare."""
+
+    old: contract.Number
+    new: contract.Number
+
+
 @dataclass(frozen=True, slots=True)
 class Route:
     """One operation. A path may contain ``{name}``, which stands for a `Name`."""
@@ -121,6 +137,12 @@ def _find_flows(search: FlowSearch) -> contract.FindFlows:
     return msgspec.convert(found, contract.FindFlows)
 
 
+def _read_table(_name: str, query: TableQuery) -> contract.ReadTable:
+    """Split a search into words. hafwd takes no word that starts like a path or an option."""
+    words = (word.lstrip("/-") for word in query.q.split())
+    return contract.ReadTable(query.table, tuple(filter(None, words)), query.offset, query.limit)
+
+
 def _read(what: contract.Document) -> Callable[[str, Any], Request]:
     """Return the `Route.build` of an operation that reads one document."""
     return lambda *_: contract.Read(what)
@@ -170,12 +192,32 @@ ROUTES = (
         "read", model.Rules, _read("rules"),
     ),
     Route(
+        "GET", "/api/v1/policy", "policy",
+        "A table of the policy in force, with this node's counters.", "read", model.TableRows,
+        _read_table, TableQuery,
+    ),
+    Route(
+        "GET", "/api/v1/refused", "refused",
+        "The latest packets that this node has refused. The first request starts the recording.",
+        "read", model.RefusedPackets, _read("refused"),
+    ),
+    Route(
+        "GET", "/api/v1/trace", "trace", "Whether the policy would pass a packet, and why.",
+        "read", model.Trace, lambda _, packet: contract.TracePacket(packet), contract.Packet,
+    ),
+    Route(
         "GET", "/api/v1/flows", "flows", "Search the cluster's replicated flows.", "read",
         model.Flows, lambda _, query: _validated("search", lambda: _find_flows(query)), FlowSearch,
     ),
     Route(
         "GET", "/api/v1/revisions", "revisions", "The recent configuration revisions.", "read",
         model.Revisions, _read("revisions"),
+    ),
+    Route(
+        "GET", "/api/v1/revisions/diff", "revision_diff",
+        "The differences between two revisions, without secrets.", "read",
+        model.RevisionDifference, lambda _, pair: contract.CompareRevisions(pair.old, pair.new),
+        RevisionPair,
     ),
     Route(
         "GET", "/api/v1/lists", "lists", "The live lists.", "read", model.Lists, _read("lists"),

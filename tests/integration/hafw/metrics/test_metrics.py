@@ -32,7 +32,7 @@ from tests.support.commands import hafwctl, table, well
 from tests.support.own_lab import own_lab
 from tests.support.running import Running
 from tests.support.waiting import wait_20s as wait_for
-from tests.support.web import fetch
+from tests.support.web import example_path, fetch
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 HAFWCTL = [sys.executable, "-c", "from hafw.cli.main import main; main()"]
@@ -219,9 +219,9 @@ def api(lab):
 
 
 def test_the_api_reads_documents_of_the_documented_types(lab, api):
-    for route in ROUTES:
+    for route in (route for route in ROUTES if route.operation != "revision_diff"):
         if route.method == "GET" and route.scope and not isinstance(route.answer, str):
-            path = route.path.replace("{name}", "blocked")
+            path = example_path(route)
             msgspec.convert(api.until(200, "gw1", path), route.answer)
     assert api.until(200, "wit", "/health") == {"node": "wit", "ok": True}
     assert api.until(200, "wit", "/api/v1/traffic")["conntrack"] is None
@@ -243,6 +243,71 @@ def test_the_api_reads_documents_of_the_documented_types(lab, api):
         return any(row["rule"] == "mapped" and row["packets"] for row in rules)
 
     wait_for("the rule has counted it", is_counted, 60)
+
+
+def send_datagram(namespace, host, port):
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with entered(namespace), socket.socket(family, socket.SOCK_DGRAM) as sender:
+        sender.sendto(b"x", (host, port))
+
+
+def test_the_api_shows_tables_traces_and_differences(lab, api, tmp_path):
+    def read(path, status=200):
+        return api.until(status, Running(lab).active(), f"/api/v1/{path}")
+
+    def packets(search):
+        [row] = read(f"policy?{search}")["rows"]
+        return row["packets"]
+
+    forward = "dnat: [{on: wan, protocol: udp, ports: [5353], to: 192.0.2.10}], masquerade"
+    more = "  - {from: lan, to: wan, udp: 9, action: drop, comment: 'see https://a:SECRET@b'}\n"
+    (tmp_path / "own.nft").write_text(
+        "table inet own {\n chain seen {\n type filter hook forward priority -5\n"
+        " udp dport 7001 counter # SECRET\n }\n}\n"
+    )
+    file = tmp_path / "policy.yaml"
+    file.write_text(POLICY.replace("masquerade", forward) + more + "nft: own.nft # SECRET\n")
+    well("policy", "apply", str(file))
+    send_datagram("hafw-client", "198.51.100.49", 7001)
+    send_datagram("hafw-server", "198.51.100.254", 5353)
+    for search in ("q=198.51.100.49", "table=nat&q=DNAT", "table=nft"):
+        assert wait_for(search, partial(packets, search), 60) == 1
+    page = read("policy?offset=40&limit=5")
+    assert (page["total"], [row["rule"] for row in page["rows"]]) == (42, ["rules.40", "rules.41"])
+    assert read("policy?q=SECRET")["matching"] == 0
+
+    passed = read("trace?protocol=udp&src=192.0.2.10&dst=198.51.100.49&dport=7001")
+    assert (passed["verdict"], passed["nat_src"]) == ("forwarded", "198.51.100.254")
+    dropped = read("trace?protocol=udp&src=2001:db8:1::10&dst=2001:db8:2::10&dport=9&in=lan")
+    assert (dropped["verdict"], dropped["steps"][-1]["key"]) == ("dropped", "rules.41")
+    read("trace?protocol=ping&src=192.0.2.10&dst=::1", 400)
+
+    well("policy", "rollback")
+    old, new = (row["revision"] for row in read("revisions")["revisions"][-2:])
+    difference = read(f"revisions/diff?old={old}&new={new}")
+    assert [row["file"] for row in difference["files"]] == ["policy.yaml", "own.nft"]
+    assert "SECRET" not in str([page, passed, dropped, difference])
+    read(f"revisions/diff?old={old}&new=999", 404)
+
+
+def test_the_api_records_refused_packets_and_gives_way_to_hafwctl_log(lab, api):
+    active = Running(lab).active()
+    refused = partial(api.until, 200, active, "/api/v1/refused")
+
+    def recorded(host, port, count=1):
+        for _ in range(count):
+            send_datagram("hafw-client", host, port)
+        return [row for row in refused()["packets"] if (row["dst"], row["dport"]) == (host, port)]
+
+    wait_for("a flood", lambda: recorded("198.51.100.99", 7002, 300) and refused()["sampled"], 60)
+    found = wait_for("the recorder goes on", lambda: recorded("2001:db8:2::10", 7003), 60)
+    assert (found[0]["action"], found[0]["rule"]) == ("drop", "forward_refused")
+    command = [*HAFWCTL, "log", "--node", active]
+    with ended(
+        subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
+    ) as log:
+        assert log.stderr.readline().startswith(b"listening")
+        api.until(409, active, "/api/v1/refused")
 
 
 def test_the_api_changes_a_live_list_on_all_gateways(api):
@@ -280,6 +345,9 @@ def test_the_api_switches_over_and_drains(lab, api):
     lab.wait_ready(60)
     api.until(200, "wit", f"/api/v1/nodes/{new}/drain", {"why": "a new disk"})
     api.until(200, old, "/active")
+    drain_again = partial(api.until, 200, "wit", f"/api/v1/nodes/{new}/drain")
+    assert drain_again({"why": "a new disk and fan"})["changed"] is True
+    assert drain_again({"why": "a new disk and fan"})["changed"] is False
     api.until(409, "wit", f"/api/v1/nodes/{old}/drain", {"dry_run": True})
     api.until(200, "wit", f"/api/v1/nodes/{new}/online", {})
     history = partial(api.until, 200, old, "/api/v1/history")

@@ -38,7 +38,7 @@ from hafw.web.contract import ApiError, Call, Caller
 from hafw.web.server.routes import ROUTES
 from tests.support.node_facts import CONFIG
 from tests.support.paths import ROOT
-from tests.support.web import READ_TOKEN, WRITE_TOKEN, FakeBackend, fetch
+from tests.support.web import READ_TOKEN, WRITE_TOKEN, FakeBackend, example_path, fetch
 
 WITHOUT_LATER_IMPORTS = """
 import sys
@@ -108,18 +108,20 @@ def test_hafwd_checks_the_token_of_every_call_itself(paths):
     guard = guard_of(paths, operations)
     requests = [
         contract.Health(), contract.Read("status"), contract.ReadList("blocked"),
+        contract.ReadTable(), contract.CompareRevisions(1, 2),
+        contract.TracePacket(contract.Packet("ping", "::1", "::2")),
         contract.FindFlows(), DRAIN, contract.SetNodeOnline("gw2", DRAIN.body),
         contract.MoveGroup("main", contract.Switchover("gw2")),
         contract.ChangeList("blocked", contract.ListChange("add", ["::2"])),
     ]  # fmt: skip
     assert {*map(type, requests)} >= {*get_args(contract.ReadRequest | contract.WriteRequest)}
     for token in ("", "x" * 40, tokens.hash_secret(WRITE_TOKEN)):
-        assert codes(guard, token, *requests) == [None] + ["unauthorized"] * 7
-    assert codes(guard, READ_TOKEN, *requests) == [None] * 4 + ["forbidden"] * 4
+        assert codes(guard, token, *requests) == [None] + ["unauthorized"] * 10
+    assert codes(guard, READ_TOKEN, *requests) == [None] * 7 + ["forbidden"] * 4
     off = guard_of(paths, operations, enabled=False)
-    assert codes(off, WRITE_TOKEN, *requests) == [None] + ["unauthorized"] * 7
+    assert codes(off, WRITE_TOKEN, *requests) == [None] + ["unauthorized"] * 10
     assert operations.changes == []
-    assert codes(guard, WRITE_TOKEN, *requests) == [None] * 8
+    assert codes(guard, WRITE_TOKEN, *requests) == [None] * 11
     tokens.tokens_file(paths).write_text("[{")
     assert codes(guard, WRITE_TOKEN, DRAIN) == ["unavailable"]
 
@@ -227,13 +229,15 @@ def test_a_local_client_may_load_a_feed_with_except_local(
     operations = SimpleNamespace(
         _config=load_cluster(ROOT / "hafw/lab/cluster.yaml"),
         _sets_of=lambda _: web_requests.BLOCKED,
-        _hafwctl=AsyncMock(return_value=({"changed": True}, [])),
+        _workers=SimpleNamespace(
+            carry_out=AsyncMock(return_value=b'{"changed":true,"dry_run":false,"warnings":[]}')
+        ),
     )
     entries = ["192.0.2.0/24", "2001:db8::/32", "198.18.0.0/15"]
     change = contract.ListChange(action="add", entries=entries, except_local=except_local)
     with suppress(ApiError):
         asyncio.run(web_requests.WebOperations._change_list(operations, "blocked", change, client))
-    assert operations._hafwctl.called != refused
+    assert operations._workers.carry_out.called != refused
 
 
 # ---- the process --------------------------------------------------------------------------------
@@ -342,7 +346,7 @@ def test_the_api_is_served_over_tls_without_privileges(paths, monkeypatch):
     async def scenario():
         async with Web(paths, monkeypatch).running() as node:
             for route in (at for at in ROUTES if at.method == "GET" and at.operation != "events"):
-                path = route.path.replace("{name}", "blocked")
+                path = example_path(route)
                 assert (await node.https(path, READ_TOKEN)).status == 200, path
             for path, status in (("/api/v1/flows?q=tcp+::1", 200), ("/api/v1/lists/%ff", 400)):
                 assert (await node.https(path, READ_TOKEN)).status == status

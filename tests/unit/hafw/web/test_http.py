@@ -19,7 +19,7 @@ from hafw.web.server.routes import ROUTES
 from tests.support.node_facts import document, facts
 from tests.support.status_faults import Cluster
 from tests.support.waiting import wait_20s as wait_for
-from tests.support.web import READ_TOKEN, WRITE_TOKEN, FakeBackend, serving
+from tests.support.web import READ_TOKEN, WRITE_TOKEN, FakeBackend, example_path, serving
 
 BODIES = {
     contract.ListChange: {"action": "add", "entries": ["203.0.113.7", "::9"], "timeout_s": 60.0},
@@ -43,7 +43,7 @@ def server(backend, monkeypatch):
 
 
 def ask(server, route, token):
-    return server.fetch(route.path.replace("{name}", "main"), token, BODIES[route.body])
+    return server.fetch(example_path(route, "main"), token, BODIES[route.body])
 
 
 def open_events(stack, server):

@@ -1,0 +1,59 @@
+// Show one table of the policy in force, a page at a time. The node does the searching.
+
+import { byId, html, muted, records } from "./dom.js";
+import { clock, count, plural, scaled } from "./format.js";
+import { onSubmit, query } from "./query.js";
+
+const LIMIT = 100;
+const TONES = { accept: "good", drop: "failure", reject: "failure" };
+const COLUMNS = [["Rule", "title"], ["Action", "word"], ["Settings", "text"], ["Packets", "number"], ["Bytes", "number"]];
+
+let search = {};
+let offset = 0;
+
+export function actionTag(action) {
+  return html("span", action in TONES ? { class: "tag", "data-tone": TONES[action] } : {}, action);
+}
+
+function cells(row) {
+  const { comment, action, disabled, ...others } = row.settings;
+  const isDisabled = disabled === "true";
+  const settings = Object.entries(isDisabled && action ? { action, ...others } : others);
+  return [
+    [row.rule, comment && html("small", {}, comment)],
+    isDisabled ? html("i", {}, "disabled") : action && actionTag(action),
+    settings.map(([key, value]) => [html("span", { class: "setting" }, html("i", {}, key), " ", value), " "]),
+    count(row.packets),
+    scaled(row.bytes, "B"),
+  ];
+}
+
+function render({ node, total, matching, rows }) {
+  byId("policy-pages").hidden = offset === 0 && matching <= LIMIT;
+  byId("policy-previous").disabled = offset === 0;
+  byId("policy-next").disabled = offset + LIMIT >= matching;
+  const range = rows.length > 0 && rows.length < matching ? `${count(offset + 1)}–${count(offset + rows.length)} of ` : "";
+  const found = matching < total ? `${plural(matching, "matching rule")} among ${count(total)}` : plural(total, "rule");
+  return [muted(`${range}${found} on ${node}, counted at ${clock(Date.now())}.`), records(COLUMNS, rows.map(cells))];
+}
+
+function showPage(first) {
+  offset = Math.max(0, first);
+  query("policy", "policy", { ...search, offset, limit: LIMIT }, render);
+}
+
+/** Show the first page of a new search, or the current page again with new counters. */
+export function refreshPolicy() {
+  const wanted = { table: byId("policy-table").value, q: byId("policy-words").value.trim() };
+  const isSame = wanted.table === search.table && wanted.q === search.q;
+  search = wanted;
+  showPage(isSame ? offset : 0);
+}
+
+export function startPolicy() {
+  onSubmit(byId("policy-search"), refreshPolicy);
+  byId("policy-table").addEventListener("change", refreshPolicy);
+  byId("policy-previous").addEventListener("click", () => showPage(offset - LIMIT));
+  byId("policy-next").addEventListener("click", () => showPage(offset + LIMIT));
+  refreshPolicy();
+}

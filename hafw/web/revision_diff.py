@@ -1,0 +1,118 @@
+"""Compare two revisions without showing their secrets. Pure.
+
+The comparison is between parsed settings, because the text can hold a secret where no key marks
+it, such as in a comment (ADR 0063).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from difflib import unified_diff
+from itertools import islice
+from typing import NamedTuple
+
+from hafw.config.document import parse_installed
+from hafw.policy.schema.list_files import read_list
+from hafw.policy.sources import is_pattern
+from hafw.web.model import FileDifference
+from hafw.web.redaction import Redactor, without_nft_comments
+
+LINES_MAX = 2000
+"""The most lines in the differences of all files together."""
+INLINE_ITEMS_MAX = 8
+
+
+class RevisionTexts(NamedTuple):
+    """The text of a revision's cluster.yaml, and the unpacked files of its policy."""
+
+    cluster: str
+    policy: dict[str, str]
+
+
+class _File(NamedTuple):
+    """A file's text, and which of "yaml", "list", "code" and "nft" it is."""
+
+    kind: str
+    text: str
+
+
+def compare_revisions(old: RevisionTexts, new: RevisionTexts) -> list[FileDifference]:
+    """Return the differences of each file whose text has changed. Raises ConfigError."""
+    redactor = Redactor()
+    old_files = _files(old)
+    new_files = _files(new)
+    room = LINES_MAX
+    differences: list[FileDifference] = []
+    for name in new_files | old_files:
+        if old_files.get(name) == new_files.get(name):
+            continue
+        before = _lines(old_files.get(name), redactor)
+        after = _lines(new_files.get(name), redactor)
+        if (new_files.get(name) or old_files[name]).kind == "list":
+            changes = _set_difference(before, after)
+        else:
+            changes = _line_difference(before, after)
+        lines = list(islice(changes, room + 1))
+        differences.append({"file": name, "lines": lines[:room], "truncated": len(lines) > room})
+        room = max(0, room - len(lines))
+    return differences
+
+
+def _files(revision: RevisionTexts) -> dict[str, _File]:
+    """Return a revision's files by name. The policy is policy.yaml, whatever it was applied as."""
+    (main, policy_text), *others = revision.policy.items()
+    files = {
+        "cluster.yaml": _File("yaml", revision.cluster),
+        "policy.yaml": _File("yaml", policy_text),
+    }
+    policy = parse_installed(main, policy_text).value if others else {}
+    kinds = {}
+    for section, kind in (("addresses", "list"), ("classifiers", "code")):
+        for settings in (policy.get(section) or {}).values():
+            if isinstance(settings, dict):
+                kinds[settings.get("file")] = kind
+    for name, text in others:
+        if name in kinds or not is_pattern(name):
+            files[f"./{name}" if name in files else name] = _File(kinds.get(name, "nft"), text)
+    return files
+
+
+def _lines(file: _File | None, redactor: Redactor) -> list[str]:
+    """Return what may be shown of a file."""
+    if file is None:
+        return []
+    if file.kind == "yaml":
+        return list(_settings((), parse_installed("the revision", file.text).value, redactor))
+    if file.kind == "list":
+        return list(read_list(file.text).addresses.texts())
+    if file.kind == "code":
+        return [redactor.hidden(file.text)]
+    lines = without_nft_comments(file.text).splitlines()
+    return [line.rstrip().expandtabs(2) for line in lines if line.strip()]
+
+
+def _settings(path: tuple[str, ...], value: object, redactor: Redactor) -> Iterator[str]:
+    """Yield a line for each setting. Items have no index, so that a new rule is one new line."""
+    if isinstance(value, dict) and (value or not path):
+        for key, item in value.items():
+            yield from _settings((*path, str(key)), item, redactor)
+    elif isinstance(value, list) and (
+        len(value) > INLINE_ITEMS_MAX or any(isinstance(item, dict) for item in value)
+    ):
+        for item in value:
+            yield f"{'.'.join(path)}[]: {redactor.format(path[-1], item)}"
+    else:
+        yield f"{'.'.join(path)}: {redactor.format(path[-1], value)}"
+
+
+def _line_difference(before: list[str], after: list[str]) -> Iterator[str]:
+    """Yield a unified diff without headers and line numbers, which would not be the file's."""
+    for line in islice(unified_diff(before, after, n=2, lineterm=""), 3, None):
+        yield "@@" if line.startswith("@@") else line
+
+
+def _set_difference(before: list[str], after: list[str]) -> Iterator[str]:
+    """Yield the removed and added entries of a list, which can be too long for difflib."""
+    common = set(before) & set(after)
+    yield from (f"-{entry}" for entry in before if entry not in common)
+    yield from (f"+{entry}" for entry in after if entry not in common)
