@@ -15,7 +15,6 @@ import click
 
 from hafw.cli.group import move
 from hafw.cli.scope import find_scope
-from hafw.cli.show.causes import find_causes
 from hafw.cli.status import collect
 from hafw.conditions import status
 from hafw.conditions.model import FAILURE
@@ -24,6 +23,7 @@ from hafw.paths import NodePaths
 from hafw.process.instance import running_pid
 from hafw.process.runner import ProcessSpec, run_process
 from hafw.setup.node_files import CLUSTER, config_directory
+from hafw.status.causes import find_causes
 
 POLL_S = 1.0
 REPORT_AFTER_S = 2.0

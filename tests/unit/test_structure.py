@@ -86,6 +86,12 @@ def test_packages_import_from_lower_layers_only():
                 assert here == there or layers[there] < layers[here], f"{name} imports {imported}"
 
 
+def test_no_daemon_imports_or_runs_the_command_line():
+    """The layers do not see a module that is named in the arguments of a process."""
+    paths = modules("hafw/node", "hafw/operations", "hafw/web")
+    assert [path for path in paths if re.search(r"hafw\.cli\b", path.read_text())] == []
+
+
 def test_no_module_is_part_of_an_import_cycle():
     """Imports inside functions and under TYPE_CHECKING count as well."""
     paths = {name_of(path): path for path in modules("hafw", "cluster", "sync")}

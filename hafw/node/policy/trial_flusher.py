@@ -68,7 +68,7 @@ class TrialFlusher(Reconciler):
                 await self._gateway.machine.fetch(head.last.pack)
             names = filter(None, (head.last.pack, head.pack, head.replaced_cluster))
             packs = (str(self._store.path(name)) for name in names)
-            result = await self._policy.run_module("hafw.cli.policy.flush_worker", *packs)
+            result = await self._policy.run_module("hafw.operations.flush_worker", *packs)
             if not result.error:
                 flows = result.stdout.decode().strip()
                 self._log.info("trial_flows_ended", number=head.last.number, flows=flows)

@@ -6,13 +6,15 @@ hafwd runs this module when it has undone a trial that no operator rolled back. 
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from pathlib import Path
 
 import click
 
-from hafw.cli.scope import Scope
-from hafw.cli.traffic.policy_flush import flush_changed
 from hafw.errors import HafwError
+from hafw.operations.flush import end_changed_flows
+from hafw.operations.gateways import GatewayTables
+from hafw.operations.scope import Scope
 from hafw.process.quick_start import spare_collections
 
 
@@ -28,9 +30,10 @@ def main(node: str, config: Path, trial: Path, restored: Path, trial_cluster: Pa
     TRIAL_CLUSTER is the cluster.yaml of the trial, if that had its own.
     """
     try:
-        click.echo(
-            flush_changed(Scope([node], config), trial, restored, old_cluster=trial_cluster)
-        )
+        with ExitStack() as resources:
+            tables = GatewayTables(Scope([node], config), resources.enter_context, lambda _: None)
+            ended, _ = end_changed_flows(tables, trial, restored, old_cluster=trial_cluster)
+        click.echo(ended)
     except HafwError as error:
         click.echo(f"hafw: error: {error}", err=True)
         raise SystemExit(1) from None
