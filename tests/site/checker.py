@@ -6,8 +6,9 @@ from typing import Any, NamedTuple
 
 from hafw.cli.show.causes import causes
 from tests.site import excuses
+from tests.site.features import BGP_SEGMENT
 from tests.site.model import ALL_LINKS, DISK, PROVIDER
-from tests.site.paths import Probe
+from tests.site.paths import LINKS, Probe
 
 BOUNDS_S = {
     "split-brain": 0,
@@ -26,9 +27,9 @@ BOUNDS_S = {
 }
 """The rules, and how long after a step each may be broken."""
 _OPTIONAL = {"optional_segment_fault"}
-_NO_CARRIER = {"segment_no_carrier", "interface_down"} | _OPTIONAL
+_NO_CARRIER = {"segment_no_carrier", "interface_down", "no_bgp_neighbour"} | _OPTIONAL
 _NO_HEARTBEATS = {"link_cut", "node_link_cut", "optional_link_unreachable"}
-_NO_ANSWERS = {"upstream_check_fails", "self_test_segment", "self_test_port"}
+_NO_ANSWERS = {"upstream_check_fails", "self_test_segment", "self_test_port", "no_bgp_neighbour"}
 _NO_FRAMES = _NO_HEARTBEATS | _NO_ANSWERS | _OPTIONAL
 SIGNS = {
     "cut": _NO_CARRIER | _NO_HEARTBEATS,
@@ -36,8 +37,9 @@ SIGNS = {
     "mute": _NO_FRAMES,
     "deaf": _NO_FRAMES | {"peer_unreachable"},
     "lossy": _NO_HEARTBEATS,
+    "block": {"relay_link_blocked"},
     "fill": {"disk_full"},
-    "remove": {"segment_no_interface", "interface_missing"} | _OPTIONAL,
+    "remove": {"segment_no_interface", "interface_missing", "no_bgp_neighbour"} | _OPTIONAL,
     "fail": {"check_fails"},
     "off": {"peer_unreachable"},
     "isolate": {"peer_unreachable"},
@@ -138,10 +140,21 @@ def check_status(state, seen, statuses: Mapping[str, Any]):
         codes = {row["code"] for row in status["problems"]}
         if state.has("fill", node, DISK) and "disk_full" not in codes:
             found.append(Finding("true-cause", f"{node} does not report its full disk"))
+        if _has_a_blocked_tunnel(state, node) and "relay_link_blocked" not in codes:
+            found.append(Finding("true-cause", f"{node} does not report its blocked relay"))
     if statuses and (failed := state.usable - seen.answered.keys()):
         node = seen.active.get("main") or next(iter(statuses))
         found += _check_cause(state, seen, failed, node, statuses[node]["problems"])
     return found
+
+
+def _has_a_blocked_tunnel(state, node):
+    return any(
+        state.has("block", "", link) and state.passes(node, link) and state.passes(peer, link)
+        for link in LINKS
+        for peer in state.present_gateways
+        if peer != node
+    )
 
 
 def _lingering(state):
@@ -168,6 +181,13 @@ def check_redundancy(state, seen, statuses):
             if row["peer"] in state.present
             and state.hears(node, row["peer"])
             and not (row["alive"] and row["votes"])
+        ]
+        lacking += [
+            f"{row['scope']} is not ready to announce: {row['problem']}"
+            for row in status["problems"]
+            if row.get("code") in ("no_bgp_neighbour", "routing_daemon_down")
+            and row["scope"] in state.present
+            and state.passes(row["scope"], BGP_SEGMENT)
         ]
         if not all(row["may_vote"] for row in status["lease"]):
             lacking.append(f"{node} does not vote")

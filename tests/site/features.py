@@ -45,6 +45,8 @@ TEST_SETTINGS = {
 """Timers that hold on a busy machine, and flap damping that ends within a step."""
 HEADER = "# features:"
 OTHER_VRID = 7
+BGP_SEGMENT = "lan"
+BIRD_SOCKET = "/run/bird.ctl"
 MAPPED = Path(INTERNET, Place("mapped", 11), 7009, Place("dmz", 11), stream=True)
 PROXIED = Path(INTERNET, Place("wan", 60), 7010, Place("public", 60), stream=True)
 SYNPROXIED = Path(LAN, DMZ, 7008, stream=True)
@@ -545,6 +547,13 @@ def ecmp(_files):
 @routed_feature(0.4)
 def late_routers(_files):
     """The routers change their routes some seconds late."""
+
+
+@routed_feature(0.85)
+def bgp(files):
+    """Run BIRD on the gateways and on the LAN's router, which follows their announcements."""
+    files.cluster["routed"].update(daemon="bird", daemon_socket=BIRD_SOCKET)
+    files.main["announce"] = {BGP_SEGMENT: ["0.0.0.0/0", "::/0", *prefixes("dmz")]}
 
 
 # ---- live lists ---------------------------------------------------------------------------------

@@ -156,7 +156,10 @@ class State:
 
     def known_dead(self, gateway, group):
         """Return the segments of a group whose failure a gateway can detect."""
-        checked = self.groups[group].get("upstream", ())
+        checked = {
+            *self.groups[group].get("upstream", ()),
+            *self.groups[group].get("announce", ()),
+        }
         return {
             segment
             for segment in self.groups[group]["vips"]
@@ -226,6 +229,11 @@ class State:
         """Return True if two present nodes share a working link."""
         return one == other or any(self.passes(one, at) and self.passes(other, at) for at in LINKS)
 
+    def relays(self, gateway, other):
+        """Return True if two present gateways share a working link that passes the relay."""
+        links = (link for link in LINKS if not self.has("block", "", link))
+        return any(self.passes(gateway, link) and self.passes(other, link) for link in links)
+
     def hears(self, one, other):
         """Return True if heartbeats pass between two present nodes."""
         return "wit" not in (one, other) or self.linked(one, other)
@@ -269,7 +277,7 @@ class State:
         ):
             return False  # Two one-way links may add up to a working one.
         pairs = combinations(self.present_gateways if self.routed_segments else (), 2)
-        if not all(self.linked(*pair) for pair in pairs):
+        if not all(self.relays(*pair) for pair in pairs):
             return False
         can_catch_up = self.is_manageable and not self.behind & {*self.present}
         return len(self.failures) <= FAULTS_MAX and (can_catch_up or not self.behind)

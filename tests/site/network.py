@@ -15,10 +15,20 @@ from itertools import takewhile
 from pathlib import Path
 
 from hafw.kernel.netns import entered
+from hafw.lab.bgp import _TRACK
 from hafw.lab.namespaces import create_namespace, kill_all_in, namespace_path
 from hafw.lab.timeouts import run_with_idle_timeout
 from hafw.lab.topology import HOST_SYSCTLS, SWITCH_SYSCTLS, remove_namespaces
-from tests.site.features import EXAMPLE, OTHER_VRID, SERVICE, SERVICE_DOWN, files_of
+from tests.site import bgp
+from tests.site.features import (
+    BGP_SEGMENT,
+    BIRD_SOCKET,
+    EXAMPLE,
+    OTHER_VRID,
+    SERVICE,
+    SERVICE_DOWN,
+    files_of,
+)
 from tests.site.model import ALL_LINKS, DISK, PROBES, PROVIDER
 from tests.site.paths import (
     INSIDE_ROUTED,
@@ -82,6 +92,7 @@ add rule inet core output icmpv6 type nd-redirect drop
 DISK_BYTES = 4 << 30
 LOSS_PERCENT = 10
 SNAPSHOT_PORTS = "{ 7412, 7422 }"
+RELAYED = "udp dport 7417"
 WIREGUARD = ("env", "GOMAXPROCS=1", "wireguard-go", "-f")
 
 
@@ -286,6 +297,9 @@ class Network:
         self._created = 0
         self._keys = {}
         self._branch = None
+        self._bird_files = bgp.configurations(state) if "bgp" in state.features else {}
+        self._bgp_router = None
+        self.bgp_control = folder / "bird.ctl"
         self._mount_points = [
             path for path in (Path("/etc/hafw"), Path("/var/lib/hafw")) if not path.exists()
         ]
@@ -311,14 +325,16 @@ class Network:
         self._add_core()
         self._add_internet()
         self._add_branch()
+        if self._bird_files:
+            self._add_bgp_router()
 
     def close(self):
         for machine in self.machines.values():
             machine.power_off()
             _run("umount", "--lazy", machine.disk, check=False)
-        if self._branch is not None:
-            self._branch.terminate()
-            self._branch.wait()
+        for process in filter(None, (self._branch, self._bgp_router)):
+            process.terminate()
+            process.wait()
         kill_all_in(self._namespaces)
         remove_namespaces(tuple(self._namespaces))
         for directory in self._mount_points:
@@ -403,6 +419,27 @@ class Network:
         place = LINKS.index(network)
         subnets = transit(network, 0)[place].network.supernet(8)
         return [f"route replace {subnets} via {routers[place]}"]
+
+    def _add_bgp_router(self):
+        """Start BIRD on the LAN. Without a learned route, its packets go to an unused address."""
+        _ip(_enter(BGP_SEGMENT), _default_routes(Place(BGP_SEGMENT, 99)))
+        file = self.bgp_control.with_name("bird.conf")
+        file.write_text(self._bird_files[BGP_SEGMENT])
+        command = bgp.command("bird", "-f", "-c", file, "-s", self.bgp_control)
+        self._bgp_router = subprocess.Popen([*_enter(BGP_SEGMENT), *command])
+
+    def export_all_but(self, gateway, prefix=None):
+        """Let a gateway's export filters omit a default route, or nothing."""
+        machine = self.machines[gateway]
+        text = self._bird_files[gateway]
+        (machine.folder / "bird.conf").write_text(
+            text.replace(f"[{prefix}, ", "[") if prefix else text
+        )
+        machine.run(*bgp.command("birdcl", "-s", BIRD_SOCKET, "configure"))
+
+    def block_relay(self, *, is_blocked):
+        """Drop the relay's packets on all links."""
+        self._drop("relay", [RELAYED] if is_blocked else [])
 
     def _add_core(self):
         """Add the router of the links, if they are routed."""
@@ -503,6 +540,11 @@ class Network:
         """Start an inspection engine, and WireGuard and dnsmasq with the site's files."""
         log = f"/run/hafw/{machine.name}/inspection.sock"
         machine.spawn(sys.executable, inspection_engine.__file__, log, "0", "1", name="engine")
+        if self._bird_files:
+            file = machine.folder / "bird.conf"
+            file.write_text(self._bird_files[machine.name])
+            machine.run("nft", _TRACK)
+            machine.spawn(*bgp.command("bird", "-d", "-c", file, "-s", BIRD_SOCKET), name="bird")
         machine.spawn(*WIREGUARD, "wg0", name="wireguard-go")
         configuration = (EXAMPLE / "wg0.conf").read_text()
         configuration = configuration.replace("GATEWAY-PRIVATE-KEY", self._keys["gateway"][0])
@@ -521,6 +563,8 @@ def _frames_lost_in(state):
     for kind, node, network in state.failures:
         if kind == "deaf":
             matches.append(f'oifname "{node}-{network or "*"}"')
+        elif kind == "block":
+            matches += [f'iifname "{name}-{network}" {RELAYED}' for name in state.gateways]
         elif (kind, network) == ("lossy", ALL_LINKS):
             chance = f"numgen random mod 100 < {LOSS_PERCENT}"
             matches += [f'{port} "{node}-sync*" {chance}' for port in ("iifname", "oifname")]

@@ -58,7 +58,11 @@ def draw(seed, count, *, routed=False):
         drawn = (routing if name in _ROUTED else rng).random() < chance
         if (drawn or (routed and name == "routed")) and compatible(features | {name}):
             features |= {name}
-    weights = {name: kind.weight * (rng.random() < KIND_CHANCE) for name, kind in KINDS.items()}
+    weights = {
+        name: kind.weight
+        * ("routed" in features if kind.is_routed else rng.random() < KIND_CHANCE)
+        for name, kind in KINDS.items()
+    }
     weights["undo"] = KINDS["undo"].weight
     weights["move"] = weights["move"] or 0.5
     weights["reboot"] = weights["reboot"] or 0.1  # A step that is possible in most states.

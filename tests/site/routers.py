@@ -8,6 +8,7 @@ import threading
 import time
 from collections import deque
 
+from tests.site.features import BGP_SEGMENT
 from tests.site.model import PROVIDER
 from tests.site.network import EVERYTHING, SITE_PREFIXES
 from tests.site.outages import LATE_ROUTERS_S
@@ -20,6 +21,8 @@ def destinations(state):
     """Yield the host, segment, IPv4 and IPv6 destination, and group of each route to gateways."""
     guests = "guests" if "two-groups" in state.features else "main"
     for segment in INSIDE_ROUTED:
+        if segment == BGP_SEGMENT and "bgp" in state.features:
+            continue
         yield segment, segment, EVERYTHING, guests if segment == "guest" else "main"
     if "routed-uplinks" in state.features:
         yield PROVIDER, "wan", SITE_PREFIXES, "main"

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from hafw.lab.machine import CONNTRACK_MAX, require_machine
 from hafw.lab.timeouts import IdleTimeout, wait_until
-from tests.site import checker, excuses
+from tests.site import bgp, checker, excuses
 from tests.site.checker import BOUNDS_S, Finding
 from tests.site.features import changed_by, cluster_text, features_in, policy_texts
 from tests.site.model import State
@@ -198,6 +198,10 @@ class Site:
         self._seen = again
 
     def _check_status(self, state, seen, check=checker.check_status):
+        if "bgp" in state.features and (
+            unsettled := bgp.unsettled_sessions(state, self.network.bgp_control)
+        ):
+            return [Finding("redundancy", f"the BGP sessions of {unsettled} have not settled")]
         with ThreadPoolExecutor() as pool:
             gateways = state.present_gateways
             statuses = dict(zip(gateways, pool.map(self._status, gateways), strict=True))
@@ -383,6 +387,37 @@ class Site:
             for host in ("lan", "dmz"):
                 self.network.route(host, number)
             time.sleep(STRAY_S)
+
+    def _await_code(self, node, code, *, is_shown=True):
+        if not wait_until(
+            BOUNDS_S["true-cause"], lambda: (code in self._codes(node)) == is_shown, poll_s=1
+        ):
+            verb = "does not report" if is_shown else "still reports"
+            raise BrokenRuleError(Finding("true-cause", f"{node} {verb} {code}"))
+
+    def misexport(self, state, gateway, prefix):
+        """Keep a prefix from the router, and require that the group avoids the gateway."""
+        self.network.export_all_but(gateway, prefix)
+        for node in state.present_gateways:
+            self._await_code(node, "prefix_not_announced")
+        if not wait_until(
+            BOUNDS_S["holder"],
+            lambda: self._traffic.holders().get("main", gateway) != gateway,
+            poll_s=0.1,
+        ):
+            raise BrokenRuleError(Finding("holder", f"{gateway} keeps main without {prefix}"))
+        moved = self.hafwctl(gateway, "group", "move", "main", gateway, "--yes", check=False)
+        if not moved.returncode:
+            raise BrokenRuleError(Finding("command", f"main moves to {gateway} without {prefix}"))
+        self.network.export_all_but(gateway)
+        for node in state.present_gateways:
+            self._await_code(node, "prefix_not_announced", is_shown=False)
+
+    def sever(self, state):
+        for is_blocked in (True, False):
+            self.network.block_relay(is_blocked=is_blocked)
+            for node in state.gateways:
+                self._await_code(node, "relay_blocked", is_shown=is_blocked)
 
     def fail_back(self, preferred):
         """Bring the main group to its preferred gateway. A failback may be under way already."""

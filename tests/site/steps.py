@@ -21,6 +21,8 @@ class Kind:
 
     weight = 1.0
     """How often the kind is drawn, compared with others."""
+    is_routed = False
+    """True for a kind that every routed seed uses, and no other seed."""
     switches = ""
     """If set, the arguments end with some of the features that have this `changed_by`."""
 
@@ -219,6 +221,19 @@ class Lossy(_Lasting):
 
     def faults(self, state):
         return [(node, ALL_LINKS) for node in state.nodes if not _forwards_over_links(state)]
+
+
+class Block(_Lasting):
+    """Drop the relay's port on one link."""
+
+    weight = 3
+    is_routed = True
+
+    def faults(self, state):
+        return [("", link) for link in LINKS if state.routed_segments]
+
+    def outage_s(self, state, active, link):
+        return FAILOVER_S
 
 
 class Fill(_Lasting):
@@ -441,6 +456,36 @@ class Stray(Kind):
 
     def perform(self, site, state):
         site.stray(state)
+
+
+class Misexport(Kind):
+    """Omit a prefix from a gateway's export filters, until the group avoids that gateway."""
+
+    weight = 20
+    is_routed = True
+
+    def choices(self, state):
+        is_due = "bgp" in state.features and "misexport" not in state.past
+        gateways = state.gateways if is_due and _can_restart(state) else ()
+        return [(gateway, prefix) for gateway in gateways for prefix in ("0.0.0.0/0", "::/0")]
+
+    def perform(self, site, state, gateway, prefix):
+        site.misexport(state, gateway, prefix)
+
+
+class Sever(Kind):
+    """Drop the relay's port on all links while no traffic needs it, until `status` reports it."""
+
+    weight = 8
+    is_routed = True
+
+    def choices(self, state):
+        is_used = state.features & {"ecmp", "shards", "late-routers", "two-groups"}
+        is_due = state.routed_segments and "sever" not in state.past
+        return [()] if is_due and not (is_used or state.faults) else []
+
+    def perform(self, site, state):
+        site.sever(state)
 
 
 class Swallow(Kind):
