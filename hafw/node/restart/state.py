@@ -19,7 +19,12 @@ from hafw.errors import ConfigError
 from hafw.node.policy.policy_files import MAIN, reverts
 from hafw.node.restart.roll import NodeState
 from hafw.paths import NodePaths
-from hafw.policy.store.cluster_text import has_new_edit, read_record, starting_text
+from hafw.policy.store.cluster_text import (
+    read_record,
+    starting_text,
+    text_or_nothing,
+    waiting_revision,
+)
 from hafw.status.attraction import attraction_states, drain_obstacle, why_not_arrived
 from hafw.status.condition_rows import condition_of
 from hafw.status.document import merge
@@ -72,8 +77,9 @@ class StateReader:
         record = read_record(NodePaths(self._node))
         if (
             record
-            and text != record.next_text
-            and has_new_edit(record, self._file)
+            and text == text_or_nothing(self._file)
+            and text not in (record.base, record.next_text)
+            and not waiting_revision(NodePaths(self._node))
             and reverts({MAIN: record.base}, {MAIN: record.text}, {MAIN: text})
         ):
             return (
