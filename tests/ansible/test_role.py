@@ -19,7 +19,13 @@ from tests.support.paths import ROOT
 pytestmark = [pytest.mark.integration, pytest.mark.online]
 PLAYBOOK = ROOT / "build/ansible-venv/bin/ansible-playbook"
 NODES = ("gw1", "gw2", "wit")
-QUICK_APT = "rm -rf /var/lib/apt/lists/*_* /var/lib/man-db/auto-update\n"
+QUICK_APT = """
+rm -rf /var/lib/apt/lists/*_* /var/lib/man-db/auto-update /etc/apt/sources.list.d/*
+mkdir /mirror
+printf 'Package: in-the-mirror\\nVersion: 1\\nArchitecture: all\\n' >/mirror/Packages
+echo 'deb [trusted=yes] copy:/mirror ./' >/etc/apt/sources.list
+"""
+LEASED_PID = "pgrep -f 'hafw-[l]eased|cluster[.]leased'"
 LISTS = {"blocked": ["100.64.0.0/24", "2001:db8:bad::/48"], "banned": ["100.64.1.1"]}
 
 
@@ -40,7 +46,7 @@ def connection(host, folder):
     }  # fmt: skip
 
 
-def play(folder, lists, *options):
+def play(folder, lists, *options, code=0):
     """Run the example's playbook, and return how many tasks changed something on each node."""
     variables = json.dumps({"hafw_lists": lists})
     settings = {"ANSIBLE_HOME": str(folder), "ANSIBLE_PIPELINING": "1", "LC_ALL": "C.UTF-8"}
@@ -51,7 +57,7 @@ def play(folder, lists, *options):
     )  # fmt: skip
     with (folder / "ansible.log").open("a") as log:
         log.write(done.stdout + done.stderr)
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.returncode == code, done.stdout + done.stderr
     changed = dict(re.findall(r"(?m)^(\w+) +: ok=\d+ +changed=(\d+)", done.stdout))
     return [int(changed[name]) for name in NODES]
 
@@ -60,7 +66,8 @@ def test_the_role_builds_a_cluster_and_then_changes_only_what_differs(lab_alone,
     folder = shutil.copytree(ROOT / "examples/ansible", tmp_path / "ansible")
     shutil.copy(deb, folder / "hafw.deb")
     timers = "lease: {heartbeat_ms: 100, lease_ms: 1000}\n"
-    (folder / "cluster.yaml").write_text((FOLDER / "cluster.yaml").read_text() + timers)
+    cluster = (folder / "cluster.yaml").read_text() + timers
+    (folder / "cluster.yaml").write_text(cluster)
     policy = (FOLDER / "policy.yaml").read_text() + "addresses:\n  banned: {live: true}\n"
     (folder / "policy.yaml").write_text(policy)
     (folder / "keys").mkdir()
@@ -79,6 +86,7 @@ def test_the_role_builds_a_cluster_and_then_changes_only_what_differs(lab_alone,
         assert all(play(folder, LISTS))
         site.wait_healthy()
         assert wit.run("ls /etc/hafw/wit").split() == ["lease.key", "raft.key"]
+        wit.run("apt-cache show in-the-mirror")
         wit.run("test ! -e /etc/hafw/policy.yaml")
         assert gw2.run("stat -c %a /etc/hafw/policy.yaml").strip() == "600"
         listed = json.loads(gw2.run("hafwctl set list blocked --json"))
@@ -86,13 +94,25 @@ def test_the_role_builds_a_cluster_and_then_changes_only_what_differs(lab_alone,
         [report] = json.loads(gw1.tried("hafwctl status --node gw2 --json").stdout)["reports"]
         assert (report["node"], report["of"]) == ("gw1", "gw2")
 
-        assert play(folder, LISTS) == [0, 0, 0]
+        (folder / "policy.yaml").write_text(policy + "misspelt: 1\n")
+        assert play(folder, LISTS, code=2) == [0, 0, 0]
+        assert gw2.run("cat /etc/hafw/policy.yaml").strip() == policy.strip()
 
         rule = "rules:\n  - {from: any, source: banned, action: drop, comment: by-ansible}\n"
         (folder / "policy.yaml").write_text(policy.replace("rules:\n", rule))
-        assert play(folder, LISTS | {"blocked": []}) == [3, 1, 0]
-        gw2.run("nft list table inet hafw_policy | grep by-ansible")
-        assert json.loads(gw2.run("hafwctl set list blocked --json")) == []
+        (folder / "cluster.yaml").write_text(cluster.replace("2.254,", "2.254, 192.0.2.253,"))
+        lists = LISTS | {"blocked": []}
+        assert play(folder, lists, "--check", "--diff") == [2, 1, 0]
+        assert re.search(r"(?m)^\+.*192\.0\.2\.253", (folder / "ansible.log").read_text())
+        assert "192.0.2.253" not in gw1.run("cat /etc/hafw/cluster.yaml; ip address")
 
-        assert play(folder, LISTS, "--check") == [1, 0, 0]
+        daemons = [host.run(LEASED_PID) for host in hosts]
+        assert play(folder, lists) == [3, 1, 0]
+        gw2.run("nft list table inet hafw_policy | grep by-ansible")
+        assert all("192.0.2.253" in host.run("ip address") for host in (gw1, gw2))
+        assert [host.run(LEASED_PID) for host in hosts] == daemons
         assert json.loads(gw2.run("hafwctl set list blocked --json")) == []
+        site.wait_healthy()
+
+        assert play(folder, lists) == [0, 0, 0]
+        assert "ansible." not in gw1.run("ls /run")

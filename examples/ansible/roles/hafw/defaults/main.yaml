@@ -5,3 +5,4 @@ hafw_cluster_file: cluster.yaml
 hafw_policy_files: [policy.yaml]
 hafw_keys: keys
 hafw_lists: {}
+hafw_allow_restart: false

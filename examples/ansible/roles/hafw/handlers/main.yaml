@@ -2,6 +2,6 @@
 - name: Ask for a rolling restart
   ansible.builtin.debug:
     msg: >-
-      {{ hafw_node }} still runs with the previous package or cluster.yaml. Do a rolling restart:
+      {{ hafw_node }} still runs with the previous package. Do a rolling restart:
       /usr/share/doc/hafw/operating/operate.md
   when: hafw_service is not changed

@@ -1,6 +1,7 @@
 - name: Look up the node in cluster.yaml
   ansible.builtin.set_fact:
     hafw_is_gateway: "{{ hafw_cluster.nodes[hafw_node].role | default('gateway') == 'gateway' }}"
+    hafw_policy: "{{ hafw_cluster.policy | default('policy.yaml') }}"
   vars:
     hafw_cluster: "{{ lookup('ansible.builtin.file', hafw_cluster_file) | from_yaml }}"
 
@@ -14,6 +15,22 @@
 - name: End a check here, because the other tasks need that package
   ansible.builtin.meta: end_host
   when: ansible_check_mode and hafw_package_copy is changed
+
+- name: Ask whether hafwd runs
+  ansible.builtin.command: systemctl is-active hafwd
+  register: hafw_active
+  check_mode: false
+  changed_when: false
+  failed_when: false
+
+# A BACKUP may have no route to the mirror. That matters only if the next task lacks a dependency.
+- name: Refresh apt's lists
+  ansible.builtin.apt:
+    update_cache: true
+    update_cache_retries: 1
+  when: hafw_package_copy is changed or hafw_active.rc != 0
+  changed_when: false
+  ignore_errors: true
 
 - name: Install the package
   ansible.builtin.apt:
@@ -42,73 +59,24 @@
   loop: "{{ ['lease', 'raft'] + (['sync'] if hafw_is_gateway else []) }}"
   diff: false
 
-- name: Copy cluster.yaml
-  ansible.builtin.copy:
-    src: "{{ hafw_cluster_file }}"
-    dest: /etc/hafw/cluster.yaml
-    mode: "0600"
-    validate: /usr/sbin/hafwctl check %s
-  notify: Ask for a rolling restart
-
-- name: Copy the policy and the files that it names
-  ansible.builtin.copy:
-    src: "{{ item }}"
-    dest: /etc/hafw/
-    # The policy may have URLs with passwords. Unprivileged workers read some of the other files.
-    mode: "{{ '0600' if item is search('[.]ya?ml$') else '0644' }}"
-    directory_mode: "0755"
-  loop: "{{ hafw_policy_files }}"
-  when: hafw_is_gateway
-  register: hafw_policy_copy
-
-- name: Check the policy
-  ansible.builtin.command: /usr/sbin/hafwctl check /etc/hafw/cluster.yaml
-  when: hafw_is_gateway
-  changed_when: false
-
-- name: Start hafwd
-  ansible.builtin.systemd_service:
-    name: hafwd
-    enabled: true
-    state: started
-  register: hafw_service
-
-- name: Run the handlers before an apply that may need the restart
-  ansible.builtin.meta: flush_handlers
-
-- name: Wait until the cluster can agree on a change
-  ansible.builtin.command: /usr/sbin/hafwctl status --json
-  register: hafw_status
-  until: (hafw_status.stdout | from_json).raft | default([]) | rejectattr('read_only') | list | length > 0
-  retries: 60
-  delay: 1
-  when: hafw_is_gateway and not ansible_check_mode
-  changed_when: false
-  failed_when: false
-
-# In check mode new files were not copied and hafwd was not started, so there is nothing to ask.
-- name: Change the whole cluster from its first gateway
-  when:
-    - inventory_hostname in hafw_gateways[:1]
-    - not (ansible_check_mode and (hafw_policy_copy is changed or hafw_service is changed))
+- name: Configure the cluster from its first gateway
+  any_errors_fatal: true
   vars:
     hafw_gateways: >-
       {{ ansible_play_batch | map('extract', hostvars) | selectattr('hafw_is_gateway')
          | map(attribute='inventory_hostname') | list }}
-    hafw_options: --json {{ '--dry-run' if ansible_check_mode else '' }}
+    hafw_leads: "{{ inventory_hostname in hafw_gateways[:1] }}"
+    # In check mode, a stopped hafwd is not started.
+    hafw_asks: "{{ hafw_leads and (hafw_active.rc == 0 or not ansible_check_mode) }}"
   block:
-    - name: Apply the policy
-      ansible.builtin.command: /usr/sbin/hafwctl policy apply {{ hafw_options }}
+    - name: Check, install and apply the configuration
+      ansible.builtin.import_tasks: configure.yaml
+  always:
+    - name: Remove the temporary copy
+      ansible.builtin.file:
+        path: "{{ hafw_draft.path }}"
+        state: absent
+      when: hafw_draft.path is defined
       check_mode: false
-      register: hafw_apply
-      changed_when: hafw_apply.rc == 0 and hafw_apply.stdout | from_json | map(attribute='changed') is any
-
-    # --yes allows an empty list. It is left out otherwise, so that hafwctl refuses a lockout.
-    - name: Replace the live lists
-      ansible.builtin.command:
-        cmd: /usr/sbin/hafwctl set replace {{ item | quote }} --from - {{ hafw_options }} {{ '' if hafw_lists[item] else '--yes' }}
-        stdin: "{{ hafw_lists[item] | join('\n') }}\n"
-      loop: "{{ hafw_lists | list }}"
-      check_mode: false
-      register: hafw_replace
-      changed_when: (hafw_replace.stdout | from_json).changed is not false
+      diff: false
+      changed_when: false
