@@ -107,14 +107,20 @@ def revoke(name: str, node: str | None, config_file: Path | None) -> None:
     The command also succeeds if the token does not exist.
     """
     give_result(name=name)
+    nodes = _local_nodes(node, config_file)
     changed = _change_tokens(
-        _local_nodes(node, config_file),
+        nodes,
         lambda stored: [one for one in stored if one.name != name],
         "token_revoked",
         token=name,
     )
-    text = f"the token {name} was revoked on {', '.join(changed)}"
-    click.echo(text if changed else f"there is no token {name}", err=True)
+    if changed:
+        click.echo(f"the token {name} was revoked on {', '.join(changed)}", err=True)
+        return
+    valid = sorted({stored.name for paths in nodes for stored in tokens.read_tokens(paths)})
+    others = f"; still valid: {', '.join(valid)}" if valid else ""
+    text = f"there is no token {name}, so nothing was revoked{others}"
+    click.echo(f"hafwctl: warning: {text}", err=True)
 
 
 @token.command("list")

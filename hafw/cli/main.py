@@ -97,7 +97,12 @@ class LazyGroup(click.Group):
         from hafw.cli.show.outcome import print_failure
 
         try:
-            return super().invoke(ctx)
+            with suppress(MemoryError):  # Leaving the block frees what the command has allocated.
+                return super().invoke(ctx)
+            raise HafwError(
+                "out of memory: free some, or raise this process's limit. A long address list "
+                "needs less memory as a live list (hafwctl set) than in policy.yaml"
+            )
         except click.ClickException as error:
             print_failure(error.format_message(), error.exit_code)
             raise

@@ -14,6 +14,7 @@ from typing import Literal
 
 from cluster.raft.state import (
     AddToken,
+    ClearLosses,
     ClusterMember,
     Join,
     SetMemberState,
@@ -202,7 +203,7 @@ class Newcomer:
         wait_for_change(self._scope, member, add=add, wait_s=self._change_s)
 
     def _set_online(self) -> None:
-        """End a drain or maintenance of the old machine, or its absence after `node leave`."""
+        """End the old machine's drain, maintenance or absence, and forget its failures."""
         state = self._await_member().state
         now = round(time.time())
         if state == "left":
@@ -211,6 +212,7 @@ class Newcomer:
             propose(self._gateway, Join(self.name, token, now))
         elif state != "online":
             propose(self._gateway, SetMemberState(self.name, "online", at_s=now))
+        propose(self._gateway, ClearLosses(self.name))
 
     def _files(self, *, by_hand: bool) -> NodeFiles:
         """Return the files in force, from which the node gets its own. Raises HafwError."""

@@ -37,6 +37,7 @@ _TAG_TYPES = {
     f"{_STANDARD}seq": list,
     f"{_STANDARD}map": dict,
 }
+_KEY_WITH_NO_BREAK_SPACE = re.compile(r"^[ -]*\w[\w.-]*:\u00a0", re.MULTILINE)
 _NULLS = ("", "~", "null", "Null", "NULL")
 
 
@@ -93,6 +94,9 @@ class FullYamlParser:
             mark = error.problem_mark or error.context_mark
             line = None if mark is None else mark.line + 1
             words = " ".join(part for part in (error.problem, error.context) if part)
+            # Such a key runs on into the next lines, so the parser fails later.
+            if found := _KEY_WITH_NO_BREAK_SPACE.search(text, 0, mark.index + 2 if mark else 0):
+                line = text.count("\n", 0, found.start()) + 1
             words += _whitespace_hint(text, line) or _negation_hint(text, line)
             raise self._error(f"is not valid YAML: {words}", line) from None
         except ReaderError as error:

@@ -216,6 +216,12 @@ def _key_hint(key: str, schema: dict[str, Any]) -> str | None:
     known = sorted(schema.get("properties", {}))
     if key in ("port", "ports", "dport", "proto", "protocol") and {"tcp", "services"} <= {*known}:
         return "for a destination port, write tcp: 8080 or udp: 8080"
+    if re.fullmatch(r"[\d./:-]+", key):  # Between braces, a comma begins the next key.
+        return f"several values need brackets, as in [..., {key}]"
+    if "\u00a0" in key:
+        return "there is a no-break space: write a plain one"
+    if key in ("description", "desc", "descr", "remark", "note") and "comment" in known:
+        return "did you mean comment?"
     if close := get_close_matches(key, known, n=1, cutoff=0.6):
         return f"did you mean {close[0]}?"
     return f"known keys: {', '.join(known)}" if known else None

@@ -28,6 +28,8 @@ JOURNAL_SOCKET = "/run/systemd/journal/socket"
 SYSLOG_SOCKET = "/dev/log"
 SYSLOG_VARIABLE = "HAFW_SYSLOG"
 """The environment variable that names another socket for syslog. If it is empty, there is none."""
+FORMAT_VARIABLE = "HAFW_JOURNAL_FORMAT"
+"""The environment variable that makes each message in the journal JSON, if it is ``json``."""
 QUEUE_LINES = 1000
 """How many lines wait for a destination that is blocked. Further ones are counted and dropped."""
 FLUSH_S = 1.0
@@ -70,10 +72,10 @@ def _text(value: object) -> str:
     return value if isinstance(value, str) else json.dumps(value, default=repr)
 
 
-def journal_entry(line: LogLine) -> bytes:
+def journal_entry(line: LogLine, *, as_json: bool = False) -> bytes:
     """Encode a line in the journal's native protocol, which is one ``NAME=VALUE`` per line."""
     fields = {
-        "MESSAGE": sentence_of(line),
+        "MESSAGE": _text(line) if as_json else sentence_of(line),
         "PRIORITY": priority_of(line),
         "SYSLOG_FACILITY": _FACILITY_DAEMON,
         "SYSLOG_IDENTIFIER": "hafwd",
@@ -96,10 +98,10 @@ def _send(path: str, entry: bytes) -> None:
         sending.sendto(entry, path)
 
 
-def _to_journal(path: str, line: LogLine) -> None:
+def _to_journal(path: str, line: LogLine, *, as_json: bool) -> None:
     """Send a line to the journal, or write it to stderr if that fails."""
     try:
-        _send(path, journal_entry(line))
+        _send(path, journal_entry(line, as_json=as_json))
     except OSError:
         _to_stderr(line)
 
@@ -171,7 +173,8 @@ class LogOutput:
 
     def __init__(self, environment: Mapping[str, str], journal: str = JOURNAL_SOCKET) -> None:
         if _stderr_is_journal(environment):
-            self._writers = [QueuedWriter(partial(_to_journal, journal))]
+            as_json = environment.get(FORMAT_VARIABLE, "").lower() == "json"
+            self._writers = [QueuedWriter(partial(_to_journal, journal, as_json=as_json))]
             return
         self._writers = [QueuedWriter(_to_stderr)]
         if syslog := environment.get(SYSLOG_VARIABLE, SYSLOG_SOCKET):

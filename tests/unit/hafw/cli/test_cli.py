@@ -407,3 +407,12 @@ def test_the_drills_are_listed_with_what_must_come_of_them():
     shown = hafwctl("drill", "list")
     assert shown.returncode == 0
     assert "cold-start" in shown.stdout
+
+
+def test_a_lack_of_memory_is_an_error_without_a_traceback(monkeypatch, capsys):
+    monkeypatch.setattr("hafw.cli.check.check_file", lambda *_: bytes(1 << 60))
+    with pytest.raises(SystemExit, match="1"):
+        main(["check", "policy.yaml", "--json"])
+    printed = capsys.readouterr()
+    assert printed.err.startswith("hafwctl: error: out of memory")
+    assert json.loads(printed.out)["error"]

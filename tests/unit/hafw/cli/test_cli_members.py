@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from cluster.raft.state import Leave, SetMemberState, SetVotes, encode
+from cluster.raft.state import ClearLosses, Leave, SetMemberState, SetVotes, encode
 from cluster.raft.state_machine import apply, find_member
 from hafw.cli import members
 from hafw.cli import node as node_commands
@@ -120,8 +120,13 @@ def test_the_dead_node_stops_voting_before_the_new_one_starts(monkeypatch, name)
     cluster = Cluster(monkeypatch, name)
     assert (cluster.run("replace", "--dry-run"), cluster.steps) == ((0, True), [])
     assert cluster.run("replace") == (0, True)
-    assert cluster.steps == [SetVotes(name, "no"), "files", SetVotes(name, "yes")]
-    assert (cluster.run("replace"), len(cluster.steps)) == ((0, False), 3)
+    assert cluster.steps == [
+        SetVotes(name, "no"),
+        "files",
+        ClearLosses(name),
+        SetVotes(name, "yes"),
+    ]
+    assert (cluster.run("replace"), len(cluster.steps)) == ((0, False), 4)
 
 
 @pytest.mark.parametrize("before", [SetMemberState("gw2", "maintenance"), Leave("gw2")])
@@ -140,7 +145,7 @@ def test_a_machine_that_was_reinstalled_as_a_voter_is_removed_and_added(monkeypa
     cluster = Cluster(monkeypatch, "gw2")
     cluster.silent, cluster.forgot = set(), True
     assert cluster.run("replace") == (0, True)
-    assert cluster.steps == [SetVotes("gw2", "no"), SetVotes("gw2", "yes")]
+    assert cluster.steps == [SetVotes("gw2", "no"), ClearLosses("gw2"), SetVotes("gw2", "yes")]
 
 
 def test_a_policy_in_a_subdirectory_arrives_with_its_files(monkeypatch):
@@ -167,7 +172,7 @@ def test_two_nodes_keep_their_voters_and_need_no_raft_meanwhile(monkeypatch):
     cluster.text, cluster.voters = TWO_NODE, {1, 2}
     cluster.state = agreed(FOUNDED, SetMemberState("gw2", "draining"))
     assert cluster.run("replace") == (0, True)
-    assert (cluster.steps[0], len(cluster.steps), cluster.is_whole()) == ("files", 2, True)
+    assert (cluster.steps[0], len(cluster.steps), cluster.is_whole()) == ("files", 3, True)
 
 
 def test_without_a_majority_and_for_other_names_nothing_is_changed(monkeypatch):
@@ -189,7 +194,7 @@ def test_a_new_node_is_applied_once_and_then_gets_its_files(monkeypatch):
     monkeypatch.setattr(members, "apply_revision", apply_revision)
     assert (cluster.run("add", "--dry-run"), cluster.steps) == ((0, True), [])
     assert [cluster.run("add")[0], cluster.run("add")[0]] == [1, 0]
-    assert cluster.steps == ["apply", "files", SetVotes("wit", "yes")]
+    assert cluster.steps == ["apply", "files", ClearLosses("wit"), SetVotes("wit", "yes")]
 
 
 def test_two_nodes_get_their_witness_only_after_both_have_left_that_mode(monkeypatch):
@@ -201,7 +206,7 @@ def test_two_nodes_get_their_witness_only_after_both_have_left_that_mode(monkeyp
     assert (cluster.run("add"), cluster.steps) == ((1, False), [])
     cluster.problems = []
     assert cluster.run("add") == (0, True)
-    assert cluster.steps == ["files", SetVotes("wit", "yes")]
+    assert cluster.steps == ["files", ClearLosses("wit"), SetVotes("wit", "yes")]
     assert cluster.run("add") == (0, False)
 
 

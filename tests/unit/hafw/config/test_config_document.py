@@ -193,10 +193,25 @@ def test_the_same_mistake_ten_thousand_times_is_told_a_hundred_times():
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("a:\u00a0b\n  c: 1\n", "a no-break space: write a plain one"),
+        ("\na:\u00a0b\n  c: 1\n", "a no-break space: write a plain one"),
+        ("z: 1\na:\u00a0b\n\n\nc: 1\n", "a no-break space: write a plain one"),
         ("a:\n\tb: 1\n", "a tab: indent with spaces"),
     ],
 )
 def test_what_cannot_be_seen_in_a_line_is_named(text, said):
     with pytest.raises(ConfigError, match=f"FILE:2: is not valid YAML: .*there is {said}"):
         parse_document("FILE", text)
+
+
+@pytest.mark.parametrize(
+    ("keys", "hint"),
+    [
+        ("tcp: 80,443", "several values need brackets"),
+        ("source: 10.0.0.1, 10.0.1.0/24", "several values need brackets"),
+        ("description: web", "did you mean comment"),
+        ("tcp:\u00a080", "no-break space"),
+    ],
+)
+def test_a_common_slip_in_a_rule_gets_a_fitting_hint(keys, hint):
+    with pytest.raises(ConfigError, match=hint):
+        validate(parse_document("FILE", f"rules: [{{action: accept, {keys}}}]"), Policy)

@@ -165,3 +165,12 @@ def test_each_change_of_the_policy_has_its_own_sentence():
         (applied, replace(applied, step=2), "1 was applied again"),
     ):
         assert describe_decision(before, head).endswith(words)
+
+
+def test_the_journal_gets_json_on_request(receiver, stderr):
+    environment = stderr[1] | {"HAFW_JOURNAL_FORMAT": "json"}
+    with closing(LogOutput(environment, receiver.getsockname())) as output:
+        emit(output, line(message="two\nlines"))
+    entry = fields(receiver.recv(9000))
+    assert json.loads(entry["MESSAGE"]) == line(message="two\nlines")
+    assert entry["HAFW_EVENT"] == "group_moved"

@@ -45,6 +45,8 @@ def test_a_token_is_shown_once_and_stored_as_a_hash(paths):
     assert secret not in tokens.tokens_file(paths).read_text()
     assert tokens.tokens_file(paths).stat().st_mode & 0o077 == 0
     assert [row["name"] for row in run("token list")] == ["ci"]
+    misspelt = CliRunner().invoke(cli, ["api", "token", "revoke", "cj"])
+    assert "nothing was revoked; still valid: ci" in misspelt.stderr
     assert run("token revoke ci --dry-run")["changed"] is True
     assert [run("token revoke ci")["changed"] for _ in range(2)] == [True, False]
     assert tokens.read_tokens(paths) == []
