@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-import time  # noqa: TID251
+import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing, suppress
 from fnmatch import fnmatchcase
@@ -16,7 +16,7 @@ from ipaddress import ip_interface
 from itertools import islice
 
 import msgspec
-import structlog  # noqa: TID251
+import structlog
 
 from hafw import flow
 from hafw.conditions import Condition, hafwd
