@@ -308,7 +308,7 @@ def with_cluster_generation(row: PolicyRow) -> Cells:
     """Return a row of the table ``policy`` for people. In JSON, ``generation`` counts the loads
     of one node; people get the number that apply, history and rollback use."""
     shown = {key: value for key, value in row.items() if key != "cluster_generation"}
-    return shown | {"generation": row.get("cluster_generation")}
+    return shown | {"revision": row.get("cluster_generation")}
 
 
 def _policy(row: PolicyRow) -> Cells:

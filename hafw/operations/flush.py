@@ -22,12 +22,13 @@ def end_changed_flows(
     *,
     dry_run: bool = False,
     old_cluster: Path | None = None,
+    any_uplink: bool = False,
 ) -> tuple[int, int]:
     """End the flows that the policy `new` treats differently from `old`. Raises HafwError.
 
     Return how many were ended, and how many were left alone because their verdict is unclear.
     Each gateway's flows are evaluated with its own devices and routes. `old_cluster` is the
-    cluster.yaml of `old`, if that had another.
+    cluster.yaml of `old`, if that had another. With `any_uplink`, flows stay on standby uplinks.
     """
     with node_namespace(cluster.local[0], NodePaths(cluster.local[0])):
         lists = live_elements()
@@ -42,7 +43,7 @@ def end_changed_flows(
             return []
         changed, unclear[node] = changed_flows(
             cluster.config, node, chain([first], flows), old=old, new=new, network=network,
-            lists=lists, old_cluster=before,
+            lists=lists, old_cluster=before, any_uplink=any_uplink,
         )  # fmt: skip
         return changed
 

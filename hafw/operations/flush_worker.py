@@ -1,7 +1,8 @@
 """The worker process that ends the flows that only an undone policy trial allowed.
 
 hafwd runs this module when it has undone a trial that no operator rolled back. It does the same as
-``hafwctl policy rollback --flush-changed``, and prints the number of ended flows.
+``hafwctl config rollback --flush-changed``, and prints the number of ended flows. But it keeps the
+flows on a standby uplink, which may have begun during a failure long before the trial.
 """
 
 from __future__ import annotations
@@ -32,7 +33,9 @@ def main(node: str, config: Path, trial: Path, restored: Path, trial_cluster: Pa
     try:
         with ExitStack() as resources:
             tables = GatewayTables(Scope([node], config), resources.enter_context, lambda _: None)
-            ended, _ = end_changed_flows(tables, trial, restored, old_cluster=trial_cluster)
+            ended, _ = end_changed_flows(
+                tables, trial, restored, old_cluster=trial_cluster, any_uplink=True
+            )
         click.echo(ended)
     except HafwError as error:
         click.echo(f"hafw: error: {error}", err=True)

@@ -96,11 +96,6 @@ class GenerationManager(Component):
         cluster: ClusterFollower | None = None,
     ) -> None:
         self._peers = peers
-        self.config = peers.config
-        self.paths = peers.paths
-        self.names = peers.names
-        self.channel = peers.channel
-        self.policy = policy
         self.store = store
         self._policy = policy
         self.lists = lists

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import structlog  # noqa: TID251
+import structlog
 
 from hafw.clients.api import SetChange
 from hafw.conditions import Condition, hafwd

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-import structlog  # noqa: TID251
+import structlog
 
 from hafw.errors import StateError
 from hafw.node.policy.gateway import GenerationFollower

@@ -161,7 +161,7 @@ def test_each_change_of_the_policy_has_its_own_sentence():
         (applied, trial, "unless confirmed within 60 s"),
         (trial, confirmed, "2 was confirmed"),
         (trial, trial.undo("not confirmed"), "2 was undone: not confirmed"),
-        (confirmed, back, "as a rollback to generation 1"),
+        (confirmed, back, "as a rollback to revision 1"),
         (applied, replace(applied, step=2), "1 was applied again"),
     ):
         assert describe_decision(before, head).endswith(words)
