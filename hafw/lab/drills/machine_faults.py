@@ -26,6 +26,7 @@ from hafw.lab.machine import mount_tmpfs
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.timeouts import wait_until
 from hafw.paths import NodePaths
+from hafw.policy.store.revisions import running_policy, store_local_revision
 
 LOOPS_A_CPU = 2
 DISK_BYTES = 1 << 20
@@ -140,6 +141,10 @@ class MachineFaults:
     def _configure(self, text: str) -> None:
         """Replace the lab's cluster.yaml with `text`."""
         write_atomically(self._lab.config_file, text.encode(), mode=0o644)
+        if self._lab.config.start_from == "revision":  # A restart would not read the file.
+            for node in self._lab.gateways:
+                paths = self._lab.paths(node)
+                store_local_revision(paths, text, running_policy(paths), is_live=False)
 
     def _unconfigure(self) -> None:
         """Restore the original cluster.yaml and restart all gateways. Raises StateError on
