@@ -132,6 +132,7 @@ def files_of(features):
     """Return the reference site's files with these features."""
     files = Files(copy.deepcopy(_CLUSTER | TEST_SETTINGS), copy.deepcopy(_POLICY))
     del files.cluster["self_test"]  # It is a feature here, because an old release lacks the key.
+    del files.cluster["start_from"]  # So is this one.
     for each in FEATURES.values():
         if each.name in features:
             each.configure(files)
@@ -364,6 +365,7 @@ key("edit", "metrics.port", 7424)
 key("edit", "metrics.rules_max", 2)
 key("edit", "accounting.folder", "/var/lib/hafw/flows")
 key("edit", "repair_policy", False)
+key(None, "start_from", "revision", chance=0.7, unreleased=True)
 key("edit", "notify", {"slow": {"command": "sleep 5"}}, unreleased=True)
 key(
     "edit",

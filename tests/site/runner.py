@@ -8,7 +8,7 @@ import signal
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -17,7 +17,7 @@ from hafw.lab.machine import CONNTRACK_MAX, require_machine
 from hafw.lab.timeouts import IdleTimeout, wait_until
 from tests.site import bgp, checker, excuses
 from tests.site.checker import BOUNDS_S, Finding
-from tests.site.features import changed_by, cluster_text, features_in, policy_texts
+from tests.site.features import changed_by, cluster_text, features_in, files_of, policy_texts
 from tests.site.model import State
 from tests.site.network import COMMAND_S, PROGRAMS, Network
 from tests.site.outages import FAILOVER_S, SELF_TEST_S, check_outages
@@ -41,6 +41,8 @@ STALE_ALARM_S = 4.0
 WRITE_BACK_S = 5
 STRAY_S = 0.4
 TRIAL_S = 2
+REVISION_TRIAL_S = 8
+DRAFT_CODES = frozenset({"cluster_file_edited", "cluster_file_invalid"})
 FREEZE_S = FAILOVER_S + 1
 LEASE_END_S = 1.5
 OLD_KEY_S = 5
@@ -98,6 +100,20 @@ def _write(folder, texts):
         (folder / name).write_text(text)
 
 
+def _draft_texts(features, edit, saved):
+    """Return edited versions of a node's `saved` files. Only those of a trial are harmless."""
+    if edit == "half-typed":
+        names = saved if "start_from" in features else ["cluster.yaml"]
+        return {name: saved[name][: len(saved[name]) // 2] + "\n: [\n" for name in names}
+    files = files_of(features)
+    files.cluster.setdefault("metrics", {})["rules_max"] = 77
+    texts = {"cluster.yaml": json.dumps(files.cluster, indent=1) + "\n"}
+    if edit == "unapplied" and "policy.yaml" in saved:
+        files.add_rule("any", "any", "accept")
+        texts["policy.yaml"] = json.dumps(files.policy)
+    return texts
+
+
 class Site:
     """The running site, and the procedures of the manual that the steps use."""
 
@@ -107,6 +123,7 @@ class Site:
         self._machines = network.machines
         self._traffic = self._seen = self._routers = None
         self._has_booted = False
+        self._expected_codes = frozenset()
 
     def start(self, state):
         self._stack.callback(self.network.close)
@@ -209,6 +226,9 @@ class Site:
             return [Finding("redundancy", f"{name} has no status") for name in silent]
         if self._machines["gw1"].programs != PROGRAMS:  # The release's problems have no codes.
             return checker.check_redundancy(state, seen, statuses)
+        for status in statuses.values():
+            rows = status["problems"]
+            status["problems"] = [row for row in rows if row["code"] not in self._expected_codes]
         return check(state, seen, statuses)
 
     def _status(self, node):
@@ -504,6 +524,37 @@ class Site:
         if not wait_until(WRITE_BACK_S, lambda: not stale(), poll_s=0.1):
             raise BrokenRuleError(Finding("command", f"config apply left {', '.join(stale())}"))
 
+    @contextmanager
+    def draft(self, state, node, edit):
+        """Leave an edit in a node's files during the block, and require that it has no effect."""
+        etc = self._machines[node].etc
+        saved = {file.name: file.read_text() for file in etc.glob("*.yaml")}
+        _write(etc, _draft_texts(state.features, edit, saved))
+        if edit == "on-trial":
+            self.hafwctl(node, "config", "apply", "--confirm", "1h")
+        if edit == "expired":
+            self.hafwctl(node, "config", "apply", "--confirm", f"{REVISION_TRIAL_S}s")
+            wait_for(
+                "the trial ends",
+                lambda: self._history(node)[-1]["state"].startswith("undone"),
+                REVISION_TRIAL_S + BOUNDS_S["redundancy"],
+            )
+        with (etc / "cluster.yaml").open("a") as file:
+            file.write("# To be continued.\n")
+        yield
+        self._expected_codes = DRAFT_CODES
+        self.settle(state, state.allowed, time.monotonic(), START_S)
+        self._expected_codes = frozenset()
+        # A node that had taken its draft would see no difference from the file.
+        if not wait_until(
+            BOUNDS_S["true-cause"], lambda: DRAFT_CODES & self._codes(node), poll_s=1
+        ):
+            raise BrokenRuleError(Finding("true-cause", f"{node} does not report its draft"))
+        _write(etc, saved)
+
+    def _history(self, gateway):
+        return json.loads(self.hafwctl(gateway, "config", "history", "--json").stdout)
+
     def edit_cluster(self, features, *, is_refused):
         edited, first = {"cluster.yaml": cluster_text(features)}, self._machines["gw1"]
         unedited = {"cluster.yaml": (first.etc / "cluster.yaml").read_text()}
@@ -517,7 +568,12 @@ class Site:
             return
         for machine in self._machines.values():
             _write(machine.etc, edited)
-        self._restart_in_turn()
+        is_draft = "start_from" in features
+        self._restart_in_turn(applies_files=is_draft)
+        if is_draft or any("cluster" in row["changes"] for row in self._history("gw1")):
+            for name in self._machines:
+                wait_for(f"hafwd on {name} answers", lambda name=name: self._answers(name), 30)
+            self.hafwctl("gw1", "config", "apply")
 
     def upgrade(self):
         for machine in self._machines.values():
@@ -532,12 +588,14 @@ class Site:
         status = self._status(node)
         return status is not None and all(row["up"] for row in status["nodes"])
 
-    def _restart_in_turn(self):
+    def _restart_in_turn(self, *, applies_files=False):
         """Do the manual's rolling restart: the BACKUP, the ACTIVE gateway, and the witness."""
         active = self._seen.active["main"]
         for name in sorted(self._machines, key=lambda name: (name == "wit", name == active)):
             if name != "wit":
                 self.hafwctl(name, "node", "drain", name, "--yes")
+            if applies_files:
+                self.hafwctl(name, "config", "apply", "--local")
             self._machines[name].restart_hafwd()
             if name != "wit":
                 # systemctl would return only when hafwd is ready.

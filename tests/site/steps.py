@@ -642,6 +642,39 @@ class Configure(Kind):
         site.apply_revision(gateway, state.features ^ set(names))
 
 
+class Draft(Kind):
+    """Cut the power while a node's files have an edit: `draft gw1 half-typed reboot`.
+
+    The edit is `unapplied`, `half-typed`, `on-trial`, or that of a trial which has `expired`.
+    """
+
+    TRIALS = ("on-trial", "expired")
+
+    def choices(self, state):
+        edits = [(node, "half-typed") for node in state.present]
+        if "start_from" in state.features:
+            edits += [(node, "unapplied") for node in state.present]
+        if _can_restart(state):
+            edits += [(gateway, trial) for gateway in state.gateways for trial in self.TRIALS]
+        return [(*edit, fault) for edit in edits for fault in ("reboot", "blackout")]
+
+    def during(self, state, node, edit, fault):
+        return KINDS[fault].during(state, *self._target(node, fault))
+
+    def after(self, state, node, edit, fault):
+        return replace(state, earlier_policy=None) if edit in self.TRIALS else state
+
+    def outage_s(self, state, active, node, edit, fault):
+        return KINDS[fault].outage_s(state, active, *self._target(node, fault))
+
+    def carry_out(self, site, state, node, edit, fault):
+        with site.draft(state, node, edit):
+            KINDS[fault].carry_out(site, state, *self._target(node, fault))
+
+    def _target(self, node, fault):
+        return (node,) if fault == "reboot" else ()
+
+
 class Restart(Kind):
     """Restart all nodes in turn, with one command."""
 

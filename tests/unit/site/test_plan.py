@@ -34,6 +34,12 @@ def test_200_seeds_use_every_step_and_feature(plans):
     assert set().union(*(state.features for state in states)) == FEATURES.keys()
 
 
+def test_most_seeds_cut_the_power_beside_a_draft(plans):
+    edits = [{step[2] for step in plan.steps if step[0] == "draft"} for plan in plans]
+    assert sum(map(bool, edits)) > 120
+    assert set().union(*edits) == {"unapplied", "half-typed", "on-trial", "expired"}
+
+
 def test_faults_overlap_and_are_all_undone_at_the_end(plans):
     courses = [[after for *_, after in states_of(plan)] for plan in plans]
     assert sum(any(len(state.failures) > 1 for state in course) for course in courses) > 50
