@@ -109,7 +109,9 @@ class GenerationManager(Component):
         self._logged = ledger.head
         """The newest decision that the log has, from this hafwd or an earlier one."""
         self.gateway = GenerationFollower(self, ledger, booted=policy.record is None)
-        self.own = cluster and OwnRevision(cluster, self.gateway, peers, store, policy, log)
+        self.own: OwnRevision | None = None
+        if cluster is not None:
+            self.own = OwnRevision(cluster, self.gateway, peers, store, policy, log)
         self._reads_drafts = not (cluster and cluster.starts_from_revision)
         self._choose_first_policy()
         self._ledger_lock = asyncio.Lock()
