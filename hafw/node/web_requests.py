@@ -41,7 +41,7 @@ from hafw.policy.store.kernel_sets import BLOCKED, live_sets, now_ms
 from hafw.policy.store.list_names import Sets, entries_with_timeouts, sets_by_list
 from hafw.policy.store.spans import active_spans
 from hafw.process.logs import LogRateLimiter
-from hafw.status.attraction import move_obstacle
+from hafw.status.attraction import drain_obstacle, move_obstacle
 from hafw.status.document import merge
 from hafw.status.model import StatusTables
 from hafw.status.raft_rows import history_rows
@@ -462,6 +462,13 @@ class WebOperations:
             answer, request.name, "draining" if is_drain else "online", request.body.why
         )
         changed = would_change(answer, command)
+        if is_drain and changed:
+            tables = build_tables(self._config, await self._status.full_facts())
+            if problem := drain_obstacle(tables, request.name):
+                raise RefusedError(
+                    f"{problem}; nothing was changed. To accept an outage: hafwctl node drain "
+                    f"{request.name} --force"
+                )
         if not request.body.dry_run:
             await asyncio.to_thread(commit, self._node, command)
         return changed

@@ -1,11 +1,15 @@
 """Test how observations of the traffic reach placement, planned moves and the status."""
 
+import asyncio
+from unittest.mock import AsyncMock
+
 import pytest
 from msgspec.structs import replace
 
 from cluster.raft.state import SetMemberState
 from hafw.attraction.observed import AttractionState, Observation, combine
 from hafw.conditions import aws
+from hafw.errors import RefusedError
 from hafw.node.attraction import AttractionMonitor
 from hafw.node.local.faults import FaultSource
 from hafw.node.membership.mover import MovePlanner
@@ -20,12 +24,14 @@ from hafw.node.restart.roll import (
 )
 from hafw.node.restart.state import node_state
 from hafw.node.runtime.component import LeasedPolled
+from hafw.node.web_requests import WebOperations
 from hafw.status.attraction import drain_obstacle, move_obstacle, why_not_arrived
 from hafw.status.document import merge
 from hafw.status.facts import PeerReportFacts
 from hafw.status.peer_report import accept_report
 from hafw.status.report import encode_report
 from hafw.status.rows import build_report, build_tables
+from hafw.web import contract
 from tests.support.node_facts import CONFIG, FOUNDED, IDS, agreed, healthy, leased
 
 SERVING = AttractionState(True, arrived=True)
@@ -144,3 +150,15 @@ def test_a_rolling_restart_waits_for_the_traffic_after_its_own_drain(holder, why
     view = ClusterView({"gw2": state}, agreed(FOUNDED, SetMemberState("gw2", "draining", why)))
     _, effect = advance(Roll("1", "gw1", "", ("gw2",), 9.0), view, now=0.0)
     assert effect == (RestartNode("gw2") if restarts else None)
+
+
+def test_the_http_api_refuses_a_switchover_and_a_drain():
+    facts = facts_on("gw1", gw1=SERVING, gw2=CUT_OFF)
+    web = AsyncMock(_config=CONFIG)
+    web._status.full_facts.return_value = facts
+    web._raft_status.return_value = facts.raft
+    with pytest.raises(RefusedError, match="group move main gw2 --force"):
+        asyncio.run(WebOperations._move(web, "main", contract.Switchover("gw2", dry_run=True), ""))
+    drain = contract.DrainNode("gw1", contract.StateChange(dry_run=True))
+    with pytest.raises(RefusedError, match="node drain gw1 --force"):
+        asyncio.run(WebOperations._set_state(web, drain))
