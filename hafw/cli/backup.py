@@ -91,8 +91,7 @@ def _require_replaceable(file: Path) -> None:
 def files_in_force(paths: NodePaths) -> NodeFiles:
     """Return the cluster.yaml, policy and keys with which a gateway runs. Raises HafwError."""
     from hafw.clients import api
-    from hafw.crypto.keyring import read_key_file
-    from hafw.node.membership.keys import KEY_NAMES
+    from hafw.crypto.keyring import KEY_NAMES, read_key_file
     from hafw.policy.sources import unpack
     from hafw.policy.store.files import PolicyStore
     from hafw.setup.node_files import NodeFiles

@@ -77,8 +77,8 @@ def show(node: str, fmt: str) -> None:
                not heard: the peer is unreachable. another key N: two rotations were started
     """
     from hafw.crypto.keyring import read_keyring
+    from hafw.membership.rotation import conflicts, peers_of, phase, step_of
     from hafw.node.membership.rotate import syncd_status
-    from hafw.node.membership.rotation import conflicts, peers_of, phase, step_of
     from hafw.paths import NodePaths
 
     paths = NodePaths(node)
@@ -291,7 +291,7 @@ def _rotate_step(
 def _print_keys(node: str, ring: Keyring) -> None:
     """Print which keys the node decrypts and encrypts with."""
     from hafw.crypto.keyring import show_keys
-    from hafw.node.membership.rotation import phase
+    from hafw.membership.rotation import phase
 
     plural = "s" if len(ring.keys) > 1 else ""
     opens = show_keys(ring.fingerprints)

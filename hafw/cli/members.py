@@ -39,7 +39,7 @@ from hafw.config.model import ClusterConfig
 from hafw.config.sections import RESTART_WAIT_MS
 from hafw.errors import RefusedError
 from hafw.ipc.messages import PeerStatus
-from hafw.node.membership.voters import change_problem
+from hafw.membership.voters import change_problem
 from hafw.paths import NodePaths
 from hafw.setup.adapt import read_cluster
 from hafw.setup.join_server import PORT, JoinServer

@@ -118,7 +118,7 @@ def check_change(scope: Scope, member: ClusterMember, *, add: bool) -> None:
     """Raise RefusedError if the local leased finds that the voter cannot be added or removed
     now.
     """
-    from hafw.node.membership.voters import change_problem
+    from hafw.membership.voters import change_problem
 
     asked, leased = ask_leased(scope)
     if leased.voters is None:
@@ -136,7 +136,7 @@ def wait_for_change(scope: Scope, member: ClusterMember, *, add: bool, wait_s: f
 
     Raises RefusedError after `wait_s`.
     """
-    from hafw.node.membership.voters import describe_change, redundancy_warning
+    from hafw.membership.voters import describe_change, redundancy_warning
 
     deadline = time.monotonic() + wait_s
     while True:

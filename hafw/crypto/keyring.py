@@ -27,6 +27,11 @@ import msgspec
 
 from hafw.errors import StateError
 
+KEY_NAMES: dict[str, tuple[str, ...]] = {
+    "gateway": ("lease.key", "sync.key", "raft.key"),
+    "witness": ("lease.key", "raft.key"),
+}
+"""The names of the key files that a node of each role has."""
 KEY_BYTES = 32
 KEY_IDS = 256
 """Key ids are one byte on the wire, and wrap around."""

@@ -7,14 +7,13 @@ from pathlib import Path
 from shlex import quote
 
 from hafw.conditions.model import FAILURE
-from hafw.crypto.keyring import KeyAccessError, KeyFileError, read_key, read_key_file
+from hafw.crypto.keyring import KEY_NAMES, KeyAccessError, KeyFileError, read_key, read_key_file
 from hafw.doctor.findings import CheckedNode, CheckOutput, Finding, read
 from hafw.errors import StateError
 from hafw.kernel.device_list import mtu_of
 from hafw.kernel.nft.foreign_chains import foreign_base_chains
 from hafw.kernel.nft.nat_anchor import ANCHOR_TABLE
 from hafw.kernel.nft.tables import OWN_TABLES
-from hafw.node.membership.keys import KEY_NAMES
 from hafw.node.network.foreign_chains import find_dead_ends
 from hafw.paths import NodePaths
 from hafw.process.runner import ProcessSpec, run_process

@@ -35,7 +35,6 @@ from hafw.errors import KernelError, StateError
 from hafw.ipc.messages import SETTLE_MS_MAX, Fault
 from hafw.kernel.rules import uplink_mark
 from hafw.node.local.faults import FaultSource
-from hafw.node.network.uplinks import NamedUplink, named_uplinks
 from hafw.node.runtime.component import (
     WHEN_WOKEN,
     ChecksChanged,
@@ -48,6 +47,7 @@ from hafw.node.runtime.component import (
     Reconciler,
 )
 from hafw.paths import NodePaths
+from hafw.policy.loader.uplink_routes import NamedUplink, named_uplinks
 from hafw.process.instance import running_pid
 
 STATE_FILE = "checks.json"

@@ -34,7 +34,7 @@ class ForwardingControl(Protocol):
 
 
 def role_by_keys(paths: NodePaths) -> Literal["gateway", "witness", "unknown"]:
-    """Return the node's role as its key files show it (`hafw.node.membership.keys.KEY_NAMES`)."""
+    """Return the node's role as its key files show it (`hafw.crypto.keyring.KEY_NAMES`)."""
     if os.path.exists(paths.sync_key):  # Also False without permission to look.
         return "gateway"
     return "witness" if os.path.exists(paths.lease_key) else "unknown"

@@ -32,14 +32,12 @@ from cluster.raft.state_machine import apply
 from hafw.config.load import CLUSTER_BYTES_MAX
 from hafw.config.model import ClusterConfig
 from hafw.config.text_file import FILE_BYTES_MAX
-from hafw.crypto.keyring import KEY_BYTES, decode_keyring
+from hafw.crypto.keyring import KEY_BYTES, KEY_NAMES, decode_keyring
 from hafw.errors import ConfigError, RefusedError
 from hafw.ipc.untrusted import one_line
-from hafw.node.membership.keys import KEY_NAMES
-from hafw.node.policy.live_lists import SPANS_MAX
 from hafw.policy.reader import read_policy
 from hafw.policy.sources import Sources
-from hafw.policy.store.spans import FOREVER, Lists, active_spans, range_of, spans_of
+from hafw.policy.store.spans import FOREVER, SPANS_MAX, Lists, active_spans, range_of, spans_of
 from hafw.setup.adapt import read_cluster
 
 VERSION = 1

@@ -17,8 +17,8 @@ from contextlib import ExitStack, suppress
 
 import msgspec
 
+from hafw.crypto.keyring import KEY_NAMES
 from hafw.errors import HafwError, PeerError, RefusedError, StateError
-from hafw.node.membership.keys import KEY_NAMES
 from hafw.setup.adapt import adapt_cluster, read_cluster
 from hafw.setup.node_files import NodeFiles, files_for
 from hafw.setup.plan import FoundDevice, MachineInventory

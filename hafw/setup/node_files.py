@@ -20,10 +20,9 @@ from pathlib import Path
 from hafw.config.on_role_file import has_commands
 from hafw.config.parsed import IgnoredInput
 from hafw.config.text_file import read_text
-from hafw.crypto.keyring import KEY_BYTES, fingerprint
+from hafw.crypto.keyring import KEY_BYTES, KEY_NAMES, fingerprint
 from hafw.durable import fsync_directory, staged_file
 from hafw.errors import ConfigError, ConfigProblem, RefusedError, StateError
-from hafw.node.membership.keys import KEY_NAMES
 from hafw.paths import NodePaths
 from hafw.policy.loader.dry_run import check_nft_syntax
 from hafw.policy.reader import pack, read_policy

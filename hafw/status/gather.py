@@ -26,8 +26,8 @@ from hafw.ipc.messages import PolicyFacts, ReportsReply, ReportsRequest
 from hafw.kernel.counters import conntrack_size, device_counts
 from hafw.kernel.device_list import is_up
 from hafw.kernel.nft.tables import own_tables_exist
-from hafw.node.policy.manager import read_policy_record
 from hafw.paths import NodePaths
+from hafw.policy.loader.client import read_policy_record
 from hafw.policy.store.files import PolicyStore
 from hafw.process.instance import process_state, running_pid
 from hafw.report.drill_store import DrillStore

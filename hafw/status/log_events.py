@@ -13,9 +13,9 @@ from hafw.conditions.leased import HELD_ALONE
 from hafw.config.model import ClusterConfig
 from hafw.human import format_epoch
 from hafw.ipc.messages import GroupLeaseStatus, LeasedStatus, RaftStatus
-from hafw.node.membership.raft_relay import takeover_reason, with_fault
 from hafw.status.condition_rows import condition_of, headline
 from hafw.status.model import ProblemRow
+from hafw.status.takeovers import takeover_reason, with_fault
 
 REASON_WAIT_S = 2.5
 """How long a move waits for Raft's history to say that it was planned."""

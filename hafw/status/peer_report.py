@@ -26,12 +26,12 @@ from hafw.config.fields import NAME_PATTERN
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import Comparable
 from hafw.ipc.untrusted import sanitized
-from hafw.node.network.endpoints import PeerEndpoint
 from hafw.status.report import (
     BalanceReport,
     FastPathReport,
     GroupReport,
     NodeReport,
+    PeerEndpoint,
     ProblemReport,
     RouteReport,
     TrafficReport,

@@ -10,7 +10,7 @@ from cluster.raft.state_machine import assigned, dropped_voters_as_members, find
 from hafw.config.model import ClusterConfig
 from hafw.human import format_epoch
 from hafw.ipc.messages import LeasedStatus, RaftStatus
-from hafw.node.membership.voters import describe_change
+from hafw.membership.voters import describe_change
 from hafw.status.model import MoveRow, RaftRow
 
 

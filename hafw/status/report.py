@@ -17,10 +17,22 @@ from hafw.conditions import Condition
 from hafw.conditions.fields import Value
 from hafw.conditions.model import accept, received, without_numbers
 from hafw.ipc.messages import EngineStatus
-from hafw.node.network.endpoints import PeerEndpoint
 
 REPORT_BYTES = 8192
 """The largest size of an encoded report. `encode_report` says what is left out to fit."""
+
+
+class PeerEndpoint(msgspec.Struct, frozen=True, array_like=True):
+    """The last known address of one WireGuard peer.
+
+    `device` is the name in cluster.yaml, `key` is the public key as `wg` prints it, and `endpoint`
+    is ``address:port``. `live` is True if the peer has a session.
+    """
+
+    device: str
+    key: str
+    endpoint: str
+    live: bool = False
 
 
 class _Part(msgspec.Struct, frozen=True, omit_defaults=True):

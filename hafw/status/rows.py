@@ -39,7 +39,7 @@ from hafw.ipc.messages import (
     SyncGroupStatus,
 )
 from hafw.ipc.untrusted import one_line
-from hafw.node.membership.rotation import conflicts, peers_of, step_of
+from hafw.membership.rotation import conflicts, peers_of, step_of
 from hafw.status.attraction import attraction_states
 from hafw.status.condition_rows import alarm_row, note_row
 from hafw.status.differences import differences_of

@@ -19,18 +19,23 @@ hafw.cli.show
 hafw.lab.balance hafw.lab.bench hafw.node
 hafw.node.restart hafw.web.server
 hafw.doctor hafw.lab.drills hafw.metrics hafw.node.revision hafw.web
+hafw.lab.checkers hafw.node.inspection
+hafw.lab hafw.node.policy
+hafw.node.membership hafw.node.network
+hafw.node.local
+hafw.node.runtime
 hafw.notifications hafw.operations
-hafw.node.inspection hafw.setup hafw.status
-hafw.validation hafw.lab.checkers hafw.node.policy hafw.policy.trace
-hafw.checks hafw.lab hafw.migrate.firewall hafw.policy.fetch hafw.policy.loader sync
-hafw.node.membership hafw.node.network hafw.policy
+hafw.setup hafw.status
+hafw.validation hafw.policy.trace
+hafw.checks hafw.migrate.firewall hafw.policy.fetch hafw.policy.loader sync
+hafw.membership hafw.policy
 hafw.policy.lint hafw.policy.nft_files hafw.roles sync.fastpath sync.handoff
 cluster.leased hafw.policy.compiler sync.groups
-hafw.aws hafw.node.local hafw.selftest
+hafw.aws hafw.selftest
 cluster.health hafw.accounting hafw.policy.store hafw.report sync.snapshots
 cluster.gate hafw.classifier hafw.kernel.nft hafw.migrate.keepalived hafw.clients sync.conntrack
 cluster.raft hafw.kernel
-cluster.lease hafw.lab.probes hafw.node.runtime hafw.policy.schema
+cluster.lease hafw.lab.probes hafw.policy.schema
 hafw.attraction sync.flows sync.peers
 hafw.config hafw.lab.timeouts sync.wire
 hafw.ipc
@@ -63,7 +68,8 @@ def name_of(path):
     return ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
 
 
-def test_packages_import_from_lower_layers_only():
+def upward_imports(importers):
+    """Return the imports that do not point down, given the names that each module imports."""
     paths = {name_of(path): path for path in modules("hafw", "cluster", "sync")}
     layers = {
         package: layer
@@ -76,14 +82,33 @@ def test_packages_import_from_lower_layers_only():
         return name if is_own_layer else name.rpartition(".")[0]
 
     assert {package(name) for name in paths} == set(layers)
-    for name, path in paths.items():
-        if path.name == "__init__.py":
-            continue
-        imports = imports_of(path) & set(paths)
+    found = []
+    for name, names in importers.items():
+        imports = names & set(paths)
         for imported in imports:
             if not any(other.startswith(f"{imported}.") for other in imports):
-                here, there = package(name), package(imported)
-                assert here == there or layers[there] < layers[here], f"{name} imports {imported}"
+                here = package(name)
+                there = package(imported)
+                if here != there and layers[there] >= layers[here]:
+                    found.append(f"{name} imports {imported}")
+    return found
+
+
+def test_packages_import_from_lower_layers_only():
+    paths = [path for path in modules("hafw", "cluster", "sync") if path.name != "__init__.py"]
+    assert upward_imports({name_of(path): imports_of(path) for path in paths}) == []
+
+
+@pytest.mark.parametrize(
+    ("importer", "imported"),
+    [
+        ("hafw.status.gather", "hafw.node.policy.manager"),
+        ("hafw.policy.fetch.client", "hafw.node.runtime.worker"),
+        ("hafw.node.web", "hafw.cli.show.render"),
+    ],
+)
+def test_an_upward_import_is_noticed(importer, imported):
+    assert upward_imports({importer: {imported}}) == [f"{importer} imports {imported}"]
 
 
 def test_no_daemon_imports_or_runs_the_command_line():

@@ -13,16 +13,10 @@ import os
 from pathlib import Path
 from typing import Literal
 
-from hafw.crypto.keyring import KEY_BYTES, read_key, read_key_file
+from hafw.crypto.keyring import KEY_BYTES, KEY_NAMES, read_key, read_key_file
 from hafw.durable import create_file, replace_file
 from hafw.errors import RefusedError, StateError
 from hafw.paths import NodePaths
-
-KEY_NAMES: dict[str, tuple[str, ...]] = {
-    "gateway": ("lease.key", "sync.key", "raft.key"),
-    "witness": ("lease.key", "raft.key"),
-}
-"""The names of the key files that a node of each role has."""
 
 
 def init_keys(

@@ -7,7 +7,7 @@ Raft leader, only those takeovers are lost that another one follows before there
 Towards hafw-leased, a node passes on the agreed state that ranks the candidates, whenever it
 changes, and saves it in a file for the next hafw-leased. The holder also makes the moves that
 follow from that state (`hafw.node.membership.mover`). The Raft leader's hafwd requests the next
-change of the voter set (`hafw.node.membership.voters`).
+change of the voter set (`hafw.membership.voters`).
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from functools import lru_cache
 
 import structlog
 
-from cluster.lease.damping import NO_UPSTREAM
 from cluster.leased.placement_file import placement_of, write_placement
 from cluster.raft.state import (
     DampedNode,
@@ -35,19 +34,19 @@ from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError
 from hafw.ipc.messages import (
     DampedStatus,
-    GroupLeaseStatus,
     LeasedStatus,
     MoveReply,
     MoveRequest,
     Placement,
     RaftStatus,
 )
+from hafw.membership.voters import VoterPlanner
 from hafw.node.membership.mover import MovePlanner, PlannedMove
-from hafw.node.membership.voters import VoterPlanner
 from hafw.node.runtime.component import (
     Component,
 )
 from hafw.paths import NodePaths
+from hafw.status.takeovers import takeover_reason, with_fault
 
 _state_of = lru_cache(maxsize=1)(decode_state)
 
@@ -81,35 +80,6 @@ def unrecorded_takeovers(
             RecordMove(MoveRecord(name, group.epoch, from_id, leased.node_id, round(at_s, 3), why))
         )
     return found
-
-
-def takeover_reason(config: ClusterConfig, leased: LeasedStatus, from_id: int) -> str:
-    """Guess why this node took a group over from `from_id`, by whether that node is reachable."""
-    if from_id == 0:
-        return "no previous holder is known"
-    if from_id == leased.node_id:
-        return "claimed again by its holder"
-    peer = next((peer for peer in leased.peers if peer.node_id == from_id), None)
-    name = config.node_name(from_id)
-    if peer is None or not peer.alive:
-        return f"{name} is silent on every link and segment"
-    return f"{name} released it and is reachable"
-
-
-def with_fault(
-    why: str, config: ClusterConfig, group: GroupLeaseStatus, leased: LeasedStatus, from_id: int
-) -> str:
-    """Add the old holder's fault to the reason for a failover, if it is reachable and has one."""
-    intro = f"; {config.node_name(from_id)} reports: "
-    costs = {(at.group, at.node_id): at.cost for at in leased.candidates}
-    if not costs.get((group.group, from_id)):
-        return why
-    fault = group.reason if from_id == leased.node_id else ""
-    for peer in leased.peers:
-        if peer.node_id == from_id and peer.alive:
-            passes = peer.upstream.get(group.group, True)
-            fault = peer.reasons.get(group.group) or ("" if passes else NO_UPSTREAM)
-    return why + intro + fault if fault else why
 
 
 def planned_move(

@@ -1,6 +1,6 @@
 """Carry out one step of a key rotation on one node, and wait until hafw-syncd uses it. Shell.
 
-`hafw.node.membership.rotation` makes the decisions. A step changes one file by one rename, so
+`hafw.membership.rotation` makes the decisions. A step changes one file by one rename, so
 after any interruption `hafwctl key show` tells where the node stands.
 """
 
@@ -20,7 +20,7 @@ from hafw.clients.client import LocalClient, Unavailable
 from hafw.crypto.keyring import KEY_BYTES, Keyring, encode_keyring, read_keyring
 from hafw.errors import RefusedError, StateError
 from hafw.ipc.messages import SyncdStatus
-from hafw.node.membership import rotation
+from hafw.membership import rotation
 from hafw.node.membership.keys import write_key
 from hafw.paths import NodePaths
 from hafw.process.instance import running_pid

@@ -14,9 +14,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-import msgspec
-
 from hafw.config.model import ClusterConfig
+from hafw.status.report import PeerEndpoint
 
 PEERS_MAX = 4096
 """The most peers that are remembered. Beyond that, the least recently updated are forgotten."""
@@ -26,19 +25,6 @@ REPORTED_TIMES = 3
 """How many reports repeat the same peers, as not every report is sent (`cluster.raft.reports`)."""
 SESSION_S = 180
 """REJECT_AFTER_TIME: an older session is dead, and nobody waits for a handshake."""
-
-
-class PeerEndpoint(msgspec.Struct, frozen=True, array_like=True):
-    """The last known address of one WireGuard peer.
-
-    `device` is the name in cluster.yaml, `key` is the public key as `wg` prints it, and `endpoint`
-    is ``address:port``. `live` is True if the peer has a session.
-    """
-
-    device: str
-    key: str
-    endpoint: str
-    live: bool = False
 
 
 Peers = dict[tuple[str, str], PeerEndpoint]

@@ -27,7 +27,6 @@ from hafw.kernel.device_list import DeviceState, read_devices
 from hafw.kernel.nft.messages import element_key, read_elements
 from hafw.node.network.group_devices import SETTLE_S
 from hafw.node.network.stale_flows import Addresses, AddressRange, Losses, Tenure, UplinkState
-from hafw.node.network.uplinks import LoadedUplink
 from hafw.node.runtime.component import (
     WHEN_WOKEN,
     ConfigTaken,
@@ -39,6 +38,7 @@ from hafw.node.runtime.component import (
 )
 from hafw.paths import NodePaths
 from hafw.policy.compiler.names import FIXED_SOURCES_SET, POLICY_TABLE
+from hafw.policy.loader.uplink_routes import LoadedUplink
 from sync.conntrack.attributes import CTA_PROTO_NUM, attribute
 from sync.conntrack.selection import entry_of, messages_matching
 from sync.conntrack.table import DumpFilter, LocalConntrackTable

@@ -27,8 +27,8 @@ from hafw.kernel.nft.synproxy_anchor import SYNPROXY_TABLE
 from hafw.kernel.nft.tables import OWN_TABLES, file_tables, inet_table_exists
 from hafw.node.network.bridge_netfilter import restore_sysctls
 from hafw.node.network.setup import teardown_node
-from hafw.node.network.uplinks import update_uplink_routes
 from hafw.paths import NodePaths
+from hafw.policy.loader.uplink_routes import update_uplink_routes
 from hafw.process.instance import running_pid
 
 STOP_S = 10.0

@@ -22,6 +22,7 @@ from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
 from hafw.policy.store.kernel_sets import StoredLists, now_ms
 from hafw.policy.store.spans import (
     DELETED,
+    SPANS_MAX,
     Lists,
     Span,
     active_spans,
@@ -30,8 +31,6 @@ from hafw.policy.store.spans import (
     stamped_update,
 )
 
-SPANS_MAX = 1_000_000
-"""The most address ranges in all lists together, including remembered deletions."""
 RESERVED_SPANS = 100_000
 """The part of `SPANS_MAX` that refreshed lists leave free for `hafwctl set`."""
 HEAVY_SPANS = 1024

@@ -35,7 +35,15 @@ from hafw.kernel.nft.tables import ruleset_generation
 from hafw.node.policy.long_lease import HeavyWorkTracker
 from hafw.node.runtime.worker import WorkerResult, run_worker
 from hafw.paths import NodePaths
-from hafw.policy.loader.client import LOAD_S_MAX, PolicyResult, parse_result, read_batch
+from hafw.policy.loader.client import (
+    LOAD_S_MAX,
+    PolicyRecord,
+    PolicyResult,
+    parse_result,
+    policy_record_file,
+    read_batch,
+    read_policy_record,
+)
 from hafw.policy.loader.kernel_state import send_ruleset
 from hafw.policy.schema.addresses import referenced_files
 from hafw.policy.schema.list_sources import ListSource
@@ -52,30 +60,6 @@ LOAD_WAIT_S_MAX = 5.0
 """How long an operator's load waits for a running load, before it is refused."""
 
 
-class PolicyRecord(msgspec.Struct, frozen=True):
-    """The record of the policy that was loaded last.
-
-    `source` is a hash of the policy's files, cluster.yaml and the compiler's source code.
-    """
-
-    file: str
-    source: str
-    hash: str
-    rules: int
-    seconds: float
-    generation: int
-    loaded_at: str
-    warnings: tuple[str, ...] = ()
-    # Unset fields are not written, so a policy without hand-off hints has the record of older
-    # releases.
-    least_packets: int | msgspec.UnsetType = msgspec.UNSET
-    classifiers: tuple[ClassifierSpec, ...] | msgspec.UnsetType = msgspec.UNSET
-    flows_stay: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
-    list_sources: dict[str, ListSource] | msgspec.UnsetType = msgspec.UNSET
-    stays_slow: str | msgspec.UnsetType = msgspec.UNSET
-    ignored_lines: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
-
-
 @cache
 def _compiler_hash() -> bytes:
     """Return a hash of the policy compiler's source, so that a new release reloads the policy."""
@@ -84,21 +68,6 @@ def _compiler_hash() -> bytes:
     for module in sorted(directory.rglob("*.py")):
         digest.update(hashlib.sha256(module.read_bytes()).digest())
     return digest.digest()
-
-
-def _record_file(paths: NodePaths) -> Path:
-    """Return the path of the file that records which policy is loaded."""
-    return paths.run / "policy.json"
-
-
-def read_policy_record(paths: NodePaths) -> PolicyRecord | None:
-    """Return the record of the loaded policy, or None if there is none since boot or it is
-    invalid.
-    """
-    try:
-        return msgspec.json.decode(_record_file(paths).read_bytes(), type=PolicyRecord)
-    except (OSError, msgspec.MsgspecError):
-        return None
 
 
 class _Failure(msgspec.Struct, frozen=True):
@@ -517,7 +486,7 @@ class PolicyManager:
         )
         with suppress(StateError):  # With a full /run the policy is in force all the same.
             write_atomically(
-                _record_file(self._paths), msgspec.json.encode(self.record), mode=0o600
+                policy_record_file(self._paths), msgspec.json.encode(self.record), mode=0o600
             )
         return self.record
 

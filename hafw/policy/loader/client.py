@@ -71,6 +71,45 @@ ORDERED_HASH_METHOD = "netlink 1"
 """The method of earlier releases, in which the order of sets and objects counts."""
 
 
+class PolicyRecord(msgspec.Struct, frozen=True):
+    """The record of the policy that was loaded last.
+
+    `source` is a hash of the policy's files, cluster.yaml and the compiler's source code.
+    """
+
+    file: str
+    source: str
+    hash: str
+    rules: int
+    seconds: float
+    generation: int
+    loaded_at: str
+    warnings: tuple[str, ...] = ()
+    # Unset fields are not written, so a policy without hand-off hints has the record of older
+    # releases.
+    least_packets: int | msgspec.UnsetType = msgspec.UNSET
+    classifiers: tuple[ClassifierSpec, ...] | msgspec.UnsetType = msgspec.UNSET
+    flows_stay: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
+    list_sources: dict[str, ListSource] | msgspec.UnsetType = msgspec.UNSET
+    stays_slow: str | msgspec.UnsetType = msgspec.UNSET
+    ignored_lines: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
+
+
+def policy_record_file(paths: NodePaths) -> Path:
+    """Return the path of the file that records which policy is loaded."""
+    return paths.run / "policy.json"
+
+
+def read_policy_record(paths: NodePaths) -> PolicyRecord | None:
+    """Return the record of the loaded policy, or None if there is none since boot or it is
+    invalid.
+    """
+    try:
+        return msgspec.json.decode(policy_record_file(paths).read_bytes(), type=PolicyRecord)
+    except (OSError, msgspec.MsgspecError):
+        return None
+
+
 def ruleset_file(paths: NodePaths) -> Path:
     """Return the path of the record of the last loaded ruleset."""
     return paths.run / "ruleset.json"

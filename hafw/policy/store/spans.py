@@ -26,6 +26,8 @@ BEYOND = b"\xff" * 17
 """A value that sorts after the last address of either family."""
 DELETED = 0
 FOREVER = 1 << 62
+SPANS_MAX = 1_000_000
+"""The most address ranges in all lists together, including remembered deletions."""
 REMEMBER_S = 30 * 86400
 _NOTHING: UpdateStamp = (0, DELETED)
 

@@ -58,10 +58,10 @@ from hafw.kernel.nft.messages import (
 from hafw.kernel.nft.tables import open_query_socket
 from hafw.kernel.rtnetlink import link_header, link_info, lookup_route
 from hafw.kernel.rules import uplink_rules
-from hafw.node.network.uplinks import loaded_uplinks, update_uplink_routes
 from hafw.policy.compiler.gate_marks import GATE_OPEN_MARK
 from hafw.policy.compiler.segment_networks import segment_on_interface
 from hafw.policy.loader.kernel_state import send_ruleset
+from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_routes
 
 TABLE = "twin"
 """The sandbox's own nft table, whose chains run before and after all others."""

@@ -14,7 +14,7 @@ import pytest
 
 from hafw.crypto.keyring import encode_keyring, read_keyring
 from hafw.errors import RefusedError, StateError
-from hafw.node.membership import rotation
+from hafw.membership import rotation
 from hafw.node.membership.rotate import RotationStep, rotate
 from tests.support.syncd_fixture import syncd_world
 from tests.support.syncd_flows import mixed

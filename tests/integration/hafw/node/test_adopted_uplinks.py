@@ -5,7 +5,7 @@ import pytest
 from hafw.lab.drills.faults import FaultInjector
 from hafw.lab.namespaces import namespace_of
 from hafw.lab.timeouts import wait_until
-from hafw.node.network.uplinks import PRIORITY
+from hafw.policy.loader.uplink_routes import PRIORITY
 from tests.support.ct_namespaces import inside
 from tests.support.earlier_release import RELEASES, TODAY, first_release_lab
 from tests.support.own_lab import FOLDER

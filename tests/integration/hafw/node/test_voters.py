@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from hafw.lab.lab import Lab
-from hafw.node.membership.voters import redundancy_warning
+from hafw.membership.voters import redundancy_warning
 from tests.support.commands import hafwctl, told
 from tests.support.running import Running, in_force
 from tests.support.time_bounds import assert_lease_kept, assert_still_holder

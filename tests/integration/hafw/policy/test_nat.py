@@ -11,7 +11,8 @@ from cluster.health.upstream_sockets import echo_request as echo_request_of_chec
 from cluster.health.upstream_sockets import is_echo_reply, open_ping_socket
 from hafw.flow import HANDOVER_MARK, HOST_PROBE_MARK
 from hafw.kernel.netns import entered
-from hafw.node.network.uplinks import loaded_uplinks, update_uplink_mtus, update_uplink_routes
+from hafw.node.network.uplinks import update_uplink_mtus
+from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_routes
 from tests.support.ct_namespaces import inside, spaces
 from tests.support.helped_flows import EVERY, SPOKEN, announce, begin, helpers_in
 from tests.support.nat_cases import (

@@ -16,8 +16,8 @@ from hafw.config.load import load_cluster
 from hafw.errors import ConfigError
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.blocking_chains import chains_blocking_flows
-from hafw.node.network.uplinks import loaded_uplinks, update_uplink_routes
 from hafw.policy.compiler.names import TABLES
+from hafw.policy.loader.uplink_routes import loaded_uplinks, update_uplink_routes
 from tests.integration.hafw.migrate.test_policy_import import CLUSTER, RULESETS, TUNNELS
 from tests.support.policy_namespaces import datagram, ip_frame
 from tests.support.same_packets import fate

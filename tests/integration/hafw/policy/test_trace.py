@@ -13,7 +13,7 @@ from hafw.config.load import load_cluster
 from hafw.errors import HafwError
 from hafw.flow import FlowEntry, FlowKey, Tuple, hafw_mark, inverse
 from hafw.kernel.netns import empty_namespace, entered
-from hafw.node.network.uplinks import LoadedUplink, update_uplink_routes
+from hafw.policy.loader.uplink_routes import LoadedUplink, update_uplink_routes
 from hafw.policy.trace import sandbox
 from hafw.policy.trace.changed import changed_flows
 from sync.conntrack.table import LocalConntrackTable

@@ -10,7 +10,7 @@ from hafw.checks.state import PASSING, REASON_CHARS_MAX, CheckState, Task
 from hafw.config.health_checks import CHECKS_MAX
 from hafw.ipc.messages import DATAGRAM_BYTES_MAX, Blocked, encode
 from hafw.node.checks import CheckWorker
-from hafw.node.network.uplinks import NamedUplink
+from hafw.policy.loader.uplink_routes import NamedUplink
 from hafw.process.instance import claim_instance
 from tests.support.checks import Monitored, with_checks
 from tests.support.node_facts import CONFIG

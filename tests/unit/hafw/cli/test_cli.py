@@ -17,8 +17,8 @@ from hafw.cli.status import collect
 from hafw.clients.client import Unavailable
 from hafw.errors import PeerError, StateError
 from hafw.node.membership.keys import init_keys
-from hafw.node.policy.manager import PolicyRecord
 from hafw.paths import NodePaths
+from hafw.policy.loader.client import PolicyRecord
 from hafw.version import running_version
 from tests.support.paths import ROOT
 

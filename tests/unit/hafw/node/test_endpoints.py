@@ -5,11 +5,11 @@ from hafw.node.network.endpoints import (
     REPORTED_MAX,
     REPORTED_TIMES,
     EndpointTable,
-    PeerEndpoint,
     read_peers,
     taken_over,
     with_endpoints,
 )
+from hafw.status.report import PeerEndpoint
 
 CONFIGURATION = """[Interface]
 ListenPort = 51820

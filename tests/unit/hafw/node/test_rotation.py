@@ -19,7 +19,7 @@ from hafw.crypto.keyring import (
     show_keys,
 )
 from hafw.errors import RefusedError
-from hafw.node.membership.rotation import (
+from hafw.membership.rotation import (
     SETTLED_S,
     PeerKeyUse,
     abort,

@@ -18,7 +18,7 @@ from cluster.raft.state import (
 )
 from cluster.raft.state_machine import apply, dropped_voters_as_members, find_member
 from hafw.ipc.messages import VoterSetStatus, VotersRequest
-from hafw.node.membership.voters import (
+from hafw.membership.voters import (
     SETTLED_S,
     VoterPlanner,
     change_problem,

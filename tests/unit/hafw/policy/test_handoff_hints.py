@@ -6,10 +6,10 @@ import pytest
 from hafw.config.load import load_cluster
 from hafw.errors import ConfigError
 from hafw.flow import HANDOFF_STEPS, INSPECT_HINTS, hint_after_packets
-from hafw.node.policy.manager import PolicyRecord
 from hafw.policy.compiler.compile import compile_policy, policy_hash
 from hafw.policy.compiler.handoff_hints import min_handoff_packets
 from hafw.policy.lint.warnings import policy_warnings
+from hafw.policy.loader.client import PolicyRecord
 from hafw.policy.reader import load_policy
 from tests.support.paths import ROOT
 

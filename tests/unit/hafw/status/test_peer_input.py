@@ -30,11 +30,11 @@ from hafw.doctor.status_findings import findings_from_status
 from hafw.ipc.messages import MoveReply, decode_leased, encode_raft
 from hafw.ipc.messages import encode as encode_message
 from hafw.kernel.nft.blocking_chains import BlockingChain
+from hafw.membership.voters import VoterPlanner
 from hafw.metrics.catalogue import exposition, metric_tables, samples_of
 from hafw.node.membership.mover import MovePlanner, PlannedMove
 from hafw.node.membership.raft_relay import RaftRelay, unrecorded_takeovers
-from hafw.node.membership.voters import VoterPlanner
-from hafw.node.network.endpoints import PeerEndpoint, from_holder
+from hafw.node.network.endpoints import from_holder
 from hafw.status.causes import find_causes
 from hafw.status.condition_rows import problem_row
 from hafw.status.document import merge
@@ -47,6 +47,7 @@ from hafw.status.report import (
     GroupReport,
     NodeReport,
     OwnerReport,
+    PeerEndpoint,
     PolicyReport,
     ProblemReport,
     RouteReport,

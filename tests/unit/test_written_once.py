@@ -1,0 +1,116 @@
+"""Test that the product has one runner of subprocesses, and one atomic writer."""
+
+import ast
+import re
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+
+STARTS_A_PROCESS = (
+    r"subprocess\.(run|call|check_\w+|get\w*output|Popen)|.*subprocess_(exec|shell)"
+    r"|os\.(system|popen|posix_spawnp?|spawn\w+)"
+)
+MAY_START_A_PROCESS = {
+    "hafw/process/runner.py": "the runner",
+    "hafw/process/descendants.py": "the guard of a hook",
+    "hafw/roles/commands.py": "hooks and checks, whose background processes last for a role",
+    "hafw/node/processes.py": "the daemons",
+    "hafw/node/checks.py": "the permanent workers for checks",
+    "hafw/node/web.py": "hafw-webd",
+    "hafw/classifier/startup.py": "the permanent workers for classifiers",
+    "hafw/cli/policy/config.py": "the operator's editor, on the terminal",
+    "hafw/version.py": "setup.py runs this file without the package",
+}
+COMMITS_A_FILE = r"os\.(replace|link|fsync|fdatasync)|shutil\.move|.*\.rename|Path\.replace"
+MAY_COMMIT_A_FILE = {
+    "hafw/durable.py": "the writer",
+    "hafw/setup/node_files.py": "renames several staged files together",
+    "cluster/leased/era_file.py": "preallocated records, which keep votes going on a full disk",
+    "cluster/gate/attachment.py": "renames a pinned BPF program",
+    "cluster/raft/journal.py": "appends to the journal, and sets damaged files aside",
+    "hafw/accounting/files.py": "rotates logs",
+    "hafw/node/log_copier.py": "appends to logs, and rotates them",
+    "hafw/web/audit.py": "appends to a log, and rotates it",
+    "hafw/config/running.py": "takes an offer by renaming it",
+    "hafw/report/drill_store.py": "claims a drill by renaming it",
+    "hafw/roles/daemon.py": "CommandRunner.replace only looks like Path.replace",
+}
+
+
+@cache
+def called_names(source):
+    """Return the full names of the functions that a module calls, or passes to other functions."""
+    imported = {}
+    calls = []
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+            imported |= {alias.asname or alias.name: prefix + alias.name for alias in node.names}
+        elif isinstance(node, ast.Call):
+            calls.append(node)
+
+    def full_name(node):
+        if isinstance(node, ast.Attribute):
+            return f"{full_name(node.value)}.{node.attr}"
+        return imported.get(node.id, node.id) if isinstance(node, ast.Name) else ""
+
+    names = set()
+    for call in calls:
+        names.update(map(full_name, [call.func, *call.args]))
+        # Of the methods of this name, only that of a path takes a single argument.
+        if full_name(call.func).endswith(".replace") and len(call.args) == 1 and not call.keywords:
+            names.add("Path.replace")
+    return names
+
+
+def uses(pattern, source):
+    return any(map(re.compile(pattern).fullmatch, called_names(source)))
+
+
+def modules_that_use(pattern):
+    """Return the product's modules with such a call. The lab has timeouts of its own kind."""
+    return {
+        path.relative_to(ROOT).as_posix()
+        for top in ("hafw", "cluster", "sync")
+        for path in (ROOT / top).rglob("*.py")
+        if not path.is_relative_to(ROOT / "hafw/lab") and uses(pattern, path.read_text())
+    }
+
+
+def test_there_is_no_private_runner():
+    private = modules_that_use(STARTS_A_PROCESS) - MAY_START_A_PROCESS.keys()
+    assert not private, "use hafw.process.runner"
+
+
+def test_there_is_no_private_writer():
+    private = modules_that_use(COMMITS_A_FILE) - MAY_COMMIT_A_FILE.keys()
+    assert not private, "use hafw.durable"
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        "subprocess.run(['wg'])",
+        "from subprocess import check_output as ask; ask(['wg'])",
+        "asyncio.create_subprocess_exec('wg')",
+        "asyncio.to_thread(subprocess.run, ['wg'])",
+    ],
+)
+def test_a_private_runner_is_noticed(mistake):
+    assert uses(STARTS_A_PROCESS, mistake)
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        "os.replace(temporary, path)",
+        "temporary.replace(path)",
+        "path.with_suffix('.new').rename(path)",
+        "from os import fsync; fsync(fd)",
+    ],
+)
+def test_a_private_writer_is_noticed(mistake):
+    assert uses(COMMITS_A_FILE, mistake)
