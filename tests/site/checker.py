@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from hafw.cli.show.causes import causes
+
 from tests.site import excuses
 from tests.site.features import BGP_SEGMENT
 from tests.site.model import ALL_LINKS, DISK, PROVIDER

@@ -21,7 +21,7 @@ MAY_START_A_PROCESS = {
     "hafw/node/checks.py": "the permanent workers for checks",
     "hafw/node/web.py": "hafw-webd",
     "hafw/classifier/startup.py": "the permanent workers for classifiers",
-    "hafw/cli/policy/config.py": "the operator's editor, on the terminal",
+    "hafw/cli/policy/revision_files.py": "the operator's editor, on the terminal",
     "hafw/version.py": "setup.py runs this file without the package",
 }
 COMMITS_A_FILE = r"os\.(replace|link|fsync|fdatasync)|shutil\.move|.*\.rename|Path\.replace"

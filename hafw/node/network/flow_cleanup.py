@@ -1,4 +1,4 @@
-"""Delete the flows whose address or uplink is gone, so that they start anew (ADR 0062). Shell.
+"""Delete the flows whose address or uplink is gone, so that they start again (ADR 0062). Shell.
 
 Only a group's holder deletes. hafw-syncd then removes the replicas and the fast path's decisions,
 as it does after ``conntrack -D``.
@@ -21,6 +21,7 @@ import structlog
 from hafw import flow
 from hafw.conditions import Condition, hafwd
 from hafw.config.model import ClusterConfig
+from hafw.durable import replace_file
 from hafw.errors import KernelError
 from hafw.ipc.messages import LeasedStatus
 from hafw.kernel.device_list import DeviceState, read_devices
@@ -109,9 +110,7 @@ class VipHistory:
         used = dict(self._used)
         if used != self._stored:
             with suppress(OSError):
-                draft = self._file.with_suffix(".new")
-                draft.write_bytes(msgspec.json.encode(used))
-                draft.replace(self._file)
+                replace_file(self._file, msgspec.json.encode(used), mode=0o600, durable=False)
                 self._stored = used
 
 

@@ -4,10 +4,10 @@ import asyncio
 from typing import cast
 
 import structlog
+from hafw.cli.show.causes import causes
 from msgspec import structs
 from msgspec.structs import replace
 
-from hafw.cli.show.causes import causes
 from hafw.clients.client import LocalClient
 from hafw.kernel.nft.blocking_chains import BlockingChain
 from hafw.node.network import foreign_chains
