@@ -260,7 +260,7 @@ class Node:
         log = self._log
         add = self.components.add
         add(SegmentOptions(config, paths, log))
-        relay = add(PacketRelay(config, paths, faults.source("relay"), log, reporter.peer_reports))
+        relay = add(PacketRelay(config, paths, faults.source("relay"), log, reporter.relay_peers))
         add(RelayedTraffic(config, self._name, relay.sent, relay.is_blocked))
         add(RoutingDaemonMonitor(config, paths, faults.source("routing"), relay.is_blocked))
         add(InsideRouteMonitor(config, self._name, faults.source("routes")))

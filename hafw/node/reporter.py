@@ -106,6 +106,11 @@ class ReportExchange(Component):
             PeerReportFacts(report, (now - at) * 1e3) for report, at in self._peer_reports.values()
         ]
 
+    def relay_peers(self) -> list[str]:
+        """Return the peers that have reported that they answer the relay's probes."""
+        reports = (report for report, _ in self._peer_reports.values())
+        return [report.node for report in reports if report.answers_relay_probes]
+
     def _store_reports(self, answer: ReportsReply, now: float) -> None:
         """Validate and store the peers' reports that are new in hafw-raftd's answer."""
         peers = {node.id for name, node in self._config.nodes.items() if name != self._node}

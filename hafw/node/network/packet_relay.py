@@ -28,7 +28,6 @@ from hafw.node.runtime.component import (
     Reconciler,
 )
 from hafw.paths import NodePaths
-from hafw.status.facts import PeerReportFacts
 
 REST_S = 0.05
 """The shortest pause between two passes, however often interfaces change."""
@@ -79,7 +78,7 @@ class PacketRelay(Reconciler):
         paths: NodePaths,
         faults: FaultSource,
         log: structlog.stdlib.BoundLogger,
-        peer_reports: Callable[[], list[PeerReportFacts]] = list,
+        answering_peers: Callable[[], list[str]] = list,
     ) -> None:
         super().__init__()
         self._config = config
@@ -94,7 +93,7 @@ class PacketRelay(Reconciler):
             name: peer for name, peer in config.nodes.items() if peer.segments and peer is not node
         }
         self._path = RelayPath(config, paths)
-        self._peer_reports = peer_reports
+        self._answering_peers = answering_peers
         self._probes = RelayProbes(config, paths.node, self._peers)
         self._next_round = 0.0
         self._heard: dict[int, set[str]] = {}
@@ -208,11 +207,9 @@ class PacketRelay(Reconciler):
     async def _probe(self) -> None:
         """Start a round of probes if one is due, and read the answers."""
         if time.monotonic() >= self._next_round:
-            reports = (facts.report for facts in self._peer_reports())
             heard = {
-                report.node: self._heard.get(self._config.nodes[report.node].id, set())
-                for report in reports
-                if report.answers_relay_probes
+                peer: self._heard.get(self._config.nodes[peer].id, set())
+                for peer in self._answering_peers()
             }
             self._probes.start_round(self._read_secret(), max(map(mtu_of, self._devices)), heard)
             self._next_round = time.monotonic() + ROUND_S

@@ -6,8 +6,8 @@ kernel returns the token through the tunnel (``bpf/steer.bpf.c``), so an answer 
 
 from __future__ import annotations
 
-import os  # noqa: TID251
-import socket  # noqa: TID251
+import os
+import socket
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
