@@ -18,7 +18,7 @@ from hafw.status.causes import find_causes
 from hafw.status.condition_rows import condition_of, headline
 from hafw.status.layout import columns, paragraph
 from hafw.status.model import ProblemRow, ReportRow, StatusDocument
-from hafw.status.shares import engine_lines, newest_shares, share_lines
+from hafw.status.shares import engine_lines, flows_left, newest_shares, share_lines
 from hafw.status.verdict import HOLDER_MISSING, SAID_ABOVE, newest_reports
 
 HEADS = ("node", "role", "fit", "synced", "lag", "policy", "last move")
@@ -100,7 +100,11 @@ def summary(document: StatusDocument) -> str:
         works = "" if failures else "works, "
         words.append(f"{works}{warnings} warning{'s' if warnings > 1 else ''}")
     verdict = _outage(document) + (", ".join(words) or "healthy")
-    return verdict + "".join(f"; {node} is {STATES[at]}" for node, at in _offline_nodes(document))
+    busy = {row["holder"] for row in document["groups"]}
+    for node, state in _offline_nodes(document):
+        is_drained = state == "draining" and node not in busy and not flows_left(document, node)
+        verdict += f"; {node} is {'drained' if is_drained else STATES[state]}"
+    return verdict
 
 
 def _outage(document: StatusDocument) -> str:

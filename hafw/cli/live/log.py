@@ -26,9 +26,11 @@ from hafw.cli.live.commands import NICE
 from hafw.cli.scope import find_scope, require_root, scope_options
 from hafw.cli.show.render import format_option, render, terminal_width
 from hafw.cli.traffic.filters import parse_network
+from hafw.clients.client import LocalClient
 from hafw.config.cpus import off_the_lease_cpu
 from hafw.config.model import ClusterConfig
 from hafw.errors import RefusedError, StateError
+from hafw.ipc.messages import LeasedStatus
 from hafw.ipc.untrusted import one_line
 from hafw.operations.flow_query import parse_port, parse_protocol
 from hafw.operations.packet_reader import PacketEvent, PacketReader, stop_recorder
@@ -169,17 +171,32 @@ def log(
         os.nice(NICE)
     with off_the_lease_cpu(config.cpus), ExitStack() as opened, suppress(KeyboardInterrupt):
         readers = _open_readers(gateways, opened)
+        leased = LocalClient(NodePaths(readers[0].node)).ask_leased()
         # The packets come from strangers, and the parser is that of hafw-acctd.
         drop_privileges(user_of("acctd"), [Capability.NET_ADMIN])
         if fmt == "tsv":
             click.echo("\t".join(("time", *PacketEvent.__struct_fields__)))
         click.echo(f"listening on {', '.join(reader.node for reader in readers)}", err=True)
+        if isinstance(leased, LeasedStatus):
+            for hint in holder_hints(config, leased, gateways):
+                click.echo(hint, err=True)
         shown = (one for one in _read_packets(readers) if wanted.matches(one, places[one.node]))
         for event in islice(shown, count):
             now = datetime.now().astimezone()
             line = format_packet(event, places[event.node], fmt, now, with_node=len(gateways) > 1)
             sys.stdout.write(line + "\n")
         sys.stdout.flush()
+
+
+def holder_hints(config: ClusterConfig, leased: LeasedStatus, gateways: list[str]) -> list[str]:
+    """Return where to see the packets of the groups that none of these gateways holds."""
+    holders = {group.group: group.holder_id for group in leased.groups}
+    hints = []
+    for name, group in config.groups.items():
+        holder_id = holders.get(group.index)
+        if holder_id and (holder := config.node_name(holder_id)) not in gateways:
+            hints.append(f"group {name} is ACTIVE on {holder}: run hafwctl log there to see it")
+    return hints
 
 
 def _open_readers(gateways: list[str], opened: ExitStack) -> list[PacketReader]:

@@ -108,8 +108,10 @@ def test_a_node_that_rests_is_named_with_how_it_comes_back():
     for row in result["peers"]:
         row["state"] = "draining" if row["peer"] == "gw2" else "online"
     text = shown(result)
-    assert text.startswith("cluster lab: healthy; gw2 is being drained\n")
+    assert text.startswith("cluster lab: healthy; gw2 is drained\n")
     assert "\nWhen gw2 may carry groups again: hafwctl node online gw2\n" in text
+    result["nodes"][0]["state"] = "draining"
+    assert "; gw1 is being drained;" in shown(result)
 
 
 def test_a_node_that_is_gone_is_not_shown_by_its_last_word():

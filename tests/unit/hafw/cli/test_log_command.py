@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from hafw.accounting.packets import LoggedPacket
-from hafw.cli.live.log import PacketFilter, format_packet, log, place_names
+from hafw.cli.live.log import PacketFilter, format_packet, holder_hints, log, place_names
 from hafw.operations.packet_reader import PacketEvent, packet_event
 from hafw.policy.compiler.log_points import LogPoint
-from tests.support.node_facts import CONFIG
+from tests.support.node_facts import CONFIG, leased
 
 PLACES = place_names(CONFIG, "gw1")
 NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
@@ -86,3 +86,9 @@ def test_programs_get_one_line_with_all_keys():
         None,
     ]
     assert len(shown(PING, "tsv").split("\t")) == len(row)
+
+
+def test_a_backup_names_the_active_gateway():
+    [hint] = holder_hints(CONFIG, leased("gw2"), ["gw2"])
+    assert "ACTIVE on gw1" in hint
+    assert not holder_hints(CONFIG, leased("gw1", active=True), ["gw1"])

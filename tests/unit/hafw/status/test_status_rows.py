@@ -95,7 +95,7 @@ def test_a_node_asked_alone_says_that_its_peer_is_drained():
         name: replace(node, raft=structs.replace(raft(name), state=agreed))
         for name, node in healthy().items()
     }
-    first = "cluster lab: healthy; gw2 is being drained"
+    first = "cluster lab: healthy; gw2 is drained"
     for asked in (["gw1"], ["gw2"], ["gw1", "gw2", "wit"]):
         told = merge("lab", [build_tables(CONFIG, nodes[name]) for name in asked])
         assert _pretty(told, verbose=False).splitlines()[0] == first, asked
