@@ -224,7 +224,7 @@ test-system: install-system ## the other tests that CI runs: clusters, labs, pac
 durations: install ## the slowest files and tests of the runs in this checkout (STORE=1: after a whole .ci/run)
 	@$(BIN)/python -m tests.support.durations $(if $(STORE),--store)
 
-planted-test: install ## plant ten mistakes one at a time, and require that a test of CI catches each
+planted-test: install ## plant mistakes one at a time, and require that a test of CI catches each
 	$(BIN)/python -m tests.planted
 
 site-test: install ## random features, operations and faults on examples/site (SEED=, SEEDS=, ROUTED=, STEPS=, PLAN=, SHRINK=, REVERT=)

@@ -14,6 +14,7 @@
 #define NFCT_INFOMASK   7UL // The bits of skb->_nfct that hold an enum ip_conntrack_info.
 #define SKB_DST_NOREF   1UL
 #define NF_CT_EXT_HELPER 0
+#define TCP_RST_SET     4 // From enum tcp_bit_set.
 
 union nf_inet_addr {
 	__u32 all[4];
@@ -51,6 +52,7 @@ struct ip_ct_tcp_state {
 struct ip_ct_tcp {
 	struct ip_ct_tcp_state seen[2];
 	__u8 state;
+	__u8 last_index; // The kind of the last segment that conntrack has accepted.
 } KERNEL_STRUCT;
 
 union nf_conntrack_proto {

@@ -29,10 +29,11 @@
 #define TCP_FLAG_OFFLOADED 0x40
 
 // The tag in skb->tc_index. Its lowest four bits stay 0, because the qdisc gred reads them.
-#define TAG_LEARN            0x8000 // Cache what happens to this packet.
+#define TAG_LEARN            0x8000 // hafw_fast_learn must look at this packet.
 #define TAG_UNKNOWN_TCP      0x4000 // This segment is not of an offloaded flow.
+#define TAG_ORDINARY         0x2000 // What happens to this packet may be cached.
 #define TAG_GENERATION_SHIFT 4
-#define TAG_GENERATION_MASK  0x3ff0
+#define TAG_GENERATION_MASK  0x1ff0
 
 #define PADDED_FRAME_BYTES    64
 #define EXTENSION_HEADERS_MAX 16
@@ -45,7 +46,10 @@
 struct windows {
 	struct tcp_side sides[2];
 	__u32 serial; // It grows when the slot is freed, which invalidates all references.
-	__u32 padding[3];
+	bool has_exact_reset; // Conntrack has been given such a RST since the last review.
+	bool is_in_doubt;     // It has been given a SYN or an inexact RST, and must see what follows.
+	bool has_drifted;     // It has forgotten the ACKs, and would take any RST for an exact one.
+	__u8 padding[9];
 };
 
 struct windows_ref {
@@ -76,9 +80,10 @@ struct direction {
 enum report_kind {
 	REPORT_OFFLOAD, // Set TCP_FLAG_OFFLOADED.
 	REPORT_DRIFT,   // Make conntrack forget the ACKs that it has seen.
-	REPORT_RESET,   // Close the entry.
+	REPORT_RESET,   // Review the flow, to see whether conntrack has accepted an exact RST.
 	REPORT_ORPHAN,  // The entry has TCP_FLAG_OFFLOADED, but the flow is not known here.
 	REPORT_REUSED,  // A new handshake has reused the entry, which leaves one side liberal.
+	REPORT_CLOSE,   // Close the entry.
 };
 
 struct report {
@@ -104,6 +109,7 @@ struct fast_page {
 	__u32 udp_sample, tcp_sample; // An unknown flow is cached if a random number has none of these bits.
 	__u32 udp_timeout_ms, tcp_timeout_ms, unacknowledged_timeout_ms;
 	__u32 keeps_counts; // Counts are saved in the map `counts`, for accounting.
+	__u32 is_draining;  // A review gives the flow back to conntrack.
 
 	// The programs write these.
 	__u64 created __attribute__((aligned(64)));
@@ -344,6 +350,11 @@ static __always_inline bool entry_is_offloaded(const struct nf_conn *ct)
 	return TCP_SEEN(ct, false, flags) & TCP_SEEN(ct, true, flags) & TCP_FLAG_OFFLOADED;
 }
 
+static __always_inline bool last_accepted_reset(const struct nf_conn *ct)
+{
+	return BPF_CORE_READ(ct, proto.tcp.last_index) == TCP_RST_SET;
+}
+
 // ---- parsing ------------------------------------------------------------------------------------
 
 // What the parser has found in a frame, besides its tuple.
@@ -454,10 +465,13 @@ static __always_inline __u32 wire_bytes(const struct __sk_buff *skb, const struc
 
 // Report a flow each time its ACKs enter another GiB. After 2 GiB, conntrack would take a true RST
 // for an old one, because it compares it with the last ACK that it has seen.
-static __always_inline void report_drift(const struct direction *self, __u32 earlier_ack, __u32 ack)
+static __always_inline void report_drift(const struct direction *self, struct windows *windows,
+					 __u32 earlier_ack, __u32 ack)
 {
-	if ((ack ^ earlier_ack) >> GIB_SHIFT && self->is_offloaded)
+	if ((ack ^ earlier_ack) >> GIB_SHIFT && self->is_offloaded) {
+		windows->has_drifted = true;
 		send_report(&self->peer, REPORT_DRIFT);
+	}
 }
 
 static __always_inline int take_slow_path(struct __sk_buff *skb, __u16 tag)
@@ -472,10 +486,27 @@ static __always_inline __u16 generation_tag(void)
 	return READ_ONCE(page.generation) << TAG_GENERATION_SHIFT & TAG_GENERATION_MASK;
 }
 
-// Return the tag that asks hafw_fast_learn to cache a packet, or 0 while nothing may be cached.
-static __always_inline __u16 learn_tag(void)
+// Return whether a packet has nothing but its tuple, interface, DSCP and size that could affect its
+// way. Only such a packet may go fast, and only such a packet may be learned from.
+static __always_inline bool is_ordinary(struct __sk_buff *skb, const struct packet *packet)
 {
-	return READ_ONCE(page.groups) ? TAG_LEARN | generation_tag() : 0;
+	const struct sk_buff *kernel_skb = bpf_cast_to_kern_ctx(skb);
+
+	// IPsec policies tell a decrypted packet from cleartext with the same tuple.
+	if (bpf_core_field_exists(kernel_skb->active_extensions) && kernel_skb->active_extensions)
+		return false;
+	// Earlier hooks may have set these. The gate marks packets during a handover.
+	if (skb->mark | skb->priority | kernel_skb->_nfct)
+		return false;
+	return !packet->is_last_hop && (!packet->is_tcp || packet->segment.flags == TCP_ACK);
+}
+
+// Return the tag that shows a packet to hafw_fast_learn, or 0 while nothing may be cached.
+static __always_inline __u16 learn_tag(struct __sk_buff *skb, const struct packet *packet)
+{
+	if (!READ_ONCE(page.groups))
+		return 0;
+	return TAG_LEARN | generation_tag() | (is_ordinary(skb, packet) ? TAG_ORDINARY : 0);
 }
 
 // Forget an offloaded TCP flow if its conntrack entry has been deleted, replaced or reused.
@@ -491,17 +522,15 @@ static __noinline void release_if_replaced(struct __sk_buff *skb, const struct t
 		release(tuple, self);
 }
 
-// Return whether the cached decision applies to a packet.
+// Return whether the cached decision applies to an ordinary packet.
 static __always_inline bool is_cached(const struct __sk_buff *skb, const struct direction *self,
 				      const struct packet *packet)
 {
 	__u64 now_ns = bpf_ktime_get_coarse_ns();
 
-	// The gate marks packets during a handover.
 	return now_ns < READ_ONCE(self->until_ns) && now_ns < READ_ONCE(page.deadline_ns) &&
 	       self->generation == READ_ONCE(page.generation) && self->in_ifindex == skb->ifindex &&
-	       !skb->mark && !packet->is_last_hop && packet->dscp == self->dscp &&
-	       wire_bytes(skb, packet) <= self->size_max;
+	       packet->dscp == self->dscp && wire_bytes(skb, packet) <= self->size_max;
 }
 
 // Check and record a TCP segment. Return whether it may bypass conntrack.
@@ -509,7 +538,7 @@ static __always_inline bool may_bypass(struct direction *self, const struct segm
 {
 	struct windows *windows = find_windows(&self->windows);
 
-	if (!windows || segment->flags != TCP_ACK)
+	if (!windows || windows->is_in_doubt)
 		return false;
 
 	struct tcp_side *own = own_side(windows, self), *other = other_side(windows, self);
@@ -517,7 +546,7 @@ static __always_inline bool may_bypass(struct direction *self, const struct segm
 
 	if (own->has_closed || other->has_closed || track_ack(own, other, segment) != IN_WINDOW)
 		return false;
-	report_drift(self, earlier_ack, own->ack);
+	report_drift(self, windows, earlier_ack, own->ack);
 	return true;
 }
 
@@ -584,15 +613,16 @@ static __always_inline int forward(struct __sk_buff *skb, bool ipv6)
 		// Only a flow with many packets is likely to be sampled, and repays the cache's cost.
 		bool is_sampled = !(bpf_get_prandom_u32() & (packet.is_tcp ? page.tcp_sample : page.udp_sample));
 
-		return take_slow_path(skb, (packet.is_tcp ? TAG_UNKNOWN_TCP : 0) | (is_sampled ? learn_tag() : 0));
+		return take_slow_path(skb, (packet.is_tcp ? TAG_UNKNOWN_TCP : 0) | (is_sampled ? learn_tag(skb, &packet) : 0));
 	}
 	if (packet.is_tcp && !self->is_offloaded)
-		return take_slow_path(skb, packet.segment.flags & TCP_SYN ? learn_tag() : 0);
-	if (is_cached(skb, self, &packet) && (!packet.is_tcp || may_bypass(self, &packet.segment)))
+		return take_slow_path(skb, packet.segment.flags & TCP_SYN ? learn_tag(skb, &packet) : 0);
+	if (is_ordinary(skb, &packet) && is_cached(skb, self, &packet) &&
+	    (!packet.is_tcp || may_bypass(self, &packet.segment)))
 		return send_cached(skb, self, &packet, ipv6);
 	if (packet.is_tcp)
 		release_if_replaced(skb, &tuple, self);
-	return take_slow_path(skb, learn_tag());
+	return take_slow_path(skb, learn_tag(skb, &packet));
 }
 
 SEC("tc")
@@ -662,6 +692,9 @@ static __noinline bool add_windows(struct windows_ref *ref, const struct nf_conn
 		return false;
 	ref->serial = windows->serial;
 	__builtin_memset(windows->sides, 0, sizeof(windows->sides));
+	windows->has_exact_reset = false;
+	windows->is_in_doubt = false;
+	windows->has_drifted = false;
 	read_windows(&windows->sides[0], ct, false);
 	read_windows(&windows->sides[1], ct, true);
 	return true;
@@ -742,7 +775,7 @@ static __always_inline void remember(struct __sk_buff *skb, struct direction *se
 	__sync_lock_test_and_set(&self->until_ns, now_ns + READ_ONCE(page.life_ns));
 }
 
-static __always_inline void learn(struct __sk_buff *skb, __u32 generation, bool ipv6)
+static __always_inline void learn(struct __sk_buff *skb, __u16 tag, __u32 generation, bool ipv6)
 {
 	const struct sk_buff *kernel_skb = bpf_cast_to_kern_ctx(skb);
 	unsigned long tracked = kernel_skb->_nfct, state = tracked & NFCT_INFOMASK;
@@ -755,6 +788,10 @@ static __always_inline void learn(struct __sk_buff *skb, __u32 generation, bool 
 	// A device on top of this one, such as a bridge, may choose another way for the next packet.
 	if (!ct || (__u32)BPF_CORE_READ(route, dev, ifindex) != skb->ifindex ||
 	    !parse(skb, ipv6, &after, &packet))
+		return;
+	// The tag stays on a packet that IPsec has put into UDP, or that the card will encrypt.
+	if (kernel_skb->inner_network_header > kernel_skb->network_header ||
+	    (bpf_core_field_exists(route->xfrm) && BPF_CORE_READ(route, xfrm)))
 		return;
 	read_tuple(&before, ct, is_reply, &after);
 	read_tuple(&peer, ct, !is_reply, &after);
@@ -772,7 +809,7 @@ static __always_inline void learn(struct __sk_buff *skb, __u32 generation, bool 
 		release(&before, self);
 		return;
 	}
-	if (!is_established || !is_eligible(ct))
+	if (!(tag & TAG_ORDINARY) || !is_established || !is_eligible(ct))
 		return;
 	if (!self && packet.is_tcp && entry_is_offloaded(ct)) {
 		send_report(&before, REPORT_ORPHAN);
@@ -780,8 +817,14 @@ static __always_inline void learn(struct __sk_buff *skb, __u32 generation, bool 
 		add_flow(is_reply ? &peer : &before, is_reply ? &before : &peer, ct, ipv6);
 		self = find(&before, ipv6);
 	}
-	if (self)
-		remember(skb, self, &before, &after, &packet, generation, ipv6);
+	if (!self)
+		return;
+
+	struct windows *windows = find_windows(&self->windows);
+
+	if (windows && windows->is_in_doubt && !last_accepted_reset(ct))
+		windows->is_in_doubt = false;
+	remember(skb, self, &before, &after, &packet, generation, ipv6);
 }
 
 SEC("tc")
@@ -799,9 +842,9 @@ int hafw_fast_learn(struct __sk_buff *skb)
 	if (!(tag & TAG_LEARN) || (tag & TAG_GENERATION_MASK) != generation_tag() || skb->vlan_present)
 		return VERDICT_NEXT;
 	if (skb->protocol == bpf_htons(ETH_P_IP))
-		learn(skb, generation, false);
+		learn(skb, tag, generation, false);
 	else if (skb->protocol == bpf_htons(ETH_P_IPV6))
-		learn(skb, generation, true);
+		learn(skb, tag, generation, true);
 	return VERDICT_NEXT;
 }
 
@@ -901,20 +944,27 @@ int hafw_fast_windows(struct bpf_nf_ctx *ctx)
 		return NF_ACCEPT;
 	read_segment(&segment, &tcp, skb->len - offset - tcp.doff * 4);
 
-	struct tcp_side *own = own_side(windows, self);
+	struct tcp_side *own = own_side(windows, self), *other = other_side(windows, self);
 	__u32 earlier_ack = own->ack;
-	bool was_closed = own->has_closed;
-	enum window_verdict verdict = track_segment(own, other_side(windows, self), &segment);
+	enum window_verdict verdict = track_segment(own, other, &segment);
 
-	if (!self->is_offloaded)
-		return NF_ACCEPT; // The entry is still strict.
+	if (verdict == INEXACT_RESET && windows->has_drifted && !own->has_closed && !other->has_closed)
+		goto invalid;
+	if (verdict == INEXACT_RESET || segment.flags == TCP_SYN)
+		windows->is_in_doubt = true;
+	if (!self->is_offloaded) {
+		own->has_closed |= verdict == RESET; // This only keeps the flow from being offloaded.
+		return NF_ACCEPT;                    // The entry is still strict.
+	}
 	if (verdict == INVALID)
 		goto invalid;
-	if (verdict == RESET && !was_closed)
-		send_report(&tuple, REPORT_RESET);
+	if (verdict == RESET && !windows->has_exact_reset) {
+		windows->has_exact_reset = true;
+		send_report(self->is_reply ? &self->peer : &tuple, REPORT_RESET);
+	}
 	if (verdict == IN_WINDOW)
 		self->is_active = true;
-	report_drift(self, earlier_ack, own->ack);
+	report_drift(self, windows, earlier_ack, own->ack);
 	return NF_ACCEPT;
 invalid:
 	count(&page.invalid);
@@ -947,12 +997,30 @@ static __always_inline void refresh_timeout(struct nf_conn *ct, struct direction
 	self->is_active = peer->is_active = false;
 	if (!windows)
 		bpf_ct_change_timeout(ct, page.udp_timeout_ms);
-	else if (windows->sides[0].has_closed || windows->sides[1].has_closed)
+	else if (windows->sides[0].has_closed || windows->sides[1].has_closed ||
+		 (windows->is_in_doubt && last_accepted_reset(ct)))
 		return;
 	else if (windows->sides[0].end == windows->sides[1].ack && windows->sides[1].end == windows->sides[0].ack)
 		bpf_ct_change_timeout(ct, page.tcp_timeout_ms);
 	else
 		bpf_ct_change_timeout(ct, min(page.tcp_timeout_ms, page.unacknowledged_timeout_ms));
+}
+
+// Follow conntrack's verdict on a RST. Conntrack checks everything except the exact sequence number,
+// so it leaves the entry open, with a short timeout. If it is not certain which RST conntrack has
+// accepted, that timeout ends the entry.
+static __noinline void follow_reset(const struct nf_conn *ct, const struct tuple *tuple,
+				    struct windows *windows)
+{
+	bool is_reset = windows->has_exact_reset && !windows->is_in_doubt && last_accepted_reset(ct);
+
+	windows->has_exact_reset = false;
+	if (is_reset)
+		send_report(tuple, REPORT_CLOSE);
+	if (is_reset || BPF_CORE_READ(ct, proto.tcp.state) == TCP_CONNTRACK_CLOSE) {
+		windows->sides[0].has_closed = true;
+		windows->sides[1].has_closed = true;
+	}
 }
 
 // Bring a flow and its entry in line with each other. Return false if the entry is another flow's.
@@ -972,6 +1040,8 @@ static __always_inline bool review(struct nf_conn *ct, const struct tuple *tuple
 		take_over_windows(peer, windows, ct);
 		take_over_windows(self, windows, ct);
 	}
+	if (windows)
+		follow_reset(ct, tuple, windows);
 	refresh_timeout(ct, self, peer, windows);
 	save_counts(tuple, self);
 	save_counts(&self->peer, peer);
@@ -1007,6 +1077,8 @@ int hafw_fast_review(struct __sk_buff *skb)
 	if (self && !(ct && review(ct, &tuple, self))) {
 		release(&tuple, self);
 		self = NULL;
+	} else if (self && page.is_draining && (!self->is_offloaded || send_report(&tuple, REPORT_ORPHAN))) {
+		release(&tuple, self);
 	}
 	if (!ct)
 		return VERDICT_NEXT;

@@ -25,11 +25,13 @@ struct nf_hook_state {
 
 struct dst_entry {
 	struct net_device *dev;
+	struct xfrm_state *xfrm;
 } KERNEL_STRUCT;
 
 struct sk_buff {
 	unsigned char *head;
-	__u16 network_header;
+	__u16 network_header, inner_network_header;
+	__u8 active_extensions; // One of them is the security path of a decrypted packet.
 	__u16 tc_index;
 	unsigned int len;
 	unsigned long _nfct;       // The conntrack entry, with the packet's state in the low bits.

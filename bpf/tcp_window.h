@@ -32,7 +32,7 @@ struct tcp_side {
 	__u32 syn_end; // The acknowledgement that would answer its last SYN, if has_syn is set.
 	__u8 scale;
 	bool has_syn;
-	bool has_closed; // It has sent a FIN, or a RST that its peer accepts.
+	bool has_closed; // It has sent a FIN, or the connection has been reset.
 };
 
 enum window_verdict {
@@ -40,6 +40,7 @@ enum window_verdict {
 	IGNORED, // The segment may pass, but changes nothing.
 	INVALID,
 	RESET, // A RST with exactly the expected sequence number (RFC 5961, section 3.2).
+	INEXACT_RESET, // Another RST inside the window. Its receiver answers with an ACK.
 };
 
 // Compare sequence numbers, which wrap around.
@@ -64,7 +65,7 @@ check_reset(const struct tcp_side *self, const struct tcp_side *peer, const stru
 	if (after(peer->ack, rst->seq) || after(rst->seq, peer->edge) ||
 	    (acknowledges && after(rst->ack, peer->end)))
 		return INVALID;
-	return rst->seq == peer->ack || rst->seq == self->end ? RESET : IGNORED;
+	return rst->seq == peer->ack || rst->seq == self->end ? RESET : INEXACT_RESET;
 }
 
 // Check a segment that has ACK, and neither SYN nor RST. Record it if it is inside the windows.
@@ -118,9 +119,7 @@ track_segment(struct tcp_side *self, const struct tcp_side *peer, const struct s
 		return verdict == IN_WINDOW ? IN_WINDOW : INVALID;
 	case TCP_RST:
 	case TCP_RST | TCP_ACK:
-		verdict = check_reset(self, peer, segment);
-		self->has_closed |= verdict == RESET;
-		return verdict;
+		return check_reset(self, peer, segment);
 	default:
 		return IGNORED; // Conntrack checks no window for a SYN-ACK, and rejects the rest.
 	}

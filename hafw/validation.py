@@ -25,7 +25,7 @@ from hafw.human import first_few
 from hafw.policy.compiler.compile import compile_policy, document_rules, policy_hash
 from hafw.policy.compiler.nat_coverage import coverage_gaps
 from hafw.policy.lint.warnings import policy_warnings
-from hafw.policy.loader.dry_run import check_nft_syntax
+from hafw.policy.loader.dry_run import try_nft_syntax
 from hafw.policy.reader import policy_file, validate_policy
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Policy
@@ -318,7 +318,9 @@ def _check_policy(
             if name not in zoned
         ]
         report.warnings += policy_warnings(policy, cluster)
-        if not check_nft_syntax(document, policy, cluster):
+        if (obstacles := try_nft_syntax(document, policy, cluster)) is not None:
+            report.warnings += obstacles.warnings(cluster)
+        else:
             report.notes.append(
                 "the parts in nft syntax were not tested: run this as root on a gateway"
             )

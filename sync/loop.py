@@ -328,9 +328,9 @@ class Syncd:
             case Fitness() | Weights():
                 if message.group in self._balanced:
                     self._balanced[message.group].on_local(message, now=time.monotonic())
-            case FastPathPermit(why_not):
+            case FastPathPermit() as permit:
                 if self._fast_path is not None:
-                    self._fast_path.permit(why_not)
+                    self._fast_path.permit(permit)
             case FlowRequest(key):
                 record = self._parts.registry.get(key)
                 reply = FlowReply(replicated=record is not None)

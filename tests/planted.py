@@ -18,9 +18,11 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 from hafw.lab.drills.report import table
+from tests.support.fast_path_machines import kernel_has
 from tests.support.paths import ROOT
 
 LOGS = ROOT / "build/planted"
+DIFFERENTIAL = "tests/integration/sync/fastpath/test_fast_path_differential.py"
 
 
 @dataclass(frozen=True)
@@ -33,6 +35,8 @@ class Mistake:
     right: str
     wrong: str
     tests: str
+    needs: str = ""
+    """A feature of the kernel without which the mistake does no harm."""
 
     def apply(self, source):
         count = source.count(self.right)
@@ -123,6 +127,63 @@ MISTAKES = (
         "",
         "tests/integration/sync/fastpath/test_fast_path_frames.py",
     ),
+    Mistake(
+        "fast path",
+        "decrypted-packets-are-learned",
+        "bpf/fast_path.bpf.c",
+        "&& kernel_skb->active_extensions)",
+        "&& false)",
+        f"{DIFFERENTIAL}::test_machine[esp]",
+        needs="esp",
+    ),
+    Mistake(
+        "fast path",
+        "egress-chains-are-harmless",
+        "hafw/kernel/nft/bypassed_chains.py",
+        "elif is_netdev:",
+        "elif False:",
+        f"{DIFFERENTIAL}::test_machine[egress-chain]",
+    ),
+    Mistake(
+        "fast path",
+        "tc-is-harmless",
+        "hafw/node/network/fast_path_obstacles.py",
+        "= _tc_obstacles(served, links)",
+        "= {}",
+        f"{DIFFERENTIAL}::test_machine[bypassed-filter]",
+    ),
+    Mistake(
+        "fast path",
+        "reset-counts-without-conntrack",
+        "bpf/fast_path.bpf.c",
+        "!windows->is_in_doubt && last_accepted_reset(ct);",
+        "true;",
+        f"{DIFFERENTIAL}::test_resets",
+    ),
+    Mistake(
+        "fast path",
+        "inexact-reset-counts-after-a-gib",
+        "bpf/fast_path.bpf.c",
+        "windows->has_drifted = true;",
+        "",
+        f"{DIFFERENTIAL}::test_resets",
+    ),
+    Mistake(
+        "fast path",
+        "counters-are-harmless",
+        "hafw/kernel/nft/bypassed_chains.py",
+        " and self._is_iptables and ",
+        " and ",
+        f"{DIFFERENTIAL}::test_machine[counter]",
+    ),
+    Mistake(
+        "fast path",
+        "marked-packets-are-learned",
+        "bpf/fast_path.bpf.c",
+        "(is_ordinary(skb, packet) ?",
+        "(skb->mark || is_ordinary(skb, packet) ?",
+        f"{DIFFERENTIAL}::test_machine[marked-route]",
+    ),
 )
 
 
@@ -186,7 +247,11 @@ def main():
     parser = argparse.ArgumentParser(prog="python -m tests.planted", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME")
     mistakes = {mistake.name: mistake for mistake in MISTAKES}
-    names = parser.parse_args().names or list(mistakes)
+    names = parser.parse_args().names
+    if not names:
+        names = [name for name in mistakes if kernel_has(mistakes[name].needs)]
+        for name in mistakes.keys() - names:
+            sys.stderr.write(f"{name}: NOT RUN, this kernel lacks {mistakes[name].needs}\n")
     if not set(names) <= set(mistakes):
         parser.error(f"unknown mistake; choose from {', '.join(mistakes)}")
     LOGS.mkdir(parents=True, exist_ok=True)

@@ -224,9 +224,9 @@ class LocalClient:
         """Send hafw-syncd the gateways' shares of a balanced group; return False if that fails."""
         return self._tell(weights, self._paths.syncd_socket)
 
-    def tell_fast_path(self, why_not: str) -> bool:
-        """Tell hafw-syncd why the fast path must be off, if it must; False if that fails."""
-        return self._tell(FastPathPermit(why_not), self._paths.syncd_socket)
+    def tell_fast_path(self, permit: FastPathPermit) -> bool:
+        """Tell hafw-syncd where it may use the fast path; return False if that fails."""
+        return self._tell(permit, self._paths.syncd_socket)
 
     def tell_config_offered(self) -> bool:
         """Tell hafw-syncd to take the offered configuration; return False if that fails."""

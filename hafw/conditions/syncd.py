@@ -54,6 +54,9 @@ FAST_PATH_FAILED = Kind(
     "fast_path_failed", WARNING, "the fast path cannot run, so packets take the slow path: {error}"
 )
 FAST_PATH_OFF = Kind("fast_path_off", NOTE, "the fast path is not used: {reason}")
+FAST_PATH_PARTLY_OFF = Kind(
+    "fast_path_partly_off", NOTE, "the fast path is not used on {text}: {reason}"
+)
 FAST_PATH_FULL = Kind(
     "fast_path_full",
     NOTE,

@@ -30,6 +30,6 @@ class FastPathConfig(Model):
     )
     bypass_rules: bool = Field(
         False,
-        description="Use the fast path even if nft files or other programs have rules that apply "
-        "to established flows. Such rules then see only one packet of a flow in ten seconds.",
+        description="Use the fast path even if nft files or other programs have rules or tc "
+        "objects that it affects. A bypassed rule then sees one packet of a flow in ten seconds.",
     )

@@ -462,14 +462,15 @@ class Placement(Message, frozen=True, tag="Standing"):
     cleared: dict[int, int] = {}
 
 
-class FastPathPermit(Message, frozen=True):
-    """hafwd's verdict on the ruleset, which it sends to hafw-syncd every second.
+class FastPathPermit(Message, frozen=True, omit_defaults=True):
+    """hafwd's verdict on where the fast path may be used, sent to hafw-syncd every second.
 
-    `why_not` names a rule that the fast path would bypass, or is empty. Nothing goes fast before
-    the first message.
+    `why_not` names an obstacle to the whole fast path, or is empty. `obstacles` names one for each
+    segment interface that must stay slow. Nothing goes fast before the first message.
     """
 
     why_not: str
+    obstacles: dict[str, str] = {}
 
 
 class Weights(Message, frozen=True, omit_defaults=True):

@@ -1,52 +1,40 @@
-"""Decide whether the ruleset allows the fast path, and tell hafw-syncd. Shell.
+"""Keep hafw-syncd informed of where it may use the fast path. Shell.
 
-A packet on the fast path meets no rule. That is right for hafw's own rules, which accept
-established flows at once. But nft files and other programs may count, limit or change packets. Any
-such rule keeps the fast path off, unless `fast_path.bypass_rules` is set.
+`hafw.node.network.fast_path_obstacles` decides that. Reading rules may take long, which is why
+hafw-syncd does not do it itself.
 """
 
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 from collections.abc import Callable
-from contextlib import suppress
-from pathlib import Path
+from contextlib import ExitStack, suppress
 
-from hafw.attraction import group_interfaces
 from hafw.clients.client import LocalClient
 from hafw.conditions import Condition, syncd
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
-from hafw.kernel.nft.foreign_chains import chains_seeing_forwarded_packets
-from hafw.kernel.nft.tables import OWN_TABLES
+from hafw.ipc.messages import FastPathPermit
+from hafw.kernel import netlink, uapi
+from hafw.node.network.fast_path_obstacles import check_machine
 from hafw.node.network.foreign_chains import CHECK_S, REST_S, RESTS
 from hafw.node.runtime.component import (
-    WHEN_WOKEN,
     ForeignRulesChanged,
+    InterfacesChanged,
     NextPass,
     NodeEvent,
+    OwnTablesChanged,
     PolicyChecked,
     Reconciler,
 )
 
-
-def foreign_obstacle(config: ClusterConfig, node_name: str) -> str:
-    """Return which rules of another program the fast path would bypass, or an empty string.
-
-    Raises KernelError.
-    """
-    interfaces = [one.name for one in group_interfaces(config, node_name)]
-    for chain in chains_seeing_forwarded_packets(OWN_TABLES, interfaces):
-        return f"it would bypass the chain {chain} of another program"
-    for family in ("ip", "ip6"):
-        with suppress(FileNotFoundError):
-            tables = (
-                Path(f"/proc/thread-self/net/{family}_tables_names").read_text("ascii").split()
-            )
-            if others := sorted(set(tables) - {"nat"}):
-                return f"it would bypass the table {others[0]} of {family}tables-legacy"
-    return ""
+_NOTIFICATIONS = {
+    uapi.NETLINK_ROUTE: [uapi.RTNLGRP_TC],
+    uapi.NETLINK_XFRM: [uapi.XFRMNLGRP_POLICY],
+}
+"""The multicast groups that no other component needs."""
 
 
 class FastPathPermission(Reconciler):
@@ -69,14 +57,34 @@ class FastPathPermission(Reconciler):
         self._node_name = node_name
         self._client = client
         self._policy_obstacle = policy_obstacle
-        self._foreign = ""
+        self._permit = FastPathPermit("")
         self._read_at = 0.0
 
+    async def run(self) -> None:
+        """Subscribe to changes of tc and IPsec, and run the loop, if the fast path is enabled."""
+        if not self._config.uses_fast_path or not self._config.sync.enabled:
+            return
+        loop = asyncio.get_running_loop()
+        with ExitStack() as stack:
+            for protocol, groups in _NOTIFICATIONS.items():
+                with suppress(OSError):  # The kernel may have no IPsec. The poll remains.
+                    sock = stack.enter_context(netlink.open_socket(protocol, groups, timeout_s=0))
+                    loop.add_reader(sock, self._on_notification, sock)
+                    stack.callback(loop.remove_reader, sock)
+            await super().run()
+
+    def _on_notification(self, sock: socket.socket) -> None:
+        """Discard the kernel's messages, and have the machine checked again."""
+        netlink.notification_types(sock)
+        self._read_at = 0.0
+        self.wake()
+
     def on_event(self, event: NodeEvent) -> None:
-        """Wake the loop if the policy or another program's rules may have changed."""
-        if isinstance(event, ForeignRulesChanged):
+        """Wake the loop if rules or interfaces may have changed."""
+        if isinstance(event, ForeignRulesChanged | OwnTablesChanged | InterfacesChanged):
             self._read_at = 0.0
-        if self._config.uses_fast_path and isinstance(event, ForeignRulesChanged | PolicyChecked):
+            self.wake()
+        elif isinstance(event, PolicyChecked):
             self.wake()
 
     def conditions(self) -> list[Condition]:
@@ -88,18 +96,16 @@ class FastPathPermission(Reconciler):
         return []
 
     async def reconcile(self) -> NextPass:
-        """Read the other programs' chains if that is due, and send the verdict."""
+        """Check the machine if that is due, and send the verdict."""
         config = self._config
         begun = time.monotonic()
-        if not config.uses_fast_path or not config.sync.enabled:
-            return WHEN_WOKEN
-        if begun >= self._read_at and not config.fast_path.bypass_rules:
+        if begun >= self._read_at:
             self._read_at = begun + CHECK_S
             try:
-                self._foreign = await asyncio.to_thread(foreign_obstacle, config, self._node_name)
+                self._permit = await asyncio.to_thread(check_machine, config, self._node_name)
             except (KernelError, OSError) as error:
-                self._foreign = f"the ruleset cannot be read: {error}"
+                self._permit = FastPathPermit(f"the rules cannot be read: {error}")
                 self._read_at = 0.0
-        in_vrfs = "it does not support VRFs" if config.vrf else ""
-        self._client.tell_fast_path(in_vrfs or self._policy_obstacle() or self._foreign)
+        why_not = "" if config.fast_path.bypass_rules else self._policy_obstacle()
+        self._client.tell_fast_path(FastPathPermit(why_not) if why_not else self._permit)
         return NextPass(rest_s=max(REST_S, RESTS * (time.monotonic() - begun)), on_tick=True)

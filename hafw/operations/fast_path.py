@@ -13,8 +13,8 @@ from hafw.flow import FlowEntry
 from hafw.ipc.messages import SyncdStatus
 from hafw.kernel.fast_flows import FastCounts, FastFlows
 from hafw.paths import NodePaths
-from hafw.policy.lint.fast_path import fast_path_blocker
-from hafw.policy.reader import load_policy
+from hafw.policy.loader.dry_run import try_nft_syntax
+from hafw.policy.reader import read_policy
 from sync.conntrack.requests import tcp_is_offloaded
 from sync.groups.table_pass import is_liberal
 
@@ -49,7 +49,10 @@ def why_slow_now(entry: FlowEntry, counts: FastCounts) -> str:
         return "its TCP windows are not known yet"
     if counts.packets or counts.reply_packets or tcp_is_offloaded(entry):
         return "it has been idle, and goes fast again after its next packet"
-    return "it has had too few packets, or passes a tunnel, or is not sent to a virtual MAC"
+    return (
+        "it has had too few packets, passes a tunnel or an interface with an obstacle (see "
+        "hafwctl status), or is not sent to a virtual MAC"
+    )
 
 
 def _why_off(node: str) -> str:
@@ -74,7 +77,8 @@ def predict(
     """
     if not config.uses_fast_path or entry is None:
         return None
-    blocker = candidate and fast_path_blocker(load_policy(candidate, config), config)
+    obstacles = try_nft_syntax(*read_policy(candidate, config), config) if candidate else None
+    blocker = obstacles.first if obstacles else ""
     if reason := why_never_fast(config, entry) or blocker or _why_off(node):
         return f"no: {reason}"
     return "yes, once the flow is established and busy"

@@ -73,7 +73,8 @@ def fast_path_sentences(document: StatusDocument) -> list[str]:
     sentences = [
         f"{row['node']}: {row['note']}"
         for row in document["notes"]
-        if row.get("code") in (syncd.FAST_PATH_OFF.code, syncd.FAST_PATH_FULL.code)
+        if row.get("code")
+        in (syncd.FAST_PATH_OFF.code, syncd.FAST_PATH_PARTLY_OFF.code, syncd.FAST_PATH_FULL.code)
     ]
     for report in newest_reports(document):
         fast = report.get("fast_path")

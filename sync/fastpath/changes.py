@@ -1,8 +1,8 @@
 """Notice the changes in the kernel after which a cached forwarding decision may be wrong. Shell.
 
-These are nftables transactions, and changes of interfaces, addresses, routes, routing rules, IPsec
-policies and the MAC addresses of neighbours. Only the last are read in detail, because neighbours
-change their state all the time.
+These are nftables transactions, and changes of interfaces, addresses, routes, routing rules, tc,
+IPsec policies and the MAC addresses of neighbours. Only the last are read in detail, because
+neighbours change their state all the time.
 """
 
 from __future__ import annotations
@@ -66,19 +66,20 @@ class KernelChanges:
                 socket.SOL_SOCKET, uapi.SO_RCVBUFFORCE, _NEIGHBOUR_QUEUE_BYTES
             )
             ends = _end_of_transaction_filter()
-            self._rules = subscribe(uapi.NETLINK_NETFILTER, uapi.NFNLGRP_NFTABLES, program=ends)
-            self.sockets = [self._routes, self._neighbours, self._rules]
-            self._ipsec: socket.socket | None = None
+            self._rules = [
+                subscribe(uapi.NETLINK_NETFILTER, uapi.NFNLGRP_NFTABLES, program=ends),
+                subscribe(uapi.NETLINK_ROUTE, uapi.RTNLGRP_TC),
+            ]
             try:
-                self._ipsec = subscribe(uapi.NETLINK_XFRM, *_IPSEC_GROUPS)
-                self.sockets.append(self._ipsec)
+                self._rules.append(subscribe(uapi.NETLINK_XFRM, *_IPSEC_GROUPS))
             except OSError as error:
                 if error.errno != errno.EPROTONOSUPPORT:
                     raise
             self._macs: NeighbourMacs | None = _read_neighbours()
             self._stack = stack.pop_all()
-        self.has_ipsec_changes = False
-        """True after an IPsec policy may have changed, until the caller resets it."""
+        self.sockets = [self._routes, self._neighbours, *self._rules]
+        self.has_rule_changes = False
+        """True after nftables, tc or an IPsec policy has changed, until the caller resets it."""
         self.has_link_changes = False
         """True after an interface has changed, until the caller resets it."""
 
@@ -89,10 +90,9 @@ class KernelChanges:
         """
         kinds = netlink.notification_types(self._routes)
         self.has_link_changes |= not kinds.isdisjoint(_LINK_MESSAGES)
-        kinds |= netlink.notification_types(self._rules)
-        if self._ipsec is not None and netlink.notification_types(self._ipsec):
-            self.has_ipsec_changes = True
-        return self._read_neighbour_messages() or bool(kinds) or self.has_ipsec_changes
+        rule_kinds = [kind for sock in self._rules for kind in netlink.notification_types(sock)]
+        self.has_rule_changes |= bool(rule_kinds)
+        return self._read_neighbour_messages() or bool(kinds or rule_kinds)
 
     def _read_neighbour_messages(self) -> bool:
         """Return whether a neighbour's MAC address has changed, or messages were lost."""

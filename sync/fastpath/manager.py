@@ -5,8 +5,8 @@ The BPF programs learn and forward by themselves. This module does what they can
 * It says which groups may use the cache, and renews a deadline, so that a hung hafw-syncd cannot
   leave outdated decisions in use.
 * It discards all cached decisions when the kernel reports a change (`sync.fastpath.changes`).
-* It keeps the fast path off while an IPsec policy exists. The programs cannot tell a decrypted
-  packet from cleartext with the same addresses and ports, which the IPsec policy would drop.
+* It attaches the programs only to interfaces on which hafwd has found no obstacle. Before it
+  detaches them, it *drains* the cache, which gives the TCP window checks back to conntrack.
 * It changes the conntrack entries of TCP flows, as the programs' reports ask.
 * It has all flows reviewed in turn, which frees those that have ended.
 """
@@ -33,8 +33,8 @@ from hafw.flow import (
     FlowKey,
     Tuple,
 )
-from hafw.ipc.messages import FastPathStatus
-from hafw.kernel.xfrm import has_ipsec_policy
+from hafw.human import first_few
+from hafw.ipc.messages import FastPathPermit, FastPathStatus
 from hafw.paths import NodePaths
 from sync.conntrack.applier import Applier
 from sync.conntrack.requests import (
@@ -60,6 +60,10 @@ REPORTS_PER_SLICE = 64
 SHARE_SAMPLES = 10
 """The status shows the fast share of this many seconds."""
 FULL_ALARM_S = 60.0
+DRAIN_AFTER_S = 10.0
+"""A shorter obstacle, such as the reload of another firewall, changes no conntrack entry."""
+UNCHECKED_S_MAX = 10.0
+"""How long hafwd's last verdict holds after a change of the rules, if hafwd is silent."""
 _TIMEOUTS_S = {
     "udp_timeout_stream": 120,
     "tcp_timeout_established": 432_000,
@@ -68,7 +72,6 @@ _TIMEOUTS_S = {
 }
 """The conntrack timeouts that are read from sysctl, with the kernel's defaults."""
 _CLOSE = TCP_STATES.index("CLOSE")
-_UNDECIDED = "hafwd has not checked the ruleset yet"
 
 
 class FastPath:
@@ -99,8 +102,10 @@ class FastPath:
         self._page.udp_sample = UDP_SAMPLE - 1
         self._page.tcp_sample = TCP_SAMPLE - 1
         self.life_s_max = LIFE_S_MAX
-        self._ruleset_obstacle = _UNDECIDED
-        self._ipsec_obstacle = ""
+        self.drain_after_s = DRAIN_AFTER_S
+        self._permit = FastPathPermit("")
+        self._permit_until = -math.inf
+        self._drain_at = math.inf
         self._timeouts_s = dict(_TIMEOUTS_S)
         self._sweep: Iterator[int] | None = None
         self._packets = deque([(0, 0)], maxlen=SHARE_SAMPLES + 1)
@@ -111,34 +116,50 @@ class FastPath:
         self._counters: Counter[str] = Counter()
         self.use(config, node_name)
         self.read_timeouts()
-        self._read_ipsec()
 
     def use(self, config: ClusterConfig, node_name: str) -> None:
         """Take the groups and segments of a configuration. Balanced groups stay slow."""
-        interfaces = group_interfaces(config, node_name)
+        self._interfaces = group_interfaces(config, node_name)
         self._groups = {group.index for group in config.groups.values() if not group.is_balanced}
-        self._ingress = [one.name for one in interfaces if one.group_index in self._groups]
-        self._egress = sorted({one.parent for one in interfaces})
-        self._must_attach = True
+        self._choose_interfaces()
 
-    def permit(self, why_not: str) -> None:
-        """Take hafwd's reason why the fast path must be off, or an empty string."""
-        self._ruleset_obstacle = why_not
+    def permit(self, permit: FastPathPermit) -> None:
+        """Take hafwd's verdict on where the fast path may be used."""
+        self._changes.has_rule_changes = False
+        self._permit_until = math.inf
+        if permit != self._permit:
+            self._permit = permit
+            self._choose_interfaces()
 
     @property
-    def _why_not(self) -> str:
-        """Why the fast path must be off, or an empty string."""
-        return self._ipsec_obstacle or self._ruleset_obstacle
+    def awaits_permit(self) -> bool:
+        """Whether the rules have changed since hafwd's last verdict."""
+        return self._changes.has_rule_changes
 
-    def _read_ipsec(self) -> None:
-        """Stop the fast path unless the kernel confirms that it has no IPsec policy."""
-        self._changes.has_ipsec_changes = False
-        try:
-            self._ipsec_obstacle = "an IPsec policy exists" if has_ipsec_policy() else ""
-        except KernelError as error:
-            self._ipsec_obstacle = f"the IPsec policies cannot be read: {error}"
-        if self._ipsec_obstacle:
-            self._allow_groups(0)
+    def _choose_interfaces(self) -> None:
+        """Divide the interfaces into those that get the programs and those with an obstacle."""
+        self._ingress: set[str] = set()
+        self._egress: set[str] = set()
+        self._obstructed: set[str] = set()
+        for interface in self._interfaces:
+            if self._permit.why_not or interface.parent in self._permit.obstacles:
+                self._obstructed |= {interface.name, interface.parent}
+                continue
+            self._egress.add(interface.parent)
+            if interface.group_index in self._groups:
+                self._ingress.add(interface.name)
+        self._must_attach = True
+
+    def _follow_permit(self, groups: Collection[int], now: float) -> None:
+        """Stop the fast path without a valid permit, and while programs have to be detached."""
+        if self.awaits_permit:
+            self._permit_until = min(self._permit_until, now + UNCHECKED_S_MAX)
+        must_detach = bool(self._obstructed and self._obstructed & self.programs.interfaces)
+        self._drain_at = min(self._drain_at, now + self.drain_after_s) if must_detach else math.inf
+        self._page.is_draining = now >= self._drain_at
+        if must_detach or self._permit.why_not or now >= self._permit_until:
+            groups = ()
+        self._allow_groups(sum(1 << index for index in self._groups.intersection(groups)))
 
     def _allow_groups(self, mask: int) -> None:
         """Let only these groups use the cache."""
@@ -159,15 +180,12 @@ class FastPath:
             has_changed = self._changes.read()
         except KernelError:
             has_changed = True
-        if self._changes.has_ipsec_changes:
-            self._read_ipsec()
         if has_changed:
             self.invalidate()
 
     def work(self, groups: Collection[int], *, now: float) -> None:
         """Do one bounded slice of work. `groups` are the held groups that are fully adopted."""
-        mask = 0 if self._why_not else sum(1 << index for index in self._groups & set(groups))
-        self._allow_groups(mask)
+        self._follow_permit(groups, now)
         self._page.deadline_ns = int((now + DEADLINE_S) * 1e9)
         self.next_at = now + POLL_S
         if now >= self._second_at:
@@ -189,16 +207,16 @@ class FastPath:
         """Attach a program to one interface that lacks it. Return False if none does."""
         self._must_attach |= self._changes.has_link_changes
         self._changes.has_link_changes = False
+        if self._drain_at < math.inf and self.programs.tuples:
+            return False  # Offloaded flows still need all the programs.
         if self._must_attach:
             self._must_attach = self.programs.attach_next(self._ingress, self._egress)
             self._error = ""
         return self._must_attach
 
     def _every_second(self, now: float) -> None:
-        """Sample the counters from which the status is computed, and recheck IPsec."""
+        """Sample the counters from which the status is computed."""
         self._second_at = now + 1.0
-        if self._ipsec_obstacle:  # No event follows a read that has failed.
-            self._read_ipsec()
         self._packets.append(self.programs.packets())
         if self._page.no_room != self._no_room and self.programs.tuples >= 2 * self._flows_max:
             self._full_until = now + FULL_ALARM_S
@@ -211,18 +229,20 @@ class FastPath:
         reports = self.programs.reports(REPORTS_PER_SLICE)
         offloads: list[Tuple] = []
         requests: list[bytes] = []
-        for kind, one in reports:
+        for kind, flow in reports:
             if kind is Report.DRIFT:
-                requests.append(forget_acks(FlowKey(0, one)))
+                requests.append(forget_acks(FlowKey(0, flow)))
             elif kind is Report.RESET:
-                self._close(one)
+                self.programs.review([flow])
+            elif kind is Report.CLOSE:
+                self._close(flow)
             elif kind is Report.ORPHAN:
-                self._give_back(one)
+                self._give_back(flow)
             elif kind is Report.REUSED:
-                self._make_strict(one)
-            elif self.programs.is_open(one):
-                requests.append(set_offloaded(FlowKey(0, one)))
-                offloads.append(one)
+                self._make_strict(flow)
+            elif self.programs.is_open(flow):
+                requests.append(set_offloaded(FlowKey(0, flow)))
+                offloads.append(flow)
         if requests:
             self._applier.ask(requests)
             # The programs check the windows only from now on. A flow that has gone meanwhile is
@@ -231,15 +251,15 @@ class FastPath:
             self._counters["fast_path_offloaded"] += len(offloads)
         return len(reports)
 
-    def _offloaded_entry(self, one: Tuple) -> FlowEntry | None:
+    def _offloaded_entry(self, flow: Tuple) -> FlowEntry | None:
         """Return the conntrack entry with this tuple if it is offloaded and not closed."""
-        entry = self._applier.look_up(FlowKey(0, one))
+        entry = self._applier.look_up(FlowKey(0, flow))
         is_open = entry is not None and entry.tcp is not None and entry.tcp.state not in TCP_OVER
         return entry if entry is not None and is_open and tcp_is_offloaded(entry) else None
 
-    def _close(self, one: Tuple) -> None:
-        """Close an entry after a true RST, which conntrack could not tell from a forged one."""
-        if (entry := self._offloaded_entry(one)) is None or entry.tcp is None:
+    def _close(self, flow: Tuple) -> None:
+        """Close an entry after an exact RST, which conntrack has accepted as an inexact one."""
+        if (entry := self._offloaded_entry(flow)) is None or entry.tcp is None:
             return
         tcp = replace(entry.tcp, state=_CLOSE)
         timeout_s = self._timeouts_s["tcp_timeout_close"]
@@ -250,17 +270,17 @@ class FastPath:
             self._counters["fast_path_resets"] += 1
             self._republish(replace(entry, tcp=tcp, timeout_s=timeout_s))
 
-    def _give_back(self, one: Tuple) -> None:
+    def _give_back(self, flow: Tuple) -> None:
         """Have conntrack learn the windows of an offloaded flow that the programs do not know."""
-        if not self.programs.knows(one) and (entry := self._offloaded_entry(one)) is not None:
+        if not self.programs.knows(flow) and (entry := self._offloaded_entry(flow)) is not None:
             self._counters["fast_path_orphans"] += 1
             self._recreate(entry)
 
-    def _make_strict(self, one: Tuple) -> None:
+    def _make_strict(self, flow: Tuple) -> None:
         """Clear BE_LIBERAL of the server's side, which a handshake on an open entry leaves set
         (`nf_ct_tcp_state_reset`).
         """
-        entry = self._applier.look_up(FlowKey(0, one))
+        entry = self._applier.look_up(FlowKey(0, flow))
         if entry and entry.tcp and not entry.tcp.flags_orig & TCP_FLAG_BE_LIBERAL:
             self._applier.ask([clear_liberal(entry.key)])
 
@@ -301,13 +321,20 @@ class FastPath:
             new - old for old, new in zip(self._packets[0], self.programs.packets(), strict=True)
         )
         share = fast / (fast + slow) if fast + slow else None
-        return FastPathStatus(not self._why_not, self.programs.tuples // 2, share)
+        is_permitted = self._permit_until > -math.inf and not self._permit.why_not
+        return FastPathStatus(is_permitted, self.programs.tuples // 2, share)
 
     def conditions(self, *, now: float) -> list[Condition]:
         """Return why the fast path is off or incomplete."""
         found = [syncd.FAST_PATH_FAILED(error=self._error)] if self._error else []
-        if self._why_not not in ("", _UNDECIDED):
-            found.append(syncd.FAST_PATH_OFF(reason=self._why_not))
+        if self._permit.why_not:
+            found.append(syncd.FAST_PATH_OFF(reason=self._permit.why_not))
+        elif -math.inf < self._permit_until <= now:
+            found.append(syncd.FAST_PATH_OFF(reason="hafwd has not checked the changed rules"))
+        obstacles = self._permit.obstacles
+        for reason in dict.fromkeys(obstacles.values()):
+            names = [name for name in obstacles if obstacles[name] == reason]
+            found.append(syncd.FAST_PATH_PARTLY_OFF(text=first_few(names), reason=reason))
         if now < self._full_until:
             found.append(syncd.FAST_PATH_FULL(count=self._flows_max))
         return found

@@ -53,6 +53,7 @@ class Report(IntEnum):
     RESET = 2
     ORPHAN = 3
     REUSED = 4
+    CLOSE = 5
 
 
 class Page(ctypes.Structure):
@@ -69,7 +70,8 @@ class Page(ctypes.Structure):
         ("tcp_timeout_ms", c_uint32),
         ("unacknowledged_timeout_ms", c_uint32),
         ("keeps_counts", c_uint32),
-        ("_padding_1", c_uint8 * 16),
+        ("is_draining", c_uint32),
+        ("_padding_1", c_uint8 * 12),
         ("created", c_uint64),
         ("released", c_uint64),
         ("no_room", c_uint64),
@@ -101,7 +103,9 @@ class FastPrograms:
 
     def __init__(self, paths: NodePaths, flows_max: int, *, keeps_counts: bool) -> None:
         self._links: dict[tuple[str, int], int] = {}
+        self._window_links: dict[int, int] = {}
         with ExitStack() as stack:
+            stack.callback(self._detach_window_check)
             self._stack = stack
             self._load(paths, flows_max, keeps_counts)
             self._stack = stack.pop_all()
@@ -137,11 +141,33 @@ class FastPrograms:
         self._forward = self._own(load("hafw_fast_forward", "hafw_fast_path"))
         self._learn = self._own(load("hafw_fast_learn", "hafw_fast_learn"))
         self._review = self._own(load("hafw_fast_review", "hafw_fast_sweep"))
-        with bpf.closing(load("hafw_fast_windows", "hafw_fast_tcp", netfilter=True)) as fd:
-            for family in TUPLE_BYTES:  # NFPROTO_IPV4 and NFPROTO_IPV6 have the same numbers.
-                self._own(bpf.netfilter_attach_free(fd, family, _PREROUTING, _PRIORITIES))
+        self._window_check = self._own(load("hafw_fast_windows", "hafw_fast_tcp", netfilter=True))
+        self._attach_window_check()
         with bpf.closing(load("hafw_fast_counts", "hafw_fast_count")) as fd:
             bpf.pin(fd, paths.fast_counts)
+
+    def _attach_window_check(self) -> None:
+        """Attach the netfilter program in each family that lacks it."""
+        # NFPROTO_IPV4 and NFPROTO_IPV6 have the numbers of the address families.
+        for family in TUPLE_BYTES.keys() - self._window_links.keys():
+            self._window_links[family] = bpf.netfilter_attach_free(
+                self._window_check, family, _PREROUTING, _PRIORITIES
+            )
+
+    def _detach_window_check(self) -> None:
+        """Detach the netfilter program."""
+        while self._window_links:
+            os.close(self._window_links.popitem()[1])
+
+    @property
+    def interfaces(self) -> set[str]:
+        """The interfaces to which a program is attached."""
+        return {name for name, _ in self._links}
+
+    @property
+    def checks_windows(self) -> bool:
+        """Whether the netfilter program is attached."""
+        return bool(self._window_links)
 
     def close(self) -> None:
         """Detach the programs, and close them and their maps."""
@@ -153,7 +179,7 @@ class FastPrograms:
         """Attach a program to one of these interfaces that lacks it, or detach it from another.
 
         Each change takes the kernel some milliseconds, hence one per call. Return False if there
-        was nothing to do.
+        was nothing to do. The window check is attached first, and detached last.
         """
         wanted = [(name, bpf.TCX_EGRESS) for name in egress]
         wanted += [(name, bpf.TCX_INGRESS) for name in ingress]
@@ -161,6 +187,10 @@ class FastPrograms:
             if (name, hook) not in wanted or bpf.link_info(link).ifindex != (index_of(name) or -1):
                 os.close(self._links.pop((name, hook)))
                 return True
+        if wanted:
+            self._attach_window_check()
+        elif not self.tuples:
+            self._detach_window_check()
         for name, hook in wanted:
             if (name, hook) not in self._links and (index := index_of(name)):
                 # Forwarding comes after the gate. Learning comes before the program that rewrites

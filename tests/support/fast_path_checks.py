@@ -1,10 +1,12 @@
 """Checks of the fast path that run both on this kernel and in a virtual machine."""
 
 import random
+import socket
 from collections import Counter
 from itertools import count, product
 
 from hafw.flow import TCP_FLAG_MAXACK_SET, TCP_STATES
+from hafw.kernel import bpf
 from sync.conntrack.requests import tcp_is_offloaded
 from tests.support.frame_gateway import (
     ACK,
@@ -34,15 +36,26 @@ def opened(gateways, version, protocol=TCP):
     return flow
 
 
+def fast_path_interfaces():
+    """Return the interfaces on which the kernel lists a program of the fast path."""
+    return {
+        name
+        for index, name in socket.if_nameindex()
+        for hook in (bpf.TCX_INGRESS, bpf.TCX_EGRESS)
+        for program_id, _ in bpf.query_tcx(index, hook, name)
+        if bpf.program_by_id(program_id).name.startswith("hafw_fast")
+    }
+
+
 def comparable(frames):
-    """Remove what a gateway draws at random: the ids of IPv6 fragments and of ICMP errors."""
+    """Remove what a gateway draws at random: the ids of IPv6 fragments, ICMP errors and ESP."""
     found = []
     for side, frame in frames:
         is_ipv4 = frame[12:14] == b"\x08\0"
-        is_icmp = frame[23] == 1 if is_ipv4 else frame[20] == 58
+        is_own = frame[23] in (1, 50) if is_ipv4 else frame[20] == 58
         if not is_ipv4 and frame[20] == 44:
             frame = frame[:58] + frame[62:]
-        found.append((side, frame[26 if is_ipv4 else 18 :] if is_icmp else frame))
+        found.append((side, frame[26 if is_ipv4 else 18 :] if is_own else frame))
     return found
 
 

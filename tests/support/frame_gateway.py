@@ -1,5 +1,7 @@
 """A gateway without daemons, whose hosts send hand-made frames and collect what comes out."""
 
+import hmac
+import math
 import socket
 import struct
 import time
@@ -25,16 +27,20 @@ HOST_MAC = "02:00:00:00:00:01"
 OWN_MACS = ("02:00:00:00:01:00", "02:00:00:00:01:01")
 POLICY = """
 zones: {lan: [lan], wan: [wan]}
-rules: [{from: lan, to: wan, action: accept}]
+rules:
+  - {from: lan, to: wan, action: accept}
+  - {from: wan, to: self, services: ipsec, action: accept}
 nat:
   masquerade: [{from: lan, to: wan, source: [192.0.2.10, "2001:db8:1::10"]}]
   dnat:
     - {on: wan, protocol: [tcp, udp], ports: [8080], to: ["192.0.2.10:80", "[2001:db8:1::10]:80"]}
 """
-_HOSTS = {
+HOSTS = {
     4: ("192.0.2.10", "192.0.2.11", "198.51.100.10", "198.51.100.254"),
     6: ("2001:db8:1::10", "2001:db8:1::11", "2001:db8:2::10", "2001:db8:2::fe"),
 }
+ESP_SPI = 256
+ESP_KEY = "k" * 32
 _ALL_PROTOCOLS = 3
 
 
@@ -58,13 +64,17 @@ class Packet:
     is_fragmented: bool = False
     has_bad_header: bool = False
     has_no_checksum: bool = False
+    is_damaged: bool = False
+    is_encrypted: bool = False
+    """Whether it comes through an ESP tunnel, with the null cipher, to the WAN's VIP."""
     extra_length: int = 0
     """What is added to the length in a UDP header."""
     trailer: int = 0
+    fragment_id: int = 7
 
     def _transport(self):
         ports = self.source[1], self.destination[1]
-        payload = bytes(n % 251 for n in range(self.size))
+        payload = (bytes(range(251)) * (self.size // 251 + 1))[: self.size]
         if self.protocol == TCP:
             options = bytes((1, 3, 3, SCALE)) if self.flags & SYN else b""
             numbers = self.seq % 2**32, self.ack % 2**32, 5 + len(options) // 4 << 4, self.flags
@@ -74,14 +84,23 @@ class Packet:
             before, after = struct.pack("!HHH", *ports, 8 + self.size + self.extra_length), payload
         length = struct.pack("!HH", self.protocol, len(before) + 2 + len(after))
         total = checksum(self.source[0] + self.destination[0] + length + before + after) or 0xFFFF
-        return before + (0 if self.has_no_checksum else total).to_bytes(2) + after
+        return (
+            before + (0 if self.has_no_checksum else total ^ self.is_damaged).to_bytes(2) + after
+        )
 
     def _ipv4(self, data, offset, more):
         options = bytes((1, 1, 1, 1)) * self.has_options
         fragment = offset // 8 | more << 13 if self.is_fragmented else 0x4000
         length, version = 20 + len(options) + len(data), 0x45 + len(options) // 4
         head = struct.pack(
-            "!BBHHHBB", version, self.tos, length, 7, fragment, self.ttl, self.protocol
+            "!BBHHHBB",
+            version,
+            self.tos,
+            length,
+            self.fragment_id,
+            fragment,
+            self.ttl,
+            self.protocol,
         )
         rest = self.source[0] + self.destination[0] + options
         return (
@@ -95,12 +114,27 @@ class Packet:
     def _ipv6(self, data, offset, more):
         protocol = self.protocol
         if self.is_fragmented:
-            data, protocol = struct.pack("!BxHI", protocol, offset | more, 7) + data, 44
+            data, protocol = (
+                struct.pack("!BxHI", protocol, offset | more, self.fragment_id) + data,
+                44,
+            )
         if self.has_options:
             data, protocol = bytes((protocol, 0, 1, 4, 0, 0, 0, 0)) + data, 60
         first = (5 if self.has_bad_header else 6) << 28 | self.tos << 20
         head = struct.pack("!IHBB", first, len(data), protocol, self.ttl)
         return b"\x86\xdd" + head + self.source[0] + self.destination[0] + data
+
+    def _in_tunnel(self, typed):
+        """Put an IP packet into ESP (RFC 4303). Both have their EtherType in front."""
+        version = 4 if len(self.source[0]) == 4 else 6
+        inner = typed[2:]
+        padding = bytes(range(1, 1 + -(len(inner) + 2) % 4))
+        trailer = bytes((len(padding), 4 if version == 4 else socket.IPPROTO_IPV6))
+        data = struct.pack("!II", ESP_SPI, 1) + inner + padding + trailer
+        data += hmac.digest(ESP_KEY.encode(), data, "sha256")[:16]
+        ends = ((ip_address(host).packed, 0) for host in HOSTS[version][2:])
+        outer = Packet(WAN, socket.IPPROTO_ESP, *ends)
+        return (outer._ipv4 if version == 4 else outer._ipv6)(data, 0, False)
 
     def frames(self):
         data = self._transport()
@@ -108,7 +142,10 @@ class Packet:
         parts = [(data[:cut], 0, cut < len(data)), (data[cut:], cut, False)]
         network = self._ipv4 if len(self.source[0]) == 4 else self._ipv6
         macs = bytes.fromhex((self.mac + HOST_MAC).replace(":", ""))
-        return [macs + network(*part) + bytes(self.trailer) for part in parts if part[0]]
+        packets = [network(*part) for part in parts if part[0]]
+        if self.is_encrypted:
+            packets = map(self._in_tunnel, packets)
+        return [macs + packet + bytes(self.trailer) for packet in packets]
 
 
 @dataclass
@@ -121,7 +158,7 @@ class Flow:
     @classmethod
     def of(cls, version, protocol, translation, port):
         """Return a flow with the translation "snat", "dnat" or "none"."""
-        inside, routed, outside, vip = (ip_address(at).packed for at in _HOSTS[version])
+        inside, routed, outside, vip = (ip_address(at).packed for at in HOSTS[version])
         side, source, destination, reply_source, reply_destination = {
             "snat": (LAN, (inside, port), (outside, 9), (outside, 9), (vip, port)),
             "none": (LAN, (routed, port), (outside, 9), (outside, 9), (routed, port)),
@@ -164,7 +201,7 @@ class FrameGateway:
             raw.bind((device, _ALL_PROTOCOLS))
             raw.setblocking(False)
             self._sockets.append(raw)
-            hosts = [at for of in _HOSTS.values() for at in (of[2:3] if side else of[:2])]
+            hosts = [at for of in HOSTS.values() for at in (of[2:3] if side else of[:2])]
             self.ip(f"link set {device} address {OWN_MACS[side]}")
             self.ip(*(f"neigh replace {at} lladdr {HOST_MAC} dev {device}" for at in hosts))
         self.ip(f"link set wan0 mtu {WAN_MTU}")
@@ -183,6 +220,9 @@ class FrameGateway:
         """Send a packet, and return the unicast frames that the gateway sends on each side."""
         for frame in packet.frames():
             self._sockets[packet.side].send(frame)
+        return self.collect()
+
+    def collect(self):
         found = []
         for side, raw in enumerate(self._sockets):
             with suppress(BlockingIOError):
@@ -202,7 +242,8 @@ class FrameGateway:
         if self.fast_path is not None:
             with entered(self.testbed.gateway):
                 self.fast_path.read_changes()
-            self.testbed.tend_fast_path()
+            for _ in range(2):  # One report may lead to another.
+                self.testbed.tend_fast_path()
             self.fast_path.programs.page.deadline_ns += 600 * 10**9  # However slow the test is.
 
     def sweep(self):
@@ -245,5 +286,6 @@ def frame_gateway(directory, number, *, fast, settings="", connect=connect_by_ve
         )
         if fast:
             testbed.use_fast_path(cluster)
+            testbed.fast_path.drain_after_s = math.inf
             stack.enter_context(testbed.caching_every_flow())
         yield gateway

@@ -22,7 +22,7 @@ def test_the_mistake_still_applies(mistake):
     if mistake.file.endswith(".py"):
         compile(changed, mistake.file, "exec")
     file, _, test = mistake.tests.partition("::")
-    assert f"def {test}" in (ROOT / file).read_text()
+    assert f"def {test.partition('[')[0]}" in (ROOT / file).read_text()
 
 
 @pytest.mark.parametrize(

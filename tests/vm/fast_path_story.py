@@ -1,8 +1,9 @@
-"""Check the fast path on VLANs on bonds. `test_fast_path` runs this in a virtual machine."""
+"""Check the fast path on VLANs on bonds, with ESP and cake. `test_fast_path` runs this."""
 
 import platform
 import tempfile
 from pathlib import Path
+from random import Random
 
 from hafw.lab.bench.forward import connect_by_veth
 from hafw.lab.bench.harness import run_ip
@@ -12,6 +13,8 @@ from tests.support.fast_path_checks import (
     compare_drawn_packets,
     compare_forged_segments,
 )
+from tests.support.fast_path_comparison import Comparison
+from tests.support.fast_path_machines import PARTS, Part, drawn_machine
 from tests.support.frame_gateway import frame_gateway
 
 
@@ -28,6 +31,21 @@ def connect_by_vlan_on_bond(host, gateway, device):
     )
 
 
+def compare_machines(comparison):
+    below = Part("tc qdisc add dev port-wan0 root cake nat", "nat on port-wan0")
+    for name, part in (PARTS | {"cake-below": below}).items():
+        went_fast = comparison.compare_machine([part], Random(name))
+        print(f"{name}: no difference, {'fast' if went_fast else 'slow'}")
+    for gateway in comparison.gateways:
+        gateway.run("tc qdisc del dev port-wan0 root")
+        gateway.tend()
+    for rng in map(Random, range(12)):
+        comparison.compare_machine(drawn_machine(rng), rng)
+    for version in (4, 6):
+        for octets in (50 << 20, 3 << 30):
+            comparison.compare_resets(version, octets, Random(version))
+
+
 def main():
     with (
         tempfile.TemporaryDirectory() as name,
@@ -41,6 +59,7 @@ def main():
                 compare_forged_segments((fast, slow), version, way)
             check_true_reset(fast, version, 3 << 30)
             print(f"IPv{version}: forged segments are dropped, and a true RST passes")
+        compare_machines(Comparison(fast, slow))
         fast.testbed.forget_flows()
         assert fast.fast_path.programs.tuples == 0
 

@@ -1,6 +1,6 @@
 """Test the fast path with Debian's kernel, compiler and package. Run `make fast-path-test`.
 
-Not every kernel has VLANs and bonds, so the checks run in one virtual machine (`fast_path_story`).
+Not every kernel has VLANs, bonds, ESP and cake, so `fast_path_story` runs in a virtual machine.
 """
 
 import pytest
@@ -9,11 +9,12 @@ from tests.vm.machines import run_in_one
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 NEEDED = [
-    *("build/vm/hafw.deb", "tests/vm/fast_path_story.py"),
-    *(f"tests/support/{name}.py" for name in ("fast_path_checks", "frame_gateway")),
+    *("build/vm/hafw.deb", "build/vm/iptables", "tests/vm/fast_path_story.py"),
+    *(f"tests/support/fast_path_{name}.py" for name in ("checks", "comparison", "machines")),
+    "tests/support/frame_gateway.py",
 ]
 INSIDE = """
-dpkg --force-unsafe-io --no-triggers --install build/vm/hafw.deb >/dev/null
+dpkg --force-unsafe-io --no-triggers --install build/vm/iptables/*.deb build/vm/hafw.deb >/dev/null
 modprobe -a 8021q bonding nf_conntrack
 /usr/lib/hafw/bin/python3 -u -m tests.vm.fast_path_story
 """

@@ -18,7 +18,6 @@ from hafw.kernel.nft.messages import Expression, parse_expressions, parse_hook, 
 from hafw.kernel.nft.tables import BOOT_TABLE, FAMILIES, FILE_TABLE_PREFIX, INSPECTION_TABLE
 
 _HOOKS = ("prerouting", "input", "forward", "output", "postrouting", "ingress")
-_FORWARDING_HOOKS = ("prerouting", "forward", "postrouting")
 _ARP_HOOKS = ("input", "output", "forward")
 _NETDEV_HOOKS = ("ingress", "egress")
 _DROPPING_TARGETS = ("REJECT", "DROP", "NFQUEUE", "TARPIT")
@@ -66,30 +65,6 @@ def foreign_base_chains(ours: Collection[str]) -> list[ForeignChain]:
             hook_name = _hook_name(family, hook)
             found.append(ForeignChain(family, table, name, hook_name, priority, policy, drops))
     return sorted(found, key=str)
-
-
-def chains_seeing_forwarded_packets(ours: Collection[str], ingress: Collection[str]) -> list[str]:
-    """Return the other programs' chains that act on every forwarded packet, sorted.
-
-    Chains of the family netdev count only on the ingress of these interfaces. Raises KernelError.
-    """
-    summaries = cache(_summarize_chains)
-    found = []
-    with parsing("nftables chains"):
-        for family, table, chain in dump_foreign_base_chains(ours):
-            name = text(chain[uapi.NFTA_CHAIN_NAME])
-            hook = _hook_name(family, parse_hook(chain)[0])
-            if hook == "ingress":
-                devices = chain[uapi.NFTA_CHAIN_HOOK]
-                is_passed = any(f"{device}\0".encode() in devices for device in ingress)
-            else:
-                is_passed = family in ("inet", "ip", "ip6") and hook in _FORWARDING_HOOKS
-            if not is_passed or text(chain[uapi.NFTA_CHAIN_TYPE]) == "nat":
-                continue
-            has_rules = (family, table, name) in summaries(chain[uapi.NFTA_CHAIN_TABLE])
-            if has_rules or has_drop_policy(chain):
-                found.append(f"{family} {table} {name}")
-    return sorted(found)
 
 
 def dump_foreign_base_chains(ours: Collection[str]) -> Iterator[tuple[str, str, Attributes]]:

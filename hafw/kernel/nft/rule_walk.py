@@ -1,27 +1,35 @@
-"""Find out whether the rules of another program's table may accept a kind of packet. Shell.
+"""Find out what the loaded rules of an nftables table may do to a kind of packet. Shell.
 
 Only a few properties of the packet are known, so a rule applies to it certainly, possibly or not
 at all. Whatever is not understood applies possibly. That includes named sets, whose elements may
 change at any time. A packet is therefore called dropped only if it is dropped in every case.
+
+`hafw.kernel.nft.blocking_chains` and `hafw.kernel.nft.bypassed_chains` draw the conclusions.
 """
 
 from __future__ import annotations
 
 import operator
+import socket
 import struct
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
+from functools import cached_property
 from typing import NamedTuple
 
 from hafw.kernel import uapi
 from hafw.kernel.device_list import index_of
-from hafw.kernel.netlink import Attributes, attributes, dump_nftables, text
+from hafw.kernel.netlink import Attributes, attributes, dump_nftables, string, text
+from hafw.kernel.nft.dump import TableContents
 from hafw.kernel.nft.messages import (
+    TABLE_ATTRIBUTE,
     Expression,
     element_key,
     name_chain,
+    name_set,
+    parse_elements,
     parse_expressions,
     parse_verdict,
     read_elements,
@@ -31,6 +39,12 @@ ESTABLISHED = 2
 NEW = 8
 UNTRACKED = 64
 """The bits of ``ct state`` (NF_CT_STATE_BIT)."""
+UNKNOWN_STATE = 0
+TCP_CONTROL_FLAGS = 0x17
+"""FIN, SYN, RST and ACK."""
+_TCP_ACK = 0x10
+_XT_NAT_STATES = 3 << 6
+_XT_STATE_ALIAS = 1 << 13
 STEPS_MAX = 200_000
 """After this many rules, a walk gives up and assumes that the packet may be accepted."""
 _XT_UNTRACKED = 1 << 8
@@ -39,11 +53,13 @@ _IPS_DST_NAT = 1 << 5
 _INTERFACE_BYTES = 16
 _COMPARISONS = (operator.eq, operator.ne, operator.lt, operator.le, operator.gt, operator.ge)
 """The operators of enum nft_cmp_ops. The kernel compares bytes, as Python does."""
-_PROTOCOL_FIELDS = (
-    (uapi.NFT_PAYLOAD_NETWORK_HEADER, 9, 1),
-    (uapi.NFT_PAYLOAD_NETWORK_HEADER, 6, 1),
-)
+_PROTOCOL_FIELDS = {
+    (uapi.NFT_PAYLOAD_NETWORK_HEADER, 9, 1): uapi.NFPROTO_IPV4,
+    (uapi.NFT_PAYLOAD_NETWORK_HEADER, 6, 1): uapi.NFPROTO_IPV6,
+}
 """The base, offset and length of the transport protocol's number in IPv4 and in IPv6."""
+_TCP_FLAGS_FIELD = (uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 13, 1)
+_ETHERTYPES = {uapi.NFPROTO_IPV4: b"\x08\x00", uapi.NFPROTO_IPV6: b"\x86\xdd"}
 _INPUT_KEYS = (uapi.NFT_META_IIF, uapi.NFT_META_IIFNAME)
 _OUTPUT_KEYS = (uapi.NFT_META_OIF, uapi.NFT_META_OIFNAME)
 
@@ -56,7 +72,7 @@ _NEXT_RULE: _Verdict = (None, "")
 
 @dataclass(frozen=True, slots=True)
 class PacketKind:
-    """Packets without DNAT that have any of the interfaces `inputs` and `outputs`."""
+    """Packets that have any of the interfaces `inputs` and `outputs`."""
 
     protocol: int
     state: int
@@ -66,6 +82,17 @@ class PacketKind:
     """The destination port, or None for any."""
     hairpins: frozenset[str] = frozenset()
     """The interfaces by which a packet may both arrive and leave."""
+    family: int | None = None
+    """NFPROTO_IPV4 or NFPROTO_IPV6, or None for both."""
+    is_midstream: bool = False
+    """If True, the packets may have NAT, and ACK is their only TCP control flag. Otherwise they
+    have no DNAT."""
+
+    def union(self, parts: Sequence[PacketKind]) -> PacketKind:
+        """Return the smallest kind that includes all of these parts of this kind."""
+        inputs = frozenset(name for part in parts for name in part.inputs)
+        outputs = frozenset(name for part in parts for name in part.outputs)
+        return replace(self, inputs=inputs, outputs=outputs)
 
     @property
     def exists(self) -> bool:
@@ -81,6 +108,15 @@ class Fate(Enum):
     DROPPED = auto()
     RETURNED = auto()
     ACCEPTED = auto()
+
+
+class Outcome(NamedTuple):
+    """One way in which a rule may end, and the packets for which it may."""
+
+    verdict: _Verdict
+    packet: PacketKind
+    evaluated: tuple[Expression, ...]
+    """The expressions up to there, without the loads for conditions whose result is known."""
 
 
 class _Value(NamedTuple):
@@ -107,11 +143,15 @@ class _Register(NamedTuple):
 
 
 class TableWalk:
-    """A walk through one table, which reads chains and sets on demand. Raises KernelError."""
+    """A walk through one table, which reads chains and sets on demand. Raises KernelError.
 
-    def __init__(self, family: int, table: str) -> None:
-        self._family = family
-        self._table = table
+    They are read from the kernel, or from `contents`, which a dry run has read from the kernel.
+    """
+
+    def __init__(self, family: int, table: str, contents: TableContents | None = None) -> None:
+        self.family = family
+        self.table = table
+        self._contents = contents
         self._chains: dict[str, list[Expressions]] = {}
         self._sets: dict[str, list[Attributes]] = {}
         self._fates: dict[tuple[str, PacketKind], Fate] = {}
@@ -120,10 +160,34 @@ class TableWalk:
     def rules(self, chain: str) -> list[Expressions]:
         """Return the rules of a chain."""
         if chain not in self._chains:
-            query = name_chain(self._table, chain)
-            dumped = dump_nftables(uapi.NFT_MSG_GETRULE, self._family, query)
-            self._chains[chain] = [parse_expressions(attributes(rule)) for _, rule in dumped]
+            query = name_chain(self.table, chain)
+            if self._contents is None:
+                dumped = dump_nftables(uapi.NFT_MSG_GETRULE, self.family, query)
+                rules = [rule for _, rule in dumped]
+            else:
+                rules = [rule for rule in self._contents.rules if rule.startswith(query)]
+            self._chains[chain] = [parse_expressions(attributes(rule)) for rule in rules]
         return self._chains[chain]
+
+    @cached_property
+    def declared_sets(self) -> dict[str, Attributes]:
+        """The attributes of the table's sets, by name."""
+        query = string(TABLE_ATTRIBUTE, self.table)
+        if self._contents is None:
+            sets = [item for _, item in dump_nftables(uapi.NFT_MSG_GETSET, self.family, query)]
+        else:
+            sets = [item for item in self._contents.sets if item.startswith(query)]
+        return {text(fields[uapi.NFTA_SET_NAME]): fields for fields in map(attributes, sets)}
+
+    def elements(self, name: str) -> Iterator[Attributes]:
+        """Yield the elements of a set."""
+        if self._contents is None:
+            yield from read_elements(self.table, name, self.family)
+            return
+        query = name_set(self.table, name)
+        for listed in self._contents.elements:
+            if listed.startswith(query):
+                yield from parse_elements(listed)
 
     def fate(self, chain: str, packet: PacketKind) -> Fate:
         """Return the best that may happen to the packet in a chain, and in those that it calls."""
@@ -141,7 +205,7 @@ class TableWalk:
             if self._steps > STEPS_MAX:
                 return Fate.ACCEPTED
             remaining = []
-            for (code, target), matched in self._verdicts(rule, packet):
+            for (code, target), matched, _ in self.outcomes(rule, packet):
                 if not matched.exists:
                     continue
                 fate = self.fate(target, matched) if target else Fate.RETURNED
@@ -155,29 +219,32 @@ class TableWalk:
                     remaining.append(matched)
             if not remaining:
                 return best
-            inputs = frozenset(name for part in remaining for name in part.inputs)
-            outputs = frozenset(name for part in remaining for name in part.outputs)
-            packet = replace(packet, inputs=inputs, outputs=outputs)
+            packet = packet.union(remaining)
         return Fate.RETURNED
 
-    def _verdicts(
-        self, rule: Expressions, packet: PacketKind
-    ) -> Iterator[tuple[_Verdict, PacketKind]]:
-        """Yield each verdict that a rule may give, with the packets that may get it."""
+    def outcomes(self, rule: Expressions, packet: PacketKind) -> Iterator[Outcome]:
+        """Yield each way in which a rule may end. Some may be for packets that do not exist."""
         register = None
+        load = None
+        evaluated: tuple[Expression, ...] = ()
         for expression in rule:
+            evaluated += (expression,)
             verdict = fixed_verdict(expression)
             if verdict != _NEXT_RULE:
-                yield verdict, packet
+                yield Outcome(verdict, packet, evaluated)
                 return
             if expression.is_verdict_map:
-                yield from self._mapped_verdicts(expression, register, packet)
+                for verdict, matched in self._mapped_verdicts(expression, register, packet):
+                    yield Outcome(verdict, matched, evaluated)
                 return
             if expression.name in ("counter", "log"):
                 continue
-            if register and (results := self._test(expression, register)):
+            if register and load and (results := self._test(expression, register)):
+                evaluated = tuple(other for other in evaluated if other is not load)
+                if None in results.values():
+                    evaluated += (load,)
                 failing = frozenset(name for name in results if not results[name])
-                yield _NEXT_RULE, register.narrow(packet, failing)
+                yield Outcome(_NEXT_RULE, register.narrow(packet, failing), evaluated)
                 possible = frozenset(name for name in results if results[name] is not False)
                 packet = register.narrow(packet, possible)
                 if not packet.exists:
@@ -187,10 +254,14 @@ class TableWalk:
                 break
             register = _load(expression, register, packet)
             if register is None:
-                yield _NEXT_RULE, packet
-                if expression.name == "match" and not _xtables_may_match(expression, packet):
-                    return
-        yield _NEXT_RULE, packet
+                matches = _xtables_match(expression, packet)
+                if matches is False:
+                    break
+                if matches is None:
+                    yield Outcome(_NEXT_RULE, packet, evaluated)
+            elif expression.name != "bitwise":
+                load = expression
+        yield Outcome(_NEXT_RULE, packet, evaluated)
 
     def _test(self, expression: Expression, register: _Register) -> dict[str, bool | None]:
         """Return whether each value of a register meets a condition; empty for no condition."""
@@ -216,30 +287,35 @@ class TableWalk:
     def _mapped_verdicts(
         self, lookup: Expression, register: _Register | None, packet: PacketKind
     ) -> Iterator[tuple[_Verdict, PacketKind]]:
-        """Yield the verdicts that a map may give. With an unknown key, it may accept."""
-        if register is None or lookup.number(uapi.NFTA_LOOKUP_SREG) != register.number:
+        """Yield the verdicts that a map may give. A named map may accept."""
+        map_name = text(lookup.fields[uapi.NFTA_LOOKUP_SET])
+        if not is_anonymous(map_name):
             yield (uapi.NF_ACCEPT, ""), packet
             return
+        if register is None or lookup.number(uapi.NFTA_LOOKUP_SREG) != register.number:
+            register = _Register(0, {"": _Value(b"", unknown=1)})
         for name, value in register.values.items():
-            element = self._element(lookup, value)
+            found = self._element(lookup, value)
             matched = register.narrow(packet, frozenset([name]))
-            if element is None:
-                yield (uapi.NF_ACCEPT, ""), packet
-            else:
+            for element in [{}, *self._sorted_elements(map_name)] if found is None else [found]:
                 data = attributes(element.get(uapi.NFTA_SET_ELEM_DATA, b""))
                 yield parse_verdict(data.get(uapi.NFTA_DATA_VERDICT, b"")), matched
+
+    def _sorted_elements(self, name: str) -> list[Attributes]:
+        """Return the elements of an anonymous set in the order of their keys."""
+        if name not in self._sets:
+            self._sets[name] = sorted(
+                self.elements(name),
+                key=lambda element: (element_key(element), not _ends_interval(element)),
+            )
+        return self._sets[name]
 
     def _element(self, lookup: Expression, value: _Value) -> Attributes | None:
         """Return a value's element in an anonymous set: empty if it has none, None if unknown."""
         name = text(lookup.fields[uapi.NFTA_LOOKUP_SET])
-        if value.unknown or not name.startswith(("__set", "__map")):
+        if value.unknown or not is_anonymous(name):
             return None
-        if name not in self._sets:
-            self._sets[name] = sorted(
-                read_elements(self._table, name, self._family),
-                key=lambda element: (element_key(element), not _ends_interval(element)),
-            )
-        elements = self._sets[name]
+        elements = self._sorted_elements(name)
         if {len(element_key(element)) for element in elements} != {len(value.content)}:
             return None  # The set has a catch-all element, or concatenated keys.
         below = [element for element in elements if element_key(element) <= value.content]
@@ -248,6 +324,11 @@ class TableWalk:
         if element_key(below[-1]) == value.content or any(map(_ends_interval, elements)):
             return below[-1]
         return None if len(elements) == 1 else {}  # A single key may begin an endless interval.
+
+
+def is_anonymous(set_name: str) -> bool:
+    """Return True if a set is a part of a rule, so that its elements cannot change."""
+    return set_name.startswith(("__set", "__map"))
 
 
 def fixed_verdict(expression: Expression) -> tuple[int | None, str]:
@@ -287,9 +368,9 @@ def _load(expression: Expression, last: _Register | None, packet: PacketKind) ->
         case "ct" if uapi.NFTA_CT_DREG in expression.fields:
             number = expression.number(uapi.NFTA_CT_DREG)
             key = expression.number(uapi.NFTA_CT_KEY)
-            if key == uapi.NFT_CT_STATE:
+            if key == uapi.NFT_CT_STATE and packet.state != UNKNOWN_STATE:
                 value = _Value(_word(packet.state))
-            elif key == uapi.NFT_CT_STATUS:
+            elif key == uapi.NFT_CT_STATUS and not packet.is_midstream:
                 value = _Value(_word(0), int.from_bytes(_word(0xFFFFFFFF ^ _IPS_DST_NAT)))
         case "payload" if uapi.NFTA_PAYLOAD_DREG in expression.fields:
             number = expression.number(uapi.NFTA_PAYLOAD_DREG)
@@ -303,6 +384,10 @@ def _load_meta(meta: Expression, packet: PacketKind) -> _Register | None:
     names = packet.inputs if key in _INPUT_KEYS else packet.outputs
     if key == uapi.NFT_META_L4PROTO:
         values = {"": _Value(bytes([packet.protocol]))}
+    elif key == uapi.NFT_META_NFPROTO and packet.family and packet.state != UNKNOWN_STATE:
+        values = {"": _Value(bytes([packet.family]))}
+    elif key == uapi.NFT_META_PROTOCOL and packet.family:
+        values = {"": _Value(_ETHERTYPES[packet.family])}
     elif key in (uapi.NFT_META_IIF, uapi.NFT_META_OIF):
         values = {name: _Value(_word(index_of(name))) for name in names}
     elif key in (uapi.NFT_META_IIFNAME, uapi.NFT_META_OIFNAME):
@@ -313,13 +398,16 @@ def _load_meta(meta: Expression, packet: PacketKind) -> _Register | None:
 
 
 def _payload(payload: Expression, packet: PacketKind) -> _Value | None:
-    """Return the protocol or the ports that an expression loads, or None for other fields."""
+    """Return the protocol, ports or flags that an expression loads, or None for other fields."""
     place = (
         payload.number(uapi.NFTA_PAYLOAD_BASE),
         payload.number(uapi.NFTA_PAYLOAD_OFFSET),
         payload.number(uapi.NFTA_PAYLOAD_LEN),
     )
-    if place in _PROTOCOL_FIELDS:
+    is_tcp_flags = packet.protocol == socket.IPPROTO_TCP and place == _TCP_FLAGS_FIELD
+    if is_tcp_flags and packet.is_midstream:
+        return _Value(bytes([_TCP_ACK]), 0xFF ^ TCP_CONTROL_FLAGS)
+    if place in _PROTOCOL_FIELDS and packet.family in (None, _PROTOCOL_FIELDS[place]):
         return _Value(bytes([packet.protocol]))
     if packet.port is not None and place == (uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2):
         return _Value(packet.port.to_bytes(2))
@@ -368,20 +456,39 @@ def _is_in_range(condition: Expression, value: _Value) -> bool | None:
     return (first <= value.content <= last) != is_inverted
 
 
-def _xtables_may_match(match: Expression, packet: PacketKind) -> bool:
-    """Return True if an iptables match module with its settings may match the packet."""
+def _xtables_match(match: Expression, packet: PacketKind) -> bool | None:
+    """Return whether an iptables match module matches the packet, or None if that is not known."""
+    if match.name != "match":
+        return None
     name = text(match.fields[uapi.NFTA_MATCH_NAME])
     info = match.fields[uapi.NFTA_MATCH_INFO]
-    if name == "conntrack":  # struct xt_conntrack_mtinfo3
-        flags, inverted, states = struct.unpack_from("=HHH", info, 146)
-        state = _XT_UNTRACKED if packet.state == UNTRACKED else packet.state
-        return not flags & 1 or bool(states & state) != bool(inverted & 1)
+    if name == "comment":
+        return True
+    if name == "conntrack":
+        return _conntrack_match(info, packet)
+    may_match = True
+    if name == "tcp" and packet.is_midstream:  # struct xt_tcp
+        mask, wanted, inverted = struct.unpack_from("=9xBBB", info)
+        may_match = bool(inverted & 4) or not (wanted ^ _TCP_ACK) & mask & TCP_CONTROL_FLAGS
     if name == "udp" and packet.port is not None:  # struct xt_udp
         low, high, inverted = struct.unpack_from("=4xHHB", info)
-        return bool(low <= packet.port <= high) != bool(inverted & 2)
+        may_match = bool(low <= packet.port <= high) != bool(inverted & 2)
     if name == "multiport" and packet.port is not None and match.number(uapi.NFTA_MATCH_REV) == 1:
-        return _multiport_may_match(info, packet.port)
-    return True
+        may_match = _multiport_may_match(info, packet.port)
+    return None if may_match else False
+
+
+def _conntrack_match(info: bytes, packet: PacketKind) -> bool | None:
+    """Return whether a struct xt_conntrack_mtinfo3 matches, or None if that is not known."""
+    flags, inverted, states = struct.unpack_from("=HHH", info, 146)
+    state = _XT_UNTRACKED if packet.state == UNTRACKED else packet.state
+    if not flags & 1 or state == UNKNOWN_STATE:
+        return None
+    if packet.is_midstream and states & _XT_NAT_STATES and not states & state:
+        return None
+    if bool(states & state) == bool(inverted & 1):
+        return False
+    return True if flags & ~_XT_STATE_ALIAS == 1 else None
 
 
 def _multiport_may_match(info: bytes, port: int) -> bool:

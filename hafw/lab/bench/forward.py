@@ -70,6 +70,7 @@ from hafw.lab.bench.harness import (
     scratch_directory,
     socket_in,
 )
+from hafw.node.network.fast_path_obstacles import check_machine
 from hafw.paths import NodePaths
 from hafw.policy.compiler.compile import compile_policy
 from hafw.policy.reader import load_policy
@@ -297,6 +298,12 @@ class ForwardingTestbed:
         """The compiled forward_packets.c."""
         return compile_program(self._directory, "forward_packets")
 
+    @cached_property
+    def applier(self) -> Applier:
+        """The access to the gateway's conntrack table."""
+        with entered(self.gateway):
+            return self._resources.enter_context(closing(Applier(hold_s=0)))
+
     def establish_flows(self, ruleset: dict[str, Any]) -> None:
         """Open the UDP flows through a hafw ruleset, then make the server drop their packets."""
         self._nft.json_cmd(ruleset)
@@ -331,14 +338,15 @@ class ForwardingTestbed:
         """Add the fast path behind the gates, for the flows of one group."""
         config = config or load_cluster(LAB_CLUSTER)
         with entered(self.gateway):
-            self.applier = self._resources.enter_context(closing(Applier(hold_s=0)))
             fast_path = FastPath(
                 config, "gw1", self._paths, self.applier, republish=lambda _: None,
                 recreate=lambda entry: self.applier.apply([Pristine(entry)]),
             )  # fmt: skip
         self.fast_path = self._resources.enter_context(closing(fast_path))
         self._fast_group = group
-        fast_path.permit("")
+        self._config = config
+        with entered(self.gateway):
+            fast_path.permit(check_machine(config, "gw1"))
         self.tend_fast_path()
 
     def tend_fast_path(self) -> float:
@@ -346,6 +354,8 @@ class ForwardingTestbed:
         if (fast_path := self.fast_path) is None:
             return 0.0
         with entered(self.gateway):
+            if fast_path.awaits_permit:
+                fast_path.permit(check_machine(self._config, "gw1"))
             began_ns = time.thread_time_ns()
             fast_path.work([_GROUP], now=time.monotonic())
             while fast_path.next_at <= time.monotonic():

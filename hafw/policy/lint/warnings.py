@@ -9,7 +9,6 @@ from hafw.policy.compiler.hint_checks import hint_warnings
 from hafw.policy.compiler.nat_coverage import reply_path_warnings
 from hafw.policy.lint.blocked_forwards import blocked_port_forwards, missed_port_forwards
 from hafw.policy.lint.cross_group import cross_group_warnings
-from hafw.policy.lint.fast_path import fast_path_warnings
 from hafw.policy.lint.handoff import handoff_warnings
 from hafw.policy.lint.list_fetches import blocked_fetches
 from hafw.policy.lint.nft_files import file_warnings
@@ -31,7 +30,6 @@ def policy_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
         missed_port_forwards(policy, cluster),
         file_warnings(policy, cluster),
         handoff_warnings(policy, cluster),
-        fast_path_warnings(policy, cluster),
         reply_path_warnings(policy, cluster),
         cross_group_warnings(policy, cluster),
         shadowed_rules(policy, cluster),

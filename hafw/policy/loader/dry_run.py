@@ -30,6 +30,7 @@ from hafw.policy.compiler.handoff_hints import classifier_queues
 from hafw.policy.compiler.inspection import INSPECT_QUEUE
 from hafw.policy.compiler.names import POLICY_TABLE, TABLES
 from hafw.policy.nft_files import guards, load
+from hafw.policy.nft_files.fast_path import FileObstacles, file_obstacles
 from hafw.policy.schema.model import Nat, Policy
 from hafw.process.runner import ProcessSpec, run_process
 
@@ -106,15 +107,21 @@ class DryRun:
 
 
 def check_nft_syntax(source: Document, policy: Policy, cluster: ClusterConfig) -> bool:
-    """Have nft check the policy's nft files and conditions, in a subprocess with its own
-    namespace.
+    """Return whether `try_nft_syntax` is conclusive. Raises ConfigError."""
+    return try_nft_syntax(source, policy, cluster) is not None
 
-    Returns True if they are valid, False if the check is inconclusive, and raises ConfigError if
-    not.
+
+def try_nft_syntax(
+    source: Document, policy: Policy, cluster: ClusterConfig
+) -> FileObstacles | None:
+    """Load the policy's nft files and conditions in a subprocess with its own namespace.
+
+    Return their obstacles to the fast path, or None if the check is inconclusive. Raise
+    ConfigError if they are invalid.
     """
     numbers = [number for number, rule in enumerate(policy.rules) if rule.nft or rule.jump]
     if not (numbers or policy.nft):
-        return True
+        return FileObstacles()
     guards.check_text(policy.nft_text)
     rules = [policy.rules[number] for number in numbers]
     tried = policy.model_copy(update={"rules": rules, "nat": Nat(), "helpers": {}, "marks": []})
@@ -124,16 +131,17 @@ def check_nft_syntax(source: Document, policy: Policy, cluster: ClusterConfig) -
     task = pickle.dumps(DryRun(source, tried, cluster, node, numbers))
     done = run_process(ProcessSpec(command, DRY_RUN_S_MAX, task))
     if done.error:
-        return False
-    if not done.stdout:
-        return True
+        return None
     with suppress(msgspec.MsgspecError):
-        file, found = msgspec.json.decode(done.stdout, type=tuple[str, list[ConfigProblem]])
+        file, found, obstacles = msgspec.json.decode(
+            done.stdout, type=tuple[str, list[ConfigProblem], FileObstacles | None]
+        )
         if problems := [
             problem for problem in found if not problem.message.endswith(_LOCAL_ERRORS)
         ]:
             raise ConfigError(file, problems)
-    return False
+        return obstacles
+    return None
 
 
 def find_culprit(policy: Policy, refused: Callable[[Policy], bool]) -> str | None:
@@ -176,12 +184,14 @@ def _only(policy: Policy, parts: set[str]) -> Policy:
 
 
 def main() -> None:
-    """Run the pickled dry run from standard input, and print any problems as JSON."""
+    """Run the pickled dry run from standard input, and print what it finds as JSON."""
     trial = pickle.load(sys.stdin.buffer)
     try:
-        trial.run(compile_policy(trial.policy, trial.cluster, trial.node))
+        compiled = compile_policy(trial.policy, trial.cluster, trial.node)
+        obstacles = file_obstacles(trial.cluster, trial.node, compiled, trial.run(compiled))
+        sys.stdout.buffer.write(msgspec.json.encode(("", [], obstacles)))
     except ConfigError as error:
-        sys.stdout.buffer.write(msgspec.json.encode((error.file, error.problems)))
+        sys.stdout.buffer.write(msgspec.json.encode((error.file, error.problems, None)))
 
 
 if __name__ == "__main__":

@@ -42,7 +42,6 @@ from hafw.policy.compiler.handoff_hints import (
 from hafw.policy.compiler.inspection import INSPECT_QUEUE
 from hafw.policy.compiler.log_points import with_log_points
 from hafw.policy.compiler.names import FORMER_TABLES, KEPT_TABLES, REPLACED_TABLES
-from hafw.policy.lint.fast_path import fast_path_blocker
 from hafw.policy.lint.handoff import handoff_blockers
 from hafw.policy.lint.own_networks import guarded_sources
 from hafw.policy.lint.warnings import policy_warnings
@@ -64,6 +63,7 @@ from hafw.policy.loader.prepared import (
     take_staged,
     with_cut_flows,
 )
+from hafw.policy.nft_files.fast_path import FileObstacles, file_obstacles
 from hafw.policy.nft_files.load import uses_nft_syntax
 from hafw.policy.reader import read_policy
 from hafw.policy.schema.model import Policy
@@ -111,16 +111,17 @@ def _prepare(
     batch = make_batch(wanted, replaced=REPLACED_TABLES, kept=KEPT_TABLES, removed=FORMER_TABLES)
     if has_nft_syntax := uses_nft_syntax(policy):
         send_ruleset(batch, commit=False)
+    obstacles = file_obstacles(cluster, node, document, wanted) if policy.nft else FileObstacles()
     result = PolicyResult(
         ok=True,
         hash=policy_hash(policy),
         ruleset=document_hash(document),
         rules=sum(len(table.rules) for table in (wanted, *wanted.beside.values())),
         file=str(file),
-        warnings=tuple(policy_warnings(policy, cluster)),
+        warnings=(*policy_warnings(policy, cluster), *obstacles.warnings(cluster)),
         least_packets=min_handoff_packets(policy, cluster) or UNSET,
         flows_stay=handoff_blockers(policy, cluster) or UNSET,
-        stays_slow=fast_path_blocker(policy, cluster) or UNSET,
+        stays_slow=obstacles.in_own_table or UNSET,
         ignored_lines=source.ignored_lines or UNSET,
         classifiers=classifier_specs(policy, cluster) or UNSET,
         list_sources=guarded_sources(policy, cluster) or UNSET,

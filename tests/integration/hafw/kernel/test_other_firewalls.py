@@ -1,4 +1,4 @@
-"""Test the detection of blocking chains against Debian's firewalld, ufw and Docker.
+"""Test the detection of blocking and bypassed chains against Debian's firewalld, ufw and Docker.
 
 The packages are unpacked, not installed. Each program runs in its own mount, PID and network
 namespaces, on a gateway between two hosts. Real packets show what the detection must say.
@@ -12,8 +12,12 @@ from contextlib import ExitStack
 
 import pytest
 
+from hafw.config.load import load_cluster
+from hafw.ipc.messages import FastPathPermit
 from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.blocking_chains import chains_blocking_flows, chains_blocking_heartbeats
+from hafw.lab.bench.forward import LAB_CLUSTER
+from hafw.node.network.fast_path_obstacles import check_machine
 
 pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.online]
 DEVICES = ("lan0", "wan0")
@@ -111,6 +115,8 @@ class Gateway:
             chains = chains_blocking_flows((), DEVICES)
             assert {version for chain in chains for version in chain.drops} == set(blocked)
             assert bool(chains_blocking_heartbeats((), DEVICES, (PORT,), tracked=False)) == deaf
+            # None of these programs treats the packets of an established flow differently.
+            assert check_machine(load_cluster(LAB_CLUSTER), "gw1") == FastPathPermit("")
 
 
 @pytest.fixture
@@ -119,7 +125,7 @@ def gateway(unpacked, tmp_path):
         gateway = Gateway(stack)
         gateway.run(PRIVATE_FILES.format(directory=tmp_path, unpacked=unpacked))
         gateway.run(FORWARDING)
-        chain = f"type filter hook prerouting priority raw; udp dport {PORT} notrack;"
+        chain = f"type filter hook prerouting priority raw; iif lan0 udp dport {PORT} notrack;"
         gateway.run(f"nft 'table inet untracked {{ chain heartbeats {{ {chain} }}; }}'")
         gateway.expect(blocked=[], deaf=False)
         yield gateway

@@ -4,6 +4,7 @@ import time
 
 import pytest
 
+from hafw.ipc.messages import FastPathPermit
 from hafw.kernel.fast_flows import FastFlows
 from hafw.paths import NodePaths
 from sync.conntrack.requests import build_delete, set_offloaded, tcp_is_offloaded
@@ -135,41 +136,17 @@ def test_a_change_applies_to_the_next_packet(gateways, version, change):
     assert fast.goes_fast(packet)
 
 
-@both_versions
-@pytest.mark.parametrize("direction", ["in", "fwd", "out"])
-def test_nothing_goes_fast_while_any_ipsec_policy_exists(fast, version, direction):
-    flow = opened([fast], version)
-    assert fast.goes_fast(flow.packet(0))
-    policies = [f"dst {net} dir {direction}" for net in ("203.0.113.0/24", "2001:db8:9::/64")]
-    for policy in policies:
-        fast.run(f"ip xfrm policy add {policy} tmpl proto esp")
-    try:
-        for policy in policies:
-            fast.tend()
-            assert fast.send(flow.packet(0))
-            assert not any(fast.goes_fast(flow.packet(0)) for _ in range(3))
-            (condition,) = fast.fast_path.conditions(now=time.monotonic())
-            assert condition.code == "fast_path_off"
-            fast.run(f"ip xfrm policy delete {policy}")
-    finally:
-        fast.run("ip xfrm policy flush")
-        fast.tend()
-    fast.send(flow.packet(0))
-    assert fast.goes_fast(flow.packet(0))
-    assert not fast.fast_path.conditions(now=time.monotonic())
-
-
 def test_nothing_goes_fast_after_the_deadline_or_against_the_verdict_of_hafwd(fast):
     flow = opened([fast], 4)
     fast.fast_path.programs.page.deadline_ns = time.monotonic_ns() - 10**8
     assert not fast.goes_fast(flow.packet(0))
     fast.tend()
     assert fast.goes_fast(flow.packet(0))
-    fast.fast_path.permit("a rule counts")
+    fast.fast_path.permit(FastPathPermit("a rule counts"))
     fast.fast_path.work([1], now=time.monotonic())
     assert not any(fast.goes_fast(flow.packet(0)) for _ in range(3))
     assert not fast.send(flow.peek(0, ack=flow.next_seq[1] + 1)), "windows are still checked"
-    fast.fast_path.permit("")
+    fast.fast_path.permit(FastPathPermit(""))
 
 
 @both_versions

@@ -11,7 +11,7 @@ import pytest
 from hafw.cli.live.flow_stats import FlowCounter, TopFilter
 from hafw.clients.client import LocalClient
 from hafw.config.cpus import plan_cpus, usable_cpus
-from hafw.flow import TCP_FLAG_OFFLOADED
+from hafw.flow import TCP_FLAG_BE_LIBERAL, TCP_FLAG_OFFLOADED
 from hafw.kernel.fast_flows import FastFlows
 from hafw.lab.drills.faults import ClusterObserver
 from hafw.lab.namespaces import call_in
@@ -31,8 +31,10 @@ from tests.integration.sync.handoff.test_handoff import (
     until,
 )
 from tests.support.commands import hafwctl, table, well
+from tests.support.fast_path_checks import fast_path_interfaces
+from tests.support.fast_path_machines import PARTS
 from tests.support.own_lab import own_lab
-from tests.support.waiting import wait_20s
+from tests.support.waiting import wait_20s, wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed]
 MORE = """\
@@ -200,6 +202,25 @@ def test_another_programs_rules_switch_it_off_while_they_exist(lab, stack):
         assert forwarded(lab, holder) - before >= 200
     finally:
         run(lab, holder, "nft delete table inet theirs")
+    wait_until_fast(lab, flows)
+
+
+@pytest.mark.long
+def test_busy_flows_survive_while_the_programs_are_detached_and_attached(lab, stack):
+    flows = fast_flows(lab, stack, TCP, UDP)
+    holder, _ = holder_and_backup(lab)
+
+    def is_detached():
+        for flow in flows:
+            flow.talk()
+        return not call_in(f"hafw-{holder}", fast_path_interfaces)
+
+    run(lab, holder, PARTS["class-action"].script)
+    try:
+        wait_for("the programs are detached", is_detached, 60)
+        until(flows[:2], holder, lambda entry: not entry.tcp.flags_orig & TCP_FLAG_BE_LIBERAL)
+    finally:
+        run(lab, holder, "tc qdisc del dev wan0 root")
     wait_until_fast(lab, flows)
 
 

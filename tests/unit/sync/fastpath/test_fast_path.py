@@ -1,4 +1,4 @@
-"""Test the pure parts of the fast path: neighbours, nft files, explanations and status."""
+"""Test the pure parts of the fast path: neighbours, explanations and status."""
 
 import struct
 from dataclasses import replace
@@ -26,10 +26,7 @@ from hafw.kernel.fast_flows import FastCounts
 from hafw.kernel.netlink import attribute
 from hafw.kernel.rtnetlink import neighbour_body
 from hafw.lab.bench.forward import LAB_CLUSTER
-from hafw.operations.fast_path import predict, why_never_fast, why_slow_now
-from hafw.policy.lint.fast_path import fast_path_blocker
-from hafw.policy.lint.warnings import policy_warnings
-from hafw.policy.reader import load_policy
+from hafw.operations.fast_path import why_never_fast, why_slow_now
 from hafw.status.peer_report import accept_report
 from hafw.status.report import FastPathReport, NodeReport, change_checksum, encode_report
 from sync.fastpath.changes import NeighbourMacs
@@ -63,43 +60,6 @@ def test_only_a_changed_or_lost_mac_address_counts_as_a_change():
 @given(st.integers(0, 40), st.binary(max_size=80))
 def test_no_first_neighbour_message_is_a_change(kind, body):
     assert not NeighbourMacs().update(kind, body)
-
-
-@pytest.mark.parametrize(
-    ("hook", "rules", "settings", "blocks"),
-    [
-        ("forward", "counter", "{enabled: true}", True),
-        ("prerouting", "udp dport 5060 ip dscp set ef", "{enabled: true}", True),
-        ("forward", "ct state new counter", "{enabled: true}", False),
-        ("forward", "ct state established,related accept; counter", "{enabled: true}", False),
-        ("input", "counter", "{enabled: true}", False),
-        ("forward", "counter", "{enabled: true, bypass_rules: true}", False),
-        ("forward", "counter", "{enabled: false}", False),
-        ("forward", "counter", "{}", True),
-    ],
-)
-def test_a_rule_that_established_flows_meet_keeps_it_off(tmp_path, hook, rules, settings, blocks):
-    cluster = cluster_with(tmp_path, f"fast_path: {settings}")
-    chain = f"chain own {{\n type filter hook {hook} priority 5; policy accept\n {rules}\n}}"
-    (tmp_path / "own.nft").write_text(f"table inet own {{\n{chain}\n}}\n")
-    (tmp_path / "policy.yaml").write_text("zones: {lan: [lan], wan: [wan]}\nnft: [own.nft]\n")
-    policy = load_policy(tmp_path / "policy.yaml", cluster)
-    assert ("own.nft:4" in fast_path_blocker(policy, cluster)) == blocks
-    warns = any("bypass_rules" in text for text in policy_warnings(policy, cluster))
-    assert warns == (blocks and "true" in settings)
-
-
-def test_a_candidate_policy_that_sets_timeouts_is_predicted_to_stay_slow(tmp_path):
-    cluster = cluster_with(tmp_path, "fast_path: {enabled: true}")
-    timeout = "ct timeout short { protocol tcp; l3proto ip; policy = { established: 60 } }"
-    (tmp_path / "own.nft").write_text(f"table inet own {{\n{timeout}\n}}\n")
-    file = tmp_path / "policy.yaml"
-    file.write_text("zones: {lan: [lan], wan: [wan]}\nnft: [own.nft]\n")
-    warnings = policy_warnings(load_policy(file, cluster), cluster)
-    [warning] = [text for text in warnings if "fast path" in text]
-    assert "ct state new" not in warning
-    prediction = predict(cluster, "gw1", ENTRY, file)
-    assert prediction == "no: the rule at own.nft:2 sets conntrack timeouts"
 
 
 @pytest.mark.parametrize(
