@@ -161,7 +161,11 @@ def plan(wanted: list[GroupInterface], found: ObservedDevices) -> list[DeviceSte
                 down.append(SetDown(have.name, reason))
             delete.append(DeleteDevice(have.name, reason))
     gone = {step.name for step in delete}
-    others = [at for at in found.devices if at.name not in gone and at.name not in by_name]
+    others = [
+        device
+        for device in found.devices
+        if device.name not in gone and device.name not in by_name
+    ]
     steps = [*down, *delete, *_remove_misplaced_vips(wanted, others)]
     configured = {device.name for device in wanted}
     steps += [UnpinDevice(name) for name in found.pinned_devices if name not in configured]
@@ -214,10 +218,10 @@ def _steps_for(want: GroupInterface, have: DeviceState | None, gated: bool) -> l
     if not stays_up:
         steps.append(SetUp(want))
     # Setting a device down removes its IPv6 addresses, so those must be added again.
-    there = {a.text: a for a in have.addresses} if have is not None else {}
-    wrong = {text for text, a in there.items() if text not in want.addresses or not a.settled}
+    present = {a.text: a for a in have.addresses} if have is not None else {}
+    wrong = {text for text, a in present.items() if text not in want.addresses or not a.settled}
     steps += [RemoveAddress(want.name, text) for text in sorted(wrong)]
-    right = set(there) - wrong
+    right = set(present) - wrong
     if not stays_up:
         right = {text for text in right if ":" not in text}
     return steps + [AddAddress(want.name, text) for text in sorted(want.addresses - right)]

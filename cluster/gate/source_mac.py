@@ -61,7 +61,7 @@ def wanted_source_macs(config: ClusterConfig, node_name: str) -> dict[str, Sourc
             if node_name in group.order and segment in group.send_from_virtual_mac
         }
         if macs:
-            sources = {own.ip: 0 for each in ports.values() for own in each.addresses}
+            sources = {own.ip: 0 for own_port in ports.values() for own in own_port.addresses}
             for group in groups:
                 vips = [vip for vips in group.routable_vips.values() for vip in vips]
                 addresses = [*vips, *group.proxied_on(segment)]
@@ -91,7 +91,9 @@ def load_source_mac_program(settings: SourceMacs, own_mac: str, gate_fd: int) ->
     macs = [settings.virtual_macs.get(index, "00" * 6) for index in range(GROUP_INDEX_MAX + 1)]
     constants = _group_set(settings.virtual_macs)
     constants += bytes.fromhex("".join([own_mac, *macs]).replace(":", ""))
-    entries = {address_key(at): _group_set([index]) for at, index in settings.sources.items()}
+    entries = {
+        address_key(address): _group_set([index]) for address, index in settings.sources.items()
+    }
     with bpf.closing(bpf.create_hash("hafw_sources", entries)) as sources_fd:
         return load_compiled(
             "source_mac",
@@ -117,7 +119,11 @@ def _attached(device: DeviceState) -> dict[int, bpf.ProgramInfo]:
             raise
         return {}
     found = {number: bpf.program_by_id(number) for number, link_id in attached if not link_id}
-    return {at: info for at, info in found.items() if info and info.name.startswith(_PREFIX)}
+    return {
+        program_id: info
+        for program_id, info in found.items()
+        if info and info.name.startswith(_PREFIX)
+    }
 
 
 def _set_program(paths: NodePaths, device: DeviceState, settings: SourceMacs | None) -> None:

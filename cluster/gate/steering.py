@@ -91,8 +91,11 @@ def wanted_programs(
     steering = Steering(config)
     indexes = {device.name: device.ifindex for device in devices}
     uses = _address_uses(config, node_name, steering, devices)
-    created = [at for at in group_interfaces(config, node_name) if at.routed]
-    interfaces = {_mac(at.mac): struct.pack("=I", indexes.get(at.name, 0)) for at in created}
+    created = [interface for interface in group_interfaces(config, node_name) if interface.routed]
+    interfaces = {
+        _mac(interface.mac): struct.pack("=I", indexes.get(interface.name, 0))
+        for interface in created
+    }
     testers = {
         _trie_key(ip_network(address.ip)): b"\1"
         for peer in config.nodes.values()
@@ -119,18 +122,30 @@ def wanted_programs(
         found[index, bpf.TCX_INGRESS] = SteerProgram(
             "relayed", settings(), {"interfaces": interfaces}
         )
-    for one in (at for at in created if {at.name, at.parent} <= indexes.keys()):
-        tables = {"interfaces": {_mac(one.mac): struct.pack("=I", indexes[one.parent])}}
-        found[indexes[one.name], bpf.TCX_EGRESS] = SteerProgram("reply", settings(), tables)
-    routed = {name: at for name, at in node.segments.items() if name in config.routed.segments}
+    for interface in (
+        interface for interface in created if {interface.name, interface.parent} <= indexes.keys()
+    ):
+        tables = {
+            "interfaces": {_mac(interface.mac): struct.pack("=I", indexes[interface.parent])}
+        }
+        found[indexes[interface.name], bpf.TCX_EGRESS] = SteerProgram("reply", settings(), tables)
+    routed = {name: port for name, port in node.segments.items() if name in config.routed.segments}
     for device in {port.device for port in routed.values()} & indexes.keys():
-        here = {at: _segment(steering, at) for at, port in routed.items() if port.device == device}
-        networks = {at: config.routed.segments[at].networks for at in here}
-        segments = {_trie_key(network): here[at] for at in here for network in networks[at]}
-        swaps = [(entry, here[at]) for at in here for entry in routed[at].stands_for]
-        remainder = min(here, key=lambda at: len(config.routed.segments[at].networks))
-        constants = settings(here[remainder], is_shared=len(here) > 1, swaps=bool(swaps))
-        inward = {at.address.packed: at.vip.packed + segment for at, segment in swaps}
+        on_device = {
+            name: _segment(steering, name)
+            for name, port in routed.items()
+            if port.device == device
+        }
+        networks = {name: config.routed.segments[name].networks for name in on_device}
+        segments = {
+            _trie_key(network): on_device[name] for name in on_device for network in networks[name]
+        }
+        swaps = [
+            (entry, on_device[name]) for name in on_device for entry in routed[name].stands_for
+        ]
+        remainder = min(on_device, key=lambda name: len(config.routed.segments[name].networks))
+        constants = settings(on_device[remainder], is_shared=len(on_device) > 1, swaps=bool(swaps))
+        inward = {entry.address.packed: entry.vip.packed + segment for entry, segment in swaps}
         tables = {
             "uses": uses,
             "segments": segments,
@@ -139,7 +154,9 @@ def wanted_programs(
             "testers": testers,
         }
         found[indexes[device], bpf.TCX_INGRESS] = SteerProgram("ingress", constants, tables)
-        if outward := {at.vip.packed: at.address.packed + segment for at, segment in swaps}:
+        if outward := {
+            entry.vip.packed: entry.address.packed + segment for entry, segment in swaps
+        }:
             tables = {"segments": segments, "stand_ins": outward}
             found[indexes[device], bpf.TCX_EGRESS] = SteerProgram("egress", constants, tables)
     return found
@@ -151,11 +168,11 @@ def _address_uses(
     """Return the table `uses`: the cluster's networks, and every address of this machine."""
     node = config.nodes[node_name]
     uses = dict(steering.uses)
-    own = [at.ip for port in node.segments.values() for at in port.addresses]
+    own = [address.ip for port in node.segments.values() for address in port.addresses]
     own += [link.address.ip for link in node.links.values()]
-    own += [ip_interface(at.text).ip for device in devices for at in device.addresses]
+    own += [ip_interface(address.text).ip for device in devices for address in device.addresses]
     for network in map(
-        ip_network, (*_NEVER_FORWARDED, *(at for at in own if not needs_scope(at)))
+        ip_network, (*_NEVER_FORWARDED, *(address for address in own if not needs_scope(address)))
     ):
         if network not in uses or uses[network][0] is not AddressUse.VIP:
             uses[network] = AddressUse.LOCAL, 0
@@ -249,7 +266,9 @@ def attach_program(
 
 def detach_programs(devices: Iterable[DeviceState], kept: Iterable[Attachment] = ()) -> None:
     """Detach this module's programs from all hooks but those in `kept`."""
-    places = {(at.ifindex, hook) for at in devices for hook in (bpf.TCX_INGRESS, bpf.TCX_EGRESS)}
+    places = {
+        (device.ifindex, hook) for device in devices for hook in (bpf.TCX_INGRESS, bpf.TCX_EGRESS)
+    }
     for index, hook in places.difference(kept):
         if attached_ids((index, hook)):
             bpf.tcx_remove_named(_PREFIX, index, f"interface {index}", hook)

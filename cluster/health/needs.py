@@ -65,8 +65,8 @@ class ConnectedNetwork(msgspec.Struct, frozen=True):
     @property
     def route_missing(self) -> Condition:
         """The reason for being unfit if the network has no route."""
-        to = ip_network((self.own[0], self.own[1]), strict=False)
-        return fitness.ROUTE_MISSING(network=str(to), interface=self.device)
+        network = ip_network((self.own[0], self.own[1]), strict=False)
+        return fitness.ROUTE_MISSING(network=str(network), interface=self.device)
 
 
 class ForwardingRequirements(msgspec.Struct, frozen=True):
@@ -95,9 +95,9 @@ class ForwardingRequirements(msgspec.Struct, frozen=True):
                 ingress.own_interface,
                 config.groups[name].index,
                 _addresses(
-                    str(at)
-                    for at in node.segments[segment].addresses
-                    if at.version in ingress.required_families
+                    str(address)
+                    for address in node.segments[segment].addresses
+                    if address.version in ingress.required_families
                 ),
                 virtual=False,
                 next_hop=ingress.next_hop,
@@ -125,7 +125,9 @@ class ForwardingRequirements(msgspec.Struct, frozen=True):
             if route.is_default or (config.vrf and route.is_default_of_its_table)
         )
         if any(device.active_only for device in config.devices.values()):
-            by_role |= {at.version for at in config.may_differ.routes if at.prefixlen == 0}
+            by_role |= {
+                network.version for network in config.may_differ.routes if network.prefixlen == 0
+            }
         families = {group.index: config.families_of(group) for group in groups}
         return cls(segments, tuple(ports), families, by_role, config.vrf)
 
@@ -133,7 +135,7 @@ class ForwardingRequirements(msgspec.Struct, frozen=True):
 def _addresses(texts: Iterable[str]) -> frozenset[Address]:
     """Parse addresses in CIDR notation into packed addresses and prefix lengths."""
     found = [ip_interface(text) for text in texts]
-    return frozenset((at.ip.packed, at.network.prefixlen) for at in found)
+    return frozenset((address.ip.packed, address.network.prefixlen) for address in found)
 
 
 def _family_first(address: Address) -> tuple[int, Address]:
@@ -156,7 +158,7 @@ def connected_networks(ports: Iterable[RequiredInterface]) -> list[ConnectedNetw
             # Try the last addresses, except IPv4's broadcast address.
             places = range(2, min(network.num_addresses, len(taken) + 2) + 1)
             hosts = (network[-place].packed for place in places)
-            host = next((at for at in hosts if at not in taken), None)
+            host = next((candidate for candidate in hosts if candidate not in taken), None)
             if host is not None:
                 found.append(ConnectedNetwork(port.device, port.group, (octets, prefix), host))
     return found
@@ -226,7 +228,7 @@ class InterfaceModel:
     def vrfs(self) -> dict[str, int]:
         """Return the index of the VRF, or 0, for each segment's interface that exists."""
         wanted = set(self._needs.segments.values())
-        return {at.name: at.vrf_index for at in self._links.values() if at.name in wanted}
+        return {link.name: link.vrf_index for link in self._links.values() if link.name in wanted}
 
     # ---- what is missing ----------------------------------------------------------------------
 
@@ -279,12 +281,12 @@ class InterfaceModel:
             # hafwd adds them in this order, so naming the last one keeps the text stable.
             yield fitness.VIP_MISSING(interface=name, address=lacking[-1], more=len(lacking) > 1)
         elif not port.virtual:
-            for at in lacking:
+            for address in lacking:
                 yield fitness.ADDRESS_MISSING(
                     interface=name,
-                    address=at,
+                    address=address,
                     segment=port.segment,
-                    family=ip_interface(at).version,
+                    family=ip_interface(address).version,
                 )
             yield from self._missing_link_local(port, link)
         # The interface on which a packet arrives must have forwarding on (ip_route_input_slow).
@@ -307,5 +309,5 @@ class InterfaceModel:
             return  # A missing address is reported already, and IPv6 may be off altogether.
         wanted = any(len(octets) == 16 for octets, _ in port.addresses)
         if wanted and not any(octets.startswith(_LINK_LOCAL) for octets, _ in held):
-            at = f"{eui64_link_local(link.mac.hex(':'))}/64"
-            yield fitness.LINK_LOCAL_MISSING(interface=port.device, address=at)
+            address = f"{eui64_link_local(link.mac.hex(':'))}/64"
+            yield fitness.LINK_LOCAL_MISSING(interface=port.device, address=address)

@@ -54,7 +54,7 @@ class UpstreamSockets:
 
     def descriptors(self) -> list[int]:
         """Return the file descriptors on which replies may arrive."""
-        return [at.fileno() for at in self._sockets if at is not None]
+        return [sock.fileno() for sock in self._sockets if sock is not None]
 
     def deadlines(self) -> list[int]:
         """Return the times at which `turn` has a ping to send."""

@@ -212,7 +212,11 @@ class HealthMonitor:
         for vrf in used:
             inside = [network for network in wanted if vrfs[network.device] == vrf]
             lengths.update(
-                zip(inside, matching_prefixes([at.host for at in inside], vrf), strict=True)
+                zip(
+                    inside,
+                    matching_prefixes([network.host for network in inside], vrf),
+                    strict=True,
+                )
             )
         self._checks += len(wanted) // CHECKS_PER_WINDOW_MAX
         unrouted = tuple(
@@ -246,7 +250,7 @@ def _dump_interfaces() -> list[InterfaceMessage] | None:
         with netlink.open_socket(uapi.NETLINK_ROUTE, timeout_s=_DUMP_TIMEOUT_S) as sock:
             try:
                 for received in netlink.dump_datagrams(sock, kind, body, check_done=False):
-                    parsed = (rtnetlink.parse_interface_message(*one) for one in received)
+                    parsed = (rtnetlink.parse_interface_message(*message) for message in received)
                     found += filter(None, parsed)
             except OSError as error:
                 if error.errno != errno.EOPNOTSUPP:  # The kernel has no IPv6.

@@ -107,11 +107,14 @@ def cost_of(faults: Iterable[WeighedFault]) -> Cost:
     """Return the cost of a set of faults. Those of optional segments must be left out."""
     distinct = {fault.identity: fault for fault in faults}
     dead = {fault.segment for fault in distinct.values() if fault.dead}
-    counted = {name: at for name, at in distinct.items() if at.dead or at.segment not in dead}
+    counted = {
+        name: fault for name, fault in distinct.items() if fault.dead or fault.segment not in dead
+    }
     weights = {fault.segment or name: fault.weight for name, fault in counted.items()}
     counts = Counter(fault.segment or name for name, fault in counted.items())
     extent = sum(
-        DEAD_EXTENT if at in dead else min(n, DEAD_EXTENT - 1) for at, n in counts.items()
+        DEAD_EXTENT if subject in dead else min(n, DEAD_EXTENT - 1)
+        for subject, n in counts.items()
     )
     weight = min(sum(weights.values()), (1 << WEIGHT_BITS) - 1)
     digest = _digest(weights, DIGEST_BITS - _NAME_BITS) << _NAME_BITS

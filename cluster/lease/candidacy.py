@@ -54,8 +54,10 @@ def rank(
     if node not in order:
         return None
     present = [candidate for candidate in order if candidate == node or candidate in alive]
-    cost = costs or {at: at not in sound for at in present}
-    ranked = sorted(present, key=lambda at: (at not in synced, at in last, cost[at], at in damped))
+    cost = costs or {node: node not in sound for node in present}
+    ranked = sorted(
+        present, key=lambda node: (node not in synced, node in last, cost[node], node in damped)
+    )
     return ranked.index(node)
 
 

@@ -112,7 +112,7 @@ class Damping:
 
     def keep_only(self, nodes: Collection[int]) -> None:
         """Forget the nodes that are no longer candidates."""
-        self._records = {node: at for node, at in self._records.items() if node in nodes}
+        self._records = {node: record for node, record in self._records.items() if node in nodes}
 
     def damped(self, now_ns: int) -> dict[int, DampedState]:
         """Return the nodes that are damped now, by id."""

@@ -238,7 +238,8 @@ class LeaseParams(msgspec.Struct, frozen=True):
                         for segment in group.segments
                         if segment in node.segments
                     ),
-                    max((at.interval_ms for at in group.upstream.values()), default=0) * NS_PER_MS
+                    max((upstream.interval_ms for upstream in group.upstream.values()), default=0)
+                    * NS_PER_MS
                     + UPSTREAM_BEATS * config.lease.heartbeat_ms * NS_PER_MS,
                     tuple(sorted(config.families_of(group))),
                     group_name,
@@ -247,7 +248,9 @@ class LeaseParams(msgspec.Struct, frozen=True):
                         *((segment, 0) for segment in group.optional_segments),
                     ),
                     virtual=tuple(
-                        (at.segment, at.name) for at in created if at.group == group_name
+                        (interface.segment, interface.name)
+                        for interface in created
+                        if interface.group == group_name
                     ),
                     subjects=group_subjects(config, group_name, node_name),
                     heartbeat_segments=_heartbeat_segments(config, group_name),

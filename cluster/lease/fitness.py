@@ -195,13 +195,17 @@ class FitnessTracker:
 
     def excuse(self, groups: Collection[int], now_ns: int) -> None:
         """Excuse the present faults in these groups, because some node has changed its file."""
-        faults = {at: [one.identity for one in self.weighed.get(at, ())] for at in groups}
+        faults = {
+            group: [fault.identity for fault in self.weighed.get(group, ())] for group in groups
+        }
         self.settling.excuse(faults, now_ns)
 
     def is_excused(self, group: int) -> bool:
         """Return True if a change of cluster.yaml may explain all faults in the group."""
         excused = self.settling.excused.get(group)
-        return excused is not None and all(at.identity in excused for at in self.weighed[group])
+        return excused is not None and all(
+            fault.identity in excused for fault in self.weighed[group]
+        )
 
     def settle(self, *, agreed: bool, now_ns: int) -> None:
         """Advance the probation of new subjects, and count their faults once it has ended."""
@@ -276,7 +280,9 @@ class FitnessTracker:
             self.optional += [fault for fault in found if not fault.weight]
             if faults := [fault for fault in found if fault.weight]:
                 self.weighed[index], self.burdens[index] = faults, burden_of(faults)
-                self._shared[index] = shared.get(index, set()) & {at.identity for at in faults}
+                self._shared[index] = shared.get(index, set()) & {
+                    fault.identity for fault in faults
+                }
                 self._reasons[index] = [fault.condition for fault in faults if not fault.soft]
                 self._summaries[index] = _summarize(faults, self._shared[index])
         self._unmarked = set(self.weighed)
@@ -317,7 +323,11 @@ class FitnessTracker:
                 for (group, family), beats in sorted(self._outdone.items())
                 if group == index and beats >= MISSING_ROUTE_BEATS
             ),
-            *(scale.unanswered(name) for at, name in sorted(faults.unanswered) if at == index),
+            *(
+                scale.unanswered(name)
+                for group, name in sorted(faults.unanswered)
+                if group == index
+            ),
         ]
 
     # ---- reasons ------------------------------------------------------------------------------

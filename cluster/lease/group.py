@@ -54,8 +54,12 @@ class AnnounceQueue:
     """A group's announcement frames, interleaved by port and handed out in batches."""
 
     def __init__(self, frames: Mapping[str, Sequence[bytes]]) -> None:
-        rounds = zip_longest(*([(port, frame) for frame in of] for port, of in frames.items()))
-        self._frames = [item for one in rounds for item in one if item is not None]
+        rounds = zip_longest(
+            *([(port, frame) for frame in port_frames] for port, port_frames in frames.items())
+        )
+        self._frames = [
+            item for round_frames in rounds for item in round_frames if item is not None
+        ]
         self._place = len(self._frames)
         self._again = False
 
@@ -467,9 +471,9 @@ class GroupCore:
                 times.append(held.await_until_ns)
         if claim is not None:
             times.append(claim.resend_ns)
-        for at in times:
-            if at is not None and now_ns < at < first_ns:
-                first_ns = at
+        for due_ns in times:
+            if due_ns is not None and now_ns < due_ns < first_ns:
+                first_ns = due_ns
         return first_ns
 
     def deadline_at_rest(self, first_ns: int) -> int:

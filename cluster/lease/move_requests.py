@@ -121,8 +121,8 @@ class MoveRouter:
 
     def forget_group(self, index: int) -> list[Effect]:
         """Refuse the pending requests for a group that has left cluster.yaml."""
-        tokens = [at.token for at in self._waiting if at.request.group == index]
-        self._waiting = [at for at in self._waiting if at.request.group != index]
+        tokens = [waiting.token for waiting in self._waiting if waiting.request.group == index]
+        self._waiting = [waiting for waiting in self._waiting if waiting.request.group != index]
         for number, ask in list(self._asks.items()):
             if ask.message.group == index:
                 tokens.append(self._asks.pop(number).wanted.token)

@@ -46,7 +46,10 @@ def group_subjects(config: ClusterConfig, group_name: str, node_name: str) -> Su
         parts[f"segment {name}"] = ports[name].device, name in group.optional_segments
         parts[f"addresses {name}"] = (
             ingress[name].interface,
-            [at.packed.hex() for at in (*group.vips.get(name, ()), *group.proxied_on(name))],
+            [
+                address.packed.hex()
+                for address in (*group.vips.get(name, ()), *group.proxied_on(name))
+            ],
             ports[name].addresses,
             ingress[name].next_hop,
         )
@@ -96,7 +99,9 @@ class Settling:
         """
         changed = []
         for index, subjects in new.items():
-            known = old.get(index) or [subject for of in old.values() for subject in of]
+            known = old.get(index) or [
+                subject for subjects in old.values() for subject in subjects
+            ]
             if fresh := {name for name, _ in set(subjects).difference(known)}:
                 ends = dict.fromkeys(fresh, now_ns + self._settle_ns)
                 self.probation.setdefault(index, {}).update(ends)

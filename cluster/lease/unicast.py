@@ -34,9 +34,9 @@ def messages_for(peer: int, messages: Sequence[Message], params: LeaseParams) ->
 def _beat_for(peer: int, beat: Beat, params: LeaseParams) -> Beat:
     """Return a heartbeat without the groups and round trips that only other peers need."""
     own = params.node_id
-    wanted = {at.index for at in params.groups if own in at.order or peer in at.order}
+    wanted = {group.index for group in params.groups if own in group.order or peer in group.order}
     return replace(
         beat,
-        groups=[at for at in beat.groups if at.group in wanted or beat.next is not None],
+        groups=[entry for entry in beat.groups if entry.group in wanted or beat.next is not None],
         echoes=[echo for echo in beat.echoes if echo[0] in (0, own, peer)],
     )

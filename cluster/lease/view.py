@@ -377,10 +377,10 @@ class NodeView:
 
     def credible(self, era: int) -> bool:
         """Return True if a peer's era is not implausibly far ahead, so that it may be adopted."""
-        told = [p.beat.era for p in self.peers.values() if p.beat and self.counts(p.node_id)]
-        told.sort(reverse=True)
+        eras = [p.beat.era for p in self.peers.values() if p.beat and self.counts(p.node_id)]
+        eras.sort(reverse=True)
         # An era that a majority has reached cannot come from one damaged file.
-        reached = told[self.majority - 1] if len(told) >= self.majority else 0
+        reached = eras[self.majority - 1] if len(eras) >= self.majority else 0
         return era <= max(self.era, reached) + ERA_LEAP_MAX
 
     def want_era(self, era: int) -> None:
@@ -439,10 +439,11 @@ class NodeView:
 
     def cluster_wait_ns(self, now_ns: int) -> int:
         """Return a wait that outlasts all grants of this node and of the reachable peers."""
-        told = (
-            advertised_limits(at.beat, sender=at.node_id)[1] for at in self.alive_peers(now_ns)
+        peer_waits_ns = (
+            advertised_limits(peer.beat, sender=peer.node_id)[1]
+            for peer in self.alive_peers(now_ns)
         )
-        return max([self.own_wait_ns(now_ns), *told])
+        return max([self.own_wait_ns(now_ns), *peer_waits_ns])
 
     def wait_like_peers(self, now_ns: int) -> None:
         """Take the peers' wait if it is longer. A node without state files cannot know its own."""
@@ -530,11 +531,14 @@ class NodeView:
             else:
                 peer = self.peers[node]
                 beat = peer.groups.get(group)
-                told = peer.burdens.get(group)
+                advertised = peer.burdens.get(group)
                 faultless = beat is not None and beat.carrier and beat.upstream
-                if told is None and not faultless and self._is_reachable(peer, now_ns):
+                if advertised is None and not faultless and self._is_reachable(peer, now_ns):
                     return None
-                burdens[node], has_flows = told or (NO_BURDEN, beat is not None and beat.synced)
+                burdens[node], has_flows = advertised or (
+                    NO_BURDEN,
+                    beat is not None and beat.synced,
+                )
             if has_flows and self.can_carry(node, now_ns):
                 synced.append(node)
         return Comparison(burdens, synced)
@@ -547,8 +551,8 @@ class NodeView:
         own = self.fitness.burdens.get(group)
         for node in self.fitness.groups[group].order:
             if node != self.params.node_id:
-                told = self.peers[node].burdens.get(group)
-                if told is None or told[0] != own:
+                advertised = self.peers[node].burdens.get(group)
+                if advertised is None or advertised[0] != own:
                     return False
         return own is not None
 

@@ -169,7 +169,9 @@ def switch_would_cost_lease(
     if view.era_durable and view.era >= max(least, granted_era(acceptors) + 1):
         ready.add(view.params.node_id)
     configured = view.fitness.groups  # A removed group keeps its acceptor, but has no holder.
-    holders = {_holder(view, at, now_ns) for at in acceptors if at.group in configured}
+    holders = {
+        _holder(view, acceptor, now_ns) for acceptor in acceptors if acceptor.group in configured
+    }
     if 0 in holders:
         return False
     return not (holders <= ready and len(ready.intersection(voters.members)) >= voters.majority)
@@ -446,9 +448,11 @@ class VoterChange:
         since_ns = self.settles_ns
         if since_ns is None or now_ns >= since_ns + SETTLE_WAITS_MAX * self._wait_ns():
             return False
-        told = self._advertisers(follows, now_ns)
+        advertisers = self._advertisers(follows, now_ns)
         floor = self._era_floor
-        return switch_would_cost_lease(self._view, self._acceptors, told, follows, floor, now_ns)
+        return switch_would_cost_lease(
+            self._view, self._acceptors, advertisers, follows, floor, now_ns
+        )
 
     def _old_leases_ns(self, now_ns: int) -> int:
         """Return M(1+ε), the longest time that a lease of an earlier set can still run.
@@ -463,10 +467,10 @@ class VoterChange:
 
     def _both_majorities(self, follows: VoterSet, now_ns: int) -> bool:
         """Return True if majorities of the current set and of `follows` have stored `follows`."""
-        told = {peer.node_id for peer in self._advertisers(follows, now_ns)}
-        told.add(self._view.params.node_id)
+        advertisers = {peer.node_id for peer in self._advertisers(follows, now_ns)}
+        advertisers.add(self._view.params.node_id)
         return all(
-            len(told.intersection(voters.members)) >= voters.majority
+            len(advertisers.intersection(voters.members)) >= voters.majority
             for voters in (self._view.voters, follows)
         )
 
@@ -485,12 +489,12 @@ class VoterChange:
         """Return True if the heartbeat's sender has stored `voters` as current or pending set."""
         if beat.voters.id == voters.id:
             return beat.voters.members == voters.members
-        told = beat.next
+        next_voters = beat.next
         return (
             beat.voters == self._view.advertised_voters
-            and told is not None
-            and told.id == voters.id
-            and told.members == voters.members
+            and next_voters is not None
+            and next_voters.id == voters.id
+            and next_voters.members == voters.members
         )
 
     def _era_reached(self, era: int) -> bool:
@@ -569,18 +573,18 @@ class VoterChange:
         if self.rival is None or stored is None or not self._may_store():
             return None
         voters = view.voters
-        told = {view.params.node_id: stored} if view.is_voter else {}
+        advertised = {view.params.node_id: stored} if view.is_voter else {}
         for peer in view.peers.values():
             beat = peer.beat
             if beat is not None and beat.next is not None and view.in_set(peer):
-                told[peer.node_id] = _sorted(beat.next)
-        if all(rival == stored for rival in told.values()):
+                advertised[peer.node_id] = _sorted(beat.next)
+        if all(rival == stored for rival in advertised.values()):
             self.rival = None  # The peer gave way.
             return None
-        for rival in told.values():
-            if list(told.values()).count(rival) >= voters.majority:
+        for rival in advertised.values():
+            if list(advertised.values()).count(rival) >= voters.majority:
                 return rival
-        higher = [rival for rival in told.values() if rival.members > stored.members]
+        higher = [rival for rival in advertised.values() if rival.members > stored.members]
         if len(voters.members) - len(higher) >= voters.majority:
             return None  # A majority may have advertised ours, or may still do so.
         return max(higher, key=lambda rival: rival.members)

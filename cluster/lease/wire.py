@@ -265,7 +265,9 @@ def burden_echo(group: int, burden: Burden, *, synced: bool) -> tuple[int, int, 
     first entry for node 0. The first number is the group, then the total cost with its digest. The
     second is `synced`, then the hard cost with its digest.
     """
-    total, hard = (at.amount << DIGEST_BITS | at.digest for at in (burden.total, burden.hard))
+    total, hard = (
+        cost.amount << DIGEST_BITS | cost.digest for cost in (burden.total, burden.hard)
+    )
     return 0, group << _COST_BITS | total, synced << _COST_BITS | hard
 
 

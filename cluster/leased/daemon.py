@@ -208,7 +208,10 @@ def local_event(message: LeasedMessage, sender: str, now_ns: int) -> Event | Non
                     group: accept(conditions[group], text) if group in conditions else text
                     for group, text in reasons.items()
                 },
-                tuple(replace(at, condition=accept(at.condition, text)) for at, text in faults),
+                tuple(
+                    replace(fault, condition=accept(fault.condition, text))
+                    for fault, text in faults
+                ),
             )
         case HeavyWork(for_s):
             return HeavyWorkUntil(now_ns + int(for_s * 1000) * NS_PER_MS)
@@ -252,7 +255,9 @@ class Leased:
             self._roles = RolePublisher(self._gate, self._paths, plan.followed)
             self._gate_watch = GateWatch(self._paths, self._gate, plan.devices, self._executor)
             self._machine = HealthMonitor(plan.needs, self._executor)
-        self._announcers = {index: AnnouncementSender(of) for index, of in plan.frames.items()}
+        self._announcers = {
+            index: AnnouncementSender(frames) for index, frames in plan.frames.items()
+        }
         self._has_syncd = node.role == "gateway"
         self._wake_in, self._wake_out = socket.socketpair()
         self._wake_in.setblocking(False)
@@ -449,7 +454,9 @@ class Leased:
         if not polls_local or awaits_syncd(self._core.groups.values()):
             readers.append(local)
         wait_ns = max(0, deadline_ns - now_ns)
-        if announcing := [at for at in self._announcers.values() if at.pending]:
+        if announcing := [
+            announcer for announcer in self._announcers.values() if announcer.pending
+        ]:
             wait_ns = min(wait_ns, BATCH_GAP_NS)
         if self._core.steady.renewer is None:
             readers, wait_ns = self._budget.limit_wait(readers, wait_ns, now_ns)
@@ -534,7 +541,9 @@ class Leased:
         core = self._core
         until_ns = now_ns + wait_ns
         polls_ns = [until_ns, *self._upstream.deadlines()]
-        polls_ns += [at.deadline() for at in (self._machine, self._gate_watch) if at is not None]
+        polls_ns += [
+            watch.deadline() for watch in (self._machine, self._gate_watch) if watch is not None
+        ]
         if self._loader.is_loading or self._link_meter.lags():
             polls_ns.append(now_ns)
         poll_ns = max(min(polls_ns), now_ns + core.params.heartbeat_ns // 2)
@@ -660,7 +669,11 @@ class Leased:
             # Silence says nothing about the peer on a segment that is new or has no carrier here.
             dead = view.fitness.faults.dead
             new = view.fitness.settling.probation.get(group, ())
-            live = [at for at in segments if at not in dead and f"segment {at}" not in new]
+            live = [
+                segment
+                for segment in segments
+                if segment not in dead and f"segment {segment}" not in new
+            ]
             unheard = {
                 peer: segment
                 for peer in candidates

@@ -62,7 +62,9 @@ def plan_paths(config: ClusterConfig, node_name: str) -> list[PathPlan]:
         on_segment = {
             node.id: node.segments[name].ipv4 for node in others if name in node.segments
         }
-        peers = {node: str(at.ip) for node, at in on_segment.items() if at is not None}
+        peers = {
+            node: str(address.ip) for node, address in on_segment.items() if address is not None
+        }
         plans.append(PathPlan(name, port.device, peers, turns=turns))
     return plans
 
@@ -72,7 +74,7 @@ def rounds(plans: Sequence[PathPlan]) -> list[list[int]]:
     always = [place for place, plan in enumerate(plans) if plan.turns == 1]
     in_turn = [place for place, plan in enumerate(plans) if plan.turns > 1]
     starts = range(0, len(in_turn), SEGMENTS_PER_ROUND)
-    return [always + in_turn[at : at + SEGMENTS_PER_ROUND] for at in starts] or [always]
+    return [always + in_turn[start : start + SEGMENTS_PER_ROUND] for start in starts] or [always]
 
 
 class PathRotation:

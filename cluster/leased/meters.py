@@ -101,10 +101,12 @@ class SlidingHistogram:
         most_ns = max(edge[1] for edge in edges)
         total = sum(merged.values())
         found: list[int] = []
-        at = 0
+        cumulative = 0
         for bucket in sorted(merged):
-            at += merged[bucket]
-            while len(found) < len(_PERCENTS) and at > total * _PERCENTS[len(found)] // 100:
+            cumulative += merged[bucket]
+            while (
+                len(found) < len(_PERCENTS) and cumulative > total * _PERCENTS[len(found)] // 100
+            ):
                 found.append(min(most_ns, max(least_ns, _upper_ns(bucket))))
         p50_ns, p99_ns = found
         return DurationStats(
@@ -307,17 +309,19 @@ class LinkMeter:
 
     def on_pulses(self, heard_ns: Mapping[int, int]) -> None:
         """Let each peer's last pulse count for the paths that brought its last heartbeat."""
-        for (peer, _), at in self._paths.items():
-            if at.number == self._counts.get(peer):
-                at.heard_ns = max(at.heard_ns, heard_ns[peer])
+        for (peer, _), meter in self._paths.items():
+            if meter.number == self._counts.get(peer):
+                meter.heard_ns = max(meter.heard_ns, heard_ns[peer])
 
     def lags(self) -> bool:
         """Return True if a path has not brought a peer's last datagram."""
-        return any(at.number != self._counts.get(peer) for (peer, _), at in self._paths.items())
+        return any(
+            meter.number != self._counts.get(peer) for (peer, _), meter in self._paths.items()
+        )
 
     def all_alive(self, now_ns: int, alive_ns: int) -> bool:
         """Return True if every path to every peer is alive."""
-        return all(at.is_alive(now_ns, alive_ns) for at in self._paths.values())
+        return all(meter.is_alive(now_ns, alive_ns) for meter in self._paths.values())
 
     def unheard(self, peer: int, paths: Iterable[str]) -> str:
         """Return the first of these paths that does not bring the peer's datagrams, if any.
@@ -326,9 +330,9 @@ class LinkMeter:
         """
         count = self._counts.get(peer, 0)
         for name in paths:
-            at = self._paths.get((peer, name))
-            if at is not None and (
-                not at.heard_ns or count - at.number > GONE_DATAGRAMS * at.turns
+            meter = self._paths.get((peer, name))
+            if meter is not None and (
+                not meter.heard_ns or count - meter.number > GONE_DATAGRAMS * meter.turns
             ):
                 return name
         return ""
@@ -349,12 +353,12 @@ class LinkMeter:
         return [
             LinkStatus(
                 name=name,
-                alive=at.is_alive(now_ns, alive_ns),
-                age_ms=(now_ns - at.heard_ns) / NS_PER_MS if at.heard_ns else None,
-                received=at.received,
-                round_trip=at.round_trips.read(now_ns),
-                returns=sum(now_ns - back_ns < RETURNS_NS for back_ns in at.returns_ns),
+                alive=meter.is_alive(now_ns, alive_ns),
+                age_ms=(now_ns - meter.heard_ns) / NS_PER_MS if meter.heard_ns else None,
+                received=meter.received,
+                round_trip=meter.round_trips.read(now_ns),
+                returns=sum(now_ns - back_ns < RETURNS_NS for back_ns in meter.returns_ns),
             )
-            for (node, name), at in self._paths.items()
-            if node == peer and not at.is_in_doubt(now_ns, alive_ns, changed_ns)
+            for (node, name), meter in self._paths.items()
+            if node == peer and not meter.is_in_doubt(now_ns, alive_ns, changed_ns)
         ]

@@ -76,8 +76,14 @@ class LeasedPlan(msgspec.Struct, frozen=True):
                 for name, group in config.groups.items()
                 if name in methods
             }
-            | {f"whether segment {at.segment} is routed": str(at.routed) for at in interfaces}
-            | {f"the device of segment {at.segment}": at.parent for at in interfaces},
+            | {
+                f"whether segment {interface.segment} is routed": str(interface.routed)
+                for interface in interfaces
+            }
+            | {
+                f"the device of segment {interface.segment}": interface.parent
+                for interface in interfaces
+            },
             groups=params.groups,
             damping=params.damping,
             files_digest=params.files_digest,
@@ -85,7 +91,7 @@ class LeasedPlan(msgspec.Struct, frozen=True):
             checks=plan_checks(config, node_name),
             needs=needs,
             networks=connected_networks(needs.ports),
-            devices=[(at.group_index, at.name) for at in interfaces],
+            devices=[(interface.group_index, interface.name) for interface in interfaces],
             frames={
                 group.index: methods[name].announcements(node) if name in methods else {}
                 for name, group in config.groups.items()

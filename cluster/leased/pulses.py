@@ -67,7 +67,10 @@ class PulseWaiter:
         assert steady.renewer is not None
         gates = [] if self._gate is None else self._gate.deadline_cells(steady.held_until())
         trusted = self._view.multicast_only()
-        targets = {to: self._links.pulse_targets(trusted, to) for to in (0, *self._view.peers)}
+        targets = {
+            recipient: self._links.pulse_targets(trusted, recipient)
+            for recipient in (0, *self._view.peers)
+        }
         loop = PulseLoop(steady.renewer, links, [*{local, *readers} - {*links}], targets, gates)
         messages: list[tuple[LeasedMessage, str]] = []
         try:

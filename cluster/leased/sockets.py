@@ -105,7 +105,7 @@ class _PathSocket:
     def use(self, plan: PathPlan) -> None:
         """Take the name and the peers of a plan for this socket's device."""
         self.plan, port = plan, self._port
-        self._peers = {node: (at, port) for node, at in plan.peers.items()}
+        self._peers = {node: (address, port) for node, address in plan.peers.items()}
 
     def check(self, counters: Counter[str]) -> None:
         """Open the socket, or reopen it if its device was recreated or the join failed."""
@@ -179,7 +179,7 @@ class _PathSocket:
             return [self._peers[to]] if to in self._peers else []
         if self.plan.unicast_from:
             return list(self._peers.values())
-        copies = [at for node, at in self._peers.items() if node not in multicast_only]
+        copies = [endpoint for node, endpoint in self._peers.items() if node not in multicast_only]
         return [(self._multicast, self._port), *copies]
 
     def receive(self, into: list[Copy], counters: Counter[str]) -> None:

@@ -74,7 +74,9 @@ def leased_status(
         two_node=params.two_node,
         unfit=view.fitness.all_reasons(),
         damped=[status for index in core.groups for status in _damped_status(core, index, now_ns)],
-        candidates=[at for index in core.groups for at in _candidates(core, index, now_ns)],
+        candidates=[
+            candidate for index in core.groups for candidate in _candidates(core, index, now_ns)
+        ],
     )
 
 
@@ -88,11 +90,11 @@ def _candidates(core: LeaseCore, index: int, now_ns: int) -> list[CandidateStatu
         CandidateStatus(
             index,
             node,
-            at.total.amount,
-            not at.is_as_good_as(held or at),
+            burden.total.amount,
+            not burden.is_as_good_as(held or burden),
             node in comparison.synced,
         )
-        for node, at in comparison.burdens.items()
+        for node, burden in comparison.burdens.items()
     ]
 
 
@@ -100,13 +102,15 @@ def _damped_status(core: LeaseCore, index: int, now_ns: int) -> list[DampedStatu
     """Return the status of each node that this node or a peer damps for the group."""
     flaps = core.view.flaps
     seen = flaps.seen(index, now_ns)
-    told = flaps.told_by(index, now_ns)
+    reporters = flaps.told_by(index, now_ns)
     found = []
-    for node in sorted({*seen, *told}):
-        at = seen.get(node)
-        left_s = None if at is None or at.left_ns is None else round(at.left_ns / 1e9, 3)
-        losses, why = (0, "") if at is None else (at.losses, at.why)
-        found.append(DampedStatus(index, node, losses, why, left_s, told.get(node, [])))
+    for node in sorted({*seen, *reporters}):
+        damping = seen.get(node)
+        left_s = (
+            None if damping is None or damping.left_ns is None else round(damping.left_ns / 1e9, 3)
+        )
+        losses, why = (0, "") if damping is None else (damping.losses, damping.why)
+        found.append(DampedStatus(index, node, losses, why, left_s, reporters.get(node, [])))
     return found
 
 
@@ -267,7 +271,9 @@ def _group_conditions(core: LeaseCore, index: int, now_ns: int) -> Iterator[Cond
     label = core.params.label
     group = core.groups[index].params.label
     held = core.groups[index].proposer.held
-    for segment in sorted(name for at, name in view.fitness.faults.unanswered if at == index):
+    for segment in sorted(
+        name for group_index, name in view.fitness.faults.unanswered if group_index == index
+    ):
         yield leased.UPSTREAM_CHECK_FAILS(group=group, segment=segment)
     for damped in _damped_status(core, index, now_ns):
         peer = label(damped.node_id)

@@ -187,7 +187,7 @@ class Raftd:
                 on_message=self._on_message,
                 on_report=self._on_report,
                 on_restarted=lambda peer: self._reports.restarted(peer, now=time.monotonic()),
-                on_connected=lambda peer, there: self._raft.connected(peer, there),
+                on_connected=lambda peer, is_connected: self._raft.connected(peer, is_connected),
                 before_send=lambda: self._raft.sync(),
                 on_refused=self._on_refused,
             )
@@ -204,7 +204,9 @@ class Raftd:
                 [member.id for member in config.nodes.values()],
                 Path(),
                 paths.raft_folder,
-                send=lambda to, message: self._net.send(to, message, time.monotonic()),
+                send=lambda recipient, message: self._net.send(
+                    recipient, message, time.monotonic()
+                ),
                 tell=log.info,
                 counters=self._counters,
             )

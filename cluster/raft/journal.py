@@ -361,22 +361,22 @@ def parse(data: bytes) -> tuple[list[Entry], list[int]]:
         raise DamageError(f"its {len(data)} bytes lack the journal header")
     entries: list[Entry] = []
     ends: list[int] = []
-    at = len(MAGIC)
-    while at < len(data):
-        if at + _HEAD.size > len(data):
-            raise DamageError(f"it is truncated in a record's header at byte {at}")
-        size, crc = _HEAD.unpack_from(data, at)
-        body = data[at + _HEAD.size : at + _HEAD.size + size]
+    offset = len(MAGIC)
+    while offset < len(data):
+        if offset + _HEAD.size > len(data):
+            raise DamageError(f"it is truncated in a record's header at byte {offset}")
+        size, crc = _HEAD.unpack_from(data, offset)
+        body = data[offset + _HEAD.size : offset + _HEAD.size + size]
         if not _NUMBERS.size <= size <= RECORD_BYTES_MAX:
-            raise DamageError(f"the record at byte {at} has an impossible length of {size}")
+            raise DamageError(f"the record at byte {offset} has an impossible length of {size}")
         if len(body) < size:
-            raise DamageError(f"it is truncated in the record at byte {at}")
+            raise DamageError(f"it is truncated in the record at byte {offset}")
         if zlib.crc32(body) != crc:
-            raise DamageError(f"the record at byte {at} fails its checksum")
+            raise DamageError(f"the record at byte {offset} fails its checksum")
         index, term = _NUMBERS.unpack_from(body)
         if entries and (index != entries[-1][1] + 1 or term < entries[-1][2]):
-            raise DamageError(f"the record at byte {at} does not follow the one before it")
-        at += _HEAD.size + size
+            raise DamageError(f"the record at byte {offset} does not follow the one before it")
+        offset += _HEAD.size + size
         entries.append((body[_NUMBERS.size :], index, term))
-        ends.append(at)
+        ends.append(offset)
     return entries, ends

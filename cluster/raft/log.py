@@ -336,17 +336,17 @@ class RaftLog:
         now = pysyncobj_now()
         replied_at = self._get("lastResponseTime")
         self._set("newAppendEntriesTime", 0.0)
-        replied_at.update({node: min(at, now) for node, at in replied_at.items()})
+        replied_at.update({node: min(reply_time, now) for node, reply_time in replied_at.items()})
 
     def _filtered(self, send: Send) -> Send:
         """Wrap `send` so that it offers pauses, and drops votes while the state is lost."""
 
-        def checked(to: int, message: dict[str, Any]) -> bool:
+        def checked(recipient: int, message: dict[str, Any]) -> bool:
             if self.amnesia and message["type"] in ("request_vote", "response_vote"):
                 return False
-            if message["type"] == "append_entries" and self._pace.offer(to):
+            if message["type"] == "append_entries" and self._pace.offer(recipient):
                 message["pause"] = True
-            return send(to, message)
+            return send(recipient, message)
 
         return checked
 

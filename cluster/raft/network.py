@@ -217,7 +217,9 @@ class RaftTransport:
 
     def _next_link(self, peer: _Peer, now: float) -> str | None:
         """Return the next working link to the peer in round robin, or None for all links."""
-        heard = [name for name, at in sorted(peer.heard_on.items()) if now - at < ALIVE_S]
+        heard = [
+            name for name, heard_at in sorted(peer.heard_on.items()) if now - heard_at < ALIVE_S
+        ]
         peer.turn += 1
         return heard[peer.turn % len(heard)] if heard else None
 
@@ -270,11 +272,11 @@ class RaftTransport:
 
     def _on_datagram(self, datagram: bytes, link: str, now: float) -> None:
         """Authenticate a datagram, check its session, and deliver the message it completes."""
-        sender, to, session, seq = self._wire.head(datagram)
+        sender, recipient, session, seq = self._wire.head(datagram)
         peer = self._peers.get(sender)
         if sender == self._node_id:
             raise RaftWireError("own_id_heard")
-        if peer is None or to != self._node_id:
+        if peer is None or recipient != self._node_id:
             raise RaftWireError("not_for_us")
         if session == peer.session and seq <= peer.last_seq:
             self._counters["copies"] += 1

@@ -55,15 +55,15 @@ class Reports:
 
     def due(self, connected: Iterable[int], *, now: float) -> list[tuple[int, bytes]]:
         """Return (peer, report) for each peer that should get the report now, and mark it sent."""
-        there = sorted(connected)
-        self._sent = {peer: sent for peer, sent in self._sent.items() if peer in there}
+        peers = sorted(connected)
+        self._sent = {peer: sent for peer, sent in self._sent.items() if peer in peers}
         own = self._own
         if own is None or now - own.posted_at > SILENT_S:
             return []
         found = []
-        for peer in there:
-            change, at = self._sent.get(peer, (None, now - REPEAT_S))
-            if now - at >= (REPEAT_S if change == own.change else PAUSE_S):
+        for peer in peers:
+            change, sent_at = self._sent.get(peer, (None, now - REPEAT_S))
+            if now - sent_at >= (REPEAT_S if change == own.change else PAUSE_S):
                 self._sent[peer] = own.change, now
                 found.append((peer, own.report))
         return found

@@ -126,7 +126,7 @@ def _configure(state: State, command: Configure) -> tuple[State, str]:
     for group in command.groups:
         before = _find(state.groups, group.name)
         if before is not None:
-            kept = {at: n for at, n in (before.weights or {}).items() if at in group.order}
+            kept = {node: n for node, n in (before.weights or {}).items() if node in group.order}
             valid = before if before.file_preempt_after_s == group.file_preempt_after_s else group
             group = msgspec.structs.replace(
                 group,
@@ -146,17 +146,19 @@ def _configure(state: State, command: Configure) -> tuple[State, str]:
 def _set_member_state(state: State, command: SetMemberState) -> tuple[State, str]:
     """Set a member online, draining or in maintenance, unless no gateway would stay online."""
     name = command.name
-    to = command.state
+    new_state = command.state
     member = _find(state.members, name)
     if member is None:
         return state, f"there is no member {name}"
     if member.state == "left":
         return state, f"{name} has left; it comes back by hafwctl node join"
-    if member.role == "witness" and to != "online":
+    if member.role == "witness" and new_state != "online":
         return state, f"{name} is a witness: it carries no group that could be moved away"
-    if to != "online" and not _others_online(state, name):
+    if new_state != "online" and not _others_online(state, name):
         return state, f"no gateway but {name} is online: no node could take its groups"
-    changed = msgspec.structs.replace(member, state=to, why=command.why, since_s=command.at_s)
+    changed = msgspec.structs.replace(
+        member, state=new_state, why=command.why, since_s=command.at_s
+    )
     return _with_member(state, changed), ""
 
 
@@ -178,8 +180,8 @@ def _set_weights(state: State, name: str, weights: dict[str, int]) -> tuple[Stat
     if group is None:
         return state, f"there is no group {name}"
     if strangers := sorted(weights.keys() - set(group.order)):
-        there = ", ".join(group.order)
-        return state, f"{strangers[0]} is not a candidate of group {name}; there are {there}"
+        candidates = ", ".join(group.order)
+        return state, f"{strangers[0]} is not a candidate of group {name}; there are {candidates}"
     if weights and not any(weights.values()):
         return state, "all weights would be 0, but some gateway must forward"
     return _with_group(state, msgspec.structs.replace(group, weights=weights or msgspec.UNSET)), ""
@@ -289,7 +291,7 @@ def _drop_voter(state: State, command: DropVoter) -> tuple[State, str]:
             return state, f"node {command.id} is the member {member.name}"
     others = [dropped for dropped in state.dropped if dropped.id != command.id]
     dropped = [*others, DroppedVoter(command.id, command.forced)]
-    dropped.sort(key=lambda at: at.id)
+    dropped.sort(key=lambda voter: voter.id)
     return msgspec.structs.replace(state, dropped=tuple(dropped)), ""
 
 
@@ -299,8 +301,10 @@ def dropped_voters_as_members(state: State) -> list[ClusterMember]:
     They are named as `ClusterConfig.node_name` names unknown ids.
     """
     return [
-        ClusterMember(f"node{at.id}", at.id, "gateway", {}, "left", votes="no", forced=at.forced)
-        for at in state.dropped
+        ClusterMember(
+            f"node{voter.id}", voter.id, "gateway", {}, "left", votes="no", forced=voter.forced
+        )
+        for voter in state.dropped
     ]
 
 

@@ -97,12 +97,12 @@ class RaftCodec:
         """Return the unauthenticated sender, receiver, session and seq. Raises WireError."""
         if not HEAD.size < len(datagram) <= DATAGRAM_BYTES_MAX:
             raise RaftWireError("wrong_size")
-        magic, version, sender, to, _, cluster, session, seq = HEAD.unpack_from(datagram)
+        magic, version, sender, recipient, _, cluster, session, seq = HEAD.unpack_from(datagram)
         if magic != MAGIC or version != VERSION:
             raise RaftWireError("wrong_version")
         if cluster != self._cluster_id:
             raise RaftWireError("wrong_cluster")
-        return sender, to, session, seq
+        return sender, recipient, session, seq
 
     def open(self, datagram: bytes) -> RaftFragment:
         """Authenticate, decrypt and decode a datagram. Raises WireError."""
@@ -135,7 +135,7 @@ def split(message: bytes) -> list[bytes]:
     """Split a message into fragments that fit a datagram. An empty message gives one."""
     assert len(message) <= MESSAGE_BYTES_MAX, len(message)
     places = range(0, max(1, len(message)), PART_BYTES_MAX)
-    return [message[at : at + PART_BYTES_MAX] for at in places]
+    return [message[offset : offset + PART_BYTES_MAX] for offset in places]
 
 
 class Assembler:
