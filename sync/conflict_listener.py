@@ -71,7 +71,11 @@ class ConflictListener:
             self._readable.unregister(tap)
             del self._taps[device], self._devices[tap.fileno()]
             threading.Thread(target=tap.close, name="close-tap", daemon=True).start()
-        self._unbound = {at for at in self._filters if at in self._unbound or at not in self._taps}
+        self._unbound = {
+            device
+            for device in self._filters
+            if device in self._unbound or device not in self._taps
+        }
         self._errors.clear()
 
     def close(self) -> None:

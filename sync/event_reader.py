@@ -206,8 +206,10 @@ class EventReader:
             self._holder.counters["echoes_heard"] += pump.echoes - self._echoes
             self._echoes = pump.echoes
         if any(drained.counts):
-            for name, by in zip(("first", "updates", "destroys"), drained.counts, strict=True):
-                self._publisher.counters[name] += by
+            for name, increment in zip(
+                ("first", "updates", "destroys"), drained.counts, strict=True
+            ):
+                self._publisher.counters[name] += increment
         if drained.lookups:
             self._publisher.counters["lookups"] += drained.lookups
         for epoch, deltas, count in drained.runs:

@@ -266,7 +266,7 @@ class Syncd:
         unsynced = self._last_report is None or bool(self._last_report.reasons)
         return min(
             self._beacon_at if unsynced else now + IDLE_S_MAX,
-            math.inf if (at := self._holder.next_at()) is None else at,
+            math.inf if (holder_due_at := self._holder.next_at()) is None else holder_due_at,
             math.inf if self._fast_path is None else self._fast_path.next_at,
             *(balance.next_at for balance in self._balanced.values()),
         )
@@ -490,7 +490,11 @@ class Syncd:
         self._pace.on_beacon(
             self._news(),
             is_synced=report is not None and not report.reasons,
-            heard_at={peer: at for peer, at in self._inbox.beacon_at.items() if peer in partners},
+            heard_at={
+                peer: beacon_at
+                for peer, beacon_at in self._inbox.beacon_at.items()
+                if peer in partners
+            },
             has_acknowledged=lambda peer_id: (
                 (outbox.ledger.acked(peer_id) or 0) == outbox.position
             ),
@@ -543,9 +547,12 @@ class Syncd:
         if effects := self._roles.on_told(self._inbox.epochs):
             self._on_roles(effects)
         news = self._reporter.beacon(now=now)
-        told = self._last_report
-        changed = told is None or (news.synced, news.reasons) != (told.synced, told.reasons)
-        moved = told is not None and news.applied != told.applied
+        reported = self._last_report
+        changed = reported is None or (news.synced, news.reasons) != (
+            reported.synced,
+            reported.reasons,
+        )
+        moved = reported is not None and news.applied != reported.applied
         if due or changed or (moved and now - self._reported_at >= APPLIED_REPORT_S):
             self._last_report = news
             self._reported_at = now
@@ -586,7 +593,7 @@ class Syncd:
             self._take_offer()
         self._transport.refresh(now=now)
         self._server_problems = self._server.listen()
-        held = {number: at.epoch for number, at in self._roles.states.items() if at.active}
+        held = {number: role.epoch for number, role in self._roles.states.items() if role.active}
         self._conflicts.poll(held, now=now)
         if flows := self._holder.deleted.take_restored_count():
             self._log.warning("table_flushed", flows_put_back=flows)

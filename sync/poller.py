@@ -55,7 +55,7 @@ class SyncdPoller:
             ):
                 left = 0.0
         # Rounded up: a millisecond late is harmless, a busy loop is not.
-        return {one for one, _ in self._poller.poll(max(0, math.ceil(left * 1e3)))}
+        return {source for source, _ in self._poller.poll(max(0, math.ceil(left * 1e3)))}
 
     def _update_poller(self) -> None:
         """Rebuild the poller if the set of sockets has changed."""
@@ -76,12 +76,14 @@ class SyncdPoller:
         self._others = []
         self.peers = {sock.fileno(): sock for sock in parts.transport.sockets()}
         self.usual = {*self.peers, parts.events.fileno(), parts.bus.socket.fileno()}
-        self._queues = [(one, int(zmq.POLLIN)) for one in wanted if isinstance(one, zmq.Socket)]
-        for one in wanted:
+        self._queues = [
+            (source, int(zmq.POLLIN)) for source in wanted if isinstance(source, zmq.Socket)
+        ]
+        for source in wanted:
             # Anything other than a ZeroMQ socket is polled by its descriptor.
-            by_itself = isinstance(one, zmq.Socket)
-            number: int = one.FD if by_itself else one.fileno()  # type: ignore[attr-defined]
-            self._poller.register(one if by_itself else number, int(zmq.POLLIN))
-            if one is not parts.events and number not in self.peers:
+            by_itself = isinstance(source, zmq.Socket)
+            number: int = source.FD if by_itself else source.fileno()  # type: ignore[attr-defined]
+            self._poller.register(source if by_itself else number, int(zmq.POLLIN))
+            if source is not parts.events and number not in self.peers:
                 self._others.append(number)
         self._polled = polled

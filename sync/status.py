@@ -141,7 +141,9 @@ class SyncStatusBuilder:
         """Return alarms about peers that encrypt with a key that this node does not have."""
         own = self._config.node_name(self._node_id)
         strangers = self._inbox.peer_keys.strangers(now=now)
-        heard = {peer for peer, at in self._inbox.beacon_at.items() if now - at <= HEARD_S}
+        heard = {
+            peer for peer, heard_at in self._inbox.beacon_at.items() if now - heard_at <= HEARD_S
+        }
         others = set(self._inbox.peer_keys.others(now=now)) - heard
         found = key_conditions(
             self._config, self._node_id, "syncd", refused=others, heard=bool(heard)

@@ -270,7 +270,11 @@ class Applier:
 
     def _recreate_expectations(self, key: FlowKey) -> list[bytes]:
         """Build the requests that recreate a flow's expectations."""
-        return [message for one in self._expectations_of(key) for message in _expect(one)]
+        return [
+            message
+            for expectation in self._expectations_of(key)
+            for message in _expect(expectation)
+        ]
 
     def _update(self, entry: FlowEntry, *, expected: bool | None = None) -> bytes:
         """Build the request that updates a replica, with at least the hold timeout."""

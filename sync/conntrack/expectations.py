@@ -123,11 +123,11 @@ def _nat(buffer: Buffer, start: int, end: int) -> ExpectNat:
     """Parse CTA_EXPECT_NAT."""
     direction = 0
     source: Tuple | None = None
-    for kind, at, stop in _attributes(buffer, start, end):
+    for kind, offset, stop in _attributes(buffer, start, end):
         if kind == nl.CTA_EXPECT_NAT_DIR:
-            direction = _value(nl.VALUE_U32, buffer, at, stop)
+            direction = _value(nl.VALUE_U32, buffer, offset, stop)
         elif kind == nl.CTA_EXPECT_NAT_TUPLE:
-            source = _read_tuple(buffer, at, stop)[0]
+            source = _read_tuple(buffer, offset, stop)[0]
     if source is None:
         raise MalformedMessageError("translation of an expectation without a tuple")
     return ExpectNat(direction, source.src, source.sport)

@@ -68,10 +68,10 @@ def tcp_state(buffer: Buffer, start: int, end: int) -> TcpState | None:
         if (a, b, c, d, e) == _TCP_CONST:
             return TcpState(state, flags, flags_reply, scale, scale_reply)
     values: dict[int, int] = {}
-    for kind, at, stop in attributes(buffer, start, end):
+    for kind, offset, stop in attributes(buffer, start, end):
         if kind != nl.CTA_PROTOINFO_TCP:
             return None
-        for field, field_at, field_stop in attributes(buffer, at, stop):
+        for field, field_at, field_stop in attributes(buffer, offset, stop):
             if field_stop > field_at:
                 values[field] = buffer[field_at]
     if nl.CTA_PROTOINFO_TCP_STATE not in values:
@@ -89,10 +89,10 @@ def sctp_state(buffer: Buffer, start: int, end: int) -> SctpState | None:
     """Parse CTA_PROTOINFO as an SCTP state. Return None if it has none."""
     state: int | None = None
     tags: dict[int, int] = {}
-    for kind, at, stop in attributes(buffer, start, end):
+    for kind, offset, stop in attributes(buffer, start, end):
         if kind != nl.CTA_PROTOINFO_SCTP:
             return None
-        for field, field_at, field_stop in attributes(buffer, at, stop):
+        for field, field_at, field_stop in attributes(buffer, offset, stop):
             if field == nl.CTA_PROTOINFO_SCTP_STATE and field_stop > field_at:
                 state = buffer[field_at]
             elif field != nl.CTA_PROTOINFO_SCTP_STATE:
@@ -110,8 +110,8 @@ def sctp_state(buffer: Buffer, start: int, end: int) -> SctpState | None:
 def synproxy(buffer: Buffer, start: int, end: int) -> SynProxy | None:
     """Parse CTA_SYNPROXY. Return None if all its values are zero."""
     words = {
-        kind: value(nl.VALUE_U32, buffer, at, stop)
-        for kind, at, stop in attributes(buffer, start, end)
+        kind: value(nl.VALUE_U32, buffer, offset, stop)
+        for kind, offset, stop in attributes(buffer, start, end)
     }
     get = words.get
     found = SynProxy(
@@ -122,23 +122,23 @@ def synproxy(buffer: Buffer, start: int, end: int) -> SynProxy | None:
 
 def helper_name(buffer: Buffer, start: int, end: int) -> str | None:
     """Parse the helper's name from CTA_HELP. Return None if there is no name."""
-    for kind, at, stop in attributes(buffer, start, end):
+    for kind, offset, stop in attributes(buffer, start, end):
         if kind == nl.CTA_HELP_NAME:
             # An empty name means that the helper is gone.
-            return bytes(buffer[at:stop]).rstrip(b"\0").decode("ascii", "replace") or None
+            return bytes(buffer[offset:stop]).rstrip(b"\0").decode("ascii", "replace") or None
     return None
 
 
 def seqadj(buffer: Buffer, start: int, end: int) -> SeqAdj:
     """Parse the TCP sequence adjustment of one direction."""
     position = before = after = 0
-    for kind, at, stop in attributes(buffer, start, end):
+    for kind, offset, stop in attributes(buffer, start, end):
         if kind == nl.CTA_SEQADJ_CORRECTION_POS:
-            position = value(nl.VALUE_U32, buffer, at, stop)
+            position = value(nl.VALUE_U32, buffer, offset, stop)
         elif kind == nl.CTA_SEQADJ_OFFSET_BEFORE:
-            before = value(nl.VALUE_S32, buffer, at, stop)
+            before = value(nl.VALUE_S32, buffer, offset, stop)
         elif kind == nl.CTA_SEQADJ_OFFSET_AFTER:
-            after = value(nl.VALUE_S32, buffer, at, stop)
+            after = value(nl.VALUE_S32, buffer, offset, stop)
     return SeqAdj(position, before, after)
 
 
@@ -415,18 +415,18 @@ def _tuple_general(buffer: Buffer, start: int, end: int) -> tuple[Tuple, int]:
     src = dst = b""
     keys: dict[int, int] = {}
     zone = 0
-    for kind, at, stop in attributes(buffer, start, end):
+    for kind, offset, stop in attributes(buffer, start, end):
         if kind == nl.CTA_TUPLE_IP:
-            for ip, ip_at, ip_stop in attributes(buffer, at, stop):
+            for ip, ip_at, ip_stop in attributes(buffer, offset, stop):
                 if ip in (nl.CTA_IP_V4_SRC, nl.CTA_IP_V6_SRC):
                     src = bytes(buffer[ip_at:ip_stop])
                 elif ip in (nl.CTA_IP_V4_DST, nl.CTA_IP_V6_DST):
                     dst = bytes(buffer[ip_at:ip_stop])
         elif kind == nl.CTA_TUPLE_PROTO:
-            for key, key_at, key_stop in attributes(buffer, at, stop):
+            for key, key_at, key_stop in attributes(buffer, offset, stop):
                 keys[key] = int.from_bytes(buffer[key_at:key_stop], "big")
         elif kind == nl.CTA_TUPLE_ZONE:
-            zone = value(nl.VALUE_U16, buffer, at, stop)
+            zone = value(nl.VALUE_U16, buffer, offset, stop)
     family = {4: AF_INET, 16: AF_INET6}.get(len(src))
     if family is None or len(dst) != len(src) or nl.CTA_PROTO_NUM not in keys:
         raise MalformedMessageError("tuple without addresses of one family and a protocol")

@@ -68,18 +68,18 @@ class Filter:
     def _networks(self) -> dict[int, Network]:
         """The given networks by position: 0 src, 1 dst, 2 reply src, 3 reply dst."""
         given = (self.src, self.dst, self.reply_src, self.reply_dst)
-        return {at: net for at, net in enumerate(given) if net is not None}
+        return {index: net for index, net in enumerate(given) if net is not None}
 
     @cached_property
     def _spans(self) -> list[tuple[int, bytes, bytes]]:
         """The position and the first and last packed address of each given network."""
-        return [(at, net[0].packed, net[-1].packed) for at, net in self._networks.items()]
+        return [(index, net[0].packed, net[-1].packed) for index, net in self._networks.items()]
 
     @cached_property
     def _ports(self) -> dict[int, range]:
         """The given port ranges by position: 0 sport, 1 dport, 2 and 3 those of the reply."""
         given = (self.sport, self.dport, self.reply_port_src, self.reply_port_dst)
-        return {at: ports for at, ports in enumerate(given) if ports is not None}
+        return {index: ports for index, ports in enumerate(given) if ports is not None}
 
     @cached_property
     def _status_bits(self) -> int:
@@ -101,17 +101,19 @@ class Filter:
         """
         orig = entry.key.orig
         reply = entry.reply
-        for at, first, last in self._spans:
-            if not first <= (orig.src, orig.dst, reply.src, reply.dst)[at] <= last:
+        for index, first, last in self._spans:
+            if not first <= (orig.src, orig.dst, reply.src, reply.dst)[index] <= last:
                 return False
-        for at, ports in self._ports.items():
-            port = (orig.sport, orig.dport, reply.sport, reply.dport)[at]
+        for index, ports in self._ports.items():
+            port = (orig.sport, orig.dport, reply.sport, reply.dport)[index]
             if port not in ports or orig.proto not in PROTOS_WITH_PORTS:
                 return False
         icmp = (self.icmp_type, self.icmp_code, self.icmp_id)
         if icmp != (None, None, None):
             pairs = zip(icmp, (*divmod(orig.dport, 256), orig.sport), strict=True)
-            if orig.proto not in ICMP or any(given not in (None, its) for given, its in pairs):
+            if orig.proto not in ICMP or any(
+                given not in (None, actual) for given, actual in pairs
+            ):
                 return False
         return bool(
             orig.family in self.families
@@ -131,12 +133,14 @@ class Filter:
     def patterns(self) -> list[bytes]:
         """Return byte patterns that the netlink message of every matching flow contains."""
         found = [
-            _pattern(nl.CTA_PROTO_SRC_PORT + at % 2, ports[0].to_bytes(2), ports[-1].to_bytes(2))
-            for at, ports in self._ports.items()
+            _pattern(
+                nl.CTA_PROTO_SRC_PORT + index % 2, ports[0].to_bytes(2), ports[-1].to_bytes(2)
+            )
+            for index, ports in self._ports.items()
         ]
-        for at, first, last in self._spans:
+        for index, first, last in self._spans:
             source = nl.CTA_IP_V4_SRC if len(first) == 4 else nl.CTA_IP_V6_SRC
-            found.append(_pattern(source + at % 2, first, last))
+            found.append(_pattern(source + index % 2, first, last))
         return found
 
     def _exact(self, side: int) -> tuple[list[bytes], list[int]]:
@@ -144,10 +148,10 @@ class Filter:
 
         A range or a missing value is returned as empty or 0.
         """
-        hosts = {at: first for at, first, last in self._spans if first == last}
-        ports = {at: each[0] for at, each in self._ports.items() if len(each) == 1}
+        hosts = {index: first for index, first, last in self._spans if first == last}
+        ports = {index: span[0] for index, span in self._ports.items() if len(span) == 1}
         both = (side, side + 1)
-        return [hosts.get(at, b"") for at in both], [ports.get(at, 0) for at in both]
+        return [hosts.get(index, b"") for index in both], [ports.get(index, 0) for index in both]
 
     def for_kernel(self, *, ungrouped: bool = False) -> list[DumpFilter]:
         """Return kernel dump filters that together cover every matching flow once.
@@ -218,14 +222,18 @@ def _pattern(kind: int, first: bytes, last: bytes) -> bytes:
 
     It matches their common prefix and the range of the next byte, so it may match too much.
     """
-    at = next((at for at in range(len(first)) if first[at] != last[at]), len(first) - 1)
-    begun = re.escape(nl.attribute(kind, len(first)) + first[:at])
-    return begun + rb"[\x%02x-\x%02x]" % (first[at], last[at])
+    offset = next(
+        (offset for offset in range(len(first)) if first[offset] != last[offset]), len(first) - 1
+    )
+    begun = re.escape(nl.attribute(kind, len(first)) + first[:offset])
+    return begun + rb"[\x%02x-\x%02x]" % (first[offset], last[offset])
 
 
 def messages_matching(table: Readable, only: DumpFilter, patterns: list[bytes]) -> Iterator[bytes]:
     """Yield the raw messages of a dump that match all patterns, which is cheaper than parsing."""
-    *others, rarest = [re.compile(each).search for each in sorted(patterns or [b""], key=len)]
+    *others, rarest = [
+        re.compile(pattern).search for pattern in sorted(patterns or [b""], key=len)
+    ]
     for chunk in table.dump(only):
         hit = rarest(chunk)
         for kind, _, _, start, end in messages(chunk):

@@ -128,27 +128,27 @@ def _namespace_of(sock: socket.socket) -> Iterator[None]:
     A daemon is already there. A program that entered the namespace only to open `sock` would
     otherwise silently dump another table.
     """
-    theirs = home = -1
+    socket_namespace = home = -1
     try:
-        theirs = fcntl.ioctl(sock.fileno(), _SIOCGSKNS)
+        socket_namespace = fcntl.ioctl(sock.fileno(), _SIOCGSKNS)
         home = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:
-        if theirs >= 0:
-            os.close(theirs)
+        if socket_namespace >= 0:
+            os.close(socket_namespace)
         raise KernelError(
             error.errno or 0, "a descriptor", "the network namespace of a conntrack socket"
         ) from error
     try:
-        elsewhere = os.fstat(theirs).st_ino != os.fstat(home).st_ino
+        elsewhere = os.fstat(socket_namespace).st_ino != os.fstat(home).st_ino
         if elsewhere:
-            _setns(theirs)
+            _setns(socket_namespace)
         try:
             yield
         finally:
             if elsewhere:
                 _setns(home)
     finally:
-        os.close(theirs)
+        os.close(socket_namespace)
         os.close(home)
 
 
@@ -413,9 +413,9 @@ class RequestSocket(_Socket):
             # A last safeguard: a DELETE without a tuple would flush the whole table.
             assert kind != _CT_DELETE or is_delete_of_one(message), message
             assert kind != _EXP_DELETE or is_expect_delete_of_one(message), message
-            at = len(joined)
+            offset = len(joined)
             joined += message
-            struct.pack_into("=I", joined, at + 8, first + index)
+            struct.pack_into("=I", joined, offset + 8, first + index)
         self._send(joined)
         results = [0] * len(messages)
         for received in self._replies():

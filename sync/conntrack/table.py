@@ -65,11 +65,24 @@ class DumpFilter(msgspec.Struct, frozen=True):
         body = b"".join(attribute(kind, value.to_bytes(4)) for kind, value in values.items())
         flags = b""
         # CTA_FILTER_ORIG_FLAGS and _REPLY_FLAGS have the numbers of their tuples.
-        for kind, of in ((nl.CTA_TUPLE_ORIG, self.orig), (nl.CTA_TUPLE_REPLY, self.reply)):
-            given = (of.src, of.dst, None, of.proto, of.sport, of.dport)  # CTA_FILTER_F_*
-            if bits := sum(1 << at for at, value in enumerate(given) if value):
-                keys = of.proto.to_bytes(1), of.sport.to_bytes(2), of.dport.to_bytes(2)
-                parts = _nest(nl.CTA_TUPLE_IP, of.src, of.dst) + _nest(nl.CTA_TUPLE_PROTO, *keys)
+        for kind, flow_tuple in ((nl.CTA_TUPLE_ORIG, self.orig), (nl.CTA_TUPLE_REPLY, self.reply)):
+            given = (
+                flow_tuple.src,
+                flow_tuple.dst,
+                None,
+                flow_tuple.proto,
+                flow_tuple.sport,
+                flow_tuple.dport,
+            )  # CTA_FILTER_F_*
+            if bits := sum(1 << bit for bit, value in enumerate(given) if value):
+                keys = (
+                    flow_tuple.proto.to_bytes(1),
+                    flow_tuple.sport.to_bytes(2),
+                    flow_tuple.dport.to_bytes(2),
+                )
+                parts = _nest(nl.CTA_TUPLE_IP, flow_tuple.src, flow_tuple.dst) + _nest(
+                    nl.CTA_TUPLE_PROTO, *keys
+                )
                 body += attribute(kind | nl.NLA_F_NESTED, parts)
                 flags += attribute(kind, struct.pack("=I", bits))
         if flags:
@@ -80,7 +93,7 @@ class DumpFilter(msgspec.Struct, frozen=True):
 
 def _nest(kind: int, *values: bytes) -> bytes:
     """Encode a nested attribute with the non-empty values, whose types count from 1."""
-    inner = b"".join(attribute(at, value) for at, value in enumerate(values, 1) if value)
+    inner = b"".join(attribute(field, value) for field, value in enumerate(values, 1) if value)
     return attribute(kind | nl.NLA_F_NESTED, inner)
 
 

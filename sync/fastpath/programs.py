@@ -204,9 +204,9 @@ class FastPrograms:
     def reports(self, most: int) -> list[tuple[Report, Tuple]]:
         """Remove and return the oldest reports."""
         return [
-            (Report(int.from_bytes(packed[PADDED_TUPLE_BYTES:][:4], sys.byteorder)), one)
+            (Report(int.from_bytes(packed[PADDED_TUPLE_BYTES:][:4], sys.byteorder)), flow_tuple)
             for packed in islice(iter(self._reports.pop, None), most)
-            if (one := unpack_tuple(packed)) is not None
+            if (flow_tuple := unpack_tuple(packed)) is not None
         ]
 
     def knows(self, one: Tuple) -> bool:

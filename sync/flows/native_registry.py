@@ -131,12 +131,12 @@ class NativeRegistry:
         if stored is None:
             stored = table.contribution(entry, incarnation)
 
-        def put(at: Version, *, is_rich: bool) -> bool:
+        def put(new_version: Version, *, is_rich: bool) -> bool:
             return table.put(
                 flow,
                 mark_group(entry.mark),
                 incarnation,
-                at.epoch,
+                new_version.epoch,
                 stored,
                 entry.status & PUBLISHED_STATUS,
                 state,

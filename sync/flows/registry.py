@@ -402,7 +402,7 @@ class Registry:
         """Return the sum of contributions and the number of flows in each bucket of a group."""
         if group not in self._groups:
             return ((0, 0),) * BUCKETS
-        sums = (one & 0xFFFF_FFFF_FFFF_FFFF for one in self._sums[group])
+        sums = (total & 0xFFFF_FFFF_FFFF_FFFF for total in self._sums[group])
         return tuple(zip(sums, self._counts[group], strict=True))
 
     # -- flags
@@ -480,9 +480,9 @@ class Registry:
                 self.expectations.remove_master(master)
         return len(gone)
 
-    def _count_flags(self, group: int, flags: int, by: int) -> None:
+    def _count_flags(self, group: int, flags: int, change: int) -> None:
         """Add `by` to the group's count of each flag in `flags`."""
         while flags:
             flag = flags & -flags
             flags ^= flag
-            self._flagged[group, flag] = self._flagged.get((group, flag), 0) + by
+            self._flagged[group, flag] = self._flagged.get((group, flag), 0) + change

@@ -128,18 +128,18 @@ class CloseVerifier:
                 entry = self._applier.get(key)
             except KernelError:
                 continue
-            one = None if entry is None else held.get(mark_group(entry.mark))
-            if entry is None or one is None:
+            held_group = None if entry is None else held.get(mark_group(entry.mark))
+            if entry is None or held_group is None:
                 continue  # Its DESTROY event or the group's new holder publishes the end.
             if self._may_be_forged(entry, asked=check.asked):
                 entry = self._reopen(entry)
-                one.liberal.add(key)
+                held_group.liberal.add(key)
                 self._waiting[key] = PendingCloseCheck(now + CHECK_AFTER_S, asked=True)
             elif check.asked and tcp_is_learnt(entry):
                 # A RST that arrived after the answers may have cut the timeout to seconds.
                 timeout_s = normal_timeout_s(entry, self._timeouts_s)
                 self._applier.apply([SetTimeout(key, timeout_s)])
-            self._publish(self._publisher.publish(entry, one.epoch, looked_up=True))
+            self._publish(self._publisher.publish(entry, held_group.epoch, looked_up=True))
 
     def _may_be_forged(self, entry: FlowEntry, *, asked: bool) -> bool:
         """Return True if the flow may have been closed by a packet from neither of its hosts."""

@@ -68,11 +68,11 @@ class DeltaProcessor:
         """Process a datagram's deltas in order. Return the rest if one has an unknown newer
         epoch.
         """
-        at, newer = self._process(item.deltas, item.epoch, slow, sender_id=item.sender_id)
+        index, newer = self._process(item.deltas, item.epoch, slow, sender_id=item.sender_id)
         return (
             None
             if newer is None
-            else StoppedAtNewerEpoch(newer, replace(item, deltas=item.deltas[at:]))
+            else StoppedAtNewerEpoch(newer, replace(item, deltas=item.deltas[index:]))
         )
 
     def snapshot(self, deltas: Deltas, epoch: int, group: int) -> None:
@@ -124,9 +124,9 @@ class DeltaProcessor:
         receiver = self._receiver
         assert receiver is not None
         self.send()
-        found = at = 0
-        while at < len(chunk):
-            at, more = receiver.sweep(chunk, at, group, passing)
+        found = index = 0
+        while index < len(chunk):
+            index, more = receiver.sweep(chunk, index, group, passing)
             found += more
             self.send()
         receiver.batch.clear()
@@ -155,29 +155,29 @@ class DeltaProcessor:
         """
         if isinstance(deltas, list):
             self.send()
-            for at, delta in enumerate(deltas):
+            for index, delta in enumerate(deltas):
                 if (newer := self._handle(delta, slow)) is not None:
-                    return at, newer
+                    return index, newer
             return len(deltas), None
         receiver = self._receiver
-        at = 0
+        index = 0
         assert receiver is not None
-        while at < len(deltas):
+        while index < len(deltas):
             self.apply_asked()
             if group:
-                at = receiver.take_snapshot(deltas, at, epoch, group)
+                index = receiver.take_snapshot(deltas, index, epoch, group)
             else:
-                at = receiver.take(deltas, at, epoch, sender_id)
+                index = receiver.take(deltas, index, epoch, sender_id)
             if receiver.batch.full:
                 self.send()
-            elif at < len(deltas):
+            elif index < len(deltas):
                 self.send()
-                length, start = read_varint(deltas, at, len(deltas))
-                (delta,) = decode_deltas(deltas[at : start + length], header_epoch=epoch)
+                length, start = read_varint(deltas, index, len(deltas))
+                (delta,) = decode_deltas(deltas[index : start + length], header_epoch=epoch)
                 if (newer := self._handle(delta, slow)) is not None:
-                    return at, newer
-                at = start + length
-        return at, None
+                    return index, newer
+                index = start + length
+        return index, None
 
     def _handle(self, delta: Delta, slow: DeltaHandler) -> Superseded | None:
         """Pass one delta to the Python handler, and count it unless it has a newer epoch."""

@@ -118,8 +118,8 @@ class FlushGuard:
             )  # A full table does not evict it.
             entry = FlowEntry(key, inverse(key.orig), status, SENTINEL_S)
             renewal = build_update(key, timeout_s=SENTINEL_S)
-            made, renewed = self._applier.ask([build_create(entry), renewal])
-            if made == 0 and family in self._armed:
+            created, renewed = self._applier.ask([build_create(entry), renewal])
+            if created == 0 and family in self._armed:
                 self._missed_at[family] = now  # The events of this flush are still to be read.
             if renewed == 0:
                 self._armed.add(family)
@@ -133,7 +133,7 @@ class FlushGuard:
         """Return the address families whose sentinel has disappeared, which means a flush."""
         missed = self._missed_at
         self._missed_at = {}
-        gone = {family for family, at in missed.items() if now - at <= WAIT_S_MAX}
+        gone = {family for family, missed_at in missed.items() if now - missed_at <= WAIT_S_MAX}
         with suppress(KernelError):
             gone |= {f for f in self._armed if self._applier.get(SENTINELS[f]) is None}
         return gone
@@ -197,13 +197,13 @@ class FlushGuard:
             self._series = {port: s for port, s in self._series.items() if not s.is_over(now)}
         for _ in range(min(FLOWS_PER_SLICE, len(self._classified))):
             entry, series = self._classified.popleft()
-            one = held.get(mark_group(entry.mark))
-            if one is None:
+            held_group = held.get(mark_group(entry.mark))
+            if held_group is None:
                 continue  # The group's new holder decides about its flows.
             if entry.key.orig.family in series.flushed:
-                self._restore(entry, one)
+                self._restore(entry, held_group)
             else:
-                self._publish_deletion(entry, one, series)
+                self._publish_deletion(entry, held_group, series)
 
     def _classify(self, found: list[tuple[FlowEntry, _Series]], now: float) -> None:
         """Check the sentinels, blame a flush on the recent series, and queue the deletions."""
@@ -226,7 +226,9 @@ class FlushGuard:
             self._recheck_at = now + FLUSH_RECHECK_S
         if not flushed:
             self._suspects = {
-                series: at for series, at in self._suspects.items() if now < at + FLUSH_RECHECK_S
+                series: suspected_at
+                for series, suspected_at in self._suspects.items()
+                if now < suspected_at + FLUSH_RECHECK_S
             }
         self._classified += found
 

@@ -213,7 +213,7 @@ class Holder:
                 others.append(event)
                 continue
             adopted = held.adopted_until > 0 and key in self._adopted
-            if not any(one.holds_back(event, now=now) for one in self.end_checks):
+            if not any(check.holds_back(event, now=now) for check in self.end_checks):
                 self._publish(self._publisher.on_event(event, epochs))
                 if event.kind is EventKind.DESTROY:
                     held.liberal.on_destroyed(key)

@@ -147,10 +147,18 @@ class HolderExpectations:
 
         `found` has the expectations of all groups.
         """
-        shown = {one.key: one for one in found if self._group_of(one.master) == group}
+        shown = {
+            expectation.key: expectation
+            for expectation in found
+            if self._group_of(expectation.master) == group
+        }
         known = self._registry.expectations.all()
-        keys = {one.key: None for one in known if self._group_of(one.master) == group}
-        self._checks.extend(_Check(group, key, one) for key, one in shown.items())
+        keys = {
+            expectation.key: None
+            for expectation in known
+            if self._group_of(expectation.master) == group
+        }
+        self._checks.extend(_Check(group, key, expectation) for key, expectation in shown.items())
         self._checks.extend(_Check(group, key, None) for key in keys if key not in shown)
 
     def work(self, held: Mapping[int, int], *, now: float) -> None:

@@ -69,15 +69,22 @@ class TcpHostProber:
         NAT.
         """
         vrf = self._vrf_of(entry)
-        for one in (entry.key.orig, entry.reply):
+        for direction in (entry.key.orig, entry.reply):
             # The host that sends `one` expects packets with the inverse tuple.
-            inbound = Tuple(one.family, one.proto, one.dst, one.src, one.dport, one.sport)
-            sock = self._sockets.get(one.family)
+            inbound = Tuple(
+                direction.family,
+                direction.proto,
+                direction.dst,
+                direction.src,
+                direction.dport,
+                direction.sport,
+            )
+            sock = self._sockets.get(direction.family)
             if sock is not None:
                 packet = build_ack_probe(inbound, secrets.randbits(32), secrets.randbits(32))
                 with suppress(OSError):
                     sock.setsockopt(socket.SOL_SOCKET, uapi.SO_BINDTOIFINDEX, vrf)
-                    sock.sendto(packet, (socket.inet_ntop(one.family, inbound.dst), 0))
+                    sock.sendto(packet, (socket.inet_ntop(direction.family, inbound.dst), 0))
 
     def _vrf_of(self, entry: FlowEntry) -> int:
         """Return the index of the VRF that a connection is routed in, or 0."""
@@ -85,9 +92,9 @@ class TcpHostProber:
             self._read_at = time.monotonic() + _NETWORKS_S
             with suppress(KernelError):
                 self._networks = [
-                    (ip_interface(at.text).network, device.vrf_index)
+                    (ip_interface(address.text).network, device.vrf_index)
                     for device in read_devices()
-                    for at in device.addresses
+                    for address in device.addresses
                     if device.vrf_index
                 ]
         orig = entry.key.orig

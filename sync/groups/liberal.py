@@ -149,14 +149,14 @@ class LiberalFlows:
         """Make the flows of a raw dump chunk strict natively, if their windows are known."""
         strict = self._strict
         assert strict is not None
-        at = 0
-        while at < len(chunk):
+        index = 0
+        while index < len(chunk):
             wanted = BY_GET_MAX - len(self._keys)
-            at, made, still = strict.judge(chunk, at, self._group, wanted)
+            index, made_strict, still = strict.judge(chunk, index, self._group, wanted)
             self._keys.update(parse_dump(message).entries[0].key for message in still)
             applier.apply_native(strict.batch)
-            applier.counters["made_strict"] += made
-            self._learnt += made + strict.rechecked
+            applier.counters["made_strict"] += made_strict
+            self._learnt += made_strict + strict.rechecked
         strict.batch.clear()
 
     def _look_up(self, applier: Applier) -> list[FlowEntry]:

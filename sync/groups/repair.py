@@ -59,7 +59,11 @@ class RestoredMarkCounts:
         """Return the total count for each group in which a mark was restored within
         `MARKS_ALARM_S`.
         """
-        return {g: self._counts[g] for g, at in self._at.items() if now - at <= MARKS_ALARM_S}
+        return {
+            g: self._counts[g]
+            for g, repaired_at in self._at.items()
+            if now - repaired_at <= MARKS_ALARM_S
+        }
 
 
 class _Sweep(msgspec.Struct):

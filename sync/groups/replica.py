@@ -150,14 +150,14 @@ class ReplicaTable:
         verdict = self._authorize(delta.group, group, None, delta.version, sender_id)
         if verdict is not None:
             # An outdated digest changes nothing, so rejecting it leaves no gap.
-            return [one for one in verdict if not isinstance(one, Hole)]
+            return [effect for effect in verdict if not isinstance(effect, Hole)]
         ours = self._registry.digest(delta.group)[delta.first : delta.first + len(delta.sums)]
         wrong = frozenset(
             bucket
-            for bucket, (theirs, (total, _)) in enumerate(
+            for bucket, (holder_total, (total, _)) in enumerate(
                 zip(delta.sums, ours, strict=True), delta.first
             )
-            if theirs != total
+            if holder_total != total
         )
         return [Compared(delta.group, delta.first, len(delta.sums), wrong)]
 
@@ -301,8 +301,10 @@ class ReplicaTable:
 
     def expected_orphans(self, found: list[Expectation], number: int) -> list[KernelOp]:
         """Return the removals of the group's kernel expectations that the holder does not have."""
-        mine = [one for one in found if self._is_in_scope(one.master, number)]
-        return self._expected.orphans(mine)
+        in_scope = [
+            expectation for expectation in found if self._is_in_scope(expectation.master, number)
+        ]
+        return self._expected.orphans(in_scope)
 
     def snapshot_swept(self, number: int) -> None:
         """Finish a snapshot after its sweep: forget the flows it lacked, and clear staleness."""
@@ -368,8 +370,8 @@ class ReplicaTable:
     def _is_in_scope(self, master: FlowKey, number: int) -> bool:
         """Return True if the flow belongs to the group and, in a repair, to a requested bucket."""
         record = self._registry.get(master)
-        mine = record is not None and record.group == number
-        return mine and self._is_requested(self._groups[number], master)
+        is_in_group = record is not None and record.group == number
+        return is_in_group and self._is_requested(self._groups[number], master)
 
     def _is_requested(self, group: ReplicaGroup, key: FlowKey) -> bool:
         """Return True if the running snapshot covers this flow's bucket."""
@@ -379,7 +381,9 @@ class ReplicaTable:
     def _expectations_in_scope(self, number: int) -> list[Expectation]:
         """Return the known expectations of the group's flows that the running snapshot covers."""
         known = self._registry.expectations.all()
-        return [one for one in known if self._is_in_scope(one.master, number)]
+        return [
+            expectation for expectation in known if self._is_in_scope(expectation.master, number)
+        ]
 
     def _apply(
         self, group: ReplicaGroup, record: Record | None, delta: Upsert, flags: int

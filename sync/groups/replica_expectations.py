@@ -104,7 +104,7 @@ class ReplicaExpectations:
 
     def begin_snapshot(self, known: list[Expectation]) -> None:
         """Record the expectations that the snapshot must contain if they are to be kept."""
-        self._unseen = {one.key: one.master for one in known}
+        self._unseen = {expectation.key: expectation.master for expectation in known}
 
     def on_snapshot(self, record: Record, delta: ExpectUpsert) -> list[KernelOp]:
         """Return the operations for an expectation of a snapshot, unless the stream has changed
@@ -129,7 +129,11 @@ class ReplicaExpectations:
     def orphans(self, found: list[Expectation]) -> list[KernelOp]:
         """Return the removals of the kernel expectations that the registry does not have."""
         known = self._registry.expectations
-        return [RemoveExpectation(one.master, one.key) for one in found if one.key not in known]
+        return [
+            RemoveExpectation(expectation.master, expectation.key)
+            for expectation in found
+            if expectation.key not in known
+        ]
 
     def snapshot_over(self) -> None:
         """Discard the state of a finished or aborted snapshot."""

@@ -194,7 +194,9 @@ class BalancedGroup:
         owners = directing.owners(now=now)[1:] if self._role.active else []
         before = self._logged
         self._logged = [(o.node_id, o.why_not, o.links) for o in owners]
-        return [one for one, how in zip(owners, self._logged, strict=True) if how not in before]
+        return [
+            owner for owner, how in zip(owners, self._logged, strict=True) if how not in before
+        ]
 
     def _every_heartbeat(self, now: float) -> None:
         """Poll for routing changes and, on the director, probe the owners and bar unusable

@@ -345,7 +345,11 @@ class Director:
         pinned = self._here[peer.node]
         free = self._here[0]
         chosen = [pinned.popitem()[0] for _ in range(min(len(pinned), room))]
-        reserved = [at for at in peer.reserved if at in self.flows and not self.flows[at].owner]
+        reserved = [
+            number
+            for number in peer.reserved
+            if number in self.flows and not self.flows[number].owner
+        ]
         lacking = quota - len(peer.flows) - len(reserved)
         peer.reserved = []
         for number in reserved if quota else ():

@@ -189,8 +189,8 @@ class DirectorShell:
         while self._leaving and next(iter(self._leaving.values())) <= now:
             self._rewrite_entry(self.flows[next(iter(self._leaving))], now)
         moves = any(
-            isinstance(one, TakeBack) or (isinstance(one, SendOrder) and one.order.offers)
-            for one in effects
+            isinstance(effect, TakeBack) or (isinstance(effect, SendOrder) and effect.order.offers)
+            for effect in effects
         )
         return self._check_due_flows(now) | self._take_reports(now) | moves | self._recheck.busy
 
@@ -265,13 +265,13 @@ class DirectorShell:
         if self._ports.holder.ready_epoch(self._site.group) is None:
             return False  # Adoption comes first.
         for _ in range(REPORTS_PER_TICK):
-            one = self.table.next_report()
-            if one is None:
+            flow_tuple = self.table.next_report()
+            if flow_tuple is None:
                 return False
             if len(self.flows) >= FLOWS_MAX:
                 self.core.counters["handoff_no_room"] += 1
-            elif one not in self._by_tuple and (
-                entry := self._ports.applier.look_up(FlowKey(0, one))
+            elif flow_tuple not in self._by_tuple and (
+                entry := self._ports.applier.look_up(FlowKey(0, flow_tuple))
             ):
                 self._consider(entry, now)
         return True
@@ -361,8 +361,8 @@ class DirectorShell:
         self._keep_local(flow, "", now)
         tuples = flow.key.orig, flow.reply
         self.table.remove(tuples)
-        for one in tuples:
-            self._by_tuple.pop(one, None)
+        for flow_tuple in tuples:
+            self._by_tuple.pop(flow_tuple, None)
         del self.flows[flow.number]
         self._free.append(flow.number + FLOWS_MAX)
 
@@ -535,8 +535,10 @@ class DirectorShell:
             )
             for peer in core.peers.values()
         ]
-        here = len(core.flows) - sum(other.flows for other in others)
-        own = OwnerStatus(node, shares.get(node, 0.0), here, self._packets[node], core.load, [])
+        own_flows = len(core.flows) - sum(other.flows for other in others)
+        own = OwnerStatus(
+            node, shares.get(node, 0.0), own_flows, self._packets[node], core.load, []
+        )
         return [own, *others]
 
     def explain(self, entry: FlowEntry, *, now: float) -> FlowReply:
@@ -553,7 +555,7 @@ class DirectorShell:
             return FlowReply(True, why, now - flow.since)
         if is_inspected(entry.mark):
             return FlowReply(True, INSPECTED)
-        counts = [self.table.counted(one) for one in (entry.key.orig, entry.reply)]
+        counts = [self.table.counted(flow_tuple) for flow_tuple in (entry.key.orig, entry.reply)]
         wanted = hinted_packets(wish, self._site.handoff_packets)
         if entry.tcp is not None and entry.tcp.state > OPEN:
             return FlowReply(True, "flows that close stay on the director")

@@ -106,9 +106,9 @@ class LinkProber:
             for _ in range(MISSED_MAX * len(self._by_token)):
                 self._receive()
         for peer, ways in self.ways.items():
-            theirs = dict(zip(site.peers[peer], macs.get(peer, ()), strict=False))
+            peer_macs = dict(zip(site.peers[peer], macs.get(peer, ()), strict=False))
             for way in ways:
-                if not self._send(way, theirs.get(way.link)) or way.missed >= MISSED_MAX:
+                if not self._send(way, peer_macs.get(way.link)) or way.missed >= MISSED_MAX:
                     way.failed |= way.works
                     way.answered = 0
                 way.missed += 1

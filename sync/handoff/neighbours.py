@@ -37,8 +37,8 @@ class NeighbourProber:
 
     def unheard(self, node: int) -> str:
         """Return a segment on which the node does not answer, if there is one."""
-        silent = (at for at, missed in self._missed.items() if missed >= MISSED_MAX)
-        return next((at.segment for at in silent if at.node == node), "")
+        silent = (neighbour for neighbour, missed in self._missed.items() if missed >= MISSED_MAX)
+        return next((neighbour.segment for neighbour in silent if neighbour.node == node), "")
 
     def probe(self, *, now: float) -> None:
         """Count the answers to the last solicitations and send the next ones, if they are due."""
@@ -50,13 +50,15 @@ class NeighbourProber:
             for _ in range(_RECEIVED_MAX):
                 body, ancillary, _, _ = self._socket.recvmsg(24, socket.CMSG_SPACE(20))
                 answers |= {(body[8:], info[16:]) for _, _, info in ancillary}
-        for at, missed in self._missed.items():
-            ifindex = struct.pack("=I", index_of(at.device))
-            self._missed[at] = 0 if (at.address.packed, ifindex) in answers else missed + 1
-            body = struct.pack("!B7x", _SOLICITATION) + at.address.packed
+        for neighbour, missed in self._missed.items():
+            ifindex = struct.pack("=I", index_of(neighbour.device))
+            self._missed[neighbour] = (
+                0 if (neighbour.address.packed, ifindex) in answers else missed + 1
+            )
+            body = struct.pack("!B7x", _SOLICITATION) + neighbour.address.packed
             device = socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, bytes(16) + ifindex
             with suppress(OSError):  # It counts as missed.
-                self._socket.sendmsg([body], [device], 0, (str(at.address), 0))
+                self._socket.sendmsg([body], [device], 0, (str(neighbour.address), 0))
 
 
 def _open() -> socket.socket:

@@ -89,7 +89,7 @@ class Owner:
         """
         self.flows |= ready
         refused = [offer.flow for offer in order.offers if offer.flow not in ready]
-        ends = [end for at, end in islice(self._ends.values(), ends_max) if at <= now]
+        ends = [end for due_at, end in islice(self._ends.values(), ends_max) if due_at <= now]
         for end in ends:
             del self._ends[end.flow]
         self._last = HandoffAnswer(
@@ -100,8 +100,8 @@ class Owner:
 
     def on_end(self, end: FlowEnd, *, now: float) -> None:
         """Queue the end of a flow, to be reported to the director in a later answer."""
-        at = now + CLOSING_S if end.tcp_state else now
-        self._ends[end.flow] = self._ends.get(end.flow, (at,))[0], end
+        due_at = now + CLOSING_S if end.tcp_state else now
+        self._ends[end.flow] = self._ends.get(end.flow, (due_at,))[0], end
 
     def tick(self, *, now: float) -> list[Effect]:
         """Release all flows if the director has sent no order for too long."""

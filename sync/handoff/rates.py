@@ -88,7 +88,7 @@ class PacketRates:
                 and flow.rate / 2 < moved <= GAP_MOVED_MAX * gap
             ):
                 moves |= {number: target, quiet[target].pop(): flow.node}
-                quiet[flow.node] = [each for each in quiet[flow.node] if each != number]
+                quiet[flow.node] = [other for other in quiet[flow.node] if other != number]
                 excess[flow.node] -= moved
                 excess[target] += moved
         return moves
@@ -96,4 +96,8 @@ class PacketRates:
     def _candidates(self, heaps: Mapping[int, list[tuple[int, int]]], node: int) -> list[int]:
         """Return the flows of a node's heap that are still on the node, the most extreme last."""
         numbers = dict.fromkeys(number for _, number in sorted(heaps.get(node, ())))
-        return [at for at in numbers if at in self._flows and self._flows[at].node == node]
+        return [
+            number
+            for number in numbers
+            if number in self._flows and self._flows[number].node == node
+        ]

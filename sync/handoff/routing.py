@@ -170,11 +170,11 @@ class Routing:
             checksum = crc32(b"".join(mark.to_bytes(4) + hop for mark, hop in distinct), checksum)
         return 1 << 48 | flow.ingress << 32 | checksum
 
-    def _next_hop(self, source: bytes, to: bytes, selectors: bytes, mark: int) -> bytes:
+    def _next_hop(self, source: bytes, destination: bytes, selectors: bytes, mark: int) -> bytes:
         """Look up a packet's route, and return its segment, router and encapsulation."""
         selectors += u32(uapi.RTA_MARK, mark)
         try:
-            route = rtnetlink.lookup_route(self._requests, to, selectors, source=source)
+            route = rtnetlink.lookup_route(self._requests, destination, selectors, source=source)
         except OSError:
             return _NO_ROUTE
         if route.kind != uapi.RTN_UNICAST:

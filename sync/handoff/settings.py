@@ -71,7 +71,7 @@ class HandoffSettings:
         outside = segments_without_ipv4_handoff(config, node_name, group)
         self.ipv4_stays = why_ipv4_stays(outside)
         self.routes_may_differ = bool(config.may_differ.routes) or any(
-            each.routes or each.addresses for each in config.groups.values()
+            group.routes or group.addresses for group in config.groups.values()
         )
         ingress = attraction_method(config, group_name).ingress(node)
         self.segments: list[HandoffSegment] = []
@@ -86,7 +86,9 @@ class HandoffSettings:
             for peer in (config.nodes[other] for other in group.order if other != node_name)
             for name in names
             if node.segments[name].ipv4 is None or peer.segments[name].ipv4 is None
-            for address in [at for at in peer.segments[name].addresses if at.version == 6][:1]
+            for address in [
+                address for address in peer.segments[name].addresses if address.version == 6
+            ][:1]
         ]
         self.tag = dispatch_tag(config, group)
         """A hash of the segment numbering. Nodes whose tags differ reject each other's packets."""

@@ -76,7 +76,7 @@ class DispatchTable:
         }
         self._young = bpf.Map("hafw_young", "lru", PADDED_TUPLE_BYTES, p.COUNTER_BYTES, YOUNG_MAX)
         self._reports = bpf.Map("hafw_reports", "queue", 0, PADDED_TUPLE_BYTES, REPORTS_MAX)
-        known = {family: one.fd for family, one in self._known.items()}
+        known = {family: bpf_map.fd for family, bpf_map in self._known.items()}
         self._maps = p.Maps(self._page.fd, known, self._young.fd, self._reports.fd)
         self._links: dict[str, int] = {}
         maps = [self._page.fd, *known.values(), self._young.fd, self._reports.fd]
@@ -148,15 +148,15 @@ class DispatchTable:
     def add(self, slot: int, tuples: Sequence[Tuple]) -> None:
         """Make a flow known in a cleared slot, by the tuples of its directions."""
         self._page.u64[p.SLOTS // 8 + slot] = 0
-        for one in tuples:
-            packed = p.pack_tuple(one)
-            self._known[one.family].put(packed, slot.to_bytes(4, sys.byteorder))
+        for flow_tuple in tuples:
+            packed = p.pack_tuple(flow_tuple)
+            self._known[flow_tuple.family].put(packed, slot.to_bytes(4, sys.byteorder))
             self._young.delete(packed.ljust(PADDED_TUPLE_BYTES, b"\0"))
 
     def remove(self, tuples: Sequence[Tuple]) -> None:
         """Remove a flow's tuples from the known ones."""
-        for one in tuples:
-            self._known[one.family].delete(p.pack_tuple(one))
+        for flow_tuple in tuples:
+            self._known[flow_tuple.family].delete(p.pack_tuple(flow_tuple))
 
     def set_owner(self, slot: int, owner: int) -> None:
         """Set the node that gets both directions of a flow. With 0 the director forwards it."""
@@ -209,8 +209,8 @@ class AdmitTable:
         for number, segment in enumerate(self._site.segments):
             mark = HANDOVER_MARK if segment.judged else 0
             row = struct.pack("=6sxxII", mac_bytes(segment.device), index_of(segment.device), mark)
-            at = p.SEGMENTS + number * p.SEGMENT_BYTES
-            self._page.u8[at : at + p.SEGMENT_BYTES] = row
+            offset = p.SEGMENTS + number * p.SEGMENT_BYTES
+            self._page.u8[offset : offset + p.SEGMENT_BYTES] = row
         for link, device in self._site.links.items():
             index = index_of(device)
             if index and (self._id, 0) not in bpf.query_tcx(index, bpf.TCX_INGRESS, device):

@@ -62,7 +62,9 @@ class DelayWindow:
         """Return the median and p99 of the samples in the window, or None for both if it is
         empty.
         """
-        values = sorted(ms for at, ms in self._samples if now - at <= DELAY_WINDOW_S)
+        values = sorted(
+            ms for sampled_at, ms in self._samples if now - sampled_at <= DELAY_WINDOW_S
+        )
         if not values:
             return None, None
         return values[len(values) // 2], values[min(len(values) - 1, len(values) * 99 // 100)]

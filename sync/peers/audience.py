@@ -29,9 +29,9 @@ Groups = frozenset[int] | None
 """The indexes of the groups that a node replicates, or None for all."""
 
 
-def _overlap(one: Groups, other: Groups) -> bool:
+def _overlap(groups: Groups, other: Groups) -> bool:
     """Return True if two nodes replicate a common group, or one of them replicates all."""
-    return one is None or other is None or not one.isdisjoint(other)
+    return groups is None or other is None or not groups.isdisjoint(other)
 
 
 class Audience:
@@ -50,7 +50,9 @@ class Audience:
     def _classify(self) -> None:
         """Compute the partners and listeners. The main loop resets `has_changed`."""
         held = frozenset(self._held)
-        self.partners = frozenset(n for n, of in self._peers.items() if _overlap(self.own, of))
+        self.partners = frozenset(
+            n for n, groups in self._peers.items() if _overlap(self.own, groups)
+        )
         self.listeners = frozenset(n for n in self.partners if _overlap(held, self._peers[n]))
         self.is_selective = any(groups is not None for groups in self._peers.values())
         self.has_changed = True
@@ -79,7 +81,11 @@ class Audience:
         """Return the last seq that may concern each group, or None if all peers get all deltas."""
         if not self.is_selective:
             return None
-        released = {group: seq for group, (of, seq) in self._released.items() if of == session}
+        released = {
+            group: seq
+            for group, (released_session, seq) in self._released.items()
+            if released_session == session
+        }
         return released | dict.fromkeys(self._held, position)
 
     def beacon_copies(self, *, now: float) -> list[int]:
@@ -92,8 +98,8 @@ class Audience:
     def owes(self, peer_id: int, session: int, acked: int) -> bool:
         """Return True if datagrams after the one that a peer has acknowledged may concern it."""
         return peer_id in self.listeners or any(
-            of == session and seq > acked and group in (self._peers[peer_id] or ())
-            for group, (of, seq) in self._released.items()
+            released_session == session and seq > acked and group in (self._peers[peer_id] or ())
+            for group, (released_session, seq) in self._released.items()
         )
 
     # -- as a receiver

@@ -55,11 +55,11 @@ class BeaconPace:
     ) -> None:
         """Choose the interval after a beacon. `heard_at` has the time of each peer's last one."""
         is_in_doubt = any(
-            now - at > OVERDUE_INTERVALS * self._rest_s
+            now - last_heard_at > OVERDUE_INTERVALS * self._rest_s
             or peer_id in detoured
             or not has_acknowledged(peer_id)
-            for peer_id, at in heard_at.items()
-            if now - at < GONE_S
+            for peer_id, last_heard_at in heard_at.items()
+            if now - last_heard_at < GONE_S
         )
         is_quiet = is_synced and news == self._news and not is_in_doubt
         self.is_resting = is_quiet and now < self._allowed_until

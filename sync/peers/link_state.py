@@ -177,7 +177,9 @@ class PeerPaths:
                 way.sizes.clear()
             way.heard_at = now
             if size != BRIEF:
-                way.sizes[min((one for one in SIZES if one >= size), default=SIZES[0])] = now
+                way.sizes[
+                    min((candidate for candidate in SIZES if candidate >= size), default=SIZES[0])
+                ] = now
         if not heard:
             return  # The peer has just started, or receives nothing from this node.
         passed_s = min(now - self._named_at.get(peer_id, now), 2 * PROBE_S)
@@ -202,7 +204,7 @@ class PeerPaths:
         """Return what this node receives from a peer on each path, to be reported in a probe."""
         return {
             link: (
-                max(size for size, at in way.sizes.items() if now - at <= OBSERVE_S),
+                max(size for size, seen_at in way.sizes.items() if now - seen_at <= OBSERVE_S),
                 way.multicast_at is not None and now - way.multicast_at <= OBSERVE_S,
             )
             for (peer, link), way in self._ways.items()
@@ -224,7 +226,7 @@ class PeerPaths:
         return (
             way.first_at is not None
             and now - way.first_at >= OBSERVE_S
-            and any(now - at <= OBSERVE_S for at in way.sizes.values())
+            and any(now - seen_at <= OBSERVE_S for seen_at in way.sizes.values())
         )
 
     def due(self, *, now: float) -> list[ProbeOver]:

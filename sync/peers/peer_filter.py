@@ -42,9 +42,9 @@ def _filter_v6(sources: list[IPv6Address]) -> bytes:
     """Assemble the socket filter that accepts only these IPv6 source addresses."""
     lines: list[Line | str] = []
     for place, source in enumerate(sources):
-        for at in range(0, 16, 4):
-            word = int.from_bytes(source.packed[at : at + 4], "big")
-            lines.append((_LD_WORD, "", "", _NETWORK + _SOURCE_AT_V6 + at))
+        for offset in range(0, 16, 4):
+            word = int.from_bytes(source.packed[offset : offset + 4], "big")
+            lines.append((_LD_WORD, "", "", _NETWORK + _SOURCE_AT_V6 + offset))
             lines.append((_JEQ, "", f"not {place}", word))
         lines += [(_RET, "", "", _WHOLE), f"not {place}"]
     lines.append((_JEQ, "drop", "drop", 0))

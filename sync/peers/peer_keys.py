@@ -67,12 +67,14 @@ class PeerKeys:
         """
         return {
             peer_id: key_id
-            for peer_id, (key_id, at) in sorted(self._unknown.items())
-            if now - at <= UNKNOWN_KEY_S
+            for peer_id, (key_id, seen_at) in sorted(self._unknown.items())
+            if now - seen_at <= UNKNOWN_KEY_S
         }
 
     def others(self, *, now: float) -> list[int]:
         """Return the peers that recently used a different key with the id of a local key."""
         return [
-            peer_id for peer_id, at in sorted(self._other.items()) if now - at <= UNKNOWN_KEY_S
+            peer_id
+            for peer_id, seen_at in sorted(self._other.items())
+            if now - seen_at <= UNKNOWN_KEY_S
         ]

@@ -164,8 +164,8 @@ class Retransmitter:
         """Return True if this datagram was just retransmitted to this peer, so it is
         suppressed.
         """
-        at, whom = self._sent.get(seq, (-1.0, 0))
-        return whom in (0, peer_id) and at >= 0 and now - at < REPAIR_HOLD_S
+        sent_at, whom = self._sent.get(seq, (-1.0, 0))
+        return whom in (0, peer_id) and sent_at >= 0 and now - sent_at < REPAIR_HOLD_S
 
     def _adapt(self, again: int, sent: int, now: float) -> None:
         """Halve the retransmission rate if most datagrams were repeats, else double it."""

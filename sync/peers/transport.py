@@ -118,21 +118,31 @@ class Transport:
 
         New ones are opened by the next `refresh`.
         """
-        old = {(at.name, at.device, at.address, at.peers): at for at in self._links if at.segment}
+        old = {
+            (link.name, link.device, link.address, link.peers): link
+            for link in self._links
+            if link.segment
+        }
         self._links = [link for link in self._links if not link.segment]
         for peer, known in self._peers.items():
-            self._peers[peer] = {name: at for name, at in known.items() if not is_segment(name)}
+            self._peers[peer] = {
+                name: address for name, address in known.items() if not is_segment(name)
+            }
         for way in segment_paths(config, node_name):
             name = segment_name(way.segment)
-            of = {peer: str(at) for peer, at in way.peers.items() if peer in self._peers}
-            for peer, address in of.items():
+            addresses = {
+                peer: str(address) for peer, address in way.peers.items() if peer in self._peers
+            }
+            for peer, address in addresses.items():
                 self._peers[peer][name] = address
-            new = _Link(name, way.device, str(way.own), peers=tuple(of.values()), segment=True)
+            new = _Link(
+                name, way.device, str(way.own), peers=tuple(addresses.values()), segment=True
+            )
             self._links.append(old.pop((name, new.device, new.address, new.peers), new))
         for link in old.values():
             self._close_link(link)
             self.generation += 1
-        self._away = {peer: at for peer, at in self._away.items() if at in self._peers[peer]}
+        self._away = {peer: name for peer, name in self._away.items() if name in self._peers[peer]}
         self._update_destinations()
 
     @property
@@ -144,7 +154,10 @@ class Transport:
     def shared(self) -> dict[int, list[str]]:
         """The names of the links shared with each peer."""
         names = {link.name for link in self._links if not link.segment}
-        return {peer: sorted(names & of.keys()) for peer, of in sorted(self._peers.items())}
+        return {
+            peer: sorted(names & addresses.keys())
+            for peer, addresses in sorted(self._peers.items())
+        }
 
     @property
     def unicast_links(self) -> list[str]:
@@ -155,7 +168,10 @@ class Transport:
     def segments(self) -> dict[int, list[str]]:
         """The path names of the segments shared with each peer, in order of preference."""
         names = [link.name for link in self._links if link.segment]
-        return {peer: [n for n in names if n in of] for peer, of in sorted(self._peers.items())}
+        return {
+            peer: [n for n in names if n in addresses]
+            for peer, addresses in sorted(self._peers.items())
+        }
 
     def set_detours(self, away: Mapping[int, str]) -> None:
         """Set the peers that no link reaches, each with the segment to use instead.
@@ -173,11 +189,11 @@ class Transport:
         The paths are the links, or the segment that replaces them.
         """
         over = self._away.get(peer_id)
-        of = self._peers[peer_id]
+        addresses = self._peers[peer_id]
         return [
-            (link.name, link.address, of[link.name])
+            (link.name, link.address, addresses[link.name])
             for link in self._links
-            if link.name in of and (link.name == over if over else not link.segment)
+            if link.name in addresses and (link.name == over if over else not link.segment)
         ]
 
     def addresses_on(self, segments: Collection[str]) -> set[str]:
@@ -237,8 +253,8 @@ class Transport:
             for address in (
                 *((self._multicast,) if link.multicasts else ()),
                 *(
-                    of[link.name]
-                    for peer, of in self._peers.items()
+                    addresses[link.name]
+                    for peer, addresses in self._peers.items()
                     if peer in self._listeners
                     if (peer, link.name) in self._by_unicast or self._away.get(peer) == link.name
                 ),

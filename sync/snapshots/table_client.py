@@ -43,7 +43,7 @@ class PeerTable:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         # Try one path after another until one answers. During a rotation the peer may use either
         # key.
-        keys = [each.key for each in (ring.sealing, ring.other) if each is not None]
+        keys = [entry.key for entry in (ring.sealing, ring.other) if entry is not None]
         self._tried = zmq.Poller()
         for own, address, key in ((*way, k) for way in _ways(config, node, peer) for k in keys):
             sock = self._context.socket(zmq.DEALER)
@@ -85,8 +85,8 @@ class PeerTable:
 
     def _by_keys(self, keys: Sequence[FlowKey], delete: bool) -> Iterator[TableAnswer]:
         """Look up or delete flows in batches, and yield each reply."""
-        for at in range(0, len(keys), KEYS_PER_ASK):
-            yield self._ask(TableKeys(list(keys[at : at + KEYS_PER_ASK]), delete))
+        for start in range(0, len(keys), KEYS_PER_ASK):
+            yield self._ask(TableKeys(list(keys[start : start + KEYS_PER_ASK]), delete))
 
     def _ask(self, ask: TableAsk) -> TableAnswer:
         """Send one request and wait for its reply. Raises PeerError."""

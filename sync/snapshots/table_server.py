@@ -103,9 +103,9 @@ def _is_valid_key(key: FlowKey) -> bool:
     """Return True if the key's addresses, protocol, ports and zone are within their valid
     ranges.
     """
-    of = key.orig
+    orig = key.orig
     return (
-        len(of.src) == len(of.dst) == {AF_INET: 4, AF_INET6: 16}.get(of.family)
-        and 0 <= of.proto <= 0xFF
-        and all(0 <= number <= 0xFFFF for number in (key.zone, of.sport, of.dport))
+        len(orig.src) == len(orig.dst) == {AF_INET: 4, AF_INET6: 16}.get(orig.family)
+        and 0 <= orig.proto <= 0xFF
+        and all(0 <= number <= 0xFFFF for number in (key.zone, orig.sport, orig.dport))
     )

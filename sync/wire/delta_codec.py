@@ -240,9 +240,16 @@ def _upsert(delta: Upsert) -> tuple[int, list[bytes]]:
         parts.append(counted(entry.labels, LABELS_BYTES_MAX))
     if entry.seqadj is not None:
         flags |= SEQADJ
-        one, two = entry.seqadj
+        orig_adjust, reply_adjust = entry.seqadj
         parts.append(
-            _SEQADJ.pack(one.position, one.before, one.after, two.position, two.before, two.after)
+            _SEQADJ.pack(
+                orig_adjust.position,
+                orig_adjust.before,
+                orig_adjust.after,
+                reply_adjust.position,
+                reply_adjust.before,
+                reply_adjust.after,
+            )
         )
     if (master := entry.master) is not None:
         flags |= MASTER
@@ -333,9 +340,9 @@ def _decode_entry(
         reply, offset = _decode_nat(payload, offset, flags, reply)
     tcp: TcpState | None = None
     if flags & TCP:
-        state, scales, one, two = _TCP.unpack_from(payload, offset)
+        state, scales, orig_flags, reply_flags = _TCP.unpack_from(payload, offset)
         offset += _TCP.size
-        tcp = TcpState(state, one, two, scales >> 4, scales & 0xF)
+        tcp = TcpState(state, orig_flags, reply_flags, scales >> 4, scales & 0xF)
         if state >= len(TCP_STATES) or key.orig.proto != IPPROTO_TCP:
             raise DeltaError("bad_value", f"TCP state {state} of protocol {key.orig.proto}")
     if not flags & (HELPER | LABELS | SEQADJ | MASTER | MORE):

@@ -91,6 +91,6 @@ def _flow_text(key: FlowKey) -> bytes:
     return _HEAD.pack(key.zone, family, orig.proto) + _tuple_text(orig)
 
 
-def _tuple_text(one: Tuple) -> bytes:
+def _tuple_text(flow_tuple: Tuple) -> bytes:
     """Return the canonical bytes of a tuple's addresses and ports."""
-    return one.src + one.dst + _PORTS.pack(one.sport, one.dport)
+    return flow_tuple.src + flow_tuple.dst + _PORTS.pack(flow_tuple.sport, flow_tuple.dport)
