@@ -307,8 +307,8 @@ def components(dist_info: Path) -> list[str]:
     for file in dist_info.glob("sboms/*.json"):
         for part in json.loads(file.read_text()).get("components", []):
             names = [
-                one.get("expression") or one["license"].get("id") or one["license"]["name"]
-                for one in part.get("licenses", [])
+                entry.get("expression") or entry["license"].get("id") or entry["license"]["name"]
+                for entry in part.get("licenses", [])
             ]
             licenses = f": {', '.join(names)}" if names else ""
             found.add(f"{part['name']} {part.get('version', '')}".strip() + licenses)

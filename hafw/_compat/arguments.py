@@ -99,7 +99,11 @@ def as_dataclass(kind: Any) -> Any:
         frozen = kind.__struct_config__.frozen
     if isinstance(kind, ReleasedFields):
         names = kind.__signature__.parameters
-        defaults = {n: at.default for n, at in names.items() if at.default is not at.empty}
+        defaults = {
+            n: parameter.default
+            for n, parameter in names.items()
+            if parameter.default is not parameter.empty
+        }
     types: dict[str, Any] = {}
     for base in reversed(kind.__mro__):
         types |= vars(base).get("__annotations__", {})

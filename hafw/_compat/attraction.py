@@ -31,7 +31,11 @@ class VirtualDevice(GroupInterface):
 def virtual_devices(config: ClusterConfig, node_name: str) -> list[VirtualDevice]:
     """Return a node's macvlan devices: one per segment of each group it is a candidate for."""
     wanted = group_interfaces(config, node_name)
-    return [VirtualDevice(*astuple(one)[:-3]) for one in wanted if one.kind == "macvlan"]
+    return [
+        VirtualDevice(*astuple(interface)[:-3])
+        for interface in wanted
+        if interface.kind == "macvlan"
+    ]
 
 
 class AnnouncedPort(msgspec.Struct, frozen=True):

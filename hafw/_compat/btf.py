@@ -43,10 +43,10 @@ def member_offsets(
     found: dict[str, int] = {}
     types = _types(btf, head + types_at, head + types_at + types_bytes)
     of_name = {offset: name for name, offset in names.items() if offset}
-    for at, name, kind in types:
+    for offset, name, kind in types:
         if kind == _STRUCT and name in of_name:
             found.setdefault(of_name[name], len(places))
-        places.append(at)
+        places.append(offset)
         if len(found) == len(wanted):
             break
 
@@ -56,21 +56,23 @@ def member_offsets(
         return places[number]
 
     offsets: dict[tuple[str, str], int] = {}
-    for of, members in wanted.items():
-        known = _members(btf, place_of, found[of], strings) if of in found else {}
-        offsets |= {(of, member): known[member] for member in members if member in known}
+    for struct_name, members in wanted.items():
+        known = (
+            _members(btf, place_of, found[struct_name], strings) if struct_name in found else {}
+        )
+        offsets |= {(struct_name, member): known[member] for member in members if member in known}
     return offsets if len(offsets) == sum(map(len, wanted.values())) else None
 
 
-def _types(btf: bytes, at: int, end: int) -> Iterator[tuple[int, int, int]]:
+def _types(btf: bytes, offset: int, end: int) -> Iterator[tuple[int, int, int]]:
     """Place, name and kind of each."""
     read = _RECORD.unpack_from
-    while at < end:
-        name, info, _ = read(btf, at)
+    while offset < end:
+        name, info, _ = read(btf, offset)
         kind = info >> 24 & 31
-        yield at, name, kind
-        once, each = _TRAILS.get(kind, (0, 0))
-        at += _RECORD.size + once + each * (info & 0xFFFF)
+        yield offset, name, kind
+        once, per_member = _TRAILS.get(kind, (0, 0))
+        offset += _RECORD.size + once + per_member * (info & 0xFFFF)
 
 
 def _members(
@@ -80,12 +82,12 @@ def _members(
     _, info, _ = _RECORD.unpack_from(btf, place_of(number))
     found: dict[str, int] = {}
     for place in range(info & 0xFFFF):
-        at = place_of(number) + _RECORD.size * (1 + place)
-        name_at, of, bits = _RECORD.unpack_from(btf, at)
+        record_offset = place_of(number) + _RECORD.size * (1 + place)
+        name_at, member_type, bits = _RECORD.unpack_from(btf, record_offset)
         offset = (bits & 0xFFFFFF if info >> 31 else bits) // 8
         if name_at:
             found[strings[name_at : strings.index(b"\0", name_at)].decode()] = offset
-        elif _RECORD.unpack_from(btf, place_of(of))[1] >> 24 & 31 in (_STRUCT, _UNION):
-            inner = _members(btf, place_of, of, strings)
+        elif _RECORD.unpack_from(btf, place_of(member_type))[1] >> 24 & 31 in (_STRUCT, _UNION):
+            inner = _members(btf, place_of, member_type, strings)
             found |= {name: offset + deeper for name, deeper in inner.items()}
     return found

@@ -45,11 +45,15 @@ def _causes_by_text(problems: list[Row]) -> list[Row]:
     problems = _without_what_keys_cause(problems)
     unfit = [(p["scope"], p["problem"]) for p in problems if "cannot forward: " in p["problem"]]
     stopped = {p["scope"]: list[str]() for p in problems if p["problem"].startswith(_STOPPED)}
-    silent = {(p["scope"], at[1]) for p in problems if (at := _SILENT.match(p["problem"]))}
+    silent = {(p["scope"], match[1]) for p in problems if (match := _SILENT.match(p["problem"]))}
     alone = {p["scope"] for p in problems if p["problem"].endswith("on any link")}
     deaf = {p["scope"] for p in problems if p["problem"].startswith(HEARS_NOBODY)}
     bare = {p["scope"] for p in problems if p["problem"].startswith(_BARE)}
-    damped = {at[1] for p in problems if (at := _DAMPED.match(p["problem"])) and at[2] == " after"}
+    damped = {
+        match[1]
+        for p in problems
+        if (match := _DAMPED.match(p["problem"])) and match[2] == " after"
+    }
     dead = {
         (node, name)
         for node, text in unfit
@@ -66,8 +70,8 @@ def _causes_by_text(problems: list[Row]) -> list[Row]:
                 if link not in cut:
                     kept.append({"link": link, **problem})
                 cut.setdefault(link, []).append(frozenset((node, peer)))
-        elif at := _INTERFACE.match(text):
-            device, what = at.groups()
+        elif match := _INTERFACE.match(text):
+            device, what = match.groups()
             if not any(node == scope and device in why.split() for scope, why in unfit):
                 kept.append({**problem, **_interface(node, device, what)})
         elif node in stopped and (daemon := _DOWN.match(text)):
@@ -78,37 +82,39 @@ def _causes_by_text(problems: list[Row]) -> list[Row]:
             continue
         elif not _follows(node, text, silent, damped, alone):
             kept.append(problem)
-    told = []
+    causes = []
     for row in kept:
         if "link" in row:
             row = _path(row, cut[row["link"]])
         elif row["problem"].startswith(_STOPPED) and (others := stopped[row["scope"]]):
             row = {**row, "problem": f"{_STOPPED}, with {', '.join(others)}"}
-        told.append(row)
-    return sorted(told, key=lambda row: not row["problem"].startswith(_WORST))
+        causes.append(row)
+    return sorted(causes, key=lambda row: not row["problem"].startswith(_WORST))
 
 
 def _is_between(text: str, node: str, bare: set[str], deaf: set[str]) -> bool:
     """Return True for silence between two nodes of which one sends nothing or drops it all."""
-    if at := _UNHEARD.match(text):
-        return at[1] in bare or node in deaf
-    return bool((at := _LINKS_CUT.match(text)) and deaf & {node, at[1]})
+    if match := _UNHEARD.match(text):
+        return match[1] in bare or node in deaf
+    return bool((match := _LINKS_CUT.match(text)) and deaf & {node, match[1]})
 
 
 def _without_what_keys_cause(problems: list[Row]) -> list[Row]:
     """Name a node with other keys once, and drop the problems that follow from its keys."""
-    wrong = {at[2]: set[str | None]() for p in problems if (at := _OTHER_KEYS.match(p["problem"]))}
+    wrong = {
+        match[2]: set[str | None]() for p in problems if (match := _OTHER_KEYS.match(p["problem"]))
+    }
     apart: set[frozenset[str]] = set()
     kept = []
     for problem in problems:
         text = problem["problem"]
-        if at := _OTHER_KEYS.match(text):
-            source, node = at.groups()
+        if match := _OTHER_KEYS.match(text):
+            source, node = match.groups()
             if not wrong[node]:
                 kept.append({**problem, "scope": node, "problem": text.partition(": ")[2] or text})
             wrong[node].add(source)
-        elif at := _DIFFERENT_KEYS.match(text):
-            source, *pair = at.groups()
+        elif match := _DIFFERENT_KEYS.match(text):
+            source, *pair = match.groups()
             if source == "leased":
                 apart.add(frozenset(pair))
             if not wrong.keys() & set(pair):
@@ -118,10 +124,10 @@ def _without_what_keys_cause(problems: list[Row]) -> list[Row]:
     strangers = {node for node, sources in wrong.items() if "leased" in sources}
 
     def follows(node: str, text: str) -> bool:
-        if at := _UNHEARD.match(text):
-            return bool({node, at[1]} & strangers) or frozenset((node, at[1])) in apart
-        if at := _DISAGREE.match(text):
-            views = [said.split(" says ") for said in at[1].split(", ")]
+        if match := _UNHEARD.match(text):
+            return bool({node, match[1]} & strangers) or frozenset((node, match[1])) in apart
+        if match := _DISAGREE.match(text):
+            views = [statement.split(" says ") for statement in match[1].split(", ")]
             return len({holder for who, holder in views if who not in strangers}) == 1
         if _NO_LEADER.match(text):
             return "raftd" in wrong.get(node, ())
@@ -134,10 +140,10 @@ def _follows(
     node: str, text: str, silent: set[tuple[str, str]], damped: set[str], alone: set[str]
 ) -> bool:
     """Return True if a problem follows from a silent daemon, damping or an isolated node."""
-    if at := _UNANSWERED.match(text):
-        return (node, at[1]) in silent
-    if at := _DAMPED.match(text):
-        return at[2] == ", as" and at[1] in damped
+    if match := _UNANSWERED.match(text):
+        return (node, match[1]) in silent
+    if match := _DAMPED.match(text):
+        return match[2] == ", as" and match[1] in damped
     return node in alone and bool(_NO_LEADER.match(text))
 
 

@@ -84,15 +84,18 @@ def release_note(reports: Iterable[ReportRow]) -> str:
 def said_once(problems: list[ProblemRow], *, failures: bool) -> Said:
     """Return the scopes of each root cause, by its text and remedy."""
     if any("code" in row for row in problems):
-        return {(at.text, at.do): at.scopes for at in root_causes(problems, failures=failures)}
-    said: Said = {}
+        return {
+            (cause.text, cause.do): cause.scopes
+            for cause in root_causes(problems, failures=failures)
+        }
+    scopes_by_cause: Said = {}
     for row in causes(problems):
         text = row["problem"]
         text = text.partition(": ")[2] if text.startswith("alarm of ") else text
         if (row["severity"] == Severity.FAILURE) is failures and text != SAID_ABOVE:
-            scopes = said.setdefault((text, row["do"]), [])
+            scopes = scopes_by_cause.setdefault((text, row["do"]), [])
             scopes += [] if row["scope"] in scopes else [row["scope"]]
-    return said
+    return scopes_by_cause
 
 
 def blocked_groups_as_text(

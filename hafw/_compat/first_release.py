@@ -87,7 +87,10 @@ class Asks(MoveRouter):
         if now_ns is not None:
             return super().on_answer(sender, answer, now_ns)
         effects: list[Any] = super().on_answer(sender, replace(answer, reason=""), 0)
-        return [ReplyMove(at.token, replace(at.reply, reason=answer.reason)) for at in effects]
+        return [
+            ReplyMove(effect.token, replace(effect.reply, reason=answer.reason))
+            for effect in effects
+        ]
 
 
 class RaftNetwork(RaftTransport):
@@ -116,8 +119,8 @@ class NodeParts(HafwdDependencies, frozen=True, metaclass=ReleasedFields):
         def missing(config: Any, node: str | None = None) -> list[str]:
             return missing_features(config if node is None else config.nodes[node].role)
 
-        def forward(on: bool, _devices: Sequence[str] = ()) -> list[str]:
-            set_forwarding(on)
+        def forward(enabled: bool, _devices: Sequence[str] = ()) -> list[str]:
+            set_forwarding(enabled)
             return []
 
         return {

@@ -221,14 +221,14 @@ def kernel_offsets() -> dict[tuple[str, str], int]:
 
 def own_packets_program(family: int, gate_fd: int, vips_fd: int) -> bytes:
     """Assemble the gate for the node's own packets. `vips_fd` maps a VIP to its slot's offset."""
-    at = kernel_offsets()
+    offsets = kernel_offsets()
     length = 4 if family == 2 else 16
     return assemble(
         [
             load64(_R6, _R1, 8),  # struct bpf_nf_ctx: state, skb.
             load64(_R1, _R1, 0),
-            load64(_R1, _R1, at["nf_hook_state", "out"]),
-            load32(_R1, _R1, at["net_device", "ifindex"]),
+            load64(_R1, _R1, offsets["nf_hook_state", "out"]),
+            load32(_R1, _R1, offsets["net_device", "ifindex"]),
             jump_equal(_R1, _LOOPBACK, "pass"),
             # The key: an IPv4 address as IPv6 maps it.
             mov_imm(_R1, 0),
@@ -237,8 +237,8 @@ def own_packets_program(family: int, gate_fd: int, vips_fd: int) -> bytes:
             store32(_R10, -8, _R1),
             mov_imm(_R1, 0),
             store32(_R10, -4, _R1),
-            load64(_R3, _R6, at["sk_buff", "head"]),
-            load16(_R1, _R6, at["sk_buff", "network_header"]),
+            load64(_R3, _R6, offsets["sk_buff", "head"]),
+            load16(_R1, _R6, offsets["sk_buff", "network_header"]),
             add_reg(_R3, _R1),
             add_imm(_R3, _FAMILIES[family]),
             mov_reg(_R1, _R10),

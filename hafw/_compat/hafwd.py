@@ -107,11 +107,19 @@ class _SupervisedAlone:
 
     def alarms(self) -> list[str]:
         """Return the daemon's failures and warnings as sentences."""
-        return [str(at) for at in self._component.conditions() if at.severity is not Severity.NOTE]
+        return [
+            str(condition)
+            for condition in self._component.conditions()
+            if condition.severity is not Severity.NOTE
+        ]
 
     def notes(self) -> list[str]:
         """Return the daemon's notes as sentences."""
-        return [str(at) for at in self._component.conditions() if at.severity is Severity.NOTE]
+        return [
+            str(condition)
+            for condition in self._component.conditions()
+            if condition.severity is Severity.NOTE
+        ]
 
 
 class AccountingKeeper(_SupervisedAlone):

@@ -72,9 +72,12 @@ def _needs(size: int, short: str) -> _Code:
 def _copy(start: int, size: int, place: int) -> _Code:
     """Emit instructions that copy bytes from the packet into the key on the stack."""
     return [
-        one
-        for at in range(0, size, 4)
-        for one in (a.load32(_R1, _AT, start + at), a.store32(_STACK, _KEY + place + at, _R1))
+        instruction
+        for offset in range(0, size, 4)
+        for instruction in (
+            a.load32(_R1, _AT, start + offset),
+            a.store32(_STACK, _KEY + place + offset, _R1),
+        )
     ]
 
 
@@ -126,7 +129,7 @@ def _parse(maps: Maps, turn: str, short: str, *, ipv4: bool) -> _Code:
     ]  # fmt: skip
     code += [a.jump("next")] if not ipv4 else [
         a.jump_unequal(_R1, _loaded(b"\x08\x00"), "next"),
-        *_copy(12, 8, 8), *(a.store64(_STACK, _KEY + at, _STOP) for at in (16, 24, 32)),
+        *_copy(12, 8, 8), *(a.store64(_STACK, _KEY + offset, _STOP) for offset in (16, 24, 32)),
         a.load8(_R2, _AT, 9), a.load8(_R3, _AT, 0), a.load16(_R1, _AT, 6),
         a.jump_any(_R1, _loaded(b"\x1f\xff"), "next"),  # A later fragment has no ports.
         a.jump_any(_R1, _loaded(b"\x20\x00"), f"{four} unusual"),

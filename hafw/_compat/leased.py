@@ -34,8 +34,8 @@ class LinkSeen:
 def parse_links(buffer: bytes) -> tuple[list[LinkSeen], bool]:
     """Return the interfaces in one rtnetlink datagram, and whether a dump ends in it."""
     seen, ended = rtnetlink.parse_interface_datagram(buffer)
-    links = [one for one in seen if isinstance(one, rtnetlink.LinkMessage)]
-    return [LinkSeen(one.index, one.name, one.carries, one.gone) for one in links], ended
+    links = [message for message in seen if isinstance(message, rtnetlink.LinkMessage)]
+    return [LinkSeen(link.index, link.name, link.carries, link.gone) for link in links], ended
 
 
 class CarrierWatch:

@@ -15,12 +15,18 @@ from hafw.conditions.model import sentences
 
 def alarms(component: Any) -> list[str]:
     """Return a component's failures and warnings as sentences."""
-    return sentences(at for at in component.conditions() if at.severity is not Severity.NOTE)
+    return sentences(
+        condition
+        for condition in component.conditions()
+        if condition.severity is not Severity.NOTE
+    )
 
 
 def notes(component: Any) -> list[str]:
     """Return a component's notes as sentences."""
-    return sentences(at for at in component.conditions() if at.severity is Severity.NOTE)
+    return sentences(
+        condition for condition in component.conditions() if condition.severity is Severity.NOTE
+    )
 
 
 def node_alarms(node: Any) -> list[str]:

@@ -36,9 +36,9 @@ def cluster_table(site: GatewayView) -> TableWriter:
     A compiled policy has these rules in its own table, so hafwd never loads this one."""
     table = TableWriter(TABLE)
     add_raw_chains(table, site)
-    for family, of in ((4, "ipv4_addr"), (6, "ipv6_addr")):
-        table.set(f"vips{family}", of, [str(vip) for vip in site.all_vips(family)])
-        table.set(f"gateways{family}", of, [str(a) for a in site.other_gateways(family)])
+    for family, address_type in ((4, "ipv4_addr"), (6, "ipv6_addr")):
+        table.set(f"vips{family}", address_type, [str(vip) for vip in site.all_vips(family)])
+        table.set(f"gateways{family}", address_type, [str(a) for a in site.other_gateways(family)])
     add_peer_sets(table, site)
     site.lists.declare(table)
     for hook in ("forward", "input", "output"):

@@ -87,7 +87,9 @@ class Acctd:
         self._reader = FlowReader(config, node, self._names.of_mark, self._counters)
         self._reader.parts.last_pass = before.last_pass
         self._interfaces = EgressInterfaces()
-        self._exporters = [IpfixExporter(one, cluster.nodes[node].id) for one in config.ipfix]
+        self._exporters = [
+            IpfixExporter(collector, cluster.nodes[node].id) for collector in config.ipfix
+        ]
         self._files = {
             kind: JsonLinesFile(
                 Path(config.folder, f"{node}.{kind}.jsonl"), node, config.file_mb << 20,
@@ -127,9 +129,9 @@ class Acctd:
             if not self._process_batch():
                 time.sleep(BATCH_PAUSE_S)
                 descriptors = [
-                    one.socket.fileno()
-                    for one in (self._destroy_events, *self._groups.values())
-                    if one
+                    source.socket.fileno()
+                    for source in (self._destroy_events, *self._groups.values())
+                    if source
                 ]
                 select.select(
                     [signals, *descriptors], [], [], max(0.0, tick_at - time.monotonic())
@@ -256,8 +258,8 @@ class Acctd:
         self._count_losses()
         for file in self._files.values():
             file.close()
-        alarms += [one.condition for one in self._files.values() if one.condition]
-        alarms += [one.condition for one in self._exporters if one.condition]
+        alarms += [file.condition for file in self._files.values() if file.condition]
+        alarms += [exporter.condition for exporter in self._exporters if exporter.condition]
         alarms += [alarm for alarm, until in self._recent_alarms.items() if now < until]
         report = self._report
         if alarms != report.conditions:
@@ -275,7 +277,7 @@ class Acctd:
         """Add newly dropped records to the counters, and raise an alarm if a kernel queue
         overran.
         """
-        self._counters["ipfix_left_out"] += sum(one.tick() for one in self._exporters)
+        self._counters["ipfix_left_out"] += sum(exporter.tick() for exporter in self._exporters)
         flows = self._destroy_events.take_lost() if self._destroy_events else 0
         packets = sum(group.take_lost() for group in self._groups.values())
         for kind, counter, lost in (

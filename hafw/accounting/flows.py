@@ -132,10 +132,12 @@ def format_flows(flows: list[FlowAccountingRecord]) -> list[FlowAccountingRecord
 
 def _walk(message: bytes, start: int, end: int, path: _Path) -> Iterator[tuple[_Path, int, int]]:
     """Yield the path, offset and length of each attribute, descending into `_NESTS`."""
-    for kind, at, length in netlink.attribute_spans(message, start, end):
-        yield (inner := (*path, kind)), at, length
+    for kind, offset, length in netlink.attribute_spans(message, start, end):
+        yield (inner := (*path, kind)), offset, length
         if inner in _NESTS:
-            yield from _walk(message, at + netlink.ATTRIBUTE_HEADER_BYTES, at + length, inner)
+            yield from _walk(
+                message, offset + netlink.ATTRIBUTE_HEADER_BYTES, offset + length, inner
+            )
 
 
 class _MessageDecoder:
@@ -166,11 +168,11 @@ class _MessageDecoder:
         heads = "="
         values = "!"
         names = []
-        for path, at, length in _walk(message, ATTRIBUTES_AT, len(message), ()):
-            heads += f"{at - struct.calcsize(heads)}xI"
+        for path, offset, length in _walk(message, ATTRIBUTES_AT, len(message), ()):
+            heads += f"{offset - struct.calcsize(heads)}xI"
             if name := _NAMES.get(path):
                 form = f"{length - 4}s" if name.endswith(("src", "dst")) else _NUMBERS[length - 4]
-                values += f"{at + 4 - struct.calcsize(values)}x{form}"
+                values += f"{offset + 4 - struct.calcsize(values)}x{form}"
                 names.append(name)
         places = [
             names.index(name) if name in names else name.endswith(("packets", "bytes")) - 2

@@ -50,7 +50,9 @@ _FIELDS = {
 }
 """The information elements in order, by address size and by whether the record is a biflow."""
 _TEMPLATE_IDS = {(4, True): 256, (16, True): 257, (4, False): 258, (16, False): 259}
-_PACK = {kind: struct.Struct("!" + "".join(of.values())).pack for kind, of in _FIELDS.items()}
+_PACK = {
+    kind: struct.Struct("!" + "".join(fields.values())).pack for kind, fields in _FIELDS.items()
+}
 _ICMP_REPLIES = {1: {8 << 8: 0}, 58: {128 << 8: 129 << 8}}
 """By protocol: the type and code of an echo request, and those of its reply."""
 
@@ -158,8 +160,8 @@ def data_sets(
             add(record + rule)
     for size, found in records.items():
         most = (DATAGRAM_BYTES - _HEADER.size - 4) // max(map(len, found), default=1)
-        for at in range(0, len(found), most):
-            some = found[at : at + most]
+        for start in range(0, len(found), most):
+            some = found[start : start + most]
             yield _encode_set(_TEMPLATE_IDS[size, biflow], b"".join(some)), len(some)
 
 

@@ -46,7 +46,7 @@ class RuleNameHistory:
     @property
     def notes(self) -> list[str]:
         """The current policy's note about rules that have no number, if it has one."""
-        return [one.note for one in self._known[:1] if one.note]
+        return [policy.note for policy in self._known[:1] if policy.note]
 
     def of_mark(self, mark: int, start_ns: int) -> str | None:
         """Return the rule name for a ct mark, from the policy that was loaded at `start_ns`.
@@ -54,9 +54,9 @@ class RuleNameHistory:
         If that policy has no such rule, the name comes from another one.
         """
         found = None
-        for one in self._known:
-            found = one.names.get(mark & one.mask, found)
-            if found and one.since_ns <= start_ns:
+        for policy in self._known:
+            found = policy.names.get(mark & policy.mask, found)
+            if found and policy.since_ns <= start_ns:
                 break
         return found
 

@@ -74,28 +74,30 @@ def _parse_headers(record: LoggedPacket, packet: bytes) -> None:
     if packet[0] >> 4 == 4:
         record.bytes, offset, protocol, src, dst = struct.unpack_from("!2xH2xHxB2x4s4s", packet)
         family = AF_INET
-        at = (packet[0] & 15) * 4
+        header_offset = (packet[0] & 15) * 4
         offset = offset & 0x1FFF
     elif packet[0] >> 4 == 6:
         length, protocol, src, dst = struct.unpack_from("!4xHBx16s16s", packet)
         family = AF_INET6
-        at = 40
+        header_offset = 40
         offset = 0
         record.bytes = 40 + length
     else:
         return
     record.src, record.dst = inet_ntop(family, src), inet_ntop(family, dst)
     while family == AF_INET6 and protocol in _EXTENSIONS and not offset:
-        following, length, word = struct.unpack_from("!BBH", packet, at)
+        following, length, word = struct.unpack_from("!BBH", packet, header_offset)
         offset, length = (word >> 3, 0) if protocol == _FRAGMENT else (0, length)
         protocol = following
-        at = at + 8 + 8 * length
+        header_offset = header_offset + 8 + 8 * length
     record.protocol = PROTOCOL_NAMES[protocol]
     if offset:
         return
     if protocol in _WITH_PORTS:
-        record.sport, record.dport = struct.unpack_from("!HH", packet, at)
+        record.sport, record.dport = struct.unpack_from("!HH", packet, header_offset)
     elif protocol in (IPPROTO_ICMP, IPPROTO_ICMPV6):
-        record.dport, record.sport = struct.unpack_from("!H2xH", packet, at)
+        record.dport, record.sport = struct.unpack_from("!H2xH", packet, header_offset)
     if protocol == IPPROTO_TCP:
-        record.tcp_flags = [name for n, name in enumerate(_TCP_FLAGS) if packet[at + 13] >> n & 1]
+        record.tcp_flags = [
+            name for n, name in enumerate(_TCP_FLAGS) if packet[header_offset + 13] >> n & 1
+        ]

@@ -112,13 +112,13 @@ def read_and_reset_counters(has_news: Callable[[bytes], bool]) -> Iterator[list[
             if requests:
                 requester.send(b"".join(requests))
             answers = _receive_queued(requester, len(requests), 4096)
-            yield [one for one in answers if netlink.message_type(one) == _CT_NEW]
+            yield [answer for answer in answers if netlink.message_type(answer) == _CT_NEW]
 
 
 def _key(content: bytes) -> bytes:
     """Return the family, tuples and zone that begin a dumped entry (ctnetlink_fill_info)."""
     spans = netlink.attribute_spans(content, NFGENMSG_BYTES, len(content))
-    return content[: next(at for kind, at, _ in spans if kind not in _KEY_ATTRIBUTES)]
+    return content[: next(offset for kind, offset, _ in spans if kind not in _KEY_ATTRIBUTES)]
 
 
 class NflogSocket:

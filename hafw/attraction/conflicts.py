@@ -78,15 +78,18 @@ class ConflictDetector:
         self._own_macs = {interface.mac for interface in interfaces}
         self._own_addresses = _cluster_addresses(config, node_name)
         self._interfaces = {
-            at.name: at
-            for at in interfaces
-            if not at.routed and at.segment not in config.groups[at.group].ignore_conflicts
+            interface.name: interface
+            for interface in interfaces
+            if not interface.routed
+            and interface.segment not in config.groups[interface.group].ignore_conflicts
         }
         self._quiet = frozenset(config.quiet_segments)
         self._by_parent: dict[str, list[GroupInterface]] = {}
         for interface in self._interfaces.values():
             self._by_parent.setdefault(interface.parent, []).append(interface)
-        self._vips = {name: frozenset(at.vips) for name, at in self._interfaces.items()}
+        self._vips = {
+            name: frozenset(interface.vips) for name, interface in self._interfaces.items()
+        }
         self._held_since: dict[tuple[int, int], float] = {}
         """When this node was first seen to hold each pair of a group's index and an epoch."""
         self.judged: frozenset[int] = frozenset()
@@ -99,8 +102,8 @@ class ConflictDetector:
         """Return the socket filter for each interface on which to listen."""
         return {
             parent: claim_filter(
-                (vrid_of(at.mac) for at in interfaces),
-                (vip for at in interfaces for vip in at.vips),
+                (vrid_of(interface.mac) for interface in interfaces),
+                (vip for interface in interfaces for vip in interface.vips),
             )
             for parent, interfaces in self._by_parent.items()
         }
@@ -122,7 +125,10 @@ class ConflictDetector:
             for key, conflict in self._conflicts.items()
             if now < conflict.ends_at and self._interfaces[key.interface].group_index in judged
         }
-        return [Probe(at, probe_frame(at.mac, vip)) for at, vip in self._due_probes(now)]
+        return [
+            Probe(interface, probe_frame(interface.mac, vip))
+            for interface, vip in self._due_probes(now)
+        ]
 
     def _due_probes(self, now: float) -> list[tuple[GroupInterface, Address]]:
         """Return the next VIPs to probe: those in conflict first, then all in turn.
@@ -131,14 +137,24 @@ class ConflictDetector:
         """
         if now >= self._probe_at and not self._to_probe:
             self._probe_at = now + PROBE_S
-            judged = (at for at in self._interfaces.values() if at.group_index in self.judged)
-            probed = (at for at in judged if at.segment not in self._quiet)
-            self._to_probe.extend((at, vip) for at in probed for vip in at.vips)
+            judged = (
+                interface
+                for interface in self._interfaces.values()
+                if interface.group_index in self.judged
+            )
+            probed = (interface for interface in judged if interface.segment not in self._quiet)
+            self._to_probe.extend(
+                (interface, vip) for interface in probed for vip in interface.vips
+            )
         due: list[tuple[GroupInterface, Address]] = []
         if now >= self._confirm_at:
             self._confirm_at = now + CONFIRM_S
-            taken = [(self._interfaces[at], vip) for _, at, vip in self._conflicts if vip]
-            due = [(at, vip) for at, vip in taken if at.segment not in self._quiet]
+            taken = [(self._interfaces[name], vip) for _, name, vip in self._conflicts if vip]
+            due = [
+                (interface, vip)
+                for interface, vip in taken
+                if interface.segment not in self._quiet
+            ]
             del due[PROBES_MAX // 2 :]
         while self._to_probe and len(due) < PROBES_MAX:
             due.append(self._to_probe.popleft())

@@ -41,7 +41,11 @@ class Routed:
         self._name = name
         self._group = cluster.groups[name]
         self._routed = cluster.routed_segments_of(self._group)
-        vips = {at: vips for at, vips in self._group.vips.items() if at not in self._routed}
+        vips = {
+            segment: vips
+            for segment, vips in self._group.vips.items()
+            if segment not in self._routed
+        }
         self._ethernet = VirtualMac(name, self._group.model_copy(update={"vips": vips}))
 
     @staticmethod

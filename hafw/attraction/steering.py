@@ -62,7 +62,9 @@ class Steering:
         groups = cluster.groups
         shards = cluster.shards
         self._names = {group.index: name for name, group in groups.items()}
-        self.buckets = bucket_table([groups[at].index for at in shards.groups] if shards else [])
+        self.buckets = bucket_table(
+            [groups[name].index for name in shards.groups] if shards else []
+        )
         self.uses: dict[IPv4Network | IPv6Network, tuple[AddressUse, int]] = {
             network: (AddressUse.ASSIGNED, group.index)
             for group in groups.values()
@@ -74,12 +76,14 @@ class Steering:
                 self.uses[network] = AddressUse.INSIDE, 0
         for group in groups.values():
             vips = [vip for vips in group.routable_vips.values() for vip in vips]
-            for address in (*vips, *(at.address.ip for at in group.addresses)):
+            for address in (*vips, *(entry.address.ip for entry in group.addresses)):
                 self.uses[ip_network(address)] = AddressUse.VIP, group.index
 
     def groups_on(self, segment: str) -> list[int]:
         """Return the sorted indexes of the groups that have a segment."""
-        return sorted(at.index for at in self._cluster.groups.values() if segment in at.vips)
+        return sorted(
+            group.index for group in self._cluster.groups.values() if segment in group.vips
+        )
 
     def group_of(self, segment: str, source: Address, destination: Address) -> str | None:
         """Return the group of a packet on a routed segment, or None if the segment has no group.
@@ -103,6 +107,13 @@ class Steering:
 
     def _use_of(self, network: IPv4Network | IPv6Network) -> tuple[AddressUse, int]:
         """Return the entry of `uses` with the longest prefix that covers a network."""
-        lengths = sorted({at.prefixlen for at in self.uses}, reverse=True)
-        wider = (network.supernet(new_prefix=at) for at in lengths if at <= network.prefixlen)
-        return next((self.uses[at] for at in wider if at in self.uses), (AddressUse.OUTSIDE, 0))
+        lengths = sorted({known.prefixlen for known in self.uses}, reverse=True)
+        wider = (
+            network.supernet(new_prefix=length)
+            for length in lengths
+            if length <= network.prefixlen
+        )
+        return next(
+            (self.uses[supernet] for supernet in wider if supernet in self.uses),
+            (AddressUse.OUTSIDE, 0),
+        )

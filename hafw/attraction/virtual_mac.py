@@ -115,8 +115,10 @@ class VirtualMac:
         interfaces = sorted(self.interfaces(node), key=lambda interface: interface.segment)
         proxied = self._group.proxied_on
         return {
-            one.name: announcement_frames(one.mac, [*one.vips, *proxied(one.segment)])
-            for one in interfaces
+            interface.name: announcement_frames(
+                interface.mac, [*interface.vips, *proxied(interface.segment)]
+            )
+            for interface in interfaces
         }
 
 

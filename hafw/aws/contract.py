@@ -47,7 +47,7 @@ def read_report(paths: NodePaths) -> AwsdReport:
     with suppress(OSError, msgspec.MsgspecError):
         report = msgspec.json.decode((paths.run / REPORT_FILE).read_bytes(), type=AwsdReport)
         unknown = "AWS: hafw-awsd reports an unknown condition"
-        report.conditions = [accept(at, unknown, _CODES) for at in report.conditions]
+        report.conditions = [accept(condition, unknown, _CODES) for condition in report.conditions]
         report.observations = [
             msgspec.structs.replace(
                 seen, unable=seen.unable and accept(seen.unable, unknown, _CODES)

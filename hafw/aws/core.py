@@ -121,11 +121,17 @@ class AwsReconciler:
             Describe.ADDRESSES: [*plan.addresses],
             Describe.ROUTES: [*plan.routes],
         }
-        reads = [Describe.INTERFACES, *(read for read, of in self._targets.items() if of)]
+        reads = [
+            Describe.INTERFACES,
+            *(read for read, targets in self._targets.items() if targets),
+        ]
         self._reads = {read: _Schedule() for read in reads}
-        self._moves = {target: _Move() for of in self._targets.values() for target in of}
+        self._moves = {target: _Move() for targets in self._targets.values() for target in targets}
         # IAM grants ReplaceRoute for a whole table, so one of its routes is enough.
-        tried: list[Target] = [*plan.addresses, *{at.table: at for at in plan.routes}.values()]
+        tried: list[Target] = [
+            *plan.addresses,
+            *{route.table: route for route in plan.routes}.values(),
+        ]
         self._dry_runs = {target: _Schedule() for target in tried}
         # A key is absent until it has been read. The value None means that EC2 has no such thing.
         self._interfaces: dict[str, Eni | None] = {}
@@ -183,14 +189,16 @@ class AwsReconciler:
         }
         if self._term:
             yield from self._next_points(writes, self._term, WRITES_IN_FLIGHT_MAX)
-        yield from ((read, at) for read, at in self._reads.items() if not at.in_flight)
+        yield from (
+            (read, schedule) for read, schedule in self._reads.items() if not schedule.in_flight
+        )
         yield from self._next_points(self._dry_runs, 0, DRY_RUNS_IN_FLIGHT_MAX)
 
     def _next_points(
         self, schedules: dict[Target, _Schedule], term: int, limit: int
     ) -> list[tuple[Point, _Schedule]]:
         """Return the earliest possible writes or dry runs, so that at most `limit` run at once."""
-        room = limit - sum(at.in_flight for at in schedules.values())
+        room = limit - sum(schedule.in_flight for schedule in schedules.values())
         possible = [
             (call, schedule)
             for target, schedule in schedules.items()
@@ -242,7 +250,11 @@ class AwsReconciler:
         A dry run tests only permissions. If writes fail on every gateway for another reason, each
         BACKUP would look better than the holder, and the group would move for ever.
         """
-        failing = [at for at in (*self._reads.values(), *self._dry_runs.values()) if at.failure]
+        failing = [
+            schedule
+            for schedule in (*self._reads.values(), *self._dry_runs.values())
+            if schedule.failure
+        ]
         for schedule in failing:
             schedule.due = now
         for target, move in self._moves.items():
@@ -292,7 +304,9 @@ class AwsReconciler:
         schedule = self._reads[read]
         if isinstance(result, Ec2Answer):
             if read is Describe.INTERFACES:
-                self._interfaces = {at: result.interfaces.get(at) for at in self._plan.devices}
+                self._interfaces = {
+                    device: result.interfaces.get(device) for device in self._plan.devices
+                }
             for target in self._targets.get(read, ()):
                 self._pointers[target] = result.pointers.get(target)
                 if not self._term or self._points_here(target):
@@ -329,8 +343,10 @@ class AwsReconciler:
 
     def checked_at(self) -> float:
         """Return when the oldest call began on which the conditions rest."""
-        possible = [at for target, at in self._dry_runs.items() if self._point(target, 0)]
-        return min(at.checked_at for at in (*self._reads.values(), *possible))
+        possible = [
+            schedule for target, schedule in self._dry_runs.items() if self._point(target, 0)
+        ]
+        return min(schedule.checked_at for schedule in (*self._reads.values(), *possible))
 
     def observation(self) -> Observation:
         """Return whether this gateway could move the targets, and whether they point here.
@@ -366,15 +382,21 @@ class AwsReconciler:
         """Return what is wrong, and notes on where the targets point."""
         counts: Counter[str] = Counter()
         found = []
-        for at in (*self._call_conditions(), *self._interface_conditions(), *self._places(now)):
-            counts[at.code] += 1
-            if counts[at.code] <= SAME_CODE_MAX:
-                found.append(at)
+        for condition in (
+            *self._call_conditions(),
+            *self._interface_conditions(),
+            *self._places(now),
+        ):
+            counts[condition.code] += 1
+            if counts[condition.code] <= SAME_CODE_MAX:
+                found.append(condition)
         return found
 
     def _failures(self) -> Iterator[tuple[Describe | Target, Ec2Failure]]:
         """Yield the reads and targets whose calls keep failing, with the last failure."""
-        yield from ((read, at.failure) for read, at in self._reads.items() if at.failure)
+        yield from (
+            (read, schedule.failure) for read, schedule in self._reads.items() if schedule.failure
+        )
         for target, move in self._moves.items():
             failure = move.write.failure or self._dry_runs.get(target, move.write).failure
             if failure and self._point(target, 0):
@@ -409,7 +431,9 @@ class AwsReconciler:
                 yield aws.SOURCE_CHECK(**place)
             for network in eni.unrouted or ():
                 yield aws.NO_INTERNET(group=group, interface=device, network=network)
-            for target in (at for at in self._plan.addresses if at.device == device):
+            for target in (
+                address for address in self._plan.addresses if address.device == device
+            ):
                 if (public := eni.secondary.get(target.private)) is None:
                     yield aws.NO_SECONDARY(group=group, address=target.private, **place)
                 elif public not in ("", target.public):

@@ -120,7 +120,9 @@ class Awsd:
         report = self._report
         cores = self._cores.values()
         now = time.monotonic()
-        conditions = list(dict.fromkeys(at for core in cores for at in core.conditions(now=now)))
+        conditions = list(
+            dict.fromkeys(condition for core in cores for condition in core.conditions(now=now))
+        )
         if conditions != report.conditions:
             self._log.info("aws_changed", conditions=sentences(conditions))
         report.at = now
@@ -158,7 +160,9 @@ class Awsd:
             time.sleep(TICK_S)
         with suppress(OSError, ValueError):
             peer_at = float((self._paths.run / PEER_FILE).read_bytes())
-        return msgspec.json.encode({at: GateSeen(term, peer_at) for at, term in terms.items()})
+        return msgspec.json.encode(
+            {group: GateSeen(term, peer_at) for group, term in terms.items()}
+        )
 
     def _write_report(self, report: AwsdReport) -> None:
         """Write the status report that hafwd reads."""

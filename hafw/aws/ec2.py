@@ -202,15 +202,15 @@ class Ec2:
         for eni in answer["NetworkInterfaces"]:
             device = devices[eni["MacAddress"]]
             private = eni.get("PrivateIpAddresses", [])
-            addresses = {at["PrivateIpAddress"] for at in private}
+            addresses = {entry["PrivateIpAddress"] for entry in private}
             addresses |= {
-                str(ip_address(at["Ipv6Address"])) for at in eni.get("Ipv6Addresses", [])
+                str(ip_address(entry["Ipv6Address"])) for entry in eni.get("Ipv6Addresses", [])
             }
             if addresses.intersection(self._plan.devices[device]):
                 secondary = {
-                    at["PrivateIpAddress"]: at.get("Association", {}).get("PublicIp", "")
-                    for at in private
-                    if not at["Primary"]
+                    entry["PrivateIpAddress"]: entry.get("Association", {}).get("PublicIp", "")
+                    for entry in private
+                    if not entry["Primary"]
                 }
                 unrouted = self._unrouted(client, device, eni)
                 found[device] = Eni(
@@ -232,19 +232,19 @@ class Ec2:
                 return None  # A group without routes can take over without this permission.
             raise
         moved = {(route.table, route.to) for route in self._plan.routes}
-        needed = {"0.0.0.0/0"} | {to for _, to in moved if to == "::/0"}
+        needed = {"0.0.0.0/0"} | {destination for _, destination in moved if destination == "::/0"}
         for table in tables:
             for route in table["Routes"]:
-                to = _destination(route)
+                destination = _destination(route)
                 is_usable = route.get("State") != "blackhole"
-                is_usable &= (table["RouteTableId"], to) not in moved
-                if is_usable and (":" in to or _next_hop(route).startswith(_TO_INTERNET)):
-                    needed.discard(to)
+                is_usable &= (table["RouteTableId"], destination) not in moved
+                if is_usable and (":" in destination or _next_hop(route).startswith(_TO_INTERNET)):
+                    needed.discard(destination)
         return tuple(sorted(needed))
 
     def _routes(self, client: Any) -> dict[Target, Pointer]:
         """Return where the group's routes point. Propagated routes cannot be replaced."""
-        wanted = {(at.table, ip_network(at.to)): at for at in self._plan.routes}
+        wanted = {(route.table, ip_network(route.to)): route for route in self._plan.routes}
         tables = _filter("route-table-id", *(table for table, _ in wanted))
         found: dict[Target, Pointer] = {}
         for table in client.describe_route_tables(Filters=tables)["RouteTables"]:
@@ -253,23 +253,30 @@ class Ec2:
                 for association in table.get("Associations", [])
             )
             for route in table["Routes"]:
-                to = _destination(route)
-                if not to or route.get("Origin") in ("EnableVgwRoutePropagation", "Advertisement"):
+                destination = _destination(route)
+                if not destination or route.get("Origin") in (
+                    "EnableVgwRoutePropagation",
+                    "Advertisement",
+                ):
                     continue
-                if target := wanted.get((table["RouteTableId"], ip_network(to, strict=False))):
+                if target := wanted.get(
+                    (table["RouteTableId"], ip_network(destination, strict=False))
+                ):
                     found[target] = Pointer(_next_hop(route), is_used=is_used)
         return found
 
     def _addresses(self, client: Any) -> dict[Target, Pointer]:
         """Return what the group's Elastic IPs are associated with."""
-        wanted = {at.public: at for at in self._plan.addresses}
+        wanted = {address.public: address for address in self._plan.addresses}
         return {
-            wanted[at["PublicIp"]]: Pointer(
-                at.get("NetworkInterfaceId", ""),
-                at.get("PrivateIpAddress", ""),
-                at["AllocationId"],
+            wanted[entry["PublicIp"]]: Pointer(
+                entry.get("NetworkInterfaceId", ""),
+                entry.get("PrivateIpAddress", ""),
+                entry["AllocationId"],
             )
-            for at in client.describe_addresses(Filters=_filter("public-ip", *wanted))["Addresses"]
+            for entry in client.describe_addresses(Filters=_filter("public-ip", *wanted))[
+                "Addresses"
+            ]
         }
 
 

@@ -56,12 +56,12 @@ def plan_groups(config: ClusterConfig, node: str) -> list[AwsPlan]:
     for name, group in sorted(config.groups.items()):
         if (aws := group.aws) is None or node not in group.order:
             continue
-        routed = [ports[at] for at in sorted(config.routed_segments_of(group))]
-        devices = {port.device: [str(at.ip) for at in port.addresses] for port in routed}
+        routed = [ports[segment] for segment in sorted(config.routed_segments_of(group))]
+        devices = {port.device: [str(address.ip) for address in port.addresses] for port in routed}
         routes = [
-            VpcRoute(route.table, str(to), ports[route.segment].device)
+            VpcRoute(route.table, str(destination), ports[route.segment].device)
             for route in aws.routes
-            for to in route.to
+            for destination in route.to
         ]
         addresses = [
             ElasticIp(str(entry.vip), str(entry.address), port.device)

@@ -91,14 +91,16 @@ class Packet:
         if self.protocol != "udp" or query[4:6] != b"\0\1" or query[2] & 0xF8:
             return None
         labels: list[bytes] = []
-        at = 12
-        while at + 5 <= len(query) and at < 12 + 255:  # A zero, type and class must follow.
-            if not query[at]:
+        offset = 12
+        while (
+            offset + 5 <= len(query) and offset < 12 + 255
+        ):  # A zero, type and class must follow.
+            if not query[offset]:
                 return b".".join(labels).decode().lower()
-            labels.append(query[at + 1 : at + 1 + query[at]])
+            labels.append(query[offset + 1 : offset + 1 + query[offset]])
             if not _LABEL.fullmatch(labels[-1]):
                 break
-            at += 1 + query[at]
+            offset += 1 + query[offset]
         return None
 
 

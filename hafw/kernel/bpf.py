@@ -493,8 +493,8 @@ class RepeatedRun:
 
     def __init__(self, fd: int, frame_bytes: int) -> None:
         self.frame = ctypes.create_string_buffer(frame_bytes)
-        at = _address(self.frame)
-        attr = _TEST_RUN.pack(fd, 0, frame_bytes, frame_bytes, at, at, 1, 0, 0, 0, 0, 0)
+        address = _address(self.frame)
+        attr = _TEST_RUN.pack(fd, 0, frame_bytes, frame_bytes, address, address, 1, 0, 0, 0, 0, 0)
         self._attr = ctypes.create_string_buffer(attr, len(attr))
         self._number = _SYSCALL[platform.machine()]
         self._target = f"fd {fd}"

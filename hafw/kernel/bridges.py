@@ -41,8 +41,8 @@ def read_bridges() -> list[Bridge]:
         found = attributes(body[IFINFOMSG.size :])
         if link.kind == "bridge":
             options = attributes(attributes(found[uapi.IFLA_LINKINFO])[uapi.IFLA_INFO_DATA])
-            on = (family for family, key in _OPTIONS.items() if host_number(options.get(key)))
-            bridges.append(Bridge(link.index, link.name, frozenset(on)))
+            enabled = (family for family, key in _OPTIONS.items() if host_number(options.get(key)))
+            bridges.append(Bridge(link.index, link.name, frozenset(enabled)))
         elif uapi.IFLA_LINK_NETNSID not in found:
             vlans.setdefault(link.parent_index, []).append(link.name)
     return [bridge._replace(vlans=tuple(vlans.get(bridge.ifindex, ()))) for bridge in bridges]
@@ -50,6 +50,8 @@ def read_bridges() -> list[Bridge]:
 
 def set_filtered(bridge: Bridge, families: frozenset[int]) -> None:
     """Switch a bridge's own option on for exactly these IP versions. Raises KernelError."""
-    options = b"".join(attribute(key, bytes([at in families])) for at, key in _OPTIONS.items())
+    options = b"".join(
+        attribute(key, bytes([family in families])) for family, key in _OPTIONS.items()
+    )
     body = link_header(bridge.ifindex) + link_info("bridge", options)
     change_routing(uapi.RTM_NEWLINK, 0, body, f"the netfilter options of {bridge.name}")

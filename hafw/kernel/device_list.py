@@ -129,7 +129,7 @@ def vrf_of_address(address: str) -> str:
     with suppress(OSError, KernelError):
         for device in read_devices():
             if device.vrf_index and any(
-                at.text.startswith(f"{address}/") for at in device.addresses
+                assigned.text.startswith(f"{address}/") for assigned in device.addresses
             ):
                 return socket.if_indextoname(device.vrf_index)
     return ""

@@ -35,7 +35,9 @@ class TcpSocket(NamedTuple):
 def read_logins(port: int, *more_ports: int) -> list[Login]:
     """Return the established connections from other machines to these local ports."""
     lines = _read_tables()
-    return [login for one in (port, *more_ports) for login in logins_in(lines, one)]
+    return [
+        login for server_port in (port, *more_ports) for login in logins_in(lines, server_port)
+    ]
 
 
 def read_tcp_sockets() -> list[TcpSocket]:
@@ -85,7 +87,7 @@ def logins_in(lines: Iterable[str], port: int) -> list[Login]:
         for local, remote, state in rows
         if state == _ESTABLISHED and _parse_endpoint(local)[1] == port
     )
-    return [one for one in found if _is_remote(one.client)]
+    return [login for login in found if _is_remote(login.client)]
 
 
 def _is_remote(address: IPv4Address | IPv6Address) -> bool:
@@ -96,7 +98,7 @@ def _is_remote(address: IPv4Address | IPv6Address) -> bool:
 def _parse_endpoint(text: str) -> tuple[IPv4Address | IPv6Address, int]:
     """Parse an address and port of /proc/net/tcp. The address is 32-bit words in host order."""
     digits, _, port = text.partition(":")
-    words = [int(digits[at : at + 8], 16) for at in range(0, len(digits), 8)]
+    words = [int(digits[offset : offset + 8], 16) for offset in range(0, len(digits), 8)]
     return _unmapped(ip_address(struct.pack(f"={len(words)}I", *words))), int(port, 16)
 
 

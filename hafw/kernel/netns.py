@@ -79,15 +79,15 @@ def empty_namespace() -> Iterator[Path]:
                 ctypes.get_errno(), "a network namespace", "this thread", "it needs CAP_SYS_ADMIN"
             )
         try:
-            made = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+            namespace_fd = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
         finally:
             _setns(home, "the namespace this thread came from")
     finally:
         os.close(home)
     try:
-        yield Path(f"/proc/self/fd/{made}")
+        yield Path(f"/proc/self/fd/{namespace_fd}")
     finally:
-        os.close(made)
+        os.close(namespace_fd)
 
 
 def _setns(fd: int, target: str) -> None:

@@ -106,7 +106,7 @@ def own_routes(table: int) -> list[KernelRoute]:
 
 def routes_of_protocol(table: int, protocol: int) -> list[KernelRoute]:
     """Return the routes of both families with a protocol number in a table. Raises KernelError."""
-    return [at for family in FAMILIES.values() for at in _dump(family, table, protocol, {})]
+    return [route for family in FAMILIES.values() for route in _dump(family, table, protocol, {})]
 
 
 def uplink_route(family: int, table: int) -> tuple[int, str] | None:
@@ -172,11 +172,13 @@ def routes_in(
         via = [str(ip_address(router)) if router else "" for _, router in hops]
         if on_link := not any(via):
             via = [names.get(index, f"device {index}") for index, _ in hops]
-        to = route.attributes.get(uapi.RTA_DST, bytes(4 if family == socket.AF_INET else 16))
+        destination = route.attributes.get(
+            uapi.RTA_DST, bytes(4 if family == socket.AF_INET else 16)
+        )
         routes.append(
             KernelRoute(
                 family=IP_VERSIONS[family],
-                to=f"{ip_address(to)}/{route.prefix_length}",
+                to=f"{ip_address(destination)}/{route.prefix_length}",
                 via=tuple(sorted(via)) if unicast else (),
                 set_by=CONFIGURED_PROTOCOLS.get(route.protocol, str(route.protocol)),
                 kind=_KINDS[route.kind],

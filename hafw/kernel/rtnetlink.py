@@ -139,7 +139,9 @@ def parse_link(body: bytes, *, gone: bool = False) -> LinkMessage | None:
     macvlan = attributes(info.get(uapi.IFLA_INFO_DATA, b"")) if kind == "macvlan" else {}
     master_kind = text(info.get(uapi.IFLA_INFO_SLAVE_KIND, b""))
     as_port = attributes(info.get(uapi.IFLA_INFO_SLAVE_DATA, b""))
-    port, in_vrf = (as_port if master_kind == of else {} for of in ("bridge", "vrf"))
+    port, in_vrf = (
+        as_port if master_kind == wanted_kind else {} for wanted_kind in ("bridge", "vrf")
+    )
     return LinkMessage(
         index=index,
         name=text(found.get(uapi.IFLA_IFNAME, b"")),
@@ -192,11 +194,11 @@ def _parse_forwarding(body: bytes) -> ForwardingMessage | None:
     """Parse the body of an RTM_NEWNETCONF message, or return None for other settings."""
     found = attributes(body[_NETCONFMSG_BYTES:])
     index = found.get(uapi.NETCONFA_IFINDEX, b"")
-    on = found.get(uapi.NETCONFA_FORWARDING, b"")
-    if len(index) != 4 or len(on) != 4 or body[0] not in IP_VERSIONS:
+    forwarding = found.get(uapi.NETCONFA_FORWARDING, b"")
+    if len(index) != 4 or len(forwarding) != 4 or body[0] not in IP_VERSIONS:
         return None
     signed_index = int.from_bytes(index, sys.byteorder, signed=True)
-    return ForwardingMessage(IP_VERSIONS[body[0]], signed_index, any(on))
+    return ForwardingMessage(IP_VERSIONS[body[0]], signed_index, any(forwarding))
 
 
 def parse_interface_message(kind: int, body: bytes) -> InterfaceMessage | None:
@@ -211,7 +213,9 @@ def parse_interface_message(kind: int, body: bytes) -> InterfaceMessage | None:
 def parse_interface_datagram(buffer: bytes) -> tuple[list[InterfaceMessage], bool]:
     """Return the link, address and forwarding messages of a datagram, and whether a dump ends."""
     received = list(messages(buffer))
-    parsed = [one for kind, body in received if (one := parse_interface_message(kind, body))]
+    parsed = [
+        message for kind, body in received if (message := parse_interface_message(kind, body))
+    ]
     return parsed, any(kind in (uapi.NLMSG_DONE, uapi.NLMSG_ERROR) for kind, _ in received)
 
 

@@ -30,11 +30,11 @@ def assemble(lines: list[Line | str]) -> bytes:
     places["pass"] = len(program)
     places["drop"] = len(program) + 1
     program += [(_RET, "", "", _WHOLE), (_RET, "", "", 0)]
-    made = bytearray()
-    for at, (code, true, false, operand) in enumerate(program):
-        yes, no = (places[label] - at - 1 if label else 0 for label in (true, false))
-        made += _INSTRUCTION.pack(code, yes, no, operand)
-    return bytes(made)
+    bytecode = bytearray()
+    for index, (code, true, false, operand) in enumerate(program):
+        yes, no = (places[label] - index - 1 if label else 0 for label in (true, false))
+        bytecode += _INSTRUCTION.pack(code, yes, no, operand)
+    return bytes(bytecode)
 
 
 def attach_filter(sock: socket.socket, program: bytes) -> None:

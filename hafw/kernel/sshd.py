@@ -47,14 +47,16 @@ def ports_of(
     of_sessions = set[int]()
     for command, inodes in servers:
         (of_sessions if _SESSION_TITLE.match(command) else of_listeners).update(inodes)
-    remote = [one for one in sockets if not one.address.is_loopback]
+    remote = [sock for sock in sockets if not sock.address.is_loopback]
     # A session listens only for the forwardings of its user (ssh -R, X11).
     listening = {
-        one.port for one in remote if one.listens and one.inode not in of_sessions - of_listeners
+        sock.port
+        for sock in remote
+        if sock.listens and sock.inode not in of_sessions - of_listeners
     }
     # Under inetd or Accept=yes the server has only the accepted socket.
     of_servers = of_listeners | of_sessions
-    served = {one.port for one in remote if one.inode in of_servers}
+    served = {sock.port for sock in remote if sock.inode in of_servers}
     return sorted(listening & (served | activated))
 
 

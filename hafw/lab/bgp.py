@@ -68,7 +68,9 @@ class Peering:
 
 def peerings(config: ClusterConfig) -> list[Peering]:
     """Return all sessions of the lab."""
-    numbers = {at: GATEWAY_AS + n for n, at in enumerate(config.routed.segments, start=1)}
+    numbers = {
+        segment: GATEWAY_AS + n for n, segment in enumerate(config.routed.segments, start=1)
+    }
     return [
         Peering(segment, member.host, own, subnet.router, far, numbers[segment])
         for subnet in subnets.plan_subnets(config)
@@ -87,14 +89,16 @@ def configure(kind: str, document: dict[str, Any], config: ClusterConfig) -> Non
     """
     _installation(kind)
     sessions = peerings(config)
-    if len({at.router for at in sessions}) < len({at.segment for at in sessions}):
+    if len({session.router for session in sessions}) < len(
+        {session.segment for session in sessions}
+    ):
         raise RefusedError(f"the lab runs {kind} only if each segment has its own interface")
     control = directory_of("{node}") / _SOCKETS[SPEAKERS[kind]]
     document["routed"].update(daemon=kind, daemon_socket=str(control))
     if any(map(config.announced_by, config.groups)):
         return
     for segment in config.routed.segments:
-        families = {at.address.version for at in sessions if at.segment == segment}
+        families = {session.address.version for session in sessions if session.segment == segment}
         for prefix, name in subnets.attracted(config, segment).items():
             group = config.groups[name]
             section = document["groups"][name]
@@ -118,9 +122,12 @@ def _prefixes(config: ClusterConfig, session: Peering) -> list[Network]:
 def _frr_gateway(config: ClusterConfig, sessions: list[Peering], router_id: Address) -> list[str]:
     """Return the lines of a gateway's frr.conf."""
     lines = ["frr defaults traditional"]
-    for at in sessions:
-        word = "ip" if at.address.version == 4 else "ipv6"
-        lines += [f"{word} prefix-list to-{at.segment} permit {p}" for p in _prefixes(config, at)]
+    for session in sessions:
+        word = "ip" if session.address.version == 4 else "ipv6"
+        lines += [
+            f"{word} prefix-list to-{session.segment} permit {p}"
+            for p in _prefixes(config, session)
+        ]
     lines += [
         f"router bgp {GATEWAY_AS}",
         f" bgp router-id {router_id}",
@@ -128,14 +135,16 @@ def _frr_gateway(config: ClusterConfig, sessions: list[Peering], router_id: Addr
         " no bgp default ipv4-unicast",
         f" timers bgp 1 {HOLD_S}",
     ]
-    for at in sessions:
-        lines.append(f" neighbor {at.router_address} remote-as {at.router_as}")
-        lines.append(f" neighbor {at.router_address} timers connect 1")
+    for session in sessions:
+        lines.append(f" neighbor {session.router_address} remote-as {session.router_as}")
+        lines.append(f" neighbor {session.router_address} timers connect 1")
     for version in (4, 6):
         lines.append(f" address-family ipv{version} unicast")
-        for at in (at for at in sessions if at.address.version == version):
-            lines.append(f"  neighbor {at.router_address} activate")
-            lines.append(f"  neighbor {at.router_address} prefix-list to-{at.segment} out")
+        for session in (session for session in sessions if session.address.version == version):
+            lines.append(f"  neighbor {session.router_address} activate")
+            lines.append(
+                f"  neighbor {session.router_address} prefix-list to-{session.segment} out"
+            )
         lines.append(" exit-address-family")
     return lines
 
@@ -151,13 +160,13 @@ def _frr_router(sessions: list[Peering], router_id: Address) -> list[str]:
         f" bgp router-id {router_id}",
         " no bgp default ipv4-unicast",
     ]
-    for at in sessions:
+    for session in sessions:
         lines += [
-            f" neighbor {at.address} remote-as {GATEWAY_AS}",
-            f" neighbor {at.address} passive",
-            f" address-family ipv{at.address.version} unicast",
-            f"  neighbor {at.address} activate",
-            f"  neighbor {at.address} route-map gateways in",
+            f" neighbor {session.address} remote-as {GATEWAY_AS}",
+            f" neighbor {session.address} passive",
+            f" address-family ipv{session.address.version} unicast",
+            f"  neighbor {session.address} activate",
+            f"  neighbor {session.address} route-map gateways in",
             " exit-address-family",
         ]
     return lines
@@ -186,13 +195,13 @@ def _bird_gateway(config: ClusterConfig, sessions: list[Peering], router_id: Add
         "  error wait time 1, 2;",
         "}",
     ]
-    for at in sessions:
-        version = at.address.version
-        allowed = ", ".join(map(str, _prefixes(config, at)))
+    for session in sessions:
+        version = session.address.version
+        allowed = ", ".join(map(str, _prefixes(config, session)))
         export = f"filter {{ announce([{allowed}]); }}" if allowed else "none"
         lines += [
-            f"protocol bgp {at.segment}_v{version} from routers {{",
-            f"  neighbor {at.router_address} as {at.router_as};",
+            f"protocol bgp {session.segment}_v{version} from routers {{",
+            f"  neighbor {session.router_address} as {session.router_as};",
             f"  ipv{version} {{ table hafw{version}; import none; export {export}; }};",
             "}",
         ]
@@ -206,17 +215,20 @@ def _bird_router(sessions: list[Peering], router_id: Address) -> list[str]:
         "protocol device {}",
         *(f"protocol kernel {{ merge paths; ipv{n} {{ export all; }}; }}" for n in (4, 6)),
         *(
-            f"protocol bgp {{ local as {at.router_as}; neighbor {at.address} as {GATEWAY_AS}; "
+            f"protocol bgp {{ local as {session.router_as}; "
+            f"neighbor {session.address} as {GATEWAY_AS}; "
             "passive; error wait time 1, 2; "
-            f"ipv{at.address.version} {{ import all; export none; }}; }}"
-            for at in sessions
+            f"ipv{session.address.version} {{ import all; export none; }}; }}"
+            for session in sessions
         ),
     ]
 
 
 def configuration(kind: str, config: ClusterConfig, host: str) -> str:
     """Return the daemon's configuration on a gateway or router; empty if it has no session."""
-    sessions = [at for at in peerings(config) if host in (at.gateway, at.router)]
+    sessions = [
+        session for session in peerings(config) if host in (session.gateway, session.router)
+    ]
     if not sessions:
         return ""
     if node := config.nodes.get(host):
@@ -245,7 +257,7 @@ def _installation(kind: str) -> tuple[Path, dict[str, str]]:
     package, programs = _PACKAGES[kind]
     unpacked = Path(sys.prefix, package)
     if (unpacked / programs / SPEAKERS[kind]).exists():
-        libraries = sorted({str(at.parent) for at in unpacked.glob("**/lib*.so.*")})
+        libraries = sorted({str(library.parent) for library in unpacked.glob("**/lib*.so.*")})
         return unpacked / programs, {"LD_LIBRARY_PATH": ":".join(libraries)}
     if found := shutil.which(SPEAKERS[kind], path=f"/{programs}:/usr/libexec/frr:/usr/local/sbin"):
         return Path(found).parent, {}
@@ -330,15 +342,15 @@ def _routes(host: str, table: int, protocol: int) -> list[KernelRoute]:
 
 def announced_metrics(gateway: str) -> dict[str, int]:
     """Return the metric of each prefix that hafw-roled announces on a gateway."""
-    return {at.to: at.metric for at in _routes(gateway, ANNOUNCE_TABLE, PROTOCOL)}
+    return {route.to: route.metric for route in _routes(gateway, ANNOUNCE_TABLE, PROTOCOL)}
 
 
 def learned(kind: str, config: ClusterConfig, segment: str) -> dict[str, set[str]]:
     """Return the gateways to which the kernel of a segment's router sends each prefix."""
-    sessions = [at for at in peerings(config) if at.segment == segment]
-    names = {str(at.address): at.gateway for at in sessions}
+    sessions = [session for session in peerings(config) if session.segment == segment]
+    names = {str(session.address): session.gateway for session in sessions}
     routes = _routes(sessions[0].router, MAIN_TABLE, _ROUTE_PROTOCOLS[kind])
-    return {at.to: {names.get(via, via) for via in at.via} for at in routes}
+    return {route.to: {names.get(via, via) for via in route.via} for route in routes}
 
 
 def _count_sound_connections() -> int:
@@ -360,7 +372,9 @@ def not_ready(kind: str, config: ClusterConfig) -> list[str]:
     gateways = {name for group in config.groups.values() for name in group.order}
     metrics = {name: announced_metrics(name) for name in gateways}
     routes = {segment: learned(kind, config, segment) for segment in config.routed.segments}
-    sessions = Counter(host for at in peerings(config) for host in (at.gateway, at.router))
+    sessions = Counter(
+        host for session in peerings(config) for host in (session.gateway, session.router)
+    )
     missing = [
         f"{host} does not have all its BGP sessions yet"
         for host, count in sessions.items()
@@ -368,9 +382,19 @@ def not_ready(kind: str, config: ClusterConfig) -> list[str]:
     ]
     for name, group in config.groups.items():
         for segment, network in config.announced_by(name):
-            offers = {at: of[str(network)] for at, of in metrics.items() if str(network) in of}
-            missing += [f"{at} does not announce yet" for at in group.order if at not in offers]
-            best = {at for at, metric in offers.items() if metric == min(offers.values())}
+            offers = {
+                gateway: announced[str(network)]
+                for gateway, announced in metrics.items()
+                if str(network) in announced
+            }
+            missing += [
+                f"{gateway} does not announce yet"
+                for gateway in group.order
+                if gateway not in offers
+            ]
+            best = {
+                gateway for gateway, metric in offers.items() if metric == min(offers.values())
+            }
             if routes[segment].get(str(network)) != best:
                 missing.append(f"the router of {segment} has not learned the best routes yet")
     return list(dict.fromkeys(missing))

@@ -462,13 +462,13 @@ class Lab:
     def _host_status(self, host: str, silenced: bool) -> dict[str, Any]:
         """Return one host's part of the status: namespace, role, links and daemons."""
         namespace = namespace_of(host)
-        there = namespace_inode(namespace) is not None
+        exists = namespace_inode(namespace) is not None
         node = self.config.nodes.get(host)
         status: dict[str, Any] = {
             "namespace": namespace,
             "role": node.role if node else "router" if host in self.topology.routers else host,
             "silenced": silenced,
-            "links": topology.links_of(namespace) if there else {},
+            "links": topology.links_of(namespace) if exists else {},
         }
         if node is not None:
             pids = self.pids(host)

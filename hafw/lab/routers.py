@@ -97,7 +97,10 @@ class SegmentRouter:
             dumped = list(netlink.dump(uapi.NETLINK_ROUTE, uapi.RTM_GETROUTE, asked, "routes"))
         routes = (rtnetlink.parse_route(body) for _, body in dumped)
         used = {
-            via for at in routes if at and at.table == self._table for _, via in at.next_hops()
+            via
+            for route in routes
+            if route and route.table == self._table
+            for _, via in route.next_hops()
         }
         return {
             name
@@ -137,8 +140,8 @@ class LabRouters:
         if not gateways or not router.gateways.keys() >= set(gateways):
             raise StateError(f"name some of {', '.join(router.gateways)} as next hops")
         self.follow("none")
-        for to in router.destinations:
-            router.route(to, gateways)
+        for destination in router.destinations:
+            router.route(destination, gateways)
 
     def next_hops(self, segment: str) -> set[str]:
         """Return the gateways to which a segment's router sends traffic."""
@@ -149,14 +152,20 @@ class LabRouters:
         router = SegmentRouter(self._config, segment)
         vips = [vip for group in self._config.groups.values() for vip in group.vips.get("wan", [])]
         tcp = netlink.attribute(uapi.RTA_IP_PROTO, bytes([socket.IPPROTO_TCP]))
-        flows = [tcp + netlink.attribute(uapi.RTA_SPORT, at.to_bytes(2)) for at in _SAMPLE_PORTS]
+        flows = [
+            tcp + netlink.attribute(uapi.RTA_SPORT, port.to_bytes(2)) for port in _SAMPLE_PORTS
+        ]
         with entered(router.namespace), netlink.open_socket(uapi.NETLINK_ROUTE) as sock:
-            routes = [rtnetlink.lookup_route(sock, to.packed, at) for to in vips for at in flows]
+            routes = [
+                rtnetlink.lookup_route(sock, vip.packed, flow) for vip in vips for flow in flows
+            ]
         return [route.next_hops()[0][1] for route in routes]
 
     def rehash(self) -> None:
         """Give each router another ECMP hash. Those of the LAN and the WAN always differ."""
-        routers = {SegmentRouter(self._config, at).name for at in self._config.routed.segments}
+        routers = {
+            SegmentRouter(self._config, segment).name for segment in self._config.routed.segments
+        }
         for name in routers:
             with entered(namespace_of(name)):
                 for directory in (Path("/proc/sys/net/ipv4"), Path("/proc/sys/net/ipv6")):
@@ -219,7 +228,9 @@ class _Follower:
         self._late_s = late_s
         self._routers = [SegmentRouter(config, segment) for segment in config.routed.segments]
         self._gates = {
-            name: PinnedGate(NodePaths(name)) for at in self._routers for name in at.gateways
+            name: PinnedGate(NodePaths(name))
+            for router in self._routers
+            for name in router.gateways
         }
         self._probes = {
             (router, name): _NeighbourProbe(
@@ -237,12 +248,16 @@ class _Follower:
         gates = {name: gate for name, pin in self._gates.items() if (gate := pin.reader())}
         live = [key for key, probe in self._probes.items() if probe.poll() and key[1] in gates]
         for name, group in self._config.groups.items():
-            holders = [at for at, gate in gates.items() if gate.left_s(group.index)]
+            holders = [gateway for gateway, gate in gates.items() if gate.left_s(group.index)]
             for router in self._routers:
                 if self._ecmp:
-                    hops = [at for of, at in live if of is router and gates[at].epoch(group.index)]
+                    hops = [
+                        gateway
+                        for prober, gateway in live
+                        if prober is router and gates[gateway].epoch(group.index)
+                    ]
                 else:
-                    hops = [at for at in holders if at in router.gateways][:1]
+                    hops = [gateway for gateway in holders if gateway in router.gateways][:1]
                 before = self._decided.get((router, name))
                 if hops and hops != before:
                     self._decided[router, name] = hops
@@ -253,8 +268,10 @@ class _Follower:
         while self._due and self._due[0][0] <= now:
             _, router, name, hops = self._due.popleft()
             try:
-                for to in (to for to, of in router.destinations.items() if of == name):
-                    router.route(to, hops)
+                for destination in (
+                    network for network, owner in router.destinations.items() if owner == name
+                ):
+                    router.route(destination, hops)
             except (KernelError, OSError) as error:  # Someone has taken an interface away.
                 print(error, file=sys.stderr)
 

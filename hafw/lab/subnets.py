@@ -70,7 +70,7 @@ class SubnetMember:
 
     def address(self, version: int) -> Address | None:
         """Return the interface's first address of a family, if it has one."""
-        return next((at.ip for at in self.addresses if at.version == version), None)
+        return next((address.ip for address in self.addresses if address.version == version), None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,11 +85,13 @@ class Subnet:
     @property
     def segments(self) -> tuple[str, ...]:
         """The routed segments that the subnet is part of."""
-        return tuple(dict.fromkeys(at for member in self.members for at in member.segments))
+        return tuple(
+            dict.fromkeys(segment for member in self.members for segment in member.segments)
+        )
 
     def router_address(self, version: int) -> Address | None:
         """Return the router's first address of a family, if it has one."""
-        return next((at.ip for at in self.addresses if at.version == version), None)
+        return next((address.ip for address in self.addresses if address.version == version), None)
 
 
 def plan_subnets(config: ClusterConfig) -> list[Subnet]:
@@ -101,7 +103,7 @@ def plan_subnets(config: ClusterConfig) -> list[Subnet]:
     ]
     members += _node_members(config)
     routers = _router_names(members)
-    taken = _vips(config) | {at.ip for member in members for at in member.addresses}
+    taken = _vips(config) | {address.ip for member in members for address in member.addresses}
     ports = [port for node in config.nodes.values() for port in node.segments.values()]
     taken |= {entry.address for port in ports for entry in port.stands_for}
     together: list[list[SubnetMember]] = []
@@ -116,8 +118,10 @@ def plan_subnets(config: ClusterConfig) -> list[Subnet]:
     found: list[Subnet] = []
     for number, joined in enumerate(together):
         router = routers[joined[0].places[0]]
-        networks = dict.fromkeys(at.network for member in joined for at in member.addresses)
-        addresses = dict.fromkeys(_router_address(at, taken, number) for at in networks)
+        networks = dict.fromkeys(
+            address.network for member in joined for address in member.addresses
+        )
+        addresses = dict.fromkeys(_router_address(network, taken, number) for network in networks)
         device = f"eth{sum(subnet.router == router for subnet in found)}"
         found.append(Subnet(router, device, tuple(addresses), tuple(joined)))
     return found
@@ -126,32 +130,38 @@ def plan_subnets(config: ClusterConfig) -> list[Subnet]:
 def _node_members(config: ClusterConfig) -> Iterator[SubnetMember]:
     """Yield each interface of a node that has a routed segment or link."""
     for name, node in config.nodes.items():
-        ports = {at: port for at, port in node.segments.items() if at in config.routed.segments}
-        links = {at: link for at, link in node.links.items() if at in config.routed.links}
-        devices = [port.device for port in ports.values()] + [at.device for at in links.values()]
+        ports = {
+            name: port for name, port in node.segments.items() if name in config.routed.segments
+        }
+        links = {name: link for name, link in node.links.items() if name in config.routed.links}
+        devices = [port.device for port in ports.values()] + [
+            link.device for link in links.values()
+        ]
         for device in dict.fromkeys(devices):
-            segments = tuple(at for at, port in ports.items() if port.device == device)
-            over = tuple(at for at, link in links.items() if link.device == device)
-            addresses = [address for at in segments for address in ports[at].addresses]
-            addresses += [links[at].address for at in over]
+            segments = tuple(segment for segment, port in ports.items() if port.device == device)
+            over = tuple(name for name, link in links.items() if link.device == device)
+            addresses = [address for segment in segments for address in ports[segment].addresses]
+            addresses += [links[name].address for name in over]
             yield SubnetMember(name, device, tuple(dict.fromkeys(addresses)), segments, over)
 
 
 def _router_names(members: list[SubnetMember]) -> dict[str, str]:
     """Return the router of each segment and link."""
-    routers = {at: f"r-{at}" for member in members for at in member.places}
+    routers = {place: f"r-{place}" for member in members for place in member.places}
     for member in members:
-        merged = {routers[at] for at in member.places}
+        merged = {routers[place] for place in member.places}
         name = next(router for router in routers.values() if router in merged)
-        routers = {at: name if router in merged else router for at, router in routers.items()}
+        routers = {
+            place: name if router in merged else router for place, router in routers.items()
+        }
     return routers
 
 
-def _are_neighbours(one: SubnetMember, other: SubnetMember) -> bool:
+def _are_neighbours(member: SubnetMember, other: SubnetMember) -> bool:
     """Return True if one interface expects to reach the other without a router."""
     return any(
         a.ip in b.network or b.ip in a.network
-        for a in one.addresses
+        for a in member.addresses
         for b in other.addresses
         if not (a.version == 6 and a.is_link_local)
     )
@@ -167,25 +177,37 @@ def _router_address(network: Network, taken: set[Address], number: int) -> Inter
 
 def _vips(config: ClusterConfig) -> set[Address]:
     """Return the VIPs of all groups."""
-    return {vip for group in config.groups.values() for at in group.vips.values() for vip in at}
+    return {
+        vip for group in config.groups.values() for vips in group.vips.values() for vip in vips
+    }
 
 
 def _host_network(config: ClusterConfig, segment: str, version: int) -> Network:
     """Choose a network behind a segment's router for the client or the server."""
-    declared = [at for at in config.routed.segments[segment].networks if at.version == version]
-    choices = [at for at in map(ip_network, _USUAL[segment]) if at.version == version]
+    declared = [
+        network
+        for network in config.routed.segments[segment].networks
+        if network.version == version
+    ]
+    choices = [
+        network for network in map(ip_network, _USUAL[segment]) if network.version == version
+    ]
     if declared:
-        choices = [at for at in choices if any(at[0] in of and at[-1] in of for of in declared)]
+        choices = [
+            choice
+            for choice in choices
+            if any(choice[0] in network and choice[-1] in network for network in declared)
+        ]
         for network in declared:
             parts = network.subnets(new_prefix=max(network.prefixlen, _HOST_PREFIX[version]))
             choices += islice(parts, _SUBNETS_TRIED_MAX)
-    used = [at for name, of in config.routed.segments.items() if name != segment
-            for at in of.networks]  # fmt: skip
+    used = [network for name, routed in config.routed.segments.items() if name != segment
+            for network in routed.networks]  # fmt: skip
     for node in config.nodes.values():
-        used += [at.network for port in node.segments.values() for at in port.addresses]
+        used += [address.network for port in node.segments.values() for address in port.addresses]
         used += [link.address.network for link in node.links.values()]
     for choice in choices:
-        if not any(at[0] in choice or choice[0] in at for at in used):
+        if not any(network[0] in choice or choice[0] in network for network in used):
             return choice
     raise RefusedError(
         f"the lab finds no free IPv{version} network for its {HOSTS[segment]}; add one that no "
@@ -200,24 +222,37 @@ def _host_addresses(config: ClusterConfig, segment: str) -> tuple[Interface, ...
     """
     found: list[Interface] = []
     vips = _vips(config)
-    named = [at[0] for of in config.groups.values() for at in of.networks if at.num_addresses == 1]
+    named = [
+        network[0]
+        for group in config.groups.values()
+        for network in group.networks
+        if network.num_addresses == 1
+    ]
     for version, numbers in _HOST_NUMBERS.items():
         network = _host_network(config, segment, version)
         wanted: list[Address] = [network[0] + numbers[0]]
         if segment == "lan":
             wanted += [network[0] + numbers[1], *named]
             wanted += [network[0] + number for number in SHARDED_HOSTS if config.shards]
-        usable = [at for at in wanted if at in network and at != network[-1] and at not in vips]
-        usable = usable or list(islice((at for at in network.hosts() if at not in vips), 1))
-        found += [ip_interface((at, network.prefixlen)) for at in dict.fromkeys(usable)]
+        usable = [
+            address
+            for address in wanted
+            if address in network and address != network[-1] and address not in vips
+        ]
+        usable = usable or list(
+            islice((address for address in network.hosts() if address not in vips), 1)
+        )
+        found += [ip_interface((address, network.prefixlen)) for address in dict.fromkeys(usable)]
     return tuple(found)
 
 
 def networks_behind(config: ClusterConfig, segment: str) -> list[Network]:
     """Return the networks that gateways reach over a segment. The WAN has the default routes."""
     if segment not in config.routed.segments:
-        ports = [of.segments[segment] for of in config.nodes.values() if segment in of.segments]
-        return [at.network for at in ports[0].addresses if not at.is_link_local]
+        ports = [
+            node.segments[segment] for node in config.nodes.values() if segment in node.segments
+        ]
+        return [address.network for address in ports[0].addresses if not address.is_link_local]
     found = list(config.routed.segments[segment].networks)
     if segment == "wan":
         return list(DEFAULT.values())
@@ -238,8 +273,8 @@ def attracted(config: ClusterConfig, segment: str) -> dict[Network, str]:
             continue
         wanted = [ip_network(vip) for vip in group.vips[segment]]
         if segment == "wan":
-            inside = (at for at in group.vips if at != segment)
-            wanted += [network for at in inside for network in networks_behind(config, at)]
+            inside = (name for name in group.vips if name != segment)
+            wanted += [network for name in inside for network in networks_behind(config, name)]
             wanted += group.networks
         else:
             wanted += DEFAULT.values()
@@ -255,7 +290,9 @@ def table_of(subnets: list[Subnet], segment: str) -> int:
     directly.
     """
     router = next(subnet.router for subnet in subnets if segment in subnet.segments)
-    served = sorted({at for of in subnets if of.router == router for at in of.segments})
+    served = sorted(
+        {segment for subnet in subnets if subnet.router == router for segment in subnet.segments}
+    )
     return _MAIN_TABLE if len(served) == 1 else _FIRST_TABLE + served.index(segment)
 
 
@@ -275,30 +312,33 @@ def routing_commands(config: ClusterConfig, subnets: list[Subnet]) -> dict[str, 
 
 def _on_link(far: Iterable[Interface], own: tuple[Interface, ...], device: str) -> list[str]:
     """Return routes to those neighbours that are in none of an interface's own networks."""
-    outside = (at for at in far if not any(at.ip in mine.network for mine in own))
-    return [f"-{at.version} route replace {at.ip} dev {device}" for at in outside]
+    outside = (address for address in far if not any(address.ip in local.network for local in own))
+    return [f"-{address.version} route replace {address.ip} dev {device}" for address in outside]
 
 
 def _member_routes(config: ClusterConfig, subnet: Subnet, member: SubnetMember) -> Iterator[str]:
     """Yield the routes of a node, the client or the server over one interface."""
     yield from _on_link(subnet.addresses, member.addresses, member.device)
-    own = {at.network for at in member.addresses}
+    own = {address.network for address in member.addresses}
     is_node = member.host in config.nodes
     if is_node:
-        wanted = [network for at in member.segments for network in networks_behind(config, at)]
+        wanted = [
+            network for segment in member.segments for network in networks_behind(config, segment)
+        ]
         wanted += [
             link.address.network
             for node in config.nodes.values()
-            for at, link in node.links.items()
-            if at in member.links
+            for link_name, link in node.links.items()
+            if link_name in member.links
         ]
     else:
         near = [vip for vip in _vips(config) if any(vip in network for network in own)]
         wanted = [*DEFAULT.values(), *map(ip_network, near)]
-    for to in dict.fromkeys(wanted):
-        if to not in own and (source := member.address(to.version)):
-            via = f"via {subnet.router_address(to.version)} dev {member.device}"
-            yield f"-{to.version} route replace {to} {via}{'' if is_node else f' src {source}'}"
+    for destination in dict.fromkeys(wanted):
+        if destination not in own and (source := member.address(destination.version)):
+            via = f"via {subnet.router_address(destination.version)} dev {member.device}"
+            source_option = "" if is_node else f" src {source}"
+            yield f"-{destination.version} route replace {destination} {via}{source_option}"
 
 
 def _table_rules(config: ClusterConfig, subnets: list[Subnet], behind: Subnet) -> Iterator[str]:
@@ -312,5 +352,5 @@ def _table_rules(config: ClusterConfig, subnets: list[Subnet], behind: Subnet) -
     for subnet in subnets:
         for member in subnet.members:
             if subnet.router == behind.router and member.host in config.nodes:
-                for at in member.addresses:
-                    yield f"-{at.version} route replace throw {at.ip} table {table}"
+                for address in member.addresses:
+                    yield f"-{address.version} route replace throw {address.ip} table {table}"

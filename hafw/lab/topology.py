@@ -208,12 +208,12 @@ def plan(config: ClusterConfig, file: str = "cluster.yaml") -> Topology:
     for name, number in numbers.items():
         ports = tuple(
             HostPort(
-                at.device, at.bridge, port_name(name, at.device), next(indexes),
-                f"02:68:61:66:{number:02x}:{(bridges.index(at.bridge) + 1) % 256:02x}",
-                at.addresses, RELAY_MTU if at.bridge in relaying else MTU,
+                cable.device, cable.bridge, port_name(name, cable.device), next(indexes),
+                f"02:68:61:66:{number:02x}:{(bridges.index(cable.bridge) + 1) % 256:02x}",
+                cable.addresses, RELAY_MTU if cable.bridge in relaying else MTU,
             )
-            for at in cables
-            if at.host == name
+            for cable in cables
+            if cable.host == name
         )  # fmt: skip
         own = routes if name == CLIENT else ()
         hosts.append(Host(name, ports, own, tuple(commands.get(name, ())), name in routers))
@@ -238,9 +238,9 @@ def _ethernet_cables(
         for segment, port in node.segments.items():
             if segment not in config.routed.segments:
                 yield _Cable(name, port.device, segment, tuple(port.addresses))
-        for at, link in node.links.items():
-            if at not in node.segments and at not in config.routed.links:
-                yield _Cable(name, link.device, at, (link.address,), is_link=True)
+        for link_name, link in node.links.items():
+            if link_name not in node.segments and link_name not in config.routed.links:
+                yield _Cable(name, link.device, link_name, (link.address,), is_link=True)
     for name, segment, addresses in ((CLIENT, LAN, clients), (SERVER, WAN, servers)):
         if segment not in config.routed.segments:
             yield _Cable(name, DEVICE[segment], segment, addresses)
@@ -251,8 +251,8 @@ def _routed_cables(subnets: list[Subnet]) -> Iterator[_Cable]:
     for subnet in subnets:
         bridge = port_name(subnet.members[0].places[0], subnet.members[0].host)
         yield _Cable(subnet.router, subnet.device, bridge, subnet.addresses)
-        for at in subnet.members:
-            yield _Cable(at.host, at.device, bridge, at.addresses, bool(at.links))
+        for member in subnet.members:
+            yield _Cable(member.host, member.device, bridge, member.addresses, bool(member.links))
 
 
 def _client_and_server(
@@ -376,12 +376,12 @@ def configure_container_host(host: Host) -> None:
 
     The interfaces come with arbitrary names, so each is identified by its first address.
     """
-    there = _links_here().values()
+    present = _links_here().values()
     try:
         with IPRoute() as ipr:
             for port in host.ports:
                 wanted = str(port.addresses[0])
-                index = next((link["index"] for link in there if wanted in link["addresses"]), 0)
+                index = next((link["index"] for link in present if wanted in link["addresses"]), 0)
                 if not index:
                     raise StateError(f"{host.name} has no device with {wanted}, as {port.device}")
                 # Taking it down also removes its routes and its old link-local address.
@@ -421,7 +421,11 @@ def _build_host(host: Host) -> None:
 def set_routes(host: Host) -> None:
     """Run a host's `ip` commands in its namespace. Raises StateError if one fails."""
     for family in ("-4", "-6"):
-        lines = [at.removeprefix(family) + "\n" for at in host.commands if at.startswith(family)]
+        lines = [
+            command.removeprefix(family) + "\n"
+            for command in host.commands
+            if command.startswith(family)
+        ]
         if not lines:
             continue
         argv = ["nsenter", f"--net={namespace_path(host.namespace)}", "ip", family, "-batch", "-"]
@@ -449,9 +453,11 @@ def extend(old: Topology, new: Topology) -> None:
     for host in new.hosts:
         before = known.get(host.name, Host(host.name, ()))
         ports = [
-            replace(at, port_index=next(indexes)) for at in host.ports if at.port not in switch
+            replace(port, port_index=next(indexes))
+            for port in host.ports
+            if port.port not in switch
         ]
-        commands = tuple(at for at in host.commands if at not in before.commands)
+        commands = tuple(command for command in host.commands if command not in before.commands)
         hosts.append(replace(host, ports=tuple(ports), routes=(), commands=commands))
     added = tuple(name for name in new.namespaces if name not in old.namespaces)
     _build(Topology(bridges, tuple(hosts)), added)

@@ -63,7 +63,7 @@ def round_step(span: float, most: int) -> float:
 def full_timeline_chart(line: Timeline) -> Html:
     """Render the timeline of a whole drill, skipping the time before traffic started."""
     before = line.counts[: int(min(line.marks, default=0))]
-    start = next((at for at, count in enumerate(before) if count), 0)
+    start = next((index for index, count in enumerate(before) if count), 0)
     window = _Window(start, max(len(line.counts), 1), 0, line.marks)
     return _figure("The whole drill", "", *window.lanes(line))
 
@@ -88,8 +88,8 @@ def distribution(title: str, values_ms: Sequence[float]) -> Html:
     window = _Window(0, max((max(bins) + 2) * step, 10), 0, ())
     most = max(bins.values())
     bars = "".join(
-        window.boxes([((at + 0.05) * step, (at + 0.95) * step)], max(count / most, 0.03))
-        for at, count in sorted(bins.items())
+        window.boxes([((index + 0.05) * step, (index + 0.95) * step)], max(count / most, 0.03))
+        for index, count in sorted(bins.items())
     )
     shares = {"least": 0.0, "median": 0.5, "90 %": 0.9, "99 %": 0.99, "most": 1.0}
     words = ", ".join(
@@ -104,11 +104,11 @@ def distribution(title: str, values_ms: Sequence[float]) -> Html:
 def both_active(line: Timeline) -> list[Span]:
     """Return the intervals in which two nodes were ACTIVE at the same time."""
     return [
-        (max(one[0], other[0]), min(one[1], other[1]))
+        (max(span[0], other[0]), min(span[1], other[1]))
         for ones, others in combinations(line.active.values(), 2)
-        for one in ones
+        for span in ones
         for other in others
-        if one[0] < other[1] and other[0] < one[1]
+        if span[0] < other[1] and other[0] < span[1]
     ]
 
 
@@ -127,7 +127,7 @@ class _Window:
         self._start = start
         self._end = end
         self._zero = zero
-        self._marks = [at for at in marks if start <= at <= end]
+        self._marks = [mark for mark in marks if start <= mark <= end]
         self._step = step = round_step(end - start, 8)
         self._ticks = range(math.ceil((start - zero) / step), math.floor((end - zero) / step) + 1)
 
@@ -180,15 +180,17 @@ class _Window:
     def _counts(self, line: Timeline) -> list[Html]:
         """Render the lane that shows the packets or answers per millisecond."""
         counts = line.counts[int(self._start) : int(self._end)]
-        each = max(math.ceil(len(counts) / WIDTH), 1)
-        columns = [counts[at : at + each] for at in range(0, len(counts), each)]
+        per_column = max(math.ceil(len(counts) / WIDTH), 1)
+        columns = [
+            counts[start : start + per_column] for start in range(0, len(counts), per_column)
+        ]
         means = [sum(column) / len(column) for column in columns]
         top = math.ceil(max(means, default=0)) or 1
         path = f"M0 {HEIGHT}"
-        at = self._start
+        moment = self._start
         for height, run in groupby(math.ceil(HEIGHT * mean / top) for mean in means):
-            at += each * len(list(run))
-            path += f"V{HEIGHT - height}H{self._x(at):g}"
+            moment += per_column * len(list(run))
+            path += f"V{HEIGHT - height}H{self._x(moment):g}"
         return self.lane(f"{line.counted} a ms", f"0 to {top}", 64, count=f"{path}V{HEIGHT}z")
 
     def _lag(self, node: str, lags: Sequence[Lag]) -> list[Html]:
@@ -213,8 +215,8 @@ class _Window:
 
     def _vertical_lines(self, moments: Iterable[float]) -> str:
         """Return an SVG path with a vertical line at each of the times."""
-        return "".join(f"M{self._x(at):g} 0V{HEIGHT}" for at in moments)
+        return "".join(f"M{self._x(moment):g} 0V{HEIGHT}" for moment in moments)
 
-    def _x(self, at: float) -> float:
+    def _x(self, moment: float) -> float:
         """Convert a time to an x coordinate, clamped to the lane."""
-        return round(WIDTH * min(max((at - self._start) / (self._end - self._start), 0), 1), 1)
+        return round(WIDTH * min(max((moment - self._start) / (self._end - self._start), 0), 1), 1)

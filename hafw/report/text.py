@@ -25,15 +25,15 @@ def parse_when(text: str, now: datetime) -> datetime:
     if found := re.fullmatch(r"\+(\d{1,5}) ?(s|m|min|h|d)", text):
         return now + timedelta(seconds=int(found[1]) * _UNITS_S[found[2]])
     try:
-        at = _moment(re.sub(r"(^|[ T])(\d:)", r"\g<1>0\2", text), now).astimezone(UTC)
+        moment = _moment(re.sub(r"(^|[ T])(\d:)", r"\g<1>0\2", text), now).astimezone(UTC)
     except (ValueError, OverflowError):
         raise ValueError(
             f"{text!r} is not a valid time; use '{now + timedelta(days=1):%Y-%m-%d} 03:00', "
             "03:00, +30m or now"
         ) from None
-    if at < now:
-        raise ValueError(f"{format_local_time(at)} has passed: it is {format_local_time(now)}")
-    return at
+    if moment < now:
+        raise ValueError(f"{format_local_time(moment)} has passed: it is {format_local_time(now)}")
+    return moment
 
 
 def _moment(text: str, now: datetime) -> datetime:
@@ -66,7 +66,9 @@ def drill_lines(reports: Iterable[Mapping[str, Any]], now: datetime) -> list[str
         report = f" Report on {drill['node']}: {drill['report']}" if drill["report"] else ""
         lines.append(f"Last drill {verdict} {ago} ({drill['what']}){why}.{report}")
     for drill in coming[:1]:
-        at = format_local_time(datetime.fromisoformat(drill["at"]))
-        when = "A drill is running" if drill["state"] == "running" else f"Next drill at {at}"
+        local_time = format_local_time(datetime.fromisoformat(drill["at"]))
+        when = (
+            "A drill is running" if drill["state"] == "running" else f"Next drill at {local_time}"
+        )
         lines.append(f"{when} ({drill['what']}), scheduled on {drill['node']}.")
     return lines

@@ -24,7 +24,7 @@ must not fall back on the stale route of a still earlier holder.
 
 def metric_of(*epochs: int) -> int:
     """Return a metric that falls whenever one of the epochs grows, except at a wrap."""
-    steps = sum(epoch_era(at) * COUNTERS + epoch_counter(at) % COUNTERS for at in epochs)
+    steps = sum(epoch_era(epoch) * COUNTERS + epoch_counter(epoch) % COUNTERS for epoch in epochs)
     return ERAS * COUNTERS - steps % (ERAS * COUNTERS)
 
 
@@ -40,7 +40,7 @@ class AnnouncementPlanner:
     def follow(self, config: ClusterConfig) -> None:
         """Use a configuration from now on."""
         self._own = {
-            group.index: [str(at) for listed in group.announce.values() for at in listed]
+            group.index: [str(prefix) for listed in group.announce.values() for prefix in listed]
             for group in config.groups.values()
             if self._node in group.order
         }
@@ -48,7 +48,9 @@ class AnnouncementPlanner:
         self._shards = [config.groups[name].index for name in shards.groups] if shards else []
         self._shared: list[str] = []
         if shards and self._own.keys() & self._shards:
-            self._shared = [str(at) for listed in shards.announce.values() for at in listed]
+            self._shared = [
+                str(prefix) for listed in shards.announce.values() for prefix in listed
+            ]
 
     def deadline(self) -> float:
         """Return when the result of `metrics` changes by itself."""

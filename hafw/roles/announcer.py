@@ -56,16 +56,20 @@ class Announcer:
     @property
     def errors(self) -> list[str]:
         """What the kernel or FRR has refused."""
-        return self._kernel_errors + [at.error for at in self._clients.values() if at.error]
+        return self._kernel_errors + [
+            client.error for client in self._clients.values() if client.error
+        ]
 
     @property
     def descriptors(self) -> dict[int, int]:
         """The sockets to wait for, each with its events for poll(2)."""
-        return dict(at.awaited for at in self._clients.values() if at.awaited)
+        return dict(client.awaited for client in self._clients.values() if client.awaited)
 
     def deadline(self) -> float:
         """Return when `update` must be called at the latest."""
-        return min([self._planner.deadline(), *(at.deadline for at in self._clients.values())])
+        return min(
+            [self._planner.deadline(), *(client.deadline for client in self._clients.values())]
+        )
 
     def update(self, gate: GateReader | None, terms: dict[int, int], *, repairing: bool) -> None:
         """Announce what the terms call for, by group index. Without a gate, withdraw all."""
@@ -87,15 +91,20 @@ class Announcer:
 def place_routes(metrics: dict[str, int]) -> list[str]:
     """Make the kernel's table hold these prefixes with these metrics, and return the errors."""
     try:
-        present = {(at.to, at.metric) for at in routes_of_protocol(ANNOUNCE_TABLE, PROTOCOL)}
+        present = {
+            (route.to, route.metric) for route in routes_of_protocol(ANNOUNCE_TABLE, PROTOCOL)
+        }
     except KernelError as error:
         return [str(error)]
     errors = []
     # Add first, so that a prefix whose metric changes is never withdrawn.
-    for there, changes in ((True, metrics.items() - present), (False, present - metrics.items())):
+    for is_wanted, changes in (
+        (True, metrics.items() - present),
+        (False, present - metrics.items()),
+    ):
         for prefix, metric in sorted(changes):
             route = GroupRoute(prefix, "", "", "", metric, ANNOUNCE_TABLE)
-            if code := set_in_kernel(route, there=there):
-                verb = "added" if there else "removed"
+            if code := set_in_kernel(route, there=is_wanted):
+                verb = "added" if is_wanted else "removed"
                 errors.append(f"{route} cannot be {verb}: {os.strerror(code)}")
     return errors

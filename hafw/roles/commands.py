@@ -279,12 +279,15 @@ class CommandRunner:
         failure.
         """
         sequence = self._sequence
-        told = self._environment | {"HAFW_ROLE": sequence.role, "HAFW_EPOCH": str(sequence.epoch)}
+        environment = self._environment | {
+            "HAFW_ROLE": sequence.role,
+            "HAFW_EPOCH": str(sequence.epoch),
+        }
         self._settle()
         try:
             self.runs.append(
                 RunningCommand(
-                    command, told, lambda: sequence.term in (0, self._term_and_epoch()[0])
+                    command, environment, lambda: sequence.term in (0, self._term_and_epoch()[0])
                 )
             )
         except KeyError:

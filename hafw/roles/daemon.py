@@ -87,7 +87,7 @@ class Roled:
         record.indexes = {name: group.index for name, group in groups.items()}
         self._routes = {name: routes.group_routes(config, node, name) for name in groups}
         # Even without a record, a BACKUP must not keep routes that an earlier process left.
-        record.placed += [one for of in self._routes.values() for one in of.values()]
+        record.placed += [entry for entries in self._routes.values() for entry in entries.values()]
         self._update_routes(repairing=True)
         lists = {
             f"groups.{name}.{key}": (name, commands)
@@ -112,7 +112,11 @@ class Roled:
 
     def _drop_ended_lists(self) -> None:
         """Forget the lists that cluster.yaml no longer has, once they have run for BACKUP."""
-        for runner in [at for at in self._lists if at.path not in self._configured and at.is_done]:
+        for runner in [
+            runner
+            for runner in self._lists
+            if runner.path not in self._configured and runner.is_done
+        ]:
             runner.close()
             self._lists.remove(runner)
             del self._record.sequences[runner.path]
@@ -206,18 +210,20 @@ class Roled:
         terms = {name: self._term(index) for name, index in record.indexes.items()}
         if terms == self._terms and not repairing:
             return
-        wanted = {k: one for name in terms if terms[name] for k, one in self._routes[name].items()}
+        wanted = {
+            k: entry for name in terms if terms[name] for k, entry in self._routes[name].items()
+        }
         kept = dict.fromkeys(wanted.values())
         errors = {}
-        for one in reversed(record.placed):
-            if one not in kept and (code := routes.set_in_kernel(one, there=False)):
-                errors["routes"] = f"{one} cannot be removed: {os.strerror(code)}"
-                kept[one] = None
+        for entry in reversed(record.placed):
+            if entry not in kept and (code := routes.set_in_kernel(entry, there=False)):
+                errors["routes"] = f"{entry} cannot be removed: {os.strerror(code)}"
+                kept[entry] = None
         record.placed = list(kept)
         self._save()
-        for key, one in wanted.items():
-            if code := routes.set_in_kernel(one, there=True):
-                errors[key] = f"{one} cannot be added: {os.strerror(code)}"
+        for key, entry in wanted.items():
+            if code := routes.set_in_kernel(entry, there=True):
+                errors[key] = f"{entry} cannot be added: {os.strerror(code)}"
         for name, index in record.indexes.items():
             if self._gate is not None and self._gate.left_s(index) and not self._gate.epoch(index):
                 errors[f"groups.{name}"] = "hafw-leased is too old for it: systemctl restart hafwd"

@@ -44,7 +44,11 @@ HUNG_S = 3
 def health_ports(config: ClusterConfig, node: str) -> dict[int, int]:
     """Return the health ports of the groups that a node can hold, each with its group's index."""
     groups = config.groups.values()
-    return {at.health_port: at.index for at in groups if at.health_port and node in at.order}
+    return {
+        group.health_port: group.index
+        for group in groups
+        if group.health_port and node in group.order
+    }
 
 
 def report_file(paths: NodePaths) -> Path:
@@ -97,7 +101,7 @@ class HealthListener:
                 key.data(key.fileobj)
             while len(self._clients) > CLIENTS_MAX:
                 self._hang_up(next(iter(self._clients)))
-        for client in [at for at, (deadline, _) in self._clients.items() if deadline <= until]:
+        for client in [sock for sock, (deadline, _) in self._clients.items() if deadline <= until]:
             self._hang_up(client)
 
     def _accept(self, listener: socket.socket) -> None:

@@ -54,15 +54,15 @@ class GroupRoute(msgspec.Struct, frozen=True, tag="Route"):
 
     def request(self, ifindex: int) -> tuple[int, bytes]:
         """Return the type and body of the netlink message that adds this route."""
-        to = ip_network(self.to)
+        destination = ip_network(self.to)
         body = route_header(
-            FAMILIES[to.version],
-            to.prefixlen,
+            FAMILIES[destination.version],
+            destination.prefixlen,
             protocol=PROTOCOL,
             scope=uapi.RT_SCOPE_LINK if self.device and not self.via else uapi.RT_SCOPE_UNIVERSE,
             kind=uapi.RTN_UNICAST if self.via or self.device else uapi.RTN_BLACKHOLE,
         )
-        body += attribute(uapi.RTA_DST, to.network_address.packed)
+        body += attribute(uapi.RTA_DST, destination.network_address.packed)
         for key, address in ((uapi.RTA_GATEWAY, self.via), (uapi.RTA_PREFSRC, self.source)):
             body += attribute(key, ip_address(address).packed) if address else b""
         numbers = {
@@ -81,9 +81,9 @@ def group_routes(
     """
     group = config.groups[name]
     found: dict[str, GroupAddress | GroupRoute] = {}
-    for place, one in enumerate(group.addresses):
-        device = device_of(config, node, one.device)
-        found[f"groups.{name}.addresses.{place}"] = GroupAddress(str(one.address), device)
+    for place, entry in enumerate(group.addresses):
+        device = device_of(config, node, entry.device)
+        found[f"groups.{name}.addresses.{place}"] = GroupAddress(str(entry.address), device)
     for place, route in enumerate(group.routes):
         found[f"groups.{name}.routes.{place}"] = GroupRoute(
             str(route.to),

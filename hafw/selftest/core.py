@@ -272,7 +272,7 @@ class SelfTest:
                 self._port_test.on_answer(event, now=now)
             case EffectFailed(ticket):
                 self._served.pop(ticket, None)
-                for known in [at for at in self._rounds if ticket in (0, at)]:
+                for known in [running for running in self._rounds if ticket in (0, running)]:
                     self._abandon(known)
             case _:
                 assert_never(event)
@@ -280,7 +280,7 @@ class SelfTest:
 
     def deadline(self) -> float:
         """Return when `tick` must be called next."""
-        times = [at.query_at or at.expires_at for at in self._rounds.values()]
+        times = [round_.query_at or round_.expires_at for round_ in self._rounds.values()]
         if len(self._rounds) < ROUNDS_MAX:
             times += self._due.values()
         return min([self._rotate_at, self._port_test.deadline(), *times])
@@ -289,11 +289,11 @@ class SelfTest:
         """Ask for the outcomes that are due, and begin the next rounds."""
         self._expire(now)
         effects: list[Effect] = []
-        for ticket, one in self._rounds.items():
-            if one.query_at is not None and now >= one.query_at:
-                one.query_at = None
-                one.asked = True
-                effects.append(SendMessage(one.path.peer, Query(ticket)))
+        for ticket, round_ in self._rounds.items():
+            if round_.query_at is not None and now >= round_.query_at:
+                round_.query_at = None
+                round_.asked = True
+                effects.append(SendMessage(round_.path.peer, Query(ticket)))
         if now >= self._rotate_at:
             self._rotate_at = now + INTERVAL_S
             self._rotate(now)
@@ -309,12 +309,14 @@ class SelfTest:
     def expected_tickets(self) -> frozenset[int]:
         """Return the tickets that may be delivered to this node now."""
         inward = (diagnosis.inward for _, diagnosis in self._diagnoses())
-        return frozenset(inward).union(*(one.expected for one in self._served.values()))
+        return frozenset(inward).union(*(served.expected for served in self._served.values()))
 
     def tapped_tickets(self) -> frozenset[int]:
         """Return the tickets that the tap must report. Without any, no tap is needed."""
         return frozenset(
-            ticket for one, more in self._diagnoses() for ticket in (one.invite.ticket, more.small)
+            ticket
+            for round_, more in self._diagnoses()
+            for ticket in (round_.invite.ticket, more.small)
         )
 
     def conditions(self, *, now: float) -> list[Condition]:
@@ -328,7 +330,7 @@ class SelfTest:
             for path, record in self._records.items()
             if record.alarm is not None
         )
-        passing = sum(at.passes for at in self._records.values())
+        passing = sum(record.passes for record in self._records.values())
         return [*dead, *alarms, self_test.PASSES(count=passing, limit=len(self._records))]
 
     def failing_paths(self) -> int:
@@ -341,7 +343,7 @@ class SelfTest:
 
     def unfit(self) -> dict[str, Condition]:
         """Return the reason for each group that this node has resigned from."""
-        return {group: one.reason for group, one in self._resignations.items()}
+        return {group: resignation.reason for group, resignation in self._resignations.items()}
 
     # ---- as the tested node --------------------------------------------------------------------
 
@@ -356,22 +358,36 @@ class SelfTest:
 
     def _diagnoses(self) -> list[tuple[_Round, Diagnosis]]:
         """Return the running rounds that are diagnoses."""
-        return [(at, at.invite.diagnosis) for at in self._rounds.values() if at.invite.diagnosis]
+        return [
+            (round_, round_.invite.diagnosis)
+            for round_ in self._rounds.values()
+            if round_.invite.diagnosis
+        ]
 
     def _on_terms(self, terms: Mapping[str, int]) -> None:
         """Forget all results of the groups whose role or term has changed."""
-        changed = {at for at in self._rotations if terms.get(at) != self._terms.get(at)}
+        changed = {
+            group for group in self._rotations if terms.get(group) != self._terms.get(group)
+        }
         self._terms = dict(terms)
         if changed:
-            for ticket in [at for at, one in self._rounds.items() if one.path.group in changed]:
+            for ticket in [
+                ticket for ticket, round_ in self._rounds.items() if round_.path.group in changed
+            ]:
                 self._abandon(ticket)
-            self._records |= {at: PathRecord() for at in self._records if at.group in changed}
+            self._records |= {
+                path: PathRecord() for path in self._records if path.group in changed
+            }
 
     def _expire(self, now: float) -> None:
         """Drop the rounds that have taken too long."""
-        for ticket in [at for at, one in self._rounds.items() if now >= one.expires_at]:
+        for ticket in [
+            ticket for ticket, round_ in self._rounds.items() if now >= round_.expires_at
+        ]:
             self._abandon(ticket)
-        self._served = {at: one for at, one in self._served.items() if now < one.expires_at}
+        self._served = {
+            ticket: served for ticket, served in self._served.items() if now < served.expires_at
+        }
 
     def _abandon(self, ticket: int) -> None:
         """End a round without a result."""
@@ -397,7 +413,7 @@ class SelfTest:
         """Invite the path's peer to send probes, unless the path cannot be tested now."""
         is_active = path.group in self._terms
         ports = self._host.ports
-        running = any(one.path == path for one in self._rounds.values())
+        running = any(round_.path == path for round_ in self._rounds.values())
         if running or path.ingress not in ports or path.egress not in ports:
             return []
         role = 0 if is_active else BACKUP_BIT
@@ -415,7 +431,7 @@ class SelfTest:
 
     def _on_message(self, peer: str, message: ProbeMessage, now: float) -> list[Effect]:
         """Handle a peer's message. Each arrives once per link, and only the first copy counts."""
-        one = self._rounds.get(message.ticket)
+        round_ = self._rounds.get(message.ticket)
         match message:
             case Invite():
                 return self._serve(peer, message, now)
@@ -426,13 +442,13 @@ class SelfTest:
             case HostsHeard():
                 self._port_test.on_report(message)
             case Sent(size=size):
-                if one and one.path.peer == peer and not one.size:
-                    one.size = size
-                    one.query_at = now + TRANSIT_S
-                    if more := one.invite.diagnosis:
-                        return [self._datagram(one.path, one.path.egress, more.outward)]
+                if round_ and round_.path.peer == peer and not round_.size:
+                    round_.size = size
+                    round_.query_at = now + TRANSIT_S
+                    if more := round_.invite.diagnosis:
+                        return [self._datagram(round_.path, round_.path.egress, more.outward)]
             case Outcome():
-                if one and one.path.peer == peer and one.asked:
+                if round_ and round_.path.peer == peer and round_.asked:
                     self._judge(self._rounds.pop(message.ticket), message, now)
             case _:
                 assert_never(message)
@@ -440,23 +456,23 @@ class SelfTest:
 
     def _on_ticket(self, ticket: int) -> None:
         """Note a delivered datagram in the round that waits for it."""
-        for one, diagnosis in self._diagnoses():
-            one.inward_arrived |= ticket == diagnosis.inward
+        for round_, diagnosis in self._diagnoses():
+            round_.inward_arrived |= ticket == diagnosis.inward
         for served in self._served.values():
             served.seen |= served.expected & {ticket}
 
     def _on_tapped(self, tapped: PacketTapped) -> None:
         """Note that a probe has entered by its entrance, or has left by its egress segment."""
-        for one, diagnosis in self._diagnoses():
-            if tapped.ticket not in (one.invite.ticket, diagnosis.small):
+        for round_, diagnosis in self._diagnoses():
+            if tapped.ticket not in (round_.invite.ticket, diagnosis.small):
                 continue
-            if tapped.outgoing and tapped.interface == self._device(one.path.egress):
-                one.left.add(tapped.ticket)
-            elif not tapped.outgoing and tapped.interface == one.entrance:
-                one.came_in.add(tapped.ticket)
+            if tapped.outgoing and tapped.interface == self._device(round_.path.egress):
+                round_.left.add(tapped.ticket)
+            elif not tapped.outgoing and tapped.interface == round_.entrance:
+                round_.came_in.add(tapped.ticket)
                 # A host that intercepts a probe could pass on a copy that must be dropped.
                 if tapped.ticket == diagnosis.small:
-                    one.altered |= not self._is_genuine(one.path, tapped)
+                    round_.altered |= not self._is_genuine(round_.path, tapped)
 
     def _is_genuine(self, path: ProbePath, tapped: PacketTapped) -> bool:
         """Return True if a small probe has come in as it was sent, apart from routers' hops."""
@@ -469,11 +485,11 @@ class SelfTest:
             path.peer, path, tapped.ticket, SMALL_BYTES, via=via, hop_limit=hop_limit
         )
 
-    def _judge(self, one: _Round, outcome: Outcome, now: float) -> None:
+    def _judge(self, round_: _Round, outcome: Outcome, now: float) -> None:
         """Record the result of a complete round, and schedule a diagnosis if it needs one."""
-        path = one.path
-        more = one.invite.diagnosis
-        record = self._records[one.path]
+        path = round_.path
+        more = round_.invite.diagnosis
+        record = self._records[round_.path]
         self._answered_at = now
         self._resigned_peers.discard((path.group, path.peer))
         if outcome.resigned:
@@ -487,19 +503,19 @@ class SelfTest:
             record.judged_at = now
         else:
             evidence = Evidence(
-                size=one.size,
-                full_came_in=outcome.ticket in one.came_in,
-                small_came_in=more.small in one.came_in,
-                small_left=more.small in one.left,
+                size=round_.size,
+                full_came_in=outcome.ticket in round_.came_in,
+                small_came_in=more.small in round_.came_in,
+                small_left=more.small in round_.left,
                 small_returned=more.small in outcome.seen,
-                inward_arrived=one.inward_arrived,
+                inward_arrived=round_.inward_arrived,
                 outward_arrived=more.outward in outcome.seen,
                 conntrack_full=self._host.conntrack_full,
             )
             finding = locate(path, evidence)
             if finding.hop is Hop.GROUP_MAC and path.ingress in self._cluster.routed.segments:
                 finding = finding._replace(hop=Hop.SEGMENT)  # No switch knows the group's MAC.
-            record.add(finding, unaltered=not one.altered, now=now)
+            record.add(finding, unaltered=not round_.altered, now=now)
         if record.suspected and (record.alarm is None or 0 < record.proven < RESIGN_ROUNDS):
             self._due[path] = now
         self._decide(path, record, outcome, now)
@@ -518,7 +534,7 @@ class SelfTest:
             and self._cluster.self_test.failover
             and record.proven >= RESIGN_ROUNDS
             and outcome.forwards
-            and all(of != group for of, _ in self._resigned_peers)
+            and all(resigned_group != group for resigned_group, _ in self._resigned_peers)
         ):
             needed_s = recovery_s(self._times_resigned[group])
             self._resignations[group] = Resignation(path, needed_s, now)
@@ -547,7 +563,9 @@ class SelfTest:
             )
         ):
             return []
-        size = max(SMALL_BYTES, min(PACKET_BYTES_MAX, *(ports[at].mtu for at in segments)))
+        size = max(
+            SMALL_BYTES, min(PACKET_BYTES_MAX, *(ports[segment].mtu for segment in segments))
+        )
         sizes = {invite.ticket: size}
         more = invite.diagnosis
         sizes |= {more.small: SMALL_BYTES} if more else {}
@@ -582,7 +600,9 @@ class SelfTest:
             and own.judged_at is not None
             and now - own.judged_at <= FRESH_S
             and not resigned
-            and not any(at.proven for path, at in self._records.items() if path.group == group)
+            and not any(
+                record.proven for path, record in self._records.items() if path.group == group
+            )
         )
         return [SendMessage(peer, Outcome(ticket, frozenset(served.seen), forwards, resigned))]
 
@@ -632,5 +652,7 @@ class SelfTest:
 
     def _datagram(self, path: ProbePath, segment: str, ticket: int) -> SendDatagram:
         """Return the effect that sends a ticket straight to the path's peer on a segment."""
-        own, other = (self._addresses[at, segment, path.family] for at in (self._node, path.peer))
+        own, other = (
+            self._addresses[node, segment, path.family] for node in (self._node, path.peer)
+        )
         return SendDatagram(ticket, self._device(segment), own, other)

@@ -197,7 +197,9 @@ class Probed:
         report.dead_segments = core.dead_segments()
         more = {"paths_failing": core.failing_paths(), "messages_refused": self._refused}
         report.counters = {**core.counters, **more}
-        failures = sentences(at for at in report.conditions if at.severity is not NOTE)
+        failures = sentences(
+            condition for condition in report.conditions if condition.severity is not NOTE
+        )
         if (state := (failures, sorted(report.unfit))) != self._logged:
             self._log.warning("self_test_changed", failures=failures, resigned=state[1])
             self._logged = state

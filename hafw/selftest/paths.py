@@ -40,7 +40,7 @@ def probe_address(cluster: ClusterConfig, node: str, segment: str, family: int) 
     port = cluster.nodes[node].segments.get(segment)
     if port is None or segment in skipped_segments(cluster):
         return None
-    routable = (at.ip for at in port.addresses if not at.ip.is_link_local)
+    routable = (address.ip for address in port.addresses if not address.ip.is_link_local)
     return next((address for address in routable if address.version == family), None)
 
 
@@ -62,7 +62,7 @@ def probe_paths(cluster: ClusterConfig, node: str) -> list[ProbePath]:
                     segment
                     for segment in sorted(own.segments)
                     if segment not in cluster.groups[group].optional_segments
-                    and all(probe_address(cluster, at, segment, family) for at in (node, peer))
+                    and all(probe_address(cluster, name, segment, family) for name in (node, peer))
                 ]
                 ring = [
                     s for s in shared if s in ingress and family in ingress[s].required_families
@@ -72,7 +72,7 @@ def probe_paths(cluster: ClusterConfig, node: str) -> list[ProbePath]:
                     ProbePath(group, peer, way_in, way_out, family)
                     for way_in, way_out in zip(ring, exits, strict=False)
                 ]
-    return sorted(found, key=lambda at: (at.group, at.ingress, at.peer, at.family))
+    return sorted(found, key=lambda path: (path.group, path.ingress, path.peer, path.family))
 
 
 def entrances(cluster: ClusterConfig, node: str) -> dict[tuple[str, str, bool], Entrance]:
@@ -84,7 +84,9 @@ def entrances(cluster: ClusterConfig, node: str) -> dict[tuple[str, str, bool], 
     found = {}
     for group, method in node_methods(cluster, node).items():
         macs = {interface.name: interface.mac for interface in method.interfaces(own)}
-        for segment, at in method.ingress(own).items():
-            found[group, segment, True] = Entrance(at.interface, macs.get(at.interface, ""))
-            found[group, segment, False] = Entrance(at.own_interface, "")
+        for segment, ingress in method.ingress(own).items():
+            found[group, segment, True] = Entrance(
+                ingress.interface, macs.get(ingress.interface, "")
+            )
+            found[group, segment, False] = Entrance(ingress.own_interface, "")
     return found

@@ -72,9 +72,9 @@ class ProbeSockets:
         own = cluster.nodes[node]
         self._link_addresses = {
             name: [
-                (own.links[at].address.ip, link.address.ip)
-                for at, link in peer.links.items()
-                if at in own.links
+                (own.links[name].address.ip, link.address.ip)
+                for name, link in peer.links.items()
+                if name in own.links
             ]
             for name, peer in cluster.nodes.items()
         }
@@ -160,9 +160,9 @@ class ProbeSockets:
     def send_message(self, peer: str, datagram: bytes) -> None:
         """Send a datagram to a peer over every link that works."""
         for own, address in self._link_addresses[peer]:
-            to = self._message_port(str(address))
+            destination = self._message_port(str(address))
             with suppress(OSError):
-                self.messages.sendmsg([datagram], [_from_source(own.packed)], 0, to)
+                self.messages.sendmsg([datagram], [_from_source(own.packed)], 0, destination)
 
     def _message_port(self, address: str) -> tuple[str, int]:
         """Return the port for messages at an address, in the family of their socket."""
@@ -198,8 +198,8 @@ class ProbeSockets:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, datagram.interface.encode())
             sock.setsockopt(level, option, HOP_LIMIT)
             sock.bind((str(datagram.source), 0))
-            to = str(datagram.destination), self._config.probe_port
-            sock.sendto(TICKET.pack(datagram.ticket), to)
+            destination = str(datagram.destination), self._config.probe_port
+            sock.sendto(TICKET.pack(datagram.ticket), destination)
 
     def read_messages(self) -> list[bytes]:
         """Return the datagrams that wait on the socket for messages."""

@@ -124,7 +124,11 @@ class PathRecord:
         at_fault = finding is not None and finding.hop is Hop.FORWARDING and unaltered
         self.proven = self.proven + 1 if at_fault else 0
         self.recent.append(finding)
-        flaps = [at for at in self.recent if at is not None and at.hop is Hop.GROUP_MAC]
+        flaps = [
+            finding
+            for finding in self.recent
+            if finding is not None and finding.hop is Hop.GROUP_MAC
+        ]
         if len(flaps) >= ALARM_ROUNDS:
             self.alarm = flaps[-1]
         elif self.streak >= (CLEAR_ROUNDS if finding is None else ALARM_ROUNDS):
@@ -173,7 +177,9 @@ def recovery_s(earlier_resignations: int) -> float:
 def alarm_conditions(alarms: Iterable[tuple[ProbePath, Finding, bool]]) -> list[Condition]:
     """Return the conditions for (path, finding, whether ACTIVE), with both families as one."""
     families: dict[Condition, set[int]] = {}
-    for path, finding, active in sorted(alarms, key=lambda at: at[1].hop is not Hop.FORWARDING):
+    for path, finding, active in sorted(
+        alarms, key=lambda alarm: alarm[1].hop is not Hop.FORWARDING
+    ):
         if active or finding.hop in _OF_BACKUP:
             families.setdefault(_condition(path, finding), set()).add(path.family)
     return [

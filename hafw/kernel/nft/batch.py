@@ -85,7 +85,9 @@ def empty_table_batch(table: str, contents: TableContents, kept: Collection[str]
     ):
         for fields in map(attributes, items):
             if kind == uapi.NFT_MSG_DELCHAIN or text(fields[naming[0]]) not in kept:
-                identity = netlink.pack_attributes({one: fields[one] for one in naming})
+                identity = netlink.pack_attributes(
+                    {attribute_type: fields[attribute_type] for attribute_type in naming}
+                )
                 batch.append(nft_request(kind, named + identity))
     return b"".join(batch)
 
@@ -95,9 +97,11 @@ def _fill(
 ) -> bytes:
     """Build the messages that add tables with their contents, flushing the chains of `kept`."""
     batch = [_add(uapi.NFT_MSG_NEWTABLE, string(TABLE_ATTRIBUTE, name), family) for name in tables]
-    batch += [_add(uapi.NFT_MSG_NEWOBJ, one, family) for one in contents.objects]
-    for number, one in enumerate(contents.sets, 1):
-        batch.append(_add(uapi.NFT_MSG_NEWSET, one + be32(uapi.NFTA_SET_ID, number), family))
+    batch += [
+        _add(uapi.NFT_MSG_NEWOBJ, stateful_object, family) for stateful_object in contents.objects
+    ]
+    for number, nft_set in enumerate(contents.sets, 1):
+        batch.append(_add(uapi.NFT_MSG_NEWSET, nft_set + be32(uapi.NFTA_SET_ID, number), family))
     batch += [_add(uapi.NFT_MSG_NEWCHAIN, chain, family) for chain in contents.chains]
     # Elements follow the chains, because the verdicts of a map may name a chain.
     batch += [_add(uapi.NFT_MSG_NEWSETELEM, listed, family) for listed in contents.elements]
@@ -134,7 +138,9 @@ def _loadable(rule: bytes) -> bytes:
     for expression in expressions:
         for kind in _refused_attributes(expression):
             expression.fields.pop(kind, None)
-    fields[uapi.NFTA_RULE_EXPRESSIONS] = b"".join(pack_expression(*one) for one in expressions)
+    fields[uapi.NFTA_RULE_EXPRESSIONS] = b"".join(
+        pack_expression(*expression) for expression in expressions
+    )
     return netlink.pack_attributes(fields)
 
 
@@ -187,7 +193,9 @@ def _describe(refused: bytes) -> str:
         fields = attributes(body[netlink.NFGENMSG_BYTES :])
         # NFTA_RULE_CHAIN has the same number as the name of a set or an object.
         naming = (TABLE_ATTRIBUTE, uapi.NFTA_RULE_CHAIN, uapi.NFTA_CHAIN_NAME)
-        names = [text(fields[one]) for one in naming if one in fields]
+        names = [
+            text(fields[attribute_type]) for attribute_type in naming if attribute_type in fields
+        ]
         return " ".join([_OBJECT_NAMES.get(kind - netlink.NFTABLES, "a removal"), *names[:2]])
     return "nftables"
 

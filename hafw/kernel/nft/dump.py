@@ -68,7 +68,9 @@ class TableContents:
     @property
     def named_sets(self) -> list[bytes]:
         """The sets that are not a part of a rule."""
-        return [one for one in self.sets if not _set_flags(one) & uapi.NFT_SET_ANONYMOUS]
+        return [
+            nft_set for nft_set in self.sets if not _set_flags(nft_set) & uapi.NFT_SET_ANONYMOUS
+        ]
 
     @property
     def counts(self) -> dict[str, int]:
@@ -83,7 +85,7 @@ class TableContents:
         Counters are left out, and so are the elements of dynamic sets and sets with timeouts.
         The order of sets and objects is ignored, because those that a load keeps come first. With
         `ordered` it counts, as it did in earlier releases."""
-        dynamic = {_set_key(one) for one in self.sets if _is_dynamic(one)}
+        dynamic = {_set_key(nft_set) for nft_set in self.sets if _is_dynamic(nft_set)}
         elements: list[bytes] = []
         for listed in self.elements:
             if (key := _set_key(listed)) not in dynamic:
@@ -91,7 +93,10 @@ class TableContents:
                 elements += [key + element for element in _elements_without_counters(items)]
         elements.sort()  # The kernel lists a hash table in no defined order.
         objects = [*map(object_definition, self.objects)]
-        beside = (f"{table} {at.digest(ordered=ordered)}" for table, at in self.beside.items())
+        beside = (
+            f"{table} {contents.digest(ordered=ordered)}"
+            for table, contents in self.beside.items()
+        )
         digest = hashlib.sha256()
         for part in (
             *(objects if ordered else sorted(objects)),
@@ -140,15 +145,23 @@ def read_tables(
     with parsing("nftables"):
         sets = list(_dump(uapi.NFT_MSG_GETSET, tables, family))
         chains = list(_dump(uapi.NFT_MSG_GETCHAIN, tables, family))
-        wanted = [one for one in sets if text(one[uapi.NFTA_SET_NAME]) not in unlisted]
-        wanted = [one for one in wanted if changing or not _is_dynamic(_select(one, _SET))]
+        wanted = [nft_set for nft_set in sets if text(nft_set[uapi.NFTA_SET_NAME]) not in unlisted]
+        wanted = [
+            nft_set for nft_set in wanted if changing or not _is_dynamic(_select(nft_set, _SET))
+        ]
         if only_maps:
-            wanted = [one for one in wanted if _set_flags(_select(one, _SET)) & uapi.NFT_SET_MAP]
+            wanted = [
+                nft_set
+                for nft_set in wanted
+                if _set_flags(_select(nft_set, _SET)) & uapi.NFT_SET_MAP
+            ]
         return TableContents(
-            objects=[_select(one, _OBJECT) for one in _dump(uapi.NFT_MSG_GETOBJ, tables, family)],
-            sets=[_select(one, _SET) for one in sets],
+            objects=[
+                _select(fields, _OBJECT) for fields in _dump(uapi.NFT_MSG_GETOBJ, tables, family)
+            ],
+            sets=[_select(nft_set, _SET) for nft_set in sets],
             chains=[_select(chain, _CHAIN) for chain in chains],
-            elements=[listed for one in wanted for listed in _dump_elements(one, family)],
+            elements=[listed for nft_set in wanted for listed in _dump_elements(nft_set, family)],
             rules=[rule for chain in chains for rule in _dump_rules(chain, family)],
         )
 
@@ -206,9 +219,9 @@ def _elements_without_counters(elements: bytes) -> list[bytes]:
     """Split a list of set elements, and strip the values of their counters."""
     # The fast path: all elements are as long as the first, and none has a counter.
     size = host_number(elements[:2])
-    alike = all(len({*elements[at::size]}) == 1 for at in (0, 1)) and size % 4 == 0
+    alike = all(len({*elements[offset::size]}) == 1 for offset in (0, 1)) and size % 4 == 0
     if alike and not any(name in elements for name in _COUNTERS):
-        return [elements[at + 4 : at + size] for at in range(0, len(elements), size)]
+        return [elements[offset + 4 : offset + size] for offset in range(0, len(elements), size)]
     return [_without_counters(element) for _, element in each_attribute(elements)]
 
 

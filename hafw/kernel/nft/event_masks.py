@@ -33,14 +33,14 @@ def with_listable_masks(document: dict[str, Any]) -> dict[str, Any]:
     Raises KernelError.
     """
     commands = list(document["nftables"])
-    for at, command in enumerate(commands):
+    for index, command in enumerate(commands):
         rule = command.get("add", {}).get("rule")
         if rule and any(map(_has_keyword, rule["expr"])):
             expressions = [
                 _statement(_best_form(), part["mangle"]["value"]) if _has_keyword(part) else part
                 for part in rule["expr"]
             ]
-            commands[at] = {"add": {"rule": {**rule, "expr": expressions}}}
+            commands[index] = {"add": {"rule": {**rule, "expr": expressions}}}
     return {"nftables": commands}
 
 

@@ -148,7 +148,7 @@ class Nftables:
         if error is None:
             return []
         found = re.findall(rf"^{name}:(\d+):(\d+)-\d+: Error: (.*)", error, re.MULTILINE)
-        return [(int(line), int(at), words) for line, at, words in found] or [
+        return [(int(line), int(column), words) for line, column, words in found] or [
             (0, 0, _message(error))
         ]
 

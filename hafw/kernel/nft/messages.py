@@ -73,8 +73,10 @@ def parse_expressions(rule: Attributes) -> list[Expression]:
     """Return the expressions in the attributes of a rule."""
     listed = list_items(rule.get(uapi.NFTA_RULE_EXPRESSIONS, b""))
     return [
-        Expression(text(one[uapi.NFTA_EXPR_NAME]), attributes(one.get(uapi.NFTA_EXPR_DATA, b"")))
-        for one in listed
+        Expression(
+            text(fields[uapi.NFTA_EXPR_NAME]), attributes(fields.get(uapi.NFTA_EXPR_DATA, b""))
+        )
+        for fields in listed
     ]
 
 

@@ -33,7 +33,9 @@ def write_queues(table: str, chains: Mapping[str, Queue | tuple[int, bool]]) -> 
     for expression in (_queue, _target):
         try:
             send_batch(
-                b"".join(single_rule_batch(table, c, expression(*to)) for c, to in chains.items())
+                b"".join(
+                    single_rule_batch(table, c, expression(*queue)) for c, queue in chains.items()
+                )
             )
         except KernelError as error:
             code = error.errno

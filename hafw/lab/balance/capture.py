@@ -78,15 +78,15 @@ class RetransmissionDetector:
         """
         if frame[12] == 0x08:
             family = 4
-            at = 34
+            tcp_offset = 34
             sender = frame[26:38]
             size = (frame[16] << 8 | frame[17]) - 20
         else:
             family = 6
-            at = 54
+            tcp_offset = 54
             sender = frame[22:58]
             size = frame[18] << 8 | frame[19]
-        sport, dport, seq, offset, flags = _TCP.unpack_from(frame, at)
+        sport, dport, seq, offset, flags = _TCP.unpack_from(frame, tcp_offset)
         size -= (offset >> 4) * 4
         if flags & _SYN:
             self._next[sender] = seq + 1
@@ -125,15 +125,15 @@ def _by_family(v4: list[Line], v6: list[Line]) -> bytes:
     )
 
 
-def _is_tcp(at: int) -> list[Line]:
+def _is_tcp(offset: int) -> list[Line]:
     """Return filter instructions that accept a frame if the protocol byte at `at` is TCP."""
-    return [(_LDB, "", "", at), (_JEQ, "pass", "drop", socket.IPPROTO_TCP)]
+    return [(_LDB, "", "", offset), (_JEQ, "pass", "drop", socket.IPPROTO_TCP)]
 
 
-def _is_load(at: int) -> list[Line]:
+def _is_load(offset: int) -> list[Line]:
     """Return filter instructions that accept a frame if either port at `at` is the load's."""
-    source = [(_LDH, "", "", at), (_JEQ, "pass", "", PORT)]
-    return [*source, (_LDH, "", "", at + 2), (_JEQ, "pass", "drop", PORT)]
+    source = [(_LDH, "", "", offset), (_JEQ, "pass", "", PORT)]
+    return [*source, (_LDH, "", "", offset + 2), (_JEQ, "pass", "drop", PORT)]
 
 
 def _tap(port: str, program: bytes) -> socket.socket:
@@ -194,8 +194,8 @@ class _SwitchCapture:
                 bulk |= {gateway for tap, gateway in bulk_taps for _ in _frames(tap)}
                 for tap, gateway, seen in taps:
                     for frame in _frames(tap):
-                        if (at := frame.rfind(MAGIC)) > 0:
-                            seen[int.from_bytes(frame[at + 4 : at + 8])] = gateway
+                        if (offset := frame.rfind(MAGIC)) > 0:
+                            seen[int.from_bytes(frame[offset + 4 : offset + 8])] = gateway
         return {flow: name if wan.get(flow) == name else "" for flow, name in lan.items()}, bulk
 
     def take(self, flows: int) -> CaptureReport:

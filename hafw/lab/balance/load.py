@@ -132,8 +132,8 @@ class LoadGenerator:
         self._lost_ns: list[int] = []
         self._exchanges = self._given = 0
         kinds = list(product(addresses, ("snat", "dnat"), ("tcp", "udp")))
-        for at, (place, path, protocol) in enumerate(kinds):
-            self._prepare(place, path, protocol, len(range(at, count, len(kinds))))
+        for index, (place, path, protocol) in enumerate(kinds):
+            self._prepare(place, path, protocol, len(range(index, count, len(kinds))))
         self._unopened = iter(random.sample(self._flows, count))
         self._turns = cycle(random.sample(self._flows, count))
         self._turns_a_tick = max(round(count * TICK_NS / 1e9 / round_s), TURNS_PER_TICK_MIN)
@@ -266,14 +266,19 @@ def sharded_addresses(config: ClusterConfig) -> tuple[tuple[Addresses, ...], dic
     places = tuple(
         msgspec.structs.replace(
             place,
-            inside=next(str(at[0]) for at in group.networks if at.version == place.family),
-            vip=next(str(at) for at in group.vips["wan"] if at.version == place.family),
+            inside=next(
+                str(network[0]) for network in group.networks if network.version == place.family
+            ),
+            vip=next(str(vip) for vip in group.vips["wan"] if vip.version == place.family),
         )
         for group in config.groups.values()
         for place in lab_addresses(config)
     )
     own = topology.plan(config).host(topology.CLIENT).ports[0].addresses
-    return places, {of: [str(at.ip) for at in own if at.version == of] for of in (4, 6)}
+    return places, {
+        family: [str(address.ip) for address in own if address.version == family]
+        for family in (4, 6)
+    }
 
 
 def main() -> None:

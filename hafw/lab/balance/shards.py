@@ -214,7 +214,11 @@ class ShardDrill:
         """Connect from each address of the client to the server, and to each port forward."""
         places, clients = sharded_addresses(self._lab.config)
         servers = {place.family: place.server for place in places}
-        wanted = [("client", at, servers[family]) for family in clients for at in clients[family]]
+        wanted = [
+            ("client", address, servers[family])
+            for family in clients
+            for address in clients[family]
+        ]
         wanted += [("server", place.server, place.vip) for place in places]
         for host, source, target in wanted:
             try:
@@ -226,7 +230,9 @@ class ShardDrill:
 
     def _strict(self) -> CheckedRequirement:
         """Check that no gateway tracks TCP loosely."""
-        loose = any(at.tcp_loose or at.tcp_be_liberal for at in self._observer.strict(""))
+        loose = any(
+            reading.tcp_loose or reading.tcp_be_liberal for reading in self._observer.strict("")
+        )
         return "TCP is strict on every gateway", not loose
 
 

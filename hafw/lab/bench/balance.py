@@ -79,7 +79,9 @@ def measure_balance(root: Path, rounds: int, seconds: float, say: Progress) -> l
                     value = rates.megabits if mix is WEB else rates.connections
                     results[name, unit, count].append((value, quotas))
     figures = []
-    for (name, unit, count), runs in sorted(results.items(), key=lambda at: at[0][0] != "web"):
+    for (name, unit, count), runs in sorted(
+        results.items(), key=lambda result: result[0][0] != "web"
+    ):
         values, used = zip(*runs, strict=True)
         floor = median(value for value, _ in results[name, unit, 1])
         note = f"{min(values):.0f} to {max(values):.0f}; {median(used):.1f} quotas used"

@@ -196,19 +196,19 @@ def _generate_churn(
     )
     node, down_at, starting = testbed[2], 0.0, threading.Thread(target=testbed[2].start)
 
-    def between(made: int) -> None:
+    def between(created: int) -> None:
         """Kill, restart or wait for the receiver, depending on how many flows have been
         created.
         """
         nonlocal down_at
-        if not down_at and made >= plan.flows // 2:
+        if not down_at and created >= plan.flows // 2:
             node.stop(signal.SIGKILL)
             down_at = time.monotonic()
-        elif down_at and not report.down_s and made >= plan.flows * (0.5 + DOWN_SHARE):
+        elif down_at and not report.down_s and created >= plan.flows * (0.5 + DOWN_SHARE):
             time.sleep(max(0.0, down_at + DOWN_S_MIN - time.monotonic()))
             report.down_s = time.monotonic() - down_at
             starting.start()
-        elif report.down_s and not report.back_s and made >= plan.flows * LIVE_FROM:
+        elif report.down_s and not report.back_s and created >= plan.flows * LIVE_FROM:
             # Without this wait, all remaining flows could arrive in the snapshot and none as live
             # events.
             starting.join()
@@ -218,8 +218,8 @@ def _generate_churn(
                 plan.bound_s,
             )
             report.back_s = time.monotonic() - down_at
-        if made % 10_000 == 0:
-            say(f"{made:,} of {plan.flows:,} flows created")
+        if created % 10_000 == 0:
+            say(f"{created:,} of {plan.flows:,} flows created")
 
     testbed.lose(plan.loss_percent)
     report.churn_s = generator.run(plan.rate, between)
@@ -243,16 +243,16 @@ def _wait_equal_counts(plan: ChurnPlan, testbed: SyncTestbed, report: ChurnRepor
 
     def are_equal() -> bool:
         nonlocal state, last, since
-        one = testbed[1].status()
+        holder = testbed[1].status()
         other = testbed[2].status()
-        owned = one.groups[0].owned
+        owned = holder.groups[0].owned
         replicas = other.groups[0].replicas
         state = f"owned {owned}, replicas {replicas}; {other.groups[0].reason}"
         if owned != replicas or (owned, replicas) != last:
             last = (owned, replicas)
             since = time.monotonic()
         steady = owned == replicas and time.monotonic() - since >= STEADY_S
-        return steady and other.groups[0].synced and one.groups[0].synced
+        return steady and other.groups[0].synced and holder.groups[0].synced
 
     report.settled_s += wait_for(lambda: f"equal counts ({state})", are_equal, plan.bound_s)
 
@@ -266,9 +266,11 @@ def _wait_for_sweep(plan: ChurnPlan, testbed: SyncTestbed) -> float:
 
     def done() -> bool:
         status = testbed[1].status()
-        one = status.groups[0].own_pass
+        own_pass = status.groups[0].own_pass
         begun = status.counters.get(name, 0) > before
-        return begun and one is not None and one.kind == plan.sweep and not one.running
+        return (
+            begun and own_pass is not None and own_pass.kind == plan.sweep and not own_pass.running
+        )
 
     return wait_for(f"a pass over all flows ({name})", done, plan.bound_s)
 

@@ -60,7 +60,7 @@ def _time_deletions(entries: int) -> Iterator[dict[str, Any]]:
         for arguments, fields in CASES.items():
             matching = [build_create(entry) for entry in find(table, Filter(**fields))]
             ours = []
-            theirs = []
+            conntrack_times_s = []
             for _ in range(ROUNDS):
                 began = time.perf_counter()
                 table.delete([entry.key for entry in find(table, Filter(**fields))])
@@ -69,12 +69,12 @@ def _time_deletions(entries: int) -> Iterator[dict[str, Any]]:
                 began = time.perf_counter()
                 null = subprocess.DEVNULL
                 subprocess.call(["conntrack", "-D", *arguments.split()], stdout=null, stderr=null)
-                theirs.append(time.perf_counter() - began)
+                conntrack_times_s.append(time.perf_counter() - began)
                 insert(matching)
             yield {
                 "filter": arguments,
                 "deleted": len(matching),
                 "hafw_ms": round(1e3 * min(ours), 1),
-                "conntrack_ms": round(1e3 * min(theirs), 1),
-                "ratio": min(ours) / min(theirs),
+                "conntrack_ms": round(1e3 * min(conntrack_times_s), 1),
+                "ratio": min(ours) / min(conntrack_times_s),
             }

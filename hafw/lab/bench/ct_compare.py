@@ -273,43 +273,47 @@ def compare_tables(
     from `replica`.
     """
     result = TableComparison(replica=len(replica))
-    for key, mine in owner.items():
-        theirs = replica.pop(key, None)
-        if not needs_replica(key, mine):
+    for key, owner_entry in owner.items():
+        replica_entry = replica.pop(key, None)
+        if not needs_replica(key, owner_entry):
             result.not_worth += 1
-            if theirs is not None and mark_group(theirs.mark):
-                result.note("needless", key, f"replica {theirs}")
+            if replica_entry is not None and mark_group(replica_entry.mark):
+                result.note("needless", key, f"replica {replica_entry}")
             continue
         result.owner += 1
-        if theirs is None:
-            result.note("missing", key, f"owner {mine}")
+        if replica_entry is None:
+            result.note("missing", key, f"owner {owner_entry}")
             continue
-        if mine.tcp_flags is not None:
-            first, second = mine.tcp_flags
-            more = TCP_FLAG_CLOSE_INIT if mine.tcp_state in TCP_OVER else 0
+        if owner_entry.tcp_flags is not None:
+            first, second = owner_entry.tcp_flags
+            more = TCP_FLAG_CLOSE_INIT if owner_entry.tcp_state in TCP_OVER else 0
             first, second = (
                 (flags & ~(_UNACKNOWLEDGED | _RECHECK)) | more for flags in (first, second)
             )
-            mine = mine._replace(tcp_flags=(first, second))
+            owner_entry = owner_entry._replace(tcp_flags=(first, second))
         for name in _FIELDS:
-            one = getattr(mine, name)
-            other = getattr(theirs, name)
-            if one != other:
-                result.note(name, key, f"owner {one}, replica {other}")
+            owner_value = getattr(owner_entry, name)
+            other = getattr(replica_entry, name)
+            if owner_value != other:
+                result.note(name, key, f"owner {owner_value}, replica {other}")
         sends = key[1] == sender
         problem = timeout_problem(
-            mine.timeout_s,
-            theirs.timeout_s,
+            owner_entry.timeout_s,
+            replica_entry.timeout_s,
             hold_s,
             apart_s,
             refreshed_s=refreshed_s if sends else 0.0,
             sends=sends,
         )
         if problem:
-            result.note(problem, key, f"owner {mine.timeout_s} s, replica {theirs.timeout_s} s")
-    for key, theirs in replica.items():
-        if mark_group(theirs.mark):
-            result.note("left over", key, f"replica {theirs}")
+            result.note(
+                problem,
+                key,
+                f"owner {owner_entry.timeout_s} s, replica {replica_entry.timeout_s} s",
+            )
+    for key, replica_entry in replica.items():
+        if mark_group(replica_entry.mark):
+            result.note("left over", key, f"replica {replica_entry}")
     return result
 
 
@@ -332,13 +336,13 @@ def compare_namespaces(
     def once() -> TableComparison:
         say("reading both tables")
         begun = time.monotonic()
-        mine = read_raw_entries(owner)
-        theirs = read_raw_entries(replica)
+        owner_entries = read_raw_entries(owner)
+        replica_entries = read_raw_entries(replica)
         apart_s = time.monotonic() - begun
-        say(f"decoding {len(mine) + len(theirs):,} entries")
+        say(f"decoding {len(owner_entries) + len(replica_entries):,} entries")
         return compare_tables(
-            decode_table(mine),
-            decode_table(theirs),
+            decode_table(owner_entries),
+            decode_table(replica_entries),
             hold_s=hold_s,
             apart_s=apart_s,
             sender=sender,

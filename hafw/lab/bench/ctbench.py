@@ -187,8 +187,8 @@ def flow_requests(
     plain = bench_flow(0, owner=owner)
     flow = FLOW_KINDS[kind](plain) if kind else plain
     first, marked = (
-        build_create(one, pristine=replica, with_master=True)
-        for one in (flow, _with_placeholders(flow))
+        build_create(variant, pristine=replica, with_master=True)
+        for variant in (flow, _with_placeholders(flow))
     )
     places = [_offsets_of(marked, value) for value in _PLACEHOLDERS]
     assert all(places), "a placeholder is missing"
@@ -202,7 +202,9 @@ def flow_requests(
 
 def _as_sctp(entry: FlowEntry) -> FlowEntry:
     """Return a copy of a TCP entry as an established SCTP association."""
-    orig, reply = (replace(one, proto=IPPROTO_SCTP) for one in (entry.key.orig, entry.reply))
+    orig, reply = (
+        replace(flow_tuple, proto=IPPROTO_SCTP) for flow_tuple in (entry.key.orig, entry.reply)
+    )
     return replace(entry, key=FlowKey(0, orig), reply=reply, tcp=None, sctp=SctpState(4, 1, 2))
 
 
@@ -237,10 +239,10 @@ def _with_placeholders(entry: FlowEntry) -> FlowEntry:
 def _offsets_of(message: bytes, value: bytes) -> list[int]:
     """Return every offset at which `value` occurs in `message`."""
     found = []
-    at = message.find(value)
-    while at >= 0:
-        found.append(at)
-        at = message.find(value, at + 1)
+    offset = message.find(value)
+    while offset >= 0:
+        found.append(offset)
+        offset = message.find(value, offset + 1)
     return found
 
 
@@ -290,10 +292,10 @@ def read_timestamps(path: Path) -> dict[bytes, EventTimestamp]:
     """Read the output of `ctbench stamp`, keyed by each entry's raw original tuple."""
     data = path.read_bytes()
     found: dict[bytes, EventTimestamp] = {}
-    for at in range(0, len(data) - _RECORD_BYTES + 1, _RECORD_BYTES):
+    for offset in range(0, len(data) - _RECORD_BYTES + 1, _RECORD_BYTES):
         kernel_ns, seen_ns = (
-            int.from_bytes(data[at + start : at + start + 8], "little") for start in (0, 8)
+            int.from_bytes(data[offset + start : offset + start + 8], "little") for start in (0, 8)
         )
-        length = int.from_bytes(data[at + 16 : at + 20], "little")
-        found[data[at + 20 : at + 20 + length]] = EventTimestamp(kernel_ns, seen_ns)
+        length = int.from_bytes(data[offset + 16 : offset + 20], "little")
+        found[data[offset + 20 : offset + 20 + length]] = EventTimestamp(kernel_ns, seen_ns)
     return found

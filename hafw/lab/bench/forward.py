@@ -190,7 +190,9 @@ def _time_rounds(
     ends: Sequence[_TrafficEnds], workload: str, family: int, rounds: int
 ) -> Iterator[list[float]]:
     """Yield for each round how many more ns a packet took in each testbed than in the first."""
-    client, server, snat = (ip_address(at).packed for at in (*ADDRESSES[family], _VIPS[family][1]))
+    client, server, snat = (
+        ip_address(address).packed for address in (*ADDRESSES[family], _VIPS[family][1])
+    )
     addresses = Endpoints(client, server, snat, bytes.fromhex(VIRTUAL_MAC.replace(":", "")))
     for number in range(rounds):
         if number % ROUNDS_PER_TABLE == 0:
@@ -321,7 +323,9 @@ class ForwardingTestbed:
         """Make the gateway drop the packets on arrival, to measure the cost of reaching it."""
         self._clear_gateway()
         for side, device in enumerate(_DEVICES):
-            _count_and_drop(self.gateway, device, {f: at[side] for f, at in ADDRESSES.items()})
+            _count_and_drop(
+                self.gateway, device, {f: addresses[side] for f, addresses in ADDRESSES.items()}
+            )
 
     def use_plain_nft(self) -> None:
         """Give the gateway the plain nft ruleset and no gates."""
@@ -443,11 +447,15 @@ class _TrafficEnds:
             raw.bind((device, 0))
             self._sockets.append(raw)
             # The server counts only packets that were translated.
-            sources = {family: at[1] for family, at in (_VIPS if side else ADDRESSES).items()}
+            sources = {
+                family: addresses[1]
+                for family, addresses in (_VIPS if side else ADDRESSES).items()
+            }
             _count_and_drop(host, device, sources)
             link = f"lladdr 02:00:00:00:00:01 dev {device}"
             run_ip(
-                testbed.gateway, *(f"neigh replace {at[side]} {link}" for at in ADDRESSES.values())
+                testbed.gateway,
+                *(f"neigh replace {addresses[side]} {link}" for addresses in ADDRESSES.values()),
             )
 
     def send(self, packets: Sequence[Packet]) -> float:

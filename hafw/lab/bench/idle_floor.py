@@ -72,7 +72,7 @@ def _run_syncd(transport: Transport, beacon_ns: int, until_ns: int) -> int:
             next_ns += beacon_ns
             transport.to_all(bytes(BEACON_BYTES))
         ready, _, _ = select.select(sockets, [], [], max(0, next_ns - time.monotonic_ns()) / 1e9)
-        received += sum(len(transport.receive(one, 1)) for one in ready)
+        received += sum(len(transport.receive(sock, 1)) for sock in ready)
     return received
 
 

@@ -226,11 +226,11 @@ class _MonitoringBench:
             unfinished += content.count(b'"flows":0')
             lost += sum(map(int, re.findall(rb'"records":(\d+)', content)))
             os.truncate(file, 0)
-        made = self._flows_sent
+        created = self._flows_sent
         return [
-            ratio_figure(f"{when}: written, of made", "acctd", written, "flows", made),
+            ratio_figure(f"{when}: written, of made", "acctd", written, "flows", created),
             Figure(f"{when}: said to be left out", "acctd", lost, "flows"),
-            Figure(f"{when}: neither", "acctd", made - written - lost, "flows", aim="0"),
+            Figure(f"{when}: neither", "acctd", created - written - lost, "flows", aim="0"),
             Figure(f"{when}: written without their end", "acctd", unfinished, "flows", aim="0"),
         ]
 

@@ -140,7 +140,10 @@ def _sessions_through_cut(cluster: FailoverCluster, spec: SystemSpec) -> list[Se
     """
     lab = cluster.lab
     taken = threading.Event()
-    if any(at.tcp_loose or at.tcp_be_liberal for at in ClusterObserver(lab).strict("now")):
+    if any(
+        reading.tcp_loose or reading.tcp_be_liberal
+        for reading in ClusterObserver(lab).strict("now")
+    ):
         raise StateError("TCP is not strict")
 
     def through_cut(outcome: SessionOutcome, check: Check) -> None:
@@ -245,7 +248,9 @@ def _sent_bytes(lab: Lab, devices: tuple[str, ...]) -> int:
     read = Path("/proc/thread-self/net/dev").read_text
     lines = "".join(call_in(namespace_of(node), read) for node in lab.config.nodes).splitlines()
     return sum(
-        int(at.partition(":")[2].split()[8]) for at in lines if at.lstrip().startswith(devices)
+        int(line.partition(":")[2].split()[8])
+        for line in lines
+        if line.lstrip().startswith(devices)
     )
 
 
@@ -327,7 +332,10 @@ def render_peers(report: PeersReport) -> str:
 
 def render_peers_markdown(report: PeersReport) -> str:
     """Format a bench-peers report as a Markdown table."""
-    head = ["", *(f"{at.system}, {at.name.partition('-')[2]}" for at in report.columns)]
+    head = [
+        "",
+        *(f"{column.system}, {column.name.partition('-')[2]}" for column in report.columns),
+    ]
     rows = [head, ["---", *["---:"] * len(report.columns)], *_table_rows(report)]
     return "\n".join([*(f"| {' | '.join(row)} |" for row in rows), "", *_footnotes(report)]) + "\n"
 
@@ -340,11 +348,16 @@ def _footnotes(report: PeersReport) -> list[str]:
         "returns without a restart.",
         "Costs are totals for all nodes. hafw has three nodes and encrypts over two links.",
         *(
-            f"At {at.timers} ms keepalived's VRRP process died and was restarted ({at.restarts}x)."
-            for at in report.columns
-            if at.restarts
+            f"At {column.timers} ms keepalived's VRRP process died "
+            f"and was restarted ({column.restarts}x)."
+            for column in report.columns
+            if column.restarts
         ),
-        *(f"NOT MEASURED, {at.name}: {text}" for at in report.columns for text in at.problems),
+        *(
+            f"NOT MEASURED, {column.name}: {text}"
+            for column in report.columns
+            for text in column.problems
+        ),
     ]
 
 

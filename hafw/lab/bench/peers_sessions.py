@@ -167,13 +167,13 @@ class Sessions(ExitStack):
         return listener
 
     def _connect(
-        self, host: str, listener: socket.socket, to: tuple[str, int] | None = None, *,
+        self, host: str, listener: socket.socket, destination: tuple[str, int] | None = None, *,
         verify: bool = True,
     ) -> Ends:  # fmt: skip
         """Connect from a lab host to a listener and return both ends, tested if `verify`."""
         with listener:
             near = self._socket(host)
-            near.connect(to or listener.getsockname())
+            near.connect(destination or listener.getsockname())
             ends = near, self.enter_context(listener.accept()[0])
         if verify:
             _exchange(ends, SESSION_TIMEOUT_S)

@@ -126,7 +126,7 @@ def measure_lab(lab: Lab, load: ShardLoad, say: Progress) -> dict[str, list[floa
     meters: dict[str, list[UsageMeter]] = defaultdict(list)
     for node in lab.gateways:
         pids = daemon_pids(lab, node)
-        pids["all daemons"] = [pid for of in pids.values() for pid in of]
+        pids["all daemons"] = [pid for daemon_pids in pids.values() for pid in daemon_pids]
         for daemon in ("syncd", "leased", "all daemons"):
             meters[f"CPU of {daemon}, ms/s"].append(UsageMeter(*pids[daemon]))
     before = _read_byte_counters(lab)
@@ -134,7 +134,10 @@ def measure_lab(lab: Lab, load: ShardLoad, say: Progress) -> dict[str, list[floa
     _connect(lab, load.rate * load.seconds, rate=load.rate)
     reached = load.rate * load.seconds / (time.monotonic() - began)
     figures["short connections a second"] = [reached] * len(lab.gateways)
-    cpu = {name: [meter.per_second() / 1e6 for meter in of] for name, of in meters.items()}
+    cpu = {
+        name: [meter.per_second() / 1e6 for meter in daemon_meters]
+        for name, daemon_meters in meters.items()
+    }
     after = _read_byte_counters(lab)
     seconds = time.monotonic() - began
     for name, count in after.items():
@@ -152,7 +155,9 @@ def _epochs(lab: Lab) -> list[int]:
     for group in lab.config.groups.values():
         status = LocalClient(lab.paths(group.order[0])).ask_syncd()
         known = [] if isinstance(status, Unavailable) else status.groups
-        epochs.append(next((at.epoch for at in known if at.group == group.index and at.active), 0))
+        epochs.append(
+            next((role.epoch for role in known if role.group == group.index and role.active), 0)
+        )
     return epochs
 
 
@@ -163,12 +168,12 @@ def _connect(lab: Lab, count: int, *, rate: int | None) -> None:
     """
     client = lab.topology.host("client")
     server = lab.topology.host("server")
-    target = next(at.ip for at in server.ports[0].addresses if at.version == 4)
+    target = next(address.ip for address in server.ports[0].addresses if address.version == 4)
     steering = Steering(lab.config)
     sources = {
-        steering.group_of("lan", at.ip, target): str(at.ip)
-        for at in client.ports[0].addresses
-        if at.version == 4
+        steering.group_of("lan", address.ip, target): str(address.ip)
+        for address in client.ports[0].addresses
+        if address.version == 4
     }
     assert sources.keys() == lab.config.groups.keys(), sources
     with socket_in(server.namespace) as listener, entered(client.namespace):
@@ -254,10 +259,12 @@ def _read_byte_counters(lab: Lab) -> dict[str, int]:
 def render_scale(report: ScaleReport) -> str:
     """Format a bench-scale report as a table with one column for each cluster."""
     clusters = report.clusters
-    rows = [["candidates for each group", *(str(at.candidates) for at in clusters)]]
+    rows = [["candidates for each group", *(str(cluster.candidates) for cluster in clusters)]]
     for name in clusters[0].figures:
-        columns = [at.figures[name] for at in clusters]
-        rows.append([name, *(f"{fmean(of):,.0f} ({max(of):,.0f})" for of in columns)])
+        columns = [cluster.figures[name] for cluster in clusters]
+        rows.append(
+            [name, *(f"{fmean(samples):,.0f} ({max(samples):,.0f})" for samples in columns)]
+        )
     title = f"the mean of the gateways, and in brackets the highest, on {report.machine}"
-    head = ["gateways", *(str(at.gateways) for at in clusters)]
+    head = ["gateways", *(str(cluster.gateways) for cluster in clusters)]
     return "\n".join([title, *table(head, rows)]) + "\n"

@@ -451,12 +451,12 @@ def measure_packets(bench: SyncBench, flows: int, rate: float) -> list[Figure]:
         initial = conntrack_count(bench.owner)
         begun = time.monotonic()
         bench.loops.packets(bench.spaces.client, rate, flows)
-        made = conntrack_count(bench.owner) - initial
-        complete, _ = wait_for_count(bench.replica, made, DONE_BOUND_S)
+        created = conntrack_count(bench.owner) - initial
+        complete, _ = wait_for_count(bench.replica, created, DONE_BOUND_S)
         passed = time.monotonic() - begun
-        used_us = per_flow_us(cpu.used(), idle_ns_s, passed, max(1, made))
-        missing = made - conntrack_count(bench.replica)
-        note = "" if complete else f"{missing} of {made} missing"
+        used_us = per_flow_us(cpu.used(), idle_ns_s, passed, max(1, created))
+        missing = created - conntrack_count(bench.replica)
+        note = "" if complete else f"{missing} of {created} missing"
         trouble = bench.ours.describe_losses()
     return [
         ratio_figure(f"CPU per event, real packets, {rate:,.0f}/s", bench.ours.name,
@@ -551,9 +551,9 @@ def try_rate(bench: SyncBench, system: Replicator, rate: float, seconds: float) 
     flows = int(rate * seconds)
     file = bench.write_flow_file(flows)
     with bench.running(system):
-        made = bench.insert_flows(file, rate)
+        insertion = bench.insert_flows(file, rate)
         ended = time.monotonic()
-        complete, at = wait_for_count(bench.replica, flows, DONE_BOUND_S)
+        complete, completed_at = wait_for_count(bench.replica, flows, DONE_BOUND_S)
         if not complete:
             missing = flows - conntrack_count(bench.replica)
             return f"{missing} of {flows} missing; {system.describe_losses()}".rstrip("; ")
@@ -561,9 +561,9 @@ def try_rate(bench: SyncBench, system: Replicator, rate: float, seconds: float) 
             return trouble
         if differ := count_differences(bench.owner, bench.replica):
             return f"{differ} entries differ"
-    tail = at - ended
-    if made.wall_ns / 1e9 > seconds * (1 + SLOW_SHARE):
-        return f"the generator made only {flows / made.wall_ns * 1e9:,.0f}/s"
+    tail = completed_at - ended
+    if insertion.wall_ns / 1e9 > seconds * (1 + SLOW_SHARE):
+        return f"the generator made only {flows / insertion.wall_ns * 1e9:,.0f}/s"
     return f"{tail:.1f} s behind" if tail > seconds * TAIL_SHARE + TAIL_S else ""
 
 
@@ -734,17 +734,17 @@ def measure_successor(flows: int) -> list[Figure]:
     """
     with sync_testbed(gateways=3) as testbed:
         testbed.start()
-        one, _, third = testbed.nodes
+        first, _, third = testbed.nodes
         file = write_flows(testbed.folder / "flows", flows)
-        Ctbench(compile_ctbench(testbed.folder)).insert(one.space, file, rate=LOAD_RATE)
+        Ctbench(compile_ctbench(testbed.folder)).insert(first.space, file, rate=LOAD_RATE)
         wait_for(
             "replicas",
             lambda: all(n.entries() >= flows for n in testbed.nodes),
             LARGE_TABLE_BOUND_S,
         )
         time.sleep(DIGEST_S)
-        one.stop(signal.SIGKILL)
-        flush_conntrack(one.space)
+        first.stop(signal.SIGKILL)
+        flush_conntrack(first.space)
         begun = time.monotonic()
         testbed.lead(2)
         third.status()  # The reply proves that the daemon has processed the role change.
@@ -755,8 +755,8 @@ def measure_successor(flows: int) -> list[Figure]:
             unsynced = not third_s or not third.synced
             time.sleep(POLL_S)
             third_s = time.monotonic() - begun if unsynced else third_s
-        one.start()
-        returned_s = one.wait_synced(LARGE_TABLE_BOUND_S)
+        first.start()
+        returned_s = first.wait_synced(LARGE_TABLE_BOUND_S)
         if any(node.entries() < flows for node in testbed.nodes):
             raise StateError("a synced gateway lacks flows")
     return [
@@ -768,7 +768,7 @@ def measure_successor(flows: int) -> list[Figure]:
 def _measure_one_takeover(bench: SyncBench, flows: int, seconds: float) -> list[Figure]:
     """Measure one takeover by gw2 with `flows` replicas, under a 1 kHz UDP flow."""
     testbed = bench.spaces
-    (one, other) = bench.spaces.nodes
+    (old_owner, other) = bench.spaces.nodes
     with bench.running(bench.ours):
         testbed.carry(1)
         bench.insert_flows(bench.write_flow_file(flows), LOAD_RATE)
@@ -778,14 +778,14 @@ def _measure_one_takeover(bench: SyncBench, flows: int, seconds: float) -> list[
         )
         with _udp_probe(bench) as arrivals:
             wait_for("the probe's replica", lambda: conntrack_count(bench.replica) > flows, 30.0)
-            one.stop(signal.SIGKILL)  # The old owner goes silent.
+            old_owner.stop(signal.SIGKILL)  # The old owner goes silent.
             changed_at = time.monotonic()
             testbed.lead(2)
             testbed.carry(2)
             wait_for("the adoption", lambda: _is_adopted(testbed), LARGE_TABLE_BOUND_S)
             adopted_s = time.monotonic() - changed_at
             time.sleep(max(0.0, seconds - adopted_s))
-            after = [at for at in arrivals.copy() if at > changed_at]
+            after = [arrived_at for arrived_at in arrivals.copy() if arrived_at > changed_at]
             note = bench.ours.describe_losses()
     if not after:
         raise StateError("no packet passed after the takeover")
@@ -812,8 +812,8 @@ def _wait_owned(bench: SyncBench, flows: int) -> None:
 
 def _is_adopted(testbed: SyncTestbed) -> bool:
     """Return True if gw2 has finished adopting the flows after a takeover."""
-    one = testbed[2].status().groups[0].own_pass
-    return one is not None and one.kind == "take" and not one.running
+    own_pass = testbed[2].status().groups[0].own_pass
+    return own_pass is not None and own_pass.kind == "take" and not own_pass.running
 
 
 @contextmanager

@@ -426,8 +426,19 @@ def build_sync_network(names: list[str], *, labels: bool) -> None:
             run_ip(end, f"address add {net}.2/24 dev gw{number}", f"link set gw{number} up")
 
 
-def _add_veth(one: str, device: str, other: str, peer: str) -> None:
+def _add_veth(namespace: str, device: str, other: str, peer: str) -> None:
     """Create a veth pair between two namespaces."""
     run_command(
-        "ip", "link", "add", device, "netns", one, "type", "veth", "peer", peer, "netns", other
+        "ip",
+        "link",
+        "add",
+        device,
+        "netns",
+        namespace,
+        "type",
+        "veth",
+        "peer",
+        peer,
+        "netns",
+        other,
     )

@@ -445,7 +445,7 @@ def plan_drills(
             variants = ", ".join(filter(None, drill.variants))
             words = f"its variants are {variants}" if variants else "it has none"
             raise RefusedError(f"{name} has no variant {variant}: {words}")
-        asked = [(name, each) for each in drill.variants if variant in (None, each)]
+        asked = [(name, candidate) for candidate in drill.variants if variant in (None, candidate)]
         possible = [plan for plan in asked if plan not in unmet]
         if name in names and not possible:
             raise RefusedError(f"{name} needs {NEEDS[unmet[asked[0]]]}")

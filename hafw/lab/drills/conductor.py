@@ -482,7 +482,7 @@ class Conductor:
             active[node] = [(ms(span.start_ns), ms(span.end_ns)) for span in proved]
         return Timeline(
             counted="answers",
-            counts=[answers[at] for at in range(int(ms(end_ns)))],
+            counts=[answers[millisecond] for millisecond in range(int(ms(end_ns)))],
             marks=[ms(step.fault_ns) for step in self._steps],
             active=active,
             lag={node: list(lags) for node, lags in self._lag.items()},

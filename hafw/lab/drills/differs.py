@@ -94,8 +94,10 @@ def differs(conductor: Conductor, variant: str) -> None:
         lambda: any(row["code"] == found.said for row in _status(conductor, active)["problems"]),
     )
     reports = newest_reports(_status(conductor, active))
-    told = differences_of(reports, backup, active)  # What `hafwctl group move` says, then it asks.
-    conductor.require("a planned move there warns before it asks", len(told) == 1)
+    warnings = differences_of(
+        reports, backup, active
+    )  # What `hafwctl group move` says, then it asks.
+    conductor.require("a planned move there warns before it asks", len(warnings) == 1)
     if variant == POLICY:
         _load(conductor, backup, other=False)
     else:

@@ -96,7 +96,7 @@ def wan_routers(lab: Lab, node: str) -> dict[str, str]:
     """Return a gateway's next hops on the WAN, as `router` and `router6` for a command."""
     four, six = (place.server for place in lab_addresses(lab.config))
     for subnet in plan_subnets(lab.config):
-        if any(at.host == node and "wan" in at.segments for at in subnet.members):
+        if any(member.host == node and "wan" in member.segments for member in subnet.members):
             four = str(subnet.router_address(4))
             six = str(subnet.router_address(6))
     return {"router": four, "router6": six}
@@ -154,7 +154,11 @@ class ClusterObserver:
     def leased_conditions(self, node: str, code: str) -> list[Condition]:
         """Return the conditions with this code that a node's hafw-leased reports, if it runs."""
         answer = self._leased(node)
-        return [at for at in answer.conditions if at.code == code] if answer else []
+        return (
+            [condition for condition in answer.conditions if condition.code == code]
+            if answer
+            else []
+        )
 
     def path_is_silent(self, node: str, path: str) -> bool:
         """Return True if a node reaches no peer over `path`, but does over another link or

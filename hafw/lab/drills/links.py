@@ -80,7 +80,7 @@ def segment(conductor: Conductor, variant: str) -> None:
         )
         failing = observer.leased_conditions(active, UPSTREAM_CHECK_FAILS.code)
         conductor.require(
-            "an alarm gives the reason", any(at.fields["segment"] == "lan" for at in failing)
+            "an alarm gives the reason", any(alarm.fields["segment"] == "lan" for alarm in failing)
         )
         time.sleep(OUT_S)
     else:

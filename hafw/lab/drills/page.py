@@ -108,7 +108,7 @@ def _drill(result: DrillResult, which: str) -> Iterator[Html]:
     yield reasons(result.reasons)
     faults = text.step_rows(result.steps)
     yield table(
-        text.STEP_HEAD, [[cell.replace(" -> ", "\xa0→\xa0") for cell in at] for at in faults]
+        text.STEP_HEAD, [[cell.replace(" -> ", "\xa0→\xa0") for cell in row] for row in faults]
     )
     if result.timeline:
         yield charts.full_timeline_chart(result.timeline)

@@ -47,7 +47,9 @@ def asymmetric(conductor: Conductor, _variant: str) -> None:
 
 def _point_at(lab: Lab, gateway: str) -> bool:
     """Return True if all routers send to this gateway only."""
-    return all(lab.routers.next_hops(at) == {gateway} for at in lab.config.routed.segments)
+    return all(
+        lab.routers.next_hops(segment) == {gateway} for segment in lab.config.routed.segments
+    )
 
 
 @contextmanager

@@ -61,8 +61,8 @@ def neighbour(conductor: Conductor, variant: str) -> None:
     faults = conductor.faults
     active = conductor.observer.holder().node
     sessions = {
-        (at.gateway, at.segment, f"ipv{at.address.version}"): at
-        for at in bgp.peerings(conductor.lab.config)
+        (session.gateway, session.segment, f"ipv{session.address.version}"): session
+        for session in bgp.peerings(conductor.lab.config)
     }
     if (session := sessions.get((active, "wan", variant))) is None:
         raise StateError(f"{active} has no {variant} session on wan")

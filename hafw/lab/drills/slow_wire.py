@@ -72,17 +72,17 @@ class SlowWire:
         self,
         loop: Loop,
         sock: socket.socket,
-        to: list[socket.socket],
+        outputs: list[socket.socket],
         host: str,
         mac: bytes | None,
     ) -> None:
         """Register a tap with the event loop, so that its frames are relayed to the `to`
         sockets.
         """
-        loop.watch(sock.fileno(), lambda _mask: self._take(sock, to, host, mac))
+        loop.watch(sock.fileno(), lambda _mask: self._take(sock, outputs, host, mac))
 
     def _take(
-        self, sock: socket.socket, to: list[socket.socket], host: str, mac: bytes | None
+        self, sock: socket.socket, outputs: list[socket.socket], host: str, mac: bytes | None
     ) -> None:
         """Read frames from a tap and queue those that should be delivered after the delay."""
         for _ in range(_READ_BURST):
@@ -93,14 +93,14 @@ class SlowWire:
             target = frame[_VNET_HDR_BYTES : _VNET_HDR_BYTES + 6]
             meant = mac is None or target == mac or target[0] & 1
             if meant and host not in self.cut and len(self._waiting) < QUEUE_MAX:
-                self._waiting.append((now_ns() + self._delay_ns, to, frame))
+                self._waiting.append((now_ns() + self._delay_ns, outputs, frame))
 
     def _tick(self, now: int) -> None:
         """Send the queued frames whose delay has elapsed."""
         while self._waiting and self._waiting[0][0] <= now:
-            _, to, frame = self._waiting.popleft()
+            _, outputs, frame = self._waiting.popleft()
             self.carried += 1
-            for sock in to:
+            for sock in outputs:
                 try:
                     sock.send(frame)
                 except OSError:

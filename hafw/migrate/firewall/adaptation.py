@@ -72,7 +72,7 @@ def _adapt_reverse_path(places: ClusterInterfaces, rule: ImportedRule) -> Iterat
 
     Packets arrive on the virtual MAC interface, while routes point to the physical one.
     """
-    for at, part in enumerate(rule.parts):
+    for index, part in enumerate(rule.parts):
         if found := _REVERSE_PATH.search(str(part)):
             is_not = "!= " if found[2] in ("missing", "0") else ""
             for place in places.names:
@@ -82,7 +82,7 @@ def _adapt_reverse_path(places: ClusterInterfaces, rule: ImportedRule) -> Iterat
                     FieldMatch("iifname", (place,)),
                     UnparsedPart(part.kind, part.text.replace(found[0], asked)),
                 )
-                yield replace(rule, parts=(*rule.parts[:at], *new, *rule.parts[at + 1 :]))
+                yield replace(rule, parts=(*rule.parts[:index], *new, *rule.parts[index + 1 :]))
             return
     yield rule
 
@@ -98,7 +98,7 @@ def _adapt_marks(
         why = "routing by mark is not imported: set `ip rule` on each gateway, or use `uplinks`"
         report.add(NO_ORIGIN, "differs", why)
     parts: list[RulePart] = []
-    for at, part in enumerate(rule.parts):
+    for index, part in enumerate(rule.parts):
         if not isinstance(part, UnparsedPart) or part.kind == "log" or "ct mark" not in part.text:
             parts.append(part)
             continue
@@ -112,7 +112,7 @@ def _adapt_marks(
         if copy:
             after = (
                 *parse_rule(part.text[copy.end() :], rule.origin).parts,
-                *rule.parts[at + 1 :],
+                *rule.parts[index + 1 :],
             )
             rules = [parse_rule(line, rule.origin) for line in _copy_mark_statements(copy)]
             if after or rule.verdict:
@@ -130,15 +130,15 @@ def _copy_mark_statements(copy: re.Match[str]) -> list[str]:
 
     The copy is made bit by bit, because nft 1.0 cannot combine two marks.
     """
-    to = f"{copy[1]} mark"
-    of = f"{copy[2]} mark"
+    target = f"{copy[1]} mark"
+    source = f"{copy[2]} mark"
     mask = int(copy[3] or "0xffff", 0) & USER_MARK_MASK
-    if to == "meta mark" and "|" not in copy[0]:
+    if target == "meta mark" and "|" not in copy[0]:
         return [f"meta mark set ct mark & {mask:#x}"]
     kept = 0xFFFF_FFFF & ~mask if "|" in copy[0] else MARK_MASK
     bits = [1 << place for place in range(16) if mask >> place & 1]
-    each = [f"{of} & {bit:#x} != 0 {to} set {to} | {bit:#x}" for bit in bits]
-    return [f"{to} set {to} & {kept:#x}", *each]
+    bit_copies = [f"{source} & {bit:#x} != 0 {target} set {target} | {bit:#x}" for bit in bits]
+    return [f"{target} set {target} & {kept:#x}", *bit_copies]
 
 
 def _mask_ct_mark(text: str) -> str | None:
@@ -157,8 +157,12 @@ def _mask_ct_mark(text: str) -> str | None:
         kept = MARK_MASK | (0 if found[4] else int(found[1] or "0xffff", 0))
         return f"ct mark set ct mark & {kept:#x} {found[2] or '|'} {numbers[-1]:#x}"
 
-    made, count = _SET.subn(written, _TESTED.sub(asked, text))
-    return made if count == text.count("ct mark set") and max(numbers) <= USER_MARK_MASK else None
+    rewritten, count = _SET.subn(written, _TESTED.sub(asked, text))
+    return (
+        rewritten
+        if count == text.count("ct mark set") and max(numbers) <= USER_MARK_MASK
+        else None
+    )
 
 
 def adapt_verdicts(tables: list[ImportedTable], places: ClusterInterfaces) -> None:
@@ -242,12 +246,14 @@ def _masquerade_as_vip(
                 vips = [vip for vip in group.vips.get(segment, []) if vip.version == family]
                 own |= not vips and bool(places.nodes(family, segment))
                 for vip in vips[:1]:
-                    to = nft_variable(segment, f"vip{family}")
+                    snat_address = nft_variable(segment, f"vip{family}")
                     if more.startswith(":") or len(places.cluster.groups) > 1:
-                        to = f"[{vip}]" if family == 6 else str(vip)
-                    by = f"ct mark & {GROUP_MASK:#x} == {group.index << GROUP_SHIFT:#x}"
-                    by += " meta l4proto { tcp, udp, sctp }" * more.startswith(":")
-                    text = f"oifname {segment} {by} snat {IP[family]} to {to}{more}"
+                        snat_address = f"[{vip}]" if family == 6 else str(vip)
+                    selector = f"ct mark & {GROUP_MASK:#x} == {group.index << GROUP_SHIFT:#x}"
+                    selector += " meta l4proto { tcp, udp, sctp }" * more.startswith(":")
+                    text = (
+                        f"oifname {segment} {selector} snat {IP[family]} to {snat_address}{more}"
+                    )
                     rules.append(parse_rule(text, rule.origin))
     if not rules:
         yield rule
@@ -293,7 +299,7 @@ def _jump_to_rules(
 
     An identical chain is reused.
     """
-    texts = [str(each) for each in rules]
+    texts = [str(rule) for rule in rules]
     same = [n for n, c in table.chains.items() if name in n and [*map(str, c.rules)] == texts]
     return replace(
         rule, verdict=f"jump {same[0] if same else table.add_chain(name, ImportedChain(rules))}"

@@ -236,7 +236,7 @@ def trim_for_established(judged: Iterable[ExtractedFilter]) -> None:
 
     Call this only after the rules for first packets have been copied to policy.yaml.
     """
-    taken = {each.chain: each.table for each in judged if each.chain}
+    taken = {extracted.chain: extracted.table for extracted in judged if extracted.chain}
     for base, table in taken.items():
         others = [c for c in table.chains.values() if c.hook and c not in taken]
         shared = table.reached(rule for chain in others for rule in chain.rules)

@@ -104,7 +104,9 @@ def import_policy(
         report.add(rule.origin, "nft")
     live = [wording.live_sets.get(key) for key in policy["addresses"]]
     for key, named in timed.items():
-        is_kept = "flags dynamic,timeout" in named.lines or any(named is one for one in live)
+        is_kept = "flags dynamic,timeout" in named.lines or any(
+            named is live_object for live_object in live
+        )
         if not is_kept and (count := sum(map(bool, named.expiring.values()))):
             why = f"ipset {key}: its entries with a timeout ({count}) are left out"
             report.add(NO_ORIGIN, "more open", why)
@@ -264,7 +266,7 @@ def _extract_policy(
             if kept.kind in ("set", "map") and not (kept.elements or name in table.written):
                 why = f"{kept.kind} {name} of the nft file is empty: write its elements there"
                 report.add(NO_ORIGIN, "differs", f"{why}; `hafwctl set` does not reach it")
-        taken = [each.chain for each in judged.values()]
+        taken = [extracted.chain for extracted in judged.values()]
         left = [c for c in table.chains.values() if c.hook == "input" and c not in taken]
         verbs = {c.policy for c in left} | {rule.verb for rule in table.under(left)}
         if table.families and verbs & {"drop", "reject"}:

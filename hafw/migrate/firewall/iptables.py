@@ -144,12 +144,14 @@ def read_ipsets(lines: Iterable[RuleOrigin]) -> dict[str, NamedObject | None]:
     for line in lines:
         match line.text.split():
             case ["create", name, kind, *options]:
-                of = "ipv6_addr" if "inet6" in options else "ipv4_addr"
-                of = "inet_service" if kind == "bitmap:port" else of
+                element_type = "ipv6_addr" if "inet6" in options else "ipv4_addr"
+                element_type = "inet_service" if kind == "bitmap:port" else element_type
                 known = kind in ("hash:ip", "hash:net", "bitmap:ip", "bitmap:port")
-                made = NamedObject("set", [f"type {of}", "flags interval", "auto-merge"])
-                made.timeout_s = _timeout_s(options)
-                sets[name] = made if known and "netmask" not in options else None
+                named_set = NamedObject(
+                    "set", [f"type {element_type}", "flags interval", "auto-merge"]
+                )
+                named_set.timeout_s = _timeout_s(options)
+                sets[name] = named_set if known and "netmask" not in options else None
             case ["add", name, element, *options] if name in sets:
                 if "nomatch" in options or not re.fullmatch(r"[\da-f.:/-]+", element):
                     sets[name] = None
@@ -192,28 +194,28 @@ def read_commands(
     table = ImportedTable("ip" if family == 4 else "ip6", "iptables")
     names: dict[tuple[str, str], str] = {}
     read: dict[str, list[_IptablesRule]] = {}
-    of = "filter"
+    table_name = "filter"
     framing = _TableFraming()
 
     def chain(name: str) -> str:
         """Return the nftables name of a chain of the current table, creating it if necessary."""
-        if (of, name) not in names:
-            wanted = nft_name(name if of == "filter" else f"{of}_{name}")
-            names[of, name] = table.add_chain(wanted, _new_chain(of, name))
-        return names[of, name]
+        if (table_name, name) not in names:
+            wanted = nft_name(name if table_name == "filter" else f"{table_name}_{name}")
+            names[table_name, name] = table.add_chain(wanted, _new_chain(table_name, name))
+        return names[table_name, name]
 
     for origin, text in lines:
         command = re.findall(r'"(?:\\.|[^"\\])*"|\S+', re.sub(r"^\[\d+:\d+\]", "", text))
-        framing.check(origin, command, of)
+        framing.check(origin, command, table_name)
         match command:
             case [word] if word[0] == "*" and word[1:] in PRIORITIES:
                 if any(word[1:] == earlier for earlier, _ in names):
                     raise origin.error("this table appears twice", "use one file for each family")
-                of = word[1:]
+                table_name = word[1:]
             case ["COMMIT"]:
                 pass
             case ["-F" | "-X" | "-Z", *_] if not any(
-                k[0] == of and names[k] in read for k in names
+                k[0] == table_name and names[k] in read for k in names
             ):
                 pass
             case ["-P" | "--policy", name, "ACCEPT" | "DROP" as policy]:
@@ -223,22 +225,22 @@ def read_commands(
             case ["-N" | "--new-chain", name]:
                 chain(name)
             case ["-A" | "--append" | "-I" | "--insert" as verb, name, *words]:
-                if name not in HOOKS and (of, name) not in names:
+                if name not in HOOKS and (table_name, name) not in names:
                     raise origin.error(f"there is no chain {name}")
                 rules = read.setdefault(chain(name), [])
-                at = int(words.pop(0)) - 1 if words and words[0].isdecimal() else 0
+                position = int(words.pop(0)) - 1 if words and words[0].isdecimal() else 0
                 line = _parse_arguments(origin, words)
-                if (of, line.target.name) in names:
-                    line.target.name = f"{line.verb} {names[of, line.target.name]}"
-                rules.insert(len(rules) if verb in ("-A", "--append") else at, line)
+                if (table_name, line.target.name) in names:
+                    line.target.name = f"{line.verb} {names[table_name, line.target.name]}"
+                rules.insert(len(rules) if verb in ("-A", "--append") else position, line)
             case _:
                 raise origin.error("this is not a line of iptables-save", _SAVE)
     framing.finish(report)
     every = [e for rules in read.values() for r in rules for e in (*r.matches, r.target)]
     speller = ExtensionTranslator(table, sets, every, report)
-    for (of, _), name in names.items():
+    for (table_name, _), name in names.items():
         for line in read.get(name, []):
-            _translate_into(table.chains[name], of, line, speller)
+            _translate_into(table.chains[name], table_name, line, speller)
     _move_helpers_after_conntrack(table)
     table.written = written_sets(map(str, table.rules()))
     return [table]

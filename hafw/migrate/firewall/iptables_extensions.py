@@ -291,8 +291,10 @@ class ExtensionTranslator:
                 return [f"{key} {option.relation} {bits:#x}"]
             case "tos":
                 bits, kept = values.value_and_mask(value)
-                by = 0 if self._family == 4 else 4
-                return [f"@nh,0,16 & {(kept & 0xFF) << by:#x} {option.relation} {bits << by:#x}"]
+                shift = 0 if self._family == 4 else 4
+                return [
+                    f"@nh,0,16 & {(kept & 0xFF) << shift:#x} {option.relation} {bits << shift:#x}"
+                ]
             case "match-set":
                 key, name = self._ipset(value)
                 return [f"{key} {is_not}@{name}"]
@@ -467,9 +469,13 @@ class ExtensionTranslator:
             case "DNAT" | "SNAT" | "MASQUERADE" | "REDIRECT":
                 if "/" in get("to"):
                     raise UntranslatableError("nft cannot shift a port range")
-                to = values.endpoint(get("to") if name.endswith("NAT") else f":{get('to')}")
+                destination = values.endpoint(
+                    get("to") if name.endswith("NAT") else f":{get('to')}"
+                )
                 flags = ",".join(new for old, new in _NAT_FLAGS.items() if old in target)
-                return " ".join(filter(None, (name.lower(), get("to") and f"to {to}", flags)))
+                return " ".join(
+                    filter(None, (name.lower(), get("to") and f"to {destination}", flags))
+                )
             case "NETMAP":  # The chain decides later whether this is SNAT or DNAT.
                 return f"dnat {self._ip} prefix to {values.addresses(get('to'))}"
             case "REJECT":
@@ -507,10 +513,12 @@ class ExtensionTranslator:
                 mss = int(get("mss", "536"))
                 scale = int(get("wscale", "0"))
                 return f"synproxy mss {mss} wscale {scale}{flags}"
-        at = "" if get("on-ip") in ("0.0.0.0", "::") else get("on-ip")
-        to = values.endpoint(f"{f'[{at}]' if ':' in at else at}:{get('on-port')}")
+        address = "" if get("on-ip") in ("0.0.0.0", "::") else get("on-ip")
+        destination = values.endpoint(
+            f"{f'[{address}]' if ':' in address else address}:{get('on-port')}"
+        )
         mark = _set_mark("meta mark", *values.value_and_mask(get("tproxy-mark", "0/0")))
-        return f"tproxy to {to} {mark} accept"
+        return f"tproxy to {destination} {mark} accept"
 
 
 def _require_supported(
@@ -539,10 +547,12 @@ def _translate_mark_target(target: IptablesExtension) -> str:
         }
         if len(masks) > 1:
             raise UntranslatableError("--nfmask and --ctmask differ")
-        to, of = ("ct mark", "meta mark") if "save-mark" in target else ("meta mark", "ct mark")
+        destination, source = (
+            ("ct mark", "meta mark") if "save-mark" in target else ("meta mark", "ct mark")
+        )
         mask = masks.pop()
-        some = f"{to} & {_ALL & ~mask:#x} | {of} & {mask:#x}"
-        return f"{to} set {of if mask == _ALL else some}"
+        some = f"{destination} & {_ALL & ~mask:#x} | {source} & {mask:#x}"
+        return f"{destination} set {source if mask == _ALL else some}"
     (option,) = target.options.values()
     bits, mask = values.value_and_mask(option.value)
     change = {

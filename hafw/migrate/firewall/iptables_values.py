@@ -90,11 +90,11 @@ def _port(text: str) -> int:
 def ports(text: str) -> str:
     """Convert a comma-separated list of ports and port ranges to an nft value or set."""
     found = []
-    for each in text.split(","):
-        low, colon, high = each.partition(":")
+    for part in text.split(","):
+        low, colon, high = part.partition(":")
         first, last = (_port(low or "0"), _port(high or "65535")) if colon else [_port(low)] * 2
         if first > last:
-            raise ValueError(f"{each} is not a valid range")
+            raise ValueError(f"{part} is not a valid range")
         found.append(f"{first}-{last}" if first < last else str(first))
     return nft_value_or_set(found)
 
@@ -117,7 +117,7 @@ def addresses(text: str) -> str:
         return text
     if "-" in text:
         return "-".join(dict.fromkeys(str(ip_address(end)) for end in text.split("-", 1)))
-    networks = [ip_network(each, strict=False) for each in text.split(",")]
+    networks = [ip_network(part, strict=False) for part in text.split(",")]
     return nft_value_or_set(str(n if n.num_addresses > 1 else n.network_address) for n in networks)
 
 

@@ -83,8 +83,8 @@ def map_devices(
     rules = [rule for table in tables for rule in table.rules()]
     old = sorted({v for r in rules for m in r.matches(*DEVICE_KEYS) for v in m.values} - {"lo"})
     known = {
-        re.sub(r"\+$", "*", name): _parse_device_flag(name, to, places)
-        for name, to in given.items()
+        re.sub(r"\+$", "*", name): _parse_device_flag(name, target, places)
+        for name, target in given.items()
     }
     reasons = dict.fromkeys(known, "--device")
     for name in (
@@ -102,10 +102,14 @@ def map_devices(
     }
     for why, guesses in (("as in cluster.yaml", same), ("by the addresses in its rules", near)):
         taken = {place for n, found in known.items() if _is_single_interface(n) for place in found}
-        sure = {n: [*to] for n, to in guesses.items() if n not in known and len(to) == 1}
-        for name, to in sure.items():
-            if to[0] not in taken and [*sure.values()].count(to) == 1:
-                known[name] = to
+        sure = {
+            n: [*candidates]
+            for n, candidates in guesses.items()
+            if n not in known and len(candidates) == 1
+        }
+        for name, candidates in sure.items():
+            if candidates[0] not in taken and [*sure.values()].count(candidates) == 1:
+                known[name] = candidates
                 reasons[name] = why
     single = [
         (name, p) for name, found in known.items() if _is_single_interface(name) for p in found
@@ -212,11 +216,13 @@ def map_addresses(
     for address in (a for a in own if a not in known and a not in vips):
         segment = places.segment_of(address)
         family = ip_address(address).version
-        there = places.vips(family, segment or "")
+        segment_vips = places.vips(family, segment or "")
         rivals = [a for a in own if (places.segment_of(a), ":" in a) == (segment, family == 6)]
         is_only = own[address].verb == "snat" and rivals == [address] and not masquerades
-        if there and (is_only or ip_address(address) in places.nodes(family, segment or "")):
-            known[address] = str(there[0])
+        if segment_vips and (
+            is_only or ip_address(address) in places.nodes(family, segment or "")
+        ):
+            known[address] = str(segment_vips[0])
         else:
             why = (
                 f"{address} is not a VIP and is kept as it is. If it was the router's, add it "

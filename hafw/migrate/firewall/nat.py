@@ -91,8 +91,8 @@ class NatExtractor:
             (t.family, s) for t in destinations if (s := self._segment_without_hairpin(t, sources))
         }
         by_rule: dict[ImportedRule, list[_Translation]] = {}
-        for each in (*sources, *destinations):
-            by_rule.setdefault(each.step.rule, []).append(each)
+        for translation in (*sources, *destinations):
+            by_rule.setdefault(translation.step.rule, []).append(translation)
         left: dict[ImportedRule, list[ImportedRule]] = {}
         for rule, found in by_rule.items():
             near = {s for t in found for s in self._hairpin_segments(t) if (t.family, s) in bare}
@@ -217,11 +217,15 @@ class NatExtractor:
                 self.entries.setdefault(key, []),
                 keys | ({"comment": comment_text(rule.comment)} if rule.comment else {}),
             )
-        for each, packets in () if is_source else pieces:
-            hook = "input" if each.address in ("", *self._vips(each.family)) else "forward"
+        for translation, packets in () if is_source else pieces:
+            hook = (
+                "input"
+                if translation.address in ("", *self._vips(translation.family))
+                else "forward"
+            )
             # The gateways accept by the translated destination, whatever the original one was.
-            self.published.setdefault((hook, each.family), []).append(
-                self._after_dnat(each, packets)
+            self.published.setdefault((hook, translation.family), []).append(
+                self._after_dnat(translation, packets)
             )
         return True
 
@@ -240,9 +244,9 @@ class NatExtractor:
     def _dnat_entries(self, found: _Translation, packets: PacketSet) -> Iterator[NatSectionEntry]:
         """Yield the `dnat` entries for the packets of a DNAT or redirect rule."""
         family = found.family
-        on = self._wording.zones(packets.came, spelled=True)
+        ingress = self._wording.zones(packets.came, spelled=True)
         if not found.address:  # `redirect` targets the address of the input interface.
-            for place in on:
+            for place in ingress:
                 vips = (
                     self._places.vips(family, place)
                     if len(self._places.cluster.groups) == 1
@@ -254,7 +258,7 @@ class NatExtractor:
                 )
             return
         every = all_packets(self._places, family)
-        keys: Keys = {"on": on} | self._wording.conditions(
+        keys: Keys = {"on": ingress} | self._wording.conditions(
             {family: packets._replace(services=every.services)}, of_families=False
         )
         if not subtract_spans(
@@ -266,14 +270,18 @@ class NatExtractor:
                 for v in self._vips(family)
                 if intersect_spans(packets.destination, address_spans([v], family) or ())
             ]
-            keys |= {"vip": asked} if asked != [*map(str, self._places.vips(family, *on))] else {}
+            keys |= (
+                {"vip": asked} if asked != [*map(str, self._places.vips(family, *ingress))] else {}
+            )
         else:
             keys.setdefault("destination", ["0.0.0.0/0" if family == 4 else "::/0"])
-        to = found.address
+        destination = found.address
         if found.port and packets.services != self._after_dnat(found, packets).services:
-            to = f"[{to}]:{found.port}" if family == 6 else f"{to}:{found.port}"
+            destination = (
+                f"[{destination}]:{found.port}" if family == 6 else f"{destination}:{found.port}"
+            )
         if packets.services == every.services:
-            yield "dnat", keys | {"protocol": ["any"], "to": to}
+            yield "dnat", keys | {"protocol": ["any"], "to": destination}
             return
         for protocol in protocols_of(packets.services):
             name = (PORT_PROTOCOLS | {1: "icmp", 47: "gre", 50: "esp", 58: "icmp"}).get(
@@ -281,7 +289,7 @@ class NatExtractor:
             )
             ports = ports_of(packets.services, protocol)
             some = {} if ports == PORTS else {"ports": port_texts(ports)}
-            yield "dnat", keys | {"protocol": [name]} | some | {"to": to}
+            yield "dnat", keys | {"protocol": [name]} | some | {"to": destination}
 
 
 def _parse_translation(
@@ -291,16 +299,18 @@ def _parse_translation(
 
     `free` is False if other chains use the rule too, so that it cannot be extracted.
     """
-    to = _TO.fullmatch(step.verdict)
+    target = _TO.fullmatch(step.verdict)
     met = [s for s in before if s.verdict != step.verdict and s.packets.meets(step.packets)]
     pieces = None
-    if free and to and not step.rest and all(earlier.decides for earlier in met):
+    if free and target and not step.rest and all(earlier.decides for earlier in met):
         pieces = subtract_packet_sets(
             step.packets, (earlier.packets for earlier in met), PIECES_MAX
         )
-    to = to or _TO.match(step.verdict)
-    assert to is not None
-    return _Translation(family, step, pieces, to[1] or to[2] or "", int(to[3]) if to[3] else None)
+    target = target or _TO.match(step.verdict)
+    assert target is not None
+    return _Translation(
+        family, step, pieces, target[1] or target[2] or "", int(target[3]) if target[3] else None
+    )
 
 
 def _append_or_merge(entries: list[Keys], keys: Keys) -> None:

@@ -82,13 +82,17 @@ def _lines_with_includes(
                 Path(p).parent.name and (d / p).parent.is_dir() for d, p in tried if p[0] != "/"
             )
             report.add(origin, "differs" if is_copied else "more open", _NO_FILES)
-        for each in sorted(files):
-            if each in above or len(above) > INCLUDES_DEEP_MAX:
-                raise origin.error(f"{each} includes itself")
-            included = read_text(each, fallback="latin-1")
+        for included_file in sorted(files):
+            if included_file in above or len(above) > INCLUDES_DEEP_MAX:
+                raise origin.error(f"{included_file} includes itself")
+            included = read_text(included_file, fallback="latin-1")
             if not included.strip():
-                report.add(origin, "more open", f"{each} is empty: was it copied completely?")
-            yield from _lines_with_includes(each, included, (*above, each), report)
+                report.add(
+                    origin, "more open", f"{included_file} is empty: was it copied completely?"
+                )
+            yield from _lines_with_includes(
+                included_file, included, (*above, included_file), report
+            )
 
 
 def _without_devices(lines: list[RuleOrigin], report: ImportReport) -> str:
@@ -225,7 +229,7 @@ def _expand_lookups(text: str, table: ImportedTable) -> list[str]:
             continue
         else:
             rules = [_for_element(before, keys, how, element) + after for element in listed]
-        return [rule for each in rules for rule in _expand_lookups(each, table)]
+        return [rule for unexpanded in rules for rule in _expand_lookups(unexpanded, table)]
     return [text]
 
 

@@ -28,15 +28,15 @@ def intersect_spans(one: Spans, other: Spans) -> Spans:
     if one is other:
         return one
     found = []
-    here = 0
-    there = 0
-    while here < len(one) and there < len(other):
-        first = max(one[here][0], other[there][0])
-        last = min(one[here][1], other[there][1])
+    index = 0
+    other_index = 0
+    while index < len(one) and other_index < len(other):
+        first = max(one[index][0], other[other_index][0])
+        last = min(one[index][1], other[other_index][1])
         if first <= last:
             found.append((first, last))
-        here = here + (one[here][1] == last)
-        there = there + (other[there][1] == last)
+        index = index + (one[index][1] == last)
+        other_index = other_index + (other[other_index][1] == last)
     return tuple(found)
 
 

@@ -21,7 +21,9 @@ _BARE = re.compile(
 def _flow_style(value: Any) -> str:
     """Render a value in YAML flow style. A list of one item is written as that item."""
     if isinstance(value, dict):
-        return "{" + ", ".join(f"{key}: {_flow_style(each)}" for key, each in value.items()) + "}"
+        return (
+            "{" + ", ".join(f"{key}: {_flow_style(child)}" for key, child in value.items()) + "}"
+        )
     if isinstance(value, list):
         return (
             _flow_style(value[0]) if len(value) == 1 else f"[{', '.join(map(_flow_style, value))}]"
@@ -50,13 +52,13 @@ def render_policy_yaml(policy: Keys, head: list[str]) -> str:
             lines += ["rules:", *_list_lines(value, "  ")]
         elif value and isinstance(value, dict):
             lines.append(f"{key}:")
-            for name, each in value.items():
+            for name, child in value.items():
                 if key == "nat":
-                    lines += [f"  {name}:", *_list_lines(each, "    ")]
-                elif isinstance(each, list):
-                    lines.append(f"  {_flow_style(name)}: [{', '.join(map(_flow_style, each))}]")
+                    lines += [f"  {name}:", *_list_lines(child, "    ")]
+                elif isinstance(child, list):
+                    lines.append(f"  {_flow_style(name)}: [{', '.join(map(_flow_style, child))}]")
                 else:
-                    lines.append(f"  {_flow_style(name)}: {_flow_style(each)}")
+                    lines.append(f"  {_flow_style(name)}: {_flow_style(child)}")
         elif value:
             lines.append(f"{key}: {_flow_style(value)}")
     return "\n".join(lines) + "\n"

@@ -277,22 +277,24 @@ def _log_keys(text: str) -> Keys:
     return keys
 
 
-def _merge_steps(one: FlatRule, other: FlatRule) -> FlatRule | None:
+def _merge_steps(step: FlatRule, other: FlatRule) -> FlatRule | None:
     """Merge two consecutive rules into one equivalent rule, or return None if that is
     impossible.
     """
-    if one.packets == other.packets and other.decides and not (one.verdict or other.rest):
-        is_log = [kind_of(part) for part in one.rest] == ["log"]
-        return replace(other, rest=one.rest) if is_log else None
-    alike = (one.rest, one.verdict, one.rule.comment) == (
+    if step.packets == other.packets and other.decides and not (step.verdict or other.rest):
+        is_log = [kind_of(part) for part in step.rest] == ["log"]
+        return replace(other, rest=step.rest) if is_log else None
+    alike = (step.rest, step.verdict, step.rule.comment) == (
         other.rest,
         other.verdict,
         other.rule.comment,
     )
-    if not alike or one.verb == "jump" or one.has("limit", "effect"):
+    if not alike or step.verb == "jump" or step.has("limit", "effect"):
         return None
-    both = other.packets if one.packets.within(other.packets) else one.packets.plus(other.packets)
-    return replace(one, packets=both) if both else None
+    both = (
+        other.packets if step.packets.within(other.packets) else step.packets.plus(other.packets)
+    )
+    return replace(step, packets=both) if both else None
 
 
 def _pair_families(steps: dict[int, list[FlatRule]]) -> list[dict[int, FlatRule]]:

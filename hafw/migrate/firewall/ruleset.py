@@ -264,9 +264,9 @@ def parse_rule(text: str, origin: RuleOrigin, comment: str = "") -> ImportedRule
     return ImportedRule(origin, (*parts, *_unparsed_part(other)), verdict, comment)
 
 
-def _parse_known_part(text: str, at: int) -> tuple[RulePart, int] | None:
+def _parse_known_part(text: str, position: int) -> tuple[RulePart, int] | None:
     """Parse the match, log, limit or counter at an offset, and return it with its end, or None."""
-    if found := _MATCH.match(text, at):
+    if found := _MATCH.match(text, position):
         key, relation, value = found.groups(default="")
         if relation.startswith(("<", ">")):
             if not key.endswith("port") or value in ("0", "65535"):
@@ -281,7 +281,7 @@ def _parse_known_part(text: str, at: int) -> tuple[RulePart, int] | None:
         return FieldMatch(key, values, relation.startswith("!")), found.end()
     kinds: dict[PartKind, re.Pattern[str]] = {"log": _LOG, "limit": _LIMIT, "counter": _COUNTER}
     for kind, pattern in kinds.items():
-        if found := pattern.match(text, at):
+        if found := pattern.match(text, position):
             return UnparsedPart(kind, found[0]), found.end()
     return None
 

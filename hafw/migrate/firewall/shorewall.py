@@ -238,8 +238,8 @@ class _ShorewallCompiler:
             self._add_rule(columns, 0)
         self._add_policies()
         masq = [
-            (origin, [f"SNAT({to})" if to else "MASQUERADE", source, way, *more])
-            for origin, (way, source, to, *more) in folder.rows("masq", 5)
+            (origin, [f"SNAT({address})" if address else "MASQUERADE", source, way, *more])
+            for origin, (way, source, address, *more) in folder.rows("masq", 5)
         ]
         for self._at, columns in masq or folder.rows("snat", 5):
             self._add_snat(*columns)
@@ -291,9 +291,9 @@ class _ShorewallCompiler:
         """
         both = f"{source} {destination}"
         is_wide = re.search(r"\b(all|any)\b|,", both) and "+" not in both
-        for one, other in product(self._resolve_zones(source), self._resolve_zones(destination)):
-            for came, goes in product(self._zones[one], self._zones[other]):
-                if (came or goes) and not (is_wide and one == other):
+        for zone, other in product(self._resolve_zones(source), self._resolve_zones(destination)):
+            for came, goes in product(self._zones[zone], self._zones[other]):
+                if (came or goes) and not (is_wide and zone == other):
                     chain = "FORWARD" if came and goes else "INPUT" if came else "OUTPUT"
                     yield f"-A {chain} {came and f'-i {came}'} {goes and f'-o {goes}'}"
 

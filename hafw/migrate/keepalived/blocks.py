@@ -113,12 +113,12 @@ class BlockParser:
     def _open_block(self, line: SourceLine, words: list[str]) -> None:
         """Handle an opening brace: start a block that belongs to the preceding statement."""
         self._add_statements(line, words)
-        here = self._current_block()
+        statements = self._current_block()
         # The brace may be on a line of its own, after its keyword.
-        if not here or here[-1].block is not None:
-            here.append(Statement(line.file, line.line, ()))
-        here[-1].block = []
-        self._open.append(here[-1])
+        if not statements or statements[-1].block is not None:
+            statements.append(Statement(line.file, line.line, ()))
+        statements[-1].block = []
+        self._open.append(statements[-1])
         if len(self._open) > DEPTH_MAX:
             message = f"is nested deeper than {DEPTH_MAX} levels"
             raise ConfigError(line.file, [ConfigProblem("", message, line.line)])

@@ -161,7 +161,9 @@ def _group_lines(group: PlannedGroup, number: int) -> Iterator[str]:
 def _flow_value(value: object) -> str:
     """Return a mapping, a list, a text or a number as YAML on one line."""
     if isinstance(value, dict):
-        return "{" + ", ".join(f"{key}: {_flow_value(at)}" for key, at in value.items()) + "}"
+        return (
+            "{" + ", ".join(f"{key}: {_flow_value(child)}" for key, child in value.items()) + "}"
+        )
     if isinstance(value, list):
         return f"[{', '.join(map(_flow_value, value))}]"
     if isinstance(value, str) and not value.isascii() and value.isprintable():

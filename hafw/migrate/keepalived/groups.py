@@ -121,7 +121,9 @@ def plan_groups(
             name, vrid, [m.name for m in master_order(bundle.routers, members)], placed
         )
         group.note = _group_comment(bundle)
-        group.instances = [(m.name, at) for r in bundle.routers for m, at in r.on.items()]
+        group.instances = [
+            (m.name, instance) for r in bundle.routers for m, instance in r.on.items()
+        ]
         group.preempt_after_s = _preempt_after_s(group, left_out)
         left_out += _changed_vrids(group)
         if len(set(wanted)) > 1:
@@ -131,15 +133,19 @@ def plan_groups(
 
 def _changed_vrids(group: PlannedGroup) -> Iterator[LeftOutStatement]:
     """Yield a report entry for each instance whose VRID is not the one that its group gets."""
-    for _, at in group.instances:
-        if at.vrid and at.vrid != group.vrid:
+    for _, instance in group.instances:
+        if instance.vrid and instance.vrid != group.vrid:
             why = (
                 "each group has one VRID of its own for all segments, and that of "
                 f"{group.name} is {group.vrid}"
             )
-            why += ", so the VIPs' virtual MAC changes" if at.keeps_mac else ""
-            instead = f"check that no other router on {at.device[:40]} uses VRID {group.vrid}"
-            yield LeftOutStatement(at.file, at.line, f"virtual_router_id {at.vrid}", why, instead)
+            why += ", so the VIPs' virtual MAC changes" if instance.keeps_mac else ""
+            instead = (
+                f"check that no other router on {instance.device[:40]} uses VRID {group.vrid}"
+            )
+            yield LeftOutStatement(
+                instance.file, instance.line, f"virtual_router_id {instance.vrid}", why, instead
+            )
 
 
 def _preempt_after_s(group: PlannedGroup, left_out: list[LeftOutStatement]) -> float | None:
@@ -148,20 +154,26 @@ def _preempt_after_s(group: PlannedGroup, left_out: list[LeftOutStatement]) -> f
     The last node of the order has nobody to preempt, so its file counts only if it is the only
     one.
     """
-    able = [at for node, at in group.instances if node != group.order[-1]]
+    able = [instance for node, instance in group.instances if node != group.order[-1]]
     priorities = {
-        node: [at.priority for of, at in group.instances if of == node] for node in group.order
+        node: [instance.priority for member, instance in group.instances if member == node]
+        for node in group.order
     }
     if all(found == priorities[group.order[0]] for found in priorities.values()):
         return None  # Only a higher priority preempts.
-    delays = [at.preempt_delay_s for at in able or [at for _, at in group.instances]]
+    delays = [
+        instance.preempt_delay_s
+        for instance in able or [instance for _, instance in group.instances]
+    ]
     if None not in delays:
         return min(max([PREEMPT_S_MIN, *filter(None, delays)]), PREEMPT_S_MAX)
     why = "another instance of its group has nopreempt, and a group moves only as a whole"
     left_out += [
-        LeftOutStatement(at.file, at.line, "preempt", why, "groups.NAME.preempt_after_s")
-        for _, at in group.instances
-        if at.preempt_delay_s is not None and set(delays) != {None}
+        LeftOutStatement(
+            instance.file, instance.line, "preempt", why, "groups.NAME.preempt_after_s"
+        )
+        for _, instance in group.instances
+        if instance.preempt_delay_s is not None and set(delays) != {None}
     ]
     return None
 
@@ -248,21 +260,21 @@ class _VipAllocator:
             for member, instance in router.on.items():
                 for vip in instance.vips:
                     segment = self._segments[member, vip.device].name
-                    here = found.setdefault(segment, [])
+                    segment_vips = found.setdefault(segment, [])
                     if vip.address.version == 6 and vip.address.is_link_local:
                         link_locals.append((segment, vip))
-                    elif self._claim(vip, router, len(here)):
-                        here.append(vip.address)
+                    elif self._claim(vip, router, len(segment_vips)):
+                        segment_vips.append(vip.address)
         aside = self._link_locals.setdefault(bundle, [])
         for segment, vip in link_locals:
-            here = found[segment]
+            segment_vips = found[segment]
             key = (segment, vip.address)
-            usable = 0 < len(here) < VIPS_MAX and vip.address not in VIRTUAL_LINK_LOCALS
-            if vip.address in here:
+            usable = 0 < len(segment_vips) < VIPS_MAX and vip.address not in VIRTUAL_LINK_LOCALS
+            if vip.address in segment_vips:
                 continue
             if usable and key not in self._placed_link_locals:
                 self._placed_link_locals.add(key)
-                here.append(vip.address)
+                segment_vips.append(vip.address)
             else:
                 aside.append(vip)
         return {segment: vips for segment, vips in found.items() if vips}

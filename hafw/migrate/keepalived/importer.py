@@ -133,9 +133,13 @@ def _report_unused_instances(
     """Yield a report entry for each instance that is in no group."""
     used = {id(instance) for group in groups for _, instance in group.instances}
     why = "it has no usable VIP, so its VRID, scripts and routes are not converted"
-    for at in (at for member in members for at in member.instances if id(at) not in used):
-        what = f"vrrp_instance {at.name[:40]}"
-        yield LeftOutStatement(at.file, at.line, what, why, "add them to another group")
+    for instance in (
+        instance for member in members for instance in member.instances if id(instance) not in used
+    ):
+        what = f"vrrp_instance {instance.name[:40]}"
+        yield LeftOutStatement(
+            instance.file, instance.line, what, why, "add them to another group"
+        )
 
 
 def _node_comment(member: OldClusterMember) -> str:
@@ -178,7 +182,9 @@ def _add_upstream_checks(
         vip for group in groups for vips in group.vips.values() for vip in vips
     }
     for group in groups:
-        lines = [(node, line) for node, at in group.instances for line in at.tracked_scripts]
+        lines = [
+            (node, line) for node, instance in group.instances for line in instance.tracked_scripts
+        ]
         for ping in filter(None, (files[node].ping_of(line) for node, line in lines)):
             for segment, network in networks:
                 if segment in group.vips and ping.address in network and ping.address not in taken:

@@ -189,11 +189,11 @@ def link_interfaces(
     ]
 
 
-def _is_same_link(one: ConntrackdChannel, other: ConntrackdChannel) -> bool:
+def _is_same_link(channel: ConntrackdChannel, other: ConntrackdChannel) -> bool:
     """Return True if two conntrackd channels are the two ends of the same link."""
-    if one.own and other.own and (one.peer == other.own or other.peer == one.own):
+    if channel.own and other.own and (channel.peer == other.own or other.peer == channel.own):
         return True
-    return any(one.channel) and one.channel == other.channel and one.peer is None
+    return any(channel.channel) and channel.channel == other.channel and channel.peer is None
 
 
 def _ends_of_link(
@@ -209,11 +209,11 @@ def _ends_of_link(
     device = next((link.device for link in end.values() if link.device), None)
     ports = {}
     for member in members:
-        mine = end[member].device if member in end else device
+        own_device = end[member].device if member in end else device
         address, note = _with_prefix([own[member]] if member in own else [], networks)
         if any(m.sync_is_guess for m in end):
             note = f"{note}; check that it is this node's".removeprefix("; ")
-        ports[member] = PlannedInterface(mine or device, [address], note)
+        ports[member] = PlannedInterface(own_device or device, [address], note)
     return ports
 
 

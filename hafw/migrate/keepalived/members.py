@@ -63,9 +63,9 @@ def identify_members(
     if len(members) == 1:
         peers = max((len(i.peers) for i in nodes[0].instances), default=0)
         members += [OldClusterMember() for _ in range(min(max(1, peers), NODES_MAX - 1))]
-    here = _local_member(members, machine, installed)
-    if here is not None:
-        here.machine = machine
+    local_member = _local_member(members, machine, installed)
+    if local_member is not None:
+        local_member.machine = machine
     for sync in links[:NODES_MAX]:
         free = [member for member in members if member.sync is None]
         owner = next(_likely_owners(free, sync, machine), None)

@@ -91,9 +91,13 @@ class ScriptConverter:
     def role_commands(self, group: PlannedGroup) -> list[Keys]:
         """Return the `on_role` commands for a group's notify scripts."""
         found: dict[tuple[str, str, str], _Users] = {}
-        scripts = [(node, at) for node, instance in group.instances for at in instance.notifies]
+        scripts = [
+            (node, script) for node, instance in group.instances for script in instance.notifies
+        ]
         # keepalived calls `notify` after the scripts for one state.
-        for node, script in sorted(scripts, key=lambda at: at[1].statement.keyword == "notify"):
+        for node, script in sorted(
+            scripts, key=lambda pair: pair[1].statement.keyword == "notify"
+        ):
             for command in self._notify_commands(node, script):
                 found.setdefault(command, _Users(script.statement)).nodes[node] = None
         commands: list[Keys] = []
@@ -139,10 +143,10 @@ class ScriptConverter:
         self, file: KeepalivedConfig, script: Statement, line: Statement, instance: VrrpInstance
     ) -> Keys | None:
         """Return the check for a `vrrp_script` that `line` tracks, or report why there is none."""
-        given = {at.keyword: at for at in script.inner}
-        for at in script.inner:
-            if at.keyword not in _SCRIPT_KEYS:
-                self._left_out.append(explain_keepalived_statement(at))
+        given = {statement.keyword: statement for statement in script.inner}
+        for statement in script.inner:
+            if statement.keyword not in _SCRIPT_KEYS:
+                self._left_out.append(explain_keepalived_statement(statement))
         absent = Statement(script.file, script.line, ())
         command, user, interval, timeout, rise, fall = (
             given.get(key, absent)
@@ -151,7 +155,7 @@ class ScriptConverter:
         what = f"vrrp_script {script.value[:40]}"
         if not (run := self._shell_command(command, " ".join(command.words[1:]), what)):
             return None
-        counts = [round(number(at.value, 1)) or 1 for at in (fall, rise)]
+        counts = [round(number(statement.value, 1)) or 1 for statement in (fall, rise)]
         if file.is_reversed(line):
             run = f"! {run}"
             counts.reverse()
@@ -173,7 +177,7 @@ class ScriptConverter:
         if not (weight := round(number(word.lstrip("+-"), 0))):
             return {}
         what = f"the effect of the weight of {line.keyword[:40]}"
-        if any(line is at for at in instance.unheeded):
+        if any(line is statement for statement in instance.unheeded):
             why = "keepalived ignores a weighted tracker inside a sync group, so the check warns"
             self._report(line, what, why, "a `weight` above 0, if it should move the group")
             return {"weight": 0}

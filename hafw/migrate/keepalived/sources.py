@@ -165,10 +165,10 @@ def _matching_files(folder: Path, pattern: str) -> list[Path]:
     """Return the files that an include pattern matches, sorted by name, without directories."""
     found: list[Path] = []
     choices = _expand_braces(pattern) if pattern.count("{") <= BRACES_MAX else iter([pattern])
-    for one in islice(choices, FILES_MAX):
-        if "\0" in one:
+    for choice in islice(choices, FILES_MAX):
+        if "\0" in choice:
             continue
-        whole = str(folder / one)
+        whole = str(folder / choice)
         names = sorted(islice(iglob(whole), FILES_MAX + 1))
         found += [path for path in map(Path, names) if not os.path.isdir(path)]
     return found

@@ -111,8 +111,12 @@ class KeepalivedConfig:
 
     def is_reversed(self, line: Statement) -> bool:
         """Return True if a line of `track_script` counts the script's success as a failure."""
-        own = [at for at in self.scripts[line.keyword].inner if at.keyword == "weight"]
-        words = [word for at in (*own, line) for word in at.words[1:]]
+        own = [
+            statement
+            for statement in self.scripts[line.keyword].inner
+            if statement.keyword == "weight"
+        ]
+        words = [word for statement in (*own, line) for word in statement.words[1:]]
         return [word for word in words if word.endswith("reverse")][-1:] == ["reverse"]
 
     def ping_of(self, line: Statement) -> PingScript | None:
@@ -127,7 +131,11 @@ class KeepalivedConfig:
 
     def weight_of(self, line: Statement) -> str:
         """Return the weight of a line of `track_script` as it is written, or an empty string."""
-        own = [at.value for at in self.scripts[line.keyword].inner if at.keyword == "weight"]
+        own = [
+            statement.value
+            for statement in self.scripts[line.keyword].inner
+            if statement.keyword == "weight"
+        ]
         return weight_word(line) or "".join(own[-1:])
 
 
@@ -186,7 +194,7 @@ class _VrrpReader:
         for block in self._sync_groups:
             names = node.sync_groups[block.value]
             members = [instance for instance in node.instances if instance.name in names]
-            heeds_weights = any(at.keyword in _WEIGHT_FLAGS for at in block.inner)
+            heeds_weights = any(statement.keyword in _WEIGHT_FLAGS for statement in block.inner)
             for instance in members if len(members) > 1 and not heeds_weights else ():
                 instance.unheeded = [*instance.tracked_devices, *instance.tracked_scripts]
             for statement in block.inner:
@@ -233,50 +241,52 @@ class _VrrpReader:
 
     def _read_instance(self, block: Statement) -> VrrpInstance:
         """Parse a `vrrp_instance` block."""
-        made = VrrpInstance(block.value, block.file, block.line, self._device)
+        instance = VrrpInstance(block.value, block.file, block.line, self._device)
         vmac_names: list[str] = []
         addresses: list[Statement] = []
         for statement in block.inner:
             match statement.keyword:
                 case "interface":
-                    made.device = statement.value or made.device
+                    instance.device = statement.value or instance.device
                 case "state":
-                    made.is_master = statement.value.upper() == "MASTER"
+                    instance.is_master = statement.value.upper() == "MASTER"
                 case "virtual_router_id":
-                    made.vrid = self._read_byte_value(statement, None)
+                    instance.vrid = self._read_byte_value(statement, None)
                 case "priority":
-                    made.priority = (
+                    instance.priority = (
                         self._read_byte_value(statement, DEFAULT_PRIORITY) or DEFAULT_PRIORITY
                     )
                 case "use_vmac":
-                    made.keeps_mac = True
+                    instance.keeps_mac = True
                     vmac_names.append(statement.value)
                 case keyword if keyword in _SHARED_WORDS:
-                    _add_shared(made, statement, "INSTANCE", made.name)
+                    _add_shared(instance, statement, "INSTANCE", instance.name)
                 case "virtual_routes":
-                    made.routes += statement.inner
+                    instance.routes += statement.inner
                 case "preempt_delay":
-                    made.preempt_delay_s = number(statement.value, 0)
+                    instance.preempt_delay_s = number(statement.value, 0)
                 case "preempt" | "nopreempt":
                     pass
                 case "virtual_ipaddress" | "virtual_ipaddress_excluded":
                     addresses += statement.inner
                 case "unicast_src_ip" | "mcast_src_ip":
-                    made.sources += _parse_address(statement.value)
+                    instance.sources += _parse_address(statement.value)
                 case "unicast_peer":
-                    made.peers += [
+                    instance.peers += [
                         a for line in statement.inner for a in _parse_address(line.keyword)
                     ]
                 case _:
                     self._report_unsupported(statement)
         # nopreempt has no effect on an instance that starts as MASTER.
-        if not made.is_master and any(at.keyword == "nopreempt" for at in block.inner):
-            made.preempt_delay_s = None
-        made.vmacs = [name or f"vrrp.{made.vrid}" for name in dict.fromkeys(vmac_names)]
+        if not instance.is_master and any(
+            statement.keyword == "nopreempt" for statement in block.inner
+        ):
+            instance.preempt_delay_s = None
+        instance.vmacs = [name or f"vrrp.{instance.vrid}" for name in dict.fromkeys(vmac_names)]
         # A VIP may name the interface that use_vmac creates.
         for statement in addresses:
-            made.vips += self._read_vip(statement, made.device, made.vmacs)
-        return made
+            instance.vips += self._read_vip(statement, instance.device, instance.vmacs)
+        return instance
 
     def _read_byte_value(self, statement: Statement, default: int | None) -> int | None:
         """Return the statement's value if it is from 1 to 255. Else report it and return

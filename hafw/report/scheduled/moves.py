@@ -127,7 +127,9 @@ class ThereAndBack:
         raft = RaftClient(NodePaths(self._node)).status()
         groups = () if isinstance(raft, Unavailable) else decode_state(raft.state).groups
         limits = [
-            at.preempt_after_s / 2 for at in groups if at.index == self._index and at.preempt
+            group.preempt_after_s / 2
+            for group in groups
+            if group.index == self._index and group.preempt
         ]
         return min([self._entry.stay_s, *limits])
 
@@ -189,21 +191,23 @@ class ThereAndBack:
         reply = self._client.verify()
         if isinstance(reply, Unavailable):
             return f"flows were not compared {when}: {reply.reason}"
-        one = next(one for one in reply.groups if one.group == self._index)
-        words = f"{one.flows} flows, {one.missing} missing in the kernel"
-        if one.differing is not None:
-            words += f", {one.differing} of 256 digests differ from the ACTIVE node's"
-        role = "ACTIVE" if one.active else "BACKUP"
-        self.found.append((when, f"{self._node} as {role}", one.error or words))
-        wrong = one.error or one.missing or one.differing
-        return f"flows of {self._node} {when}: {one.error or words}" if wrong else ""
+        audit = next(audit for audit in reply.groups if audit.group == self._index)
+        words = f"{audit.flows} flows, {audit.missing} missing in the kernel"
+        if audit.differing is not None:
+            words += f", {audit.differing} of 256 digests differ from the ACTIVE node's"
+        role = "ACTIVE" if audit.active else "BACKUP"
+        self.found.append((when, f"{self._node} as {role}", audit.error or words))
+        wrong = audit.error or audit.missing or audit.differing
+        return f"flows of {self._node} {when}: {audit.error or words}" if wrong else ""
 
     def _holder(self) -> str:
         """Return the name of the node that holds the group, or "no node"."""
         leased = self._client.ask_leased(2.0)
         groups = [] if isinstance(leased, Unavailable) else leased.groups
         ids = [group.holder_id for group in groups if group.group == self._index]
-        return next((name for name, at in self._config.nodes.items() if at.id in ids), "no node")
+        return next(
+            (name for name, member in self._config.nodes.items() if member.id in ids), "no node"
+        )
 
     def _health_problems(self, within_s: float) -> list[str]:
         """Wait up to `within_s` for the cluster to be healthy, and return the remaining
@@ -241,7 +245,11 @@ def reasons_not_to_drill(document: StatusDocument) -> list[str]:
     states = {row["peer"]: row["state"] for row in document["peers"]}
     states |= {row["node"]: row["state"] for row in document["nodes"]}
     found = [f"{row['scope']}: {row['problem']}" for row in document["problems"]]
-    found += [f"{node}: {at}" for node, at in states.items() if at in ("draining", "maintenance")]
+    found += [
+        f"{node}: {state}"
+        for node, state in states.items()
+        if state in ("draining", "maintenance")
+    ]
     if any(row["confirm_left_s"] for row in document["policy"]):
         found.append("a policy is awaiting confirmation")
     return found
@@ -305,7 +313,7 @@ def record_timeline(
             over.set()
             thread.join()
     line.lag.update(lag)
-    others = {at.id: name for name, at in config.nodes.items() if name != node}
+    others = {member.id: name for name, member in config.nodes.items() if name != node}
     ends = [*(seen.at_ms for seen in lag[node][1:]), len(line.counts)]
     for seen, end in zip(lag[node], ends, strict=False):
         if seen.holder_id in others:
