@@ -91,7 +91,7 @@ def no_ping_lost(witness):
 
 
 def add_a_vlan(machines, typed_on):
-    """Follow "Add a VLAN" of docs/operating/operate.md, with both families."""
+    """Follow docs/operating/vlan.md, with both families."""
     nodes = {}
     for number in (1, 2):
         v4, v6 = f"10.30.0.{number}/24", f"2001:db8:30::{number}/64"

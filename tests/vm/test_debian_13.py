@@ -446,4 +446,4 @@ def test_every_command_of_the_install_page_works(machines):
         on_all(machines, Machine.run, words, codes=codes, given="y\n")
         if command == "systemctl enable --now hafwd":
             wait_healthy(machines)
-    assert len(ran) == 17
+    assert len(ran) == 16

@@ -15,10 +15,15 @@ from click.testing import CliRunner
 from hafw.cli.main import cli
 
 ROOT = Path(__file__).resolve().parents[3]
+REFERENCES = (
+    "backup", "conflicts", "failover", "keepalived", "lab", "logs", "membership", "network",
+    "older-versions", "replication", "rules", "scripting", "security", "self-test", "sizing",
+    "web-page",
+)  # fmt: skip
 PAGES = [
     ROOT / "README.md",
     *sorted((ROOT / "docs").glob("*.md")),
-    ROOT / "docs/reference/older-versions.md",
+    *(ROOT / f"docs/reference/{name}.md" for name in REFERENCES),
     *sorted((ROOT / "docs/operating").glob("*.md")),
 ]
 LINE = re.compile(r"^\w+# (?:.* )?hafwctl (.+?)(?: +(?:&&|\||>).*)?$", re.MULTILINE)

@@ -17,11 +17,12 @@ def examples(page):
     blocks = re.findall(
         r"^( *)```yaml\n(.*?)^ *```", (FOLDER / page).read_text(), re.MULTILINE | re.DOTALL
     )
-    return [YAML(typ="safe").load(text) for _, text in blocks]
+    # Blocks that start with a file's name build on the lab (test_provider_networks.py).
+    return [YAML(typ="safe").load(text) for _, text in blocks if not text.startswith("# ")]
 
 
 CLUSTER, POLICY = examples("install.md")
-ADDED = examples("network.md")
+ADDED = examples("vpn.md") + examples("../reference/network.md")
 
 
 def merged(whole, part):
@@ -66,7 +67,7 @@ def test_what_the_network_page_adds_to_them_is_right(added, tmp_path):
 
 
 def test_each_step_of_adding_a_vlan_leaves_valid_files(tmp_path):
-    segment, rules, _ = examples("operate.md")
+    segment, rules = examples("vlan.md")
     cluster = merged(CLUSTER, segment)
     for policy in (POLICY, merged(POLICY, rules)):
         for report in check(tmp_path, cluster, policy):

@@ -125,7 +125,8 @@ def test_the_examples_of_the_page_pass_without_a_word(tmp_path):
         ),
         "policy": POLICY | {"ssh_from": ["192.0.2.0/24"]},
     }
-    page = (ROOT / "docs/operating/provider.md").read_text()
+    page = (ROOT / "docs/reference/network.md").read_text()
+    page = page[page.index("## Send from the virtual MAC") :]
     blocks = re.findall(r"(?ms)^```yaml\n# (\w+).yaml\n(.*?)^```", page)
     assert len(blocks) == page.count("```yaml")
     for name, text in blocks:

@@ -1,5 +1,5 @@
 """Test that nft can load hafw's tables as `nft list ruleset` saves them
-(docs/operating/policy.md).
+(docs/reference/rules.md).
 """
 
 import subprocess

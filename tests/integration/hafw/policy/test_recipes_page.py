@@ -1,0 +1,135 @@
+"""Test the recipes of docs/operating/recipes.md with packets through a real kernel."""
+
+import json
+import re
+import subprocess
+import time
+
+import pytest
+
+from hafw.config.load import load_cluster
+from hafw.kernel.netns import entered
+from hafw.kernel.nft.batch import send_batch
+from hafw.policy.fetch.feed import Feed
+from hafw.policy.schema.list_sources import ListSource
+from hafw.policy.store.kernel_sets import now_ms, refill
+from hafw.policy.store.refreshes import FetchTask, Validators, unpack_ranges
+from hafw.policy.store.spans import FOREVER, spans_of
+from tests.support.paths import ROOT
+from tests.support.policy_namespaces import LAB
+from tests.support.tap_routers import Packet, gateway, load
+
+pytestmark = pytest.mark.integration
+CLUSTER = load_cluster(LAB / "cluster.yaml")
+PAGE = (ROOT / "docs/operating/recipes.md").read_text()
+SHAPING, COUNTRY, HOURS = re.findall(r"(?ms)^```\w+\n(.*?)^```", PAGE)
+REST_OF_POLICY = """\
+  - {to: [any, self], action: accept}
+zones: {lan: lan, wan: wan}
+nat:
+  dnat: [{on: wan, ports: 443, to: [192.0.2.20, "2001:db8:1::20"]}]
+"""
+LAN = {4: "192.0.2.", 6: "2001:db8:1::"}
+WAN = {4: "198.51.100.", 6: "2001:db8:2::"}
+VIP = {4: "198.51.100.254", 6: "2001:db8:2::fe"}
+
+
+@pytest.fixture
+def router():
+    with gateway(CLUSTER) as running:
+        yield running
+
+
+@pytest.fixture
+def apply(router, tmp_path):
+    """Return a function that loads a recipe in front of a rule that accepts everything."""
+
+    def load_recipe(recipe):
+        file = tmp_path / "policy.yaml"
+        file.write_text(recipe + REST_OF_POLICY)
+        load(router, CLUSTER, file)
+
+    return load_recipe
+
+
+@pytest.fixture
+def _utc():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TZ", "UTC")
+        time.tzset()
+        yield
+    time.tzset()
+
+
+def outgoing(family, source_port, host=10):
+    return Packet("lan", f"{LAN[family]}{host}", f"{WAN[family]}10", 17, 443, source_port)
+
+
+def test_forwarded_packets_pass_the_queues_of_the_shaping_recipe(router, apply):
+    """On a kernel without cake, tc still checks the options, and tbf takes the place of cake."""
+    apply("rules:\n")
+    for line in SHAPING.replace("eth0", "wan0").replace("eth1", "lan0").splitlines():
+        with entered(router.space):
+            done = subprocess.run(line.split(), capture_output=True, text=True, check=False)
+        if done.returncode:
+            assert "qdisc kind is unknown" in done.stderr
+            fallback = re.sub(r"cake bandwidth (\w+).*", r"tbf rate \1 burst 64k limit 64k", line)
+            router.run(*fallback.split())
+    for family in (4, 6):
+        for port in range(2000, 2050):
+            router.send(outgoing(family, port))
+            router.send(outgoing(family, port)._replace(place="wan").back())
+    for device in ("wan0", "lan0"):
+        (queue,) = json.loads(router.run("tc", "-s", "-j", "qdisc", "show", "dev", device))
+        assert queue["packets"] + queue["qlen"] >= 100
+
+
+@pytest.mark.parametrize(
+    ("family", "network", "host"),
+    [(4, "198.18.0.0/24", "198.18.0.9"), (6, "2001:db8:66::/48", "2001:db8:66::9")],
+)
+def test_a_country_is_blocked_only_inbound(router, apply, tmp_path, family, network, host):
+    """A file stands in for the download, and the test fills the set in the place of hafwd."""
+    apply(COUNTRY)
+    targets = (f"{LAN[family]}10", f"{WAN[family]}1", VIP[family])
+
+    def reached(source, port):
+        return [bool(router.send(Packet("wan", source, to, 6, 443, port))) for to in targets]
+
+    assert all(reached(host, 2000))
+    zone = tmp_path / "xx.zone"
+    zone.write_text(f"{network}\n")
+    with entered(router.space):
+        fetched = Feed(FetchTask(ListSource(60, zone.as_uri()), Validators())).read()
+        spans = spans_of(unpack_ranges(fetched)[family], family, (now_ms(), FOREVER))
+        send_batch(refill(f"live_country{family}_{family}", spans, now_ms()))
+    assert not any(reached(host, 2001))
+    assert all(reached(f"{WAN[family]}10", 2002))
+    request = outgoing(family, 2003)._replace(destination=host)
+    assert router.send(request)
+    assert router.send(request._replace(place="wan").back())
+
+
+def with_period(*hours_from_now):
+    """Return the recipe with another period, since a test cannot set the kernel's clock."""
+    start, end = (
+        time.strftime('"%H:%M"', time.gmtime(time.time() + 3600 * hours))
+        for hours in hours_from_now
+    )
+    period = f"{start}-{end}" if start < end else f"!= {end}-{start}"
+    return HOURS.replace('"08:00"-"17:00"', period)
+
+
+@pytest.mark.usefixtures("_utc")
+@pytest.mark.parametrize("family", [4, 6])
+def test_a_host_opens_connections_only_during_its_hours(router, apply, family):
+    apply(HOURS)
+    apply(with_period(-1, 1))
+    established = outgoing(family, 2000)
+    assert router.send(established)
+    assert router.send(established._replace(place="wan").back())
+
+    apply(with_period(1, -1))  # Exactly one of the two periods includes midnight.
+    assert not router.send(outgoing(family, 2001))
+    assert router.send(outgoing(family, 2001, host=11))
+    assert router.send(established)
