@@ -162,7 +162,7 @@ def hint_after_packets(packets: int) -> int:
 
     More than a billion packets count as a billion.
     """
-    hint = _WISH_AFTER + next(at for at, step in enumerate(HANDOFF_STEPS) if step >= packets)
+    hint = _WISH_AFTER + next(index for index, step in enumerate(HANDOFF_STEPS) if step >= packets)
     return min(hint, min(INSPECT_HINTS) - 1)
 
 

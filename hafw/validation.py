@@ -147,13 +147,14 @@ def _cluster_facts(cluster: ClusterConfig) -> list[tuple[str, str]]:
     ]
     for name, group in cluster.groups.items():
         vips = "; ".join(
-            f"{at} {first_few(of) if of else 'no VIP'}" for at, of in group.vips.items()
+            f"{segment} {first_few(vips) if vips else 'no VIP'}"
+            for segment, vips in group.vips.items()
         )
         summary = attraction_method(cluster, name).summary()
         facts.append((f"group {name}", f"{summary}, {' > '.join(group.order)}: {vips}"))
         if group.is_balanced:
             total = sum(map(group.weight, group.order))
-            shares = ", ".join(f"{one} {group.weight(one) / total:.0%}" for one in group.order)
+            shares = ", ".join(f"{node} {group.weight(node) / total:.0%}" for node in group.order)
             after = f"after {group.handoff_packets} packets"
             facts.append((f"balance of {name}", f"{shares}, {after}"))
     if cluster.devices:
@@ -226,9 +227,9 @@ def _routed_notes(cluster: ClusterConfig) -> Iterator[str]:
         yield "routed.daemon does nothing, because no group has `announce`"
     for name, group in cluster.groups.items():
         for segment in cluster.routed_segments_of(group):
-            prefixes = [prefix for at, prefix in cluster.announced_by(name) if at == segment]
+            prefixes = [prefix for place, prefix in cluster.announced_by(name) if place == segment]
             stood_for = [
-                at.vip for at in cluster.nodes[group.order[0]].segments[segment].stands_for
+                entry.vip for entry in cluster.nodes[group.order[0]].segments[segment].stands_for
             ]
             for vip in group.vips[segment]:
                 if prefixes and not any(vip in prefix for prefix in prefixes):

@@ -124,7 +124,9 @@ async def _failures(
     tasks = {target: asyncio.create_task(_explained(probe)) for target, probe in probes.items()}
     try:
         while True:
-            results = {at: t.result() if t.done() else "no answer" for at, t in tasks.items()}
+            results = {
+                target: t.result() if t.done() else "no answer" for target, t in tasks.items()
+            }
             failures = {target: why for target, why in results.items() if why}
             waiting = [task for task in tasks.values() if not task.done()]
             if len(tasks) - len(failures) >= needed or not waiting or timeout.left_s <= 0:

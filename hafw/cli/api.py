@@ -110,7 +110,7 @@ def revoke(name: str, node: str | None, config_file: Path | None) -> None:
     nodes = _local_nodes(node, config_file)
     changed = _change_tokens(
         nodes,
-        lambda stored: [one for one in stored if one.name != name],
+        lambda stored: [token for token in stored if token.name != name],
         "token_revoked",
         token=name,
     )
@@ -129,9 +129,9 @@ def revoke(name: str, node: str | None, config_file: Path | None) -> None:
 def list_(node: str | None, config_file: Path | None, fmt: str) -> None:
     """List the names and scopes of the tokens."""
     rows = [
-        {"node": paths.node, "name": one.name, "scope": one.scope, "created": one.created}
+        {"node": paths.node, "name": token.name, "scope": token.scope, "created": token.created}
         for paths in _local_nodes(node, config_file)
-        for one in tokens.read_tokens(paths)
+        for token in tokens.read_tokens(paths)
     ]
     click.echo(render(rows, fmt, columns=("node", "name", "scope", "created")), nl=False)
 

@@ -106,9 +106,9 @@ def token(minutes: int, node: str | None, config_file: Path | None) -> None:
     from cluster.raft.state import AddToken, hash_token
 
     # Hexadecimal, because `node join` would take a token that begins with a hyphen for an option.
-    made = secrets.token_hex(16)
+    new_token = secrets.token_hex(16)
     now = time.time()
     asked, _ = ask_raft(find_scope(node, config_file))
-    propose(asked, AddToken(hash_token(made), round(now + 60 * minutes), round(now)))
-    give_result(made, token=made)
+    propose(asked, AddToken(hash_token(new_token), round(now + 60 * minutes), round(now)))
+    give_result(new_token, token=new_token)
     click.echo(f"valid for one hafwctl node join within {minutes} minutes", err=True)

@@ -64,7 +64,10 @@ def _icmp_types() -> str:
 def _helpers() -> str:
     """Return the Markdown table of the conntrack helpers and their protocols."""
     rows = ["## Helpers", "", "| helper | assigned to first packets of |", "| --- | --- |"]
-    rows += [f"| `{name}` | {', '.join(on)} |" for name, on in sorted(HELPER_PROTOCOLS.items())]
+    rows += [
+        f"| `{name}` | {', '.join(protocols)} |"
+        for name, protocols in sorted(HELPER_PROTOCOLS.items())
+    ]
     return "\n".join(rows) + "\n"
 
 
@@ -129,8 +132,8 @@ class _Page:
             yield f"| `{key}` | {self._describe_type(raw)} | {default} | {meaning} |"
         yield ""
         for key, raw in schema["properties"].items():
-            here = f"{path}.{key}" if path else key
-            for inner_path, inner in self._nested_models(here, raw):
+            key_path = f"{path}.{key}" if path else key
+            for inner_path, inner in self._nested_models(key_path, raw):
                 yield from self._section(inner_path, inner)
 
     def _nested_models(self, path: str, raw: Schema) -> Iterator[tuple[str, Schema]]:

@@ -350,7 +350,7 @@ def add(
     from hafw.report.text import format_local_time, parse_when
 
     try:
-        at = parse_when(" ".join(when), datetime.now(UTC))
+        start = parse_when(" ".join(when), datetime.now(UTC))
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="WHEN") from None
     check_writable(page_file, "--report")
@@ -364,7 +364,7 @@ def add(
     if not NodePaths(node).lib.is_dir():
         raise RefusedError(f"{node} has never run on this machine: run this command there")
     entry = DrillEntry(
-        at, f"group {group} there and back", group=group, stay_s=stay_s, late_s=60 * late_min,
+        start, f"group {group} there and back", group=group, stay_s=stay_s, late_s=60 * late_min,
         check=_parse_check_command(check), report=str(page_file.resolve()) if page_file else "",
     )  # fmt: skip
     diary = DrillStore(NodePaths(node))
@@ -372,7 +372,8 @@ def add(
         diary.plan(entry)
     _notify_hafwd(node)
     click.echo(
-        f"{node} moves {entry.what} at {format_local_time(at)}, if the cluster is healthy then\n"
+        f"{node} moves {entry.what} at {format_local_time(start)}, "
+        "if the cluster is healthy then\n"
         f"the report will be {entry.report or diary.file(entry, 'html')}\n"
         f"to cancel it: hafwctl drill schedule cancel {entry.id}",
         err=True,

@@ -41,22 +41,22 @@ def import_(files: tuple[Path, ...], output: Path | None, force: bool, fmt: str)
     from hafw.migrate.keepalived.importer import import_files
     from hafw.migrate.keepalived.local_host import read_local_host
 
-    made = import_files(list(files), read_local_host())
+    imported = import_files(list(files), read_local_host())
     if output is not None:
         output.parent.mkdir(parents=True, exist_ok=True)
         try:
             with output.open("w" if force else "x", encoding="utf-8") as stream:
-                if made.has_commands and output.is_file():
+                if imported.has_commands and output.is_file():
                     output.chmod(0o600)
-                stream.write(made.text)
+                stream.write(imported.text)
         except FileExistsError:
             raise RefusedError(
                 f"{output} exists and was left as it is: --force replaces it"
             ) from None
     elif fmt == "pretty":
-        click.echo(made.text, nl=False)
+        click.echo(imported.text, nl=False)
     if fmt == "pretty":
-        for line in _left_out_lines(made.left_out):
+        for line in _left_out_lines(imported.left_out):
             click.echo(line, err=True)
     else:
         rows = [
@@ -67,7 +67,7 @@ def import_(files: tuple[Path, ...], output: Path | None, force: bool, fmt: str)
                 "why": r.why,
                 "instead": r.instead,
             }
-            for r in made.left_out
+            for r in imported.left_out
         ]
         columns = ("file", "line", "left_out", "why", "instead")
         click.echo(render(rows, fmt, columns=columns), nl=False)

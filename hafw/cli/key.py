@@ -56,8 +56,8 @@ def init(node: str, source: Path | None, witness: bool, force: bool, missing: bo
     role: Literal["gateway", "witness"] = "witness" if witness else "gateway"
     how: dict[str, Any] = {"role": role, "source": source, "force": force, "missing": missing}
     with changing(lambda: changes_keys(NodePaths(node), **how)):
-        made = init_keys(NodePaths(node), **how)
-    give_result(*made, files=list(map(str, made)))
+        key_files = init_keys(NodePaths(node), **how)
+    give_result(*key_files, files=list(map(str, key_files)))
 
 
 @key.command()

@@ -424,19 +424,22 @@ def _own_voter(scope: Scope, name: str, force: bool) -> ClusterMember | None:
 
 
 def _require_transition(
-    state: State, member: ClusterMember, to: Literal["draining", "maintenance"]
+    state: State, member: ClusterMember, new_state: Literal["draining", "maintenance"]
 ) -> None:
     """Raise RefusedError if Raft would refuse this change of a member's state."""
     from cluster.raft.state import SetMemberState
     from cluster.raft.state_machine import apply
 
-    _, refusal = apply(state, SetMemberState(member.name, to))
+    _, refusal = apply(state, SetMemberState(member.name, new_state))
     if refusal:
         raise RefusedError(f"{refusal}; nothing was changed")
 
 
 def _set_state(
-    scope: Scope, member: ClusterMember, to: Literal["online", "draining", "maintenance"], why: str
+    scope: Scope,
+    member: ClusterMember,
+    new_state: Literal["online", "draining", "maintenance"],
+    why: str,
 ) -> None:
     """Commit a member's new state, with the operator's reason, through Raft."""
     from hafw.operations.raft import member_state_command
@@ -444,7 +447,7 @@ def _set_state(
     if len(why) > WHY_CHARS_MAX:
         raise click.UsageError(f"--why takes {WHY_CHARS_MAX} characters at most")
     asked, status = ask_raft(scope)
-    propose(asked, member_state_command(status, member.name, to, why))
+    propose(asked, member_state_command(status, member.name, new_state, why))
 
 
 def _print_differences(scope: Scope, member: ClusterMember, state: State, held: list[str]) -> None:
@@ -585,7 +588,10 @@ def _may_claim(scope: Scope, member: ClusterMember) -> bool:
 
 def _may_carry(scope: Scope, member: ClusterMember) -> bool:
     """Return True if flows can be handed off to the member, as a candidate of a balanced group."""
-    return any(at.is_balanced and member.name in at.order for at in scope.config().groups.values())
+    return any(
+        group.is_balanced and member.name in group.order
+        for group in scope.config().groups.values()
+    )
 
 
 def _wait_for_flows(scope: Scope, name: str, deadline: float, wait_s: float) -> None:
@@ -666,7 +672,7 @@ def _why_not_ready(scope: Scope, member: ClusterMember, state: State) -> str:
                     f"{name} reports: {group.name}: {peer.reasons.get(group.index, 'not synced')}"
                 )
     names = {group.index: group.name for group in state.groups if member.name in group.order}
-    for one in own.groups if own else ():  # On a real gateway there is no peer to ask.
-        if one.group in names and not one.synced:
-            return f"{names[one.group]}: {one.reason or 'not synced'}"
+    for group_sync in own.groups if own else ():  # On a real gateway there is no peer to ask.
+        if group_sync.group in names and not group_sync.synced:
+            return f"{names[group_sync.group]}: {group_sync.reason or 'not synced'}"
     return ""

@@ -132,7 +132,11 @@ def wait_until_taken(paths: NodePaths, decision: Decision, nodes: Iterable[str])
         found = _wait_until_settled(paths, decision, tuple(nodes))
     head = found.head
     last = head.last
-    open_ = {n: at for n, at in found.nodes.items() if at.state not in ("taken", "away")}
+    open_ = {
+        n: progress
+        for n, progress in found.nodes.items()
+        if progress.state not in ("taken", "away")
+    }
     where = "; ".join(
         f"{name}: {node.detail or 'it needs a restart'}" for name, node in open_.items()
     )
@@ -174,7 +178,9 @@ def _wait_until_settled(
                     f"revision {last.number} of {last.by} came next; see: hafwctl config history"
                 )
             waiting = [
-                f"{n}: {at.detail}" for n, at in found.nodes.items() if at.state == "taking"
+                f"{n}: {progress.detail}"
+                for n, progress in found.nodes.items()
+                if progress.state == "taking"
             ]
             if not (waiting or found.leading) or now - begun > TAKEN_S_MAX:
                 return found

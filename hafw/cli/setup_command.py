@@ -187,7 +187,9 @@ def _choose_vrid(plan: ClusterPlan, given: int | None, *, force: bool) -> int:
     if not force:
         with suppress(ConfigError):
             groups = read_cluster(node_files.read_config_file(node_files.CLUSTER)).groups
-            if kept := given or next((at.vrid for at in groups.values() if at.vrid), None):
+            if kept := given or next(
+                (group.vrid for group in groups.values() if group.vrid), None
+            ):
                 return kept
     devices = [found.device for found in plan.nodes[0].segments.values()]
     say(f"listening for other virtual routers on {', '.join(devices)}")
@@ -467,12 +469,12 @@ def _read_token() -> str:
 def _hide_argument(secret: str) -> None:
     """Overwrite an argument in the memory that ps reads: this process may wait for an hour."""
     with suppress(OSError):
-        at = Path("/proc/self/cmdline").read_bytes().find(secret.encode(errors="replace"))
+        offset = Path("/proc/self/cmdline").read_bytes().find(secret.encode(errors="replace"))
         # Field 48 of proc_pid_stat(5), arg_start. The first two fields end at the parenthesis.
         start = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[45])
-        if at >= 0 and start:
+        if offset >= 0 and start:
             with Path("/proc/self/mem").open("r+b", buffering=0) as memory:
-                memory.seek(start + at)
+                memory.seek(start + offset)
                 memory.write(b"x" * len(secret))
 
 

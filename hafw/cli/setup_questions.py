@@ -128,7 +128,9 @@ def plan_from_flags(
     name = _ask_name(flags.name, "Name of the cluster", cluster_name_of(node), answers)
     first = _plan_first_node(machine, node, flags, answers)
     outside, inner = _ask_outside(machine, first, answers)
-    taken: set[Address] = {at.ip for found in first.places.values() for at in found.addresses}
+    taken: set[Address] = {
+        address.ip for found in first.places.values() for address in found.addresses
+    }
     taken |= machine.routers
     nodes = [first, *_plan_gateways(first, flags, answers, taken)]
     if not flags.no_witness and (witness := _plan_witness(nodes, flags, answers, taken)):
@@ -172,7 +174,7 @@ def plan_from_config(
         for name, found in group.vips.items():
             vips[name] = (*vips.get(name, ()), *found)
     outside, inner = _ask_outside(machine, first, answers)
-    inside = {name: tuple(at.networks) for name, at in config.routed.segments.items()}
+    inside = {name: tuple(segment.networks) for name, segment in config.routed.segments.items()}
     ssh_from = _ask_ssh_from(machine, first, inner, answers, inside)
     return ClusterPlan(
         config.name,
@@ -254,10 +256,12 @@ def _plan_first_node(
         return first_node(machine, name, roles)
     while True:
         uses = [*roles.segments.items(), *roles.links.items()]
-        of = {device: ",".join(place for place, at in uses if at == device) for _, device in uses}
+        device_places = {
+            device: ",".join(place for place, used in uses if used == device) for _, device in uses
+        }
         for found in machine.devices:
             addresses = ", ".join(map(str, found.addresses))
-            place = of.get(found.device, "not used")
+            place = device_places.get(found.device, "not used")
             click.echo(f"  {found.device:<15} {addresses:<40} {place}", err=True)
         try:
             first = first_node(machine, name, roles)
@@ -265,7 +269,7 @@ def _plan_first_node(
                 return first
         except RefusedError as error:
             click.echo(f"  {error}", err=True)
-        roles = _ask_roles(machine, of)
+        roles = _ask_roles(machine, device_places)
 
 
 def _ask_roles(machine: MachineInventory, proposed: dict[str, str]) -> DeviceRoles:
@@ -290,19 +294,19 @@ def _plan_gateways(
     first: NodePlan, flags: SetupFlags, answers: Prompter, taken: set[Address]
 ) -> list[NodePlan]:
     """Plan the other gateways from the --gateway flags, or ask for one."""
-    made = [first]
+    planned = [first]
 
     def read(text: str) -> NodePlan:
-        return _plan_node(made, text, answers, taken, routed=flags.routed)
+        return _plan_node(planned, text, answers, taken, routed=flags.routed)
 
     for text in flags.gateways:
         node = read(text)
-        made.append(node)
+        planned.append(node)
     if not flags.gateways:
         proposed = next_name(first.name, [])
         flag = "" if flags.routed else "--gateway"  # It is then missing with its addresses.
-        made.append(answers.ask("Name of the other gateway", proposed, read, flag))
-    return made[1:]
+        planned.append(answers.ask("Name of the other gateway", proposed, read, flag))
+    return planned[1:]
 
 
 def _plan_witness(
@@ -352,9 +356,11 @@ def _plan_node(
         node = asked or NodePlan(name, number, {}, {})
     else:
         node = propose_node(first, name, number, set(taken), witness=witness)
-        proposed = " ".join(str(at.ip) for f in node.places.values() for at in f.addresses)
+        proposed = " ".join(
+            str(address.ip) for f in node.places.values() for address in f.addresses
+        )
         node = answers.ask(f"Addresses of {name}", proposed, read)
-    taken |= {at.ip for found in node.places.values() for at in found.addresses}
+    taken |= {address.ip for found in node.places.values() for address in found.addresses}
     return node
 
 

@@ -402,6 +402,6 @@ def _ms(milliseconds: float | None) -> str | None:
     return None if milliseconds is None else format_duration_s(milliseconds / 1e3)
 
 
-def _pair(one: int | None, other: int | None) -> str | None:
+def _pair(first: int | None, other: int | None) -> str | None:
     """Format two counts as ``one/other``, or return None if they are unknown."""
-    return None if one is None else f"{one}/{other}"
+    return None if first is None else f"{first}/{other}"

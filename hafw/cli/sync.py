@@ -77,7 +77,7 @@ def verify(ctx: click.Context, node: str | None, config_file: Path | None, fmt: 
     scope = find_scope(node, config_file)
     gateways = _gateways(scope)
     with ThreadPoolExecutor(len(gateways)) as pool:
-        parts = list(pool.map(lambda one: _verify(scope, one), gateways))
+        parts = list(pool.map(lambda gateway: _verify(scope, gateway), gateways))
     rows = [row for part in parts for row in part]
     click.echo(render(rows, fmt), nl=False)
     ctx.exit(0 if all(row["verdict"] == "equal" for row in rows) else EXIT_REFUSED)

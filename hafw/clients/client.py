@@ -207,7 +207,9 @@ class LocalClient:
     def tell_blocked(self, reasons: Mapping[int, Condition | str]) -> bool:
         """Tell hafw-leased which groups this node must not carry; return False if that fails."""
         texts = {group: str(reason) for group, reason in reasons.items()}
-        if typed := {group: at for group, at in reasons.items() if isinstance(at, Condition)}:
+        if typed := {
+            group: reason for group, reason in reasons.items() if isinstance(reason, Condition)
+        }:
             self._tell(Blocked(texts, typed), self._paths.leased_socket)
         return self._tell(Blocked(texts), self._paths.leased_socket)
 
@@ -215,10 +217,10 @@ class LocalClient:
         """Tell hafw-leased all faults that hafwd has found; return False if that fails."""
         worded = [(fault, str(fault.condition)) for fault in faults]
         texts = {fault.group: text for fault, text in reversed(worded)}
-        to = self._paths.leased_socket
-        if faults and not self._tell(Blocked(texts, faults=worded), to):
+        socket_path = self._paths.leased_socket
+        if faults and not self._tell(Blocked(texts, faults=worded), socket_path):
             return False
-        return self._tell(Blocked(texts), to)
+        return self._tell(Blocked(texts), socket_path)
 
     def tell_weights(self, weights: Weights) -> bool:
         """Send hafw-syncd the gateways' shares of a balanced group; return False if that fails."""
@@ -235,12 +237,12 @@ class LocalClient:
     def _tell(
         self,
         message: Placement | HeavyWork | Blocked | Weights | FastPathPermit | ConfigOffered,
-        to: Path,
+        socket_path: Path,
     ) -> bool:
         """Send a daemon a message that gets no answer; return False if it cannot be sent."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as telling:
             try:
-                telling.sendto(encode(message), str(to))
+                telling.sendto(encode(message), str(socket_path))
             except OSError:
                 return False
         return True

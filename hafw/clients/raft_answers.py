@@ -46,7 +46,8 @@ def _accept_state(packed: bytes) -> bytes:
             replace(move, group=_name(move.group), at_s=_time(move.at_s)) for move in state.history
         ),
         damped=tuple(
-            replace(at, group=_name(at.group), at_s=_time(at.at_s)) for at in state.damped
+            replace(damped, group=_name(damped.group), at_s=_time(damped.at_s))
+            for damped in state.damped
         ),
     )
     return packed if state == received else encode(state)

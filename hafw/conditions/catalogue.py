@@ -47,7 +47,9 @@ MODULES = {
 
 def codes_of(*modules: ModuleType) -> list[str]:
     """Return the codes that these modules of the catalogue declare, in their order."""
-    return [at.code for module in modules for at in vars(module).values() if isinstance(at, Kind)]
+    return [
+        kind.code for module in modules for kind in vars(module).values() if isinstance(kind, Kind)
+    ]
 
 
 WARNINGS = frozenset(code for code, kind in KINDS.items() if kind.severity is WARNING)

@@ -147,7 +147,9 @@ class Follows:
         return (
             self.where.items() <= cause.items()
             and self.only.items() <= consequence.items()
-            and all(has(consequence[own], cause[theirs]) for theirs, own in self.same.items())
+            and all(
+                has(consequence[own], cause[cause_field]) for cause_field, own in self.same.items()
+            )
         )
 
 
@@ -276,4 +278,7 @@ def received(
     """
     if len(conditions) != len(texts):
         return [UNCLASSIFIED(text=sentence) for sentence in texts]
-    return [accept(at, sentence, allowed) for at, sentence in zip(conditions, texts, strict=True)]
+    return [
+        accept(condition, sentence, allowed)
+        for condition, sentence in zip(conditions, texts, strict=True)
+    ]

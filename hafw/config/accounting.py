@@ -117,12 +117,12 @@ class AccountingConfig(Model):
             problems.append(Violation("folder", "must be an absolute path, such as /var/log/hafw"))
         if not self.flows and (self.ipfix or not self.log_groups):
             problems.append(Violation("flows", "`false` needs `log_groups`, and excludes `ipfix`"))
-        for place, one in enumerate(self.ipfix):
-            if one in self.ipfix[:place]:
+        for place, collector in enumerate(self.ipfix):
+            if collector in self.ipfix[:place]:
                 problems.append(
                     Violation(f"ipfix.{place}", "is listed twice, so flows would count double")
                 )
-            elif one.address.is_unspecified:
+            elif collector.address.is_unspecified:
                 problems.append(
                     Violation(f"ipfix.{place}.address", "give the address of the collector")
                 )

@@ -83,7 +83,9 @@ class AwsConfig(Model):
     def resources(self) -> Iterator[tuple[str, str]]:
         """Yield the key and a description of each route and Elastic IP."""
         for place, route in enumerate(self.routes):
-            yield from ((f"routes.{place}.to", f"route {to} in {route.table}") for to in route.to)
+            yield from (
+                (f"routes.{place}.to", f"route {prefix} in {route.table}") for prefix in route.to
+            )
         for place, address in enumerate(self.elastic_ips):
             yield f"elastic_ips.{place}", f"Elastic IP {address}"
 
@@ -106,7 +108,9 @@ class AwsConfig(Model):
                 yield Violation(f"{path}.routes.{place}.segment", text)
         for place, address in enumerate(self.elastic_ips):
             key = f"{path}.elastic_ips.{place}"
-            if not any(address in of for of in vips.values()):
+            if not any(address in group_vips for group_vips in vips.values()):
                 yield Violation(key, f"{address} is not a VIP of the group on a routed segment")
-            elif lacking := [node for node, of in stood_for.items() if address not in of]:
+            elif lacking := [
+                node for node, node_vips in stood_for.items() if address not in node_vips
+            ]:
                 yield Violation(key, f"{lacking[0]} has no entry in stands_for for {address}")

@@ -180,7 +180,7 @@ def compare_configs(old: ClusterConfig, new: ClusterConfig) -> list[ConfigChange
 
 def overall_effect(changes: Iterable[ConfigChange]) -> Effect:
     """Return the most disruptive effect of the changes; without any it is LIVE."""
-    return max((one.effect for one in changes), key=list(Effect).index, default=Effect.LIVE)
+    return max((change.effect for change in changes), key=list(Effect).index, default=Effect.LIVE)
 
 
 def rule_of(path: tuple[str, ...]) -> Rule | None:
@@ -219,7 +219,10 @@ def raft_settings(config: ClusterConfig) -> object:
     """Return a comparable value of the members and groups that hafw-raftd proposes."""
     return (
         {name: (node.id, node.role, node.links) for name, node in config.nodes.items()},
-        {name: (at.index, at.order, at.preempt_after_s) for name, at in config.groups.items()},
+        {
+            name: (group.index, group.order, group.preempt_after_s)
+            for name, group in config.groups.items()
+        },
     )
 
 
@@ -229,16 +232,16 @@ def _handoff_settings(config: ClusterConfig, group: GroupConfig) -> object:
     groups = config.groups.values()
     return (
         group.vrid, group.handoff_packets, config.lease.heartbeat_ms,
-        {at: any(at in of.own_next_hop for of in groups) for at in segments},
+        {segment: any(segment in group.own_next_hop for group in groups) for segment in segments},
         {
             name: (
-                [config.nodes[name].segments[at].device for at in segments],
-                [config.nodes[name].segments[at].addresses for at in segments],
+                [config.nodes[name].segments[segment].device for segment in segments],
+                [config.nodes[name].segments[segment].addresses for segment in segments],
                 segments_without_ipv4_handoff(config, name, group),
             )
             for name in group.order
         },
-        bool(config.may_differ.routes) or any(of.routes or of.addresses for of in groups),
+        bool(config.may_differ.routes) or any(group.routes or group.addresses for group in groups),
     )  # fmt: skip
 
 
@@ -269,7 +272,7 @@ def _describe(path: tuple[str, ...], old: Any, new: Any) -> str:
     values = [old, new]
     lists = [value for value in values if isinstance(value, list | tuple)]
     values += [item for items in lists for item in items]
-    if path[-1] in _UNQUOTED or path[-2:-1] in [(one,) for one in _UNQUOTED]:
+    if path[-1] in _UNQUOTED or path[-2:-1] in [(unquoted,) for unquoted in _UNQUOTED]:
         return f"{key} changes"
     if any(isinstance(value, Model) for value in values):
         return f"{key} {'is added' if not old else 'is removed' if not new else 'changes'}"
@@ -278,7 +281,9 @@ def _describe(path: tuple[str, ...], old: Any, new: Any) -> str:
             ("gets", [str(item) for item in new if item not in old]),
             ("loses", [str(item) for item in old if item not in new]),
         )
-        return f"{key} " + " and ".join(f"{verb} {first_few(of)}" for verb, of in parts if of)
+        return f"{key} " + " and ".join(
+            f"{verb} {first_few(items)}" for verb, items in parts if items
+        )
     if old is None or new is None:
         return f"{key} is removed" if new is None else f"{key} is set to {_text(new)}"
     return f"{key} changes from {_text(old)} to {_text(new)}"
@@ -312,22 +317,28 @@ def _moved_between_groups(old: ClusterConfig, new: ClusterConfig) -> Iterator[Co
 def _cut_links(old: ClusterConfig, new: ClusterConfig) -> Iterator[ConfigChange]:
     """Yield a change for two nodes that keep no link with the same addresses."""
 
-    def links(config: ClusterConfig, one: str, other: str) -> set[object]:
-        here = config.nodes[one].links
-        there = config.nodes[other].links
-        return {(at, here[at].address.ip, there[at].address.ip) for at in here if at in there}
+    def links(config: ClusterConfig, first: str, other: str) -> set[object]:
+        first_links = config.nodes[first].links
+        other_links = config.nodes[other].links
+        return {
+            (link, first_links[link].address.ip, other_links[link].address.ip)
+            for link in first_links
+            if link in other_links
+        }
 
     reason = f"change one link per revision, or {_STOP_ALL}"
-    for one, other in combinations([name for name in old.nodes if name in new.nodes], 2):
-        if not links(old, one, other) & links(new, one, other):
-            text = f"{one} and {other} keep no link with the same addresses"
+    for first, other in combinations([name for name in old.nodes if name in new.nodes], 2):
+        if not links(old, first, other) & links(new, first, other):
+            text = f"{first} and {other} keep no link with the same addresses"
             yield ConfigChange(f"nodes.{other}.links", text, Effect.REFUSED, reason)
 
 
 def _converted_segments(old: ClusterConfig, new: ClusterConfig) -> Iterator[ConfigChange]:
     """Yield a change for each segment that stays, and becomes routed or ceases to be."""
     for name in sorted(old.routed.segments.keys() ^ new.routed.segments.keys()):
-        if all(any(name in node.segments for node in at.nodes.values()) for at in (old, new)):
+        if all(
+            any(name in node.segments for node in config.nodes.values()) for config in (old, new)
+        ):
             text = f"segment {name} {'is no longer' if name in old.routed.segments else 'becomes'}"
             yield ConfigChange(
                 f"routed.segments.{name}", f"{text} routed", *RULES["groups.*.vrid"]
@@ -348,7 +359,9 @@ def _handoff_changes(old: ClusterConfig, new: ClusterConfig) -> list[ConfigChang
     balanced = [
         name for name, group in old.groups.items() if group.is_balanced and old.sync.enabled
     ]
-    if not any(restarts_syncd(old, new, at) for name in balanced for at in old.groups[name].order):
+    if not any(
+        restarts_syncd(old, new, node) for name in balanced for node in old.groups[name].order
+    ):
         return []
     text = f"the change concerns the hand-off of the balanced group {balanced[0]}"
     return [ConfigChange(f"groups.{balanced[0]}.balance", text, *_HANDOFF)]

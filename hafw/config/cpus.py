@@ -77,19 +77,19 @@ def usable_cpus() -> frozenset[int]:
     and reading the result back therefore shows what a container may use. The affinity is restored
     afterwards.
     """
-    mine = os.sched_getaffinity(0)
+    affinity = os.sched_getaffinity(0)
     try:
         online = parse_cpus(_ONLINE.read_text())
     except OSError:
-        return frozenset(mine)
+        return frozenset(affinity)
     try:
         os.sched_setaffinity(0, online)
         return frozenset(os.sched_getaffinity(0))
     except OSError:
-        return frozenset(mine)
+        return frozenset(affinity)
     finally:
         with suppress(OSError):  # If our CPU has just gone offline, the kernel has moved us.
-            os.sched_setaffinity(0, mine)
+            os.sched_setaffinity(0, affinity)
 
 
 @contextmanager
@@ -99,14 +99,14 @@ def off_the_lease_cpu(cpus: CpuConfig) -> Iterator[None]:
     Use it to dump the conntrack table or to create a large BPF map. Either can block a CPU for
     longer than a lease.
     """
-    mine = os.sched_getaffinity(0)
+    affinity = os.sched_getaffinity(0)
     with suppress(OSError, StateError):
         os.sched_setaffinity(0, plan_cpus(cpus, usable_cpus()).hafwd)
     try:
         yield
     finally:
         with suppress(OSError):
-            os.sched_setaffinity(0, mine)
+            os.sched_setaffinity(0, affinity)
 
 
 def parse_cpus(text: str) -> frozenset[int]:

@@ -126,10 +126,10 @@ def _parse_json(name: str, text: str) -> Document | None:
 
     def pairs(items: list[tuple[str, Any]]) -> dict[str, Any]:
         """Build a JSON object, raising ValueError on a duplicate key."""
-        made = dict(items)
-        if len(made) != len(items):
+        mapping = dict(items)
+        if len(mapping) != len(items):
             raise ValueError
-        return made
+        return mapping
 
     def refuse_constant(_: str) -> Any:
         """Reject NaN and Infinity, which are not JSON."""
@@ -154,9 +154,9 @@ def validate(document: Document, model: type[M]) -> M:
         for problem in document.problems
         if not (document.is_installed and isinstance(problem, IgnoredInput))
     ][:PROBLEMS_MAX]
-    made: M | None = None
+    validated: M | None = None
     try:
-        made = model.model_validate_json(json.dumps(document.value), strict=True)
+        validated = model.model_validate_json(json.dumps(document.value), strict=True)
     except ValidationError as error:
         from hafw.config.problems import problems_of
 
@@ -165,9 +165,9 @@ def validate(document: Document, model: type[M]) -> M:
             problems.append(locate(document, path, message, hint))
         if next(found, None):
             problems.append(ConfigProblem("", f"has more than these {PROBLEMS_MAX} problems"))
-    if problems or made is None:
+    if problems or validated is None:
         raise ConfigError(document.file, in_file_order(problems))
-    return made
+    return validated
 
 
 def locate(document: Document, path: Path_, message: str, hint: str | None) -> ConfigProblem:

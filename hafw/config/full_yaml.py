@@ -162,7 +162,7 @@ class FullYamlParser:
 
     def _mapping(self, node: Node, path: Path_) -> dict[str, Any]:
         """Convert a mapping node to a dict, noting duplicate and non-scalar keys as problems."""
-        made: dict[str, Any] = {}
+        mapping: dict[str, Any] = {}
         for key_node, value_node in node.value:
             line = key_node.start_mark.line + 1
             if not isinstance(key_node, ScalarNode):
@@ -170,12 +170,12 @@ class FullYamlParser:
                 continue
             key = str(key_node.value)
             self._check_tag(key_node, key, (*path, key))
-            if key in made:
+            if key in mapping:
                 first = self._marks[(*path, key)].line
                 self._problem((*path, key), f"is given twice; first in line {first}", line)
                 continue
-            made[key] = self._value(value_node, (*path, key), line)
-        return made
+            mapping[key] = self._value(value_node, (*path, key), line)
+        return mapping
 
     def _scalar(self, node: ScalarNode, path: Path_, line: int) -> Any:
         """Convert a scalar node to None, bool, int, float or str, and record its position."""
@@ -205,16 +205,16 @@ class FullYamlParser:
 
 def _whitespace_hint(text: str, line: int | None) -> str:
     """Return a hint if the faulty line, or the one before, has a tab or a no-break space."""
-    here = "" if line is None else "".join(text.split("\n", line)[max(0, line - 2) : line])
-    if "\u00a0" in here:
+    nearby_text = "" if line is None else "".join(text.split("\n", line)[max(0, line - 2) : line])
+    if "\u00a0" in nearby_text:
         return "; there is a no-break space: write a plain one"
-    return "; there is a tab: indent with spaces" if "\t" in here else ""
+    return "; there is a tab: indent with spaces" if "\t" in nearby_text else ""
 
 
 def _negation_hint(text: str, line: int | None) -> str:
     """Return a hint if the faulty line has an exclamation mark at the start of a word."""
-    here = "" if line is None else "".join(text.split("\n", line)[line - 1 : line])
-    return f"; {NEGATION_HINT}" if re.search(r"(?:^|[\s\[{,])!(?!!)", here) else ""
+    line_text = "" if line is None else "".join(text.split("\n", line)[line - 1 : line])
+    return f"; {NEGATION_HINT}" if re.search(r"(?:^|[\s\[{,])!(?!!)", line_text) else ""
 
 
 def _code(character: str | int) -> int:

@@ -35,10 +35,10 @@ def role_problems(cluster: ClusterSections) -> Iterator[Violation]:
     seen: dict[object, str] = {
         vip: "a VIP" for group in groups for vips in group.routable_vips.values() for vip in vips
     }
-    for path, one in _addresses_and_routes(cluster):
-        if isinstance(one, ActiveAddress):
-            ip = one.address.ip
-            network = one.address.network
+    for path, entry in _addresses_and_routes(cluster):
+        if isinstance(entry, ActiveAddress):
+            ip = entry.address.ip
+            network = entry.address.network
             key: object = ip
             if ip.is_multicast or ip.is_unspecified or ip.is_loopback:
                 yield Violation(f"{path}.address", f"{ip} cannot be the address of a node")
@@ -48,24 +48,29 @@ def role_problems(cluster: ClusterSections) -> Iterator[Violation]:
                         f"{path}.address", f"it is on segment {name}: write {ip} in `vips`"
                     )
         else:
-            key = (one.to, one.metric, one.table)
-            network = one.to
-            if network in segments and one.table == 254:
+            key = (entry.to, entry.metric, entry.table)
+            network = entry.to
+            if network in segments and entry.table == 254:
                 yield Violation(
                     f"{path}.to", f"it would hide the hosts of segment {segments[network]}"
                 )
         for near, name in links.items():
-            wider = isinstance(one, ActiveRoute) and network.prefixlen < near.prefixlen
+            wider = isinstance(entry, ActiveRoute) and network.prefixlen < near.prefixlen
             if near.overlaps(network) and not wider:
                 yield Violation(path, f"{network} would hide the nodes on link {name}")
         if seen.setdefault(key, path) != path:
             yield Violation(path, f"this is {seen[key]} already")
-        if one.device in virtual:
+        if entry.device in virtual:
             yield Violation(
-                f"{path}.device", f"{one.device} is managed by hafw; write {virtual[one.device]}"
+                f"{path}.device",
+                f"{entry.device} is managed by hafw; write {virtual[entry.device]}",
             )
-        elif one.device and any("*" in device_of(cluster, n, one.device) for n in cluster.nodes):
-            yield Violation(f"{path}.device", f"{one.device} is a pattern; name one, such as ppp0")
+        elif entry.device and any(
+            "*" in device_of(cluster, n, entry.device) for n in cluster.nodes
+        ):
+            yield Violation(
+                f"{path}.device", f"{entry.device} is a pattern; name one, such as ppp0"
+            )
 
 
 def _addresses_and_routes(
@@ -99,10 +104,10 @@ def group_problems(cluster: ClusterSections) -> Iterator[Violation]:
             elif cluster.nodes[candidate].role != "gateway":
                 yield Violation(f"groups.{name}.order.{place}", f"{candidate} is not a gateway")
         for weighed in sorted(group.weights.keys() - set(group.order)):
-            there = ", ".join(group.order)
+            candidate_names = ", ".join(group.order)
             yield Violation(
                 f"groups.{name}.weights.{weighed}",
-                f"no candidate has this name; there are {there}",
+                f"no candidate has this name; there are {candidate_names}",
             )
         if not any(map(group.weight, group.order)):
             yield Violation(f"groups.{name}.weights", "all are 0, but some gateway must forward")
@@ -165,23 +170,23 @@ def proxy_problems(cluster: ClusterSections) -> Iterator[Violation]:
     for name, group in cluster.groups.items():
         for place, host in enumerate(group.proxy_arp):
             path = f"groups.{name}.proxy_arp.{place}"
-            at = host.address
-            special = at.is_multicast or at.is_unspecified or at.is_loopback or needs_scope(at)
-            if special or "%" in str(at):
-                yield Violation(f"{path}.address", f"{at} cannot be routed to a host")
-            elif at in taken:
-                yield Violation(f"{path}.address", f"{at} is {taken[at]}")
-            elif any(at in network for network in links):
-                yield Violation(f"{path}.address", f"{at} is in the network of a link")
-            elif (first := segments.setdefault(at, host.segment)) != host.segment:
-                yield Violation(f"{path}.segment", f"{at} is on segment {first} already")
-            elif (first := answered.setdefault((at, host.answer_on), path)) != path:
+            ip = host.address
+            special = ip.is_multicast or ip.is_unspecified or ip.is_loopback or needs_scope(ip)
+            if special or "%" in str(ip):
+                yield Violation(f"{path}.address", f"{ip} cannot be routed to a host")
+            elif ip in taken:
+                yield Violation(f"{path}.address", f"{ip} is {taken[ip]}")
+            elif any(ip in network for network in links):
+                yield Violation(f"{path}.address", f"{ip} is in the network of a link")
+            elif (first := segments.setdefault(ip, host.segment)) != host.segment:
+                yield Violation(f"{path}.segment", f"{ip} is on segment {first} already")
+            elif (first := answered.setdefault((ip, host.answer_on), path)) != path:
                 yield Violation(path, f"this is {first} already")
             if host.answer_on == host.segment:
                 yield Violation(f"{path}.answer_on", "the host itself answers on its own segment")
             for key, segment in (("segment", host.segment), ("answer_on", host.answer_on)):
-                if all(vip.version != at.version for vip in group.vips.get(segment, [])):
-                    text = f"the group has no IPv{at.version} VIP on segment {segment}"
+                if all(vip.version != ip.version for vip in group.vips.get(segment, [])):
+                    text = f"the group has no IPv{ip.version} VIP on segment {segment}"
                     yield Violation(f"{path}.{key}", text)
 
 
@@ -270,13 +275,13 @@ def _device_conflicts(
         taken.append((names, f"the device of devices.{name}"))
 
 
-def _overlap(one: str, other: str) -> bool:
+def _overlap(first: str, other: str) -> bool:
     """Return True if some interface name matches both patterns. Either may end in ``*``."""
-    if one.endswith("*") and other.endswith("*"):
-        return one[:-1].startswith(other[:-1]) or other[:-1].startswith(one[:-1])
+    if first.endswith("*") and other.endswith("*"):
+        return first[:-1].startswith(other[:-1]) or other[:-1].startswith(first[:-1])
     if other.endswith("*"):
-        one, other = other, one
-    return other.startswith(one[:-1]) if one.endswith("*") else one == other
+        first, other = other, first
+    return other.startswith(first[:-1]) if first.endswith("*") else first == other
 
 
 def ignored_segment_problems(cluster: ClusterSections) -> Iterator[Violation]:
@@ -360,7 +365,7 @@ def upstream_problems(cluster: ClusterSections) -> Iterator[Violation]:
                     else None
                 )
                 if port is not None and all(
-                    at.version != check.address.version for at in port.addresses
+                    address.version != check.address.version for address in port.addresses
                 ):
                     yield (
                         Violation(
@@ -375,22 +380,33 @@ def check_problems(cluster: ClusterSections) -> Iterator[Violation]:
     """Yield errors for checks that name unknown groups, gateways or segments, or probe a VIP."""
     gateways = [name for name, node in cluster.nodes.items() if node.role == "gateway"]
     groups = cluster.groups.values()
-    vips = {vip for group in groups for of in group.routable_vips.values() for vip in of}
+    vips = {
+        vip
+        for group in groups
+        for segment_vips in group.routable_vips.values()
+        for vip in segment_vips
+    }
     for name, check in cluster.checks.items():
         path = f"checks.{name}"
         interface = check.interface
         named = [
-            *((f"groups.{n}", at, "group") for n, at in enumerate(check.groups or ())),
-            *((f"nodes.{n}", at, "gateway") for n, at in enumerate(check.nodes or ())),
-            *((f"interface.device_on.{at}", at, "gateway") for at in check.devices_on),
+            *((f"groups.{n}", group, "group") for n, group in enumerate(check.groups or ())),
+            *((f"nodes.{n}", node, "gateway") for n, node in enumerate(check.nodes or ())),
+            *((f"interface.device_on.{node}", node, "gateway") for node in check.devices_on),
         ]
         unknown = [
-            Violation(f"{path}.{key}", f"no {what} is named {at}; there are {', '.join(known)}")
-            for key, at, what in named
-            if at not in (known := list(cluster.groups) if what == "group" else gateways)
+            Violation(
+                f"{path}.{key}", f"no {what} is named {referenced}; there are {', '.join(known)}"
+            )
+            for key, referenced, what in named
+            if referenced not in (known := list(cluster.groups) if what == "group" else gateways)
         ]
         yield from unknown
-        runners = [] if unknown else [at for at in gateways if cluster.runs_check(at, check)]
+        runners = (
+            []
+            if unknown
+            else [gateway for gateway in gateways if cluster.runs_check(gateway, check)]
+        )
         if check.nodes and not (unknown or runners):
             yield Violation(f"{path}.nodes", "none of them is a candidate of the check's groups")
         key = "segment"
@@ -399,12 +415,14 @@ def check_problems(cluster: ClusterSections) -> Iterator[Violation]:
             key = "interface.port_of"
             place = interface.port_of
         if check.segment in cluster.devices:
-            if any("*" in device_of(cluster, at, check.segment or "") for at in runners):
+            if any("*" in device_of(cluster, gateway, check.segment or "") for gateway in runners):
                 yield Violation(f"{path}.{key}", f"the device of {place} is a pattern")
         elif place and (lack := [n for n in runners if place not in cluster.nodes[n].segments]):
             yield Violation(f"{path}.{key}", f"{lack[0]} has no segment {place}")
         for key, address in check.targets.items():
-            if address in vips or any(address in of.vips.get(place or "", ()) for of in groups):
+            if address in vips or any(
+                address in group.vips.get(place or "", ()) for group in groups
+            ):
                 message = (
                     f"{address} is a VIP, which every gateway has itself; use another address"
                 )

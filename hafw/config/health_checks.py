@@ -202,7 +202,9 @@ class CheckConfig(Model):
     def targets(self) -> dict[str, Address]:
         """The addresses that the check sends to, by their dotted path within the check."""
         if self.ping:
-            return {f"ping.addresses.{n}": at for n, at in enumerate(self.ping.addresses)}
+            return {
+                f"ping.addresses.{n}": address for n, address in enumerate(self.ping.addresses)
+            }
         if self.http:
             return {"http.address" if self.http.address else "http.url": self.http.server[0]}
         return {"tcp.address": self.tcp.address} if self.tcp else {}

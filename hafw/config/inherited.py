@@ -32,8 +32,8 @@ def inherited_cluster() -> ClusterConfig:
 
 def decode_cluster(encoded: bytes) -> ClusterConfig:
     """Decode the result of `encode_cluster`, which must come from a trusted process."""
-    made: ClusterConfig = json.loads(encoded, object_hook=_decode)
-    return made
+    config: ClusterConfig = json.loads(encoded, object_hook=_decode)
+    return config
 
 
 def cluster_memfd(config: ClusterConfig) -> int:

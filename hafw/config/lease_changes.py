@@ -57,9 +57,11 @@ def _resources(group: GroupConfig) -> Iterator[str]:
     for segment, vips in group.vips.items():
         for vip in vips:
             yield f"address {vip} on {segment}" if needs_scope(vip) else f"address {vip}"
-    yield from (f"address {at.address.ip}" for at in group.addresses)
-    yield from (f"proxied host {at.address} on {at.answer_on}" for at in group.proxy_arp)
-    yield from (f"route {at.to} (table {at.table}, metric {at.metric})" for at in group.routes)
+    yield from (f"address {entry.address.ip}" for entry in group.addresses)
+    yield from (f"proxied host {host.address} on {host.answer_on}" for host in group.proxy_arp)
+    yield from (
+        f"route {route.to} (table {route.table}, metric {route.metric})" for route in group.routes
+    )
     if group.aws:
         yield from (what for _, what in group.aws.resources())
     yield from (f"own_next_hop {segment}" for segment in group.own_next_hop)

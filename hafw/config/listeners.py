@@ -38,10 +38,17 @@ def addresses_at(cluster: ClusterSections, name: str, listen: tuple[str, ...]) -
     """Return the addresses on a node for which a key `listen` stands."""
     node = cluster.nodes[name]
     found = [ip_address(place) for place in listen if _is_address(place)]
-    found += [a.ip for at, port in node.segments.items() if at in listen for a in port.addresses]
-    found += [link.address.ip for at, link in node.links.items() if at in listen]
-    whole = {one.version for one in found if one.is_unspecified}
-    found = [one for one in found if one.is_unspecified or one.version not in whole]
+    found += [
+        a.ip
+        for segment, port in node.segments.items()
+        if segment in listen
+        for a in port.addresses
+    ]
+    found += [link.address.ip for link_name, link in node.links.items() if link_name in listen]
+    whole = {address.version for address in found if address.is_unspecified}
+    found = [
+        address for address in found if address.is_unspecified or address.version not in whole
+    ]
     return sorted(set(map(str, found)))
 
 
@@ -50,7 +57,7 @@ def _listen_problems(
 ) -> Iterator[Violation]:
     """Yield an error for each entry of a section's `listen` that is no address or known name."""
     places = sorted(
-        {at for node in cluster.nodes.values() for at in (*node.segments, *node.links)}
+        {place for node in cluster.nodes.values() for place in (*node.segments, *node.links)}
     )
     for number, place in enumerate(listen):
         if place not in places and not _is_address(place):

@@ -90,16 +90,16 @@ def node_problems(cluster: ClusterSections) -> Iterator[Violation]:
         if node.role == "gateway" and not node.segments:
             yield Violation(f"nodes.{name}.segments", "a gateway needs at least one segment")
         devices: dict[str, str] = {}
-        routed = {f"nodes.{name}.segments.{at}" for at in cluster.routed.segments}
-        routed |= {f"nodes.{name}.links.{at}" for at in cluster.routed.links}
+        routed = {f"nodes.{name}.segments.{segment}" for segment in cluster.routed.segments}
+        routed |= {f"nodes.{name}.links.{link}" for link in cluster.routed.links}
         for path, device in node_devices(name, node):
             if device in devices and not {path, devices[device]} <= routed:
                 yield Violation(
                     f"{path}.device", f"{device} is already the device of {devices[device]}"
                 )
             devices.setdefault(device, path)
-        for (one, a), (other, b) in combinations(node.segments.items(), 2):
-            if a.device == b.device and {one, other} <= cluster.routed.segments.keys():
+        for (segment, a), (other, b) in combinations(node.segments.items(), 2):
+            if a.device == b.device and {segment, other} <= cluster.routed.segments.keys():
                 continue
             for x in a.addresses:
                 for y in b.addresses:
@@ -107,7 +107,7 @@ def node_problems(cluster: ClusterSections) -> Iterator[Violation]:
                         yield (
                             Violation(
                                 f"nodes.{name}.segments.{other}.addresses",
-                                f"{y.network} overlaps {x.network} of segment {one}",
+                                f"{y.network} overlaps {x.network} of segment {segment}",
                             )
                         )
 
@@ -161,10 +161,10 @@ def _routed_devices(cluster: ClusterSections) -> dict[tuple[str, str], str]:
     """Return the interface of each routed place, by node and place as in `_interfaces`."""
     found = {}
     for name, node in cluster.nodes.items():
-        for at in node.segments.keys() & cluster.routed.segments:
-            found[name, f"segment {at}"] = node.segments[at].device
-        for at in node.links.keys() & cluster.routed.links:
-            found[name, f"link {at}"] = node.links[at].device
+        for place in node.segments.keys() & cluster.routed.segments:
+            found[name, f"segment {place}"] = node.segments[place].device
+        for place in node.links.keys() & cluster.routed.links:
+            found[name, f"link {place}"] = node.links[place].device
     return found
 
 
@@ -194,23 +194,23 @@ def link_problems(cluster: ClusterSections) -> Iterator[Violation]:
     """Yield an error for each pair of nodes that share no link, or cannot use it."""
     first: dict[str, tuple[str, int]] = {}
     for name, node in cluster.nodes.items():
-        for at, link in node.links.items():
-            path = f"nodes.{name}.links.{at}.address"
-            other, version = first.setdefault(at, (name, link.address.version))
+        for link_name, link in node.links.items():
+            path = f"nodes.{name}.links.{link_name}.address"
+            other, version = first.setdefault(link_name, (name, link.address.version))
             if version != link.address.version:
-                yield Violation(path, f"link {at} is IPv{version} on {other}")
+                yield Violation(path, f"link {link_name} is IPv{version} on {other}")
             elif needs_scope(link.address.ip) or "%" in str(link.address):
                 yield Violation(path, "must not be link-local; use an address in fd00::/8")
-        for (one, a_link), (other, b_link) in combinations(node.links.items(), 2):
+        for (first_name, a_link), (other, b_link) in combinations(node.links.items(), 2):
             if a_link.address.ip == b_link.address.ip and a_link.device == b_link.device:
-                text = f"link {one} has this address too; each link needs its own"
+                text = f"link {first_name} has this address too; each link needs its own"
                 yield Violation(f"nodes.{name}.links.{other}.address", text)
-    for (one, a), (other, b) in combinations(cluster.nodes.items(), 2):
+    for (first_name, a), (other, b) in combinations(cluster.nodes.items(), 2):
         if not a.links.keys() & b.links.keys():
             yield (
                 Violation(
                     f"nodes.{other}.links",
-                    f"no link has the same name as one of {one} "
+                    f"no link has the same name as one of {first_name} "
                     f"({', '.join(a.links)}), so the two cannot communicate",
                 )
             )
@@ -219,12 +219,12 @@ def link_problems(cluster: ClusterSections) -> Iterator[Violation]:
 def sync_segment_problems(cluster: ClusterSections) -> Iterator[Violation]:
     """Yield errors for unknown or repeated names in `sync.segments`."""
     known = sorted({name for node in cluster.nodes.values() for name in node.segments})
-    there = ", ".join(known)
+    known_names = ", ".join(known)
     named = cluster.sync.segments or []
     for place, name in enumerate(named):
         if name not in known:
             yield Violation(
-                f"sync.segments.{place}", f"no segment is named {name}; there are {there}"
+                f"sync.segments.{place}", f"no segment is named {name}; there are {known_names}"
             )
         elif name in named[:place]:
             yield Violation(f"sync.segments.{place}", f"{name} is listed twice")

@@ -126,50 +126,51 @@ class _BlockParser:
         if self._mark:
             self._mark(path, number, None)
 
-    def _mapping(self, at: int, column: int, path: Path_) -> tuple[dict[str, Any], int]:
+    def _mapping(self, index: int, column: int, path: Path_) -> tuple[dict[str, Any], int]:
         """Parse a block mapping at `column`. Return it and the index of the next line."""
-        made: dict[str, Any] = {}
+        mapping: dict[str, Any] = {}
         lines = self._lines
-        while at < len(lines) and lines[at][0] >= column:
-            here, words, number = lines[at]
+        while index < len(lines) and lines[index][0] >= column:
+            indent, words, number = lines[index]
             match = _ENTRY.fullmatch(words)
-            if here != column or match is None or match[1] in made:
+            if indent != column or match is None or match[1] in mapping:
                 raise _NotPlainError
             key, rest = match.groups()
             inner = (*path, key) if self._mark else path
-            at += 1
+            index += 1
             if rest is not None:
-                made[key] = self._inline_value(rest, inner, number)
-            elif at < len(lines) and (
-                lines[at][0] > column or (lines[at][0] == column and lines[at][1][:2] == "- ")
+                mapping[key] = self._inline_value(rest, inner, number)
+            elif index < len(lines) and (
+                lines[index][0] > column
+                or (lines[index][0] == column and lines[index][1][:2] == "- ")
             ):
-                made[key], at = self.value(at, inner, number)
+                mapping[key], index = self.value(index, inner, number)
             else:
-                made[key] = None
+                mapping[key] = None
                 if self._mark:
                     self._mark(inner, number, "")
-        return made, at
+        return mapping, index
 
-    def _list(self, at: int, column: int, path: Path_) -> tuple[list[Any], int]:
+    def _list(self, index: int, column: int, path: Path_) -> tuple[list[Any], int]:
         """Parse a block list at `column`. Return it and the index of the next line."""
-        made: list[Any] = []
+        items: list[Any] = []
         lines = self._lines
-        while at < len(lines) and lines[at][0] >= column:
-            here, words, number = lines[at]
-            if here != column:
+        while index < len(lines) and lines[index][0] >= column:
+            indent, words, number = lines[index]
+            if indent != column:
                 raise _NotPlainError
             if words[:2] != "- ":
                 break  # The next key of the enclosing mapping.
             rest = words[2:].lstrip(" ")
-            inner = (*path, len(made)) if self._mark else path
+            inner = (*path, len(items)) if self._mark else path
             if rest[:2] == "- " or _ENTRY.fullmatch(rest):
-                lines[at] = (column + len(words) - len(rest), rest, number)
-                value, at = self.value(at, inner, number)
+                lines[index] = (column + len(words) - len(rest), rest, number)
+                value, index = self.value(index, inner, number)
             else:
                 value = self._inline_value(rest, inner, number)
-                at = at + 1
-            made.append(value)
-        return made, at
+                index = index + 1
+            items.append(value)
+        return items, index
 
     def _inline_value(self, words: str, path: Path_, number: int) -> Any:
         """Parse a scalar or a flow collection that fills the rest of a logical line."""
@@ -188,45 +189,45 @@ class _BlockParser:
             raise _NotPlainError
         return _scalar(words)
 
-    def _flow(self, words: str, at: int, path: Path_, number: int) -> tuple[Any, int]:
-        """Parse the ``[...]`` or ``{...}`` at offset `at`. Return it and its end offset."""
+    def _flow(self, words: str, offset: int, path: Path_, number: int) -> tuple[Any, int]:
+        """Parse the ``[...]`` or ``{...}`` at `offset`. Return it and its end offset."""
         self._begin(path, number)
-        is_list = words[at] == "["
-        made: Any = [] if is_list else {}
-        at += 1
+        is_list = words[offset] == "["
+        collection: Any = [] if is_list else {}
+        offset += 1
         while True:
-            token = _TOKEN.match(words, at)
+            token = _TOKEN.match(words, offset)
             if token is None:
                 raise _NotPlainError
             if token["mark"] == ("]" if is_list else "}"):
                 self._depth -= 1
-                return made, token.end()
+                return collection, token.end()
             line = self._first + bisect(self._breaks, token.start(token.lastgroup or 0))
-            key: str | int = len(made)
+            key: str | int = len(collection)
             if not is_list:
                 key = token["key"]
-                if key is None or key in made:
+                if key is None or key in collection:
                     raise _NotPlainError
-                at = token.end()
-                token = _TOKEN.match(words, at)
+                offset = token.end()
+                token = _TOKEN.match(words, offset)
                 if token is None:
                     raise _NotPlainError
             inner = (*path, key) if self._mark else path
             if token["mark"]:
                 if token["mark"] not in "[{":
                     raise _NotPlainError
-                value, at = self._flow(words, token.start("mark"), inner, line)
+                value, offset = self._flow(words, token.start("mark"), inner, line)
             else:
                 value = self._flow_scalar(token, inner, line)
-                at = token.end()
+                offset = token.end()
             if is_list:
-                made.append(value)
+                collection.append(value)
             else:
-                made[key] = value
-            token = _TOKEN.match(words, at)
+                collection[key] = value
+            token = _TOKEN.match(words, offset)
             if token is None or token["mark"] not in (",", "]", "}"):
                 raise _NotPlainError
-            at = token.end() if token["mark"] == "," else token.start("mark")
+            offset = token.end() if token["mark"] == "," else token.start("mark")
 
     def _flow_scalar(self, token: re.Match[str], path: Path_, number: int) -> Any:
         """Return the value of a quoted or plain scalar token inside a flow collection."""

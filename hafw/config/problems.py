@@ -96,25 +96,25 @@ def problems_of(error: ValidationError, model: type[BaseModel], value: Any) -> I
     reported: set[Path_] = set()
     for item in error.errors(include_url=False, include_input=False):
         path, in_branch = _real_path(item, value)
-        for at, message, hint in _describe(item, path, model, value):
-            if (at, message) in seen or (in_branch and at in reported):
+        for key_path, message, hint in _describe(item, path, model, value):
+            if (key_path, message) in seen or (in_branch and key_path in reported):
                 continue
-            seen.add((at, message))
+            seen.add((key_path, message))
             if in_branch:
-                reported.add(at)
-            yield at, message, hint
+                reported.add(key_path)
+            yield key_path, message, hint
 
 
 def _real_path(item: Any, value: Any) -> tuple[Path_, bool]:
     """Return an error's path without the names of union branches, and whether it had any."""
     path: list[str | int] = []
-    here = value
+    current = value
     loc = item["loc"]
     for index, part in enumerate(loc):
-        if (isinstance(here, dict) and part in here) or (
-            isinstance(here, list) and isinstance(part, int) and part < len(here)
+        if (isinstance(current, dict) and part in current) or (
+            isinstance(current, list) and isinstance(part, int) and part < len(current)
         ):
-            here = here[part]
+            current = current[part]
         else:
             if item["type"] == "missing" and index == len(loc) - 1:
                 return (*path, part), False
@@ -230,29 +230,29 @@ def _key_hint(key: str, schema: dict[str, Any]) -> str | None:
 def _choice(item: Any, path: Path_, value: Any) -> tuple[str, str | None]:
     """Return the message and hint for a value that is not one of the allowed words."""
     expected = [word.strip("'") for word in re.findall(r"'[^']*'", item["ctx"]["expected"])]
-    here = _value_at(value, path)
-    given = str(path[-1]) if item["loc"][-1] == "[key]" else here
+    actual = _value_at(value, path)
+    given = str(path[-1]) if item["loc"][-1] == "[key]" else actual
     close = get_close_matches(str(given), expected, n=1, cutoff=0.6)
     return f"must be one of {', '.join(expected)}", f"did you mean {close[0]}?" if close else None
 
 
-def _type_hint(kind: str, schema: dict[str, Any], here: Any) -> str | None:
+def _type_hint(kind: str, schema: dict[str, Any], actual: Any) -> str | None:
     """Return a hint on how to write a value that has the wrong type, or None."""
-    if here is None and schema.get("title") == "RoutedSegment":
+    if actual is None and schema.get("title") == "RoutedSegment":
         return "has no value; write {} for a segment without networks"
-    if here is None and kind in ("list_type", "dict_type", "model_type"):
+    if actual is None and kind in ("list_type", "dict_type", "model_type"):
         return "has no value; give it one, or remove the key"
     if kind == "model_type" and (keys := schema.get("required") or schema.get("properties")):
         return f"write {{{next(iter(keys))}: ...}}"
-    if isinstance(here, bool) or not isinstance(here, str | int | float):
+    if isinstance(actual, bool) or not isinstance(actual, str | int | float):
         return None
     pattern = schema.get("pattern", "")
-    fits = re.match(pattern, str(here)) is not None
+    fits = re.match(pattern, str(actual)) is not None
     if kind == "list_type" and fits and "$ref" not in schema and schema.get("type") != "object":
-        return f"write [{here}]"
+        return f"write [{actual}]"
     if kind == "string_type":
         words = PATTERN_DESCRIPTIONS.get(pattern, f"text like {pattern}")
-        return f'write "{here}" if you mean text' if fits else f"must be {words}"
+        return f'write "{actual}" if you mean text' if fits else f"must be {words}"
     return None
 
 

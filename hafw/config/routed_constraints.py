@@ -21,8 +21,8 @@ def routed_problems(cluster: ClusterSections) -> Iterator[Violation]:
     """Yield the errors in the section `routed`."""
     routed = cluster.routed
     nodes = cluster.nodes.values()
-    segments = sorted({at for node in nodes for at in node.segments})
-    links = sorted({at for node in nodes for at in node.links})
+    segments = sorted({segment for node in nodes for segment in node.segments})
+    links = sorted({link for node in nodes for link in node.links})
     for name in routed.segments:
         path = f"routed.segments.{name}"
         if name not in segments:
@@ -34,14 +34,17 @@ def routed_problems(cluster: ClusterSections) -> Iterator[Violation]:
             text = f"no link is named {name}; there are {', '.join(links)}"
             yield Violation(f"routed.links.{place}", text)
     yield from _overlaps(
-        {f"routed.segments.{n}": at.networks for n, at in routed.segments.items()}
+        {f"routed.segments.{n}": segment.networks for n, segment in routed.segments.items()}
     )
     for name, node in cluster.nodes.items():
         sharing: dict[str, list[str]] = {}
-        for at in sorted(node.segments.keys() & routed.segments):
-            sharing.setdefault(node.segments[at].device, []).append(at)
+        for segment in sorted(node.segments.keys() & routed.segments):
+            sharing.setdefault(node.segments[segment].device, []).append(segment)
         for device, names in sharing.items():
-            if len(names) > 1 and sum(not routed.segments[at].networks for at in names) != 1:
+            if (
+                len(names) > 1
+                and sum(not routed.segments[segment].networks for segment in names) != 1
+            ):
                 yield Violation(
                     f"nodes.{name}.segments.{names[-1]}.device",
                     f"{' and '.join(names)} share {device}, so all but one of them need "
@@ -82,21 +85,28 @@ def routed_group_problems(cluster: ClusterSections) -> Iterator[Violation]:
     for name, group in cluster.groups.items():
         path = f"groups.{name}"
         routed = cluster.routed_segments_of(group)
-        ethernet = [at for at in group.vips if at not in routed]
+        ethernet = [segment for segment in group.vips if segment not in routed]
         if ethernet and group.vrid is None:
             text = f"is required, because segment {ethernet[0]} is not in routed.segments"
             yield Violation(f"{path}.vrid", text)
         elif group.vrid and not ethernet:
             yield Violation(f"{path}.vrid", "all segments of the group are routed; leave it out")
-        for at, vips in group.vips.items():
-            if at in ethernet and not vips:
-                yield Violation(f"{path}.vips.{at}", "only a routed segment may have no VIP")
-            elif at in routed and any(map(needs_scope, vips)):
-                yield Violation(f"{path}.vips.{at}", "a link-local VIP cannot be routed")
+        for segment, vips in group.vips.items():
+            if segment in ethernet and not vips:
+                yield Violation(f"{path}.vips.{segment}", "only a routed segment may have no VIP")
+            elif segment in routed and any(map(needs_scope, vips)):
+                yield Violation(f"{path}.vips.{segment}", "a link-local VIP cannot be routed")
         for key, named in (
             ("own_next_hop", group.own_next_hop),
             ("send_from_virtual_mac", group.send_from_virtual_mac),
-            ("proxy_arp", [at for of in group.proxy_arp for at in (of.segment, of.answer_on)]),
+            (
+                "proxy_arp",
+                [
+                    segment
+                    for host in group.proxy_arp
+                    for segment in (host.segment, host.answer_on)
+                ],
+            ),
         ):
             if wrong := cluster.routed.segments.keys() & named:
                 text = f"this key is for shared Ethernet, and {min(wrong)} is routed"
@@ -117,11 +127,11 @@ def routed_group_problems(cluster: ClusterSections) -> Iterator[Violation]:
 def handoff_link_problems(cluster: ClusterSections) -> Iterator[Violation]:
     """Yield an error for two candidates of a balanced group that only routed links connect."""
     for name, group in cluster.groups.items():
-        candidates = [at for at in group.order if group.is_balanced and at in cluster.nodes]
-        for one, other in combinations(candidates, 2):
-            shared = cluster.nodes[one].links.keys() & cluster.nodes[other].links.keys()
+        candidates = [node for node in group.order if group.is_balanced and node in cluster.nodes]
+        for first, other in combinations(candidates, 2):
+            shared = cluster.nodes[first].links.keys() & cluster.nodes[other].links.keys()
             if shared and shared.issubset(cluster.routed.links):
-                text = f"needs a link between {one} and {other} that is not in routed.links"
+                text = f"needs a link between {first} and {other} that is not in routed.links"
                 yield Violation(f"groups.{name}.balance", text)
                 break
 
@@ -150,13 +160,16 @@ def stand_in_problems(cluster: ClusterSections) -> Iterator[Violation]:
     for name, group in cluster.groups.items():
         taken |= {vip: f"a VIP of {name}" for vips in group.vips.values() for vip in vips}
     for name, node in cluster.nodes.items():
-        for at, port in node.segments.items():
-            path = f"nodes.{name}.segments.{at}.stands_for"
-            if port.stands_for and at not in cluster.routed.segments:
-                yield Violation(path, f"{at} is not in routed.segments")
+        for segment, port in node.segments.items():
+            path = f"nodes.{name}.segments.{segment}.stands_for"
+            if port.stands_for and segment not in cluster.routed.segments:
+                yield Violation(path, f"{segment} is not in routed.segments")
             for place, entry in enumerate(port.stands_for):
-                if all(entry.vip not in of.vips.get(at, ()) for of in cluster.groups.values()):
-                    yield Violation(f"{path}.{place}.vip", f"{entry.vip} is no VIP on {at}")
+                if all(
+                    entry.vip not in group.vips.get(segment, ())
+                    for group in cluster.groups.values()
+                ):
+                    yield Violation(f"{path}.{place}.vip", f"{entry.vip} is no VIP on {segment}")
                 elif any(entry.vip == other.vip for other in port.stands_for[:place]):
                     yield Violation(f"{path}.{place}.vip", f"{entry.vip} is listed twice")
                 if use := taken.get(entry.address):
@@ -172,11 +185,11 @@ def aws_problems(cluster: ClusterSections) -> Iterator[Violation]:
         if group.aws is None:
             continue
         path = f"groups.{name}.aws"
-        vips = {at: group.vips[at] for at in cluster.routed_segments_of(group)}
+        vips = {segment: group.vips[segment] for segment in cluster.routed_segments_of(group)}
         stood_for = {
-            at: [entry.vip for port in node.segments.values() for entry in port.stands_for]
-            for at, node in cluster.nodes.items()
-            if at in group.order
+            node_name: [entry.vip for port in node.segments.values() for entry in port.stands_for]
+            for node_name, node in cluster.nodes.items()
+            if node_name in group.order
         }
         yield from group.aws.problems(path, vips, stood_for)
         for key, what in group.aws.resources():
@@ -187,17 +200,21 @@ def aws_problems(cluster: ClusterSections) -> Iterator[Violation]:
 
 def announce_problems(cluster: ClusterSections) -> Iterator[Violation]:
     """Yield the errors in the keys `announce`."""
-    sections = {f"groups.{name}": (at.announce, at) for name, at in cluster.groups.items()}
+    sections = {
+        f"groups.{name}": (group.announce, group) for name, group in cluster.groups.items()
+    }
     if cluster.shards and (first := cluster.groups.get(cluster.shards.groups[0])):
         sections["shards"] = cluster.shards.announce, first
     owners: dict[Network, str] = {}
     for section, (announce, group) in sections.items():
         if announce and not cluster.routed.daemon:
             yield Violation(f"{section}.announce", "needs routed.daemon, which is frr or bird")
-        for at, prefixes in announce.items():
-            path = f"{section}.announce.{at}"
-            if at not in cluster.routed_segments_of(group):
-                yield Violation(path, f"{at} must be in routed.segments and in the group's `vips`")
+        for segment, prefixes in announce.items():
+            path = f"{section}.announce.{segment}"
+            if segment not in cluster.routed_segments_of(group):
+                yield Violation(
+                    path, f"{segment} must be in routed.segments and in the group's `vips`"
+                )
             for place, prefix in enumerate(prefixes):
                 if (owner := owners.setdefault(prefix, section)) != section:
                     text = f"{prefix} is in {owner}.announce too; a prefix has only one metric"

@@ -375,7 +375,9 @@ class GroupConfig(Model):
     @property
     def routable_vips(self) -> dict[str, list[Address]]:
         """The VIPs by segment, without IPv6 link-local ones. A segment's list may be empty."""
-        return {at: [v for v in vips if not needs_scope(v)] for at, vips in self.vips.items()}
+        return {
+            segment: [v for v in vips if not needs_scope(v)] for segment, vips in self.vips.items()
+        }
 
     def proxied_on(self, segment: str) -> list[Address]:
         """Return the addresses of the hosts in `proxy_arp` that are answered for on a segment."""
@@ -825,8 +827,15 @@ class ClusterSections(Model):
     def optional_segments(self) -> list[str]:
         """The segments that are optional in every group that uses them."""
         groups = self.groups.values()
-        required = {at for one in groups for at in one.segments if at not in one.optional_segments}
-        return sorted({at for one in groups for at in one.optional_segments} - required)
+        required = {
+            segment
+            for group in groups
+            for segment in group.segments
+            if segment not in group.optional_segments
+        }
+        return sorted(
+            {segment for group in groups for segment in group.optional_segments} - required
+        )
 
     @property
     def accounts_flows(self) -> bool:
@@ -844,7 +853,7 @@ class ClusterSections(Model):
     @property
     def proxied_hosts(self) -> dict[Address, str]:
         """The segment of each host in the groups' `proxy_arp`, by address."""
-        return {at.address: at.segment for g in self.groups.values() for at in g.proxy_arp}
+        return {host.address: host.segment for g in self.groups.values() for host in g.proxy_arp}
 
     @property
     def silent_segments(self) -> frozenset[str]:
@@ -862,12 +871,12 @@ class ClusterSections(Model):
 
     def routed_segments_of(self, group: GroupConfig) -> list[str]:
         """Return the routed segments of a group."""
-        return [at for at in group.vips if at in self.routed.segments]
+        return [segment for segment in group.vips if segment in self.routed.segments]
 
     def families_of(self, group: GroupConfig) -> frozenset[int]:
         """Return the address families of a group's VIPs and of its routed segments."""
         routed = self.routed_segments_of(group)
-        ports = (self.nodes[name].segments[at] for name in group.order for at in routed)
+        ports = (self.nodes[name].segments[segment] for name in group.order for segment in routed)
         return group.families.union(*(port.families for port in ports))
 
     def announced_by(self, group: str) -> list[tuple[str, Network]]:
@@ -875,7 +884,12 @@ class ClusterSections(Model):
         sections = [self.groups[group].announce]
         if self.shards and group in self.shards.groups:
             sections.append(self.shards.announce)
-        return [(at, prefix) for of in sections for at, listed in of.items() for prefix in listed]
+        return [
+            (segment, prefix)
+            for section in sections
+            for segment, listed in section.items()
+            for prefix in listed
+        ]
 
     def followed_groups(self, node: str) -> dict[str, GroupConfig]:
         """Return the node's groups for which hafw-roled has something to do."""
@@ -899,7 +913,7 @@ class ClusterSections(Model):
 
     def checks_of(self, node: str) -> dict[str, CheckConfig]:
         """Return the checks that a node runs, by name."""
-        return {name: at for name, at in self.checks.items() if self.runs_check(node, at)}
+        return {name: check for name, check in self.checks.items() if self.runs_check(node, check)}
 
     def node_name(self, node_id: int) -> str:
         """Return the name of a node id: ``-`` for 0, and ``node<id>`` for an unknown one."""

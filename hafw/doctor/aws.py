@@ -35,7 +35,7 @@ def aws(examined: CheckedNode) -> CheckOutput:
     for condition in _fresh_report(NodePaths(node)).conditions:
         if condition.severity is NOTE:
             yield condition.text
-        for check in (check for check, of in AWS_CHECKS.items() if condition.kind in of):
+        for check in (check for check, covered in AWS_CHECKS.items() if condition.kind in covered):
             again = Command(node, "hafwctl doctor --only aws", f"First {condition.remedy(node)}.")
             _, line, advice = condition.command(node) or again
             yield Finding(check, condition.text, [line], advice, condition.severity)

@@ -49,7 +49,10 @@ _OFFLOADS = (
 def _cards(examined: CheckedNode) -> list[Path]:
     """Return the sysfs directories of the network cards that carry forwarded traffic."""
     devices = [port.device for port in examined.node.segments.values()]
-    if any(at.is_balanced and examined.name in at.order for at in examined.config.groups.values()):
+    if any(
+        group.is_balanced and examined.name in group.order
+        for group in examined.config.groups.values()
+    ):
         devices += [link.device for link in examined.node.links.values()]
     folders = [Path("/sys/class/net", device) for device in devices]
     return sorted({card for folder in folders if folder.exists() for card in _lowest(folder)})
@@ -57,11 +60,11 @@ def _cards(examined: CheckedNode) -> list[Path]:
 
 def _lowest(device: Path) -> Iterator[Path]:
     """Yield the lowest interfaces below a VLAN, bond or bridge, or else the interface itself."""
-    lower = [device.with_name(at.name.removeprefix("lower_")) for at in device.glob("lower_*")]
+    lower = [device.with_name(link.name.removeprefix("lower_")) for link in device.glob("lower_*")]
     if not lower:
         yield device
-    for each in lower:
-        yield from _lowest(each)
+    for lower_device in lower:
+        yield from _lowest(lower_device)
 
 
 def _ethtool(option: str, card: Path) -> str:
@@ -124,7 +127,9 @@ def scaling(examined: CheckedNode) -> CheckOutput:
             yield from _channels(card, cpus)
             yield from _interrupts(card, cpus)
             yield from _rps(card, cpus)
-            yield from _xps(card, sorted(plan.all), min(len(_queues(at, "rx")) for at in cards))
+            yield from _xps(
+                card, sorted(plan.all), min(len(_queues(other, "rx")) for other in cards)
+            )
 
 
 def _count(number: int, thing: str) -> str:
@@ -184,7 +189,7 @@ def _interrupts(card: Path, cpus: list[int]) -> CheckOutput:
         device = device.parent
     numbers = sorted(int(entry.name) for entry in device.glob("msi_irqs/*"))
     irqs = [Path(f"/proc/irq/{number}") for number in numbers]
-    irqs = [irq for irq in irqs if any(_RECEIVES.search(at.name) for at in irq.glob("*"))]
+    irqs = [irq for irq in irqs if any(_RECEIVES.search(entry.name) for entry in irq.glob("*"))]
     used = {cpu for irq in irqs for cpu in _cpus(irq / "effective_affinity_list")}
     if len(irqs) > 1 and len(used) == 1:
         yield Finding(

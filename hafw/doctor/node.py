@@ -129,7 +129,9 @@ def _legacy(family: str) -> CheckOutput:
         if result.error:
             raise StateError(result.error)
         saved = result.text
-        commands = [f"{program} -P {at} ACCEPT" for at in re.findall(r"(?m)^:(\w+) DROP", saved)]
+        commands = [
+            f"{program} -P {chain} ACCEPT" for chain in re.findall(r"(?m)^:(\w+) DROP", saved)
+        ]
         if re.search(r" -j (DROP|REJECT)\b", saved):
             commands.append(f"{program} -S")
         if commands:

@@ -108,8 +108,13 @@ def run_checks(examined: CheckedNode, checks: set[str], *, fix: bool) -> NodeChe
     Raises StateError if the calling thread is not in the node's network namespace.
     """
     own = {link.address for link in examined.node.links.values()}
-    wanted = [*own, *(at for port in examined.node.segments.values() for at in port.addresses)]
-    if {at.text for each in read_devices() for at in each.addresses}.isdisjoint(map(str, wanted)):
+    wanted = [
+        *own,
+        *(address for port in examined.node.segments.values() for address in port.addresses),
+    ]
+    if {address.text for device in read_devices() for address in device.addresses}.isdisjoint(
+        map(str, wanted)
+    ):
         raise StateError(
             f"this machine has none of the addresses of {examined.name}: run it on that node, or "
             f"compare `ip -br address` with {examined.config_file}"

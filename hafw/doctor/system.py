@@ -64,9 +64,13 @@ def kernel(examined: CheckedNode) -> CheckOutput:
 def sysctls(examined: CheckedNode) -> CheckOutput:
     """Check the sysctls that hafwd needs, and conntrack, neighbour and backlog settings."""
     wanted = node_sysctls(examined.node)
-    made = [at for at in group_interfaces(examined.config, examined.name) if index_of(at.name)]
-    if made:  # Otherwise other software may be the gateway here and need the current values.
-        wanted += [setting for device in made for setting in virtual_sysctls(device)]
+    interfaces = [
+        interface
+        for interface in group_interfaces(examined.config, examined.name)
+        if index_of(interface.name)
+    ]
+    if interfaces:  # Otherwise other software may be the gateway here and need the current values.
+        wanted += [setting for device in interfaces for setting in virtual_sysctls(device)]
         yield f"{len(wanted)} that hafwd sets"
         for setting in wanted:
             if (value := read(f"/proc/sys/{setting.key}")) not in ("", setting.value):
@@ -160,7 +164,9 @@ def clock(_examined: CheckedNode) -> CheckOutput:
     source = read(f"{_CLOCKSOURCE}/current_clocksource")
     yield f"source {source or 'unknown'}"
     others = read(f"{_CLOCKSOURCE}/available_clocksource").split()  # The best comes first.
-    if source in _POOR_CLOCKS and (better := [at for at in others if at not in _POOR_CLOCKS]):
+    if source in _POOR_CLOCKS and (
+        better := [clock for clock in others if clock not in _POOR_CLOCKS]
+    ):
         yield Finding(
             "clocksource",
             f"the clock source {source} is slow or coarse, and leases and the gate depend on it",

@@ -107,7 +107,7 @@ class LocalSocket(Generic[Message]):
         with suppress(OSError):
             self._remove()
 
-    def _send_unprivileged(self, datagram: bytes, to: str) -> bool:
+    def _send_unprivileged(self, datagram: bytes, recipient: str) -> bool:
         """Send through the root helper, or directly if we have a handle of the peer's socket."""
         for outcome in self._forward.finished():
             if isinstance(outcome, Descriptor):
@@ -117,7 +117,7 @@ class LocalSocket(Generic[Message]):
                 self.on_undelivered()
         if self._peer_fd is not None and not self._forward.pending:
             self._is_direct = True  # No datagram is left in the helper that could be overtaken.
-        if to == self._peer and self._is_direct:
+        if recipient == self._peer and self._is_direct:
             try:
                 self.socket.sendto(datagram, f"/proc/self/fd/{self._peer_fd}")
             except BlockingIOError:
@@ -126,7 +126,7 @@ class LocalSocket(Generic[Message]):
                 self._forget_peer()
             else:
                 return True
-        return len(datagram) <= DATAGRAM_BYTES_MAX and self._forward.post(datagram, to)
+        return len(datagram) <= DATAGRAM_BYTES_MAX and self._forward.post(datagram, recipient)
 
     def _forget_peer(self) -> None:
         """Close the handle of the peer's socket, so that sends use the root helper again."""
@@ -135,20 +135,20 @@ class LocalSocket(Generic[Message]):
         self._peer_fd = None
         self._is_direct = False
 
-    def _send_as_root(self, datagram: bytes, to: str) -> Descriptor | None:
+    def _send_as_root(self, datagram: bytes, recipient: str) -> Descriptor | None:
         """Send a datagram, and return a handle of the receiving socket if that is the peer's."""
-        if os.path.dirname(to) != self._directory:
+        if os.path.dirname(recipient) != self._directory:
             # A client may bind anywhere, but other services must get nothing that they understand.
             try:
                 self._decode(datagram)
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-                raise PermissionError(to) from None
-        self.socket.sendto(datagram, to)
-        if to != self._peer:
+                raise PermissionError(recipient) from None
+        self.socket.sendto(datagram, recipient)
+        if recipient != self._peer:
             return None
         # The helper's saved user id is the daemon's. Nobody else can enter the directory.
-        os.chown(to, os.getresuid()[2], -1, follow_symlinks=False)
-        return Descriptor(os.open(to, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC))
+        os.chown(recipient, os.getresuid()[2], -1, follow_symlinks=False)
+        return Descriptor(os.open(recipient, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC))
 
     def _unlink(self) -> None:
         """Remove the socket's file. This runs in the root helper."""

@@ -110,19 +110,21 @@ def begin(
         )
     own = ring.fingerprints
     for peer in peers:
-        theirs = {id_: it for id_, it in (peer.opens or {}).items() if own.get(id_) != it}
-        if not peer.heard or not theirs:
+        peer_keys = {
+            id_: digest for id_, digest in (peer.opens or {}).items() if own.get(id_) != digest
+        }
+        if not peer.heard or not peer_keys:
             continue
-        if any(_is_newer(key_id, ring.seals) for key_id in theirs):
+        if any(_is_newer(key_id, ring.seals) for key_id in peer_keys):
             raise RefusedError(
-                f"a rotation is under way: {peer.name} has key {show_keys(theirs)}, which this "
+                f"a rotation is under way: {peer.name} has key {show_keys(peer_keys)}, which this "
                 "node lacks; nothing was changed. Take it: hafwctl key rotate accept --node "
                 f"{node} --from a copy of {peer.name}'s key directory. Or go back, on "
                 f"{peer.name}: hafwctl key rotate abort --node {peer.name}"
             )
         raise RefusedError(
             f"{peer.name} has not finished the last rotation: it still accepts key "
-            f"{show_keys(theirs)}; nothing was changed. First {_step_on([peer.name], 'finish')}"
+            f"{show_keys(peer_keys)}; nothing was changed. First {_step_on([peer.name], 'finish')}"
         )
     key = RingKey((ring.seals + 1) % KEY_IDS, new, made)
     return replace(ring, keys=(*ring.keys, key))
@@ -275,9 +277,9 @@ def _newer_key(ring: Keyring) -> RingKey:
     return new
 
 
-def _newer(one: int, other: int) -> int:
+def _newer(first: int, other: int) -> int:
     """Return the one of two consecutive key numbers that comes later; the numbers wrap around."""
-    return one if (other + 1) % KEY_IDS == one else other
+    return first if (other + 1) % KEY_IDS == first else other
 
 
 def _is_newer(key_id: int, than: int) -> bool:
@@ -337,8 +339,8 @@ def _names(names: Collection[str]) -> str:
 
 def _step_on(names: Collection[str], step: str) -> str:
     """Return the advice to run a step of the rotation on these nodes, with its command line."""
-    (each,) = names if len(names) == 1 else ("NODE",)
-    return f"on {_names(names)}: hafwctl key rotate {step} --node {each}"
+    (node_argument,) = names if len(names) == 1 else ("NODE",)
+    return f"on {_names(names)}: hafwctl key rotate {step} --node {node_argument}"
 
 
 def _listed(ring: Keyring) -> str:

@@ -57,10 +57,10 @@ def change_problem(leased: LeasedStatus, member: ClusterMember, *, add: bool) ->
         return "a single voter would be left: its loss would leave no node ACTIVE"
     if not add and member.id in {group.holder_id for group in leased.groups} and not member.forced:
         return f"{member.name} is ACTIVE: its groups move away first"
-    there, needed = _count_votes(leased, members, member.id if add else 0)
-    if there < needed and not member.forced:
+    votes, needed = _count_votes(leased, members, member.id if add else 0)
+    if votes < needed and not member.forced:
         return (
-            f"only {there} of the {len(members)} resulting voters are reachable and vote, and "
+            f"only {votes} of the {len(members)} resulting voters are reachable and vote, and "
             f"{needed} are needed: no node could hold a group"
         )
     return ""
@@ -121,8 +121,8 @@ class VoterPlanner:
                 waiting.append(f"{member.name} is to {'vote' if add else 'leave'}: {problem}")
                 continue
             members = set(voters.members) ^ {member.id}
-            there, needed = _count_votes(leased, members, member.id if add else 0)
-            found.append((needed - there, not add, member.id))
+            votes, needed = _count_votes(leased, members, member.id if add else 0)
+            found.append((needed - votes, not add, member.id))
         self._waiting = {text: self._waiting.get(text, now) for text in waiting}
         if not found:
             return None
@@ -164,11 +164,11 @@ def _count_votes(leased: LeasedStatus, members: set[int], newcomer: int) -> tupl
     The node `newcomer` is counted as voting.
     """
     number = 0 if leased.voters is None else leased.voters.id
-    there = {
+    voting = {
         peer.node_id
         for peer in leased.peers
         if peer.alive and peer.votes and peer.voters_id == number
     } | {newcomer}
     if leased.may_vote:
-        there.add(leased.node_id)
-    return len(there & members), len(members) // 2 + 1
+        voting.add(leased.node_id)
+    return len(voting & members), len(members) // 2 + 1

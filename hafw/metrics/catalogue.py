@@ -174,10 +174,12 @@ def metric_tables(tables: StatusTables) -> MetricTables:
     return cast(MetricTables, tables) | {
         "own": [self_test | own],
         "self_test": [
-            {"result": at, "count": self_test.get(at)} for at in ("passed", "lost", "inconclusive")
+            {"result": result, "count": self_test.get(result)}
+            for result in ("passed", "lost", "inconclusive")
         ],
         "problems": [
-            {"severity": at.value, "count": severities.count(at)} for at in (FAILURE, WARNING)
+            {"severity": severity.value, "count": severities.count(severity)}
+            for severity in (FAILURE, WARNING)
         ],
         "conditions": [
             {"code": code, "severity": severity, "count": count}

@@ -65,17 +65,20 @@ def _panel(kind: str, title: str, legend: str, query: str, **defaults: Any) -> d
 def dashboard() -> dict[str, Any]:
     """Return the JSON model of hafw's Grafana dashboard."""
     panels = []
-    for at, (title, legend, query) in enumerate(_FIGURES):
+    for column, (title, legend, query) in enumerate(_FIGURES):
         good = int(query == _WHO)
         colors = {None: "red", good: "green", good + 1: "red"}
         steps = [{"color": color, "value": value} for value, color in colors.items()]
         panel = _panel(
             "stat", title, legend, query, thresholds={"mode": "absolute", "steps": steps}
         )
-        panel["options"] = {"textMode": "value_and_name" if at else "name", "graphMode": "none"}
-        panels.append(panel | {"gridPos": {"x": 6 * at, "y": 0, "w": 6, "h": 4}})
-    for at, (title, unit, legend, query) in enumerate(_GRAPHS):
-        place = {"x": at % 3 * 8, "y": 4 + at // 3 * 7, "w": 8, "h": 7}
+        panel["options"] = {
+            "textMode": "value_and_name" if column else "name",
+            "graphMode": "none",
+        }
+        panels.append(panel | {"gridPos": {"x": 6 * column, "y": 0, "w": 6, "h": 4}})
+    for column, (title, unit, legend, query) in enumerate(_GRAPHS):
+        place = {"x": column % 3 * 8, "y": 4 + column // 3 * 7, "w": 8, "h": 7}
         more = _WHOLE if unit == "none" else {}
         panel = _panel("timeseries", title, legend, query, unit=unit, min=0, **more)
         panels.append(panel | {"gridPos": place})

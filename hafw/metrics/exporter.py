@@ -106,24 +106,28 @@ class MetricsExporter(Component):
             tables |= await self._rules.tables((policy.hash, policy.generation, policy.state))
         return tables
 
-    async def _push(self, to: GraphiteConfig) -> None:
+    async def _push(self, graphite: GraphiteConfig) -> None:
         """Send the metrics to Graphite at the configured interval, until cancelled."""
-        prefix = f"{to.prefix}.{self._config.name}.{self._node}"
+        prefix = f"{graphite.prefix}.{self._config.name}.{self._node}"
         while True:
-            await asyncio.sleep(to.each_s - time.time() % to.each_s)  # One push per Graphite slot.
+            await asyncio.sleep(
+                graphite.each_s - time.time() % graphite.each_s
+            )  # One push per Graphite slot.
             await self.page()
             try:
-                await push(to.host, to.port, plaintext(prefix, self._samples, time.time()))
+                await push(
+                    graphite.host, graphite.port, plaintext(prefix, self._samples, time.time())
+                )
                 self._error = ""
             except OSError as error:
-                self._record_failure(to, error)
+                self._record_failure(graphite, error)
 
-    def _record_failure(self, to: GraphiteConfig, error: OSError) -> None:
+    def _record_failure(self, graphite: GraphiteConfig, error: OSError) -> None:
         """Store an error of Graphite for the status, and log it if it is new."""
         why = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
         text = (
-            f"Graphite at {to.host} port {to.port} is unreachable ({why or 'no answer'}): start "
-            "it, or correct metrics.graphite"
+            f"Graphite at {graphite.host} port {graphite.port} is unreachable "
+            f"({why or 'no answer'}): start it, or correct metrics.graphite"
         )
         if text != self._error:
             self._log.warning("metrics_failed", error=f"metrics: {text}")

@@ -102,7 +102,7 @@ class RuleCounters:
         places: dict[Place, None] = {}
         left_out = set()
         next_s = 0.0
-        for place in known or sorted([at async for at in self._all_places()], key=_in_order):
+        for place in known or sorted([place async for place in self._all_places()], key=_in_order):
             before_s = self._cost_s
             async for payload in self._dump(*place):
                 for key, counter in _counters(place, payload):
@@ -152,7 +152,9 @@ class RuleCounters:
     async def _dump(self, kind: int, family: int, *names: bytes) -> AsyncIterator[bytes]:
         """Yield the messages of an nftables dump, pausing after every `WORK_S` of CPU time."""
         query = b"".join(
-            attribute(at, name) for at, name in zip(_SELECTORS, names, strict=False) if name
+            attribute(selector, name)
+            for selector, name in zip(_SELECTORS, names, strict=False)
+            if name
         )
         begun = time.thread_time()
         for chunk in dump_chunks(self._netlink, NFTABLES | kind, nfgenmsg(family) + query):

@@ -84,9 +84,11 @@ class AwsDaemon(AuxiliaryDaemon):
             status_age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - status.now_ns / 1e9
             for peer in status.peers:
                 if peer.alive and peer.age_ms is not None:
-                    at = time.monotonic() - status_age_s - peer.age_ms / 1000
+                    last_seen_at = time.monotonic() - status_age_s - peer.age_ms / 1000
                     with suppress(StateError):
-                        write_atomically(self._paths.run / PEER_FILE, b"%f" % at, mode=0o600)
+                        write_atomically(
+                            self._paths.run / PEER_FILE, b"%f" % last_seen_at, mode=0o600
+                        )
 
     async def reconcile(self) -> NextPass:
         """Start hafw-awsd once botocore is installed, and read its report."""

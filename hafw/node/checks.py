@@ -335,28 +335,28 @@ class CheckWorker:
         assert process.stdout is not None
         try:
             process.stdin.write(msgspec.json.encode(tasks) + b"\n")
-            said = await self._read_changes(process.stdout, tasks)
+            last_line = await self._read_changes(process.stdout, tasks)
         finally:
             process.stdin.close()
             with suppress(ProcessLookupError):
                 process.kill()
             code = await process.wait()
-        return said or (f"exit code {code}" if code >= 0 else f"signal {-code}")
+        return last_line or (f"exit code {code}" if code >= 0 else f"signal {-code}")
 
     async def _read_changes(self, lines: asyncio.StreamReader, tasks: dict[str, Task]) -> str:
         """Record the changes that the process prints. Return its last other line, at its end."""
-        said = ""
+        last_line = ""
         while True:
             try:
                 line = await lines.readline()
             except ValueError:
                 return "it printed too long a line"
             if not line:
-                return said
+                return last_line
             try:
                 change = msgspec.json.decode(line, type=Change)
             except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-                said = one_line(line.decode(errors="replace"))
+                last_line = one_line(line.decode(errors="replace"))
             else:
                 if change.check in tasks:  # The worker for probes is not trusted.
                     verdict, reason = change.state.verdict, one_line(change.state.reason)

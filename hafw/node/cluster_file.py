@@ -35,8 +35,8 @@ def compare_with_file(
     except ConfigError:
         return hafwd.CLUSTER_FILE_INVALID(file=str(file))
     before, edited = (
-        (without_commands(one) if is_witness else one).model_dump(mode="json", by_alias=True)
-        for one in both
+        (without_commands(config) if is_witness else config).model_dump(mode="json", by_alias=True)
+        for config in both
     )
     keys = [key for key in before | edited if before.get(key) != edited.get(key)]
     return hafwd.CLUSTER_FILE_EDITED(file=str(file), what=", ".join(keys)) if keys else None

@@ -138,13 +138,13 @@ def _policy_probe() -> Callable[[], bool]:
     return lambda: own_tables_exist(netlink)
 
 
-def _set_forwarding(on: bool, devices: Sequence[str]) -> list[str]:
+def _set_forwarding(enabled: bool, devices: Sequence[str]) -> list[str]:
     """Switch forwarding on for these devices, or off; return the sysctls that had to be
     changed.
     """
     from hafw.kernel import sysctl
 
-    return sysctl.enable_forwarding(devices) if on else sysctl.disable_forwarding()
+    return sysctl.enable_forwarding(devices) if enabled else sysctl.disable_forwarding()
 
 
 def _dead_ends(config: ClusterConfig, node: str) -> Sequence[BlockingChain]:

@@ -70,13 +70,13 @@ def unanswered_move_error(answer: Unavailable, request: api.Move) -> str:
 
 async def _record(
     config: ClusterConfig, node: str, raft: RaftClient, request: api.Move, answer: MoveReply,
-    by: str,
+    requester: str,
 ) -> None:  # fmt: skip
     """Add a finished move, and who asked for it, to Raft's history if Raft is writable."""
     agreed = await raft.status_async()
     if isinstance(agreed, Unavailable) or agreed.read_only:
         return
-    what = "forced: hafwctl group force-active" if request.force else f"planned: {by}"
+    what = "forced: hafwctl group force-active" if request.force else f"planned: {requester}"
     await raft.propose_async(
         planned_move(
             config, decode_state(agreed.state), answer,

@@ -481,9 +481,9 @@ class Node:
             services, self.components.publish, self._log,
         )  # fmt: skip
 
-    def _set_forwarding(self, on: bool) -> list[str]:
+    def _set_forwarding(self, forwards: bool) -> list[str]:
         """Switch forwarding on or off; return the sysctls that had to be changed."""
-        return self._parts.set_forwarding(on, devices_used(self._config, self._name))
+        return self._parts.set_forwarding(forwards, devices_used(self._config, self._name))
 
 
 class KernelSubscription(Component):

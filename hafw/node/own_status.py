@@ -108,7 +108,11 @@ class StatusCollector:
 
     def alarms(self) -> list[Condition]:
         """Return the failures and warnings of all components, without the notes."""
-        return [at for at in self._components.conditions() if at.severity is not Severity.NOTE]
+        return [
+            condition
+            for condition in self._components.conditions()
+            if condition.severity is not Severity.NOTE
+        ]
 
     def summary(self) -> str:
         """Return the node's role and its number of alarms, in one line for `systemctl status`."""
@@ -120,7 +124,9 @@ class StatusCollector:
             role = "starts" if started else "does not forward yet"
         else:
             names = {group.index: name for name, group in self._config.groups.items()}
-            active = [names.get(at.group, str(at.group)) for at in leased.groups if at.active]
+            active = [
+                names.get(group.group, str(group.group)) for group in leased.groups if group.active
+            ]
             role = f"ACTIVE for {', '.join(active)}" if active else "BACKUP"
         alarms = len(self.alarms())
         return f"{role}; see hafwctl status ({alarms} alarms)" if alarms else role

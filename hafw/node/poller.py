@@ -58,15 +58,22 @@ def status_fingerprint(
     match answer:
         case LeasedStatus():
             return (
-                answer.pid, answer.alarms, answer.unfit, answer.may_vote, answer.voters,
-                [(at.active, at.holder_id, at.epoch) for at in answer.groups],
-                [(p.alive, [(at.alive, at.returns) for at in p.links]) for p in answer.peers],
-            )  # fmt: skip
+                answer.pid,
+                answer.alarms,
+                answer.unfit,
+                answer.may_vote,
+                answer.voters,
+                [(group.active, group.holder_id, group.epoch) for group in answer.groups],
+                [
+                    (p.alive, [(link.alive, link.returns) for link in p.links])
+                    for p in answer.peers
+                ],
+            )
         case SyncdStatus():
             return (
                 answer.pid, answer.alarms, answer.seals_key, answer.opens_keys,
-                [(at.synced, at.reason, at.stale) for at in answer.groups],
-                [(at.lag_deltas, at.seals_key, at.opens_keys) for at in answer.peers],
+                [(group.synced, group.reason, group.stale) for group in answer.groups],
+                [(peer.lag_deltas, peer.seals_key, peer.opens_keys) for peer in answer.peers],
             )  # fmt: skip
         case RaftStatus():
             return answer.pid, answer.alarms, answer.digest

@@ -103,7 +103,8 @@ class ReportExchange(Component):
         """Return the latest report of each other node, with its age."""
         now = time.monotonic()
         return [
-            PeerReportFacts(report, (now - at) * 1e3) for report, at in self._peer_reports.values()
+            PeerReportFacts(report, (now - received_at) * 1e3)
+            for report, received_at in self._peer_reports.values()
         ]
 
     def relay_peers(self) -> list[str]:

@@ -265,7 +265,12 @@ class Supervisor:
         """Return when `tick` must be called next, or None if only an event can change anything."""
         children = self._children.values()
         times = [child.start_at for child in children if self._should_start(child)]
-        times += [at for c in children for at in (c.kill_at, c.give_up_at) if at is not None]
+        times += [
+            deadline
+            for c in children
+            for deadline in (c.kill_at, c.give_up_at)
+            if deadline is not None
+        ]
         if self._stopping_since is not None and any(c.state is ChildState.UP for c in self._main):
             times.append(self._stopping_since + NEXT_STOP_S)
         return min(times, default=None)

@@ -94,9 +94,9 @@ def present_vips(devices: Iterable[DeviceState]) -> dict[str, list[Address]]:
     """Return the VIPs that each group interface has now, by the interface's name. Pure."""
     return {
         device.name: [
-            at.ip
-            for at in (ip_interface(address.text) for address in device.addresses)
-            if at.network.num_addresses == 1
+            assigned.ip
+            for assigned in (ip_interface(address.text) for address in device.addresses)
+            if assigned.network.num_addresses == 1
         ]
         for device in devices
         if is_own_device(device)
@@ -112,7 +112,11 @@ def with_present_vips(
     valid, and is only good for setting up devices.
     """
     interfaces = group_interfaces(config, node)
-    kept = {(at.group, at.segment): present[at.name] for at in interfaces if at.name in present}
+    kept = {
+        (interface.group, interface.segment): present[interface.name]
+        for interface in interfaces
+        if interface.name in present
+    }
     groups = {}
     for name, group in config.groups.items():
         vips = {
@@ -143,9 +147,11 @@ def new_interface_problems(
 
 def _users(config: ClusterConfig, node: str) -> set[str]:
     """Return the users that run the node's `on_role` commands and checks."""
-    commands = [at for group in config.followed_groups(node).values() for at in group.on_role]
+    commands = [
+        command for group in config.followed_groups(node).values() for command in group.on_role
+    ]
     checks = [check.command for check in config.checks_of(node).values() if check.command]
-    return {at.user for at in commands} | {at.user for at in checks}
+    return {command.user for command in commands} | {check.user for check in checks}
 
 
 def switch_obstacle(old: ClusterConfig, new: ClusterConfig, paths: NodePaths) -> str:
@@ -285,7 +291,7 @@ class ConfigSwitch(Component):
             self._restore_record()
             if recorded_config(self._paths, "hafwd") is None:
                 raise RefusedError(f"cannot write to {self._paths.run}")
-            self._log.info("config_switch_begun", keys=[one.path for one in changes][:20])
+            self._log.info("config_switch_begun", keys=[change.path for change in changes][:20])
             self._services.replace_hafwd()
 
     # ---- in the new hafwd ----------------------------------------------------------------------
@@ -327,7 +333,7 @@ class ConfigSwitch(Component):
             self._marker.touch()
         # The kernel is asked, because an unfinished switch may have left any mixture of files.
         present = await self._read_vips()
-        removes = present.keys() - {at.name for at in group_interfaces(new, node)}
+        removes = present.keys() - {interface.name for interface in group_interfaces(new, node)}
         if removes or self._is_resumed or self.old.checks != new.checks:
             await self._update_leased()
         if not self.settled.is_set():  # Otherwise hafw-leased has refused, and was restarted.

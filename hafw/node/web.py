@@ -69,8 +69,8 @@ class WebDaemon(Reconciler):
         self._answer = answer
         self._log = log
         api = addresses_at(config, paths.node, config.api.listen) if config.api.enabled else []
-        self._places = [("metrics", at) for at in listen_addresses(config, paths.node)]
-        self._places += [("api", at) for at in api]
+        self._places = [("metrics", address) for address in listen_addresses(config, paths.node)]
+        self._places += [("api", address) for address in api]
         self._listeners: dict[Place, socket.socket] = {}
         self._errors: dict[Place, str] = {}
         self._certificate = certificate_file(paths)
@@ -161,7 +161,11 @@ class WebDaemon(Reconciler):
                 node = self._config.nodes[self._paths.node]
                 places = (*LOOPBACK, *node.segments, *node.links)
                 own = addresses_at(self._config, self._paths.node, places)
-                own += [at for section, at in self._places if section == "api" and at not in own]
+                own += [
+                    address
+                    for section, address in self._places
+                    if section == "api" and address not in own
+                ]
                 self._paths.etc.mkdir(mode=0o700, parents=True, exist_ok=True)
                 await asyncio.to_thread(
                     create_self_signed, self._certificate, self._paths.node, own
@@ -194,7 +198,9 @@ class WebDaemon(Reconciler):
         """Return the descriptors of a section's listening sockets that hafw-webd can serve."""
         if section == "api" and not self._checked:
             return []
-        return [at.fileno() for place, at in self._listeners.items() if place[0] == section]
+        return [
+            listener.fileno() for place, listener in self._listeners.items() if place[0] == section
+        ]
 
     # ---- the process ---------------------------------------------------------------------------
 
@@ -252,8 +258,8 @@ class WebDaemon(Reconciler):
         """Start hafw-webd, and return it and hafwd's end of their socket. Raises OSError."""
         metrics = self._descriptors("metrics")
         api = self._descriptors("api")
-        ours, theirs = socket.socketpair()
-        arguments = ["--hafwd", theirs.fileno(), "--metrics", *metrics, "--api", *api]
+        own_end, child_end = socket.socketpair()
+        arguments = ["--hafwd", child_end.fileno(), "--metrics", *metrics, "--api", *api]
         try:
             process = await asyncio.create_subprocess_exec(
                 *COMMAND,
@@ -261,16 +267,16 @@ class WebDaemon(Reconciler):
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=asyncio.subprocess.DEVNULL,
                 stderr=asyncio.subprocess.PIPE,
-                pass_fds=[theirs.fileno(), *metrics, *api],
+                pass_fds=[child_end.fileno(), *metrics, *api],
                 cwd="/",
                 start_new_session=True,
             )
         except BaseException:
-            ours.close()
+            own_end.close()
             raise
         finally:
-            theirs.close()
-        return process, ours
+            child_end.close()
+        return process, own_end
 
     async def _copy_output(self, stderr: asyncio.StreamReader) -> None:
         """Log what hafw-webd writes to stderr, and keep its last line as the reason of a crash."""

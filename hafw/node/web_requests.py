@@ -257,8 +257,8 @@ class WebOperations:
         async with self._locks[key]:
             cache = self._cache  # A result that was begun before a change is not kept.
             if key not in cache or time.monotonic() >= cache[key][0]:
-                made = await make()
-                cache[key] = time.monotonic() + fresh_s, made
+                result = await make()
+                cache[key] = time.monotonic() + fresh_s, result
             return cache[key][1]
 
     # ---- reading -------------------------------------------------------------------------------
@@ -310,8 +310,13 @@ class WebOperations:
         """Return the nodes and groups of cluster.yaml, without holders."""
         return {
             "nodes": [
-                {"node": name, "role": at.role, "links": [*at.links], "segments": [*at.segments]}
-                for name, at in self._config.nodes.items()
+                {
+                    "node": name,
+                    "role": node.role,
+                    "links": [*node.links],
+                    "segments": [*node.segments],
+                }
+                for name, node in self._config.nodes.items()
             ],
             "groups": [
                 {"group": name, "holder": None, "segments": group.segments}
@@ -365,15 +370,22 @@ class WebOperations:
         return {
             "revisions": [
                 {
-                    "revision": one.number, "generation": one.number, "state": head.state_of(one),
-                    "when": datetime.fromtimestamp(one.at_s, UTC).isoformat(timespec="seconds"),
-                    "by": one.by, "hash": one.hash, "rules": one.rules, "file": one.file,
-                    "changes": one.changed_files(),
+                    "revision": generation.number,
+                    "generation": generation.number,
+                    "state": head.state_of(generation),
+                    "when": datetime.fromtimestamp(generation.at_s, UTC).isoformat(
+                        timespec="seconds"
+                    ),
+                    "by": generation.by,
+                    "hash": generation.hash,
+                    "rules": generation.rules,
+                    "file": generation.file,
+                    "changes": generation.changed_files(),
                 }
-                for one in head.history
-                if one.pack
+                for generation in head.history
+                if generation.pack
             ]
-        }  # fmt: skip
+        }
 
     # ---- live lists ----------------------------------------------------------------------------
 
@@ -497,7 +509,7 @@ def _is_local(client: str, config: ClusterConfig) -> bool:
         local += routed_networks(read_local_routes())
     with suppress(ValueError):
         address = ip_address(client)
-        return any(address in one.network for one in local)
+        return any(address in own.network for own in local)
     return False
 
 

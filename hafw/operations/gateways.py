@@ -67,12 +67,16 @@ class GatewayTables:
             for row in sorted(document["groups"], key=lambda row: row["epoch_number"] or 0)
             if row["holder"] not in (None, "-")
         }
-        self.gateways = [name for name, at in self.config.nodes.items() if at.role == "gateway"]
+        self.gateways = [
+            name for name, node in self.config.nodes.items() if node.role == "gateway"
+        ]
         self.local = [name for name in scope.nodes if name in self.gateways]
         self.local.sort(key=lambda name: name not in self.holders.values())
         if not self.local:
-            there = " or ".join(self.gateways)
-            raise StateError(f"{scope.nodes[0]} is a witness and has no flows: ask on {there}")
+            gateway_names = " or ".join(self.gateways)
+            raise StateError(
+                f"{scope.nodes[0]} is a witness and has no flows: ask on {gateway_names}"
+            )
 
     def refreshed(self) -> GatewayTables:
         """Return the tables with a new snapshot of the holders."""
@@ -132,13 +136,13 @@ class GatewayTables:
         if not self._tables:
             self._keep(off_the_lease_cpu(self.config.cpus))
         if node not in self._tables:
-            here = node if node in self.local else self.local[0]
-            paths = NodePaths(here)
-            with node_namespace(here, paths):
+            local_node = node if node in self.local else self.local[0]
+            paths = NodePaths(local_node)
+            with node_namespace(local_node, paths):
                 self._tables[node] = (
                     LocalConntrackTable(gather())
-                    if node == here
-                    else PeerTable(self.config, here, node, read_keyring(paths.sync_key))
+                    if node == local_node
+                    else PeerTable(self.config, local_node, node, read_keyring(paths.sync_key))
                 )
             self._keep(closing(self._tables[node]))
         return self._tables[node]
@@ -159,7 +163,9 @@ class GatewayTables:
     def _sources(self) -> dict[int, str]:
         """The gateway whose entries are authoritative, by group index."""
         return {
-            index: at if (at := self.holders.get(name, "")) in self.reached else self.source(name)
+            index: holder
+            if (holder := self.holders.get(name, "")) in self.reached
+            else self.source(name)
             for index, name in self.groups.items()
         }
 
@@ -180,7 +186,7 @@ class GatewayTables:
         """Yield the current IP addresses of all reachable gateways, packed."""
         for node in self.reached:
             messages = (m for chunk in self.table(node).network() for m in netlink.messages(chunk))
-            for kind, body in takewhile(lambda each: each[0] <= uapi.RTM_NEWADDR, messages):
+            for kind, body in takewhile(lambda message: message[0] <= uapi.RTM_NEWADDR, messages):
                 if kind == uapi.RTM_NEWADDR and (address := rtnetlink.parse_address(body)):
                     yield address.octets
 

@@ -120,8 +120,8 @@ class PacketReader:
             self._names = {}
             self._names_until = time.monotonic() + NAMES_S
         packets = [
-            read_packet(self.node, GROUP, one, lambda *_: None, self._device, now_ns=0)
-            for one in self._group.read()
+            read_packet(self.node, GROUP, message, lambda *_: None, self._device, now_ns=0)
+            for message in self._group.read()
         ]
         return [packet_event(packet, self._point(packet)) for packet in packets]
 

@@ -15,8 +15,12 @@ def why_steered(config: ClusterConfig, name: str, of: Tuple) -> str | None:
     group = config.groups[name]
     source = ip_address(of.src)
     destination = ip_address(of.dst)
-    segments = [at for at in config.routed_segments_of(group) if len(steering.groups_on(at)) > 1]
-    if not any(steering.group_of(at, source, destination) == name for at in segments):
+    segments = [
+        segment
+        for segment in config.routed_segments_of(group)
+        if len(steering.groups_on(segment)) > 1
+    ]
+    if not any(steering.group_of(segment, source, destination) == name for segment in segments):
         return None
     inside = config.shards.inside if config.shards and name in config.shards.groups else []
     chosen = f"to {'shard' if inside else 'group'} {name}"
@@ -26,6 +30,9 @@ def why_steered(config: ClusterConfig, name: str, of: Tuple) -> str | None:
         if any(end in network for network in group.networks):
             return f"{chosen}, because {end} is in its networks"
     for end in (source, destination):
-        if any(end in at for at in inside) and steering.buckets[bucket_of(end)] == group.index:
+        if (
+            any(end in network for network in inside)
+            and steering.buckets[bucket_of(end)] == group.index
+        ):
             return f"{chosen}, by the hash of {end}"
     return f"{chosen}, because it has the lowest index on the segment"

@@ -55,15 +55,15 @@ def trace_flow(
     data = build(packet, **header)
     steered = _steered_group(cluster, packet, way, group)
     node = _tracing_node(cluster, steered or group)
-    here = node if node in cluster.local else cluster.local[0]
-    policy = file or _loaded_policy(NodePaths(here))
-    with node_namespace(here, NodePaths(here)):
+    local_node = node if node in cluster.local else cluster.local[0]
+    policy = file or _loaded_policy(NodePaths(local_node))
+    with node_namespace(local_node, NodePaths(local_node)):
         lists = live_elements(lambda: looked_up_addresses(load_policy(policy), [packet]))
         notes += _caveats(cluster, node, packet, steered)
     with gateway_sandbox(cluster.config, node, cluster.table(node).network()) as sandbox:
         way = _ingress_device(sandbox, packet, way, group)
         journey = trace_packet(sandbox, policy, lists, way, data, mac or SOME_MAC)
-    with node_namespace(here, NodePaths(here)):
+    with node_namespace(local_node, NodePaths(local_node)):
         if journey.verdict in ("forwarded", "sent") and _is_blocked(journey.left.dst):
             notes.append("the destination is in the list `blocked`, so its replies are dropped")
     if sandbox.left_out:
@@ -201,8 +201,10 @@ def _ingress_device(sandbox: Sandbox, packet: Tuple, name: str | None, group: st
         return sandbox.ways_on(segments[name].device, packet, group)[0]
     if name in config.devices:
         names = config.devices[name].on(sandbox.node)
-        there = [sandbox.route_to(packet.src), *sandbox.devices]
-        name = next((d for d in there if d and name_matches(names, d)), names.replace("*", "0"))
+        candidates = [sandbox.route_to(packet.src), *sandbox.devices]
+        name = next(
+            (d for d in candidates if d and name_matches(names, d)), names.replace("*", "0")
+        )
         if name not in sandbox.devices:
             sandbox.add_device(name)
     if name in (SELF, "lo"):
@@ -224,18 +226,25 @@ def _row(
     """Build the JSON result of a trace: verdict, devices, NAT, owner and steps."""
     entry = journey.entry if journey.passes else None
     row = flow_row(None, node, FlowEntry(FlowKey(0, packet), inverse(journey.left), 0))
-    here = node if node in cluster.local else cluster.local[0]
+    local_node = node if node in cluster.local else cluster.local[0]
     del row["state"], row["zone"]
     steps = [
         {"table": step.table, "chain": step.chain, "verdict": step.verdict, **step.place._asdict()}
         for step in journey.steps
     ]
     return {
-        "verdict": journey.verdict, "why": journey.why, "node": node, "in": way,
-        "out": journey.way_out, **row, **_ownership(cluster, node, entry),
-        "mark": entry and journey.mark, "helper": entry and entry.helper,
-        "fast_path": fast_path.predict(cluster.config, here, entry, candidate), "steps": steps,
-    }  # fmt: skip
+        "verdict": journey.verdict,
+        "why": journey.why,
+        "node": node,
+        "in": way,
+        "out": journey.way_out,
+        **row,
+        **_ownership(cluster, node, entry),
+        "mark": entry and journey.mark,
+        "helper": entry and entry.helper,
+        "fast_path": fast_path.predict(cluster.config, local_node, entry, candidate),
+        "steps": steps,
+    }
 
 
 def _ownership(cluster: GatewayTables, node: str, entry: FlowEntry | None) -> FlowRow:

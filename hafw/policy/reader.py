@@ -121,7 +121,10 @@ def validate_policy(
         lines = tuple(line for name in policy.nft for line in sources.nft_lines(name))
         policy = policy.with_nft_text(NftText(lines))
     if policy.classifiers:
-        coded = {name: _read_code(sources, each) for name, each in policy.classifiers.items()}
+        coded = {
+            name: _read_code(sources, classifier)
+            for name, classifier in policy.classifiers.items()
+        }
         policy = policy.model_copy(update={"classifiers": coded})
     if files:
         read = {

@@ -203,15 +203,17 @@ def start_helper(daemon: str, user: User, keep: Collection[Capability] = ()) -> 
     gc.collect()
     gc.freeze()
     try:
-        pairs = {one: socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET) for one in _offered}
+        pairs = {
+            call: socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET) for call in _offered
+        }
         pid = os.fork()
     except OSError as error:
         raise StateError(f"cannot start the root helper: {error.strerror}") from None
     if pid == 0:
-        _run_helper(daemon, parent, user, keep, {one: pair[1] for one, pair in pairs.items()})
-    for one, (ours, theirs) in pairs.items():
-        one.channel = ours
-        theirs.close()
+        _run_helper(daemon, parent, user, keep, {call: pair[1] for call, pair in pairs.items()})
+    for call, (own_end, helper_end) in pairs.items():
+        call.channel = own_end
+        helper_end.close()
     helper = _Child(daemon, pid, [ours for ours, _ in pairs.values()])
     signal.signal(signal.SIGCHLD, helper.on_sigchld)
     atexit.register(helper.stop)
@@ -263,7 +265,7 @@ def _run_helper(
         gc.freeze()  # The daemon's objects must not close descriptors whose numbers are reused.
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, signal.SIG_IGN)  # The daemon needs its helper while it stops.
-        used = {fd for one, channel in channels.items() for fd in (channel.fileno(), *one.uses)}
+        used = {fd for call, channel in channels.items() for fd in (channel.fileno(), *call.uses)}
         for fd in {int(name) for name in os.listdir("/proc/self/fd")} - {0, 1, 2} - used:
             with suppress(OSError):
                 os.close(fd)
@@ -293,7 +295,7 @@ def _serve_all(channels: dict[Any, socket.socket]) -> None:
 
     threading.excepthook = end_at_once  # A malformed request, or a bug.
     threading.stack_size(_THREAD_STACK_BYTES)
-    threads = [threading.Thread(target=one.serve, args=(end,)) for one, end in channels.items()]
+    threads = [threading.Thread(target=call.serve, args=(end,)) for call, end in channels.items()]
     for thread in threads:
         thread.start()
     for thread in threads:

@@ -58,13 +58,13 @@ def adapt_cluster(
         if present.get(expected.device, set()).issuperset(expected.addresses):
             continue
         if name in (cluster.routed.links if line is link_line else cluster.routed.segments):
-            there = _locate_routed(node, name, expected, configured or devices)
+            actual = _locate_routed(node, name, expected, configured or devices)
         else:
-            there = _locate(node, name, expected, devices)
-        if there == expected:
+            actual = _locate(node, name, expected, devices)
+        if actual == expected:
             continue
-        text = _replace(text, node, line(name, expected), line(name, there), path)
-        changes.append(f"{node} is on {name} by {there.device} with {_listed(there.addresses)}")
+        text = _replace(text, node, line(name, expected), line(name, actual), path)
+        changes.append(f"{node} is on {name} by {actual.device} with {_listed(actual.addresses)}")
     read_cluster(text)
     return text, changes
 
@@ -76,9 +76,12 @@ def _locate(
     for found in devices:
         if set(expected.addresses) <= set(found.addresses):
             return FoundDevice(found.device, expected.addresses)
-    networks = [at.network for at in expected.addresses]
+    networks = [address.network for address in expected.addresses]
     on_it = [
-        FoundDevice(found.device, tuple(at for at in found.addresses if at.network in networks))
+        FoundDevice(
+            found.device,
+            tuple(address for address in found.addresses if address.network in networks),
+        )
         for found in devices
     ]
     on_it = [found for found in on_it if found.addresses]
@@ -92,9 +95,11 @@ def _locate_routed(
 ) -> FoundDevice:
     """Return the real device and prefix lengths of the expected addresses. Raises RefusedError."""
     for found in devices:
-        held = {at.ip: at for at in found.addresses}
-        if all(at.ip in held for at in expected.addresses):
-            return FoundDevice(found.device, tuple(held[at.ip] for at in expected.addresses))
+        held = {address.ip: address for address in found.addresses}
+        if all(address.ip in held for address in expected.addresses):
+            return FoundDevice(
+                found.device, tuple(held[address.ip] for address in expected.addresses)
+            )
     raise _not_found(node, name, expected, devices)
 
 
@@ -157,7 +162,7 @@ def closed_ssh_ports(text: str, ports: Iterable[int]) -> list[int]:
     services = [policy.service(name) for rule in rules for name in rule.all_services or ()]
     if any({"tcp", 6} & set(service.protocols) for service in services):
         return []
-    ranges = [(SSH_PORT, SSH_PORT), *(each for service in services for each in service.tcp)]
+    ranges = [(SSH_PORT, SSH_PORT), *(ports for service in services for ports in service.tcp)]
     return [port for port in ports if not any(low <= port <= high for low, high in ranges)]
 
 

@@ -218,7 +218,10 @@ def _check_keys(keys: dict[str, bytes]) -> None:
 
 def _check_groups(backup: Backup, config: ClusterConfig) -> None:
     """Raise ValueError if Raft would refuse a setting of a group."""
-    groups = (GroupSettings(name, at.index, tuple(at.order)) for name, at in config.groups.items())
+    groups = (
+        GroupSettings(name, group.index, tuple(group.order))
+        for name, group in config.groups.items()
+    )
     state = State(groups=tuple(groups))
     for command in group_commands(backup):
         if refusal := apply(state, command)[1]:
@@ -234,7 +237,7 @@ def saved_lists(lists: Lists, now_ms: int) -> dict[str, list[SavedEntry]]:
     for name, spans in lists.items():
         for span in active_spans(spans, now_ms):
             start, _, (added_ms, until_ms) = span
-            first, last = (str(ip_address(at.to_bytes(len(start)))) for at in range_of(span))
+            first, last = (str(ip_address(bound.to_bytes(len(start)))) for bound in range_of(span))
             entry = SavedEntry(first, last, added_ms, None if until_ms == FOREVER else until_ms)
             saved.setdefault(name, []).append(entry)
     return saved
@@ -253,7 +256,7 @@ def restored_lists(backup: Backup) -> Lists:
                 raise ValueError(f"{first}-{last} in {name} is no range of IPv{family} addresses")
             stamp = entry.added_ms, entry.until_ms or FOREVER
             spans += spans_of([(int(first), int(last))], family, stamp)
-        if any(one[1] > other[0] for one, other in pairwise(spans)):
+        if any(left[1] > right[0] for left, right in pairwise(spans)):
             raise ValueError(f"the entries of {name} overlap or are not sorted")
     return lists
 

@@ -25,7 +25,7 @@ def read_machine() -> MachineInventory:
     states = list(read_devices())
     devices = usable_devices(states)
     configured = tuple(
-        FoundDevice(state.name, tuple(ip_interface(at.text) for at in state.addresses))
+        FoundDevice(state.name, tuple(ip_interface(address.text) for address in state.addresses))
         for state in states
     )
     wan, routers = default_route(_lines("/proc/net/route"))
@@ -64,22 +64,27 @@ def usable_devices(
 def _stable_addresses(device: DeviceState) -> Iterator[Interface]:
     """Yield a device's addresses except link-local, host-only and autoconfigured IPv6 ones."""
     for state in device.addresses:
-        at = ip_interface(state.text)
-        if at.ip.is_link_local or at.network.prefixlen == at.max_prefixlen:
+        address = ip_interface(state.text)
+        if address.ip.is_link_local or address.network.prefixlen == address.max_prefixlen:
             continue
-        if at.version == 4 or int(at.ip) - int(at.network.network_address) < _STATIC_HOST_MAX:
-            yield at
+        if (
+            address.version == 4
+            or int(address.ip) - int(address.network.network_address) < _STATIC_HOST_MAX
+        ):
+            yield address
 
 
 def _routed_addresses(device: DeviceState) -> Iterator[Interface]:
     """Yield one address of each family. It may be a /32 or a /128, as clouds assign them."""
     every = [
-        at for at in (ip_interface(at.text) for at in device.addresses) if not at.is_link_local
+        address
+        for address in (ip_interface(state.text) for state in device.addresses)
+        if not address.is_link_local
     ]
-    hosts = [at for at in every if at.network.prefixlen == at.max_prefixlen]
+    hosts = [address for address in every if address.network.prefixlen == address.max_prefixlen]
     usable = [*_stable_addresses(device), *hosts] or every
     for family in (4, 6):
-        yield from [at for at in usable if at.version == family][:1]
+        yield from [address for address in usable if address.version == family][:1]
 
 
 def default_route(lines: Iterable[str]) -> tuple[str | None, list[Address]]:
@@ -89,8 +94,8 @@ def default_route(lines: Iterable[str]) -> tuple[str | None, list[Address]]:
     found: list[tuple[int, str]] = []
     routers: list[Address] = []
     for line in lines:
-        device, to, gateway, _, _, _, metric, mask = line.split()[:8]
-        if (to, mask) == ("00000000", "00000000"):
+        device, destination, gateway, _, _, _, metric, mask = line.split()[:8]
+        if (destination, mask) == ("00000000", "00000000"):
             found.append((int(metric), device))
             if int(gateway, 16):
                 routers.append(IPv4Address(struct.pack("=I", int(gateway, 16))))

@@ -92,7 +92,10 @@ def fetch(
 
 def _described(devices: Iterable[FoundDevice]) -> list[JoinDevice]:
     """Convert devices to their form in a message."""
-    return [JoinDevice(found.device, [str(at) for at in found.addresses]) for found in devices]
+    return [
+        JoinDevice(found.device, [str(address) for address in found.addresses])
+        for found in devices
+    ]
 
 
 def _secure(plain: socket.socket, token: SetupToken, address: object) -> ssl.SSLSocket:
@@ -207,13 +210,13 @@ def _receive(stream: ssl.SSLSocket) -> JoinMessage:
 
 def _read_exactly(stream: ssl.SSLSocket, size: int) -> bytes:
     """Read exactly `size` bytes. Raises EOFError if the connection closes first."""
-    got = bytearray()
-    while len(got) < size:
-        part = stream.recv(min(size - len(got), 1 << 16))
+    received = bytearray()
+    while len(received) < size:
+        part = stream.recv(min(size - len(received), 1 << 16))
         if not part:
             raise EOFError
-        got += part
-    return bytes(got)
+        received += part
+    return bytes(received)
 
 
 # ---- by hand ------------------------------------------------------------------------------------

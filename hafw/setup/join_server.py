@@ -288,7 +288,7 @@ class JoinServer:
             "%" in text
             for text in (
                 *hello.ssh,
-                *(at for d in hello.devices + hello.configured for at in d.addresses),
+                *(address for d in hello.devices + hello.configured for address in d.addresses),
             )
         ):
             raise PeerError("an address with a scope")

@@ -123,7 +123,7 @@ def with_policy_at(name: str, files: NodeFiles) -> NodeFiles:
     if name == POLICY:
         return files
     policy = Path(name)
-    beside = {str(policy.parent / at): text for at, text in files.named.items()}
+    beside = {str(policy.parent / name): text for name, text in files.named.items()}
     return replace(files, named={**files.named, **beside, str(policy): files.policy})
 
 
@@ -159,18 +159,18 @@ def differences(
     found = []
     for name, text in ((CLUSTER, cluster), (POLICY, policy)):
         path = config_directory() / name
-        there = _read(path)
+        existing = _read(path)
         with suppress(ConfigError):
             if read_text(path) == text:  # It may have another encoding.
                 continue
-        if there is not None and text != NO_POLICY and there != text.encode():
-            old = there.decode(errors="replace").splitlines()
+        if existing is not None and text != NO_POLICY and existing != text.encode():
+            old = existing.decode(errors="replace").splitlines()
             lines = difflib.unified_diff(old, text.splitlines(), lineterm="", n=1)
             found += [f"{path} would change:", *list(lines)[2 : 2 + _DIFFERENCES_MAX]]
     found += [f"{path} would change" for path in _outdated_files(named) if os.path.lexists(path)]
     for name, print_ in prints.items():
         path = NodePaths(node).etc / name
-        if (there := _read(path)) is not None and fingerprint(there) != print_:
+        if (existing := _read(path)) is not None and fingerprint(existing) != print_:
             found.append(f"{path} would be replaced by another key")
     return found
 

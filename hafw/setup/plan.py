@@ -149,9 +149,9 @@ def next_name(name: str, taken: Collection[str]) -> str:
     else:
         stem = name
         number = 1
-    while (made := f"{stem}{number + 1}") in taken:
+    while (candidate := f"{stem}{number + 1}") in taken:
         number += 1
-    return made
+    return candidate
 
 
 def cluster_name_of(node: str) -> str:
@@ -198,7 +198,9 @@ def _likely_links(machine: MachineInventory, rest: list[str], keep: int) -> list
     used = {
         device
         for device in rest
-        if any(ssh in at.network for at in by_name[device].addresses for ssh in machine.ssh)
+        if any(
+            ssh in address.network for address in by_name[device].addresses for ssh in machine.ssh
+        )
     }
     likely = [device for device in rest if device not in used and _has_ipv4(by_name[device])]
     if len(likely) == len(rest):
@@ -208,7 +210,7 @@ def _likely_links(machine: MachineInventory, rest: list[str], keep: int) -> list
 
 def _has_ipv4(found: FoundDevice) -> bool:
     """Return True if the interface has an IPv4 address."""
-    return any(at.version == 4 for at in found.addresses)
+    return any(address.version == 4 for address in found.addresses)
 
 
 def _segment_name(device: str, taken: Collection[str]) -> str:
@@ -225,10 +227,14 @@ def find_device(machine: MachineInventory, device: str) -> FoundDevice:
     for found in machine.devices:
         if found.device == device:
             return found
-    there = ", ".join(f"{f.device} ({_listed(f.addresses)})" for f in machine.devices) or "none"
+    available = (
+        ", ".join(f"{f.device} ({_listed(f.addresses)})" for f in machine.devices) or "none"
+    )
     close = get_close_matches(device, [found.device for found in machine.devices], 1)
     meant = f"; did you mean {close[0]}?" if close else ""
-    raise RefusedError(f"there is no device {device} with an address{meant} There are: {there}")
+    raise RefusedError(
+        f"there is no device {device} with an address{meant} There are: {available}"
+    )
 
 
 def _listed(items: Iterable[object]) -> str:
@@ -244,23 +250,25 @@ def first_node(machine: MachineInventory, name: str, roles: DeviceRoles) -> Node
         if not re.fullmatch(SEGMENT_PATTERN[1:-1], place):
             words = PATTERN_DESCRIPTIONS[SEGMENT_PATTERN]
             raise RefusedError(f"{place!r} cannot be the name of a segment: it takes {words}")
-    there = ", ".join(f"{f.device} ({_listed(f.addresses)})" for f in machine.devices) or "none"
+    available = (
+        ", ".join(f"{f.device} ({_listed(f.addresses)})" for f in machine.devices) or "none"
+    )
     if not segments:
         raise RefusedError(
-            f"no device for a network of users is left. With an address: {there}. {_IF_ROUTED}"
+            f"no device for a network of users is left. With an address: {available}. {_IF_ROUTED}"
         )
     if not links:
         raise RefusedError(
             "the nodes need a network between them, a cable or a VLAN, and no device is left for "
-            f"it. Give one an address (10.99.0.1/24), and try again. With an address: {there}. "
-            f"{_IF_ROUTED}"
+            "it. Give one an address (10.99.0.1/24), and try again. "
+            f"With an address: {available}. {_IF_ROUTED}"
         )
     return NodePlan(name, 1, segments, links)
 
 
 def _link(found: FoundDevice) -> FoundDevice:
     """Reduce a device to its first IPv4 address, or else its first IPv6 address, for a link."""
-    return FoundDevice(found.device, (min(found.addresses, key=lambda at: at.version),))
+    return FoundDevice(found.device, (min(found.addresses, key=lambda address: address.version),))
 
 
 # ---- the other nodes ----------------------------------------------------------------------------
@@ -277,16 +285,18 @@ def propose_node(
     def next_addresses(places: dict[str, FoundDevice]) -> Iterator[tuple[str, FoundDevice]]:
         """Yield each of these networks with free addresses that follow the first node's."""
         for place, found in places.items():
-            made = []
-            for at in found.addresses:
-                free = free_address(at.network, at.ip, taken)
+            proposed = []
+            for address in found.addresses:
+                free = free_address(address.network, address.ip, taken)
                 if free is not None:
                     taken.add(free)
-                    made.append(ip_interface(f"{free}/{at.network.prefixlen}"))
+                    proposed.append(ip_interface(f"{free}/{address.network.prefixlen}"))
                 elif not witness:
-                    raise RefusedError(f"{at.network} ({place}) has no free address for {name}")
-            if made:
-                yield place, FoundDevice(found.device, tuple(made))
+                    raise RefusedError(
+                        f"{address.network} ({place}) has no free address for {name}"
+                    )
+            if proposed:
+                yield place, FoundDevice(found.device, tuple(proposed))
 
     segments = {} if witness else dict(next_addresses(first.segments))
     links = dict(next_addresses(first.links))
@@ -308,17 +318,17 @@ def node_with_addresses(
     places = first.links if witness else first.places
     found: dict[str, list[Interface]] = {}
     for text in given:
-        place, at = _locate_address(text, places, name)
-        found.setdefault(place, []).append(at)
+        place, address = _locate_address(text, places, name)
+        found.setdefault(place, []).append(address)
     missing = [place for place in first.segments if place not in found and not witness]
     if missing:
         raise RefusedError(f"{name} needs an address on {_listed(missing)} as well")
     if not any(place in found for place in first.links):
         raise RefusedError(f"{name} needs an address on a link: {_networks(first.links)}")
 
-    def assigned(of: dict[str, FoundDevice]) -> dict[str, FoundDevice]:
+    def assigned(devices: dict[str, FoundDevice]) -> dict[str, FoundDevice]:
         """Return those of the first node's networks on which the new node has addresses."""
-        return {p: FoundDevice(of[p].device, tuple(found[p])) for p in of if p in found}
+        return {p: FoundDevice(devices[p].device, tuple(found[p])) for p in devices if p in found}
 
     return NodePlan(
         name, number, {} if witness else assigned(first.segments), assigned(first.links)
@@ -330,11 +340,11 @@ def _locate_address(text: str, places: dict[str, FoundDevice], name: str) -> tup
     address, _, prefix = text.strip().partition("/")
     ip = parse_address(address)
     for place, found in places.items():
-        for at in found.addresses:
-            if ip in at.network:
-                if prefix and prefix != str(at.network.prefixlen):
-                    raise RefusedError(f"{text} of {name}: {place} is {at.network} here")
-                return place, ip_interface(f"{ip}/{at.network.prefixlen}")
+        for own in found.addresses:
+            if ip in own.network:
+                if prefix and prefix != str(own.network.prefixlen):
+                    raise RefusedError(f"{text} of {name}: {place} is {own.network} here")
+                return place, ip_interface(f"{ip}/{own.network.prefixlen}")
     raise RefusedError(
         f"{text} of {name} is in no network of this node: {_networks(places)}. {_IF_ROUTED}"
     )
@@ -350,7 +360,9 @@ def parse_address(text: str) -> Address:
 
 def _networks(places: dict[str, FoundDevice]) -> str:
     """Format the name and IP networks of each segment or link for a message."""
-    return _listed(f"{p} {_listed(at.network for at in f.addresses)}" for p, f in places.items())
+    return _listed(
+        f"{p} {_listed(address.network for address in f.addresses)}" for p, f in places.items()
+    )
 
 
 def free_address(network: Network, after: Address, taken: Collection[Address]) -> Address | None:
@@ -371,7 +383,7 @@ def free_address(network: Network, after: Address, taken: Collection[Address]) -
 
 def known_outside(machine: MachineInventory, first: NodePlan) -> str | None:
     """Return the segment that has the default route, or else the one named wan, or None."""
-    by_route = [name for name, at in first.segments.items() if at.device == machine.wan]
+    by_route = [name for name, port in first.segments.items() if port.device == machine.wan]
     if len(by_route) > 1:  # Routed segments may share a device.
         by_route = []
     return next((name for name in (*by_route, "wan") if name in first.segments), None)
@@ -381,8 +393,8 @@ def likely_outside(first: NodePlan) -> str | None:
     """Guess the Internet-facing segment from segment and device names; None unless one matches."""
     likely = [
         name
-        for name, at in first.segments.items()
-        if _OUTSIDE_NAME.match(name) or _OUTSIDE_NAME.match(at.device)
+        for name, port in first.segments.items()
+        if _OUTSIDE_NAME.match(name) or _OUTSIDE_NAME.match(port.device)
     ]
     return likely[0] if len(likely) == 1 else None
 
@@ -397,16 +409,16 @@ def propose_vips(
     """
     vips = {}
     for segment, found in first.segments.items():
-        made = []
-        for at in found.addresses:
+        proposed = []
+        for address in found.addresses:
             if segment == outside:
-                vip = free_address(at.network, at.ip, taken)
+                vip = free_address(address.network, address.ip, taken)
             else:
-                vip = _last_address(at.network, taken)
+                vip = _last_address(address.network, taken)
             if vip is not None:
-                made.append(vip)
-        if made:
-            vips[segment] = tuple(made)
+                proposed.append(vip)
+        if proposed:
+            vips[segment] = tuple(proposed)
     return vips
 
 
@@ -425,7 +437,7 @@ def assign_vips(first: NodePlan, given: Sequence[str]) -> dict[str, tuple[Addres
             raise RefusedError(f"VIP {text}: write it without a prefix length")
         vip = parse_address(text)
         for segment, found in first.segments.items():
-            if any(vip in at.network for at in found.addresses):
+            if any(vip in address.network for address in found.addresses):
                 vips[segment] = (*vips.get(segment, ()), vip)
                 break
         else:
@@ -448,12 +460,12 @@ def propose_ssh(
     default router is never proposed. The networks `inside` stand for routed inner segments.
     """
     users = inside or [
-        at.network
+        address.network
         for name in inner
-        for at in first.segments[name].addresses
-        if not any(router in at.network for router in machine.routers)
+        for address in first.segments[name].addresses
+        if not any(router in address.network for router in machine.routers)
     ]
-    links = [at.network for found in first.links.values() for at in found.addresses]
+    links = [address.network for found in first.links.values() for address in found.addresses]
     if not machine.ssh:
         return tuple(users or links)
     found = [

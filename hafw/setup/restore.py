@@ -44,7 +44,9 @@ def find_gateway(config: ClusterConfig, name: str | None, machine: MachineInvent
     Raises RefusedError.
     """
     gateways = [name for name, node in config.nodes.items() if node.role == "gateway"]
-    own = {at for found in (*machine.devices, *machine.configured) for at in found.addresses}
+    own = {
+        address for found in (*machine.devices, *machine.configured) for address in found.addresses
+    }
     found = [
         name
         for name, node in config.nodes.items()

@@ -40,7 +40,9 @@ def address_form(first: NodePlan, *, witness: bool) -> str:
     names: dict[str, str] = {}
     for place, found in (first.links if witness else first.places).items():
         names.setdefault(found.device, place)
-    return ",".join(f"{at}=ADDRESS" for at in names.values()) if len(names) > 1 else "ADDRESS"
+    return (
+        ",".join(f"{place}=ADDRESS" for place in names.values()) if len(names) > 1 else "ADDRESS"
+    )
 
 
 def routed_node(
@@ -60,16 +62,23 @@ def routed_node(
     segments = {}
     links = {}
     for place, model in places.items():
-        found = [at for of, at in addresses if of == place]
-        found = found or [at for of, at in addresses if places[of].device == model.device]
+        found = [address for given_place, address in addresses if given_place == place]
+        found = found or [
+            address
+            for given_place, address in addresses
+            if places[given_place].device == model.device
+        ]
         for family in sorted(
-            {at.version for at in model.addresses} - {at.version for at in found}
+            {address.version for address in model.addresses}
+            - {address.version for address in found}
         ):
             if found or place in first.segments:
                 raise RefusedError(f"{name} needs an IPv{family} address on {place}")
         if place in first.segments:
             segments[place] = FoundDevice(model.device, tuple(dict.fromkeys(found)))
-        elif usable := [at for at in found if at.version == model.addresses[0].version]:
+        elif usable := [
+            address for address in found if address.version == model.addresses[0].version
+        ]:
             links[place] = FoundDevice(model.device, (usable[0],))
     if not links:
         raise RefusedError(f"{name} needs an address on a link: {', '.join(first.links)}")
@@ -116,7 +125,9 @@ def _interface(text: str, model: FoundDevice) -> Interface:
     """Parse an address, by default with the prefix length in `model`. Raises RefusedError."""
     address, _, prefix = text.partition("/")
     ip = parse_address(address)
-    usual = (at.network.prefixlen for at in model.addresses if at.version == ip.version)
+    usual = (
+        address.network.prefixlen for address in model.addresses if address.version == ip.version
+    )
     try:
         return ip_interface(f"{ip}/{prefix or next(usual, ip.max_prefixlen)}")
     except ValueError:

@@ -84,7 +84,7 @@ def link_line(name: str, found: FoundDevice) -> str:
 
 def _yaml_list(items: Iterable[object]) -> str:
     """Join items for an inline YAML list, without the prefix length of single addresses."""
-    return _quoted(at.removesuffix("/128" if ":" in at else "/32") for at in map(str, items))
+    return _quoted(text.removesuffix("/128" if ":" in text else "/32") for text in map(str, items))
 
 
 def _quoted(items: Iterable[object]) -> str:

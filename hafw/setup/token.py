@@ -90,7 +90,8 @@ def decode_token(text: str) -> SetupToken:
         )
     version, good_until, port, fingerprint, secret = _HEAD.unpack_from(body)
     parts = [
-        addresses[at : at + size].removeprefix(_MAPPED) for at in range(0, len(addresses), size)
+        addresses[offset : offset + size].removeprefix(_MAPPED)
+        for offset in range(0, len(addresses), size)
     ]
     listens = version & ~_WIDE == _VERSION_LISTENS
     return SetupToken(

@@ -59,11 +59,11 @@ def listen_for_vrids(devices: Iterable[str], seconds: float = LISTEN_S) -> froze
                 taps.append(tap)
         if not taps:
             return frozenset()
-        ours, theirs = (stack.enter_context(end) for end in socket.socketpair())
+        own_end, child_end = (stack.enter_context(end) for end in socket.socketpair())
         if not (pid := os.fork()):
-            _listen_without_root(taps, theirs, seconds)
-        theirs.close()
-        found = ours.recv(len(VRIDS), socket.MSG_WAITALL)
+            _listen_without_root(taps, child_end, seconds)
+        child_end.close()
+        found = own_end.recv(len(VRIDS), socket.MSG_WAITALL)
         if os.waitpid(pid, 0)[1]:
             raise StateError("the process that listens as the user nobody has failed")
     return frozenset(found)

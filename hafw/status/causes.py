@@ -56,7 +56,8 @@ def _direct_causes(problems: Sequence[ProblemRow]) -> dict[int, int]:
     """Map the index of each consequence to the index of its cause. The rules form no cycle."""
     conditions = [condition_of(row) for row in problems]
     fields = [
-        {**at.fields, "node": row["scope"]} for at, row in zip(conditions, problems, strict=True)
+        {**condition.fields, "node": row["scope"]}
+        for condition, row in zip(conditions, problems, strict=True)
     ]
     by_code: dict[str, list[int]] = {}
     for index, condition in enumerate(conditions):

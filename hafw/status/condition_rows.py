@@ -61,5 +61,8 @@ def unfit_of_leased(leased: LeasedStatus) -> list[Condition]:
 
 def unfit_of_report(row: ReportRow) -> list[Condition]:
     """Return the reasons why a node cannot forward, from its row of the table ``reports``."""
-    sent = [Condition(at["code"], at["fields"]) for at in row.get("unfit_conditions", ())]
+    sent = [
+        Condition(columns["code"], columns["fields"])
+        for columns in row.get("unfit_conditions", ())
+    ]
     return received(row["unfit"], sent)

@@ -86,7 +86,9 @@ def different_releases(reports: Iterable[ReportRow]) -> Condition | None:
             nodes.setdefault(row["release"], []).append(row["of"])
     if len(nodes) < 2:
         return None
-    text = ", ".join(f"{release} on {' and '.join(at)}" for release, at in sorted(nodes.items()))
+    text = ", ".join(
+        f"{release} on {' and '.join(names)}" for release, names in sorted(nodes.items())
+    )
     return comparison.RELEASES_DIFFER(text=text)
 
 
@@ -96,10 +98,12 @@ def _same_macs(rows: list[ReportRow]) -> Iterator[Difference]:
     This happens to machines cloned with their machine-id, from which systemd derives the addresses
     of bonds and bridges. Switches then send the frames for both to whichever sent last.
     """
-    for one, other in combinations(rows, 2):
-        for name, mac in sorted(one["macs"].items()):
+    for first, other in combinations(rows, 2):
+        for name, mac in sorted(first["macs"].items()):
             if other["macs"].get(name) == mac:
-                row, usual = (one, other) if "ACTIVE" in other["roles"].values() else (other, one)
+                row, usual = (
+                    (first, other) if "ACTIVE" in other["roles"].values() else (other, first)
+                )
                 same = comparison.SAME_MAC(
                     peer=row["of"], other=usual["of"], link=name, address=mac
                 )
@@ -151,18 +155,18 @@ def _file_key(row: ReportRow) -> object:
     return row["cluster_hash"]
 
 
-def _same_file(one: ReportRow, other: ReportRow) -> bool:
+def _same_file(row: ReportRow, other: ReportRow) -> bool:
     """Return True if two nodes' cluster.yaml are equivalent although their hashes differ.
 
     Different releases may hash one file differently, and a witness needs no `on_role`.
     """
-    if "witness" in (one["role"], other["role"]):
+    if "witness" in (row["role"], other["role"]):
         # The rows of an earlier release's hafwd lack the key.
-        hashes = {row.get("witness_hash", row["cluster_hash"]) for row in (one, other)}
+        hashes = {row.get("witness_hash", row["cluster_hash"]) for row in (row, other)}
         if len(hashes) == 1:
             return True
-    return not one["cluster_hash"] or not other["cluster_hash"] or (
-        one["release"] != other["release"] and one["cluster_file"] == other["cluster_file"]
+    return not row["cluster_hash"] or not other["cluster_hash"] or (
+        row["release"] != other["release"] and row["cluster_file"] == other["cluster_file"]
     )  # fmt: skip
 
 
@@ -176,9 +180,9 @@ def _policy_key(row: ReportRow) -> object:
     return row["policy"]
 
 
-def _same_policy(one: ReportRow, other: ReportRow) -> bool:
+def _same_policy(row: ReportRow, other: ReportRow) -> bool:
     """Return True if two nodes compiled their policies from identical files."""
-    source = one["policy_source"]
+    source = row["policy_source"]
     return bool(source) and source == other["policy_source"]
 
 
@@ -236,10 +240,10 @@ def _route_command(name: str) -> str:
             return ""
         family = "ip -6" if "IPv6" in name or ":" in name else "ip"
         return f"{family} rule add {name.removeprefix('rule ').replace('all IPv6', 'all')}"
-    to, _, hop = name.partition(" via ")
+    destination, _, hop = name.partition(" via ")
     if not hop or "," in hop or hop.startswith("fe80:"):
         return ""
-    return f"{'ip -6' if ':' in hop else 'ip'} route add {to} via {hop}"
+    return f"{'ip -6' if ':' in hop else 'ip'} route add {destination} via {hop}"
 
 
 def _name_some(thing: str, names: list[str]) -> str:
@@ -258,23 +262,23 @@ def _sizes_key(row: ReportRow) -> object:
     return tuple(sorted(row["sizes"].items()))
 
 
-def _same_sizes(one: ReportRow, other: ReportRow) -> bool:
+def _same_sizes(row: ReportRow, other: ReportRow) -> bool:
     """Return True if two nodes' sysctls are equal within the tolerance."""
-    return not _differing_sysctls(one, other)
+    return not _differing_sysctls(row, other)
 
 
-def _differing_sysctls(one: ReportRow, other: ReportRow) -> list[str]:
+def _differing_sysctls(row: ReportRow, other: ReportRow) -> list[str]:
     """Return the names of the sysctls that differ. One that a node lacks is ignored."""
     return [
         name
-        for name, size in sorted(one["sizes"].items())
+        for name, size in sorted(row["sizes"].items())
         if name in other["sizes"] and not _nearly_equal(float(size), float(other["sizes"][name]))
     ]
 
 
-def _nearly_equal(one: float, other: float) -> bool:
+def _nearly_equal(first: float, other: float) -> bool:
     """Return True if two numbers differ by at most the ratio `ALIKE`."""
-    return max(one, other) <= ALIKE * min(one, other)
+    return max(first, other) <= ALIKE * min(first, other)
 
 
 def _sizes_condition(row: ReportRow, usual: ReportRow) -> Condition:
@@ -299,14 +303,14 @@ def _mtus_key(row: ReportRow) -> object:
     return tuple(sorted(row["mtus"].items()))
 
 
-def _same_mtus(one: ReportRow, other: ReportRow) -> bool:
+def _same_mtus(row: ReportRow, other: ReportRow) -> bool:
     """Return True if two nodes have equal MTUs on all segments and links that they share."""
-    return not _networks_with_other_mtu(one, other)
+    return not _networks_with_other_mtu(row, other)
 
 
-def _networks_with_other_mtu(one: ReportRow, other: ReportRow) -> list[str]:
+def _networks_with_other_mtu(row: ReportRow, other: ReportRow) -> list[str]:
     """Return the shared segments and links on which two nodes have different MTUs."""
-    return sorted(name for name, mtu in one["mtus"].items() if other["mtus"].get(name, mtu) != mtu)
+    return sorted(name for name, mtu in row["mtus"].items() if other["mtus"].get(name, mtu) != mtu)
 
 
 def _mtus_condition(row: ReportRow, usual: ReportRow) -> Condition:

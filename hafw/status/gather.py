@@ -178,25 +178,29 @@ def read_traffic(config: ClusterConfig, node: str) -> TrafficReport | None:
     if config.nodes[node].role != "gateway":
         return None
     devices = {port.device for port in config.nodes[node].segments.values()}
-    counts = [of for device, of in device_counts().items() if device in devices]
-    packets = sum(of.sent_packets for of in counts)
-    size = sum(of.sent_bytes for of in counts)
+    counts = [counters for device, counters in device_counts().items() if device in devices]
+    packets = sum(counters.sent_packets for counters in counts)
+    size = sum(counters.sent_bytes for counters in counts)
     return TrafficReport(round(now_ns() / 1e9, 3), packets, size, conntrack_size("count"))
 
 
 def _configured_interfaces(config: ClusterConfig, node: str) -> list[GroupInterface]:
     """Return the interfaces of a node's groups, in the order of cluster.yaml."""
     methods = node_methods(config, node).values()
-    return [one for method in methods for one in method.interfaces(config.nodes[node])]
+    return [interface for method in methods for interface in method.interfaces(config.nodes[node])]
 
 
 def read_devices(config: ClusterConfig, node: str, paths: NodePaths) -> list[DeviceFacts]:
     """Return the state of the node's virtual MAC interfaces in this thread's network namespace."""
     facts = []
-    for at in _configured_interfaces(config, node):
-        up = is_up(at.name)
-        gated = _has_gate(paths, at.name) if up is not None else False
-        facts.append(DeviceFacts(at.group, at.segment, at.name, up is not None, bool(up), gated))
+    for interface in _configured_interfaces(config, node):
+        up = is_up(interface.name)
+        gated = _has_gate(paths, interface.name) if up is not None else False
+        facts.append(
+            DeviceFacts(
+                interface.group, interface.segment, interface.name, up is not None, bool(up), gated
+            )
+        )
     return facts
 
 
@@ -207,8 +211,8 @@ def _devices_from_outside(config: ClusterConfig, node: str, paths: NodePaths) ->
             return read_devices(config, node, paths)
     except HafwError:
         return [
-            DeviceFacts(at.group, at.segment, at.name, None, None, None)
-            for at in _configured_interfaces(config, node)
+            DeviceFacts(interface.group, interface.segment, interface.name, None, None, None)
+            for interface in _configured_interfaces(config, node)
         ]
 
 

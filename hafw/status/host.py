@@ -59,10 +59,10 @@ class HostReader:
         with suppress(KernelError):
             rules = read_rules()
             forwarding = self._tables_of_segments()
-            tables = sorted({*forwarding, *(at.table for at in rules)}.difference(_BUILT_IN))
+            tables = sorted({*forwarding, *(rule.table for rule in rules)}.difference(_BUILT_IN))
             routes = read_routes(tables[:TABLES_MAX])
-            usable = {at.to for at in routes if at.table in forwarding and not at.kind}
-            defaults = {family: to in usable for family, to in _ALL.items()}
+            usable = {route.to for route in routes if route.table in forwarding and not route.kind}
+            defaults = {family: prefix in usable for family, prefix in _ALL.items()}
             if self._formatted[0] != (routes, rules):
                 self._formatted = (routes, rules), self.words(routes, rules)
             words = self._formatted[1]
@@ -72,7 +72,9 @@ class HostReader:
         mtus = {name: mtu for name, device in devices.items() if (mtu := mtu_of(device))}
         routed = _routed_ports(self._config, self._node)  # No switch sees two gateways there.
         macs = {
-            name: mac for name, at in devices.items() if at not in routed and (mac := mac_of(at))
+            name: mac
+            for name, device in devices.items()
+            if device not in routed and (mac := mac_of(device))
         }
         return HostFacts(
             self._release, self._cluster_hash, self._cluster_file, words, defaults, sizes, macs,
@@ -83,7 +85,9 @@ class HostReader:
         """Return the routing tables of the VRFs that the segments are in. Raises KernelError."""
         own = {port.device for port in self._config.nodes[self._node].segments.values()}
         devices = read_devices() if self._config.vrf else []
-        return {at.vrf_table or MAIN_TABLE for at in devices if at.name in own} or {MAIN_TABLE}
+        return {device.vrf_table or MAIN_TABLE for device in devices if device.name in own} or {
+            MAIN_TABLE
+        }
 
     def words(self, routes: list[KernelRoute], rules: list[RoutingRule]) -> tuple[str, ...]:
         """Return the routes and rules that are compared between gateways, as text.
@@ -95,8 +99,12 @@ class HostReader:
         config = self._config
         node = self._node
         ports = config.nodes[node].segments.values()
-        own = {(str(at.network), (port.device,)) for port in ports for at in port.addresses}
-        following = {index_of(at.on(node)) for at in config.devices.values() if at.active_only}
+        own = {
+            (str(address.network), (port.device,)) for port in ports for address in port.addresses
+        }
+        following = {
+            index_of(device.on(node)) for device in config.devices.values() if device.active_only
+        }
         routed = {index_of(device) for device in _routed_ports(config, node)} - {0}
         compared = [
             route
@@ -106,8 +114,14 @@ class HostReader:
             and not (route.on_link and (route.to, route.via) in own)
         ]
         return (
-            *(format_route(config, node, at) for at in compared if at.ifindex not in routed),
-            *_routed_destinations(config, [at for at in compared if at.ifindex in routed]),
+            *(
+                format_route(config, node, route)
+                for route in compared
+                if route.ifindex not in routed
+            ),
+            *_routed_destinations(
+                config, [route for route in compared if route.ifindex in routed]
+            ),
             *(
                 format_routing_rule(config, node, rule)
                 for rule in rules
@@ -122,7 +136,7 @@ def _routed_ports(config: ClusterConfig, node: str) -> dict[str, list[IPv4Networ
     found: dict[str, list[IPv4Network | IPv6Network]] = {}
     for name, port in own.segments.items():
         if name in config.routed.segments:
-            found.setdefault(port.device, []).extend(at.network for at in port.addresses)
+            found.setdefault(port.device, []).extend(address.network for address in port.addresses)
     for name, link in own.links.items():
         if name in config.routed.links:
             found.setdefault(link.device, []).append(link.address.network)
@@ -138,13 +152,17 @@ def _routed_destinations(config: ClusterConfig, routes: list[KernelRoute]) -> li
     subnets = {network for port in ports for network in port}
     texts = []
     for route in routes:
-        to = ip_network(route.to)
-        if to.prefixlen and (
-            route.on_link or route.set_by in ("dhcp", "ra") or any(map(to.overlaps, subnets))
+        destination = ip_network(route.to)
+        if destination.prefixlen and (
+            route.on_link
+            or route.set_by in ("dhcp", "ra")
+            or any(map(destination.overlaps, subnets))
         ):
             continue
         table = "" if route.table == MAIN_TABLE else f" table {route.table}"
-        texts.append(f"{'default' if route.default else to} by an IPv{route.family} router{table}")
+        texts.append(
+            f"{'default' if route.default else destination} by an IPv{route.family} router{table}"
+        )
     return list(dict.fromkeys(texts))
 
 
@@ -154,13 +172,13 @@ def is_compared(config: ClusterConfig, to: str) -> bool:
     return not any(_covers(network, wanted) for network in config.may_differ.routes)
 
 
-def _covers(network: IPv4Network | IPv6Network, to: IPv4Network | IPv6Network) -> bool:
-    """Return True if `network` contains `to`. A /0 network matches only the default route."""
-    if network.version != to.version or to.prefixlen < network.prefixlen:
+def _covers(network: IPv4Network | IPv6Network, destination: IPv4Network | IPv6Network) -> bool:
+    """Return True if `network` contains `destination`. A /0 matches only the default route."""
+    if network.version != destination.version or destination.prefixlen < network.prefixlen:
         return False
     if network.prefixlen == 0:
-        return to.prefixlen == 0
-    return to.supernet(new_prefix=network.prefixlen) == network
+        return destination.prefixlen == 0
+    return destination.supernet(new_prefix=network.prefixlen) == network
 
 
 def format_route(config: ClusterConfig, node: str, route: KernelRoute) -> str:
@@ -171,12 +189,12 @@ def format_route(config: ClusterConfig, node: str, route: KernelRoute) -> str:
     table = "" if route.table == MAIN_TABLE else f" table {route.table}"
     if route.kind:
         return f"{route.kind} {route.to}{table}"
-    to = "default" if route.default else route.to
+    destination = "default" if route.default else route.to
     if route.on_link:
         places = _cluster_names(config, node)
         via = ", ".join(places.get(device, device) for device in route.via)
-        return f"{to} dev {via}{table}"
-    return f"{to} via {', '.join(route.via)}{table}"
+        return f"{destination} dev {via}{table}"
+    return f"{destination} via {', '.join(route.via)}{table}"
 
 
 def format_routing_rule(config: ClusterConfig, node: str, rule: RoutingRule) -> str:

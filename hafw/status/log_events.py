@@ -254,7 +254,11 @@ class MoveLog:
         history: Sequence[MoveRecord],
     ) -> Iterator[LogEvent]:
         """Yield a line for each change of the holder from `logged` to `group`."""
-        records = {at.epoch: at for at in history if logged.epoch < at.epoch <= group.epoch}
+        records = {
+            record.epoch: record
+            for record in history
+            if logged.epoch < record.epoch <= group.epoch
+        }
         holders = {epoch: move.to_id for epoch, move in records.items()}
         for epoch, holder_id in sorted((holders | {group.epoch: group.holder_id}).items()):
             if holder_id != logged.holder_id:

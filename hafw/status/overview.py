@@ -120,8 +120,8 @@ def _outage(document: StatusDocument) -> str:
         {row["scope"] for row in problems if row.get("code") == status.NO_ACTIVE_NODE.code}
     )
     if free:
-        of = "" if groups <= set(free) else f" of {_join_some(free)}"
-        return f"OUTAGE{of}, no node is ACTIVE: "
+        of_groups = "" if groups <= set(free) else f" of {_join_some(free)}"
+        return f"OUTAGE{of_groups}, no node is ACTIVE: "
     held = _unfit_holders(document)
     if not held or len(groups) != 1:
         return ""

@@ -160,8 +160,8 @@ def _is_drill(drill: dict[str, str]) -> bool:
     if not drill.keys() >= _DRILL_KEYS:
         return False
     with suppress(ValueError):
-        at = datetime.fromisoformat(drill["at"])
-        return at.tzinfo is not None and at.year in _YEARS
+        start = datetime.fromisoformat(drill["at"])
+        return start.tzinfo is not None and start.year in _YEARS
     return False
 
 

@@ -106,7 +106,9 @@ def member_rows(raft: RaftStatus, leased: LeasedStatus | None) -> list[MemberRow
             "raft": _raft_role(raft, member.id),
             "in_raft": member.id in in_raft,
             "in_lease": None if in_lease is None else member.id in in_lease,
-            "addresses": [f"{link} {at}" for link, at in sorted(member.addresses.items())],
+            "addresses": [
+                f"{link} {address}" for link, address in sorted(member.addresses.items())
+            ],
         }
         for member in state.members
     ]
@@ -196,12 +198,16 @@ def history_rows(config: ClusterConfig, state: State) -> list[MoveRow]:
     ]
     damped: list[MoveRow] = [
         {
-            "when": _iso_time(at.at_s), "group": at.group, "from": config.node_name(at.node_id),
-            "to": "-", "epoch": "-", "planned": False,
-            "why": f"damped after {at.losses} losses: {at.why}",
+            "when": _iso_time(damped.at_s),
+            "group": damped.group,
+            "from": config.node_name(damped.node_id),
+            "to": "-",
+            "epoch": "-",
+            "planned": False,
+            "why": f"damped after {damped.losses} losses: {damped.why}",
         }
-        for at in state.damped
-    ]  # fmt: skip
+        for damped in state.damped
+    ]
     return sorted([*moves, *damped], key=lambda row: row["when"]) if damped else moves
 
 

@@ -273,8 +273,8 @@ def change_checksum(report: NodeReport) -> int:
     )
     unfit = [reason.identity for reason in received(report.unfit, report.unfit_conditions)]
     problems = [
-        (at.scope, accept(Condition(at.code, at.fields), at.problem).identity)
-        for at in report.problems
+        (problem.scope, accept(Condition(problem.code, problem.fields), problem.problem).identity)
+        for problem in report.problems
     ]
     return zlib.crc32(_encoder.encode((steady, unfit, problems)))
 
@@ -283,12 +283,16 @@ def _zero_or_nonzero(group: BalanceReport) -> BalanceReport:
     """Reduce a balanced group's figures to zero or nonzero, which is what a drain waits for."""
     owners = {
         name: OwnerReport(
-            at.share > 0, at.flows > 0, links=at.links, why_not=without_numbers(at.why_not)
+            owner.share > 0,
+            owner.flows > 0,
+            links=owner.links,
+            why_not=without_numbers(owner.why_not),
         )
-        for name, at in group.owners.items()
+        for name, owner in group.owners.items()
     }
     engines = {
-        n: EngineStatus(at.share > 0, why_not=at.why_not) for n, at in group.engines.items()
+        n: EngineStatus(engine.share > 0, why_not=engine.why_not)
+        for n, engine in group.engines.items()
     }
     staying = dict.fromkeys(sorted(group.staying), 0)
     return BalanceReport(group.carried and 1, owners, staying, engines)

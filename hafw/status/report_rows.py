@@ -139,7 +139,9 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> ReportRow:
         "synced": _all_known([group.synced for group in report.groups]),
         "lag_deltas": max(lags, default=None),
         "unfit": report.unfit,
-        "unfit_conditions": [condition_columns(at) for at in report.unfit_conditions],
+        "unfit_conditions": [
+            condition_columns(condition) for condition in report.unfit_conditions
+        ],
         "policy": None if policy is None else policy.hash or None,
         "policy_state": None if policy is None else policy.state,
         "policy_source": None if policy is None else policy.source,
@@ -147,7 +149,9 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> ReportRow:
         "cluster_hash": report.cluster_hash,
         "cluster_file": report.cluster_file,
         "witness_hash": report.witness_hash or report.cluster_hash,
-        "default_routes": [family for family, there in sorted(report.defaults.items()) if there],
+        "default_routes": [
+            family for family, present in sorted(report.defaults.items()) if present
+        ],
         "routes": None if routes is None else routes.count,
         "routes_hash": None if routes is None else routes.digest,
         "route_names": [] if routes is None else routes.names,
@@ -158,26 +162,36 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> ReportRow:
         "problems": report.problem_count,
         "problem_texts": [
             {
-                "scope": at.scope, "problem": at.problem, "severity": at.severity, "do": at.do,
-                "code": at.code, "fields": at.fields,
+                "scope": problem.scope,
+                "problem": problem.problem,
+                "severity": problem.severity,
+                "do": problem.do,
+                "code": problem.code,
+                "fields": problem.fields,
             }
-            for at in report.problems
+            for problem in report.problems
         ],
         "drills": report.drills,
-        "traffic": None if traffic is None else {
-            "at_s": traffic.at_s, "packets": traffic.packets, "bytes": traffic.bytes,
+        "traffic": None
+        if traffic is None
+        else {
+            "at_s": traffic.at_s,
+            "packets": traffic.packets,
+            "bytes": traffic.bytes,
             "entries": traffic.entries,
         },
         "fast_path": None if fast is None else {"flows": fast.flows, "percent": fast.percent},
         "attraction": {
             group.name: {
-                "able": state.able, "reason": state.reason, "arrived": state.arrived,
+                "able": state.able,
+                "reason": state.reason,
+                "arrived": state.arrived,
                 "astray": state.astray,
             }
             for group in report.groups
             if (state := group.attraction)
         },
-    }  # fmt: skip
+    }
 
 
 def _all_known(claims: list[bool | None]) -> bool | None:

@@ -71,15 +71,16 @@ def build_tables(config: ClusterConfig, facts: NodeFacts) -> StatusTables:
     """Build all status tables of one node from its facts."""
     tables = _node_tables(config, facts)
     own, _ = _add_own_report(config, facts, tables)
-    heard = sorted(facts.heard, key=lambda at: at.report.node)
+    heard = sorted(facts.heard, key=lambda latest: latest.report.node)
     tables["reports"] = [
         report_row(facts.node, own, 0.0),
-        *(report_row(facts.node, at.report, at.age_ms) for at in heard),
+        *(report_row(facts.node, peer.report, peer.age_ms) for peer in heard),
     ]
     tables["balance"] = balance_rows(config, facts, own, tables)
     if facts.leased is not None:
         unfit = {
-            at.report.node: received(at.report.unfit, at.report.unfit_conditions) for at in heard
+            peer.report.node: received(peer.report.unfit, peer.report.unfit_conditions)
+            for peer in heard
         }
         reports = newest_reports(tables)
         tables["survival"] = survival_rows(
@@ -172,8 +173,10 @@ def _node_tables(config: ClusterConfig, facts: NodeFacts) -> StatusTables:
         }
         for device in facts.devices
     ]  # fmt: skip
-    alarms = [at for at in facts.conditions if at.severity is not Severity.NOTE]
-    notes = [at for at in facts.conditions if at.severity is Severity.NOTE]
+    alarms = [
+        condition for condition in facts.conditions if condition.severity is not Severity.NOTE
+    ]
+    notes = [condition for condition in facts.conditions if condition.severity is Severity.NOTE]
     add_counters_and_alarms(tables, facts.node, "hafwd", facts.counters, [*facts.alarms, *alarms])
     notes += _acknowledgements(config)
     tables["notes"] = [
@@ -311,12 +314,16 @@ def add_leased(
     names = {group.index: name for name, group in config.groups.items()}
     tables["damped"] = [
         {
-            "node": node, "group": names.get(at.group, str(at.group)),
-            "damped": config.node_name(at.node_id), "losses": at.losses, "why": at.why,
-            "quiet_left_s": at.left_s, "told_by": [config.node_name(n) for n in at.told_by],
+            "node": node,
+            "group": names.get(damped.group, str(damped.group)),
+            "damped": config.node_name(damped.node_id),
+            "losses": damped.losses,
+            "why": damped.why,
+            "quiet_left_s": damped.left_s,
+            "told_by": [config.node_name(n) for n in damped.told_by],
         }
-        for at in leased.damped
-    ]  # fmt: skip
+        for damped in leased.damped
+    ]
     for peer in leased.peers:
         name = config.node_name(peer.node_id)
         tables["peers"].append(_peer_row(node, name, peer, member_state(raft, name)))
@@ -397,11 +404,13 @@ def add_syncd(tables: StatusTables, config: ClusterConfig, node: str, syncd: Syn
         for peer in syncd.peers
     ]  # fmt: skip
     reported = received(syncd.alarms, syncd.conditions, FROM_SYNCD)
-    notes = rotation_progress(syncd) + [at for at in reported if at.severity is Severity.NOTE]
+    notes = rotation_progress(syncd) + [
+        condition for condition in reported if condition.severity is Severity.NOTE
+    ]
     if syncd.codec.startswith("reference"):
         notes.append(SLOW_CODEC(text=syncd.codec))
     tables["notes"] += [note_row(node, "syncd", note) for note in notes]
-    alarms = [at for at in reported if at.severity is not Severity.NOTE]
+    alarms = [condition for condition in reported if condition.severity is not Severity.NOTE]
     alarms += rotation_conflicts(node, syncd)
     add_counters_and_alarms(tables, node, "syncd", syncd.counters, alarms)
 
@@ -421,11 +430,11 @@ def rotation_conflicts(node: str, syncd: SyncdStatus) -> list[Condition]:
         KEY_ROTATIONS_CONFLICT(
             peer=peer,
             key=key_id,
-            other_digest=show_fingerprint(theirs),
+            other_digest=show_fingerprint(peer_digest),
             observer=node,
             digest=show_fingerprint(syncd.opens_keys[key_id]),
         )
-        for peer, key_id, theirs in conflicts(syncd.opens_keys, peers_of(syncd))
+        for peer, key_id, peer_digest in conflicts(syncd.opens_keys, peers_of(syncd))
     ]
 
 
@@ -481,18 +490,23 @@ def rounded(value: float | None) -> float | None:
 
 def balance_reports(config: ClusterConfig, facts: NodeFacts) -> dict[str, BalanceReport]:
     """Return the node's view of each balanced group, for its report."""
-    statuses = {at.group: at for at in facts.syncd.balance} if facts.syncd else {}
+    statuses = {status.group: status for status in facts.syncd.balance} if facts.syncd else {}
     reports = {}
     for name, group in config.groups.items():
         if (status := statuses.get(group.index)) is not None:
             owners = {}
-            for at in status.owners:
-                owner = config.node_name(at.node_id)
-                why_not = facts.unlike.get(owner) or at.why_not[:WHY_CHARS]
+            for owner_status in status.owners:
+                owner = config.node_name(owner_status.node_id)
+                why_not = facts.unlike.get(owner) or owner_status.why_not[:WHY_CHARS]
                 owners[owner] = OwnerReport(
-                    round(at.share, 3), at.flows, at.packets, round(at.load, 3), at.links, why_not
+                    round(owner_status.share, 3),
+                    owner_status.flows,
+                    owner_status.packets,
+                    round(owner_status.load, 3),
+                    owner_status.links,
+                    why_not,
                 )
-            engines = {config.node_name(node): at for node, at in status.engines.items()}
+            engines = {config.node_name(node): engine for node, engine in status.engines.items()}
             reports[name] = BalanceReport(status.carried, owners, status.staying, engines)
         elif group.is_balanced:
             reports[name] = BalanceReport()
@@ -508,9 +522,9 @@ def balance_rows(
     """
     gone = {row["peer"] for row in tables["peers"] if not row["alive"]}
     current = {
-        at.report.node: at
-        for at in (*facts.heard, PeerReportFacts(own, 0.0))
-        if at.age_ms <= REPORT_MS_MAX and at.report.node not in gone
+        peer.report.node: peer
+        for peer in (*facts.heard, PeerReportFacts(own, 0.0))
+        if peer.age_ms <= REPORT_MS_MAX and peer.report.node not in gone
     }
     state = facts.agreed
     if facts.raft is not None and not (facts.raft.read_only and state.members):
@@ -529,7 +543,7 @@ def _balance_row(
     """Return the row of one candidate of a balanced group, from the `current` reports by node."""
     name = group["group"]
     director = None if group["holder"] == "-" else group["holder"]
-    reports = {node: at.report.balance.get(name) for node, at in current.items()}
+    reports = {node: peer.report.balance.get(name) for node, peer in current.items()}
     directed = reports.get(director or "")
     own = reports.get(owner)
     figures = None

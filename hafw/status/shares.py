@@ -73,15 +73,15 @@ def engine_lines(rows: list[BalanceRow], width: int) -> list[str]:
         [
             group,
             node,
-            f"{at['share']:.0%}",
-            *map(_short, (at["flows"], at["bytes"], at["backlog"])),
+            f"{engine['share']:.0%}",
+            *map(_short, (engine["flows"], engine["bytes"], engine["backlog"])),
         ]
-        for group, node, at in engines
+        for group, node, engine in engines
     ]
     lines = ["", *columns(ENGINE_HEADS, table, width)] if table else []
-    for group, node, at in engines:
-        if at["why_not"]:
-            text = f"{node} inspects no flows of {group}: {at['why_not']}"
+    for group, node, engine in engines:
+        if engine["why_not"]:
+            text = f"{node} inspects no flows of {group}: {engine['why_not']}"
             lines += paragraph(text, width, rest="  ")
     return lines
 
@@ -94,7 +94,7 @@ def _cells(row: BalanceRow, rows: list[BalanceRow]) -> list[str]:
     return [
         *first,
         f"{row['share']:.0%}",
-        _part(row["flows"], [at for at in rows if at["group"] == row["group"]]),
+        _part(row["flows"], [other for other in rows if other["group"] == row["group"]]),
         _short(row["packets"] or 0),
         f"{row['load']:.0%}",
         "(director)" if row["owner"] == row["director"] else ", ".join(row["links"] or ()) or "-",

@@ -118,7 +118,10 @@ class _ClusterView:
         self._differ = differ
         self._hearing = hearing
         self._unfit = {name: [*map(as_condition, found)] for name, found in unfit.items() if found}
-        self._compared = {(at.group, config.node_name(at.node_id)): at for at in leased.candidates}
+        self._compared = {
+            (candidate.group, config.node_name(candidate.node_id)): candidate
+            for candidate in leased.candidates
+        }
         self._config = config
         self._node = node
         self._peers = {config.node_name(peer.node_id): peer for peer in leased.peers}
@@ -158,9 +161,9 @@ class _ClusterView:
         if self._sole_voter in lost:
             return SurvivalVerdict(False, f"no quorum without {self._sole_voter}, the sole voter")
         if len(left) < self._majority and self._sole_voter not in left:
-            there = ", ".join(left) or "nobody"
+            remaining = ", ".join(left) or "nobody"
             return SurvivalVerdict(
-                False, f"no quorum: {there} of {len(self._members)} voters would vote"
+                False, f"no quorum: {remaining} of {len(self._members)} voters would vote"
             )
         if len(left) == 1 and self._two_node and (dead := self._hiding_peer(left[0], group)):
             return SurvivalVerdict(
@@ -204,7 +207,9 @@ class _ClusterView:
         """Return whether a candidate for which `stays` is true could take the group over."""
         candidates = [name for name in group.order if stays(name)]
         costs = {
-            name: at.cost for (at_group, name), at in self._compared.items() if at_group == index
+            name: candidate.cost
+            for (group_index, name), candidate in self._compared.items()
+            if group_index == index
         }
         hindered: list[SurvivalVerdict] = []
         for name in sorted(candidates, key=lambda name: costs.get(name, 0)):
@@ -215,9 +220,9 @@ class _ClusterView:
                     hindered.append(verdict)
                     continue
                 found = self._differ(name, holder)
-                if lost := [one.text for one in found if one.loses]:
+                if lost := [difference.text for difference in found if difference.loses]:
                     return SurvivalVerdict(False, lost[0])
-                what = " and ".join(one.what for one in found)
+                what = " and ".join(difference.what for difference in found)
                 but = f", which differs from the ACTIVE node in {what}" if what else ""
                 return SurvivalVerdict(True, f"{name} takes over{but}", differs=bool(what))
         if hindered:
@@ -254,7 +259,7 @@ class _ClusterView:
         cut = {
             name
             for name, peer in self._peers.items()
-            if peer.alive and not any(at.alive and at.name not in lost for at in peer.links)
+            if peer.alive and not any(link.alive and link.name not in lost for link in peer.links)
         }
         if cut and self._two_node and self._node in self._members:
             return SurvivalVerdict(
@@ -275,7 +280,7 @@ class _ClusterView:
         if not any(peer.alive for peer in self._peers.values()):
             return self._without_nodes(set(), group, index, holder)
         spare = min(
-            sum(at.alive and at.name not in lost for at in peer.links)
+            sum(link.alive and link.name not in lost for link in peer.links)
             for peer in self._peers.values()
             if peer.alive
         )
@@ -300,11 +305,16 @@ class _ClusterView:
             return SurvivalVerdict(True, "nothing changes: the segment is dead already")
         moved = self._successor(group, index, holder, lambda name: name != self._node)
         # A successor with other faults still gets the group, if they are lighter.
-        others = {name: at for (of, name), at in self._compared.items() if of == index}
+        others = {
+            name: candidate
+            for (group_index, name), candidate in self._compared.items()
+            if group_index == index
+        }
         own = others.pop(holder, None)
         cost = group.segment_weights.get(segment, SEGMENT_WEIGHT) << EXTENT_BITS
         leaves = own and any(
-            at.worse and at.synced and at.cost <= own.cost + cost for at in others.values()
+            other.worse and other.synced and other.cost <= own.cost + cost
+            for other in others.values()
         )
         return moved._replace(dead=not (moved.survives or moved.unconfirmed or leaves))
 

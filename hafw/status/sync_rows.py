@@ -72,8 +72,8 @@ def encode_verify_reply(config: ClusterConfig, reply: VerifyReply) -> dict[str, 
     names = _names(config)
     return {
         "groups": [
-            {**msgspec.to_builtins(one), "group": names.get(one.group, str(one.group))}
-            for one in reply.groups
+            {**msgspec.to_builtins(result), "group": names.get(result.group, str(result.group))}
+            for result in reply.groups
         ]
     }
 
@@ -90,19 +90,27 @@ def encode_resync_reply(config: ClusterConfig, reply: ResyncReply) -> dict[str, 
 def verify_rows(node: str, groups: list[dict[str, Any]]) -> list[VerifyRow]:
     """Return a row for each group in a node's answer, as `encode_verify_reply` has encoded it."""
     rows: list[VerifyRow] = []
-    for one in groups:
-        faults = one["missing"] + one["stale"] + one["left_over"] + (one["differing"] or 0)
+    for result in groups:
+        faults = (
+            result["missing"] + result["stale"] + result["left_over"] + (result["differing"] or 0)
+        )
         rows.append(
             {
-                "node": node, "group": one["group"],
-                "role": "ACTIVE" if one["active"] else "BACKUP",
-                "verdict": "differs" if faults else "unknown" if one["error"] else "equal",
-                "flows": one["flows"], "entries": one["entries"], "missing": one["missing"],
-                "stale": one["stale"], "left_over": one["left_over"],
-                "differing": one["differing"], "seq": one["seq"],
-                "took_s": round(one["took_s"], 3), "error": one["error"],
+                "node": node,
+                "group": result["group"],
+                "role": "ACTIVE" if result["active"] else "BACKUP",
+                "verdict": "differs" if faults else "unknown" if result["error"] else "equal",
+                "flows": result["flows"],
+                "entries": result["entries"],
+                "missing": result["missing"],
+                "stale": result["stale"],
+                "left_over": result["left_over"],
+                "differing": result["differing"],
+                "seq": result["seq"],
+                "took_s": round(result["took_s"], 3),
+                "error": result["error"],
             }
-        )  # fmt: skip
+        )
     return rows
 
 

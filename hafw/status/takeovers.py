@@ -28,7 +28,9 @@ def with_fault(
 ) -> str:
     """Add the old holder's fault to the reason for a failover, if it is reachable and has one."""
     intro = f"; {config.node_name(from_id)} reports: "
-    costs = {(at.group, at.node_id): at.cost for at in leased.candidates}
+    costs = {
+        (candidate.group, candidate.node_id): candidate.cost for candidate in leased.candidates
+    }
     if not costs.get((group.group, from_id)):
         return why
     fault = group.reason if from_id == leased.node_id else ""

@@ -101,7 +101,7 @@ def find_problems(tables: StatusTables, *, alone: bool = False) -> list[ProblemR
     ]
     found = [*_with_optional_segments(found, tables)]
     found = [*_without_repeated_errors(found), *_difference_problems(tables)]
-    problems = [problem_row(*each) for each in found]
+    problems = [problem_row(*finding) for finding in found]
     if not alone:
         problems += _reported_problems(tables, problems)
     return [row for row in problems if not _is_acknowledged(row, tables)]
@@ -127,18 +127,20 @@ def _with_optional_segments(found: list[_Found], tables: StatusTables) -> Iterat
     optional = {row["fields"]["segment"] for row in tables["notes"] if row.get("code") == code}
     segments = {(row["node"], row["device"]): row["segment"] for row in tables["devices"]}
     warned = {
-        (at.scope, at.condition.fields["segment"]) for at in found if at.condition.kind is warning
+        (finding.scope, finding.condition.fields["segment"])
+        for finding in found
+        if finding.condition.kind is warning
     }
-    for each in found:
-        scope, condition, source = each
+    for finding in found:
+        scope, condition, source = finding
         if not optional or condition.kind not in _OF_A_SEGMENT:
-            yield each
+            yield finding
             continue
         fields = condition.fields
         segment = fields.get("segment") or fields.get("link")
         segment = segment or segments.get((scope, str(fields.get("interface"))), "")
         if segment not in optional:
-            yield each
+            yield finding
         elif warned & {(scope, segment), (fields.get("peer"), segment)}:
             continue
         elif condition.kind is status.LINK_UNREACHABLE:
@@ -158,8 +160,10 @@ def _without_repeated_errors(found: list[_Found]) -> Iterator[_Found]:
         earlier = quoted.setdefault(scope, [])
         for name, value in condition.fields.items():
             if FIELD_TYPES[name] is FieldType.TEXT and len(text := str(value)) >= CAUSE_CHARS_LONG:
-                repeated = text if any(text in each for each in earlier) else ""
-                repeated = repeated or next((each for each in earlier if each in text), "")
+                repeated = text if any(text in previous for previous in earlier) else ""
+                repeated = repeated or next(
+                    (previous for previous in earlier if previous in text), ""
+                )
                 earlier.append(text)
                 if repeated and name != "file":
                     condition = condition.replace(**{name: text.replace(repeated, SAID_ABOVE)})
@@ -239,7 +243,10 @@ def _no_holder(tables: StatusTables) -> Condition:
     minorities = _minorities(tables)
     filtering = _filtering_nodes(tables)
     # If a node's own packet filter drops the heartbeats, the other voters need no attention.
-    advised = next((at for at in minorities if at.node not in filtering), _Minority("", 0, []))
+    advised = next(
+        (minority for minority in minorities if minority.node not in filtering),
+        _Minority("", 0, []),
+    )
     observer, voters, peers = advised
     asked = {row["node"] for row in tables["nodes"]}
     if minorities and not asked.issuperset(minorities[0].unreachable):
@@ -256,12 +263,16 @@ def _minorities(tables: StatusTables) -> list[_Minority]:
     found = []
     for row in tables["lease"]:
         voters = row["voters"] or []
-        peers = {at["peer"] for at in tables["peers"] if at["node"] == row["node"] and at["alive"]}
+        peers = {
+            peer["peer"]
+            for peer in tables["peers"]
+            if peer["node"] == row["node"] and peer["alive"]
+        }
         missing = [name for name in voters if name != row["node"] and name not in peers]
         if not voters or 2 * len(missing) < len(voters):
             return []
         found.append(_Minority(row["node"], len(voters), missing))
-    return sorted(found, key=lambda at: (len(at.unreachable), at.node))
+    return sorted(found, key=lambda minority: (len(minority.unreachable), minority.node))
 
 
 def _filtering_nodes(tables: StatusTables) -> set[str]:
@@ -400,13 +411,19 @@ def _difference_problems(tables: StatusTables) -> Iterator[_Found]:
     """Yield what differs between the nodes. Different policies are one problem of the cluster."""
     reports = newest_reports(tables)
     found = find_differences(reports)
-    if odd := next((at.condition.fields for at in found if at.what == "policy"), None):
+    if odd := next(
+        (difference.condition.fields for difference in found if difference.what == "policy"), None
+    ):
         hashes = sorted((row["of"], row["policy"][:12]) for row in reports if row["policy"])
         text = ", ".join(f"{node} {digest}" for node, digest in hashes)
         yield _Found(
             "policy", comparison.POLICIES_DIFFER(text=text, peer=odd["peer"], other=odd["other"])
         )
-    yield from (_Found(at.node, at.condition) for at in found if at.what != "policy")
+    yield from (
+        _Found(difference.node, difference.condition)
+        for difference in found
+        if difference.what != "policy"
+    )
 
 
 def _reported_problems(tables: StatusTables, known: list[ProblemRow]) -> list[ProblemRow]:

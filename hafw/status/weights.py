@@ -95,13 +95,19 @@ class WeightTracker:
         for received in heard:
             peer = received.report.node
             rows = [own_row, report_row(own.node, received.report, received.age_ms)]
-            found = [at for at in differences_of(rows, peer, own.node) if at.what in _FORWARDING]
+            found = [
+                difference
+                for difference in differences_of(rows, peer, own.node)
+                if difference.what in _FORWARDING
+            ]
             lasts = not 0 <= now - self._alike_at.get(peer, -math.inf) < DIFFERS_S
             if not found:
                 self._alike_at[peer] = now - received.age_ms / 1e3
                 self.unlike.pop(peer, None)
-            elif lasts or any(at.loses for at in found):
-                self.unlike[peer] = f"differs in {', '.join(at.what for at in found)}"
+            elif lasts or any(difference.loses for difference in found):
+                self.unlike[peer] = (
+                    f"differs in {', '.join(difference.what for difference in found)}"
+                )
         if self._alike_file is not None:
             with suppress(HafwError):
                 write_atomically(self._alike_file, msgspec.json.encode(self._alike_at), mode=0o600)

@@ -53,7 +53,7 @@ def create_self_signed(file: Path, node: str, addresses: Iterable[str]) -> None:
     now = datetime.now(UTC)
     subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, f"hafw {node}")])
     names: list[x509.GeneralName] = [x509.DNSName(node), x509.DNSName("localhost")]
-    names += [x509.IPAddress(at) for at in map(ip_address, addresses) if not at.is_unspecified]
+    names += [x509.IPAddress(ip) for ip in map(ip_address, addresses) if not ip.is_unspecified]
     certificate = (
         x509.CertificateBuilder()
         .subject_name(subject)

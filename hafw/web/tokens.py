@@ -67,4 +67,6 @@ def write_tokens(paths: NodePaths, tokens: list[StoredToken]) -> None:
 def find_token(tokens: list[StoredToken], secret: str) -> StoredToken | None:
     """Return the stored token that a client has presented, or None."""
     given = hash_secret(secret).encode()
-    return next((at for at in tokens if hmac.compare_digest(at.sha256.encode(), given)), None)
+    return next(
+        (token for token in tokens if hmac.compare_digest(token.sha256.encode(), given)), None
+    )

@@ -43,10 +43,10 @@ def _subjects(document: Diagnosis, node: str, width: int) -> list[str]:
     for row in document["subjects"]:
         if row["node"] == node:
             severities = [
-                _title(at)
-                for at in document["findings"]
-                if at["subject"] == row["subject"]
-                and (at["node"] == node or at["subject"] == "cluster")
+                _title(finding)
+                for finding in document["findings"]
+                if finding["subject"] == row["subject"]
+                and (finding["node"] == node or finding["subject"] == "cluster")
             ]
             state = "UNKNOWN" if row["unknown"] else [*severities, "ok"][0]
             first = f"  {row['subject']:<10} {state:<8}"

@@ -185,8 +185,10 @@ class FlowCounter:
         if octets > self._floor:
             self._counts[key] = octets, packets
             if len(self._counts) > FLOWS_MAX:
-                self._floor = sorted(of[0] for of in self._counts.values())[FLOWS_MAX // 2]
-                self._counts = {k: of for k, of in self._counts.items() if of[0] > self._floor}
+                self._floor = sorted(counts[0] for counts in self._counts.values())[FLOWS_MAX // 2]
+                self._counts = {
+                    k: counts for k, counts in self._counts.items() if counts[0] > self._floor
+                }
         before = self._before.get(key)
         if before and before[0] <= octets and before[1] <= packets:  # Else the ports were reused.
             return octets - before[0], packets - before[1], octets
@@ -195,14 +197,22 @@ class FlowCounter:
 
     def _trim_flows(self) -> None:
         """Keep only the top `SHOWN_MAX` flows by each sort order."""
-        best = (heapq.nlargest(SHOWN_MAX, self._flows, key=itemgetter(by)) for by in range(3))
-        self._flows = list(dict.fromkeys(one for some in best for one in some))
+        best = (
+            heapq.nlargest(SHOWN_MAX, self._flows, key=itemgetter(column)) for column in range(3)
+        )
+        self._flows = list(dict.fromkeys(flow for some in best for flow in some))
 
     def _trim_hosts(self, most: int) -> None:
         """Keep only the top `most` hosts by each sort order."""
         hosts = [(*counts, address) for address, counts in self._hosts.items()]
-        best = {one[-1] for by in range(3) for one in heapq.nlargest(most, hosts, itemgetter(by))}
-        self._hosts = {address: of for address, of in self._hosts.items() if address in best}
+        best = {
+            host[-1]
+            for column in range(3)
+            for host in heapq.nlargest(most, hosts, itemgetter(column))
+        }
+        self._hosts = {
+            address: totals for address, totals in self._hosts.items() if address in best
+        }
 
     def result(self) -> FlowStats:
         """Finish the dump, and return the state counts and the busiest hosts and flows."""

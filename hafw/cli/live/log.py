@@ -88,7 +88,9 @@ def place_names(config: ClusterConfig, node: str) -> dict[str, str]:
     places |= {link.device: name for name, link in own.links.items()}
     places |= {port.device: name for name, port in own.segments.items()}
     places |= {device: device for device in shared_interfaces(own)}
-    return places | {made.name: made.segment for made in group_interfaces(config, node)}
+    return places | {
+        interface.name: interface.segment for interface in group_interfaces(config, node)
+    }
 
 
 def describe_packet(event: PacketEvent, places: Mapping[str, str]) -> str:
@@ -180,7 +182,11 @@ def log(
         if isinstance(leased, LeasedStatus):
             for hint in holder_hints(config, leased, gateways):
                 click.echo(hint, err=True)
-        shown = (one for one in _read_packets(readers) if wanted.matches(one, places[one.node]))
+        shown = (
+            packet
+            for packet in _read_packets(readers)
+            if wanted.matches(packet, places[packet.node])
+        )
         for event in islice(shown, count):
             now = datetime.now().astimezone()
             line = format_packet(event, places[event.node], fmt, now, with_node=len(gateways) > 1)
@@ -225,6 +231,6 @@ def _read_packets(readers: list[PacketReader]) -> Iterator[PacketEvent]:
         sys.stdout.flush()
         for reader in select.select(readers, [], [], LOST_S)[0]:
             yield from reader.read()
-        if time.monotonic() >= warn_at and (lost := sum(one.take_lost() for one in readers)):
+        if time.monotonic() >= warn_at and (lost := sum(reader.take_lost() for reader in readers)):
             warn_at = time.monotonic() + LOST_S
             click.echo(f"hafwctl: warning: {lost} packets came too fast to be read", err=True)

@@ -40,7 +40,7 @@ class TopPoller:
         self.config = scope.config()
         self.interval_s = interval_s
         self.seen = TopData(
-            {name: at.role for name, at in self.config.nodes.items()}, collect(scope)
+            {name: node.role for name, node in self.config.nodes.items()}, collect(scope)
         )
         self._gateways = [name for name, role in self.seen.nodes.items() if role == "gateway"]
         self._local = [name for name in self._gateways if name in scope.nodes]

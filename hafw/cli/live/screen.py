@@ -222,10 +222,10 @@ def _states(seen: TopData, width: int) -> list[Line]:
 
 def _ranked(rows: list[Talker], sort: str, size: str) -> tuple[str, list[tuple[str, Talker]]]:
     """Sort hosts or flows; return the heading of their figures, and each row with its figures."""
-    by = size if sort == "size" else sort
+    sort_key = size if sort == "size" else sort
     heads = {"bits": "BIT/S", "packets": "PKT/S", size: size.upper()}
-    rows = sorted(rows, key=lambda row: (-(row[by] or 0), -(row[size] or 0), row["name"]))
-    return " ".join(f"{'*' * (key == by) + head:>6}" for key, head in heads.items()), [
+    rows = sorted(rows, key=lambda row: (-(row[sort_key] or 0), -(row[size] or 0), row["name"]))
+    return " ".join(f"{'*' * (key == sort_key) + head:>6}" for key, head in heads.items()), [
         (" ".join(f"{short(row[key]):>6}" for key in heads), row) for row in rows
     ]
 
@@ -243,11 +243,11 @@ def _flows(counted: FlowStats, sort: str, width: int) -> list[Line]:
     """Return the lines of the table of the busiest flows."""
     head, rows = _ranked(counted.flows, sort, "bytes")
     titles = {"owner": "BY", "state": "STATE", "protocol": "FLOW", "name": ""}
-    by = max([2, *(len(row["owner"]) for _, row in rows)])
+    owner_width = max([2, *(len(row["owner"]) for _, row in rows)])
     lines = []
     for figures, row in [(head, titles), *rows]:
         state = f"{row['state']:11} " if width >= 100 else ""
-        begun = f"{figures}  {row['owner']:{by}} {state}{row['protocol']} "
+        begun = f"{figures}  {row['owner']:{owner_width}} {state}{row['protocol']} "
         texts = [begun + row["name"]]
         if len(texts[0]) > width and row is not titles:  # Never cut an IPv6 address.
             source, destination = endpoints(row)

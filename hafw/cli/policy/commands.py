@@ -199,16 +199,16 @@ def history(node: str | None, config_file: Path | None, fmt: str) -> None:
     head = PolicyStore(local_gateway(find_scope(node, config_file))).ledger().head
     rows = [
         {
-            "generation": one.number,
-            "state": head.state_of(one),
-            "when": datetime.fromtimestamp(one.at_s, UTC).isoformat(timespec="seconds"),
-            "by": one.by,
-            "hash": one.hash[:12] if fmt == "pretty" else one.hash,
-            "rules": one.rules,
-            "file": one.file,
+            "generation": generation.number,
+            "state": head.state_of(generation),
+            "when": datetime.fromtimestamp(generation.at_s, UTC).isoformat(timespec="seconds"),
+            "by": generation.by,
+            "hash": generation.hash[:12] if fmt == "pretty" else generation.hash,
+            "rules": generation.rules,
+            "file": generation.file,
         }
-        for one in head.history
-        if one.pack
+        for generation in head.history
+        if generation.pack
     ]
     if not rows:
         click.echo("No revision yet. To create one: hafwctl config apply", err=True)
@@ -243,7 +243,7 @@ def diff(
         )
     ]  # fmt: skip
     if outcome().json:
-        print_document(indent=2, differs=bool(lines), diff="".join(f"{at}\n" for at in lines))
+        print_document(indent=2, differs=bool(lines), diff="".join(f"{line}\n" for line in lines))
     else:
         click.echo("\n".join(map(file_line, lines)) or "No difference.", err=not lines)
     if lines and exit_code:

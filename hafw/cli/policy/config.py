@@ -215,14 +215,14 @@ def history(node: str | None, config_file: Path | None, fmt: str) -> None:
     """List the recent revisions: who applied each, when, what it changed, and its state."""
     head = PolicyStore(local_gateway(find_scope(node, config_file))).ledger().head
     rows = []
-    for one in (one for one in head.history if one.pack):
-        changed = one.changed_files()
+    for generation in (generation for generation in head.history if generation.pack):
+        changed = generation.changed_files()
         rows.append(
             {
-                "revision": one.number,
-                "state": head.state_of(one),
-                "when": datetime.fromtimestamp(one.at_s, UTC).isoformat(timespec="seconds"),
-                "by": one.by,
+                "revision": generation.number,
+                "state": head.state_of(generation),
+                "when": datetime.fromtimestamp(generation.at_s, UTC).isoformat(timespec="seconds"),
+                "by": generation.by,
                 "changes": changed if fmt == "json" else ", ".join(changed),
             }
         )

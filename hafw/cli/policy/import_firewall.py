@@ -97,22 +97,24 @@ def import_(
         except StateError:
             raise click.UsageError(f"there is no {config_file}: name one with --config") from None
     cluster = load_cluster(config_file)
-    made = import_policy(
+    imported = import_policy(
         files, cluster, devices=devices, addresses=addresses, name=output.name, only_nft=only_nft
     )
-    _write({output.with_name(name): text for name, text in made.files.items()}, files, force=force)
+    _write(
+        {output.with_name(name): text for name, text in imported.files.items()}, files, force=force
+    )
     if fmt == "pretty":
-        click.echo("\n".join(_report_lines(made.notes)))
+        click.echo("\n".join(_report_lines(imported.notes)))
     else:
         rows = [
             {"outcome": n.outcome, "file": n.origin.file, "line": n.origin.line}
             | {"rule": n.origin.text, "why": n.why}
-            for n in made.notes
+            for n in imported.notes
         ]
         print_rows(rows, fmt)
-    click.echo(f"wrote {', '.join(str(output.with_name(n)) for n in made.files)}", err=True)
+    click.echo(f"wrote {', '.join(str(output.with_name(n)) for n in imported.files)}", err=True)
     _check(output, cluster)
-    if any(note.outcome == "more open" for note in made.notes):
+    if any(note.outcome == "more open" for note in imported.notes):
         raise RefusedError(
             f"{output} may allow more than the original: the comment at its top says where"
         )

@@ -204,7 +204,7 @@ def _read_revision(paths: NodePaths, number: int | None) -> tuple[RevisionFiles,
 
 def _differences(old: RevisionFiles, new: RevisionFiles, old_name: str, new_name: str) -> str:
     """Return a unified diff of all files, without characters that would control a terminal."""
-    before, after = ({"cluster.yaml": one.cluster, **one.by_path()} for one in (old, new))
+    before, after = ({"cluster.yaml": files.cluster, **files.by_path()} for files in (old, new))
     return "".join(
         f"{file_line(line)}\n"
         for name in after | before

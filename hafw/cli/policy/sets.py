@@ -175,9 +175,11 @@ def list_(
     known = sets_by_list([*in_use, *(set_name for set_name in lists if lists[set_name])])
     rows: list[dict[str, Any]] = []
     if name is None:
-        for each, sets in known.items():
+        for list_name, sets in known.items():
             count = sum(len(lists.get(set_name, ())) for set_name in sets.values())
-            rows.append({"list": each, "entries": count, "in_use": min(sets.values()) in in_use})
+            rows.append(
+                {"list": list_name, "entries": count, "in_use": min(sets.values()) in in_use}
+            )
         rows = _with_sources(rows, sources, fmt)
     else:
         asked = _read(entries or ("0.0.0.0/0", "::/0"), None)

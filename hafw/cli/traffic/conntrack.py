@@ -184,7 +184,7 @@ def _confirm(cluster: GatewayTables, wanted: Filter) -> int:
     if not (first := list(islice(found, SHOWN_BEFORE_ASKING))):
         return 0
     more = sum(1 for _ in found)
-    lines = [_format_entry(cluster, *each) for each in first] + [f"and {more} more"] * bool(more)
+    lines = [_format_entry(cluster, *match) for match in first] + [f"and {more} more"] * bool(more)
     click.echo("\n".join(lines), err=True)
     confirm(f"End {format_flow_count(len(first) + more)} on all gateways?", yes=False)
     return len(first) + more
@@ -208,7 +208,7 @@ def events(kinds: tuple[str, ...], fmt: str, **given: Any) -> None:
     """
     cluster, wanted = _prepare(**given)
     node = _listening_node(cluster, given["group"])
-    shown = {at.removesuffix("S") for at in kinds}
+    shown = {kind.removesuffix("S") for kind in kinds}
     with node_namespace(node, NodePaths(node)):
         listener = EventSocket()
     if fmt == "tsv":
@@ -287,11 +287,11 @@ def _kind(event: CtEvent) -> str:
 def _show(cluster: GatewayTables, found: Iterable[tuple[str, FlowEntry]], fmt: str) -> None:
     """Print flows as conntrack-style lines with a count, or as TSV or JSON."""
     if fmt != "pretty":
-        stream_rows((_row(cluster, *each) for each in found), fmt, (*COLUMNS, *MORE_COLUMNS))
+        stream_rows((_row(cluster, *match) for match in found), fmt, (*COLUMNS, *MORE_COLUMNS))
         return
     shown = 0
-    for each in found:
-        sys.stdout.write(_format_entry(cluster, *each) + "\n")
+    for match in found:
+        sys.stdout.write(_format_entry(cluster, *match) + "\n")
         shown += 1
     sys.stdout.flush()
     click.echo(format_flow_count(shown), err=True)
@@ -332,9 +332,13 @@ def _format_entry(cluster: GatewayTables, node: str, entry: FlowEntry) -> str:
     return " ".join(word for word in words if isinstance(word, str))
 
 
-def _format_tuple(of: Tuple) -> str:
+def _format_tuple(header: Tuple) -> str:
     """Format a tuple like conntrack(8): ``src=... dst=... sport=... dport=...``."""
-    ends = f"src={FlowEndpoint(of.src).host} dst={FlowEndpoint(of.dst).host}"
-    if of.proto in ICMP:
-        return f"{ends} type={of.dport >> 8} code={of.dport & 0xFF} id={of.sport}"
-    return f"{ends} sport={of.sport} dport={of.dport}" if of.proto in PROTOS_WITH_PORTS else ends
+    ends = f"src={FlowEndpoint(header.src).host} dst={FlowEndpoint(header.dst).host}"
+    if header.proto in ICMP:
+        return f"{ends} type={header.dport >> 8} code={header.dport & 0xFF} id={header.sport}"
+    return (
+        f"{ends} sport={header.sport} dport={header.dport}"
+        if header.proto in PROTOS_WITH_PORTS
+        else ends
+    )

@@ -100,13 +100,13 @@ def flows(
             raise RefusedError(f"no {what} is named {name}; there are {', '.join(known)}")
     wanted = FlowQuery(protocol or (), networks, ports)
     found = find_flows(cluster, [group] if group else groups, owner, wanted)
-    rows = (flow_row(name, by, entry_of(message)) for name, by, message in found)
+    rows = (flow_row(name, gateway, entry_of(message)) for name, gateway, message in found)
     if fmt != "pretty" and not summary:
         stream_rows(islice(rows, limit), fmt)
         return
     listed = [] if summary else list(islice(rows, limit or SHOWN))
     counts = Counter((row["group"], row["owner"]) for row in listed)
-    counts.update((name, by) for name, by, _ in found)
+    counts.update((name, gateway) for name, gateway, _ in found)
     if listed:
         listed.sort(
             key=lambda row: (row["group"], row["owner"], row["protocol"], format_endpoints(row))
@@ -125,7 +125,7 @@ def _summary(cluster: ClusterTables, counts: Counter[tuple[str, str]]) -> list[F
     """Return a row for each group and owner, with its number and share of the flows."""
     rows = []
     for (group, owner), count in sorted(counts.items()):
-        total = sum(each for (name, _), each in counts.items() if name == group)
+        total = sum(number for (name, _), number in counts.items() if name == group)
         handed_off = owner != cluster.holders[group] if group in cluster.holders else None
         values = (group, owner, count, round(100 * count / total, 1), handed_off)
         rows.append(dict(zip(SUMMARY, values, strict=True)))
@@ -182,7 +182,10 @@ def _look_up(cluster: ClusterTables, keys: list[FlowKey]) -> list[dict[str, Flow
 
 def _search(cluster: ClusterTables, wanted: FlowQuery) -> list[dict[str, FlowEntry]]:
     """Scan the gateways for the first few matching flows, and return entries by gateway."""
-    some = [islice(scan(cluster.table(at), wanted), EXPLAINED_MAX + 1) for at in cluster.searched]
+    some = [
+        islice(scan(cluster.table(gateway), wanted), EXPLAINED_MAX + 1)
+        for gateway in cluster.searched
+    ]
     return _look_up(cluster, [entry_of(message).key for found in some for message in found])
 
 
@@ -190,7 +193,9 @@ def _explain_row(cluster: ClusterTables, entries: dict[str, FlowEntry]) -> FlowR
     """Build the row of `hafwctl explain` for one flow: its owner, the reason, and its replicas."""
     node, entry = next(iter(entries.items()))
     groups = cluster.config.groups
-    group = next((n for n, at in groups.items() if at.index == flow.mark_group(entry.mark)), None)
+    group = next(
+        (n for n, group in groups.items() if group.index == flow.mark_group(entry.mark)), None
+    )
     if group is None:
         return flow_row(None, node, entry) | {
             "director": None, "why": _why_ungrouped(entry.mark), "since_s": None, "replicas": [],

@@ -144,7 +144,9 @@ def end_hairpin_connections(packets: Collection[Tuple], groups: Collection[int])
     """
     with closing(LocalConntrackTable()) as table:
         chunks = table.dump(DumpFilter(status=IPS_SRC_NAT | IPS_DST_NAT))
-        found = _flows_of(packets, (at for chunk in chunks for at in parse_dump(chunk).entries))
+        found = _flows_of(
+            packets, (entry for chunk in chunks for entry in parse_dump(chunk).entries)
+        )
         return table.delete(_keys_in(groups, found.values()))
 
 

@@ -54,7 +54,9 @@ def loaded_queues() -> dict[int, bool] | None:
     Returns None without a policy. Raises KernelError.
     """
     try:
-        keys = [element_key(at) for at in read_elements(POLICY_TABLE, INSPECT_QUEUES_SET)]
+        keys = [
+            element_key(element) for element in read_elements(POLICY_TABLE, INSPECT_QUEUES_SET)
+        ]
     except KernelError as error:
         if error.errno != errno.ENOENT:
             raise
@@ -76,7 +78,7 @@ class InspectionMonitor(Reconciler):
         log: structlog.stdlib.BoundLogger,
     ) -> None:
         super().__init__()
-        self._groups = [at.index for at in config.groups.values()]
+        self._groups = [group.index for group in config.groups.values()]
         self._faults = faults
         self._paths = paths
         self._watch = QueueWatch()

@@ -82,7 +82,9 @@ class EngineSharing(Reconciler):
             return
         ids = {self._page.groups[group.index].director for group in self._config.groups.values()}
         names = {name for name, node in self._config.nodes.items() if node.id in ids}
-        request = b"".join(pack_tuple(one).ljust(PADDED_TUPLE_BYTES, b"\0") for one in packets)
+        request = b"".join(
+            pack_tuple(packet).ljust(PADDED_TUPLE_BYTES, b"\0") for packet in packets
+        )
         for name in names - {self._name}:
             with suppress(RefusedError):  # Such a release sends no packets either.
                 await self._channel.ask_about(name, TOPIC, request, REPORT_S)

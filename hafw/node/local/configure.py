@@ -90,8 +90,8 @@ class _Client(LocalClient):
     def _request(self, digest: str) -> ConfigureReply | Unavailable:
         """Send one `ConfigureRequest`, and return the reply."""
         request = encode(ConfigureRequest(digest))
-        to = self._paths.leased_socket
-        question = _Question("hafw-leased", to, request, decode_leased, ConfigureReply)
+        socket_path = self._paths.leased_socket
+        question = _Question("hafw-leased", socket_path, request, decode_leased, ConfigureReply)
         return self._ask(question, ASK_S)
 
     def _dropped(self) -> int | None:

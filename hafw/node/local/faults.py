@@ -57,7 +57,9 @@ class FaultReporter(Reconciler):
         super().__init__()
         self._client = client
         self._is_released = is_released
-        self._groups = {at.index for at in config.groups.values() if node_name in at.order}
+        self._groups = {
+            group.index for group in config.groups.values() if node_name in group.order
+        }
         self._by_source: dict[str, list[Fault]] = {}
 
     def source(self, name: str) -> FaultSource:

@@ -56,7 +56,9 @@ def changes_keys(
     """Return whether `init_keys` would change a key. Raises the same refusals."""
     keys = _keys_to_write(paths, role, source, force=force, missing=missing)
     removes = role == "witness" and force and paths.sync_key.exists()
-    return removes or any(not at.exists() or at.read_bytes() != key for at, key in keys.items())
+    return removes or any(
+        not file.exists() or file.read_bytes() != key for file, key in keys.items()
+    )
 
 
 def _keys_to_write(
@@ -64,11 +66,12 @@ def _keys_to_write(
 ) -> dict[Path, bytes]:
     """Return the content of each key file to write. Raises RefusedError or StateError."""
     names = [name for name in KEY_NAMES[role] if not (missing and (paths.etc / name).exists())]
-    there = [str(paths.etc / name) for name in names if (paths.etc / name).exists()]
-    if there and not force:
+    existing = [str(paths.etc / name) for name in names if (paths.etc / name).exists()]
+    if existing and not force:
         raise RefusedError(
-            f"{' and '.join(there)} exist{'s' if len(there) == 1 else ''}; nothing was changed. "
-            "Replacing a key cuts this node off until all nodes have the new one: use --force"
+            f"{' and '.join(existing)} exist{'s' if len(existing) == 1 else ''}; "
+            "nothing was changed. Replacing a key cuts this node off until all nodes have "
+            "the new one: use --force"
         )
     return {paths.etc / name: _new_or_copied(name, source) for name in names}
 

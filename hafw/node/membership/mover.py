@@ -68,9 +68,9 @@ def _faults(leased: LeasedStatus, group: int, member: ClusterMember) -> tuple[in
 
     Beside an older release faults are not compared, and only the upstream checks rank a node.
     """
-    for at in leased.candidates:
-        if (at.group, at.node_id) == (group, member.id):
-            return at.cost, at.worse
+    for candidate in leased.candidates:
+        if (candidate.group, candidate.node_id) == (group, member.id):
+            return candidate.cost, candidate.worse
     peer = next((peer for peer in leased.peers if peer.node_id == member.id), None)
     silent = peer is not None and not peer.upstream.get(group, True)
     return int(silent), silent
@@ -153,7 +153,7 @@ class MovePlanner:
         self._given_at[group] = now
         self._evacuating.discard(group)
         self.stuck.pop(group, None)
-        self._fit_since = {key: at for key, at in self._fit_since.items() if key[0] != group}
+        self._fit_since = {key: since for key, since in self._fit_since.items() if key[0] != group}
 
     def refused(self, group: str, reason: str, *, now: float, released: bool = False) -> None:
         """Record a failed move and extend the group's back-off.
@@ -179,7 +179,7 @@ class MovePlanner:
         """Sort a group's other candidates by whether they could take it now."""
         members = [m for m in (find_member(state, n) for n in group.ranked) if m is not None]
         others = [member for member in members if member.name != self._node]
-        damped = {at.node_id for at in leased.damped if at.group == group.index}
+        damped = {record.node_id for record in leased.damped if record.group == group.index}
         problems = {m.name: move_target_problem(leased, group.index, m) for m in others}
         for name in problems:
             problems[name] = problems[name] or self.obstacles.get((group.name, name), "")
@@ -243,7 +243,9 @@ class MovePlanner:
     def _forget(self, held: Iterable[str], now: float) -> None:
         """Drop the state of the groups that are not held here, unless they may return soon."""
         kept = set(held)
-        self._fit_since = {key: at for key, at in self._fit_since.items() if key[0] in kept}
-        kept.update(name for name, (at, _) in self._pause.items() if now < at + BACK_SOON_S)
-        kept.update(name for name, at in self._given_at.items() if now < at + BACK_SOON_S)
-        self._pause = {name: at for name, at in self._pause.items() if name in kept}
+        self._fit_since = {key: since for key, since in self._fit_since.items() if key[0] in kept}
+        kept.update(name for name, (end, _) in self._pause.items() if now < end + BACK_SOON_S)
+        kept.update(
+            name for name, given_at in self._given_at.items() if now < given_at + BACK_SOON_S
+        )
+        self._pause = {name: pause for name, pause in self._pause.items() if name in kept}

@@ -110,14 +110,16 @@ def newly_damped(
     now_s: float | None = None,
 ) -> list[RecordDamped]:
     """Return Raft commands for the nodes damped since `before`, in the groups held here."""
-    known = {(at.group, at.node_id): at.losses for at in before}
+    known = {(damped.group, damped.node_id): damped.losses for damped in before}
     names = {group.index: name for name, group in config.groups.items()}
     held = {group.group for group in leased.groups if group.active} & names.keys()
     at_s = round(time.time() if now_s is None else now_s, 3)
     return [
-        RecordDamped(DampedNode(names[at.group], at.node_id, at.losses, at_s, at.why[:120]))
-        for at in leased.damped
-        if at.group in held and at.losses > known.get((at.group, at.node_id), 0)
+        RecordDamped(
+            DampedNode(names[damped.group], damped.node_id, damped.losses, at_s, damped.why[:120])
+        )
+        for damped in leased.damped
+        if damped.group in held and damped.losses > known.get((damped.group, damped.node_id), 0)
     ]
 
 
@@ -148,7 +150,11 @@ class RaftRelay(Component):
 
     async def on_daemons_polled(self, leased: LeasedStatus, raft: RaftStatus) -> None:
         """Record takeovers in Raft, send hafw-leased the agreed state, and start due changes."""
-        inputs = raft.state, raft.read_only, [(at.active, at.epoch) for at in leased.groups]
+        inputs = (
+            raft.state,
+            raft.read_only,
+            [(group.active, group.epoch) for group in leased.groups],
+        )
         takes = (
             [] if inputs == self._recorded else unrecorded_takeovers(self._config, leased, raft)
         )

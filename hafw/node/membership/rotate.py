@@ -75,11 +75,11 @@ def _decide(
     unsafe.
     """
     if step == "begin":
-        made = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        created = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         # Without syncd no peer is known. Two nodes that begin like this find out at `switch`.
         known = syncd_status(paths)
         peers = [] if known is None else rotation.peers_of(known)
-        return rotation.begin(ring, os.urandom(KEY_BYTES), made, peers, node=paths.node)
+        return rotation.begin(ring, os.urandom(KEY_BYTES), created, peers, node=paths.node)
     if step == "accept":
         assert source is not None, "the command requires it"
         return rotation.accept(ring, _read_copy(source / paths.sync_key.name), node=paths.node)

@@ -82,7 +82,7 @@ class BridgeNetfilter(Reconciler):
         self._run = run
         self._repairs = repairs
         self._log = log
-        self._replaced = frozenset(at for at in SYSCTLS if _record(run, at).exists())
+        self._replaced = frozenset(family for family in SYSCTLS if _record(run, family).exists())
         """The IP versions whose sysctl hafwd has switched off."""
         self._segment_bridges: list[str] | None = None
         self._error = ""
@@ -102,36 +102,40 @@ class BridgeNetfilter(Reconciler):
 
     async def reconcile(self) -> NextPass:
         """Update the bridges. While a segment is on one, poll the sysctls, which send no event."""
-        on = _families_on()
-        if not (self.woken or on or self._error or self._segment_bridges is None):
+        enabled = _families_on()
+        if not (self.woken or enabled or self._error or self._segment_bridges is None):
             return ON_TICK
         before = self._replaced
         try:
-            await asyncio.to_thread(self._update, on)
+            await asyncio.to_thread(self._update, enabled)
             self._error = ""
         except (KernelError, OSError) as error:
             self._error = str(error)
             return NextPass(rest_s=REST_S, on_tick=True)
         if self._replaced != before:
             self._log.info("bridge_netfilter_replaced", families=sorted(self._replaced))
-        elif on & before and self._repairs.add("bridges", _REPAIRED, now=time.monotonic()):
+        elif enabled & before and self._repairs.add("bridges", _REPAIRED, now=time.monotonic()):
             self._log.warning("bridge_netfilter_repaired")
         return NextPass(rest_s=REST_S, on_tick=bool(self._segment_bridges))
 
-    def _update(self, on: frozenset[int]) -> None:
+    def _update(self, enabled: frozenset[int]) -> None:
         """Set the options first and the sysctls last, so the other bridges stay filtered."""
         bridges = read_bridges()
         tagged = _filters_tagged_frames()
-        own = [at for at in bridges if self._devices & {at.name, *(at.vlans if tagged else ())}]
+        own = [
+            bridge
+            for bridge in bridges
+            if self._devices & {bridge.name, *(bridge.vlans if tagged else ())}
+        ]
         self._segment_bridges = [bridge.name for bridge in own]
         if not own:
             restore_sysctls(self._run)
             self._replaced = frozenset()
             return
-        families = self._replaced | on
+        families = self._replaced | enabled
         for bridge in bridges:
             _set_options(bridge, frozenset() if bridge in own else bridge.filtered | families)
-        for family in on:
+        for family in enabled:
             _record(self._run, family).touch()
             sysctl.write(SYSCTLS[family], "0")
         self._replaced = families

@@ -52,9 +52,11 @@ def devices_used(config: ClusterConfig, node_name: str) -> list[str]:
     """
     ports = config.nodes[node_name].segments.values()
     virtual = [device.name for device in group_interfaces(config, node_name)]
-    others = [at.on(node_name) for at in config.devices.values() if at.group is not None]
-    here = [name for _, name in socket.if_nameindex()] if others else []
-    found = [name for name in here if any(name_matches(wanted, name) for wanted in others)]
+    others = [
+        device.on(node_name) for device in config.devices.values() if device.group is not None
+    ]
+    present = [name for _, name in socket.if_nameindex()] if others else []
+    found = [name for name in present if any(name_matches(wanted, name) for wanted in others)]
     return sorted({port.device for port in ports}) + virtual + found
 
 
@@ -124,7 +126,7 @@ class DeviceSetup:
         """Do the work of `check_and_repair`, while no other set-up runs."""
         problems, others = await self._find_problems()
         if others != self.interface_faults:
-            self._log.warning("interfaces_changed", problems=[str(one) for one in others])
+            self._log.warning("interfaces_changed", problems=[str(problem) for problem in others])
         self.interface_faults = others
         if not problems:
             self._mark_prepared()

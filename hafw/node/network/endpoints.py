@@ -67,8 +67,10 @@ def read_peers(device: str, endpoints: str, handshakes: str, now_s: float) -> li
     for line in endpoints.splitlines():
         key, _, endpoint = line.partition("\t")
         if endpoint and endpoint != "(none)":
-            at = last.get(key, "0")
-            live = at.isdigit() and int(at) > 0 and now_s - int(at) < SESSION_S
+            handshake = last.get(key, "0")
+            live = (
+                handshake.isdigit() and int(handshake) > 0 and now_s - int(handshake) < SESSION_S
+            )
             found.append(PeerEndpoint(device, key, endpoint, live))
     return found
 
@@ -92,11 +94,11 @@ class EndpointTable:
         """Store the peers of this node's own ACTIVE tunnels, and queue them for its reports."""
         news: dict[tuple[str, str], None] = {}
         for peer in peers:
-            at = (peer.device, peer.key)
-            if self._known.get(at) != peer:
-                news[at] = None
+            peer_id = (peer.device, peer.key)
+            if self._known.get(peer_id) != peer:
+                news[peer_id] = None
             self._store(peer)
-        self._queue = news | {at: None for at in self._queue if at not in news}
+        self._queue = news | {peer_id: None for peer_id in self._queue if peer_id not in news}
         if news:
             self._reported_times = REPORTED_TIMES
 
@@ -105,12 +107,16 @@ class EndpointTable:
         rotation."""
         if self._reported_times >= REPORTED_TIMES:
             self._reported_times = 0
-            self._reporting = [at for at in self._queue if at in self._known][:REPORTED_MAX]
-            for at in self._reporting:
-                del self._queue[at]
-                self._queue[at] = None
+            self._reporting = [peer_id for peer_id in self._queue if peer_id in self._known][
+                :REPORTED_MAX
+            ]
+            for peer_id in self._reporting:
+                del self._queue[peer_id]
+                self._queue[peer_id] = None
         self._reported_times += 1
-        return [self._known[at] for at in sorted(self._reporting) if at in self._known]
+        return [
+            self._known[peer_id] for peer_id in sorted(self._reporting) if peer_id in self._known
+        ]
 
     def fall_silent(self) -> None:
         """Stop putting peers into reports, because this node is not ACTIVE."""
@@ -124,13 +130,13 @@ class EndpointTable:
 
     def known(self, device: str) -> dict[str, PeerEndpoint]:
         """Return the known peers of one device, by public key."""
-        return {key: peer for (of, key), peer in self._known.items() if of == device}
+        return {key: peer for (tunnel, key), peer in self._known.items() if tunnel == device}
 
     def _store(self, peer: PeerEndpoint) -> None:
         """Store a peer as the newest, and evict the oldest ones beyond `PEERS_MAX`."""
-        at = (peer.device, peer.key)
-        self._known.pop(at, None)
-        self._known[at] = peer
+        peer_id = (peer.device, peer.key)
+        self._known.pop(peer_id, None)
+        self._known[peer_id] = peer
         while len(self._known) > PEERS_MAX:
             self._known.pop(next(iter(self._known)))
 

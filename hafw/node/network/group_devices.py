@@ -46,7 +46,7 @@ def role_fault(name: str, found: DeviceState | None, *, active: bool) -> str:
     if not found.up:
         return f"{name} is down"
     # Ethernet needs an address to resolve its router. Other devices need only a route.
-    addressed = any(not ip_interface(at.text).ip.is_link_local for at in found.addresses)
+    addressed = any(not ip_interface(address.text).ip.is_link_local for address in found.addresses)
     return "" if addressed or not found.mac else f"{name} has no address"
 
 

@@ -45,8 +45,10 @@ class InsideRouteMonitor(Reconciler):
             for name, segment in config.routed.segments.items()
             if name in self._ports
             for family in sorted(self._ports[name].families)
-            if (networks := [at for at in segment.networks if at.version == family])
-            and not any(to.overlaps(at) for to in by_role for at in networks)
+            if (networks := [network for network in segment.networks if network.version == family])
+            and not any(
+                destination.overlaps(network) for destination in by_role for network in networks
+            )
         }
         self._reached = {key: networks[0] for key, networks in self._wanted.items()}
         """The part that had a route last time. Looking it up saves a walk over all routes."""
@@ -95,7 +97,7 @@ def _routed_part(ifindex: int, networks: Sequence[Network]) -> Network | None:
     with open_socket(uapi.NETLINK_ROUTE, timeout_s=1) as sock:
         sock.setsockopt(uapi.SOL_NETLINK, uapi.NETLINK_GET_STRICT_CHK, 1)
         for received in dump_datagrams(sock, uapi.RTM_GETROUTE, query):
-            for to in (ip_network(route.to) for route in routes_in(received, family, {})):
-                if network := next(filter(to.overlaps, networks), None):
-                    return network if network.prefixlen > to.prefixlen else to
+            for destination in (ip_network(route.to) for route in routes_in(received, family, {})):
+                if network := next(filter(destination.overlaps, networks), None):
+                    return network if network.prefixlen > destination.prefixlen else destination
     return None

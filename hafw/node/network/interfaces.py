@@ -91,10 +91,14 @@ def renamed_interfaces(
     """Return the undeclared devices that have the address of a missing interface, each with the
     name of that interface."""
     node = config.nodes[node_name]
-    own = [(port.device, at) for port in node.segments.values() for at in port.addresses]
+    own = [(port.device, address) for port in node.segments.values() for address in port.addresses]
     own += [(link.device, link.address) for link in node.links.values()]
     present = {device.name for device in devices}
-    lost = {str(at.ip): name for name, at in own if name not in present and not at.is_link_local}
+    lost = {
+        str(address.ip): name
+        for name, address in own
+        if name not in present and not address.is_link_local
+    }
     declared = ["lo", *(name for name, _ in own)]
     declared += [device.on(node_name) for device in config.devices.values()]
     return {

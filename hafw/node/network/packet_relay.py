@@ -87,7 +87,8 @@ class PacketRelay(Reconciler):
         self._log = log
         self._node_config = node = config.nodes[paths.node]
         self._devices = {
-            node.segments[at].device for at in node.segments.keys() & config.routed.segments
+            node.segments[segment].device
+            for segment in node.segments.keys() & config.routed.segments
         }
         self._peers = {
             name: peer for name, peer in config.nodes.items() if peer.segments and peer is not node
@@ -112,7 +113,7 @@ class PacketRelay(Reconciler):
             case InterfacesChanged():
                 self.wake()
             case LeasedPolled(LeasedStatus(peers=peers)):
-                heard = {p.node_id: {at.name for at in p.links if at.alive} for p in peers}
+                heard = {p.node_id: {link.name for link in p.links if link.alive} for p in peers}
                 self._heard = heard
                 alive = self._alive | {node: links for node, links in heard.items() if links}
                 if alive != self._alive:
@@ -200,7 +201,7 @@ class PacketRelay(Reconciler):
         # An interface that is deleted during a pass fails only that pass.
         groups = self._config.groups.values() if error and self._error else ()
         routed = [group.index for group in groups if self._config.routed_segments_of(group)]
-        self._faults.report(Fault(at, "steering", fitness.NOT_STEERED()) for at in routed)
+        self._faults.report(Fault(index, "steering", fitness.NOT_STEERED()) for index in routed)
         self._error = error
         return NextPass(rest_s=REST_S * self.woken, on_tick=True)
 

@@ -67,10 +67,12 @@ def proxy_repairs(
     names = {device.ifindex: device.name for device in devices}
     vrfs = {device.name: device.vrf_table for device in devices if device.vrf_table}
     needed = {
-        ProxyObject(one.kind, one.address, up[one.interface], table): one
-        for one in wanted
-        if one.interface in up
-        for table in [vrfs.get(one.interface, MAIN_TABLE) if one.kind == "route" else MAIN_TABLE]
+        ProxyObject(entry.kind, entry.address, up[entry.interface], table): entry
+        for entry in wanted
+        if entry.interface in up
+        for table in [
+            vrfs.get(entry.interface, MAIN_TABLE) if entry.kind == "route" else MAIN_TABLE
+        ]
     }
     found = read_proxy_objects(set(vrfs.values()))
     configured = set(wanted)
@@ -80,12 +82,14 @@ def proxy_repairs(
             fault = f"{name} has a {stale.kind} for {stale.address}, which is not configured"
             yield fault, partial(set_proxy_object, stale, present=False)
     settings: set[sysctl.Sysctl] = set()
-    for key, one in needed.items():
+    for key, entry in needed.items():
         if key not in found:
-            fault = f"{one.interface} lacks the {one.kind} for {one.address}"
+            fault = f"{entry.interface} lacks the {entry.kind} for {entry.address}"
             yield fault, partial(set_proxy_object, key, present=True)
-        if one.kind == "proxy entry":
-            settings.update(sysctl.device_sysctls(_SYSCTLS[one.address.version], one.interface))
+        if entry.kind == "proxy entry":
+            settings.update(
+                sysctl.device_sysctls(_SYSCTLS[entry.address.version], entry.interface)
+            )
     for setting in sysctl.differences(sorted(settings, key=str)):
         fault = f"{setting.key} must be {setting.value}: {setting.why}"
         yield fault, partial(sysctl.write, setting.key, setting.value)

@@ -39,18 +39,22 @@ def bypassed_rules(
         if not rule.inverted:
             return _without_rank(replace(rule, iif=name)) in present
         # A copy of `not iif lan0` would match everything else, so an earlier rule must decide.
-        earlier = (at for at in by_interface if at.priority < rule.priority and not at.inverted)
-        return any((at.iif, at.family) == (name, rule.family) for at in earlier)
+        earlier = (
+            other
+            for other in by_interface
+            if other.priority < rule.priority and not other.inverted
+        )
+        return any((other.iif, other.family) == (name, rule.family) for other in earlier)
 
     found: dict[tuple[str, int], list[tuple[int, list[str]]]] = {}
     for rule in by_interface:
         family = IP_VERSIONS[rule.family]
         missed = [
-            at.name
-            for at in interfaces
-            if at.parent == rule.iif
-            and (at.routed or any(vip.version == family for vip in at.vips))
-            and not covers(at.name, rule)
+            interface.name
+            for interface in interfaces
+            if interface.parent == rule.iif
+            and (interface.routed or any(vip.version == family for vip in interface.vips))
+            and not covers(interface.name, rule)
         ]
         if missed:
             found.setdefault((rule.iif, family), []).append((rule.priority, missed))

@@ -136,7 +136,9 @@ def prepare_node(
         if not gate_always_pass and gate_page.set_always_pass(paths, False):
             changes.append("the gate drops again")
         # An interface that disappeared meanwhile is a missing one, which is no failure.
-        if refused := [f"{at}: {why}" for at, why in segments.refused.items() if index_of(at)]:
+        if refused := [
+            f"{device}: {why}" for device, why in segments.refused.items() if index_of(device)
+        ]:
             raise SegmentSetupError(f"node {node_name}, interface " + "; ".join(refused))
     return changes + [f"left for later: {_describe_fault(s)}: leased is running" for s in deferred]
 
@@ -337,7 +339,9 @@ def _apply_sysctls(settings: Iterable[sysctl.Sysctl]) -> list[str]:
 
 def _replaced(before: list[DeviceState], after: list[DeviceState]) -> set[str]:
     """Return the names of the devices that appeared, disappeared or were created again."""
-    old, new = ({(at.name, at.ifindex) for at in devices} for devices in (before, after))
+    old, new = (
+        {(device.name, device.ifindex) for device in devices} for devices in (before, after)
+    )
     return {name for name, _ in old ^ new}
 
 

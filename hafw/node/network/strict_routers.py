@@ -55,7 +55,9 @@ def strict_ports(config: ClusterConfig, node: str) -> list[StrictSegment]:
     """Return a `StrictSegment` for each segment on which a VIP is outside the node's own networks.
     Pure."""
     methods = node_methods(config, node).values()
-    interfaces = [one for method in methods for one in method.interfaces(config.nodes[node])]
+    interfaces = [
+        interface for method in methods for interface in method.interfaces(config.nodes[node])
+    ]
     found = []
     for segment, port in config.nodes[node].segments.items():
         own = [a for a in port.addresses if a.version == 4]

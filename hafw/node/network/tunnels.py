@@ -137,8 +137,8 @@ class TunnelTakeover(Reconciler):
         """Return the configured name, interface and group index of each existing WireGuard
         tunnel.
         """
-        here = {name for _, name in socket.if_nameindex()}
-        tunnels = here & set((await self._wg("show", "interfaces") or "").split())
+        present = {name for _, name in socket.if_nameindex()}
+        tunnels = present & set((await self._wg("show", "interfaces") or "").split())
         return [
             (name, device, group)
             for name, names, group in self._devices

@@ -175,7 +175,10 @@ class UplinkRouting(Reconciler):
 def upstream_check_fails(leased: LeasedStatus, segment: str) -> bool:
     """Return True if hafw-leased reports a failing upstream check on the segment."""
     code = UPSTREAM_CHECK_FAILS.code
-    return any(at.code == code and at.fields.get("segment") == segment for at in leased.conditions)
+    return any(
+        condition.code == code and condition.fields.get("segment") == segment
+        for condition in leased.conditions
+    )
 
 
 def _note(way: LoadedUplink, why_down: str) -> Condition:

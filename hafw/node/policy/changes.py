@@ -149,8 +149,8 @@ class GenerationChange:
         if not wanted.cluster_back:
             wanted = replace(wanted, cluster=head.cluster, cluster_id=head.cluster_id)
         facts = next(iter(tried.values()))
-        made = replace(wanted, back=back, hash=facts.hash, rules=facts.rules)
-        return (*history, replace(made, number=max(number, 1), at_s=self.at_s))
+        generation = replace(wanted, back=back, hash=facts.hash, rules=facts.rules)
+        return (*history, replace(generation, number=max(number, 1), at_s=self.at_s))
 
     async def confirm(self) -> dict[str, CompileSummary]:
         """Make the generation that is on trial permanent."""
@@ -267,7 +267,12 @@ class GenerationChange:
                 # The next agreed decision then outranks this one, whatever its gateway's clock.
                 await machine.propose(decision.step, decision.id)
             return decision
-        if len({(one.pack, one.cluster, one.on_trial) for one in (head, decision)}) == 1:
+        if (
+            len(
+                {(version.pack, version.cluster, version.on_trial) for version in (head, decision)}
+            )
+            == 1
+        ):
             return head  # The same file, on several gateways at once.
         raise _overtaken(head)
 

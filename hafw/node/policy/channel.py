@@ -122,8 +122,8 @@ class PolicyChannel:
 
         If a link fails the next one is tried, so the request may arrive twice.
         """
-        theirs = self._config.nodes[name].links
-        links = [link for link in self._links if link in theirs] if self.has_keys else []
+        peer_links = self._config.nodes[name].links
+        links = [link for link in self._links if link in peer_links] if self.has_keys else []
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 for link in sorted(links, key=lambda link: link != self._good_link.get(name)):
@@ -248,13 +248,13 @@ def _open(cipher: Cipher, nonce: int, sealed: bytes) -> bytes:
 
 def _bound(address: str, port: int) -> socket.socket:
     """Return a TCP socket with a small MSS, bound to an address that need not exist yet."""
-    with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as made:
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        made.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)  # The address may come later.
+    with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as listener:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)  # The address may come later.
         # The SYN,ACK announces the size, so it holds in both directions.
-        made.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES)
-        made.bind((address, port))
-        return made.dup()
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES)
+        listener.bind((address, port))
+        return listener.dup()
 
 
 def _enable_keepalive(writer: asyncio.StreamWriter) -> None:

@@ -142,11 +142,11 @@ class PeerExchange(Reconciler):
             if answer.lists != self._lists.hash and not (
                 self.has_asked and self._lists.is_changing
             ):
-                theirs = await self._peers.ask_gateway(
+                reply = await self._peers.ask_gateway(
                     name, ShareLists(self._lists.encoded(), fetch=True)
                 )
-                if theirs and theirs.content:
-                    await self._lists.merge(theirs.content)
+                if reply and reply.content:
+                    await self._lists.merge(reply.content)
 
     def _withhold_groups(self) -> None:
         """Keep this gateway from carrying groups while it lacks a generation that a peer has

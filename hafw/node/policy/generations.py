@@ -69,7 +69,9 @@ def describe_decision(before: Decision, head: Decision) -> str:
         return f"{name} was {'confirmed' if before.on_trial else 'applied again'}"
     source = f"from {last.cluster_file if last.cluster_back else last.file}"
     if last.is_rollback:
-        earlier = [one.number for one in head.history[:-1] if one.pack == last.pack]
+        earlier = [
+            generation.number for generation in head.history[:-1] if generation.pack == last.pack
+        ]
         earlier = [] if last.cluster_back else earlier
         source = "as a rollback" + (f" to revision {earlier[-1]}" if earlier else "")
     trial = f"; it is undone unless confirmed within {last.confirm_s:g} s" if head.on_trial else ""
@@ -282,7 +284,7 @@ class GenerationManager(Component):
         """
         answers = await self.ask(self._peers.others, AnnounceDecision(head))
         states = [answer.cluster for answer in answers.values()]
-        return any(one.id == head.cluster_id and cluster.runs_like(one) for one in states)
+        return any(state.id == head.cluster_id and cluster.runs_like(state) for state in states)
 
     async def _check_late(self, cluster: ClusterFollower, head: Decision, text: str) -> None:
         """Test a revision that was decided without this gateway. Raises HafwError."""
@@ -408,9 +410,9 @@ class GenerationManager(Component):
             with suppress(OSError):
                 pack = await asyncio.to_thread(self.store.stage, paths.loaded_pack.read_bytes())
                 at_s = datetime.fromisoformat(record.loaded_at).timestamp()
-                by = f"{paths.node} alone"
+                author = f"{paths.node} alone"
                 file = self.facts().file or record.file
-                return Generation(0, pack, "", record.hash, record.rules, file, by, at_s)
+                return Generation(0, pack, "", record.hash, record.rules, file, author, at_s)
         return None
 
     async def record_local_load(self) -> None:

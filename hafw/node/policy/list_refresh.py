@@ -153,7 +153,9 @@ class ListRefresher:
     def due(self) -> list[str]:
         """Return the lists for which the gateways should be asked now."""
         sources = self.sources()
-        self._progress = {name: self._progress_of(name, one) for name, one in sources.items()}
+        self._progress = {
+            name: self._progress_of(name, source) for name, source in sources.items()
+        }
         return [
             name
             for name, progress in self._progress.items()
@@ -365,7 +367,11 @@ class ListRefresher:
         error = ", ".join(f"{why} ({first_few(names, 3)})" for why, names in failed.items())
         # A name that was removed from the policy loses its addresses even while DNS fails.
         has_other_names = old.source not in ("", source.key)
-        if error and not has_other_names and not any(one.addresses for one in answers.values()):
+        if (
+            error
+            and not has_other_names
+            and not any(answer.addresses for answer in answers.values())
+        ):
             raise RefusedError(error)
         at_ms = min(known.resolved_ms for known in hosts.values())
         return RefreshRecord(at_ms=at_ms, hosts=hosts), error
@@ -376,9 +382,11 @@ class ListRefresher:
         stored = self._live.spans
         now = now_ms()
         names = set_names(name)
-        stamps = (span[2][0] + 1 for one in names.values() for span in stored.get(one, ()))
+        stamps = (
+            span[2][0] + 1 for set_name in names.values() for span in stored.get(set_name, ())
+        )
         stamp = max(now, max(stamps, default=0))
-        content = {one: whole_content(ranges[f], f, stamp) for f, one in names.items()}
+        content = {set_name: whole_content(ranges[f], f, stamp) for f, set_name in names.items()}
         digest = digest_of(content, name, now)
         if digest == digest_of(stored, name, now):
             return b"", digest, False

@@ -192,7 +192,7 @@ class LiveLists:
             if self._differs(old, name):
                 now = now_ms()
                 before, after = (
-                    self._in_kernel(one, name, now) for one in (old or {}, self._lists)
+                    self._in_kernel(lists, name, now) for lists in (old or {}, self._lists)
                 )
                 if refill_all:
                     yield kernel_sets.refill(name, after, now)

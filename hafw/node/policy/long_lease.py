@@ -79,10 +79,10 @@ async def heavy_work(
     The leases stay long afterwards if `goes_on` returns True. Without a running hafw-leased
     nothing happens, because the node then holds no group.
     """
-    there = leased.tell_heavy_work(HEAVY_S_MAX)
+    notified = leased.tell_heavy_work(HEAVY_S_MAX)
     repeating = asyncio.create_task(_repeat_notice(leased))
     try:
-        if there:
+        if notified:
             with suppress(TimeoutError):
                 async with asyncio.timeout(AGREED_S_MAX):
                     await _wait_for_long_lease(leased)

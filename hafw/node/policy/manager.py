@@ -324,8 +324,8 @@ class PolicyManager:
         Raises RefusedError.
         """
         async with self._load_lock:
-            there = self.record is not None and self.record.file == str(file)
-            if there and self.up_to_date() and not self.drift:
+            is_same_file = self.record is not None and self.record.file == str(file)
+            if is_same_file and self.up_to_date() and not self.drift:
                 self._failure = None
                 self._current = file
                 return False

@@ -73,14 +73,18 @@ class PolicyFiles:
         """Return the base of `file`, or None if it is not known."""
         file = file.resolve()
         base = self._bases().get(str(file))
-        for one in head.history:
-            if base and not base.written and (base.number, base.pack) == (one.number, one.pack):
-                if one.undone:  # The operator's edit counts as unapplied again.
-                    base = BaseGeneration(one.number, one.back)
-            elif base is None or one.number > base.number:
-                applied = not (one.undone or one.confirm_s or one.is_rollback)
-                if applied and _origin(one) == (self._paths.node, file):
-                    base = BaseGeneration(one.number, one.pack)
+        for generation in head.history:
+            if (
+                base
+                and not base.written
+                and (base.number, base.pack) == (generation.number, generation.pack)
+            ):
+                if generation.undone:  # The operator's edit counts as unapplied again.
+                    base = BaseGeneration(generation.number, generation.back)
+            elif base is None or generation.number > base.number:
+                applied = not (generation.undone or generation.confirm_s or generation.is_rollback)
+                if applied and _origin(generation) == (self._paths.node, file):
+                    base = BaseGeneration(generation.number, generation.pack)
         return base
 
     def is_generation(self, head: Decision) -> bool:
@@ -162,13 +166,14 @@ class PolicyFiles:
         if is_configured:
             return Reverted(current, refuse=True)
         # Files in one directory that are applied in turn are alternatives, not stale copies.
-        here = (self._paths.node, file.resolve().parent)
+        own_origin = (self._paths.node, file.resolve().parent)
         others = [
-            one
-            for one in head.history
-            if one.number > base.number and not (one.undone or one.is_rollback)
-            if (_origin(one)[0], _origin(one)[1].parent) != here
-            or _origin(one)[1] == self.configured.resolve()
+            generation
+            for generation in head.history
+            if generation.number > base.number
+            and not (generation.undone or generation.is_rollback)
+            if (_origin(generation)[0], _origin(generation)[1].parent) != own_origin
+            or _origin(generation)[1] == self.configured.resolve()
         ]
         return Reverted(others[-1] if others else current, bool(others) and pack != base.pack)
 
@@ -199,11 +204,16 @@ class PolicyFiles:
             if not self.configured.exists():
                 return {}
             # Files that equal only an undone generation are the operator's edit, which stays.
-            packs = (one.back if one.undone else one.pack for one in reversed(head.history))
+            packs = (
+                generation.back if generation.undone else generation.pack
+                for generation in reversed(head.history)
+            )
             known = filter(None, map(self._texts, dict.fromkeys(packs)))
             same = (old for old in known if _read(self.configured, old) == old)
             return _digests(next(same, {})) or None
-        in_history = any(base.pack in (one.pack, one.back) for one in head.history)
+        in_history = any(
+            base.pack in (generation.pack, generation.back) for generation in head.history
+        )
         if not in_history and base.number >= head.history[0].number:
             return None  # Two gateways decided alone, and these files are all that is left.
         old = base.digests or _digests(self._texts(base.pack) or {})
@@ -232,7 +242,7 @@ class PolicyFiles:
 
     def _history(self, head: Decision) -> Iterator[Texts]:
         """Yield the texts of each stored pack in the history, newest first."""
-        packs = dict.fromkeys(one.pack for one in reversed(head.history))
+        packs = dict.fromkeys(generation.pack for generation in reversed(head.history))
         return filter(None, map(self._texts, packs))
 
     def _texts(self, pack: str) -> Texts | None:
@@ -284,9 +294,14 @@ def reverts(base: Texts, in_force: Texts, edit: Texts) -> bool:
         old, now, new = (texts.get(name, "") for texts in (base, in_force, edit))
         if now in (old, new) or is_pattern(name):
             continue
-        theirs = _difference(now, old)
-        ours = _difference(now, new)
-        if theirs is None or ours is None or theirs[0] & ours[0] or theirs[1] & ours[1]:
+        to_base = _difference(now, old)
+        to_edit = _difference(now, new)
+        if (
+            to_base is None
+            or to_edit is None
+            or to_base[0] & to_edit[0]
+            or to_base[1] & to_edit[1]
+        ):
             return True
     return False
 
@@ -297,7 +312,7 @@ def write_file(file: Path, text: str, policy: Path) -> None:
     or StateError."""
     file = file.resolve()
     file.parent.mkdir(parents=True, exist_ok=True)
-    before = next((one.stat() for one in (file, policy) if one.exists()), None)
+    before = next((path.stat() for path in (file, policy) if path.exists()), None)
     write_atomically(file, text.encode(), mode=0o600)
     if before is not None:
         with suppress(PermissionError):

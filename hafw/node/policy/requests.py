@@ -172,9 +172,9 @@ class RevisionOperations:
             tried = await change.check(pack)
             await check_base(self._gateway.head)
             return tried
-        by = self.author(request)
+        author = self.author(request)
         wanted = Generation(
-            0, pack, file=file, by=by, confirm_s=request.confirm_s, is_rollback=is_rollback
+            0, pack, file=file, by=author, confirm_s=request.confirm_s, is_rollback=is_rollback
         )
         return await change.apply(
             wanted, await manager.local_revision(), None if is_rollback else check_base
@@ -213,7 +213,9 @@ def _rollback_target(head: Decision, number: int | None, *, has_local_policy: bo
     if number is not None:
         return head.numbered(number)
     backs = [
-        one.back for one in head.history if one.back != one.pack == head.pack and not one.undone
+        generation.back
+        for generation in head.history
+        if generation.back != generation.pack == head.pack and not generation.undone
     ]
     found = head.generation_of(head.pack if has_local_policy else "".join(backs[-1:]))
     if found is None or not found.pack:

@@ -202,14 +202,17 @@ def _obstacle(roll: Roll, view: ClusterView) -> str:
     name, *later = roll.pending
     if other := _other_leader(roll, view):
         return f"{other} is leading another rolling restart"
-    for each in (*roll.pending, *roll.done):
-        if each not in view.nodes:
-            return f"hafwd on {each} does not answer, or its release cannot be restarted remotely"
+    for participant in (*roll.pending, *roll.done):
+        if participant not in view.nodes:
+            return (
+                f"hafwd on {participant} does not answer, "
+                "or its release cannot be restarted remotely"
+            )
     if view.raft is None:
         return "there is no Raft leader"
-    for each in (*later, *roll.done):
-        if view.nodes[each].not_ready:
-            return f"{each} is not ready: {view.nodes[each].not_ready}"
+    for participant in (*later, *roll.done):
+        if view.nodes[participant].not_ready:
+            return f"{participant} is not ready: {view.nodes[participant].not_ready}"
     state = view.nodes[name]
     problem = state.cannot_start or state.needed or _drain_refusal(view.raft, name, state)
     return problem and f"{name} cannot be restarted: {problem}"

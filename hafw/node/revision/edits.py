@@ -34,9 +34,9 @@ def is_applied_again(
     """
     store = PolicyStore(paths)
     return any(
-        one.pack == pack
-        and edit == (stored_text(store, head.cluster_during(one.number)) or in_force)
-        for one in _applied_from(copy, paths.node, head)
+        generation.pack == pack
+        and edit == (stored_text(store, head.cluster_during(generation.number)) or in_force)
+        for generation in _applied_from(copy, paths.node, head)
     )
 
 
@@ -46,7 +46,11 @@ def check_base(
 ) -> list[str]:  # fmt: skip
     """Raise RefusedError if an edit reverts a later change; return warnings if it only may."""
     store = PolicyStore(paths)
-    changes = [one for one in head.history if one.cluster_back and not one.undone]
+    changes = [
+        generation
+        for generation in head.history
+        if generation.cluster_back and not generation.undone
+    ]
     newest = changes[-1] if changes else None
     what = f"revision {newest.number} by {newest.by}" if newest else "a newer revision"
 
@@ -84,17 +88,17 @@ def _base_of_copy(store: PolicyStore, node: str, head: Decision, copy: Path) -> 
         first, _, text = base_note(copy).read_bytes().decode().partition("\n")
         number = int(first)
         base = text
-    for one in _applied_from(copy, node, head):
-        if one.number > number:
-            base = stored_text(store, head.cluster_during(one.number))
+    for generation in _applied_from(copy, node, head):
+        if generation.number > number:
+            base = stored_text(store, head.cluster_during(generation.number))
     return base
 
 
 def _applied_from(copy: Path, node: str, head: Decision) -> list[Generation]:
     """Return the revisions that were applied from a file on a gateway, and were not undone."""
     return [
-        one
-        for one in head.history
-        if one.cluster_file == str(copy) and one.by.endswith(f"@{node}")
-        if not (one.undone or one.is_rollback)
+        generation
+        for generation in head.history
+        if generation.cluster_file == str(copy) and generation.by.endswith(f"@{node}")
+        if not (generation.undone or generation.is_rollback)
     ]

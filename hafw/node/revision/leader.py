@@ -234,7 +234,7 @@ class RevisionLeader(Reconciler):
         result = RevisionResult(
             Decision(head.step + 1, change.id, history),
             changed=change.unchanged != set(tried),
-            changes=[one._asdict() for one in changes],
+            changes=[change._asdict() for change in changes],
             restart=restart,
             nodes=dict.fromkeys(states, NodeProgress("taking")),
             warnings=warnings,
@@ -293,7 +293,7 @@ class RevisionLeader(Reconciler):
             pack = head.numbered(number).pack
             cluster = head.cluster_during(number)
         else:
-            last = [one for one in head.history if not one.undone][-1:]
+            last = [generation for generation in head.history if not generation.undone][-1:]
             if not (last and last[0].back):
                 raise RefusedError("there is no earlier revision: hafwctl config history")
             pack = last[0].back
@@ -453,9 +453,13 @@ class RevisionLeader(Reconciler):
             return
         is_late = self._manager.now() >= self._deadline
         late = {
-            n: f"not done in time ({at.detail})" for n, at in nodes.items() if at.state == "taking"
+            n: f"not done in time ({progress.detail})"
+            for n, progress in nodes.items()
+            if progress.state == "taking"
         }
-        errors = join_errors({n: at.detail for n, at in nodes.items() if at.state == "failed"})
+        errors = join_errors(
+            {n: progress.detail for n, progress in nodes.items() if progress.state == "failed"}
+        )
         errors = errors or (join_errors(late) if is_late else "")
         if errors and head.last.back and not head.last.undone:
             await gateway.learn(head.undo(errors[:300]))
@@ -483,12 +487,12 @@ class RevisionLeader(Reconciler):
         names = [name for name in names if name in self._peers.config.nodes]
         witnesses = [name for name in names if name in self._witnesses]
         gateways = [name for name in names if name not in witnesses]
-        answers, *told = await asyncio.gather(
+        answers, *witness_answers = await asyncio.gather(
             self._gateway.exchange(gateways, restart_trial=restart_trial),
             *(self._update_witness(name, head) for name in witnesses),
         )
-        for one in told:
-            answers |= one
+        for witness_answer in witness_answers:
+            answers |= witness_answer
         nodes = {}
         for name in names:
             if name in answers or name in manager.heard():

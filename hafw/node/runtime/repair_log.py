@@ -58,8 +58,10 @@ class RepairLog(Component):
         """Return a warning for each kind of repair in the minute before `now`."""
         return [
             hafwd.REPAIRED(
-                text=at.text, age_s=now - at.last, count=at.times if at.times > 1 else 0
+                text=repair.text,
+                age_s=now - repair.last,
+                count=repair.times if repair.times > 1 else 0,
             )
-            for at in self._kinds.values()
-            if now - at.last < REPORTED_S
+            for repair in self._kinds.values()
+            if now - repair.last < REPORTED_S
         ]

@@ -69,8 +69,8 @@ def add_raw_chains(table: TableWriter, site: GatewayView) -> None:
     table.base_chain("raw_output", "output", -300)
     table.chain(_PEERS)
     table.set("ways", "ifname", _known_devices(site))
-    for family, of in ((4, "ipv4_addr"), (6, "ipv6_addr")):
-        table.set(f"own{family}", ["ifname", of], _own_address_elements(site, family))
+    for family, address_type in ((4, "ipv4_addr"), (6, "ipv6_addr")):
+        table.set(f"own{family}", ["ifname", address_type], _own_address_elements(site, family))
     add_gate_mark_rules(table, site)
     add_probe_raw_rules(table, site)
     add_tunnel_source_rules(table, site)
@@ -81,13 +81,13 @@ def add_raw_chains(table: TableWriter, site: GatewayView) -> None:
         networks |= dict.fromkeys(site.networks(segment), _chain_name(segment))
     for family in (4, 6):
         _add_network_dispatch(
-            table, {net: to for net, to in networks.items() if net.version == family}
+            table, {net: chain for net, chain in networks.items() if net.version == family}
         )
     for family in (4, 6):
         if peers := _peers_outside(site, list(networks), family):
             name = f"linked{family}"
-            of = {4: "ipv4_addr", 6: "ipv6_addr"}[family]
-            table.set(name, of, [str(address) for address in peers])
+            address_type = {4: "ipv4_addr", 6: "ipv6_addr"}[family]
+            table.set(name, address_type, [str(address) for address in peers])
             protocol = "ip" if family == 4 else "ip6"
             is_peer = payload(protocol, "saddr", f"@{name}")
             table.rule("raw_prerouting", _shares_prefix(peers), is_peer, goto(_PEERS))

@@ -81,7 +81,7 @@ def add_cluster_rules(table: TableWriter, site: GatewayView) -> None:
     """Add the chain first_packets and the cluster's own leading rules of input and output."""
     for name in COUNTERS:
         table.counter(name)
-    virtual = sorted(at.name for at in site.group_interfaces)
+    virtual = sorted(interface.name for interface in site.group_interfaces)
     table.set("virtual", "ifname", virtual)
     own = [site.device(segment) for segment in site.segments]
     links = [config.device for config in site.node.links.values()]
@@ -104,7 +104,11 @@ def _add_first_packet_rules(table: TableWriter, site: GatewayView) -> None:
     table.rule(FIRST_PACKETS, *handover, count("handover"), DROP)
     for group in site.groups.values():
         mark = hafw_mark(group.index, site.node.id, site.node.id)
-        devices = sorted(at.name for at in site.group_interfaces if at.group_index == group.index)
+        devices = sorted(
+            interface.name
+            for interface in site.group_interfaces
+            if interface.group_index == group.index
+        )
         devices += sorted(
             name for name, index in site.marked_devices.items() if index == group.index
         )
@@ -204,5 +208,5 @@ def _mark_synproxy_flows(table: TableWriter, site: GatewayView) -> None:
     for group in site.groups.values():
         others = (other for other in site.groups.values() if other is not group)
         shared = {site.device(segment) for other in others for segment in other.vips}
-        if segments := [at for at in group.vips if site.device(at) not in shared]:
+        if segments := [segment for segment in group.vips if site.device(segment) not in shared]:
             add_rule(group.index, segments)

@@ -57,7 +57,7 @@ def add_peer_sets(table: TableWriter, site: GatewayView) -> None:
         ("segments", site.fallback_peers()),
     )
     for name, found in kinds:
-        for family, of in ((4, "ipv4_addr"), (6, "ipv6_addr")):
+        for family, address_type in ((4, "ipv4_addr"), (6, "ipv6_addr")):
             pairs = [
                 {"concat": [peers.device, str(address)]}
                 for peers in found
@@ -65,7 +65,7 @@ def add_peer_sets(table: TableWriter, site: GatewayView) -> None:
                 if address.version == family
             ]
             if name != "links" or family in (4, *site.link_families):
-                table.set(f"{name}{family}", ["ifname", of], pairs)
+                table.set(f"{name}{family}", ["ifname", address_type], pairs)
 
 
 def incoming_cluster_matches(site: GatewayView) -> list[MatchList]:
@@ -158,8 +158,8 @@ def outgoing_cluster_matches(site: GatewayView) -> list[MatchList]:
             [peer(family, "out", "links"), payload("tcp", "sport", site.cluster.raft.port)],
         ]
     links = [(family, "links") for family in site.link_families]
-    for family, of in (*links, (4, "segments"), (6, "segments")):
-        way = peer(family, "out", of)
+    for family, network_kind in (*links, (4, "segments"), (6, "segments")):
+        way = peer(family, "out", network_kind)
         found += [
             [way, delta],
             [way, payload("tcp", "dport", sync.snapshot_port)],
@@ -204,11 +204,13 @@ def protect_cluster_ports(table: TableWriter, site: GatewayView) -> None:
     addresses = [link.address.ip for link in links]
     refuse = count("input_refused"), DROP
     # An address that is also used on a segment must stay reachable from that segment.
-    shared = {at.ip for port in site.node.segments.values() for at in port.addresses}
+    shared = {address.ip for port in site.node.segments.values() for address in port.addresses}
     dedicated = site.dedicated_link_devices
     elsewhere = iifname(one_of(dedicated), "!=") if dedicated else None
     for family in site.link_families:
-        if to_link := address_in("daddr", [at for at in addresses if at not in shared], family):
+        if to_link := address_in(
+            "daddr", [address for address in addresses if address not in shared], family
+        ):
             why = "link addresses are for links"
             table.rule("input", to_link, elsewhere, *refuse, comment=why)
     ports = sorted({site.cluster.sync.snapshot_port, site.cluster.raft.port})

@@ -191,8 +191,8 @@ def destination_is_remote() -> Expression:
     """Return a match for packets whose destination is not local, broadcast, anycast or
     multicast.
     """
-    here = one_of(["local", "broadcast", "anycast", "multicast"])
-    return _match({"fib": {"result": "type", "flags": ["daddr"]}}, here, "!=")
+    local_types = one_of(["local", "broadcast", "anycast", "multicast"])
+    return _match({"fib": {"result": "type", "flags": ["daddr"]}}, local_types, "!=")
 
 
 def in_set(key: Expression, name: str, op: str = "==") -> Expression:
@@ -410,11 +410,11 @@ class TableWriter:
         rules.
         """
         given = [part for part in parts if part is not None]
-        for at, part in enumerate(given):
+        for index, part in enumerate(given):
             if "either" in part:
                 for place, match in enumerate(part["either"]):
                     alone = [match, *map(negated, part["either"][:place])]
-                    self.rule(chain, *given[:at], *alone, *given[at + 1 :], comment=comment)
+                    self.rule(chain, *given[:index], *alone, *given[index + 1 :], comment=comment)
                 return
         built = self._object(chain=chain, expr=given)
         if comment:
@@ -463,10 +463,10 @@ class TableWriter:
             rules = [
                 built["rule"] for built in self._rules[since:] if built["rule"]["chain"] == chain
             ]
-            for at in range(0, len(rules), PIECE_RULES) if len(rules) > PIECE_RULES else ():
-                self.chain(name := f"{chain}_piece_{at // PIECE_RULES}")
+            for start in range(0, len(rules), PIECE_RULES) if len(rules) > PIECE_RULES else ():
+                self.chain(name := f"{chain}_piece_{start // PIECE_RULES}")
                 self.rule(chain, jump(name))
-                for rule in rules[at : at + PIECE_RULES]:
+                for rule in rules[start : start + PIECE_RULES]:
                     rule["chain"] = name
 
     def rules_with(self, chain: str, statement: str) -> Iterator[list[Expression]]:

@@ -56,10 +56,12 @@ class GatewayView:
             name: group for name, group in cluster.groups.items() if node_name in group.order
         }
         self._methods = node_methods(cluster, node_name)
-        self.ingress = {name: at.ingress(self.node) for name, at in self._methods.items()}
+        self.ingress = {name: method.ingress(self.node) for name, method in self._methods.items()}
         """Where each group's packets arrive, by group name and segment."""
         self.group_interfaces = [
-            interface for at in self._methods.values() for interface in at.interfaces(self.node)
+            interface
+            for method in self._methods.values()
+            for interface in method.interfaces(self.node)
         ]
         """The interfaces that hafwd creates for this node's groups."""
         self._services: dict[str, Service] = {}
@@ -87,7 +89,9 @@ class GatewayView:
 
     def virtual_devices(self, segment: str) -> list[str]:
         """Return the groups' interfaces on a segment, where packets to be forwarded arrive."""
-        return [at.name for at in self.group_interfaces if at.segment == segment]
+        return [
+            interface.name for interface in self.group_interfaces if interface.segment == segment
+        ]
 
     def ingress_devices(self, places: Iterable[str]) -> list[str]:
         """Return the interfaces on which packets from these places arrive to be forwarded for a
@@ -123,7 +127,11 @@ class GatewayView:
         of_vips: set[int] = {vip.version for vip in self.groups[group].vips.get(place, [])}
         if place in self.cluster.routed_segments_of(self.groups[group]):
             listed = self.cluster.routed.segments[place].networks
-            return of_vips | self.node.segments[place].families | {at.version for at in listed}
+            return (
+                of_vips
+                | self.node.segments[place].families
+                | {network.version for network in listed}
+            )
         if place in self.ingress[group] and self.ingress[group][place].next_hop:
             return {4, 6}
         return of_vips
@@ -172,7 +180,11 @@ class GatewayView:
         """
         places = self.zone_places(zone)
         partial = self.partial_interfaces(places)
-        return [at for at in dict.fromkeys(map(self.egress_device, places)) if at not in partial]
+        return [
+            device
+            for device in dict.fromkeys(map(self.egress_device, places))
+            if device not in partial
+        ]
 
     def partial_interfaces(self, places: Collection[str]) -> list[str]:
         """Return the interfaces that have segments both inside and outside of `places`."""
@@ -235,7 +247,9 @@ class GatewayView:
             for vip in self.vips(group, segment, family)
         ]
         for method in self._methods.values():
-            found += [at for at in method.implicit_addresses() if at.version == family]
+            found += [
+                address for address in method.implicit_addresses() if address.version == family
+            ]
         return sorted(set(found), key=int)
 
     def networks(self, segment: str) -> list[Net]:

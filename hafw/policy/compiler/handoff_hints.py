@@ -76,7 +76,7 @@ def min_handoff_packets(policy: Policy, cluster: ClusterConfig) -> int | None:
     if any(rule.ask and rule.sync == "always" for rule in policy.enabled_rules):
         return 1
     hints = {rule_hint(rule, cluster) for _, rule in policy.wishing} - {HINT_DIRECTOR}
-    return min((hinted_packets(each, 1) for each in hints), default=None)
+    return min((hinted_packets(hint, 1) for hint in hints), default=None)
 
 
 def queue_number(name: str) -> int:
@@ -179,7 +179,7 @@ def _add_answer_chains(table: TableWriter, site: GatewayView) -> None:
     table.base_chain("answers", "postrouting", -190, of="nat")
     table.rule("answers", meta_mark_is(ANSWER_TAG_MASK, ANSWER_TAG), jump("answer"))
     table.chain("answer")
-    for bit in (1 << at for at in range(CHOSEN_SHIFT)):
+    for bit in (1 << shift for shift in range(CHOSEN_SHIFT)):
         table.rule("answer", meta_mark_is(bit, bit), mark_set(0xFFFFFFFF ^ bit, bit))
     hints = meta_mark_is(0x3F << CHOSEN_SHIFT, 0, "!=")
     for ours in _balanced_flow_matches(site):
@@ -187,5 +187,5 @@ def _add_answer_chains(table: TableWriter, site: GatewayView) -> None:
         table.rule("answer", *matches, _set_hint(site, HINT_NONE), jump("answer_wish"))
     table.rule("answer", meta_set("mark", 0))
     table.chain("answer_wish")
-    for bit in (1 << at for at in range(CHOSEN_SHIFT, OWNER_SHIFT)):
+    for bit in (1 << shift for shift in range(CHOSEN_SHIFT, OWNER_SHIFT)):
         table.rule("answer_wish", meta_mark_is(bit, bit), mark_flip(bit))

@@ -100,9 +100,9 @@ def with_log_points(document: dict[str, Any]) -> dict[str, Any]:
             expressions = _with_log_point(rule, refusals_left[rule["chain"]] > 0)
             result.append({"add": {"rule": {**rule, "expr": expressions}}})
             refusals_left[rule["chain"]] -= bool(_refusal(rule["expr"][-1]))
-        elif (made := added.get("map")) and made["name"].startswith("rules_map_"):
-            key = lookups.get(f"@{made['name']}")
-            result += _map_with_log_points(made, key) if key else [command]
+        elif (verdict_map := added.get("map")) and verdict_map["name"].startswith("rules_map_"):
+            key = lookups.get(f"@{verdict_map['name']}")
+            result += _map_with_log_points(verdict_map, key) if key else [command]
         else:
             result.append(command)
     return {"nftables": result}
@@ -139,23 +139,23 @@ def _with_log_point(rule: dict[str, Any], refusal_follows: bool) -> list[Express
     return expressions
 
 
-def _map_with_log_points(made: dict[str, Any], key: Expression) -> Iterator[Expression]:
+def _map_with_log_points(verdict_map: dict[str, Any], key: Expression) -> Iterator[Expression]:
     """Yield the commands for a verdict map whose refusing elements go to a log point first."""
-    table = {"family": made["family"], "table": made["table"]}
+    table = {"family": verdict_map["family"], "table": verdict_map["table"]}
     verdicts: dict[str, Expression] = {}
     elements = []
-    for element, verdict in made["elem"]:
+    for element, verdict in verdict_map["elem"]:
         action = "reject" if verdict == goto("rules_reject") else _refusal(verdict)
         if action:
             verdicts[action] = verdict
-        elements.append([element, goto(f"{made['name']}_{action}") if action else verdict])
+        elements.append([element, goto(f"{verdict_map['name']}_{action}") if action else verdict])
     fields = " ".join(map(_key_field, key.get("concat", [key])))
     for action, verdict in verdicts.items():
-        chain = f"{made['name']}_{action}"
-        point = _log(f"{action} {made['name']} {fields}")
+        chain = f"{verdict_map['name']}_{action}"
+        point = _log(f"{action} {verdict_map['name']} {fields}")
         yield {"add": {"chain": {**table, "name": chain}}}
         yield {"add": {"rule": {**table, "chain": chain, "expr": [point, verdict]}}}
-    yield {"add": {"map": {**made, "elem": elements}}}
+    yield {"add": {"map": {**verdict_map, "elem": elements}}}
 
 
 def _key_field(part: Expression) -> str:

@@ -330,7 +330,11 @@ def _add_hairpin_rules(table: TableWriter, site: GatewayView) -> None:
         for segment, family in sorted(wanted):
             vips = site.vips(group, segment, family)
             if segment in site.cluster.routed_segments_of(group):
-                vips += [vip for at in sorted(group.vips) for vip in site.vips(group, at, family)]
+                vips += [
+                    vip
+                    for segment in sorted(group.vips)
+                    for vip in site.vips(group, segment, family)
+                ]
             neighbours = address_in("saddr", site.networks(segment), family)
             if vips and neighbours:
                 table.rule(
@@ -364,10 +368,10 @@ def source_parts(site: GatewayView, rule: Masquerade) -> Iterator[SourcePart]:
 def _source_pools(site: GatewayView, rule: Masquerade, group: str, segment: str) -> Iterator[Pool]:
     """Yield the address pools to which a rule translates a group's flows leaving by a segment."""
     for family in (4, 6):
-        of = site.groups[group]
+        group_config = site.groups[group]
         # A device outside any segment has no VIP, and any VIP of its group may be routed there.
-        segments = of.vips if segment in site.cluster.devices else [segment]
-        vips = [vip for at in segments for vip in site.vips(of, at, family)]
+        segments = group_config.vips if segment in site.cluster.devices else [segment]
+        vips = [vip for place in segments for vip in site.vips(group_config, place, family)]
         if isinstance(rule, Snat):
             for pool in rule.address:
                 routed = pool.first not in site.group_of_vip

@@ -115,10 +115,10 @@ def _outside_pools(site: GatewayView) -> Iterator[_OutsidePool]:
 
 def _unanswered_neighbours(site: GatewayView, routed: list[_OutsidePool]) -> Iterator[str]:
     """Yield warnings about on-link NAT addresses for which no node answers ARP or NDP."""
-    for segment in (at for at in site.segments if at not in site.cluster.routed.segments):
+    for segment in (name for name in site.segments if name not in site.cluster.routed.segments):
         networks = [Pool.of(network) for network in site.networks(segment)]
-        for path, pool, _, on in routed:
-            if segment in on and any(map(pool.overlaps, networks)):
+        for path, pool, _, rule_segments in routed:
+            if segment in rule_segments and any(map(pool.overlaps, networks)):
                 asked = "ARP" if pool.version == 4 else "neighbour solicitations"
                 yield (
                     f"{path}: no node answers {asked} for {pool} on {segment}: add it to the "

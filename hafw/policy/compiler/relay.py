@@ -35,10 +35,10 @@ _NOTRACK: Expression = {"notrack": None}
 
 def add_relay_rules(table: TableWriter, site: GatewayView) -> None:
     """Put the rules for unsteered packets, the relay and the health ports before all others."""
-    routed = [at for at in site.segments if at in site.cluster.routed.segments]
+    routed = [segment for segment in site.segments if segment in site.cluster.routed.segments]
     if not routed:
         return
-    own = sorted({site.device(at) for at in routed})
+    own = sorted({site.device(segment) for segment in routed})
     table.chain(_UNSTEERED)
     table.rule(_UNSTEERED, iifname(RELAY_DEVICE), count("other_way"), DROP)
     for matches in backup_probes(site) if site.cluster.self_test.routed else ():
@@ -48,8 +48,11 @@ def add_relay_rules(table: TableWriter, site: GatewayView) -> None:
         table.rule(_UNSTEERED, destination, count("held_elsewhere"), DROP)
     table.prepend("raw_prerouting", iifname(one_of([*own, RELAY_DEVICE])), jump(_UNSTEERED))
     _admit_relay(table, site)
-    if ports := sorted(at.health_port for at in site.groups.values() if at.health_port):
-        devices = [*own, *(at.name for at in site.group_interfaces if at.routed)]
+    if ports := sorted(group.health_port for group in site.groups.values() if group.health_port):
+        devices = [
+            *own,
+            *(interface.name for interface in site.group_interfaces if interface.routed),
+        ]
         probe = payload("tcp", "dport", one_of(ports))
         local = mark_set(USER_MARK_MASK, 0)  # A flow without a group is not replicated.
         table.prepend("input", probe, iifname(one_of(devices)), ct_state("new"), local, ACCEPT)
@@ -63,7 +66,9 @@ def _admit_relay(table: TableWriter, site: GatewayView) -> None:
     table.prepend("input", port, count("input_refused"), DROP)
     for link in site.replicas():
         family = link.own[0].version
-        from_peer, to_peer = (address_in(at, link.others, family) for at in ("saddr", "daddr"))
+        from_peer, to_peer = (
+            address_in(field, link.others, family) for field in ("saddr", "daddr")
+        )
         to_us = address_in("daddr", link.own, family)
         if from_peer and to_peer and to_us:
             table.rule(_RELAY, iifname(link.device), from_peer, to_us, _NOTRACK, ACCEPT)

@@ -33,7 +33,11 @@ def routed_errors(sites: list[GatewayView]) -> list[Violation]:
     """Return the errors for the parts of a policy that cannot work on these gateways."""
     if not sites[0].cluster.routed.segments:
         return []
-    found = [Violation(at.path, at.message) for at in _ReplyCheck(sites).findings() if at.refused]
+    found = [
+        Violation(finding.path, finding.message)
+        for finding in _ReplyCheck(sites).findings()
+        if finding.refused
+    ]
     for site in sites:
         found += [*_uplink_errors(site), *_variable_errors(site)]
     return list({error.path: error for error in reversed(found)}.values())[::-1]
@@ -44,7 +48,9 @@ def routed_warnings(sites: list[GatewayView]) -> Iterator[str]:
     if not sites[0].cluster.routed.segments:
         return
     check = _ReplyCheck(sites)
-    yield from (f"{at.path}: {at.message}" for at in check.findings() if not at.refused)
+    yield from (
+        f"{finding.path}: {finding.message}" for finding in check.findings() if not finding.refused
+    )
     yield from check.synproxy_warnings()
     for name, segments in check.unchosen_groups():
         if check.is_idle(name, segments):
@@ -85,10 +91,16 @@ def _uplink_errors(site: GatewayView) -> Iterator[Violation]:
             text = f"an uplink needs an interface of its own, but {_sharing(site, [segment])}"
             yield Violation(f"uplinks.{name}.segment", text)
         ports = [
-            of.segments[segment] for of in site.cluster.nodes.values() if segment in of.segments
+            node.segments[segment]
+            for node in site.cluster.nodes.values()
+            if segment in node.segments
         ]
         for place, router in enumerate(uplink.via or ()):
-            near = [port for port in ports if any(router in at.network for at in port.addresses)]
+            near = [
+                port
+                for port in ports
+                if any(router in address.network for address in port.addresses)
+            ]
             if near and site.node.segments[segment] not in near and not router.is_link_local:
                 yield Violation(
                     f"uplinks.{name}.via.{place}",
@@ -101,12 +113,14 @@ def _variable_errors(site: GatewayView) -> Iterator[Violation]:
     """Yield errors for nft text that takes a shared interface for one segment or zone."""
     policy = site.policy
     files = site.policy.nft_text
-    for name, places in ({at: [at] for at in site.segments} | policy.zones).items():
+    for name, places in ({segment: [segment] for segment in site.segments} | policy.zones).items():
         if not site.partial_interfaces(places):
             continue
         pattern = rf"(?:\$({name.replace('-', '_')}_(?:in|out))|@zone_{name}_(?:in|out))(?![\w-])"
         texts = [("nft", f"{line.file}:{line.number}: ", line.code) for line in files.lines]
-        texts += [(f"rules.{n}.nft", "", str(at.nft)) for n, at in enabled(policy.rules) if at.nft]
+        texts += [
+            (f"rules.{n}.nft", "", str(rule.nft)) for n, rule in enabled(policy.rules) if rule.nft
+        ]
         for path, where, text in texts:
             for used in re.finditer(pattern, text):
                 if not (used[1] and files.find(rf"\bdefine\s+{used[1]}\b")):
@@ -139,11 +153,14 @@ class _ReplyCheck:
         groups = self._cluster.groups
         shards = self._cluster.shards
         self._vips = sites[0].group_of_vip | {
-            at.address.ip: name for name, group in groups.items() for at in group.addresses
+            entry.address.ip: name for name, group in groups.items() for entry in group.addresses
         }
         self._assigned = sites[0].group_networks
         self._claims = [
-            *((_hosts(v for v, of in self._vips.items() if of == at), [at]) for at in groups),
+            *(
+                (_hosts(v for v, owner in self._vips.items() if owner == group), [group])
+                for group in groups
+            ),
             *((networks, [name]) for name, networks in self._assigned.items()),
             *([(list_of(shards.inside), shards.groups)] if shards else []),
         ]
@@ -164,7 +181,7 @@ class _ReplyCheck:
         """Return the segment of an inside address, and whether that is more than a guess."""
         if known := next(filter(None, (site.segment_of(address) for site in self._sites)), None):
             return known, True
-        return next((at for at in self.contested if at not in outer), None), False
+        return next((segment for segment in self.contested if segment not in outer), None), False
 
     def findings(self) -> Iterator[_StrayReplies]:
         """Yield the findings about all NAT rules."""
@@ -266,13 +283,19 @@ class _ReplyCheck:
     def _asking_groups(self, rule: Dnat | Redirect, family: int) -> set[str]:
         """Return the groups that get the requests of a destination NAT rule."""
         if isinstance(rule, Redirect):
-            return {name for name, at in self._cluster.groups.items() if at.vips.keys() & rule.on}
+            return {
+                name for name, group in self._cluster.groups.items() if group.vips.keys() & rule.on
+            }
         parts = (part for site in self._sites for part in destination_parts(site, rule))
-        found = {self._vips.get(vip) for at in parts for vip in at.vips if vip.version == family}
+        found = {
+            self._vips.get(vip) for part in parts for vip in part.vips if vip.version == family
+        }
         if rule.destination:
             listed = self._sites[0].lists.resolved(rule.destination)
             listed = listed.without(list_of([ip_network("::/0" if family == 4 else "0.0.0.0/0")]))
-            found.update(*(self._groups(at, listed) for at in self.contested.keys() & rule.on))
+            found.update(
+                *(self._groups(segment, listed) for segment in self.contested.keys() & rule.on)
+            )
         return set(filter(None, found))
 
     def synproxy_warnings(self) -> Iterator[str]:
@@ -282,7 +305,10 @@ class _ReplyCheck:
         for number, rule in enabled(self._policy.rules):
             zones = rule.to if rule.synproxy else []
             ways = {
-                at for site in self._sites for zone in zones for at in site.zone_segments(zone)
+                segment
+                for site in self._sites
+                for zone in zones
+                for segment in site.zone_segments(zone)
             }
             if (contested := ways & self.contested.keys()) and not any(
                 end and not lists.resolved(end).without(assigned).count
@@ -298,11 +324,11 @@ class _ReplyCheck:
         """Yield each group with the routed segments on which no host's address chooses it."""
         shards = self._cluster.shards.groups if self._cluster.shards else []
         for name, group in self._cluster.groups.items():
-            segments = [at for at, names in self.contested.items() if name in names[1:]]
+            segments = [segment for segment, names in self.contested.items() if name in names[1:]]
             if segments and not group.networks and name not in shards:
                 yield name, segments
 
     def is_idle(self, name: str, unchosen_on: list[str]) -> bool:
         """Return True if a group has no address, no device, and no segment other than these."""
-        used = {*self._vips.values(), *(at.group for at in self._cluster.devices.values())}
+        used = {*self._vips.values(), *(device.group for device in self._cluster.devices.values())}
         return name not in used and len(unchosen_on) == len(self._cluster.groups[name].vips)

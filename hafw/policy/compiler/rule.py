@@ -111,7 +111,9 @@ def _add_shared_chains(
     acts = by_source or rule.log or rule.jump or rule.helper or rule.synproxy
     may_conflict = rule.action == "reject" or site.shared_interfaces
     several = acts or has_nft_text or rule.limit or (conditions and may_conflict)
-    if not (several or rule.except_services or any("limit" in each for each in conditions)):
+    if not (
+        several or rule.except_services or any("limit" in condition for condition in conditions)
+    ):
         return None
     name = f"rules_{number}"
     state = site.limit_names.get(number, "")
@@ -231,14 +233,14 @@ def _add_per_source_limit(
     A source's bucket is reset when its element expires. While the set is full, sources that are
     not in it are not limited.
     """
-    for family, of in ((4, "ipv4_addr"), (6, "ipv6_addr")):
+    for family, address_type in ((4, "ipv4_addr"), (6, "ipv6_addr")):
         source: Expression = {
             "payload": {"protocol": "ip" if family == 4 else "ip6", "field": "saddr"}
         }
         if family == 6:  # A host has a whole /64 to choose from.
             source = {"&": [source, "ffff:ffff:ffff:ffff::"]}
         name = f"{stem}{family}"
-        table.set(name, of, [], flags=["timeout"] if kept_s else [], size=SOURCES_MAX)
+        table.set(name, address_type, [], flags=["timeout"] if kept_s else [], size=SOURCES_MAX)
         counted = {
             "op": "update" if kept_s else "add",
             "elem": {"elem": {"val": source, "timeout": kept_s}} if kept_s else source,

@@ -81,16 +81,16 @@ class RuleNumbers:
             for number, rule in enumerate(policy.rules)
             if rule.action == "accept" and ["self"] not in (rule.from_, rule.to)
         ]
-        named.sort(key=lambda one: not one[0])
+        named.sort(key=lambda pair: not pair[0])
         names = list(dict.fromkeys(comment or path for comment, path in named))
         free = [n for n in range(self.mask & _NO_UPLINK or 1, self.mask + 1) if not n & ~self.mask]
         self._unnumbered = max(0, len(names) - len(free))
         for name in names[: len(free)]:
-            at = crc32(name.encode()) % len(free)
-            while not free[at]:
-                at -= 1
-            self._numbers[name] = free[at]
-            free[at] = 0
+            slot = crc32(name.encode()) % len(free)
+            while not free[slot]:
+                slot -= 1
+            self._numbers[name] = free[slot]
+            free[slot] = 0
 
     def accepting(self, table: TableWriter, name: str, verdict: Expression) -> Expression:
         """Return a verdict that stores the rule's number in the ct mark and then applies
@@ -127,7 +127,9 @@ class RuleNumbers:
         if self._accounting is None:
             return
         names = {number: name for name, number in self._numbers.items()}
-        names |= {key: min(of) for key, of in self._logs.items() if len(of) == 1}
+        names |= {
+            key: min(rule_names) for key, rule_names in self._logs.items() if len(rule_names) == 1
+        }
         names[MASK_KEY + self.mask] = bool(self._unnumbered) * (
             f"the ct mark has no room to name {self._unnumbered} of the rules; "
             "give free bits as accounting.rule_mask, or 0"

@@ -17,16 +17,25 @@ from hafw.policy.compiler.expressions import Ip, Net
 
 def segment_networks(cluster: ClusterConfig, node: NodeConfig) -> dict[str, list[Net]]:
     """Return the networks of each of a gateway's segments. Segments do not overlap."""
-    routed = {at: of.networks for at, of in cluster.routed.segments.items() if at in node.segments}
+    routed = {
+        name: segment.networks
+        for name, segment in cluster.routed.segments.items()
+        if name in node.segments
+    }
     if not routed:
         return {segment: _subnets(cluster, node, segment) for segment in node.segments}
     owners = {network: segment for segment, networks in routed.items() for network in networks}
-    ports = [(of, at) for of in cluster.nodes.values() for at in routed if at in of.segments]
-    for gateway, segment in (*ports, *((node, at) for at in node.segments)):
+    ports = [
+        (gateway, segment)
+        for gateway in cluster.nodes.values()
+        for segment in routed
+        if segment in gateway.segments
+    ]
+    for gateway, segment in (*ports, *((node, name) for name in node.segments)):
         for subnet in _subnets(cluster, gateway, segment):
-            there = segment_on_interface(cluster, gateway, segment, subnet)
-            if there in node.segments:
-                owners[subnet] = segment_on_interface(cluster, node, there, subnet)
+            subnet_segment = segment_on_interface(cluster, gateway, segment, subnet)
+            if subnet_segment in node.segments:
+                owners[subnet] = segment_on_interface(cluster, node, subnet_segment, subnet)
     found: dict[str, list[Net]] = {segment: [] for segment in node.segments}
     for network, segment in _by_longest_prefix(owners):
         found[segment].append(network)
@@ -61,7 +70,7 @@ def _subnets(cluster: ClusterConfig, node: NodeConfig, segment: str) -> list[Net
     from.
     """
     own = node.segments[segment].addresses
-    found: list[Net] = [at.network for at in own if not at.ip.is_link_local]
+    found: list[Net] = [address.network for address in own if not address.ip.is_link_local]
     for host, its_segment in cluster.proxied_hosts.items():
         if its_segment != segment and its_segment in node.segments:
             found = [part for network in found for part in _without(network, host)]

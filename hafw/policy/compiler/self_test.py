@@ -58,7 +58,9 @@ from hafw.selftest.wire import HOP_LIMIT, ROUTED_HOP_LIMIT_MIN
 COUNTERS = {"self_test_forged": "packets that look like probes of the self-test and lack a ticket"}
 TICKETS = "self_test_tickets"
 TICKETS_MAX = 4096
-_RAW, _TICKET, _FORWARD, _NAT = (f"self_test_{at}" for at in ("raw", "ticket", "forward", "nat"))
+_RAW, _TICKET, _FORWARD, _NAT = (
+    f"self_test_{suffix}" for suffix in ("raw", "ticket", "forward", "nat")
+)
 _PROTOCOLS = {4: "ip", 6: "ip6"}
 _NOTRACK: Expression = {"notrack": None}
 _IS_PROBE = ct("zone", PROBE_ZONE)
@@ -138,7 +140,7 @@ def _incoming_matches(site: GatewayView) -> Iterator[tuple[list[Expression], Exp
         yield [payload("udp", "dport", config.port), *way], None
     skipped = skipped_segments(site.cluster)
     hop_limit = ROUTED_HOP_LIMIT_MIN if config.routed else HOP_LIMIT - 1
-    devices = sorted(site.device(at) for at in site.segments if at not in skipped)
+    devices = sorted(site.device(segment) for segment in site.segments if segment not in skipped)
     for family, protocol in _PROTOCOLS.items():
         if devices and (others := site.other_gateways(family)):
             matches = [

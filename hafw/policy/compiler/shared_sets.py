@@ -68,14 +68,14 @@ def _expand_rule(rule: NftObject, repeated: set[tuple[str, str]]) -> list[NftObj
             continue
         found = [
             {
-                **one,
+                **variant,
                 "expr": [
-                    *one["expr"][:place],
+                    *variant["expr"][:place],
                     _match_element(part, element),
-                    *one["expr"][place + 1 :],
+                    *variant["expr"][place + 1 :],
                 ],
             }
-            for one in found
+            for variant in found
             for element in elements
         ]
     return found
@@ -96,10 +96,10 @@ def _anonymous_set(part: NftObject) -> tuple[str, str] | None:
         return None
     left = match["left"]
     payload = left.get("payload", {})
-    of = _META.get(left.get("meta", {}).get("key")) or _PAYLOAD.get(
+    set_type = _META.get(left.get("meta", {}).get("key")) or _PAYLOAD.get(
         (payload.get("protocol"), payload.get("field"))
     )
-    return None if of is None else (of, json.dumps(right["set"]))
+    return None if set_type is None else (set_type, json.dumps(right["set"]))
 
 
 def _with_named_set(part: NftObject, sets: dict[str, NftObject]) -> NftObject:
@@ -109,11 +109,11 @@ def _with_named_set(part: NftObject, sets: dict[str, NftObject]) -> NftObject:
     key = _anonymous_set(part)
     if key is None:
         return part
-    of, elements = key
-    name = f"{of}_{hashlib.sha256(elements.encode()).hexdigest()[:12]}"
+    set_type, elements = key
+    name = f"{set_type}_{hashlib.sha256(elements.encode()).hexdigest()[:12]}"
     if name not in sets:
         elem = json.loads(elements)
         interval = any(isinstance(item, dict) or str(item).endswith("*") for item in elem)
         flags = ["constant", "interval"] if interval else ["constant"]
-        sets[name] = {"type": of, "flags": flags, "elem": elem}
+        sets[name] = {"type": set_type, "flags": flags, "elem": elem}
     return {"match": {**part["match"], "right": f"@{name}"}}

@@ -109,8 +109,8 @@ def _add_delayed_chain(table: TableWriter, site: GatewayView) -> None:
     """Add the sets of delayed flows and the chain that accepts a flow with `sync: delayed`."""
     for family, name in DELAYED_SETS.items():
         address = _KEY_TYPES[family]
-        of = ["inet_proto", address, address, "inet_service", "inet_service"]
-        table.set(name, of, [], flags=["timeout"], size=WAITING_MAX)
+        key_types = ["inet_proto", address, address, "inet_service", "inet_service"]
+        table.set(name, key_types, [], flags=["timeout"], size=WAITING_MAX)
     table.chain(DELAYED)
     _add_delay_rules(table, site, DELAYED)
     table.rule(DELAYED, ACCEPT)
@@ -163,5 +163,5 @@ def _flow_key(family: int) -> Expression:
     """Return the 5-tuple expression that is the key of the sets of delayed flows."""
     protocol = "ip" if family == 4 else "ip6"
     fields = [(protocol, "saddr"), (protocol, "daddr"), ("th", "sport"), ("th", "dport")]
-    parts = [{"payload": {"protocol": of, "field": field}} for of, field in fields]
+    parts = [{"payload": {"protocol": header, "field": field}} for header, field in fields]
     return {"concat": [{"meta": {"key": "l4proto"}}, *parts]}

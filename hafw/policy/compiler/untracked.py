@@ -80,7 +80,7 @@ def _routed_to(
 def _swapped(part: Any) -> Any:
     """Return a copy of nft expressions with source and destination addresses and ports swapped."""
     if isinstance(part, list):
-        return [_swapped(each) for each in part]
+        return [_swapped(child) for child in part]
     if isinstance(part, dict):
         return {k: _SWAPPED.get(v, v) if k == "field" else _swapped(v) for k, v in part.items()}
     return part

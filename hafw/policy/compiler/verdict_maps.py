@@ -85,8 +85,9 @@ class Shape(NamedTuple):
             self.family == other.family
             and (self.protocol == other.protocol or not (self.protocol and other.protocol))
             and all(
-                not {*ours}.isdisjoint(its) or not {"any", "self"}.isdisjoint((*ours, *its))
-                for ours, its in ((self.from_, other.from_), (self.to, other.to))
+                not {*zones}.isdisjoint(other_zones)
+                or not {"any", "self"}.isdisjoint((*zones, *other_zones))
+                for zones, other_zones in ((self.from_, other.from_), (self.to, other.to))
             )
         )
 
@@ -155,11 +156,13 @@ class _RuleSplitter:
             return []
         zones = tuple(rule.from_), tuple(rule.to)
         found = []
-        for (one, bits, source), (other, other_bits, destination) in product(
-            sources, destinations
-        ):
-            family = one or other
-            for only, protocol, port, rest in ports if other in (0, family) else ():
+        for (source_family, bits, source), (
+            destination_family,
+            other_bits,
+            destination,
+        ) in product(sources, destinations):
+            family = source_family or destination_family
+            for only, protocol, port, rest in ports if destination_family in (0, family) else ():
                 if only in (None, family):
                     shape = self._shape(*zones, family, bits, other_bits, protocol, port > 0, rest)
                     found.append((shape, (source, destination, port)))
@@ -264,7 +267,7 @@ def _add_map(table: TableWriter, site: GatewayView, vmap: _VerdictMap, name: str
                 [{"elem": {"val": _concatenated(values), "comment": comment}}, verdict]
             )
     if name is not None:
-        table.verdict_map(name, [of for _, of in key_fields], elements)
+        table.verdict_map(name, [key_type for _, key_type in key_fields], elements)
         lookup = {
             "vmap": {"key": _concatenated([left for left, _ in key_fields]), "data": f"@{name}"}
         }

@@ -36,9 +36,9 @@ from hafw.policy.schema.nat import Pool
 def add_vip_rules(table: TableWriter, site: GatewayView) -> None:
     """Add the rules that handle invalid packets to a VIP. Call it after adding all NAT rules."""
     translated = _nat_addresses(table, site)
-    for family, of in ((4, "ipv4_addr"), (6, "ipv6_addr")):
+    for family, address_type in ((4, "ipv4_addr"), (6, "ipv6_addr")):
         vips = [str(vip) for vip in site.all_vips(family) if str(vip) in translated]
-        table.set(f"translated{family}", of, vips)
+        table.set(f"translated{family}", address_type, vips)
     _add_invalid_packet_rules(table)
 
 

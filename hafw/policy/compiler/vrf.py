@@ -78,14 +78,14 @@ def adapt_to_vrfs(table: TableWriter, site: GatewayView) -> None:
 
     def rewritten(chain: str, rule: Rule) -> Iterator[Rule]:
         """Yield the rules that replace one rule."""
-        for each in _with_local_addresses(rule):
-            if chain in routed and (by_port := _with_sdifname(each)) != each:
-                yield [meta("sdif", 0), *each]
+        for variant in _with_local_addresses(rule):
+            if chain in routed and (by_port := _with_sdifname(variant)) != variant:
+                yield [meta("sdif", 0), *variant]
                 yield [meta("sdif", 0, "!="), *by_port]
             elif chain in leaving:
-                yield [_as_label(part, labels) for part in each]
+                yield [_as_label(part, labels) for part in variant]
             else:
-                yield each
+                yield variant
 
     table.rewrite(rewritten)
     for match, label in labels.items():
@@ -111,11 +111,13 @@ def _accept_looped_packets(table: TableWriter) -> None:
 
 def _add_local_sets(table: TableWriter, site: GatewayView) -> None:
     """Add the sets local4 and local6, with the addresses that this node may have in a VRF."""
-    own = [at.ip for port in site.node.segments.values() for at in port.addresses]
+    own = [address.ip for port in site.node.segments.values() for address in port.addresses]
     for family in _PROTOCOLS:
-        found = {at for at in (*own, *site.all_vips(family)) if at.version == family}
+        found = {
+            address for address in (*own, *site.all_vips(family)) if address.version == family
+        }
         elements: list[Any] = sorted(
-            str(at) for at in found if family == 4 or not at.is_link_local
+            str(address) for address in found if family == 4 or not address.is_link_local
         )
         elements += [{"prefix": {"addr": "fe80::", "len": 10}}] * (family == 6)
         table.set(f"local{family}", f"ipv{family}_addr", elements, flags=["interval"])
@@ -127,7 +129,9 @@ def _with_local_addresses(rule: Rule) -> Iterator[Rule]:
         fib = part.get("match", {}).get("left", {}).get("fib", {})
         if fib.get("result") == "type":
             [field], text = fib["flags"], json.dumps(rule)
-            named = [at for at, name in _PROTOCOLS.items() if f'"protocol": "{name}"' in text]
+            named = [
+                version for version, name in _PROTOCOLS.items() if f'"protocol": "{name}"' in text
+            ]
             for family in named or _PROTOCOLS:
                 remote = payload(_PROTOCOLS[family], field, f"@local{family}", "!=")
                 yield [*rule[:place], remote, *rule[place:]]
@@ -140,7 +144,7 @@ def _with_sdifname(part: Any) -> Any:
     if part == _IIFNAME:
         return {"meta": {"key": "sdifname"}}
     if isinstance(part, list):
-        return [_with_sdifname(each) for each in part]
+        return [_with_sdifname(child) for child in part]
     if isinstance(part, dict):
         return {key: _with_sdifname(value) for key, value in part.items()}
     return part

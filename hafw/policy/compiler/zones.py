@@ -48,7 +48,7 @@ def add_zone_sets(table: TableWriter, site: GatewayView) -> None:
     for zone in ["any", *site.policy.zones]:
         table.device_set(zone_set(zone, "in"), site.incoming(zone))
         table.device_set(zone_set(zone, "out"), site.outgoing(zone))
-    for segment in (at for segments in site.shared_interfaces.values() for at in segments):
+    for segment in (name for segments in site.shared_interfaces.values() for name in segments):
         networks = site.cluster.routed.segments[segment].networks
         for family in (4, 6) if networks else ():
             elements = set_elements(list_of(networks).of(family), family)

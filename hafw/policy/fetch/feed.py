@@ -39,7 +39,7 @@ class Feed:
         self._url = source.url
         self._local = AddressList()
         if source.except_local:
-            routed = (one.network for one in routed_networks(read_local_routes()))
+            routed = (own.network for own in routed_networks(read_local_routes()))
             self._local = list_of([*map(ip_network, source.local), *routed, *UNSPECIFIED])
         self._local_hash = hashlib.sha256(str(self._local.texts()).encode()).hexdigest()[:16]
         is_valid = task.validators.local == self._local_hash

@@ -27,7 +27,9 @@ Lookup = Callable[[str, int], list[str]]
 
 def system_lookup(name: str, family: int) -> list[str]:
     """Ask getaddrinfo(3) for the addresses of a name in one address family. Raises OSError."""
-    return [str(at[4][0]) for at in socket.getaddrinfo(name, None, family, socket.SOCK_STREAM)]
+    return [
+        str(answer[4][0]) for answer in socket.getaddrinfo(name, None, family, socket.SOCK_STREAM)
+    ]
 
 
 def resolve(names: Sequence[str], lookup: Lookup) -> dict[str, HostAnswer]:

@@ -31,14 +31,18 @@ def cross_group_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str
         """Return the places of a group in these zones, where the addresses may be."""
         named = {place for zone in zones for place in policy.zones.get(zone, ())}
         found = {place for place in groups if "any" in zones or place in named}
-        homes = {None if isinstance(at, str) else index.segment(at) for at in entries or ()}
+        homes = {
+            None if isinstance(entry, str) else index.segment(entry) for entry in entries or ()
+        }
         return found & homes if homes and None not in homes else found
 
     def warn(path: str, sources: set[str], destinations: set[str]) -> Iterator[str]:
         """Yield a warning about the first pair of places without a common group, if any."""
         for source in sorted(sources):
             if crossed := apart[source] & destinations:
-                ends = (f"{at} (group {min(groups[at])})" for at in (source, min(crossed)))
+                ends = (
+                    f"{place} (group {min(groups[place])})" for place in (source, min(crossed))
+                )
                 yield (
                     f"{path}: traffic from {' to '.join(ends)} goes unanswered while the groups "
                     "are ACTIVE on different gateways: put both into one group in cluster.yaml, "
@@ -61,7 +65,11 @@ def cross_group_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str
 
 def _groups_by_place(cluster: ClusterConfig) -> dict[str, set[str]]:
     """Return the groups that receive traffic on each segment or entry of `devices`, if any."""
-    found = {name: {at.group} for name, at in cluster.devices.items() if at.group is not None}
+    found = {
+        name: {device.group}
+        for name, device in cluster.devices.items()
+        if device.group is not None
+    }
     for name, group in cluster.groups.items():
         for segment in group.segments:
             found.setdefault(segment, set()).add(name)

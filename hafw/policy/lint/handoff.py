@@ -60,7 +60,11 @@ def _differences(
 ) -> Iterator[tuple[Line, str]]:
     """Yield the rules whose result for a later packet depends on which gateway forwards it."""
     variables = _device_variables(site)
-    pairs = [(at.name, at.parent) for at in site.group_interfaces if at.group == group_name]
+    pairs = [
+        (interface.name, interface.parent)
+        for interface in site.group_interfaces
+        if interface.group == group_name
+    ]
     for line, text in files.later_packets():
         if _MAC.search(text):
             yield line, _MAC_REASON

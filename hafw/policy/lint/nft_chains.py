@@ -76,8 +76,8 @@ class NftChains:
             else:
                 # An inserted rule goes before the others, so none of them can shield it.
                 rules = self.chains[family.strip(), table, name]
-                at = 0 if text.startswith("insert") else len(rules)
-                rules.insert(at, statement._replace(text=rest.strip()))
+                position = 0 if text.startswith("insert") else len(rules)
+                rules.insert(position, statement._replace(text=rest.strip()))
 
     def expanded(self, text: str) -> str:
         """Return the text followed by the values of the variables and sets that it uses."""

@@ -81,7 +81,7 @@ def _masquerades_on_a_segment(line: Line, cluster: ClusterConfig) -> bool:
         return False
     ways = re.findall(r"\boifname\s+(\{[^}]*\}|[^\s!]+)", line.text.partition("#")[0])
     devices = {f"${name.replace('-', '_')}_out" for name in cluster.devices}
-    devices |= {each.device for each in cluster.devices.values()}
+    devices |= {entry.device for entry in cluster.devices.values()}
     return not any({*re.findall(r'[^\s{},"]+', way)} <= devices for way in ways)
 
 

@@ -77,7 +77,11 @@ def own_networks(cluster: ClusterConfig) -> list[OwnNetwork]:
         ]
     for name, check in cluster.checks.items():
         # A public target, such as a resolver, may be on a list on purpose.
-        private = (at for at in check.targets.values() if not (at.is_global or at.is_loopback))
+        private = (
+            target
+            for target in check.targets.values()
+            if not (target.is_global or target.is_loopback)
+        )
         routers += [own_host(address, f"check {name}") for address in private]
     return list(dict.fromkeys([*networks, *routers, *nodes]))
 
@@ -107,7 +111,7 @@ def _is_private(network: Network) -> bool:
 
 def guarded_sources(policy: Policy, cluster: ClusterConfig) -> dict[str, ListSource]:
     """Return the sources of the refreshed lists, with the networks that each must leave out."""
-    local = tuple(sorted({str(one.network) for one in _with_uplinks(policy, cluster)}))
+    local = tuple(sorted({str(subnet.network) for subnet in _with_uplinks(policy, cluster)}))
     return {
         name: replace(source, local=local) if source.url and source.except_local else source
         for name, source in policy.list_sources.items()
@@ -145,13 +149,15 @@ def cut_off(
     it. Single hosts may thus be blocked, but a list cannot pass by omitting a few addresses.
     Anything inside a network of the result is not listed again.
     """
-    touched = [one for one in own if _overlap(added, one.network)]
+    touched = [subnet for subnet in own if _overlap(added, subnet.network)]
     whole = union_of([added, present]) if touched and present else added
     found: list[OwnNetwork] = []
-    for one in touched:
-        is_named = any(one.network[0] in f.network and one.network[-1] in f.network for f in found)
-        if not is_named and 2 * _overlap(whole, one.network) > one.network.num_addresses:
-            found.append(one)
+    for subnet in touched:
+        is_named = any(
+            subnet.network[0] in f.network and subnet.network[-1] in f.network for f in found
+        )
+        if not is_named and 2 * _overlap(whole, subnet.network) > subnet.network.num_addresses:
+            found.append(subnet)
     return found
 
 
@@ -167,7 +173,7 @@ def list_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
     for listed in files.values():
         yield from listed.warnings
     own = _with_uplinks(policy, cluster)
-    local = list_of(one.network for one in own)
+    local = list_of(subnet.network for subnet in own)
     feeds = {n: f for n, f in files.items() if cut_off(own, f) and f.without(local).count}
     site = GatewayView(policy, cluster, next(iter(cluster.groups.values())).order[0])
     for number, rule in enabled(policy.rules) if feeds else ():
@@ -175,7 +181,7 @@ def list_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
             places = {
                 place for zone in zones if zone != "self" for place in site.zone_places(zone)
             }
-            near = [one for one in own if one.segment in places]
+            near = [subnet for subnet in own if subnet.segment in places]
             for name in (entry for entry in entries if isinstance(entry, str) and entry in feeds):
                 if lost := cut_off(near, feeds[name].without(_resolved(policy, excepted))):
                     yield (

@@ -50,18 +50,18 @@ class _RuleSummary:
     def covers(self, other: _RuleSummary) -> bool:
         """Return True if this rule's conditions match everything that the other rule's match."""
         return all(
-            mine is None or (its is not None and its <= mine)
-            for mine, its in zip(self.parts, other.parts, strict=True)
+            outer is None or (inner is not None and inner <= outer)
+            for outer, inner in zip(self.parts, other.parts, strict=True)
         ) and _covers_services(self.services, other.services)
 
 
-def _covers_services(mine: Services, its: Services) -> bool:
+def _covers_services(outer: Services, inner: Services) -> bool:
     """Return True if the first services match everything that the second match."""
-    if mine is None or its is None:
-        return mine is None
-    return its.keys() <= mine.keys() and all(
-        any(low <= first and last <= high for low, high in mine[key])
-        for key, ranges in its.items()
+    if outer is None or inner is None:
+        return outer is None
+    return inner.keys() <= outer.keys() and all(
+        any(low <= first and last <= high for low, high in outer[key])
+        for key, ranges in inner.items()
         for first, last in ranges
     )
 
@@ -75,9 +75,9 @@ def _service_resolver(policy: Policy) -> Callable[[Conditions], Services]:
 def _resolve_services(service: Callable[[str], Service], names: Sequence[str]) -> Services:
     """Return the ports, ICMP types and protocols of the named services."""
     found: dict[str, list[tuple[int, int]]] = {}
-    for one in map(service, names):
-        for key in one.given:
-            for value in getattr(one, key):
+    for definition in map(service, names):
+        for key in definition.given:
+            for value in getattr(definition, key):
                 if key in TRANSPORTS:
                     found.setdefault(key, []).append(value)
                 elif value in TRANSPORTS:
@@ -104,8 +104,8 @@ def _shadowed(summaries: Iterable[_RuleSummary]) -> Iterator[tuple[_RuleSummary,
     before: dict[Hashable, list[_RuleSummary]] = {}
     steps = iter(range(STEPS_MAX))
     for item in summaries:
-        earlier = (one for key in item.index_keys for one in before.get(key, ()))
-        taken = (one for one, _ in zip(earlier, steps, strict=False) if one.covers(item))
+        earlier = (rule for key in item.index_keys for rule in before.get(key, ()))
+        taken = (rule for rule, _ in zip(earlier, steps, strict=False) if rule.covers(item))
         if first := next(taken, None):
             if first.action != item.action:
                 yield item, first
@@ -221,6 +221,9 @@ def _matched_destinations(rule: Dnat | Redirect, cluster: ClusterConfig) -> Part
     if rule.destination:
         return frozenset(product(families, rule.destination))
     vips = [
-        v for g in cluster.groups.values() for on in rule.on for v in g.routable_vips.get(on, [])
+        v
+        for g in cluster.groups.values()
+        for segment in rule.on
+        for v in g.routable_vips.get(segment, [])
     ]
     return frozenset(vip for vip in rule.vip or vips if vip.version in families)

@@ -68,11 +68,13 @@ class AddressIndex:
             for address in port.addresses
             if not address.ip.is_link_local
         }
-        listed = [net for at in cluster.routed.segments.values() for net in at.networks]
+        listed = [net for segment in cluster.routed.segments.values() for net in segment.networks]
         self._names = {net.network_address: net for net in (*listed, *self._segments)}
         if cluster.routed.segments:
             views = (segment_networks(cluster, node).items() for node in gateways.values())
-            self._segments = {net: at for view in views for at, nets in view for net in nets}
+            self._segments = {
+                net: segment for view in views for segment, nets in view for net in nets
+            }
         self._proxied = cluster.proxied_hosts
         self._lengths = sorted({(net.version, net.prefixlen) for net in self._segments})
         self._firsts = {int(net.network_address) for net in self._segments}
@@ -89,7 +91,7 @@ class AddressIndex:
         """Return the segment whose network contains `net`, or None. A broadcast address gives
         None.
         """
-        if proxied := {at for host, at in self._proxied.items() if host in net}:
+        if proxied := {segment for host, segment in self._proxied.items() if host in net}:
             return proxied.pop() if net.num_addresses == 1 else None
         for version, length in self._lengths:
             if version != net.version or length > net.prefixlen:

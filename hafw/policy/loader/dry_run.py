@@ -200,7 +200,7 @@ if __name__ == "__main__":
 
 def policy_queues(policy: Policy) -> dict[str, Queue]:
     """Return the queues of the classifiers and of the inspection engine, by their chains."""
-    queues = {chain: Queue(*to) for chain, to in classifier_queues(policy).items()}
+    queues = {chain: Queue(*settings) for chain, settings in classifier_queues(policy).items()}
     if policy.inspects:
         engine = policy.inspection
         queues[INSPECT_QUEUE] = Queue(engine.queue, engine.fail == "accept", engine.queues)

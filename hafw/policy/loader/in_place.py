@@ -74,11 +74,11 @@ def stateful_names(document: dict[str, Any], wanted: TableContents) -> tuple[str
     """
     prefilled = set(map(_name, wanted.elements))
     names = (
-        made["name"]
+        definition["name"]
         for command in document["nftables"]
-        for kind, made in command.get("add", {}).items()
+        for kind, definition in command.get("add", {}).items()
         if kind in ("counter", "limit")
-        or (kind == "set" and made["name"].startswith(_STATEFUL_SETS))
+        or (kind == "set" and definition["name"].startswith(_STATEFUL_SETS))
     )
     return tuple(name for name in names if name not in prefilled)
 
@@ -90,10 +90,10 @@ def read_loaded_table() -> TableContents | None:
     table removes those.
     """
     tables = (content for _, content in dump_nftables(uapi.NFT_MSG_GETTABLE, INET))
-    table = next((attributes(one) for one in tables if one.startswith(_TABLE)), None)
+    table = next((attributes(body) for body in tables if body.startswith(_TABLE)), None)
     if table is None or any(table.get(uapi.NFTA_TABLE_FLAGS, b"")):
         return None
-    if any(one.startswith(_TABLE) for _, one in dump_nftables(uapi.NFT_MSG_GETFLOWTABLE, INET)):
+    if any(body.startswith(_TABLE) for _, body in dump_nftables(uapi.NFT_MSG_GETFLOWTABLE, INET)):
         return None
     return read_tables([POLICY_TABLE], changing=False, only_maps=True)
 
@@ -177,8 +177,8 @@ def _write_counts(bodies: Iterable[tuple[int, bytearray]], counts: _Counts, ids:
 def _add(body: bytearray, counter: re.Match[bytes], values: tuple[int, int]) -> None:
     """Add bytes and packets to a counter in a message."""
     for group, value in enumerate(values, 1):
-        at = slice(*counter.span(group))
-        body[at] = ((int.from_bytes(body[at]) + value) % (1 << 64)).to_bytes(8)
+        span = slice(*counter.span(group))
+        body[span] = ((int.from_bytes(body[span]) + value) % (1 << 64)).to_bytes(8)
 
 
 def _counters(
@@ -198,8 +198,10 @@ def _counters(
         for start, end in _items(kind, content):
             fields = attributes(content[start:end])
             key = b"" if kind == _RULE else fields.get(uapi.NFTA_SET_ELEM_KEY, b"")
-            at = uapi.NFTA_RULE_USERDATA if kind == _RULE else uapi.NFTA_SET_ELEM_USERDATA
-            entry = ids.get(parse_comment(fields.get(at, b"")).partition(":")[0])
+            userdata_kind = (
+                uapi.NFTA_RULE_USERDATA if kind == _RULE else uapi.NFTA_SET_ELEM_USERDATA
+            )
+            entry = ids.get(parse_comment(fields.get(userdata_kind, b"")).partition(":")[0])
             if entry and (found := _COUNTER.search(content, start, end)):
                 ranks[entry, key] += 1
                 yield entry, (key, ranks[entry, key]), body, found
@@ -212,5 +214,5 @@ def _items(kind: int, body: bytes) -> Iterator[tuple[int, int]]:
         return
     for attribute_kind, start, length in attribute_spans(body, NFGENMSG_BYTES, len(body)):
         if attribute_kind == uapi.NFTA_SET_ELEM_LIST_ELEMENTS:
-            for _, at, size in attribute_spans(body, start + 4, start + length):
-                yield at + 4, at + size
+            for _, offset, size in attribute_spans(body, start + 4, start + length):
+                yield offset + 4, offset + size

@@ -177,10 +177,10 @@ def check_policy(
 
 def _unread_queue_warnings(paths: NodePaths, prepared: PreparedPolicy) -> list[str]:
     """Return a warning if the inspection engine on this node lacks one of the policy's queues."""
-    if (to := prepared.queues.get(INSPECT_QUEUE)) is None:
+    if (queue := prepared.queues.get(INSPECT_QUEUE)) is None:
         return []
-    unread = sorted({*range(to.number, to.number + to.total)} - read_queues().keys())
-    fate = "pass uninspected" if to.bypass else "are dropped"
+    unread = sorted({*range(queue.number, queue.number + queue.total)} - read_queues().keys())
+    fate = "pass uninspected" if queue.bypass else "are dropped"
     return [
         f"inspection: no program reads queue {number} on {paths.node}, so its packets {fate}"
         for number in unread[:1]

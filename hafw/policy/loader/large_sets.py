@@ -30,17 +30,17 @@ def strip_large_sets(document: dict[str, Any]) -> tuple[dict[str, Any], Keys]:
     """
     commands = list(document["nftables"])
     keys = {}
-    for at, command in enumerate(commands):
-        made = command.get("add", {}).get("set")
+    for index, command in enumerate(commands):
+        definition = command.get("add", {}).get("set")
         is_long = (
-            made
-            and made.get("flags") == ["constant"]
-            and len(made.get("elem", ())) > LARGE_SET_MIN
+            definition
+            and definition.get("flags") == ["constant"]
+            and len(definition.get("elem", ())) > LARGE_SET_MIN
         )
-        if is_long and (family := _FAMILIES.get(made["type"])):
-            listed = made["elem"]
-            keys[made["name"]] = [socket.inet_pton(family, address) for address in listed]
-            commands[at] = {"add": {"set": {**made, "elem": listed[:1]}}}
+        if is_long and (family := _FAMILIES.get(definition["type"])):
+            listed = definition["elem"]
+            keys[definition["name"]] = [socket.inet_pton(family, address) for address in listed]
+            commands[index] = {"add": {"set": {**definition, "elem": listed[:1]}}}
     return {"nftables": commands}, keys
 
 
@@ -56,17 +56,19 @@ def restore_large_sets(tried: TableContents, keys: Keys) -> TableContents:
             continue
         head, _, tail = fields.pop(uapi.NFTA_SET_ELEM_LIST_ELEMENTS).rpartition(own[0])
         named = pack_attributes(fields)
-        for at in range(0, len(own), LARGE_SET_MIN):
-            some = head + (tail + head).join(own[at : at + LARGE_SET_MIN]) + tail
+        for start in range(0, len(own), LARGE_SET_MIN):
+            some = head + (tail + head).join(own[start : start + LARGE_SET_MIN]) + tail
             elements.append(named + attribute(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, some))
-    return replace(tried, sets=[_sized(made, keys) for made in tried.sets], elements=elements)
+    return replace(
+        tried, sets=[_sized(definition, keys) for definition in tried.sets], elements=elements
+    )
 
 
-def _sized(made: bytes, keys: Keys) -> bytes:
+def _sized(definition: bytes, keys: Keys) -> bytes:
     """Return a set's netlink description with NFTA_SET_DESC sized for all its addresses, if it is
     large.
     """
-    fields = attributes(made)
+    fields = attributes(definition)
     if own := keys.get(text(fields[uapi.NFTA_SET_NAME])):
         fields[uapi.NFTA_SET_DESC] = be32(uapi.NFTA_SET_DESC_SIZE, len(own))
     return pack_attributes(fields)

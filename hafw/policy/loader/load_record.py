@@ -100,11 +100,13 @@ def cut_flows(
 
 
 def _only_in(
-    one: Mapping[str, FlowStatement], other: Mapping[str, FlowStatement], kind: str
+    statements: Mapping[str, FlowStatement], other: Mapping[str, FlowStatement], kind: str
 ) -> str:
-    """Return, as text, the locations of the statements of a kind that are in `one` but not
+    """Return, as text, the locations of the statements of a kind in `statements` but not
     `other`.
     """
-    places = [found.place for key, found in one.items() if key not in other and found.kind == kind]
+    places = [
+        found.place for key, found in statements.items() if key not in other and found.kind == kind
+    ]
     more = f" and {len(places) - PLACES_MAX} more" if len(places) > PLACES_MAX else ""
     return ", ".join(places[:PLACES_MAX]) + more

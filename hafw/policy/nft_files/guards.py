@@ -53,17 +53,17 @@ def check_own_tables_unchanged(
 
     Files may add new ones to hafw_policy, and may add rules to `open_chains`.
     """
-    chains = {name_of(made, uapi.NFTA_CHAIN_NAME) for made in before.chains}
-    named = {name_of(made) for made in (*before.sets, *before.objects)}
+    chains = {name_of(chain, uapi.NFTA_CHAIN_NAME) for chain in before.chains}
+    named = {name_of(definition) for definition in (*before.sets, *before.objects)}
 
     def ours(
-        found: list[bytes], names: Collection[str], at: int = uapi.NFTA_SET_NAME
+        found: list[bytes], names: Collection[str], name_attribute: int = uapi.NFTA_SET_NAME
     ) -> list[bytes]:
         """Return the items that have one of hafw's own names or lie outside table hafw_policy."""
         return [
             m
             for m in found
-            if name_of(m, at) in names or name_of(m, TABLE_ATTRIBUTE) != POLICY_TABLE
+            if name_of(m, name_attribute) in names or name_of(m, TABLE_ATTRIBUTE) != POLICY_TABLE
         ]
 
     left = replace(
@@ -75,7 +75,7 @@ def check_own_tables_unchanged(
         rules=ours(after.rules, chains.difference(open_chains)),
     )
     if left.digest() != before.digest():
-        changed = {re.escape(name_of(made)) for made in {*left.rules} ^ {*before.rules}}
+        changed = {re.escape(name_of(rule)) for rule in {*left.rules} ^ {*before.rules}}
         where = (
             rf"(?:chain|hafw_policy)\s+(?:{'|'.join(sorted(changed))})\s",
             "hafw_(?:policy|state)",
@@ -117,14 +117,14 @@ def _keeps_our_mark(rule: bytes) -> bool:
     The stored value must come from the ct mark and pass only masks that leave those bits alone.
     """
     kept = False
-    for one in parse_expressions(attributes(rule)):
-        if one.name == "ct" and one.number(uapi.NFTA_CT_KEY) == uapi.NFT_CT_MARK:
-            if uapi.NFTA_CT_SREG in one.fields and not kept:
+    for expression in parse_expressions(attributes(rule)):
+        if expression.name == "ct" and expression.number(uapi.NFTA_CT_KEY) == uapi.NFT_CT_MARK:
+            if uapi.NFTA_CT_SREG in expression.fields and not kept:
                 return False
             kept = True
-        elif one.name == "bitwise" and uapi.NFTA_BITWISE_MASK in one.fields:
-            mask = host_number(one.value(uapi.NFTA_BITWISE_MASK))
-            xor = host_number(one.value(uapi.NFTA_BITWISE_XOR))
+        elif expression.name == "bitwise" and uapi.NFTA_BITWISE_MASK in expression.fields:
+            mask = host_number(expression.value(uapi.NFTA_BITWISE_MASK))
+            xor = host_number(expression.value(uapi.NFTA_BITWISE_XOR))
             kept = kept and not (~mask | xor) & MARK_MASK
         else:
             kept = False

@@ -94,8 +94,8 @@ def load_nft_files(
         nft.text_cmd("\n".join(exempted), "the nft files' base chains")
         after = _read_all_tables(apart)
     beside = {
-        (family, FILE_TABLE_PREFIX + name): made.renamed(FILE_TABLE_PREFIX + name)
-        for (family, name), made in after.beside.items()
+        (family, FILE_TABLE_PREFIX + name): content.renamed(FILE_TABLE_PREFIX + name)
+        for (family, name), content in after.beside.items()
     }
     return replace(after, beside=beside)
 
@@ -134,8 +134,8 @@ def _copy_interfaces(apart: Path, files: NftText) -> None:
 
     names = [name for _, name in socket.if_nameindex() if name != "lo"]
     with entered(apart), IPRoute() as routes:
-        there = {name for _, name in socket.if_nameindex()}
-        for number, name in enumerate(sorted({*names} - there)):
+        present = {name for _, name in socket.if_nameindex()}
+        for number, name in enumerate(sorted({*names} - present)):
             routes.link("add", ifname=name, kind="veth", peer=f"hafw-peer{number}")
 
 
@@ -148,11 +148,11 @@ def _check_and_exempt(
     Raises ConfigError.
     """
     ours = {*before.chains, *before.rules}
-    for (family, table), made in {(INET, POLICY_TABLE): after, **after.beside}.items():
-        for rule in made.rules:
+    for (family, table), content in {(INET, POLICY_TABLE): after, **after.beside}.items():
+        for rule in content.rules:
             if rule not in ours:
                 guards.check_rule(files, rule)
-        for chain in made.chains:
+        for chain in content.chains:
             if chain in ours or uapi.NFTA_CHAIN_HOOK not in (fields := attributes(chain)):
                 continue
             guards.check_chain(files, chain)
@@ -178,12 +178,12 @@ def _own_packets(site: GatewayView, family: str, way: str) -> Iterator[str]:
         others = [a for peers in site.peers() for a in peers.others if a.version == version]
         if not (own and others):
             continue
-        sent, to = (others, own) if way == "in" else (own, others)
+        senders, receivers = (others, own) if way == "in" else (own, others)
         if version == 4 and family in ("arp", "netdev", "bridge"):
-            yield f"arp saddr ip {as_set(sent)} arp daddr ip {as_set(to)}"
+            yield f"arp saddr ip {as_set(senders)} arp daddr ip {as_set(receivers)}"
         if family in (ip, "inet", "netdev", "bridge"):
             groups = [cluster.lease.multicast, cluster.sync.multicast] if version == 4 else []
-            ends = f"{ip} saddr {as_set(sent)} {ip} daddr {as_set([*to, *groups])}"
+            ends = f"{ip} saddr {as_set(senders)} {ip} daddr {as_set([*receivers, *groups])}"
             yield f"udp dport {ports} {ends}"
             yield f"tcp dport {streams} {ends}"
             yield f"tcp sport {streams} tcp flags & (syn | ack) != syn {ends}"

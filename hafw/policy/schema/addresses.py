@@ -167,7 +167,7 @@ def union_of(lists: Iterable[AddressList]) -> AddressList:
     found = list(lists)
     if len(found) == 1:
         return found[0]
-    ipv4, ipv6 = (_merged([r for one in found for r in one.of(f)]) for f in (4, 6))
+    ipv4, ipv6 = (_merged([r for addresses in found for r in addresses.of(f)]) for f in (4, 6))
     return AddressList(ipv4, ipv6)
 
 
@@ -387,7 +387,7 @@ def flattened(entries: list[Any]) -> list[Entry]:
 
     This runs after each entry is validated, so that errors give the positions in the file.
     """
-    return [one for entry in entries for one in (entry if type(entry) is list else (entry,))]
+    return [member for entry in entries for member in (entry if type(entry) is list else (entry,))]
 
 
 AddressEntry = Annotated[

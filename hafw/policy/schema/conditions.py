@@ -66,7 +66,7 @@ def families_of(networks: Sequence[_Versioned | str] | None) -> set[int]:
 
     Both are possible if there is no list, or if it names another list, whose contents may change.
     """
-    found = {0} if networks is None else {getattr(each, "version", 0) for each in networks}
+    found = {0} if networks is None else {getattr(network, "version", 0) for network in networks}
     return {4, 6} if 0 in found else found
 
 

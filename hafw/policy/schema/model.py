@@ -781,7 +781,11 @@ class Policy(Model):
     @property
     def list_sources(self) -> dict[str, ListSource]:
         """The source of each live list that hafwd refreshes, by the name of the list."""
-        return {name: one.source for name, one in self.addresses.items() if one.source}
+        return {
+            name: addresses.source
+            for name, addresses in self.addresses.items()
+            if addresses.source
+        }
 
     @property
     def asked(self) -> dict[str, Classifier]:

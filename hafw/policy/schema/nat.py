@@ -156,7 +156,11 @@ class _ToServers(Model):
     def shares(self, family: int) -> list[tuple[Target, int]]:
         """Return the targets of one IP version that have a weight above 0, with their weights."""
         weighted = zip(self.to, self.weights or [1] * len(self.to), strict=True)
-        return [(to, weight) for to, weight in weighted if weight and to.address.version == family]
+        return [
+            (target, weight)
+            for target, weight in weighted
+            if weight and target.address.version == family
+        ]
 
 
 class Dnat(_ToServers):
@@ -299,12 +303,12 @@ def nat_problems(policy: _WithNat) -> Iterator[Violation]:
     for path, netmap in policy.nat.written("netmap", "nptv6"):
         yield from _netmap_problems(path, netmap)
     for path, netmap in policy.nat.maps:
-        for on in () if netmap.destination or netmap.except_destination else netmap.on:
-            if (first := taken.setdefault((on, netmap.outside), path)) != path:
+        for segment in () if netmap.destination or netmap.except_destination else netmap.on:
+            if (first := taken.setdefault((segment, netmap.outside), path)) != path:
                 yield (
                     Violation(
                         f"{path}.outside",
-                        f"{first} already uses it on {on}; to share an address "
+                        f"{first} already uses it on {segment}; to share an address "
                         "between hosts, use snat",
                     )
                 )
@@ -380,9 +384,9 @@ def unknown_places(
     path: str, places: Sequence[str], cluster: ClusterConfig
 ) -> Iterator[Violation]:
     """Yield an error for each name that is neither a segment nor a device in cluster.yaml."""
-    there = [*segment_names(cluster), *cluster.devices]
+    known = [*segment_names(cluster), *cluster.devices]
     kind = "segment or device" if cluster.devices else "segment"
-    return (unknown_name(path, kind, place, there) for place in places if place not in there)
+    return (unknown_name(path, kind, place, known) for place in places if place not in known)
 
 
 def vips_on(cluster: ClusterConfig, segments: Sequence[str]) -> dict[Address, str]:
@@ -479,7 +483,7 @@ def _vip_problems(path: str, dnat: Dnat, cluster: ClusterConfig) -> Iterator[Vio
     version.
     """
     vips = list(vips_on(cluster, dnat.on))
-    if dnat.vip is None and not vips and any(on in cluster.devices for on in dnat.on):
+    if dnat.vip is None and not vips and any(place in cluster.devices for place in dnat.on):
         yield Violation(path, f"which vip? device {dnat.on[0]} has none of its own")
         return
     for place, vip in enumerate(dnat.vip or []):

@@ -51,5 +51,7 @@ class NftText:
         """
         if (found := re.search(pattern, self.code, re.MULTILINE)) is None:
             return None
-        at = found.start()
-        return self.lines[self.code.count("\n", 0, at)], at - self.code.rfind("\n", 0, at)
+        offset = found.start()
+        return self.lines[self.code.count("\n", 0, offset)], offset - self.code.rfind(
+            "\n", 0, offset
+        )

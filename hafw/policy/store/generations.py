@@ -130,9 +130,11 @@ class Decision(msgspec.Struct, frozen=True):
 
     def cluster_during(self, number: int) -> str:
         """Return the name of a generation's cluster.yaml, or "" if no change has followed."""
-        for one in self.history:
-            if one.cluster_back and one.number >= number:
-                return one.cluster if one.number == number else one.cluster_back
+        for generation in self.history:
+            if generation.cluster_back and generation.number >= number:
+                return (
+                    generation.cluster if generation.number == number else generation.cluster_back
+                )
         return ""
 
     def state_of(self, one: Generation) -> str:
@@ -147,14 +149,16 @@ class Decision(msgspec.Struct, frozen=True):
         """Return the newest generation with this pack, preferring one that was not undone, or
         None.
         """
-        found = [one for one in self.history if one.pack == pack]
-        return max(found, key=lambda one: (not one.undone, one.number), default=None)
+        found = [generation for generation in self.history if generation.pack == pack]
+        return max(
+            found, key=lambda generation: (not generation.undone, generation.number), default=None
+        )
 
     def numbered(self, number: int) -> Generation:
         """Return the generation with this number. Raises RefusedError if there is none."""
-        for one in self.history:
-            if one.number == number and one.pack:
-                return one
+        for generation in self.history:
+            if generation.number == number and generation.pack:
+                return generation
         raise RefusedError(f"there is no revision {number}: hafwctl config history")
 
     def undo(self, why: str, *, keep_flows: bool = False) -> Decision:

@@ -98,13 +98,13 @@ def fill_messages(
     They are sent in the same transaction as the batch. The sets in `filled` are left alone.
     """
     new_set = NFTABLES | uapi.NFT_MSG_NEWSET
-    made = _live(body[NFGENMSG_BYTES:] for kind, body in messages(batch) if kind == new_set)
-    made = [name for name in made if name not in filled]
-    lists = read_lists(PolicyStore(paths)) if made else {}
+    created = _live(body[NFGENMSG_BYTES:] for kind, body in messages(batch) if kind == new_set)
+    created = [name for name in created if name not in filled]
+    lists = read_lists(PolicyStore(paths)) if created else {}
     now = now_ms()
     return b"".join(
         refill(name, effective_spans(config, name, lists[name], now), now)
-        for name in made
+        for name in created
         if name in lists
     )
 
@@ -136,7 +136,9 @@ def never_blocked(config: ClusterConfig, name: str) -> list[Span]:
     own = [ip_network(network) for network in ("127.0.0.0/8", "::1", "fe80::/10")]
     for node in config.nodes.values():
         own += [ip_network(link.address.ip) for link in node.links.values()]
-        own += [ip_network(at.ip) for port in node.segments.values() for at in port.addresses]
+        own += [
+            ip_network(address.ip) for port in node.segments.values() for address in port.addresses
+        ]
     family = int(name[-1])
     return spans_of(list_of(own).of(family), family, (1, FOREVER))
 
@@ -201,8 +203,8 @@ def _elements(kind: int, name: str, spans: list[Span], now: int) -> bytes:
         first = pack_element(start, timeout)
         found.append(first if end == BEYOND else first + pack_element(end, INTERVAL_END))
     return b"".join(
-        _message(kind, name, b"".join(found[at : at + _SPANS_A_MESSAGE]))
-        for at in range(0, len(found), _SPANS_A_MESSAGE)
+        _message(kind, name, b"".join(found[start : start + _SPANS_A_MESSAGE]))
+        for start in range(0, len(found), _SPANS_A_MESSAGE)
     )
 
 

@@ -148,7 +148,10 @@ def unpack_ranges(result: FetchResult) -> Ranges:
         previous = -1
         if len(packed) % (2 * size) or len(packed) > 2 * size * ENTRIES_MAX:
             raise ValueError("wrong length")
-        ends = (int.from_bytes(packed[at : at + size]) for at in range(0, len(packed), size))
+        ends = (
+            int.from_bytes(packed[offset : offset + size])
+            for offset in range(0, len(packed), size)
+        )
         for first, last in zip(ends, ends, strict=True):
             if not previous < first <= last:
                 raise ValueError("not sorted")
@@ -181,6 +184,6 @@ def host_ranges(hosts: Mapping[str, HostRecord]) -> Ranges:
     """Return the addresses of all host names as ranges."""
     addresses = sorted({address for host in hosts.values() for address, _ in host.addresses})
     return {
-        family: [(int.from_bytes(one),) * 2 for one in addresses if len(one) == size]
+        family: [(int.from_bytes(address),) * 2 for address in addresses if len(address) == size]
         for family, size in SIZES.items()
     }

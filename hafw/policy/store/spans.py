@@ -63,7 +63,9 @@ def is_whole(spans: list[Span]) -> bool:
     """Return True if the spans are one update of all addresses, as from `whole_content`."""
     if not spans or any(spans[0][0]) or spans[-1][1] != BEYOND:
         return False
-    return all(one[1] == two[0] and one[2][0] == two[2][0] for one, two in pairwise(spans))
+    return all(
+        left[1] == right[0] and left[2][0] == right[2][0] for left, right in pairwise(spans)
+    )
 
 
 def range_of(span: Span) -> tuple[int, int]:
@@ -179,14 +181,14 @@ def _window(spans: list[Span], others: list[Span]) -> tuple[int, int]:
 
 
 def _combined(
-    one: list[Span], other: list[Span], choose: Callable[[UpdateStamp, UpdateStamp], UpdateStamp]
+    first: list[Span], other: list[Span], choose: Callable[[UpdateStamp, UpdateStamp], UpdateStamp]
 ) -> list[Span]:
     """Combine two lists, using `choose` to pick the stamp for each address.
 
     Adjacent spans with the same stamp are joined, so that equal lists compare equal.
     """
-    edges = sorted(dict.fromkeys(edge for span in (*one, *other) for edge in span[:2]))
-    stamps = map(choose, _stamps(one, edges), _stamps(other, edges))
+    edges = sorted(dict.fromkeys(edge for span in (*first, *other) for edge in span[:2]))
+    stamps = map(choose, _stamps(first, edges), _stamps(other, edges))
     found: list[Span] = []
     for start, end, word in zip(edges, edges[1:], stamps, strict=False):
         if found and found[-1][1:] == (start, word):

@@ -100,22 +100,24 @@ packet.
 """
 
 
-def _loads(one: Expression) -> bool:
+def _loads(expression: Expression) -> bool:
     """Return True if an expression loads packet data or metadata into a register."""
-    return _DESTINATION.get(one.name) in one.fields
+    return _DESTINATION.get(expression.name) in expression.fields
 
 
-def _is_unknown(one: Expression) -> bool:
+def _is_unknown(expression: Expression) -> bool:
     """Return True if an expression loads a value that a conntrack entry does not record."""
-    if not _loads(one):
+    if not _loads(expression):
         return False
-    if one.name == "payload":  # All but addresses, protocol, ports, ICMP's type, TCP's flags.
-        base = one.number(uapi.NFTA_PAYLOAD_BASE)
-        at = one.number(uapi.NFTA_PAYLOAD_OFFSET)
+    if (
+        expression.name == "payload"
+    ):  # All but addresses, protocol, ports, ICMP's type, TCP's flags.
+        base = expression.number(uapi.NFTA_PAYLOAD_BASE)
+        offset = expression.number(uapi.NFTA_PAYLOAD_OFFSET)
         if base == uapi.NFT_PAYLOAD_NETWORK_HEADER:
-            return at < 6
-        return base != uapi.NFT_PAYLOAD_TRANSPORT_HEADER or (at >= 4 and at != 13)
-    return one.name != "meta" or one.number(uapi.NFTA_META_KEY) in _UNKNOWN_META
+            return offset < 6
+        return base != uapi.NFT_PAYLOAD_TRANSPORT_HEADER or (offset >= 4 and offset != 13)
+    return expression.name != "meta" or expression.number(uapi.NFTA_META_KEY) in _UNKNOWN_META
 
 
 def _chooses_uplink(rule: Attributes, expressions: list[Expression]) -> bool:
@@ -156,81 +158,95 @@ class DeterministicRuleset:
         fields = attributes(body[NFGENMSG_BYTES:])
         table = body[:1] + fields[TABLE_ATTRIBUTE]
         rest = parse_expressions(fields)
-        made = []
+        rewritten = []
         registers = {}
         if self._any_uplink and _chooses_uplink(fields, rest):
-            made.append(self._branch(uapi.NFT_REG_1, {0, 1}) + _IS_ZERO)
+            rewritten.append(self._branch(uapi.NFT_REG_1, {0, 1}) + _IS_ZERO)
         while rest:
-            one = rest.pop(0)
-            if one.name == "immediate":
-                register = one.number(uapi.NFTA_IMMEDIATE_DREG)
-                registers[register] = one.value(uapi.NFTA_IMMEDIATE_DATA)
-            if one.name in _RANDOM:
-                made.append(self._random_branch(one, rest, table))
-            elif self._is_limit(one, table) or (
-                _is_unknown(one) and self._remove_test(rest, table)
+            expression = rest.pop(0)
+            if expression.name == "immediate":
+                register = expression.number(uapi.NFTA_IMMEDIATE_DREG)
+                registers[register] = expression.value(uapi.NFTA_IMMEDIATE_DATA)
+            if expression.name in _RANDOM:
+                rewritten.append(self._random_branch(expression, rest, table))
+            elif self._is_limit(expression, table) or (
+                _is_unknown(expression) and self._remove_test(rest, table)
             ):
-                made.append(self._branch(uapi.NFT_REG_1, {0, 1}) + _IS_NOT_ZERO)
-                self._drop_anonymous_set(one, table)
-            elif one.name in ("nat", "masq", "redir"):
-                made.append(self._tag(_nat_ranges(one, registers)) + pack_expression(*one))
+                rewritten.append(self._branch(uapi.NFT_REG_1, {0, 1}) + _IS_NOT_ZERO)
+                self._drop_anonymous_set(expression, table)
+            elif expression.name in ("nat", "masq", "redir"):
+                rewritten.append(
+                    self._tag(_nat_ranges(expression, registers)) + pack_expression(*expression)
+                )
             elif (
-                one.name in ("synproxy", "tproxy") or _object_type(one) == uapi.NFT_OBJECT_SYNPROXY
+                expression.name in ("synproxy", "tproxy")
+                or _object_type(expression) == uapi.NFT_OBJECT_SYNPROXY
             ):
-                made.append(self._tag(None) + _verdict(uapi.NF_DROP))
-            elif one.name in ("log", "dynset"):
-                self._drop_anonymous_set(one, table)
+                rewritten.append(self._tag(None) + _verdict(uapi.NF_DROP))
+            elif expression.name in ("log", "dynset"):
+                self._drop_anonymous_set(expression, table)
             else:
-                made.append(_accept_if_queue(one))
-        return _with_expressions(body, fields, made)
+                rewritten.append(_accept_if_queue(expression))
+        return _with_expressions(body, fields, rewritten)
 
-    def _is_limit(self, one: Expression, table: bytes) -> bool:
+    def _is_limit(self, expression: Expression, table: bytes) -> bool:
         """Return True if an expression depends on earlier traffic: a limit, a quota or a dynamic
         set.
         """
-        if one.name == "dynset":
-            encoded = pack_expression(*one)
-            return b"limit\0" in encoded + self._set(one, table) or b"quota\0" in encoded
-        if one.name == "lookup":  # A dynamic set depends on earlier packets.
-            return not _is_map(one) and self._set_is(uapi.NFT_SET_EVAL, one, table)
-        return one.name in ("limit", "connlimit", "quota") or _object_type(one) in _LIMIT_OBJECTS
+        if expression.name == "dynset":
+            encoded = pack_expression(*expression)
+            return b"limit\0" in encoded + self._set(expression, table) or b"quota\0" in encoded
+        if expression.name == "lookup":  # A dynamic set depends on earlier packets.
+            return not _is_map(expression) and self._set_is(uapi.NFT_SET_EVAL, expression, table)
+        return (
+            expression.name in ("limit", "connlimit", "quota")
+            or _object_type(expression) in _LIMIT_OBJECTS
+        )
 
-    def _set(self, one: Expression, table: bytes) -> bytes:
+    def _set(self, expression: Expression, table: bytes) -> bytes:
         """Return the netlink definition of the set that an expression refers to."""
-        return next(body for kind, body in self._sets[_set_used(one, table)] if kind == _SET)
+        return next(
+            body for kind, body in self._sets[_set_used(expression, table)] if kind == _SET
+        )
 
-    def _set_is(self, flag: int, one: Expression, table: bytes) -> bool:
+    def _set_is(self, flag: int, expression: Expression, table: bytes) -> bool:
         """Return True if the set that an expression refers to has the given flag."""
-        fields = attributes(self._set(one, table)[NFGENMSG_BYTES:])
+        fields = attributes(self._set(expression, table)[NFGENMSG_BYTES:])
         return bool(int.from_bytes(fields.get(uapi.NFTA_SET_FLAGS, b"")) & flag)
 
-    def _drop_anonymous_set(self, one: Expression, table: bytes) -> None:
+    def _drop_anonymous_set(self, expression: Expression, table: bytes) -> None:
         """Mark the anonymous set of a removed expression for removal; the kernel refuses an unused
         one.
         """
-        if one.name in _SET_NAME and self._set_is(uapi.NFT_SET_ANONYMOUS, one, table):
-            self._unused.add(_set_used(one, table))
+        if expression.name in _SET_NAME and self._set_is(
+            uapi.NFT_SET_ANONYMOUS, expression, table
+        ):
+            self._unused.add(_set_used(expression, table))
 
     def _remove_test(self, rest: list[Expression], table: bytes) -> bool:
         """Remove from `rest` the comparison of a value just loaded; return False if it is used
         otherwise.
         """
-        at = next((i for i, e in enumerate(rest) if not (_loads(e) or e.name in _BETWEEN)), None)
-        if at is None or (test := rest[at]).name not in _TESTS:
+        index = next(
+            (i for i, e in enumerate(rest) if not (_loads(e) or e.name in _BETWEEN)), None
+        )
+        if index is None or (test := rest[index]).name not in _TESTS:
             return False
         if _is_map(test):
             return False
         self._drop_anonymous_set(test, table)
-        del rest[: at + 1]
+        del rest[: index + 1]
         return True
 
-    def _random_branch(self, one: Expression, rest: list[Expression], table: bytes) -> bytes:
+    def _random_branch(
+        self, expression: Expression, rest: list[Expression], table: bytes
+    ) -> bytes:
         """Replace a `numgen` or `hash` expression with a branch over the values that the rule
         distinguishes.
         """
-        register, count, first = map(one.number, _RANDOM[one.name])
+        register, count, first = map(expression.number, _RANDOM[expression.name])
         every = range(first, first + count)
-        test = next((each for each in rest if each.name != "byteorder"), one)
+        test = next((later for later in rest if later.name != "byteorder"), expression)
         if test.name not in _TESTS:
             return self._branch(register, set(every[:1024]))
         if test.name == "lookup":
@@ -270,55 +286,55 @@ def without_queues(batch: bytes) -> bytes:
     """Rewrite a netlink batch so that rules accept instead of queueing, with the comment
     `QUEUED`.
     """
-    made = []
+    rewritten = []
     for kind, flags, body in messages_with_flags(batch):
         if kind == _RULE and b"queue\0" in body.lower():
             fields = attributes(body[NFGENMSG_BYTES:])
             if any(map(_is_queue, original := parse_expressions(fields))):
                 fields[uapi.NFTA_RULE_USERDATA] = pack_comment(QUEUED)
                 body = _with_expressions(body, fields, list(map(_accept_if_queue, original)))
-        made.append(message(kind, flags, body))
-    return b"".join(made)
+        rewritten.append(message(kind, flags, body))
+    return b"".join(rewritten)
 
 
-def _nat_ranges(one: Expression, registers: dict[int, bytes]) -> NatRanges:
+def _nat_ranges(expression: Expression, registers: dict[int, bytes]) -> NatRanges:
     """Return the address and port ranges of a `nat`, `masq` or `redir` expression."""
 
     def span(kind: int) -> tuple[bytes, bytes] | None:
         """Return the range whose *_MIN attribute is `kind`. Its *_MAX has the next number."""
-        first, last = (registers.get(one.number(each)) for each in (kind, kind + 1))
+        first, last = (registers.get(expression.number(bound)) for bound in (kind, kind + 1))
         return (first, last or first) if first else None
 
-    if one.name == "masq":
+    if expression.name == "masq":
         return NatRanges(True, None, span(uapi.NFTA_MASQ_REG_PROTO_MIN))
-    if one.name == "redir":
+    if expression.name == "redir":
         return NatRanges(False, None, span(uapi.NFTA_REDIR_REG_PROTO_MIN))
-    is_netmap = one.number(uapi.NFTA_NAT_FLAGS) & uapi.NF_NAT_RANGE_NETMAP
+    is_netmap = expression.number(uapi.NFTA_NAT_FLAGS) & uapi.NF_NAT_RANGE_NETMAP
     return NatRanges(
-        one.number(uapi.NFTA_NAT_TYPE) == uapi.NFT_NAT_SNAT,
+        expression.number(uapi.NFTA_NAT_TYPE) == uapi.NFT_NAT_SNAT,
         None if is_netmap else span(uapi.NFTA_NAT_REG_ADDR_MIN),
         span(uapi.NFTA_NAT_REG_PROTO_MIN),
     )
 
 
-def _is_queue(one: Expression) -> bool:
+def _is_queue(expression: Expression) -> bool:
     """Return True if an expression sends packets to NFQUEUE."""
-    return one.name == "queue" or one.xtables_target == "NFQUEUE"
+    return expression.name == "queue" or expression.xtables_target == "NFQUEUE"
 
 
-def _accept_if_queue(one: Expression) -> bytes:
+def _accept_if_queue(expression: Expression) -> bytes:
     """Encode an expression, or an accept verdict in its place if it queues packets."""
-    return _verdict(uapi.NF_ACCEPT) if _is_queue(one) else pack_expression(*one)
+    return _verdict(uapi.NF_ACCEPT) if _is_queue(expression) else pack_expression(*expression)
 
 
-def _is_map(one: Expression) -> bool:
+def _is_map(expression: Expression) -> bool:
     """Return True if an expression is a lookup that yields a value."""
-    return one.name == "lookup" and uapi.NFTA_LOOKUP_DREG in one.fields
+    return expression.name == "lookup" and uapi.NFTA_LOOKUP_DREG in expression.fields
 
 
-def _object_type(one: Expression) -> int:
+def _object_type(expression: Expression) -> int:
     """Return the NFT_OBJECT_* of the stateful object that an expression names, or 0."""
-    return one.number(uapi.NFTA_OBJREF_IMM_TYPE) if one.name == "objref" else 0
+    return expression.number(uapi.NFTA_OBJREF_IMM_TYPE) if expression.name == "objref" else 0
 
 
 def _set_of(body: bytes) -> bytes:
@@ -327,14 +343,14 @@ def _set_of(body: bytes) -> bytes:
     return body[:1] + fields[uapi.NFTA_SET_TABLE] + fields[uapi.NFTA_SET_NAME]
 
 
-def _set_used(one: Expression, table: bytes) -> bytes:
+def _set_used(expression: Expression, table: bytes) -> bytes:
     """Return the key, as `_set_of` builds it, of the set that a lookup or dynset refers to."""
-    return table + one.fields[_SET_NAME[one.name]]
+    return table + expression.fields[_SET_NAME[expression.name]]
 
 
-def _with_expressions(body: bytes, fields: Attributes, made: list[bytes]) -> bytes:
+def _with_expressions(body: bytes, fields: Attributes, expressions: list[bytes]) -> bytes:
     """Return a rule message with its expressions replaced."""
-    replaced = fields | {uapi.NFTA_RULE_EXPRESSIONS: b"".join(made)}
+    replaced = fields | {uapi.NFTA_RULE_EXPRESSIONS: b"".join(expressions)}
     return body[:NFGENMSG_BYTES] + pack_attributes(replaced)
 
 

@@ -172,9 +172,11 @@ def _why_ended(steps: list[TraceStep]) -> str:
 def _why_passed(journey: PacketTrace) -> str:
     """Return the explanation of which rule accepted the packet in hafw's last filter chain."""
     ours = [step for step in journey.steps if step.table == "inet hafw_policy"]
-    begun = [at for at, step in enumerate(ours) if step.chain in ("forward", "input", "output")]
+    begun = [
+        index for index, step in enumerate(ours) if step.chain in ("forward", "input", "output")
+    ]
     rest = ours[begun[-1] :]
-    rest = rest[: 1 + next(at for at, step in enumerate(rest) if step.verdict == "accept")]
+    rest = rest[: 1 + next(index for index, step in enumerate(rest) if step.verdict == "accept")]
     written = [step.place for step in rest if step.place.file]
     if written:
         asked = any(step.place.comment == QUEUED for step in journey.steps)

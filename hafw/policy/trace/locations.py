@@ -62,15 +62,15 @@ class RuleLocations:
         chain = ("", "", "")
         for line in listing.splitlines():
             if found := _LISTED.fullmatch(line):
-                at = self._counts.get(chain, 0)
+                position = self._counts.get(chain, 0)
                 comment = found[3] or ""
                 self._listed[*chain[:2], int(found[4])] = (
                     chain,
-                    at,
+                    position,
                     RuleLocation(found[2], comment),
                 )
                 # Deeper lines are in an anonymous chain, and share the location of its rule.
-                self._counts[chain] = at + (len(found[1]) == 2 and comment != "hafw")
+                self._counts[chain] = position + (len(found[1]) == 2 and comment != "hafw")
             elif line.startswith("table "):
                 chain = (line.split()[1], line.split()[2].removeprefix(FILE_TABLE_PREFIX), "")
             elif line.startswith("\tchain "):
@@ -80,13 +80,13 @@ class RuleLocations:
         """Return the origin of the kernel rule with this handle."""
         if (family, table, handle) not in self._listed:
             return RuleLocation(f"handle {handle}")
-        chain, at, place = self._listed[family, table, handle]
+        chain, position, place = self._listed[family, table, handle]
         if place.comment == "hafw":
             return place
         if lines := self._written.get(chain):
             if len(lines) != self._counts[chain]:  # Rules were inserted or deleted by handle.
                 return place._replace(file=lines[0].file, text=place.rule)
-            return _at(place, lines[at])
+            return _at(place, lines[position])
         key = _PATH.match(place.comment)
         if key is None or key[0].split(".")[0] not in self._document.value:
             return place
@@ -155,9 +155,9 @@ def _in_one_line(value: object, path: tuple[str | int, ...] = ()) -> str:
     if isinstance(value, dict):
         if path and path[0] in value:
             return _in_one_line(value[path[0]], path[1:])
-        return f"{{{', '.join(f'{key}: {_in_one_line(each)}' for key, each in value.items())}}}"
+        return f"{{{', '.join(f'{key}: {_in_one_line(child)}' for key, child in value.items())}}}"
     if isinstance(value, list):
         if path and isinstance(path[0], int):
             return _in_one_line(value[path[0]], path[1:])
-        return f"[{first_few([_in_one_line(each) for each in value], 12)}]"
+        return f"[{first_few([_in_one_line(child) for child in value], 12)}]"
     return str(value).lower() if isinstance(value, bool) else str(value)

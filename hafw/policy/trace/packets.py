@@ -46,11 +46,15 @@ def build(
         head = struct.pack("!B7x", 4 if of.family == AF_INET else 41)
     else:
         head = struct.pack("!HHH2x", of.sport, of.dport, size * (of.proto in WITH_PORTS))
-    if at := _SUM_AT.get(of.proto):
+    if offset := _SUM_AT.get(of.proto):
         pseudo = (
             b"" if of.proto == flow.IPPROTO_ICMP else ends + struct.pack("!HH", of.proto, size)
         )
-        head = head[:at] + (checksum(pseudo + head + rest) or 0xFFFF).to_bytes(2) + head[at + 2 :]
+        head = (
+            head[:offset]
+            + (checksum(pseudo + head + rest) or 0xFFFF).to_bytes(2)
+            + head[offset + 2 :]
+        )
     if of.family == AF_INET6:
         return struct.pack("!IHBB", 6 << 28 | dscp << 22, size, of.proto, ttl) + ends + head + rest
     ip = struct.pack("!BBHHHBB", 0x45, dscp << 2, 20 + size, 1, 0, ttl, of.proto)
@@ -64,13 +68,13 @@ def tuple_of(packet: bytes) -> Tuple:
         proto = packet[9]
         src = packet[12:16]
         dst = packet[16:20]
-        at = 20
+        offset = 20
     else:
         family = AF_INET6
         proto = packet[6]
         src = packet[8:24]
         dst = packet[24:40]
-        at = 40
-    first, second, third = struct.unpack("!HHH", packet[at : at + 6].ljust(6, b"\0"))
+        offset = 40
+    first, second, third = struct.unpack("!HHH", packet[offset : offset + 6].ljust(6, b"\0"))
     keys = (first, second) if proto in WITH_PORTS else (third, first) if proto in ICMP else (0, 0)
     return Tuple(family, proto, src, dst, *keys)

@@ -27,7 +27,7 @@ def looked_up_addresses(policy: Policy, packets: Iterable[Tuple]) -> set[bytes] 
         return None
     if re.search(r"\b(?:dnat|redirect)\b", code) and _has_live_destination(policy):
         return None
-    found = {to.address.packed for _, rule in policy.nat.destinations for to in rule.to}
+    found = {target.address.packed for _, rule in policy.nat.destinations for target in rule.to}
     for packet in packets:
         found |= {packet.src, packet.dst}
         destination = ip_address(packet.dst)

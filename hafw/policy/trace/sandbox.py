@@ -104,12 +104,12 @@ def gateway_sandbox(
     `network` is the rtnetlink dump from `sync.conntrack.table.LocalConntrackTable`. Raises
     KernelError.
     """
-    said: dict[int, list[bytes]] = {_LINK: [], _ADDRESS: [], _ROUTE: [], _RULE: []}
-    for kind, body in (each for chunk in network for each in messages(chunk)):
-        if kind in said and (kind == _LINK or body[0] in (AF_INET, AF_INET6)):
-            said[kind].append(body)
+    dumped: dict[int, list[bytes]] = {_LINK: [], _ADDRESS: [], _ROUTE: [], _RULE: []}
+    for kind, body in (message for chunk in network for message in messages(chunk)):
+        if kind in dumped and (kind == _LINK or body[0] in (AF_INET, AF_INET6)):
+            dumped[kind].append(body)
     with empty_namespace() as far, empty_namespace() as own, entered(own), ExitStack() as stack:
-        yield Sandbox(cluster, node, said, far, stack)
+        yield Sandbox(cluster, node, dumped, far, stack)
 
 
 class Sandbox:
@@ -161,9 +161,9 @@ class Sandbox:
 
     def _socket(self, family: int, protocol: int = 0) -> socket.socket:
         """Open a raw socket with a timeout, which is closed with the sandbox."""
-        made = self._stack.enter_context(socket.socket(family, socket.SOCK_RAW, protocol))
-        made.settimeout(WAIT_S_MAX)
-        return made
+        raw_socket = self._stack.enter_context(socket.socket(family, socket.SOCK_RAW, protocol))
+        raw_socket.settimeout(WAIT_S_MAX)
+        return raw_socket
 
     def listener(self, groups: int = 0) -> socket.socket:
         """Open a non-blocking netfilter socket with a large buffer. `groups` is a bit mask."""
@@ -205,22 +205,22 @@ class Sandbox:
             raise KernelError(code, "a copy", f"device {name}", "the kernel needs veth")
         of_ipv4 = attributes(original.get(uapi.IFLA_AF_SPEC, b"")).get(AF_INET, b"")
         settings = attributes(of_ipv4).get(uapi.IFLA_INET_CONF, b"")
-        for key, at in _DEVICE_SETTINGS.items():
-            if value := host_number(settings[4 * at - 4 : 4 * at]):
+        for key, number in _DEVICE_SETTINGS.items():
+            if value := host_number(settings[4 * number - 4 : 4 * number]):
                 sysctl.write(f"net/ipv4/conf/{name}/{key}", str(value))
 
-    def _copy(self, said: dict[int, list[bytes]]) -> int:
+    def _copy(self, dumped: dict[int, list[bytes]]) -> int:
         """Copy the gateway's addresses, rules and routes. Return how many the kernel refuses."""
         query = rtnetlink.DUMP_REQUESTS[uapi.RTM_GETRULE]
         for _, rule in list(dump(uapi.NETLINK_ROUTE, uapi.RTM_GETRULE, query, "rules")):
             ask(self._netlink, uapi.RTM_DELRULE, rule, 0)
-        wanted = [(_ADDRESS, _copy_address(body)) for body in said[_ADDRESS]]
+        wanted = [(_ADDRESS, _copy_address(body)) for body in dumped[_ADDRESS]]
         # A dump omits priority 0. Of two attributes of one type the last one counts.
         size = rtnetlink.FIB_RULE_HDR.size
         priority = u32(uapi.FRA_PRIORITY, 0)
-        wanted += [(_RULE, body[:size] + priority + body[size:]) for body in said[_RULE]]
+        wanted += [(_RULE, body[:size] + priority + body[size:]) for body in dumped[_RULE]]
         wanted += [(_RULE, rule) for rule in self._vrf_rules()]
-        wanted += [(_ROUTE, route) for route in map(_copy_route, said[_ROUTE]) if route]
+        wanted += [(_ROUTE, route) for route in map(_copy_route, dumped[_ROUTE]) if route]
         for _ in range(2):  # A next hop is refused until the route to it is there.
             wanted = [w for w in wanted if ask(self._netlink, *w) not in (0, errno.EEXIST)]
         return len(wanted)
@@ -240,7 +240,7 @@ class Sandbox:
                     local + u32(uapi.FRA_FWMARK, device.vrf_table),
                 )
             ]
-            for own in (ip_interface(at.text).packed for at in device.addresses):
+            for own in (ip_interface(address.text).packed for address in device.addresses):
                 family = AF_INET if len(own) == 4 else AF_INET6
                 selectors.append((family, own, local + attribute(uapi.FRA_SRC, own)))
             action = u32(uapi.FRA_PRIORITY, _VRF_PRIORITY) + u32(uapi.FRA_TABLE, device.vrf_table)
@@ -302,7 +302,7 @@ class Sandbox:
         segments = self.cluster.nodes[self.node].segments.values()
         used = (self.devices.get(port.device) for port in segments)
         best: tuple[str | None, int] = None, -1
-        for table in sorted({0, *(at.vrf_table for at in used if at)}, reverse=True):
+        for table in sorted({0, *(device.vrf_table for device in used if device)}, reverse=True):
             with suppress(OSError):
                 look_up = partial(lookup_route, self._netlink, address, u32(uapi.RTA_MARK, table))
                 if (length := look_up(flags=uapi.RTM_F_FIB_MATCH).prefix_length) > best[1]:
@@ -338,9 +338,9 @@ class Sandbox:
             group = group or self.steered_group(segment, of)
             name = self.cluster.groups[group].device(segment) if group else carrier
             return [name if name in self.devices else carrier]
-        to = self.own.get(of.dst)
-        if to is not None and self.carrier(to) == carrier:
-            return [to]
+        local_device = self.own.get(of.dst)
+        if local_device is not None and self.carrier(local_device) == carrier:
+            return [local_device]
         is_multicast = _is_multicast(of) or of.dst in self._broadcasts
         virtual = [
             v for v in self.virtual.values() if v.parent == carrier and v.name in self.devices
@@ -384,19 +384,19 @@ class Sandbox:
             return error.errno or errno.EIO
         return 0
 
-    def _join(self, way: str, of: Tuple) -> None:
+    def _join(self, way: str, packet: Tuple) -> None:
         """Join the packet's multicast group on an interface, as a listening program would."""
-        if of.family not in self._members:
-            self._members[of.family] = self._socket(of.family, socket.IPPROTO_RAW)
-        member = self._members[of.family]
+        if packet.family not in self._members:
+            self._members[packet.family] = self._socket(packet.family, socket.IPPROTO_RAW)
+        member = self._members[packet.family]
         index = struct.pack("=I", socket.if_nametoindex(way))
         with suppress(OSError):  # It is a broadcast, or already joined.
-            if of.family == AF_INET:
+            if packet.family == AF_INET:
                 member.setsockopt(
-                    socket.SOL_IP, socket.IP_ADD_MEMBERSHIP, of.dst + bytes(4) + index
+                    socket.SOL_IP, socket.IP_ADD_MEMBERSHIP, packet.dst + bytes(4) + index
                 )
             else:
-                member.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, of.dst + index)
+                member.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, packet.dst + index)
 
     def _send_frame(self, way: str, mac: bytes, kind: int, content: bytes) -> None:
         """Send an Ethernet frame to one of the sandbox's interfaces from its veth peer."""
@@ -481,7 +481,8 @@ def _members(elements: Iterable[Attributes]) -> Iterator[bytes]:
 
     Ends without a beginning are dropped: the kernel still lists the end of an expired interval."""
     keys = sorted(
-        (element_key(one), not any(one.get(uapi.NFTA_SET_ELEM_FLAGS, b""))) for one in elements
+        (element_key(element), not any(element.get(uapi.NFTA_SET_ELEM_FLAGS, b"")))
+        for element in elements
     )
     for (key, begins), (after, other) in pairwise([*keys, (b"", True)]):
         if begins:
@@ -519,9 +520,9 @@ def _copy_route(body: bytes) -> bytes | None:
     return rtnetlink.RTMSG.pack(*header, flags & uapi.RTNH_F_ONLINK) + pack_attributes(fields)
 
 
-def _is_multicast(of: Tuple) -> bool:
+def _is_multicast(packet: Tuple) -> bool:
     """Return True if the destination is a multicast or limited broadcast address."""
-    return of.dst[0] >= (224 if of.family == AF_INET else 255)
+    return packet.dst[0] >= (224 if packet.family == AF_INET else 255)
 
 
 def _rename_fallback_devices(netlink: socket.socket) -> None:

@@ -20,8 +20,8 @@ class RateLimiter:
 
     def admit(self, address: str, *, now: float) -> bool:
         """Count one request of a client, and return False if it is over the limit."""
-        left, at = self._buckets.pop(address, (self._burst, now))
-        left = min(self._burst, left + (now - at) * self._per_s)
+        left, updated_at = self._buckets.pop(address, (self._burst, now))
+        left = min(self._burst, left + (now - updated_at) * self._per_s)
         self._buckets[address] = (left - 1 if left >= 1 else left), now
         if len(self._buckets) > ADDRESSES_MAX:
             self._buckets.popitem(last=False)

@@ -32,7 +32,9 @@ def build_overview(document: StatusDocument, topology: Topology, now: datetime) 
         "survival": survival_sentence(document) if is_held else "",
         "topology": {
             "nodes": topology["nodes"],
-            "groups": [{**at, "holder": held.get(at["group"])} for at in topology["groups"]],
+            "groups": [
+                {**group, "holder": held.get(group["group"])} for group in topology["groups"]
+            ],
         },
     }
 
