@@ -4,6 +4,7 @@ from contextlib import closing
 
 import pytest
 
+from hafw.node.network.removal import installed_config
 from hafw.policy.store.cluster_text import current_text
 from hafw.policy.store.revisions import read_revision
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, World
@@ -140,3 +141,23 @@ def test_a_damaged_record_is_rebuilt_from_the_agreed_revision(world, key):
     (world.gw1.paths.generations / "cluster").write_bytes(b"damaged")
     reboot(world, world.gw1)
     assert world.in_force()[0] == key + OLD
+
+
+@only_revision
+def test_a_damaged_ledger_brings_back_neither_the_first_policy_nor_a_trial(world):
+    agreed = f"{OLD_POLICY}# Stricter.\n"
+    world.gw1.edit(policy=agreed)
+    apply(world, world.gw1, None)
+    world.gw1.edit(policy=OPEN_POLICY)
+    world.config(world.gw1, "apply", confirm_s=600.0)
+    world.run(SETTLED_S)
+    world.gw2.stop(power=True)
+    (world.gw1.paths.generations / "ledger").write_bytes(b"damaged")
+    reboot(world, world.gw1)
+    assert world.gw1.kernel[0] == agreed
+
+
+@only_revision
+def test_a_removal_goes_by_the_stored_revision(world):
+    world.gw1.edit("name: [")
+    assert installed_config("gw1", world.gw1.file) == world.gw1.daemons_run

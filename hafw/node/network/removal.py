@@ -18,7 +18,8 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from hafw.config.load import load_installed_cluster
+from hafw.config.load import parse_cluster
+from hafw.config.model import ClusterConfig
 from hafw.errors import HafwError
 from hafw.kernel import sysctl
 from hafw.kernel.nft.batch import delete_tables_batch, send_batch
@@ -29,6 +30,7 @@ from hafw.node.network.bridge_netfilter import restore_sysctls
 from hafw.node.network.setup import teardown_node
 from hafw.paths import NodePaths
 from hafw.policy.loader.uplink_routes import update_uplink_routes
+from hafw.policy.store.cluster_text import current_text
 from hafw.process.instance import running_pid
 
 STOP_S = 10.0
@@ -80,6 +82,11 @@ def remove_rules() -> Iterator[str]:
         yield f"removed the nftables table {table}"
 
 
+def installed_config(node: str, file: Path) -> ClusterConfig:
+    """Return what the node has run last, because its file may be a draft. Raises ConfigError."""
+    return parse_cluster(file, current_text(NodePaths(node), file))
+
+
 def main(argv: list[str] | None = None) -> int:
     """Remove the node's daemons, rules, routes and devices; return 1 if something is left."""
     parser = argparse.ArgumentParser(prog="hafw.node.network.removal")
@@ -92,7 +99,7 @@ def main(argv: list[str] | None = None) -> int:
         lambda: iter(
             ["removed the routes of uplinks"] if update_uplink_routes([]).changed else []
         ),
-        lambda: iter(teardown_node(load_installed_cluster(options.config), options.node)),
+        lambda: iter(teardown_node(installed_config(options.node, options.config), options.node)),
         lambda: iter(restore_sysctls(NodePaths(options.node).run)),
     ]
     code = 0

@@ -42,6 +42,7 @@ class OwnRevision:
         self._policy = policy
         self._log = log
         self._copied_load = -1
+        self._copied_rank = ""
         self._has_fallen_back = False
 
     def policy_to_load(self) -> Path:
@@ -75,6 +76,7 @@ class OwnRevision:
 
     async def store_copy(self) -> None:
         """Store the policy in force, if it has been loaded from the configured file."""
+        await self._copy_agreed_policy()
         policy = self._policy
         if policy.loading or policy.record is None or self._copied_load == policy.loads:
             return
@@ -87,6 +89,23 @@ class OwnRevision:
                 await asyncio.to_thread(self._store.write, OWN_POLICY, pack)
             if self._cluster.starts_from_revision and not self._gateway.head.step:
                 self.choose_first_policy()  # A repair must not read the file again either.
+
+    async def _copy_agreed_policy(self) -> None:
+        """Keep the copy current, or a gateway that loses its ledger would load revision 0."""
+        gateway = self._gateway
+        head = gateway.head
+        if (
+            not (self._cluster.starts_from_revision and head.step)
+            or head.rank == self._copied_rank
+        ):
+            return
+        if head.on_trial or gateway.behind or gateway.ledger.own_file:
+            return
+        self._copied_rank = head.rank
+        pack = await asyncio.to_thread(self._store.pack, head.pack)
+        if pack and pack != await asyncio.to_thread(self._copy) and not gateway.ledger.own_file:
+            with suppress(StateError):
+                await asyncio.to_thread(self._store.write, OWN_POLICY, pack)
 
     async def fall_back(self) -> bool:
         """Load the stored copy if the configured file has left the gateway without a policy."""
