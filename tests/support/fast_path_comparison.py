@@ -169,7 +169,8 @@ class Comparison:
                 if packet.is_fragmented:  # A rule may have left half of an earlier packet.
                     packet = replace(packet, fragment_id=next(PORTS))
                 if has_esp and (packet.protocol, packet.side) == (UDP, WAN):
-                    packet = replace(packet, is_encrypted=rng.random() < 0.5)
+                    size = min(packet.size, 1000)  # ESP must fit into the WAN's MTU.
+                    packet = replace(packet, size=size, is_encrypted=rng.random() < 0.5)
                 decrypted += bool(send(packet)) and packet.is_encrypted
                 if number % 130 == 0:  # Any packet may be the one that is learned from.
                     fast_path.invalidate()

@@ -43,7 +43,10 @@ _IPTABLES_TABLES = ("filter", "mangle", "raw", "security")
 _IPTABLES_CHAINS = ("PREROUTING", "FORWARD", "POSTROUTING")
 _XT_CONNTRACK_EXPIRES = 1 << 7
 _CONSTANT_EXPRESSIONS = {"bitwise", "byteorder", "cmp", "fib", "immediate", "range", "reject"}
-_CONSTANT_MATCHES = {"addrtype", "comment", "iprange", "mark", "multiport", "rpfilter", "udp"}
+_CONSTANT_MATCHES = {
+    "addrtype", "comment", "iprange", "mark", "multiport", "rpfilter", "udp",
+    "rt",  # ufw tests for a routing header first. No fast packet has one.
+}  # fmt: skip
 _CONSTANT_META_KEYS = {
     uapi.NFT_META_PROTOCOL, uapi.NFT_META_NFPROTO, uapi.NFT_META_L4PROTO, uapi.NFT_META_MARK,
     uapi.NFT_META_IIF, uapi.NFT_META_IIFNAME, uapi.NFT_META_IIFTYPE, uapi.NFT_META_IIFKIND,
