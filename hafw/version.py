@@ -54,7 +54,8 @@ def _from_git(root: Path) -> str | None:
         return done.stdout.strip()
 
     try:
-        count, commit = git("rev-list", "--count", "HEAD"), git("rev-parse", "HEAD")[:7]
+        count = git("rev-list", "--count", "HEAD")
+        commit = git("rev-parse", "HEAD")[:7]
         dirty = ".dirty" if git("status", "--porcelain", "--untracked-files=no") else ""
     except (OSError, subprocess.CalledProcessError):
         return None

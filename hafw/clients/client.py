@@ -123,7 +123,8 @@ def ask_hafwd(
                         return Unavailable("silent", "hafwd ended before it answered")
                     if time.monotonic() >= until:
                         return Unavailable("silent", f"hafwd did not answer in {within_s:g} s")
-                answer, answering = decode_reply(dealer.recv()), _socket_identity(paths)
+                answer = decode_reply(dealer.recv())
+                answering = _socket_identity(paths)
             return answer
     finally:
         context.term()

@@ -79,7 +79,9 @@ class MetricsExporter(Component):
         async with self._lock:
             if time.monotonic() >= self._fresh_until:
                 tables = await self._tables()
-                self._collected, self._samples = (time.time(), tables), samples_of(tables)
+                collected_at = time.time()
+                self._samples = samples_of(tables)
+                self._collected = (collected_at, tables)
                 self._page = exposition(self._config.name, self._node, self._samples).encode()
                 self._fresh_until = time.monotonic() + FRESH_S
         return self._page

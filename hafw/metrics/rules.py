@@ -90,7 +90,8 @@ class RuleCounters:
             try:
                 await self._scan()
             except OSError:  # The tables changed during the scan.
-                self._places, self._due = None, time.monotonic() + self._cost_s / SHARE
+                self._places = None
+                self._due = time.monotonic() + self._cost_s / SHARE
             self._wanted.clear()
             self._scanned.set()
 

@@ -359,6 +359,7 @@ class CheckWorker:
                 last_line = one_line(line.decode(errors="replace"))
             else:
                 if change.check in tasks:  # The worker for probes is not trusted.
-                    verdict, reason = change.state.verdict, one_line(change.state.reason)
+                    verdict = change.state.verdict
+                    reason = one_line(change.state.reason)
                     self._record(change.check, CheckState(verdict, reason))
             await asyncio.sleep(_LINE_REST_S)

@@ -91,7 +91,8 @@ def _read_code(sources: Sources, classifier: Classifier) -> Classifier:
     try:
         names = compile(code, file, "exec", dont_inherit=True).co_names
     except (SyntaxError, ValueError, RecursionError, MemoryError) as error:
-        words, line = getattr(error, "msg", error), getattr(error, "lineno", None)
+        words = getattr(error, "msg", error)
+        line = getattr(error, "lineno", None)
         raise ConfigError(
             file, [ConfigProblem("", f"is not valid Python: {words}", line)]
         ) from None

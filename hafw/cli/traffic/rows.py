@@ -59,7 +59,8 @@ def stream_rows(rows: Iterable[FlowRow], fmt: str, columns: Sequence[str] = COLU
         for row in rows:
             write(tsv_line(row))
     else:
-        now, before = outcome(), "["  # An error before the first row gets a document of its own.
+        now = outcome()
+        before = "["  # An error before the first row gets a document of its own.
         for row in rows:
             write(f"{before}\n{json.dumps(row)}")
             now.printed = True

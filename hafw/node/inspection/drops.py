@@ -116,7 +116,8 @@ def blocked_connection(line: bytes) -> Tuple | None:
     """
     try:
         record = _DECODER.decode(line)
-        source, target = ip_address(record.src_ip), ip_address(record.dest_ip)
+        source = ip_address(record.src_ip)
+        target = ip_address(record.dest_ip)
     except (ValueError, RecursionError):
         return None
     if record.drop.syn or source.version != target.version:

@@ -71,7 +71,8 @@ class EngineSharing(Reconciler):
         if self._page is not None:
             self._backlog += ((waiting or 0) - self._backlog) / BACKLOG_SAMPLES
             until = 0.0 if waiting is None else time.monotonic() + TRUSTED_S
-            self._page.backlog, self._page.engine_until_ns = round(self._backlog), int(until * 1e9)
+            self._page.backlog = round(self._backlog)
+            self._page.engine_until_ns = int(until * 1e9)
 
     async def report(self, packets: Collection[Tuple]) -> None:
         """Send blocked connections to the directors for which this node inspects.

@@ -107,7 +107,8 @@ class DeviceSetup:
         """
         assert self._check_for is not None
         async with self._lock:
-            self._cluster, self._check = cluster, partial(self._check_for, cluster)
+            self._cluster = cluster
+            self._check = partial(self._check_for, cluster)
             self._is_held = False
             self._is_changing = True
             await self._check_and_repair()

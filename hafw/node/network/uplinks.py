@@ -134,7 +134,8 @@ class UplinkRouting(Reconciler):
             changed, refusals = await asyncio.to_thread(self._update_routes)
             self._failures = [hafwd.UPLINK_ROUTE_REFUSED(error=text) for text in refusals]
         except KernelError as error:
-            changed, self._failures = False, [hafwd.UPLINKS_NOT_SET_UP(error=str(error))]
+            changed = False
+            self._failures = [hafwd.UPLINKS_NOT_SET_UP(error=str(error))]
         if before != (self._uplinks, self._failures):
             notes = {_note(way, why) for way, why in (self._uplinks or {}).items()}
             self._notes = sorted(notes, key=str)

@@ -215,7 +215,8 @@ class GenerationFollower:
             self._restart_for = head.rank
         except HafwError as error:
             if head == self.head:
-                self.error, self._retry_at = str(error), self.machine.now() + self._retry_s
+                self.error = str(error)
+                self._retry_at = self.machine.now() + self._retry_s
                 self._retry_s = min(2 * self._retry_s, RETRY_S_MAX)
         else:
             self.error = ""

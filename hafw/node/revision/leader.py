@@ -445,7 +445,8 @@ class RevisionLeader(Reconciler):
         """Ask the nodes once, and undo the revision, restart them or finish, if it is time."""
         gateway = self._gateway
         if self._watched != gateway.head.rank:
-            self._watched, self._deadline = gateway.head.rank, self._manager.now() + LOADED_S
+            self._watched = gateway.head.rank
+            self._deadline = self._manager.now() + LOADED_S
         extends = self._manager.now() < gateway.ledger.extends_until  # Even if hafwd keeps dying.
         extends &= not gateway.head.last.restart_s
         head, nodes = await self._ask_nodes(gateway.ledger.led_nodes, restart_trial=extends)

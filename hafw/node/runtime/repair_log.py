@@ -44,7 +44,9 @@ class RepairLog(Component):
         if known is None or now - known.last >= REPORTED_S:
             self._kinds[kind] = _Repair(text, now, now)
             return 1
-        known.text, known.last, known.times = text, now, known.times + 1
+        known.text = text
+        known.last = now
+        known.times += 1
         if now - known.logged < REPORTED_S:
             return 0
         known.logged = now

@@ -128,7 +128,8 @@ def _with_local_addresses(rule: Rule) -> Iterator[Rule]:
     for place, part in enumerate(rule):
         fib = part.get("match", {}).get("left", {}).get("fib", {})
         if fib.get("result") == "type":
-            [field], text = fib["flags"], json.dumps(rule)
+            [field] = fib["flags"]
+            text = json.dumps(rule)
             named = [
                 version for version, name in _PROTOCOLS.items() if f'"protocol": "{name}"' in text
             ]

@@ -51,7 +51,8 @@ def cross_group_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str
                 return
 
     for number, rule in enabled(policy.rules):
-        sources, destinations = places(rule.from_, rule.source), places(rule.to, rule.destination)
+        sources = places(rule.from_, rule.source)
+        destinations = places(rule.to, rule.destination)
         if rule.action == "accept":
             yield from warn(f"rules.{number}", sources, destinations)
         elif not (rule.is_narrowed or rule.source or rule.destination or rule.all_services):

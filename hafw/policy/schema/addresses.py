@@ -114,10 +114,8 @@ def parse_range(text: str) -> tuple[int, Range]:
     if dash:
         if "-" in high or "/" in text or high.strip().isdecimal():
             raise ValueError("a range is two addresses: 192.0.2.10-192.0.2.19")
-        (family, (first, _)), (other, (last, _)) = (
-            parse_range(low.strip()),
-            parse_range(high.strip()),
-        )
+        family, (first, _) = parse_range(low.strip())
+        other, (last, _) = parse_range(high.strip())
         if family != other or first > last:
             raise ValueError("a range goes from a lower to a higher address of one family")
         return family, (first, last)

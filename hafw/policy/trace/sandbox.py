@@ -184,7 +184,9 @@ class Sandbox:
         if len(mac) != 6 or not any(mac):
             mac = b"\2\0" + device.ifindex.to_bytes(4)
         index = _index(device.ifindex)
-        self.devices[name], self.names[index], self._macs[name] = device, name, mac
+        self.devices[name] = device
+        self.names[index] = name
+        self._macs[name] = mac
         named = string(uapi.IFLA_IFNAME, name)
         mtu = min(max(host_number(original.get(uapi.IFLA_MTU)) or 1500, 68), 65535)
         link = link_header(index, uapi.IFF_NOARP | uapi.IFF_UP * device.up) + named
