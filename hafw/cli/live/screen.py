@@ -188,7 +188,8 @@ def _groups(document: StatusDocument) -> list[Line]:
         holder = {None: "not known", "-": "NOBODY"}.get(row["holder"], row["holder"])
         lease = f"{row['lease_left_ms']:.0f} ms" if row["lease_left_ms"] else "-"
         move = describe_move(moves[name]) if name in moves else ""
-        lines.append((form.format(name, holder, lease, move), "red" * (holder != row["holder"])))
+        style = "red" if holder != row["holder"] else ""
+        lines.append((form.format(name, holder, lease, move), style))
     return lines
 
 
@@ -199,7 +200,8 @@ def _problems(document: StatusDocument, width: int | None) -> list[Line]:
         for root in root_causes(document["problems"], failures=failures):
             texts = [f"! {', '.join(root.scopes)}: {root.text}"]
             if width:
-                texts += [f"  -> {root.do}"] * bool(root.do)
+                if root.do:
+                    texts.append(f"  -> {root.do}")
                 wrap = textwrap.TextWrapper(max(20, width), subsequent_indent="     ").wrap
                 texts = [line for text in texts for line in wrap(text)]
             lines += [(text, "red" if failures else "yellow") for text in texts]
@@ -212,7 +214,7 @@ def _states(seen: TopData, width: int) -> list[Line]:
     if seen.counted is None:
         return hint or [(f"reading flows: {short(seen.walked)}", "")]
     states = seen.counted.states
-    text = f"{short(states.total())} flow{'s' * (states.total() != 1)}"
+    text = f"{short(states.total())} flow{'' if states.total() == 1 else 's'}"
     text += f" of '{seen.words}'" if seen.words else ""
     text += f" (a table scan takes {seen.walk_s:.0f} s)" if seen.walk_s > 2 else ""
     text += ": " if states else ""
@@ -225,9 +227,9 @@ def _ranked(rows: list[Talker], sort: str, size: str) -> tuple[str, list[tuple[s
     sort_key = size if sort == "size" else sort
     heads = {"bits": "BIT/S", "packets": "PKT/S", size: size.upper()}
     rows = sorted(rows, key=lambda row: (-(row[sort_key] or 0), -(row[size] or 0), row["name"]))
-    return " ".join(f"{'*' * (key == sort_key) + head:>6}" for key, head in heads.items()), [
-        (" ".join(f"{short(row[key]):>6}" for key in heads), row) for row in rows
-    ]
+    titles = [f"*{head}" if key == sort_key else head for key, head in heads.items()]
+    heading = " ".join(f"{title:>6}" for title in titles)
+    return heading, [(" ".join(f"{short(row[key]):>6}" for key in heads), row) for row in rows]
 
 
 def _hosts(counted: FlowStats, sort: str) -> list[Line]:
@@ -252,5 +254,5 @@ def _flows(counted: FlowStats, sort: str, width: int) -> list[Line]:
         if len(texts[0]) > width and row is not titles:  # Never cut an IPv6 address.
             source, destination = endpoints(row)
             texts = [begun + source, "to ".rjust(len(begun)) + destination]
-        lines += [(text, "bold" * (row is titles)) for text in texts]
+        lines += [(text, "bold" if row is titles else "") for text in texts]
     return lines

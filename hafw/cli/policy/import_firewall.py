@@ -158,11 +158,11 @@ def _report_lines(notes: list[ImportNote]) -> Iterator[str]:
 
     alike: dict[tuple[str, str], list[RuleOrigin]] = {}
     for note in notes:
-        alike.setdefault((note.outcome, note.why), []).extend(
-            [note.origin] * bool(note.origin.text)
-        )
+        origins = alike.setdefault((note.outcome, note.why), [])
+        if note.origin.text:
+            origins.append(note.origin)
     for (outcome, why), origins in reversed(alike.items()):
-        count = f"{len(origins)} rule{'s' * (len(origins) > 1)}" if origins else ""
+        count = f"{len(origins)} rule{'s' if len(origins) > 1 else ''}" if origins else ""
         yield escape_unprintable(": ".join(filter(None, (outcome, count, why))))
         if outcome not in ("yaml", "not needed"):
             for origin in origins[:SHOWN_MAX]:

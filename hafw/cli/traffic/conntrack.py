@@ -184,7 +184,9 @@ def _confirm(cluster: GatewayTables, wanted: Filter) -> int:
     if not (first := list(islice(found, SHOWN_BEFORE_ASKING))):
         return 0
     more = sum(1 for _ in found)
-    lines = [_format_entry(cluster, *match) for match in first] + [f"and {more} more"] * bool(more)
+    lines = [_format_entry(cluster, *match) for match in first]
+    if more:
+        lines.append(f"and {more} more")
     click.echo("\n".join(lines), err=True)
     confirm(f"End {format_flow_count(len(first) + more)} on all gateways?", yes=False)
     return len(first) + more

@@ -42,7 +42,7 @@ def labelled_lines(said: Iterable[tuple[str, object]]) -> list[str]:
 
 def format_flow_count(count: int) -> str:
     """Return "1 flow" or "N flows"."""
-    return f"{count} flow{'s' * (count != 1)}"
+    return f"{count} flow{'' if count == 1 else 's'}"
 
 
 def tsv_line(row: FlowRow) -> str:

@@ -203,7 +203,7 @@ class PacketRelay(Reconciler):
         routed = [group.index for group in groups if self._config.routed_segments_of(group)]
         self._faults.report(Fault(index, "steering", fitness.NOT_STEERED()) for index in routed)
         self._error = error
-        return NextPass(rest_s=REST_S * self.woken, on_tick=True)
+        return NextPass(rest_s=REST_S if self.woken else 0.0, on_tick=True)
 
     async def _probe(self) -> None:
         """Start a round of probes if one is due, and read the answers."""

@@ -151,7 +151,8 @@ def add_hint_chains(table: TableWriter, site: GatewayView) -> None:
             table.rule(name, goto(f"ask_{rule.ask}"))
     for name, (number, bypass) in classifier_queues(site.policy).items():
         table.chain(name)
-        table.rule(name, DROP, comment=f"for queue {number}" + ", bypass" * bypass)
+        suffix = ", bypass" if bypass else ""
+        table.rule(name, DROP, comment=f"for queue {number}{suffix}")
     if site.policy.asked:
         _add_answer_chains(table, site)
 

@@ -121,7 +121,10 @@ def _add_shared_chains(
     for _, matches in service_matches(site, rule.except_services or ()):
         table.rule(chain, *matches, RETURN, comment=comment)
     if several and (rule.nft or rule.limit):
-        steps = ["words"] * has_nft_text + ["limit"] * bool(rule.limit) + ["then"]
+        steps = ["words"] if has_nft_text else []
+        if rule.limit:
+            steps.append("limit")
+        steps.append("then")
         for step in steps:
             table.chain(f"{name}_{step}")
         table.rule(name, *conditions, jump(f"{name}_{steps[0]}"), comment=comment)

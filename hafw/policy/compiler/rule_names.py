@@ -130,10 +130,11 @@ class RuleNumbers:
         names |= {
             key: min(rule_names) for key, rule_names in self._logs.items() if len(rule_names) == 1
         }
-        names[MASK_KEY + self.mask] = bool(self._unnumbered) * (
+        warning = (
             f"the ct mark has no room to name {self._unnumbered} of the rules; "
             "give free bits as accounting.rule_mask, or 0"
         )
+        names[MASK_KEY + self.mask] = warning if self._unnumbered else ""
         elements = [
             {"elem": {"val": key, "comment": truncate_utf8(name, COMMENT_BYTES_MAX)}}
             if name

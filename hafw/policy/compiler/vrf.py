@@ -119,7 +119,8 @@ def _add_local_sets(table: TableWriter, site: GatewayView) -> None:
         elements: list[Any] = sorted(
             str(address) for address in found if family == 4 or not address.is_link_local
         )
-        elements += [{"prefix": {"addr": "fe80::", "len": 10}}] * (family == 6)
+        if family == 6:
+            elements.append({"prefix": {"addr": "fe80::", "len": 10}})
         table.set(f"local{family}", f"ipv{family}_addr", elements, flags=["interval"])
 
 

@@ -65,7 +65,8 @@ class NftChains:
         if defined := re.match(rf"(?:re)?define\s+({_NAME})\s*=(.*)", text):
             self.values[f"${defined[1]}"] += f" {defined[2]}"
         elif kind in ("set", "map"):
-            self.values[f"@{self._blocks[-1][-1]}"] += f" {text}" * text.startswith("elements")
+            elements = f" {text}" if text.startswith("elements") else ""
+            self.values[f"@{self._blocks[-1][-1]}"] += elements
         elif kind == "chain":
             family, table, chain = ["ip", "", *(n for b in self._blocks for n in b[1:])][-3:]
             self.chains[family or "ip", table, chain].append(statement._replace(text=text))

@@ -169,7 +169,11 @@ def worker_command(
     command += ["--config", str(config_file)]
     if policy_file is not None:
         command += ["--policy", str(policy_file)]
-    return command + ["--check"] * check + ["--verify"] * verify
+    if check:
+        command.append("--check")
+    if verify:
+        command.append("--verify")
+    return command
 
 
 def parse_result(stdout: bytes) -> PolicyResult | None:

@@ -180,7 +180,8 @@ def _why_passed(journey: PacketTrace) -> str:
     written = [step.place for step in rest if step.place.file]
     if written:
         asked = any(step.place.comment == QUEUED for step in journey.steps)
-        return f"accepted by {written[-1].name}" + ", if the program that is asked agrees" * asked
+        caveat = ", if the program that is asked agrees" if asked else ""
+        return f"accepted by {written[-1].name}{caveat}"
     if journey.verdict == "sent":
         return "traffic from the gateway passes unless a rule stops it"
     return f"hafw accepts what a gateway needs: {rest[-1].place.rule}"

@@ -45,7 +45,7 @@ def build(
     elif of.proto == _AH:  # IPv6 parses past AH, and finds a tunnel there.
         head = struct.pack("!B7x", 4 if of.family == AF_INET else 41)
     else:
-        head = struct.pack("!HHH2x", of.sport, of.dport, size * (of.proto in WITH_PORTS))
+        head = struct.pack("!HHH2x", of.sport, of.dport, size if of.proto in WITH_PORTS else 0)
     if offset := _SUM_AT.get(of.proto):
         pseudo = (
             b"" if of.proto == flow.IPPROTO_ICMP else ends + struct.pack("!HH", of.proto, size)

@@ -189,7 +189,7 @@ class Sandbox:
         self._macs[name] = mac
         named = string(uapi.IFLA_IFNAME, name)
         mtu = min(max(host_number(original.get(uapi.IFLA_MTU)) or 1500, 68), 65535)
-        link = link_header(index, uapi.IFF_NOARP | uapi.IFF_UP * device.up) + named
+        link = link_header(index, uapi.IFF_NOARP | (uapi.IFF_UP if device.up else 0)) + named
         link += u32(uapi.IFLA_MTU, mtu) + attribute(uapi.IFLA_ADDRESS, mac)
         link += u32(uapi.IFLA_GROUP, host_number(original.get(uapi.IFLA_GROUP)))
         if name == "lo":
