@@ -293,7 +293,7 @@ class Node:
             generations, self._peers, operations, self._cluster, restarts, self._log
         )
         self.components.add(revisions)
-        metrics = self._add_metrics_and_web(generations)
+        metrics = self._add_metrics_and_web(policy, generations)
         notifications = self._add_alerting(daemons, reporter)
         self.api_handler = ApiHandler(
             self._config, self._name, self.status, daemons, generations, reporter, drills, metrics,
@@ -361,7 +361,9 @@ class Node:
             )
         )  # fmt: skip
 
-    def _add_metrics_and_web(self, generations: GenerationManager) -> MetricsExporter:
+    def _add_metrics_and_web(
+        self, policy: PolicyManager, generations: GenerationManager
+    ) -> MetricsExporter:
         """Add the components that collect the metrics and that run hafw-webd."""
         config = self._config
         paths = self._paths
@@ -369,7 +371,9 @@ class Node:
         log = self._log
         add = self.components.add
         metrics = add(MetricsExporter(config, self._name, status.recent_facts, log))
-        workers = add(WebWorkers(paths, self._cluster_file.running, self._cpus.hafwd))
+        workers = add(
+            WebWorkers(paths, self._cluster_file.running, self._cpus.hafwd, policy.heavy_work)
+        )
         operations = WebOperations(config, paths, status, generations, metrics, workers)
         guard = WebGuard(paths, operations, log, enabled=config.api.enabled)
         add(WebDaemon(config, paths, guard.answer, log))

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from pathlib import Path
 
 import msgspec
 
 from hafw.errors import RefusedError, StateError
+from hafw.node.policy.long_lease import HeavyWorkTracker
 from hafw.node.runtime.component import Component
 from hafw.node.runtime.worker import run_worker
 from hafw.paths import NodePaths
@@ -29,22 +30,32 @@ class WebWorkers(Component):
     `running_file` has the cluster.yaml that hafwd runs, so a draft does not affect the workers.
     """
 
-    def __init__(self, paths: NodePaths, running_file: Path, cpus: frozenset[int]) -> None:
+    def __init__(
+        self,
+        paths: NodePaths,
+        running_file: Path,
+        cpus: frozenset[int],
+        heavy_work: HeavyWorkTracker,
+    ) -> None:
         self._paths = paths
         self._running_file = running_file
         self._cpus = cpus
+        self._heavy_work = heavy_work
         self._recorder_wanted = asyncio.Event()
         self._recorder_error = ""
 
     async def carry_out(self, request: contract.WorkerRequest) -> bytes:
         """Return the body of the response to a request. Raises HafwError."""
         task = contract.WorkerTask(self._paths.node, str(self._running_file), request)
-        result = await run_worker(
-            [sys.executable, "-m", "hafw.web.worker"],
-            timeout_s=WORKER_S_MAX,
-            cpus=self._cpus,
-            task=msgspec.msgpack.encode(task),
-        )
+        # A trace loads the policy into a sandbox, which can stall the lease loop like any load.
+        is_trace = isinstance(request, contract.TracePacket)
+        async with self._heavy_work.piece() if is_trace else nullcontext():
+            result = await run_worker(
+                [sys.executable, "-m", "hafw.web.worker"],
+                timeout_s=WORKER_S_MAX,
+                cpus=self._cpus,
+                task=msgspec.msgpack.encode(task),
+            )
         if result.error:
             raise StateError(result.error)
         reply = msgspec.msgpack.decode(result.stdout, type=contract.Reply)

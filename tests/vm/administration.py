@@ -186,7 +186,8 @@ def use_the_api(machines, holder, other):
         client.ask("/api/v1/status", status=401)
         status = json.loads(client.ask("/api/v1/status", reader))
         assert {row["peer"] for row in status["peers"]} == {other.name, "wit"}
-        for path in ("flows", "revisions", "rules", "traffic"):
+        trace = f"trace?protocol=icmp&src=192.0.2.10&dst={SERVERS[0]}"
+        for path in ("flows", "policy", "revisions", "rules", "traffic", trace):
             client.ask(f"/api/v1/{path}", reader)
         with client.response("/api/v1/events", reader) as events:
             assert any(line.startswith(b"data: {") for line in events)

@@ -120,7 +120,7 @@ class PolicyManager:
             self._current = Path(self.record.file)
         self._load_lock = asyncio.Lock()
         self._prepare_lock = asyncio.Lock()
-        self._heavy = HeavyWorkTracker(LocalClient(paths))
+        self.heavy_work = HeavyWorkTracker(LocalClient(paths))
         self._verified_transaction: int | None = None
         self.changing = False
         """True while hafwd itself writes to a live list."""
@@ -297,7 +297,7 @@ class PolicyManager:
     async def run_module(self, module: str, *arguments: str) -> WorkerResult:
         """Run a Python module that compiles policies, with a long lease as for a load."""
         node = ["--node", self._paths.node, "--config", str(self._running_file)]
-        async with self._heavy.piece():
+        async with self.heavy_work.piece():
             return await run_worker(
                 [sys.executable, "-m", module, *node, *arguments],
                 timeout_s=MODULE_S_MAX,
@@ -338,7 +338,7 @@ class PolicyManager:
 
         With `heavy`, leases are kept long meanwhile.
         """
-        async with self._heavy.piece() if heavy else nullcontext():
+        async with self.heavy_work.piece() if heavy else nullcontext():
             self.changing = True
             try:
                 yield
@@ -361,7 +361,7 @@ class PolicyManager:
             if self._cluster is not None:
                 batch += await asyncio.to_thread(fill_messages, self._paths, self._cluster, batch)
             try:
-                async with self._heavy.piece() if len(batch) > HEAVY_BYTES else nullcontext():
+                async with self.heavy_work.piece() if len(batch) > HEAVY_BYTES else nullcontext():
                     await asyncio.to_thread(send_ruleset, batch)
             except KernelError:
                 return False
@@ -466,7 +466,7 @@ class PolicyManager:
         self, file: Path, *options: str, cluster: ClusterConfig | None = None
     ) -> WorkerResult:
         """Run the policy worker on a file with these options, and keep leases long meanwhile."""
-        async with self._heavy.piece():
+        async with self.heavy_work.piece():
             return await run_worker(
                 [*self._command, "--policy", str(file), *options],
                 timeout_s=LOAD_S_MAX,
