@@ -84,7 +84,8 @@ class UpstreamSockets:
     def _ping(self, index: int, seq: int) -> None:
         """Send a ping for the check with this index, opening its socket if necessary."""
         try:
-            sock, plan = self._sockets[index], self._plans[index]
+            sock = self._sockets[index]
+            plan = self._plans[index]
             if sock is None:
                 sock = self._sockets[index] = open_ping_socket(plan.address, plan.device)
             sock.send(echo_request(sock.family, self._id, index, seq))

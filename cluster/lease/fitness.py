@@ -279,7 +279,8 @@ class FitnessTracker:
             found = self._without_waived(index, self._faults_of(index))
             self.optional += [fault for fault in found if not fault.weight]
             if faults := [fault for fault in found if fault.weight]:
-                self.weighed[index], self.burdens[index] = faults, burden_of(faults)
+                self.burdens[index] = burden_of(faults)
+                self.weighed[index] = faults
                 self._shared[index] = shared.get(index, set()) & {
                     fault.identity for fault in faults
                 }

@@ -262,7 +262,8 @@ class SteadyState:
                 derived = hashlib.blake2b(
                     terms, key=self.settings.key, person=b"hafw pulses 1"
                 ).digest()
-                self._key, self.digest = derived[:32], int.from_bytes(derived[-4:]) or 1
+                self._key = derived[:32]
+                self.digest = int.from_bytes(derived[-4:]) or 1
         elif self.renewer is None:
             if self._order_holds(now_ns):
                 self.renewer = Renewer(self._order(situation, self.settings), now_ns=now_ns)

@@ -104,7 +104,8 @@ class _PathSocket:
 
     def use(self, plan: PathPlan) -> None:
         """Take the name and the peers of a plan for this socket's device."""
-        self.plan, port = plan, self._port
+        self.plan = plan
+        port = self._port
         self._peers = {node: (address, port) for node, address in plan.peers.items()}
 
     def check(self, counters: Counter[str]) -> None:

@@ -228,7 +228,9 @@ class InterimStartTimes:
         """Mark the current interim pass as complete. Call this only if the whole table was
         read.
         """
-        self.last_pass, self._earlier, self._recent = self._this_pass, self._recent, {}
+        self.last_pass = self._this_pass
+        self._earlier = self._recent
+        self._recent = {}
 
     def take(self, key: int, created_ns: int, end_ns: int, *, goes_on: bool) -> int:
         """Return the start time for a flow's record that ends at `end_ns`.

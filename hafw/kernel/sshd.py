@@ -65,7 +65,8 @@ def ssh_connection() -> str:
     if connection := os.environ.get("SSH_CONNECTION"):
         return connection
     with suppress(OSError):
-        pid, own = os.getppid(), (_PROC / "thread-self/ns/net").readlink()
+        pid = os.getppid()
+        own = (_PROC / "thread-self/ns/net").readlink()
         for _ in range(_ANCESTORS_MAX):
             process = _PROC / str(pid)
             if (process / "ns/net").readlink() != own:

@@ -85,7 +85,8 @@ class Announcer:
             if path != self._frr_socket and not client.awaited:
                 del self._clients[path]
         if wanted != self._placed or (repairing and self._indexes):
-            self._placed, self._kernel_errors = wanted, place_routes(wanted)
+            self._kernel_errors = place_routes(wanted)
+            self._placed = wanted
 
 
 def place_routes(metrics: dict[str, int]) -> list[str]:

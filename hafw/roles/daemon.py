@@ -247,7 +247,8 @@ class Roled:
         ACTIVE.
         """
         with suppress(HafwError, OSError):
-            old, self._gate = self._gate, GateReader.open(self._paths)
+            old = self._gate
+            self._gate = GateReader.open(self._paths)
             if old is not None:
                 old.close()
 
@@ -260,7 +261,8 @@ class Roled:
             if not record_file(self._paths).exists():
                 self._saved = b""
             if not (path := wake_socket(self._paths)).exists():
-                old, self._wake = self._wake, bind_local(path, socket.SOCK_DGRAM)
+                old = self._wake
+                self._wake = bind_local(path, socket.SOCK_DGRAM)
                 old.close()
 
     def _save(self) -> None:

@@ -193,7 +193,9 @@ class Probed:
         core = self._core
         report = self._report
         now = time.monotonic()
-        report.at, report.conditions, report.unfit = now, core.conditions(now=now), core.unfit()
+        report.conditions = core.conditions(now=now)
+        report.unfit = core.unfit()
+        report.at = now
         report.dead_segments = core.dead_segments()
         more = {"paths_failing": core.failing_paths(), "messages_refused": self._refused}
         report.counters = {**core.counters, **more}

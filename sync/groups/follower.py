@@ -552,10 +552,8 @@ class Follower:
                     self.counters["sweeps_spared"] += 1
                     self._complete(fetch, fetch.head)
                 else:
-                    fetch.phase, fetch.sweep = (
-                        SnapshotPhase.SWEEPING,
-                        self._start_sweep(fetch.group),
-                    )
+                    fetch.sweep = self._start_sweep(fetch.group)
+                    fetch.phase = SnapshotPhase.SWEEPING
 
     def _on_chunk(self, fetch: SnapshotFetch, chunk: SnapshotChunk, now: float) -> None:
         """Apply one chunk of a snapshot, and grant the server credit for more."""

@@ -447,7 +447,8 @@ class Holder:
         taken = held.progress is not None and held.progress.kind == "take"
         if taken and not held.everywhere and self._registry.count_flag(group, Flag.UNPASSED):
             # These flows are gone, or have lost the mark that the dump filtered on.
-            held.everywhere, held.dump = True, self._ports.start_everywhere()
+            held.dump = self._ports.start_everywhere()
+            held.everywhere = True
             return
         held.own_pass.finish()
         held.own_pass = None

@@ -126,9 +126,9 @@ class HeldGroupState(msgspec.Struct):
         No other node has held the group meanwhile, so only the changes since need publishing.
         """
         self.ready = self.overrun = self.want_repair = True
-        self.refresh_at, self.unheard, self.strays = (
-            before.refresh_at, before.unheard, before.strays,
-        )  # fmt: skip
+        self.refresh_at = before.refresh_at
+        self.unheard = before.unheard
+        self.strays = before.strays
 
     def times(self, retry_s: float) -> list[float]:
         """Return the times at which this group has work due.

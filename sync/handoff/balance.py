@@ -238,7 +238,8 @@ class BalancedGroup:
             self._problem = str(error)
             directing.carry_out(directing.core.lose_all(), now)
             return
-        self._problem, directing.core.load = "", self._load.value
+        directing.core.load = self._load.value
+        self._problem = ""
         for node, peer in directing.core.peers.items():
             peer.room.sample(full.get(node, ""))
         self._carrying.clear()

@@ -51,7 +51,9 @@ class EnginesShell:
             return
         shares = self._core.shares(self._core.backlogs(self._backlog(now), now))
         if shares != self._shares:
-            self._shares, self._group.slots[:] = shares, assign_slots(shares, SLOTS)
+            slots = assign_slots(shares, SLOTS)
+            self._shares = shares
+            self._group.slots[:] = slots
         for node, peer in self._director.peers.items():
             owner = self._group.owners[node]
             until = self._core.deadline(peer, now)

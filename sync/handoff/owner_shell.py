@@ -164,7 +164,8 @@ class OwnerShell:
                 self.core.on_end(FlowEnd(number, other_path=True), now=now)
                 self._rerouted += 1
         if self._rerouted > REROUTED_MAX:
-            self._rerouted, self._rerouted_until = 0, now + self._site.patience_s
+            self._rerouted = 0
+            self._rerouted_until = now + self._site.patience_s
         if not self._recheck.busy:
             self._rerouted = 0
 

@@ -64,7 +64,8 @@ class CongestionBackoff:
             self.link = full_link
             self._halvings = min(self._halvings + 1, HALVINGS_MAX)
         elif self._calm >= CALM_SAMPLES:
-            self._calm, self._halvings = 0, max(self._halvings - 1, 0)
+            self._calm = 0
+            self._halvings = max(self._halvings - 1, 0)
 
 
 class CpuInterruptLoad:

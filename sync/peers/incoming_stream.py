@@ -243,7 +243,8 @@ class StreamReceiver:
         if not after <= s.delivered < until:
             return []
         self.counters["datagrams_skipped"] += until - s.delivered
-        s.delivered, s.high_water = until, max(s.high_water, until)
+        s.delivered = until
+        s.high_water = max(s.high_water, until)
         s.buffered = {seq: body for seq, body in s.buffered.items() if seq > until}
         s.gap_since = s.nack_at = None
         return self._advance(sender_id, s, now)

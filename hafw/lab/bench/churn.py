@@ -194,7 +194,9 @@ def _generate_churn(
         seed=plan.seed,
         group=GROUP,
     )
-    node, down_at, starting = testbed[2], 0.0, threading.Thread(target=testbed[2].start)
+    node = testbed[2]
+    down_at = 0.0
+    starting = threading.Thread(target=testbed[2].start)
 
     def between(created: int) -> None:
         """Kill, restart or wait for the receiver, depending on how many flows have been

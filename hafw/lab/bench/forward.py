@@ -241,7 +241,9 @@ def workload_figure(
     unit = "ns"
     if workload == HANDSHAKES:
         value, floor = (1e9 / (HANDSHAKE_PACKETS * ns) for ns in (value, floor))
-        unit, low, ratio, high = "/s", 1 / high, 1 / ratio, 1 / low
+        unit = "/s"
+        ratio = 1 / ratio
+        low, high = 1 / high, 1 / low
     note = f"quartiles {low:.2f}, {high:.2f}"
     return MedianFigure(name, system, value, unit, floor, ratio, aim, note, (low, high))
 

@@ -61,7 +61,9 @@ class WebLoad:
                 await stack.enter_async_context(await asyncio.start_server(_serve, sock=listener))
             clients = asyncio.gather(*map(self._browse, [*SERVERS] * (self._clients // 2)))
             await asyncio.sleep(warm_up_s)
-            self._bytes, self._connections, meter = 0, 0, UsageMeter(*engines)
+            meter = UsageMeter(*engines)
+            self._connections = 0
+            self._bytes = 0
             await asyncio.sleep(seconds)
             spent_s = meter.elapsed_s()
             self._is_over = True

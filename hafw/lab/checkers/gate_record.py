@@ -317,7 +317,8 @@ def _run_deadlines(config: ClusterConfig, sample_s: float) -> None:
     for number in range(sys.maxsize):
         sampler.sample()
         sampled_ns = now_ns()
-        last_ns, gap_ns = sampled_ns, max(gap_ns, sampled_ns - last_ns)
+        gap_ns = max(gap_ns, sampled_ns - last_ns)
+        last_ns = sampled_ns
         if number % _COMMAND_EVERY == 0 and select.select([0], [], [], 0)[0]:
             if not os.read(0, 4096):
                 return

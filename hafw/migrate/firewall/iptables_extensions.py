@@ -236,7 +236,8 @@ class ExtensionTranslator:
             _require_supported(
                 f"-j {target.name}", target, {t: set(o.split()) for t, o in _TARGETS.items()}
             )
-        self._origin, self._l4 = origin, values.protocol(matches[0].get("p", "all"))
+        self._l4 = values.protocol(matches[0].get("p", "all"))
+        self._origin = origin
         rules: list[tuple[str, ...]] = []
         choices: list[list[str]] = []
         for match in matches:

@@ -77,7 +77,8 @@ class ThereAndBack:
         self._index = group.index
         if problems := self._health_problems(TRANSIENT_PROBLEM_S):
             raise RefusedError(f"the cluster is not healthy: {first_few(problems, 4)}")
-        self._home, self._away = self._holder(), self._node
+        self._home = self._holder()
+        self._away = self._node
         if self._home == self._node:
             self._away = next(node for node in group.order if node != self._node)
         if problem := move_obstacle(self._status(), name, self._away):
