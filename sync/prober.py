@@ -89,7 +89,7 @@ class PathProber:
     def _headers_bytes(self, path: str) -> int:
         """Return the size of the IP and UDP headers on a link or segment."""
         has_ipv6 = any(map(is_ipv6, self._transport.addresses_on([path])))
-        return HEADERS_BYTES + _IPV6_EXTRA_BYTES * has_ipv6
+        return HEADERS_BYTES + (_IPV6_EXTRA_BYTES if has_ipv6 else 0)
 
     def alarms(self, *, now: float) -> list[Condition]:
         """Return alarms about network faults that replication works around: a small MTU, missing

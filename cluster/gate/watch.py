@@ -114,7 +114,10 @@ class GateWatch:
         self._rechecking = False
         self._next = (self._next + 1) % len(self._devices)
         fault = (group_index, fitness.GATE_MISSING(interface=ifname))
-        self.unfit = tuple(other for other in self.unfit if other != fault) + (fault,) * ungated
+        faults = [other for other in self.unfit if other != fault]
+        if ungated:
+            faults.append(fault)
+        self.unfit = tuple(faults)
 
     def _is_map_replaced(self) -> bool:
         """Return True if the pinned map is not the one that was opened at the start."""

@@ -48,7 +48,8 @@ class KernelQueue:
         values = {
             uapi.NFQA_CFG_QUEUE_MAXLEN: packets_max,
             uapi.NFQA_CFG_MASK: uapi.NFQA_CFG_F_GSO | uapi.NFQA_CFG_F_FAIL_OPEN,
-            uapi.NFQA_CFG_FLAGS: uapi.NFQA_CFG_F_GSO | uapi.NFQA_CFG_F_FAIL_OPEN * accept_more,
+            uapi.NFQA_CFG_FLAGS: uapi.NFQA_CFG_F_GSO
+            | (uapi.NFQA_CFG_F_FAIL_OPEN if accept_more else 0),
         }
         body = netlink.nfgenmsg(resource=self._number) + netlink.pack_attributes(values)
         netlink.send_request(self.socket, _CONFIG, body)

@@ -331,7 +331,8 @@ def tcx_add(
 
     It stays attached until it is removed or the device is deleted, even if this process ends.
     """
-    attr = struct.pack("=IIIIIIQ", ifindex, program_fd, attach_type, _F_BEFORE * first, 0, 0, 0)
+    flags = _F_BEFORE if first else 0
+    attr = struct.pack("=IIIIIIQ", ifindex, program_fd, attach_type, flags, 0, 0, 0)
     _bpf(_PROG_ATTACH, attr, "a tcx attachment", device)
 
 

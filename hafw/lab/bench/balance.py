@@ -85,7 +85,7 @@ def measure_balance(root: Path, rounds: int, seconds: float, say: Progress) -> l
         values, used = zip(*runs, strict=True)
         floor = median(value for value, _ in results[name, unit, 1])
         note = f"{min(values):.0f} to {max(values):.0f}; {median(used):.1f} quotas used"
-        aim = AIMS.get(count, "") * (name == "web")
+        aim = AIMS.get(count, "") if name == "web" else ""
         system = f"{count} of {GATEWAYS} engines"
         figures.append(
             harness.ratio_figure(name, system, median(values), unit, floor, aim=aim, note=note)
@@ -113,7 +113,7 @@ def _use_engines(lab: Lab, folder: Path, count: int) -> None:
     """Give the flows to the engines of the first `count` gateways, of which gw1 directs."""
     (file := folder / "next.yaml").write_text(_policy(count))
     run_command(_HAFWCTL, "lab", "exec", "gw1", "--", _HAFWCTL, "policy", "apply", str(file))
-    weights = (f"{name}={50 * (n < count)}" for n, name in enumerate(lab.gateways))
+    weights = (f"{name}={50 if n < count else 0}" for n, name in enumerate(lab.gateways))
     run_command(_HAFWCTL, "group", "weights", "main", *weights)
 
     def are_used() -> bool:

@@ -225,7 +225,7 @@ def render_failover(report: FailoverReport) -> str:
         for words in (
             *series.problems,
             *series.flows_lost,
-            *(["interrupted"] * series.interrupted),
+            *(["interrupted"] if series.interrupted else []),
         )
     ]
     return "\n".join([*lines, *([""] if problems else []), *problems]) + "\n"

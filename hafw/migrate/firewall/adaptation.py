@@ -194,7 +194,9 @@ def _exempt_nodes_from_snat(
     """
     for family in table.families:
         for field in ("saddr", "daddr"):
-            ways = [FieldMatch("oifname", tuple(places.segments))] * bool(places.cluster.devices)
+            ways = (
+                [FieldMatch("oifname", tuple(places.segments))] if places.cluster.devices else []
+            )
             own = _match_node_addresses(table, places, family, field)
             yield ImportedRule(NO_ORIGIN, (*ways, own), "accept", "the nodes' own flows")
 
@@ -250,7 +252,8 @@ def _masquerade_as_vip(
                     if more.startswith(":") or len(places.cluster.groups) > 1:
                         snat_address = f"[{vip}]" if family == 6 else str(vip)
                     selector = f"ct mark & {GROUP_MASK:#x} == {group.index << GROUP_SHIFT:#x}"
-                    selector += " meta l4proto { tcp, udp, sctp }" * more.startswith(":")
+                    if more.startswith(":"):
+                        selector += " meta l4proto { tcp, udp, sctp }"
                     text = (
                         f"oifname {segment} {selector} snat {IP[family]} to {snat_address}{more}"
                     )
@@ -259,7 +262,7 @@ def _masquerade_as_vip(
         yield rule
         return
     if own or any(all((d in m.values) != m.negated for m in ways) for d in places.cluster.devices):
-        ported = "meta l4proto { tcp, udp, sctp } " * more.startswith(":")
+        ported = "meta l4proto { tcp, udp, sctp } " if more.startswith(":") else ""
         rules.append(parse_rule(ported + rule.verdict, rule.origin, NO_VIP))
     yield _jump_to_rules(table, rule, "as_vip", rules)
 
@@ -279,7 +282,7 @@ def _adapt_reject(
     kind = (
         rule.verdict.split()[2:] or [{"ip": "icmp", "ip6": "icmpv6"}.get(table.family, "icmpx")]
     )[0]
-    only = "meta l4proto tcp " * (kind == "tcp")
+    only = "meta l4proto tcp " if kind == "tcp" else ""
     texts = [
         f"{only}{IP[family]} daddr $vips{family} drop"
         for family in {"icmp": (4,), "icmpv6": (6,)}.get(kind, table.families)

@@ -277,7 +277,8 @@ def _extract_policy(
         k: {n: v for n, v in named[k].items() if n in used} for k in ("services", "addresses")
     }
     policy = named | {"rules": policy_rules, "clamp_mss": clamp, "nat": nat.entries}
-    return policy, tables + [rules.table] * bool(rules.table.chains)
+    added_tables = [rules.table] if rules.table.chains else []
+    return policy, tables + added_tables
 
 
 def _reason_to_keep_filters(tables: list[ImportedTable], wording: PolicyKeyBuilder) -> str:

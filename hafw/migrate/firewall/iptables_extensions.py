@@ -343,11 +343,13 @@ class ExtensionTranslator:
                 key = "meta ipsec" if get("dir") == "in" else "rt ipsec"
                 return f"{key} {'missing' if get('pol') == 'none' else 'exists'}"
             case "rpfilter":
-                keys = " . mark" * ("validmark" in match) + " . iif" * ("loose" not in match)
+                keys = " . mark" if "validmark" in match else ""
+                if "loose" not in match:
+                    keys += " . iif"
                 return f"fib saddr{keys} oif {'missing' if 'invert' in match else 'exists'}"
             case "socket":
                 key = "socket wildcard <= 1" if "nowildcard" in match else "socket wildcard 0"
-                return key + " socket transparent 1" * ("transparent" in match)
+                return f"{key} socket transparent 1" if "transparent" in match else key
             case "statistic" if get("mode") == "nth":
                 return f"numgen inc mod {int(get('every'))} == {int(get('packet', '0'))}"
             case "statistic":
@@ -438,7 +440,7 @@ class ExtensionTranslator:
             return f"{key} @{result_set(match)} {gone}"
         if "set" not in match:
             option = match.options.get("update") or match.options["rcheck"]
-            again = f" update @{result_set(match)} {{ {key} }}" * ("update" in match)
+            again = f" update @{result_set(match)} {{ {key} }}" if "update" in match else ""
             return (
                 f"{key} != @{result_set(match)}"
                 if option.negated
@@ -495,7 +497,7 @@ class ExtensionTranslator:
                 self._table.named[helper] = NamedObject("ct helper", [kind])
                 return f'ct helper set "{helper}"'
             case "CT":
-                return "notrack" * ("notrack" in target)
+                return "notrack" if "notrack" in target else ""
             case "SET":
                 key, named = self._ipset(get("add-set") or get("del-set"))
                 usual_s = self._table.named[named].timeout_s if "add-set" in target else None
@@ -506,7 +508,7 @@ class ExtensionTranslator:
                 )
             case "NFQUEUE":
                 numbers = values.numbers(get("queue-balance") or get("queue-num", "0"))
-                return f"queue num {numbers}" + " bypass" * ("queue-bypass" in target)
+                return f"queue num {numbers}" + (" bypass" if "queue-bypass" in target else "")
             case "SYNPROXY":
                 flags = "".join(
                     f" {flag}" for flag in ("timestamp", "sack-perm") if flag in target

@@ -173,10 +173,12 @@ def icmp(text: str, family: int, *, negated: bool) -> list[str]:
     key, types = ("icmp", ICMP_TYPES) if family == 4 else ("icmpv6", ICMPV6_TYPES)
     kind, _, code = _ICMP[family].get(text.replace("bour", "bor"), text).partition("/")
     number = int(types.get(kind, kind))
-    whole = f"{key} type {'!= ' * negated}{number}"
+    relation = "!= " if negated else ""
+    whole = f"{key} type {relation}{number}"
     if not code:
         return [whole]
-    return [whole] * negated + [f"{key} type {number} {key} code {'!= ' * negated}{int(code)}"]
+    with_code = f"{key} type {number} {key} code {relation}{int(code)}"
+    return [whole, with_code] if negated else [with_code]
 
 
 def states(text: str, *, negated: bool) -> list[str]:

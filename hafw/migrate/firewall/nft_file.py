@@ -145,7 +145,8 @@ def _load_and_list(text: str, lines: list[RuleOrigin], report: ImportReport) -> 
         # nft repeats the line and marks the offending word below it.
         marked = found[0].rpartition("\n")[2]
         word = (found[3] or "")[marked.find("^") : marked.rfind("^") + 1].strip()
-        raise origin.error(f"nft refuses this: {found[2]}" + f" (at `{word}`)" * bool(word), hint)
+        location = f" (at `{word}`)" if word else ""
+        raise origin.error(f"nft refuses this: {found[2]}{location}", hint)
     raise StateError(f"cannot run nft in a new network namespace ({stderr[:200]}): run as root")
 
 

@@ -268,7 +268,11 @@ class PolicyKeyBuilder:
                 types = {number: name for name, number in reversed(_TYPED[protocol][1].items())}
                 values = [types[number] for number in span_values(ports)]
             is_whole = ports == PORTS and protocol not in _TYPED
-            name = key if is_whole else f"{key}-{values[0]}"[:22] + "-etc" * (len(values) > 1)
+            name = (
+                key
+                if is_whole
+                else f"{key}-{values[0]}"[:22] + ("-etc" if len(values) > 1 else "")
+            )
             name = self._service_names[spans] = unique_nft_name(name, self.services, BUILT_IN)
             whole = {"protocols": [PORT_PROTOCOLS.get(protocol, protocol)]}
             self.services[name] = whole if is_whole else {key: values}

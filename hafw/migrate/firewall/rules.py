@@ -83,7 +83,8 @@ class PolicyRuleBuilder:
             r for some in lines.values() for line in some for r in {s.rule for s in line.values()}
         )
         for hook in HOOKS:
-            yield from [_TITLES[hook]] * bool(lines[hook])
+            if lines[hook]:
+                yield _TITLES[hook]
             spelled = False
             for line in lines[hook]:
                 family, step = next(iter(line.items()))
@@ -96,7 +97,7 @@ class PolicyRuleBuilder:
                 other = len(self._wording.places.names)
                 is_wide = other in (
                     step.packets.came[-1][1],
-                    step.packets.goes[-1][1] * (hook == "forward"),
+                    step.packets.goes[-1][1] if hook == "forward" else 0,
                 )
                 spelled |= (
                     step.verb not in ("", "accept") and is_wide and came + goes != ["any"] * 2

@@ -120,7 +120,7 @@ class ShorewallDirectory:
             elif directive == "if" and "_HELPER" in origin.text:
                 skipping.append(True)
             elif directive in ("else", "endif") and skipping:
-                skipping[-1:] = [False] * (directive == "else")
+                skipping[-1:] = [False] if directive == "else" else []
             elif not any(skipping):
                 if section != "NEW":
                     raise unsupported_feature(origin, f"section {section}")
@@ -199,7 +199,7 @@ class _ShorewallCompiler:
         for origin, (name, kind) in folder.rows("zones", 2):
             if ":" in name or kind not in ("firewall", "ipv4", "ipv6", "ip", ""):
                 raise unsupported_feature(origin, "this kind of zone")
-            self._zones[name] = [""] * (kind == "firewall")
+            self._zones[name] = [""] if kind == "firewall" else []
             self.family = 6 if kind == "ipv6" else self.family
             if kind == "firewall":
                 folder.variables["FW"] = name
@@ -389,7 +389,7 @@ class _ShorewallCompiler:
 
     def _macro(self, name: str) -> list[list[str]]:
         """Return the rows of a Shorewall macro from its file, or else from the built-in ones."""
-        shared = [Path(f"{MACROS}6")] * (self.family == 6) + [MACROS]
+        shared = [Path(f"{MACROS}6"), MACROS] if self.family == 6 else [MACROS]
         for folder in (self._folder.path, *shared):
             if (file := folder.absolute() / f"macro.{name}").exists():
                 return [row for _, row in self._folder.rows(file, 8)]
@@ -433,9 +433,8 @@ class _ShorewallCompiler:
             self._service_matches(protocol, port or ports, source_ports),
         ):  # fmt: skip
             is_all = not (asked or rate) and port in ("", ports)
-            self._add_verdict(
-                " ".join(parts) + " -m conntrack --ctstate DNAT" * (not is_all), "ACCEPT", level
-            )
+            only_dnat = "" if is_all else " -m conntrack --ctstate DNAT"
+            self._add_verdict(" ".join(parts) + only_dnat, "ACCEPT", level)
 
     def _add_policies(self) -> None:
         """Add the default rules from the `policy` file.
