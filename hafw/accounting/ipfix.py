@@ -194,7 +194,8 @@ class IpfixExporter:
                 self._last = records
         except OSError as error:
             self._handle_error(error.errno or errno.EIO)
-        self._lost += records * self._paused
+        if self._paused:
+            self._lost += records
         self._sequence = self._sequence + records & 0xFFFFFFFF
 
     def tick(self) -> int:

@@ -84,7 +84,9 @@ class Filter:
     @cached_property
     def _status_bits(self) -> int:
         """The status bits that a matching entry must have."""
-        nat = flow.IPS_SRC_NAT * self.src_nat | flow.IPS_DST_NAT * self.dst_nat
+        nat = flow.IPS_SRC_NAT if self.src_nat else 0
+        if self.dst_nat:
+            nat |= flow.IPS_DST_NAT
         return nat | sum({STATUS[name] for name in self.status or ()})
 
     @cached_property
