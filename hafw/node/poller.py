@@ -190,6 +190,8 @@ class DaemonPoller(Reconciler):
         if not isinstance(raft, Unavailable):
             children.record_answer("raftd")
             if not isinstance(leased, Unavailable):
+                if not self._send_at:  # A new hafwd has not read its peers' reports yet.
+                    await self._reporter.receive()
                 self._relay.mover.obstacles = self._status.attraction.obstacles()
                 await self._relay.on_daemons_polled(leased, raft)
         syncd = await daemons.ask_syncd()

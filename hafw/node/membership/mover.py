@@ -89,6 +89,17 @@ def _is_silent_on(leased: LeasedStatus, member: ClusterMember, segments: set[str
     )
 
 
+def _came_later(state: State, group: str, holder: ClusterMember) -> bool:
+    """Return True if the history shows that a group came to its holder in its present state.
+
+    A takeover is missing from the history if hafwd was down. `since_s` is in whole seconds.
+    """
+    for move in reversed(state.history):
+        if move.group == group and move.from_id != move.to_id:
+            return move.to_id != holder.id or round(move.at_s) >= holder.since_s
+    return False
+
+
 class _Candidates(msgspec.Struct, frozen=True):
     """The candidates of one group, best first, and which of the other nodes could take it.
 
@@ -131,10 +142,12 @@ class MovePlanner:
         own = find_member(state, self._node)
         self.stuck = {name: why for name, why in self.stuck.items() if name in held}
         if own is not None and (own.state, own.votes) != self._state:  # A new reason to move.
+            self._evacuating = set(held)
+            if self._state is None:  # The state may be much older than this hafwd.
+                self._evacuating -= {name for name in held if _came_later(state, name, own)}
             self._state = (own.state, own.votes)
             self._pause = {}
             self._given_at = {}
-            self._evacuating = set(held)
         self._evacuating &= set(held)
         moves = []
         for name in held:

@@ -1,7 +1,7 @@
 """Test how observations of the traffic reach placement, planned moves and the status."""
 
 import asyncio
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -13,6 +13,7 @@ from hafw.errors import RefusedError
 from hafw.node.attraction import AttractionMonitor
 from hafw.node.local.faults import FaultSource
 from hafw.node.membership.mover import MovePlanner
+from hafw.node.poller import DaemonPoller
 from hafw.node.restart.roll import (
     DRAINED_WHY,
     ClusterView,
@@ -162,3 +163,13 @@ def test_the_http_api_refuses_a_switchover_and_a_drain():
     drain = contract.DrainNode("gw1", contract.StateChange(dry_run=True))
     with pytest.raises(RefusedError, match="node drain gw1 --force"):
         asyncio.run(WebOperations._set_state(web, drain))
+
+
+def test_a_new_hafwd_reads_the_reports_before_its_first_move():
+    heard: list[PeerReportFacts] = []
+    monitor, _ = polled_monitor("gw1", Observation("main"), heard)
+    poller = AsyncMock(_send_at=0.0, _publish=Mock(), _children=Mock())
+    poller._status.attraction = monitor
+    poller._reporter.receive.side_effect = lambda: heard.extend(facts_on("gw1", gw2=CUT_OFF).heard)
+    asyncio.run(DaemonPoller._poll(poller))
+    assert "no API" in poller._relay.mover.obstacles["main", "gw2"]

@@ -2,11 +2,13 @@
 
 from itertools import pairwise
 
+import pytest
 from msgspec import structs
 
 from cluster.raft.state import (
     ClusterMember,
     GroupSettings,
+    MoveRecord,
     SetGroup,
     SetMemberState,
     SetOrder,
@@ -249,3 +251,25 @@ def test_there_is_no_failback_to_a_gateway_whose_port_has_stopped_passing_frames
         assert [move.target for move in mover.observe(status, state, now=66.0)] == ["gw1"]
     drained = agreed(ASSIGNMENT, SetMemberState("gw2", "draining"))
     assert [move.target for move in mover.observe(without("lan"), drained, now=67.0)] == ["gw1"]
+
+
+@pytest.mark.parametrize(
+    ("history", "targets"),
+    [
+        ([(1, 2, 200.0)], []),
+        ([(0, 1, 50.0)], []),
+        ([(1, 2, 50.0)], ["gw1"]),
+        ([(1, 2, 50.0), (2, 2, 200.0)], ["gw1"]),
+    ],
+)
+def test_a_new_hafwd_keeps_a_group_that_came_in_spite_of_the_drain(history, targets):
+    state = agreed(ASSIGNMENT, SetMemberState("gw2", "draining", at_s=100.0))
+    records = [
+        MoveRecord("main", epoch, from_id, to_id, at_s, "")
+        for epoch, (from_id, to_id, at_s) in enumerate(history, 1)
+    ]
+    state = structs.replace(state, history=tuple(records))
+    mover = MovePlanner(CONFIG, "gw2")
+    moves = mover.observe(with_silent_upstream(holding("gw2")), state, now=0.0)
+    assert [move.target for move in moves] == targets
+    assert mover.observe(holding("gw2"), state, now=1.0) != []
