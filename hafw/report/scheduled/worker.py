@@ -19,7 +19,7 @@ from hafw.clients import api
 from hafw.clients.client import ask_hafwd
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
-from hafw.durable import write_output
+from hafw.durable import write_atomically
 from hafw.errors import HafwError, StateError
 from hafw.paths import NodePaths
 from hafw.process.instance import process_state, running_pid
@@ -102,7 +102,8 @@ def _end(config: ClusterConfig, node: str, entry: DrillEntry, drill: ThereAndBac
     written = ""
     for file in filter(None, (entry.report, str(diary.file(entry, "html")))):
         try:
-            write_output(Path(file), content)
+            # The path was resolved when the drill was scheduled. A newer link is not followed.
+            write_atomically(Path(file), content, mode=0o644)
         except StateError as error:
             why.append(str(error))
         else:

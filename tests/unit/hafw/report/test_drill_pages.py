@@ -3,6 +3,7 @@
 import re
 import time
 from datetime import UTC, datetime, timedelta
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -24,9 +25,10 @@ from hafw.paths import NodePaths
 from hafw.report import charts, drill_store
 from hafw.report.charts import Lag, Timeline
 from hafw.report.drill_store import DrillEntry, DrillStore
-from hafw.report.scheduled import moves
+from hafw.report.scheduled import moves, worker
 from hafw.report.text import drill_lines, parse_when
 from tests.support.drill_results import GOOD, PROBE, STEP
+from tests.support.node_facts import CONFIG
 
 NOW = datetime(2030, 3, 30, 12, tzinfo=UTC)
 LINE = Timeline(
@@ -173,3 +175,15 @@ def test_the_table_of_peers_hides_nothing_and_a_loss_fails_hafw_alone():
     assert "| NAT flows lost at takeover | - | 1 of 2 |" in render_peers_markdown(report)
     assert "NOT MEASURED, hafw-best: no lab" in render_peers_markdown(report)
     assert "peer-best lost 1 of NAT: b, at the return: no answer" in render_peers(report)
+
+
+def test_a_report_does_not_follow_a_link_that_appeared_after_the_scheduling(tmp_path, monkeypatch):
+    monkeypatch.setattr(worker, "DrillStore", Mock())
+    other = tmp_path / "other"
+    other.write_text("kept")
+    report = tmp_path / "report.html"
+    report.symlink_to(other)
+    entry = DrillEntry(NOW, "a move", "refused", report=str(report))
+    worker._end(CONFIG, "gw1", entry, Mock(problems=[], found=[], timeline=None))
+    assert other.read_text() == "kept"
+    assert "Nothing was moved" in report.read_text()
