@@ -11,6 +11,7 @@ from __future__ import annotations
 from cluster.raft.state import ClusterMember, State
 from cluster.raft.state_machine import dropped_voters_as_members
 from hafw.conditions import Condition, hafwd
+from hafw.conditions.leased import VOTE_PLEDGED
 from hafw.conditions.model import sentences
 from hafw.ipc.messages import LeasedStatus, PeerStatus, VotersRequest
 
@@ -36,6 +37,9 @@ def change_problem(leased: LeasedStatus, member: ClusterMember, *, add: bool) ->
         return "leased is of another release"
     if not voters.id:
         return "this node is new and knows no voters yet"
+    for condition in leased.conditions:
+        if condition.code == VOTE_PLEDGED.code:  # A pledged voter stores no next set (ADR 0054).
+            return f"{condition.text}: {condition.remedy(member.name)}"
     if leased.voters_next is not None:
         return f"set {leased.voters_next.id} is not in force yet"
     peer = _peer(leased, member.id)

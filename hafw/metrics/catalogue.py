@@ -68,7 +68,7 @@ peers peer
 links peer link
   link_up alive: 1 if the peer's heartbeats arrive over this link or segment.
 raft
-  raft_read_only read_only: 1 if Raft has no leader: members, orders and policy cannot change.
+  raft_read_only read_only: 1 if Raft has no leader: only a gateway that runs alone takes changes.
 sync group
   synced synced: 1 if this node could take the group over without losing flows.
   flows_owned owned: Flows that this node replicates to others.

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from hafw.conditions import checks, fitness, inspection, leased
+from hafw.conditions import checks, fitness, hafwd, inspection, leased
 from hafw.status.condition_rows import condition_of
 from hafw.status.differences import differences_of
 from hafw.status.verdict import newest_reports
@@ -27,7 +27,7 @@ _CHECKS = (
 def print_differences(document: StatusDocument, holder: str, targets: Iterable[str]) -> None:
     """Print a line to stderr for each setting in which a target differs from the holder.
 
-    Also warn of a target's failing checks, because they do not stop a switchover or a drain.
+    Also warn of a target's failing checks and of a blocked relay to it, which stop no move.
     """
     reports = newest_reports(document)
     for target in targets:
@@ -36,3 +36,10 @@ def print_differences(document: StatusDocument, holder: str, targets: Iterable[s
         for row in document.get("problems", ()):
             if row["scope"] == target and row.get("code") in _CHECKS:
                 click.echo(f"warning: {target}: {condition_of(row).text}", err=True)
+            is_blocked = row.get("code") == hafwd.RELAY_BLOCKED.code
+            if is_blocked and condition_of(row).fields.get("peer") == target:
+                click.echo(
+                    f"warning: {row['scope']}: {condition_of(row).text}, so traffic that routers "
+                    f"send to {row['scope']} will be lost ({row['do']})",
+                    err=True,
+                )

@@ -106,5 +106,8 @@ class RelayedTraffic(Component):
                 astray += ", and the relay is blocked"
             elif self._is_accepted or place not in self._announced:
                 continue
+            else:
+                astray += "; if they ignore MED on purpose, add still_relaying to `acknowledged`"
+                astray += " in cluster.yaml"
             found.append(Observation(self._names[index], astray=astray))
         return found

@@ -5,6 +5,7 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
+from hafw.attraction.observed import combine
 from hafw.node.network.packet_relay import choose_link
 from hafw.node.network.relay_probes import ALARM_ROUNDS, ProbeSeries
 from hafw.node.network.relayed_traffic import PAUSE_POLLS, WARNING_POLLS, RelayedTraffic
@@ -62,4 +63,5 @@ def test_when_relaying_holds_up_a_move_and_is_reported(shards, edit, is_blocked,
 
     assert poll(WARNING_POLLS, 1) == (expected[0], False)
     assert poll(1, 1) == expected
+    assert ("still_relaying" in combine(traffic.observations()).astray) == all(expected)
     assert poll(PAUSE_POLLS, 0) == (False, False)

@@ -17,6 +17,7 @@ from cluster.raft.state import (
     hash_token,
 )
 from cluster.raft.state_machine import apply, dropped_voters_as_members, find_member
+from hafw.conditions.leased import VOTE_PLEDGED
 from hafw.ipc.messages import VoterSetStatus, VotersRequest
 from hafw.membership.voters import (
     SETTLED_S,
@@ -225,3 +226,11 @@ def test_a_node_of_the_file_that_does_not_vote_is_a_note_on_the_others():
         "in cluster.yaml and not in voter set 4: wit (hafwctl node join there, or hafwctl cluster "
         "voters --add)"
     ]
+
+
+def test_a_dead_sole_voter_cannot_be_removed_before_a_gateway_runs_alone():
+    status = acting(*ALL, silent=(2,))
+    dead = replace(member(FOUNDED, "gw2"), forced=True)
+    assert change_problem(status, dead, add=False) == ""
+    status = replace(status, conditions=[VOTE_PLEDGED(observer="wit", peer="gw2")])
+    assert "hafwctl node run-alone" in change_problem(status, dead, add=False)

@@ -6,6 +6,7 @@ import pytest
 
 from hafw.cli.show.differences import print_differences
 from hafw.conditions.checks import CHECK_FAILS
+from hafw.conditions.hafwd import RELAY_BLOCKED
 from hafw.config.load import load_cluster
 from hafw.config.sections import DeviceConfig, MayDifferConfig
 from hafw.kernel.routes import KernelRoute
@@ -258,3 +259,10 @@ def test_the_mtus_of_segments_and_links_are_read(monkeypatch):
 def test_an_unknown_mtu_is_no_difference(mtus):
     usual = row("gw1", active=True, mtus={"lan": 9000, "wan": 1500})
     assert found(usual, row("gw2", mtus=mtus)) == []
+
+
+@pytest.mark.parametrize(("target", "warns"), [("gw2", True), ("gw3", False)])
+def test_a_planned_move_warns_of_a_blocked_relay_to_its_target(capsys, target, warns):
+    problems = [problem_row("gw1", RELAY_BLOCKED(peer="gw2", port=7417), "hafwd")]
+    print_differences({"reports": [], "problems": problems}, "gw1", [target])
+    assert ("routers send to gw1 will be lost" in capsys.readouterr().err) == warns
