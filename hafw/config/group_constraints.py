@@ -115,7 +115,10 @@ def group_problems(cluster: ClusterSections) -> Iterator[Violation]:
 
 def vip_problems(cluster: ClusterSections) -> Iterator[Violation]:
     """Yield errors for VIPs that are invalid, already in use, or on a missing segment."""
-    own = {str(entry[3].ip): f"{entry[2]} ({entry[1]})" for entry in node_interfaces(cluster)}
+    own = {
+        str(interface.ip): f"{owner} ({network})"
+        for _, network, owner, interface in node_interfaces(cluster)
+    }
     seen: dict[str, str] = {}
     for name, group in cluster.groups.items():
         members = [(n, cluster.nodes[n]) for n in group.order if n in cluster.nodes]

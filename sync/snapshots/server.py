@@ -170,7 +170,7 @@ class SnapshotServer:
         self._router.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
         self._sealing: bytes | None = None
         # No probe is larger than this, so it is not known that the path carries the device's MTU.
-        self._segment: int | None = segment_bytes(DATAGRAM_BYTES_MAX)
+        self._mss: int | None = segment_bytes(DATAGRAM_BYTES_MAX)
         self.use_keys(ring)
 
     @property
@@ -219,10 +219,10 @@ class SnapshotServer:
     def _bind(self, endpoint: str) -> None:
         """Listen on one endpoint, with the TCP segment size limit if there is one."""
         self._router.setsockopt(zmq.IPV6, "[" in endpoint)
-        if self._segment is None:
+        if self._mss is None:
             self._router.bind(endpoint)
             return
-        listening = listen_with_mss(endpoint, self._segment, vrf_of_address)
+        listening = listen_with_mss(endpoint, self._mss, vrf_of_address)
         try:
             self._router.setsockopt(zmq.USE_FD, listening.fileno())
             self._router.bind(endpoint)
@@ -235,8 +235,8 @@ class SnapshotServer:
         """Limit the TCP segment size of future connections, in both directions; None for no
         limit.
         """
-        if segment != self._segment:
-            self._segment = segment
+        if segment != self._mss:
+            self._mss = segment
             self._rebind()
 
     def _rebind(self) -> None:

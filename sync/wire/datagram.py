@@ -265,7 +265,7 @@ class Opener:
         self._cluster_id = cluster_id
         self._senders = None if senders is None else frozenset(senders)
         self._new_cipher = cipher_factory()
-        self._keys: OrderedDict[tuple[int, int, int], Cipher] = OrderedDict()
+        self._ciphers: OrderedDict[tuple[int, int, int], Cipher] = OrderedDict()
         self.accept_keys(keys)
 
     def accept_keys(self, keys: Mapping[int, bytes]) -> None:
@@ -274,7 +274,7 @@ class Opener:
         """
         assert all(len(key) == KEY_BYTES for key in keys.values())
         self._masters = dict(keys)
-        self._keys.clear()
+        self._ciphers.clear()
 
     def open(self, datagram: bytes) -> tuple[Header, bytes]:
         """Authenticate and decrypt a datagram, and return its header and payload. Raises
@@ -286,7 +286,7 @@ class Opener:
     def open_payload(self, header: Header, datagram: bytes) -> bytes:
         """Authenticate and decrypt a datagram whose header is already parsed. Raises WireError."""
         who = (header.key_id, header.sender_id, header.session)
-        aead = self._keys.get(who)
+        aead = self._ciphers.get(who)
         known = aead is not None
         if aead is None:
             master = self._masters.get(header.key_id)
@@ -305,19 +305,19 @@ class Opener:
         if (payload := aead.open_bytes(nonce_of(head), body, head)) is None:
             raise SyncDatagramError("bad_tag", f"from node {header.sender_id}")
         if known:
-            self._keys.move_to_end(who)
+            self._ciphers.move_to_end(who)
         else:
             # Cache the key only now, so that forged sessions cannot evict the peers' keys.
-            self._keys[who] = aead
-            if len(self._keys) > CACHED_KEYS_MAX:
-                self._keys.popitem(last=False)
+            self._ciphers[who] = aead
+            if len(self._ciphers) > CACHED_KEYS_MAX:
+                self._ciphers.popitem(last=False)
         return payload
 
     def key_of(self, key_id: int, sender_id: int, session: int) -> bytes | None:
         """Return a session's derived key if it has successfully decrypted a datagram, else
         None.
         """
-        if (key_id, sender_id, session) not in self._keys:
+        if (key_id, sender_id, session) not in self._ciphers:
             return None
         return derive_key(
             self._masters[key_id],
@@ -329,4 +329,4 @@ class Opener:
     @property
     def cached_keys(self) -> int:
         """The number of session keys in the cache."""
-        return len(self._keys)
+        return len(self._ciphers)

@@ -487,7 +487,11 @@ def measure_rate(
             middle = (good + bad) / 2
             bench.say(f"rate: {system.name}, {middle:,.0f}/s")
             reason = try_rate(bench, system, middle, seconds)
-            good, bad, why = (good, middle, reason) if reason else (middle, bad, why)
+            if reason:
+                bad = middle
+                why = reason
+            else:
+                good = middle
         best[system.name] = good
         notes[system.name] = f"{bad:,.0f}/s: {why}" if bad else "no step failed"
     ours = best.pop(bench.ours.name)

@@ -92,7 +92,7 @@ def all_packets(places: ClusterInterfaces, family: int) -> PacketSet:
     """
     ways = ((0, len(places.names)),)
     hosts = ((0, (1 << (32 if family == 4 else 128)) - 1),)
-    services = subtract_spans(((0, 0xFF_FFFF),), service_spans([ICMP[10 - family][0]]))
+    services = subtract_spans(((0, 0xFF_FFFF),), service_spans([ICMP[6 if family == 4 else 4][0]]))
     return PacketSet(ways, ways, hosts, hosts, services, PORTS)
 
 
@@ -151,7 +151,7 @@ class ChainFlattener:
         possible.
         """
         self._count += 1
-        step = self._step(rule, packets)
+        step = self._flatten_rule(rule, packets)
         if step is None or not (step.verdict or step.has("log", "effect")):
             return []
         if self._count > STEPS_MAX or any("vmap" in str(part) for part in step.rest):
@@ -208,22 +208,22 @@ class ChainFlattener:
                 break
         return found
 
-    def _step(self, rule: ImportedRule, packets: PacketSet) -> FlatRule | None:
+    def _flatten_rule(self, rule: ImportedRule, packets: PacketSet) -> FlatRule | None:
         """Narrow the packets by a rule's conditions, or return None if no packet can match the
         rule.
         """
-        other = _OF_FAMILY[10 - self._family]
+        other = _OF_FAMILY[6 if self._family == 4 else 4]
         if other.search(rule.verdict):
             return None
         if rule.verdict == "reject with tcp reset":
             packets = packets.cut("services", service_spans([6]))
         rest: list[RulePart] = []
         for part in rule.parts:
-            # A part that counts or acts must still see the packets that later conditions exclude.
-            is_free = all(kind_of(before) == "condition" for before in rest)
+            # A part with a side effect must still see the packets that later conditions exclude.
+            only_conditions_so_far = all(kind_of(before) == "condition" for before in rest)
             if isinstance(part, FieldMatch):
                 narrowed = self._narrowed(packets, part)
-                if narrowed is not None and (is_free or narrowed == packets):
+                if narrowed is not None and (only_conditions_so_far or narrowed == packets):
                     packets = narrowed
                     continue
                 if other.match(part.key):
@@ -231,10 +231,10 @@ class ChainFlattener:
             elif part.kind == "counter":
                 continue
             elif (part.kind != "log" and other.search(part.text)) or (
-                self._state != "new" and is_free and _SYN.match(part.text)
+                self._state != "new" and only_conditions_so_far and _SYN.match(part.text)
             ):
                 return None
-            elif is_free and part.text.startswith("tcp "):
+            elif only_conditions_so_far and part.text.startswith("tcp "):
                 packets = packets.cut("services", service_spans([6]))
             rest.append(part)
         return FlatRule(packets, tuple(rest), rule.verdict, rule) if all(packets) else None
@@ -245,7 +245,7 @@ class ChainFlattener:
         values = match.values
         negated = match.negated
         nothing = packets.cut("came", ())
-        if _OF_FAMILY[10 - self._family].match(match.key):
+        if _OF_FAMILY[6 if self._family == 4 else 4].match(match.key):
             return nothing
         if match.key in DEVICE_KEYS:
             way, blind = ("came", "output") if head == "iifname" else ("goes", "input prerouting")

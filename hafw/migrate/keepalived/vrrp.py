@@ -309,10 +309,11 @@ class _VrrpReader:
             return
         named = next((b for a, b in pairwise(words) if a == "dev"), device)
         prefix = statement.keyword.partition("/")[2]
-        bits = int(prefix) if prefix.isascii() and prefix.isdigit() and len(prefix) < 4 else 999
+        has_prefix = prefix.isascii() and prefix.isdigit() and len(prefix) < 4
+        address = found[0]
         yield VrrpAddress(
-            found[0],
-            bits if bits < found[0].max_prefixlen else None,
+            address,
+            int(prefix) if has_prefix and int(prefix) < address.max_prefixlen else None,
             device if named in vmacs else named,
             statement.file,
             statement.line,
