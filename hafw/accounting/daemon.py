@@ -223,6 +223,8 @@ class Acctd:
         file.
         """
         if flows := self._reader.records(messages, held, now_ns=time.time_ns()):
+            if self._exporters:
+                self._interfaces.refresh()
             for biflow in {exporter.biflow for exporter in self._exporters}:
                 for data_set, records in data_sets(flows, self._interfaces.towards, biflow=biflow):
                     for exporter in self._exporters:

@@ -12,21 +12,43 @@ import os
 import socket
 import struct
 import time
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import lru_cache
+from ipaddress import ip_network
+from itertools import islice
 
 from hafw.accounting.flows import FlowAccountingRecord
 from hafw.conditions import Condition, services
 from hafw.config.accounting import Collector
+from hafw.errors import KernelError
 from hafw.kernel import netlink, uapi
-from hafw.kernel.rtnetlink import lookup_route
-from hafw.kernel.rules import uplink_mark
+from hafw.kernel.rtnetlink import (
+    DUMP_REQUESTS,
+    IP_VERSIONS,
+    ROUTING_GROUPS,
+    lookup_route,
+    parse_route,
+)
+from hafw.kernel.rules import dump_rules, uplink_mark
 
 DATAGRAM_BYTES = 1232
 """The largest UDP payload that fits every IPv6 path."""
 RECOVERY_TICKS = 4
 """The error-free ticks after which a problem is cleared. ARP takes three seconds to give up."""
 CACHED_ROUTES_MAX = 1 << 16
+PREFIXES_MAX = 10_000
+"""With more routes and rules, such as a full BGP table, every address is looked up by itself."""
+LOOKUPS_PER_PREFIX = 4
+"""The lookups, for each prefix read last time, before the routes are read again. This bounds the
+share of time spent on reading routes that change constantly."""
+_SPECIAL_NETWORKS = (
+    "0.0.0.0/32", "0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/24", "224.0.0.0/4", "255.255.255.255/32",
+    "::/128", "::1/128", "fe80::/10", "ff00::/8",
+)  # fmt: skip
+"""The destinations that the kernel treats specially even if no route names them."""
+_MULTIPATH = -1
 _UPLINK_SHIFT, _UPLINK_ID_MAX = 8, 0x7F
 """Where a ct mark holds the flow's uplink (`hafw.policy.schema.marks`)."""
 _HEADER = struct.Struct("!HHIII")
@@ -92,29 +114,100 @@ def _reply_ports(flow: FlowAccountingRecord) -> tuple[int, int, int, int]:
     return flow.dport, flow.sport, flow.nat_dport, flow.nat_sport
 
 
+def _routing_prefixes() -> Iterator[tuple[bytes, int]]:
+    """Yield the destination of each rule and of each route in any table. Raises KernelError."""
+    for network in map(ip_network, _SPECIAL_NETWORKS):
+        yield network.network_address.packed, network.prefixlen
+    for rule in dump_rules():
+        yield rule.destination
+    query = DUMP_REQUESTS[uapi.RTM_GETROUTE]
+    for _, body in netlink.dump(uapi.NETLINK_ROUTE, uapi.RTM_GETROUTE, query, "routes"):
+        if (route := parse_route(body)) and route.family in IP_VERSIONS:
+            yield route.attributes.get(uapi.RTA_DST, b""), route.prefix_length
+
+
+def _range_starts(prefixes: Iterable[tuple[bytes, int]]) -> dict[int, list[bytes]]:
+    """Return, by address size, the sorted addresses that begin a prefix or follow its end."""
+    starts: dict[int, set[bytes]] = {4: set(), 16: set()}
+    for address, length in prefixes:
+        if size := len(address):
+            span = 1 << (8 * size - length)
+            first = int.from_bytes(address) & -span  # A rule's address may have host bits.
+            starts[size].add(first.to_bytes(size))
+            if first + span < 1 << 8 * size:
+                starts[size].add((first + span).to_bytes(size))
+    return {size: sorted(found) for size, found in starts.items()}
+
+
 class EgressInterfaces:
     """A cached route lookup that finds the outgoing interface for an address.
 
     Conntrack does not record interfaces, so the routing table is asked when the record is made, as
-    by `ip route get ADDRESS mark MARK`. The constructor raises OSError.
+    by `ip route get ADDRESS mark MARK`. The prefixes of all routes and rules divide the addresses
+    into ranges that are routed alike, so one answer serves a whole range. The exception is a
+    multipath route. The constructor raises OSError.
     """
 
     def __init__(self) -> None:
         self.socket = netlink.open_socket(uapi.NETLINK_ROUTE, timeout_s=0)
+        self._events = netlink.open_socket(uapi.NETLINK_ROUTE, ROUTING_GROUPS, timeout_s=0)
         self._cache: dict[tuple[bytes, int], int] = {}
+        self._range_cache: dict[tuple[bytes, int], int] = {}
+        self._starts: dict[int, list[bytes]] | None = None
+        self._lookups_until_read = 0
+
+    def close(self) -> None:
+        """Close the netlink sockets."""
+        self.socket.close()
+        self._events.close()
+
+    def refresh(self) -> None:
+        """Follow the changes of routes and rules. Call this before each batch of records."""
+        if netlink.notification_types(self._events):
+            self._starts = None
+            self.clear_cache()
+        if self._starts is None and self._lookups_until_read <= 0:
+            try:
+                prefixes = list(islice(_routing_prefixes(), PREFIXES_MAX + 1))
+            except KernelError:  # Lookups of single addresses give the same answers.
+                self._lookups_until_read = PREFIXES_MAX
+                return
+            self._lookups_until_read = LOOKUPS_PER_PREFIX * len(prefixes)
+            if len(prefixes) <= PREFIXES_MAX:
+                self._starts = _range_starts(prefixes)
 
     def towards(self, address: bytes, ct_mark: int) -> int:
         """Return the index of the interface that leads to the address, or 0 without a route."""
-        key = address, ct_mark >> _UPLINK_SHIFT & _UPLINK_ID_MAX
-        if (index := self._cache.get(key)) is None:
+        uplink = ct_mark >> _UPLINK_SHIFT & _UPLINK_ID_MAX
+        if self._starts is not None:
+            starts = self._starts[len(address)]
+            key = starts[bisect_right(starts, address) - 1], uplink
+            if (index := self._range_cache.get(key)) is None:
+                index = self._look_up_range(address, uplink)
+                self._range_cache[key] = index
+            if index != _MULTIPATH:
+                return index
+        if (index := self._cache.get((address, uplink))) is None:
             if len(self._cache) >= CACHED_ROUTES_MAX:
                 self.clear_cache()
-            index = self._cache[key] = self._look_up(*key)
+            index = self._look_up(address, uplink)
+            self._cache[address, uplink] = index
+            self._lookups_until_read -= 1
         return index
 
     def clear_cache(self) -> None:
-        """Empty the cache, because routes may have changed."""
+        """Forget the answers, because a route can expire or lose its link without an event."""
         self._cache.clear()
+        self._range_cache.clear()
+
+    def _look_up_range(self, address: bytes, uplink: int) -> int:
+        """Return the interface for the whole range of an address, or `_MULTIPATH`."""
+        mark = netlink.u32(uapi.RTA_MARK, uplink_mark(uplink))
+        with suppress(OSError):
+            if not lookup_route(self.socket, address, mark, flags=uapi.RTM_F_FIB_MATCH).ifindex:
+                return _MULTIPATH
+        # The matched route of a local address names another interface than the packets take.
+        return self._look_up(address, uplink)
 
     def _look_up(self, address: bytes, uplink: int) -> int:
         """Ask the kernel for the interface towards an address by an uplink. 0 means no route."""
