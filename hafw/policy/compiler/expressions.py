@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import cache
 from ipaddress import (
     IPv4Address,
     IPv4Network,
@@ -27,6 +28,7 @@ Ip = IPv4Address | IPv6Address
 ACCEPT: Expression = {"accept": None}
 DROP: Expression = {"drop": None}
 RETURN: Expression = {"return": None}
+PIECE_INFIX = "_piece_"
 PIECE_RULES = 1000
 """Longer chains are split, because the kernel walks a chain from its head for each datagram of a
 dump (nf_tables_dump_rules).
@@ -53,9 +55,21 @@ def _match(left: Expression, right: Any, op: str = "==") -> Expression:
     return {"match": {"op": op, "left": left, "right": right}}
 
 
+@cache
+def _meta_key(key: str) -> Expression:
+    """Return the expression ``meta KEY``. All rules share it, to save memory."""
+    return {"meta": {"key": key}}
+
+
+@cache
+def _header_field(protocol: str, field: str) -> Expression:
+    """Return the expression for a header field. All rules share it, to save memory."""
+    return {"payload": {"protocol": protocol, "field": field}}
+
+
 def meta(key: str, right: Any, op: str = "==") -> Expression:
     """Return the match ``meta KEY op right``."""
-    return _match({"meta": {"key": key}}, right, op)
+    return _match(_meta_key(key), right, op)
 
 
 def iifname(right: Any, op: str = "==") -> Expression:
@@ -108,7 +122,7 @@ def either(matches: Sequence[Expression]) -> Expression:
 
 def payload(protocol: str, field: str, right: Any, op: str = "==") -> Expression:
     """Return a match on a header field, such as ``tcp dport 22``."""
-    return _match({"payload": {"protocol": protocol, "field": field}}, right, op)
+    return _match(_header_field(protocol, field), right, op)
 
 
 def verdict_by_network(field: str, chains: Mapping[Net, str]) -> Expression:
@@ -464,7 +478,7 @@ class TableWriter:
                 built["rule"] for built in self._rules[since:] if built["rule"]["chain"] == chain
             ]
             for start in range(0, len(rules), PIECE_RULES) if len(rules) > PIECE_RULES else ():
-                self.chain(name := f"{chain}_piece_{start // PIECE_RULES}")
+                self.chain(name := f"{chain}{PIECE_INFIX}{start // PIECE_RULES}")
                 self.rule(chain, jump(name))
                 for rule in rules[start : start + PIECE_RULES]:
                     rule["chain"] = name

@@ -156,11 +156,12 @@ def by_zones(site: GatewayView, zones: Sequence[str], way: str) -> list[Expressi
     """Return the match for the incoming or outgoing interfaces that lie wholly in a zone."""
     match = iifname if way == "in" else oifname
     found = site.incoming if way == "in" else site.outgoing
-    devices = sorted({device for zone in zones for device in found(zone)})
-    if len(zones) == 1 or "any" in zones or not devices:  # This node may have none of them.
-        zone = "any" if "any" in zones else zones[0]
-        return [match(f"@{zone_set(zone, way)}")]
-    return [match(one_of(devices))]
+    if len(zones) > 1 and "any" not in zones:
+        devices = sorted({device for zone in zones for device in found(zone)})
+        if devices:  # This node may have none of them.
+            return [match(one_of(devices))]
+    zone = "any" if "any" in zones else zones[0]
+    return [match(f"@{zone_set(zone, way)}")]
 
 
 def _except_links(site: GatewayView, way: str) -> list[Expression]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import pickle
+import re
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -25,6 +26,7 @@ from hafw.kernel.nft.dump import TableContents, read_tables
 from hafw.kernel.nft.libnftables import Nftables, NftError
 from hafw.kernel.nft.queue import Queue, write_queues
 from hafw.policy.compiler.compile import compile_policy
+from hafw.policy.compiler.expressions import PIECE_INFIX
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.handoff_hints import classifier_queues
 from hafw.policy.compiler.inspection import INSPECT_QUEUE
@@ -37,6 +39,41 @@ from hafw.process.runner import ProcessSpec, run_process
 DRY_RUN_S_MAX = 20.0
 _LOCAL_ERRORS = ("Interface does not exist", "Message too long", "Operation not permitted")
 """nft errors caused by this machine, for rules that root on a gateway may well be able to load."""
+TRANSACTION_RULES = 4000
+_RULES_PER_DECLARATION_MIN = 4
+_NEEDS_FIRST_TRANSACTION = re.compile(rb'"(?:set|map|vmap|meter|concat)":')
+"""Anonymous sets are numbered in the order of their creation, and nft 1.0.6 fails on limits in a
+set from an earlier transaction."""
+
+
+def split_transactions(document: dict[str, Any]) -> list[dict[str, Any]]:
+    """Split a large compiled policy into transactions that together build the same tables.
+
+    libnftables needs about 16 KiB for each rule of a transaction. The simple rules at the end of
+    each piece of a long chain are therefore appended later.
+    """
+    first = []
+    later = []
+    closed_chains = set()
+    declarations = 0
+    for command in reversed(document["nftables"]):
+        rule = command.get("add", {}).get("rule")
+        if rule is None:
+            declarations += 1
+        elif PIECE_INFIX in rule["chain"] and rule["chain"] not in closed_chains:
+            if not _NEEDS_FIRST_TRANSACTION.search(msgspec.json.encode(rule["expr"])):
+                later.append(command)
+                continue
+            closed_chains.add(rule["chain"])
+        first.append(command)
+    # Before each transaction, libnftables reads all chains, sets and objects back.
+    size = max(TRANSACTION_RULES, _RULES_PER_DECLARATION_MIN * declarations)
+    if len(later) <= size:
+        return [document]
+    first.reverse()
+    later.reverse()
+    parts = [later[start : start + size] for start in range(0, len(later), size)]
+    return [{"nftables": commands} for commands in (first, *parts)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,15 +94,25 @@ class DryRun:
         Raises ConfigError naming the part of the policy that nft refuses, or NftError if there is
         none.
         """
+        transactions = split_transactions(document)
+        if len(transactions) > 1:
+            with suppress(NftError):  # Only the whole document decides that a policy is invalid.
+                return self._load(transactions)
+        return self._load([document])
+
+    def _load(self, transactions: list[dict[str, Any]]) -> TableContents:
+        """Do the work of `run`. nft's errors are located only if there is a single transaction."""
         with empty_namespace() as scratch:
             # A context created inside loads there, but still resolves interface names out here.
             with entered(scratch):
                 nft = Nftables()
             with nft:
                 try:
-                    # One transaction: nft 1.0.6 fails on limits in a set from an earlier one.
-                    nft.json_cmd(document)
+                    for transaction in transactions:
+                        nft.json_cmd(transaction)
                 except NftError as error:
+                    if len(transactions) > 1:
+                        raise
                     raise self._locate_error(nft, error) from None
                 with entered(scratch):
                     write_queues(
