@@ -1,4 +1,4 @@
-"""bench-forward: the CPU time to forward a packet, hafw against plain nft.
+"""bench-forward: the CPU time to forward a packet, hafw against hand-written gateways.
 
 ::
 
@@ -6,8 +6,9 @@
 
 No daemon runs, so the figures leave out the replication of new flows. As hafw, the gateway has the
 lab's policy and the gates on its virtual MAC interfaces. The rules are compiled for 2 or 50
-segments; the extra interfaces do not exist, which makes no difference to a packet. With plain nft
-the gateway has no gates.
+segments; the extra interfaces do not exist, which makes no difference to a packet. The baselines
+have no gates. Plain nft is the floor. The equivalent gateway filters as strictly as hafw, and is
+also measured with an nft flowtable if the kernel has them.
 
 Each system has a network of its own, and in each round all get the same short burst in turn. A
 virtual machine's speed can halve within seconds, but hardly changes within a round. The result is
@@ -31,7 +32,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
-from functools import cached_property
+from functools import cached_property, partial
 from ipaddress import ip_address
 from itertools import islice
 from pathlib import Path
@@ -44,7 +45,7 @@ from cluster.gate import deadlines as gate_page
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
 from hafw.errors import StateError
-from hafw.kernel.netns import entered
+from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.libnftables import Nftables
 from hafw.lab.bench.forward_traffic import (
     HANDSHAKE_PACKETS,
@@ -87,6 +88,9 @@ BURST_PACKETS, WARM_UP_PACKETS = 2100, 300
 ROUNDS_PER_TABLE = 50
 """The rounds after which a workload starts again, so that its new flows fit into conntrack."""
 AIM = "<= 1.1"
+PLAIN = "plain nft"
+EQUIVALENT = "equivalent nft"
+FLOWTABLE = "equivalent nft, flowtable"
 FAST = "hafw, fast path"
 FAST_UNUSED = "hafw, fast path unused"
 FAST_AIMS = {FAST: "<= 0.45", FAST_UNUSED: "<= 1.25"}
@@ -133,6 +137,9 @@ class ForwardReport(msgspec.Struct):
     load: tuple[float, float]
     rounds: int
     figures: list[Figure]
+    baselines: dict[str, list[Figure]] = {}
+    """For each further baseline, the figures of the other systems with that one as `floor`."""
+    notes: list[str] = []
 
 
 class MedianFigure(Figure, frozen=True):
@@ -149,7 +156,7 @@ def measure_forward(
     *,
     fast_path: bool = False,
 ) -> ForwardReport:
-    """Measure the workloads on hafw with each number of segments, and on plain nft.
+    """Measure the workloads on hafw with each number of segments, and on the baselines.
 
     With `fast_path`, add the two gateways that have it. Raise StateError if a gateway does not
     forward every packet.
@@ -158,13 +165,24 @@ def measure_forward(
     systems = [f"hafw, {count} segments" for count in segments]
     systems += [FAST, FAST_UNUSED] if fast_path else []
     figures: list[Figure] = []
+    baselines: dict[str, list[Figure]] = {EQUIVALENT: []}
+    notes = []
+    if refusal := _flowtable_refusal():
+        notes.append(f"no flowtable was measured (it needs CONFIG_NFT_FLOW_OFFLOAD): {refusal}")
+    else:
+        baselines[FLOWTABLE] = []
     say("building a client, a gateway and a server for each system")
     with ExitStack() as stack:
-        testbeds = [stack.enter_context(forwarding_testbed(n)) for n in range(2 + len(systems))]
+        count = 2 + len(baselines) + len(systems)
+        testbeds = [stack.enter_context(forwarding_testbed(n)) for n in range(count)]
         testbeds[0].use_ingress_drop()
-        testbeds[1].use_plain_nft()
-        for testbed, count in zip(testbeds[2:], (*segments, 2, 2), strict=False):
-            testbed.use_hafw(gateway_rules(count))
+        gateways = dict(zip((PLAIN, *baselines, *systems), testbeds[1:], strict=True))
+        gateways[PLAIN].use_plain_nft()
+        gateways[EQUIVALENT].use_equivalent_nft()
+        if FLOWTABLE in gateways:
+            gateways[FLOWTABLE].use_flowtable()
+        for system, count in zip(systems, (*segments, 2, 2), strict=False):
+            gateways[system].use_hafw(gateway_rules(count))
         if fast_path:
             testbeds[-2].use_fast_path()
             testbeds[-1].use_fast_path(group=_GROUP + 1)
@@ -174,16 +192,31 @@ def measure_forward(
         for workload in workloads:
             for family in (4, 6):
                 say(f"{workload}, IPv{family}")
-                plain, *others = zip(*_time_rounds(ends, workload, family, rounds), strict=True)
-                for system, end in zip(("plain nft", *systems), ends[1:], strict=True):
+                timed = zip(*_time_rounds(ends, workload, family, rounds), strict=True)
+                costs = dict(zip(gateways, timed, strict=True))
+                for system, end in zip(gateways, ends[1:], strict=True):
                     if lost := end.lost():
                         raise StateError(
                             f"{system} lost {lost} packets of {workload}, IPv{family}"
                         )
-                for system, costs in zip(systems, others, strict=True):
-                    figures.append(workload_figure(workload, family, system, costs, plain))
-    figures.sort(key=lambda figure: systems.index(figure.system))
-    return ForwardReport(platform.release(), cpu_count(), (load, load_average()), rounds, figures)
+                compare = partial(workload_figure, workload, family)
+                figures += [compare(system, costs[system], costs[PLAIN]) for system in systems]
+                for baseline, compared in baselines.items():
+                    for system in (PLAIN, *systems):
+                        figure = compare(system, costs[system], costs[baseline])
+                        compared.append(msgspec.structs.replace(figure, aim=""))
+    for listed in (figures, *baselines.values()):
+        listed.sort(key=lambda figure: list(gateways).index(figure.system))
+    loads = load, load_average()
+    return ForwardReport(platform.release(), cpu_count(), loads, rounds, figures, baselines, notes)
+
+
+def _flowtable_refusal() -> str:
+    """Return nft's error if this kernel cannot use a flowtable, or else an empty string."""
+    trial = "table inet t { flowtable f { hook ingress priority 0; }; chain c { flow add @f; }; }"
+    with empty_namespace() as namespace, entered(namespace), Nftables() as nft:
+        errors = nft.file_cmd(trial + "\n")
+    return errors[0][2] if errors else ""
 
 
 def _time_rounds(
@@ -282,6 +315,7 @@ class ForwardingTestbed:
             self._nft = Nftables()
         self.fast_path: FastPath | None = None
         self._fast_group = _GROUP
+        self._has_flowtable = False
         self._resources = ExitStack()
         gate_page.ensure_map(self._paths)
         self._ending = threading.Event()
@@ -333,6 +367,30 @@ class ForwardingTestbed:
         """Give the gateway the plain nft ruleset and no gates."""
         self._clear_gateway()
         load_nft(self.gateway, plain_rules())
+
+    def use_equivalent_nft(self) -> None:
+        """Give the gateway the hand-written equivalent of the lab's policy, and no gates."""
+        self._clear_gateway()
+        load_nft(self.gateway, equivalent_rules())
+
+    def use_flowtable(self) -> None:
+        """Make this the equivalent gateway with a flowtable, for the rest of its life.
+
+        A flowtable sends replies by the interface on which the requests arrive (nft_flow_route),
+        so the virtual MAC and the VIPs move to the physical interfaces.
+        """
+        self._clear_gateway()
+        for side, device in enumerate(_DEVICES):
+            run_ip(
+                self.gateway,
+                f"link delete hv1-{device[:-1]}",
+                f"link set {device} address {VIRTUAL_MAC}",
+                *(f"address add {vips[side]} dev {device}" for vips in _VIPS.values()),
+            )
+        load_nft(self.gateway, equivalent_rules(flowtable=True))
+        timeouts = (f"net.netfilter.nf_flowtable_{name}_timeout=3600" for name in ("tcp", "udp"))
+        run_in(self.gateway, "sysctl", "-qw", *timeouts)
+        self._has_flowtable = True
 
     def use_hafw(self, ruleset: dict[str, Any]) -> None:
         """Give the gateway a compiled hafw ruleset and open gates."""
@@ -388,6 +446,9 @@ class ForwardingTestbed:
 
     def forget_flows(self) -> None:
         """Remove all flows from the gateway's conntrack table and from its fast path."""
+        if self._has_flowtable:  # It would forward deleted flows for another second.
+            self._clear_gateway()
+            load_nft(self.gateway, equivalent_rules(flowtable=True))
         run_in(self.gateway, "conntrack", "--flush")
         if self.fast_path is not None:
             with entered(self.gateway):
@@ -514,10 +575,14 @@ def ksoftirqd(cpu: int) -> int:
 
 
 def render_forward(report: ForwardReport) -> str:
-    """Format a bench-forward report as a table."""
+    """Format a bench-forward report as one table for each baseline."""
     machine = describe_machine(report.kernel, report.cpus, report.load)
     title = f"CPU time per forwarded packet, median of {report.rounds} rounds on {machine}"
-    return render_figures(title, report.figures, baseline="plain nft")
+    parts = [render_figures(title, report.figures, baseline=PLAIN)]
+    for baseline, figures in report.baselines.items():
+        parts.append(render_figures(f"Compared with {baseline}", figures, baseline="baseline"))
+    parts += [f"{note}\n" for note in report.notes]
+    return "\n".join(parts)
 
 
 def build_forwarding_network(names: Sequence[str], connect: Connect = connect_by_veth) -> None:
@@ -572,6 +637,57 @@ table inet plain {{
   chain translate {{ type nat hook postrouting priority srcnat;
     oifname "wan0" meta nfproto ipv4 snat ip to {_VIPS[4][1]}
     oifname "wan0" meta nfproto ipv6 snat ip6 to {_VIPS[6][1]}
+  }}
+}}
+"""
+
+
+def equivalent_rules(*, flowtable: bool = False) -> str:
+    """Return a hand-written ruleset that treats forwarded packets as the lab's policy does.
+
+    It has a block list, the check of source addresses, helpers, the port forward and counters,
+    but nothing for high availability.
+    """
+    lan, wan = _DEVICES if flowtable else ("hv1-lan", "hv1-wan")
+    declaration = "flowtable fast { hook ingress priority filter; devices = { lan0, wan0 }; }"
+    offload = "ct state established meta l4proto { tcp, udp } flow add @fast"
+    forwarded = "meta l4proto { tcp, udp } th dport 8080 counter"
+    return f"""
+table inet equivalent {{
+  {declaration if flowtable else ""}
+  set blocked4 {{ type ipv4_addr; flags interval, timeout; }}
+  set blocked6 {{ type ipv6_addr; flags interval, timeout; }}
+  ct helper ftp_tcp {{ type "ftp" protocol tcp; }}
+  ct helper tftp_udp {{ type "tftp" protocol udp; }}
+  ct helper sip_udp {{ type "sip" protocol udp; }}
+  ct helper sip_tcp {{ type "sip" protocol tcp; }}
+  chain sources {{ type filter hook prerouting priority raw;
+    ip saddr @blocked4 counter drop
+    ip6 saddr @blocked6 counter drop
+    ip saddr 192.0.2.0/24 iifname != "{lan}" counter drop
+    ip saddr 198.51.100.0/24 iifname != "{wan}" counter drop
+    ip6 saddr 2001:db8:1::/64 iifname != "{lan}" counter drop
+    ip6 saddr 2001:db8:2::/64 iifname != "{wan}" counter drop
+  }}
+  chain first_packets {{ type nat hook prerouting priority dstnat;
+    tcp dport 21 ct helper set "ftp_tcp"
+    udp dport 69 ct helper set "tftp_udp"
+    udp dport 5060 ct helper set "sip_udp"
+    tcp dport 5060 ct helper set "sip_tcp"
+    iifname "{wan}" ip daddr {_VIPS[4][1]} {forwarded} dnat ip to 192.0.2.20
+    iifname "{wan}" ip6 daddr {_VIPS[6][1]} {forwarded} dnat ip6 to 2001:db8:1::20
+  }}
+  chain forward {{ type filter hook forward priority filter; policy drop;
+    {offload if flowtable else ""}
+    ct state established,related accept
+    ct state invalid,untracked counter drop
+    iifname "{lan}" oifname {{ "lan0", "wan0" }} counter accept
+    iifname "{wan}" ct status dnat counter accept
+    counter
+  }}
+  chain translate {{ type nat hook postrouting priority srcnat;
+    iifname "{lan}" oifname "wan0" meta nfproto ipv4 counter snat ip to {_VIPS[4][1]}
+    iifname "{lan}" oifname "wan0" meta nfproto ipv6 counter snat ip6 to {_VIPS[6][1]}
   }}
 }}
 """

@@ -19,6 +19,11 @@ def test_every_figure_is_produced_and_could_be_true():
         assert figure.floor
         assert figure.value > 0, text
         assert f"{figure.ratio:.2f}" in text
+    compared = report.baselines[forward.EQUIVALENT]
+    assert [figure.system for figure in compared[:2]] == [forward.PLAIN] * 2
+    assert [figure.value for figure in compared[2:]] == [figure.value for figure in report.figures]
+    assert compared[2].floor != report.figures[0].floor
+    assert bool(report.notes) != (forward.FLOWTABLE in report.baselines)
 
 
 @pytest.mark.system
