@@ -28,6 +28,7 @@ from typing import Any
 
 from hafw.config.load import load_cluster
 from hafw.config.model import ClusterConfig
+from hafw.config.running import recorded_config
 from hafw.errors import ConfigError, RefusedError, StateError
 from hafw.lab import adopted, bgp, builder, files, labd, machine, topology, wipe
 from hafw.lab.config_files import (
@@ -85,7 +86,18 @@ class Lab:
 
     @property
     def config(self) -> ClusterConfig:
-        """The lab's cluster configuration, reloaded whenever the file changes."""
+        """The lab's cluster configuration, or what a node runs while the file is invalid."""
+        try:
+            return self._load_config()
+        except ConfigError:
+            state = self.state()
+            for node in state.nodes if state else ():
+                if running := recorded_config(NodePaths(node), "hafwd"):
+                    return running
+            raise
+
+    def _load_config(self) -> ClusterConfig:
+        """Load the lab's cluster.yaml, unless it is unchanged. Raises ConfigError."""
         file = self.config_file
         try:
             key = (str(file), file.stat().st_mtime_ns)
@@ -158,6 +170,7 @@ class Lab:
         if state is None or not state.complete:
             return ["the last `lab up` did not complete"]
         try:
+            self._load_config()
             found = topology.verify(self.topology, bridge_prefix=self._bridge_prefix)
         except ConfigError as error:
             return [f"the lab's own configuration is broken: {error}"]
