@@ -34,4 +34,6 @@ def lasting_problem(scope: Scope, find: Callable[[StatusDocument], str], wait_s:
             click.echo(f"waiting: {problem}", err=True)
             is_announced = True
         time.sleep(POLL_S)
+    if is_announced and not problem:
+        click.echo("done waiting: this is resolved", err=True)
     return problem
