@@ -151,7 +151,7 @@ class ChainFlattener:
         possible.
         """
         self._count += 1
-        step = self._flatten_rule(rule, packets)
+        step = self._narrow_by_rule(rule, packets)
         if step is None or not (step.verdict or step.has("log", "effect")):
             return []
         if self._count > STEPS_MAX or any("vmap" in str(part) for part in step.rest):
@@ -208,7 +208,7 @@ class ChainFlattener:
                 break
         return found
 
-    def _flatten_rule(self, rule: ImportedRule, packets: PacketSet) -> FlatRule | None:
+    def _narrow_by_rule(self, rule: ImportedRule, packets: PacketSet) -> FlatRule | None:
         """Narrow the packets by a rule's conditions, or return None if no packet can match the
         rule.
         """
