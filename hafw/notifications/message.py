@@ -39,6 +39,8 @@ class Notice(msgspec.Struct, frozen=True):
         label: str = self.event
         if self.event == "raised":
             label = "problem" if self.severity == FAILURE else "warning"
+        if self.text.startswith(f"{self.scope} "):
+            return f"{label}: {self.text}"
         return f"{label}: {self.scope}: {self.text}"
 
 

@@ -413,7 +413,7 @@ def _report_change(
     for warning in result.get("warnings", ()):
         warn(warning)
     for name in result["away"]:
-        warn(f"{name} is not known to have it: it loads it when it is back")
+        warn(f"{name} takes the revision when it is back")
     dry_run = bool(outcome().dry_run)
     store = PolicyStore(local_gateway(scope))
     words = f"Revision {loaded.number} {'would be' if dry_run else 'is'} in force."

@@ -118,3 +118,14 @@ def test_queue_message_and_receipts_are_bounded():
         assert len(document.encode()) < 120 << 10
         outbox.on_attempt(due, "", now=0)
     assert len(outbox.receipts(now=0)) == RECEIPTS_MAX
+
+
+@pytest.mark.parametrize(
+    ("text", "line"),
+    [
+        ("gw2 was told to run alone", "warning: gw2 was told to run alone"),
+        ("gw21 was told to run alone", "warning: gw2: gw21 was told to run alone"),
+    ],
+)
+def test_a_line_does_not_repeat_the_name_of_its_node(text, line):
+    assert Notice("raised", "topic", "now", "gw2", text).line == line
