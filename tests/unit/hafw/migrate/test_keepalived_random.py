@@ -159,7 +159,8 @@ def test_a_drawn_pair_becomes_the_same_cluster(tmp_path_factory, drawn, style, i
 def import_made(files):
     """Import the files, assert that the result is valid YAML, and return its text."""
     text = import_files(files, NOWHERE).text
-    assert list(YAML(typ="safe", pure=True).load(text))[:3] == ["name", "nodes", "groups"]
+    keys = list(YAML(typ="safe", pure=True).load(text))
+    assert keys[:4] == ["name", "start_from", "nodes", "groups"]
     return text
 
 
