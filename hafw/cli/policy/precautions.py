@@ -91,10 +91,18 @@ def warn_of_lockout(
 
 
 def warn_of_second_rollback(paths: NodePaths) -> bool:
-    """Warn and return True if a rollback without a number would undo the last rollback."""
+    """Warn and return True if a rollback without a number follows a rollback or undone trial."""
     head = PolicyStore(paths).ledger().head
     lasting = [revision for revision in head.history if not revision.undone]
-    if head.on_trial or len(lasting) < 2 or not lasting[-1].is_rollback:
+    if head.on_trial or not lasting:
+        return False
+    if head.last.undone and lasting[-1].number:
+        warn(
+            f"revision {head.last.number} has been rolled back already, so this undoes revision "
+            f"{lasting[-1].number}, which came before it"
+        )
+        return True
+    if len(lasting) < 2 or not lasting[-1].is_rollback:
         return False
     warn(
         f"revision {lasting[-1].number} is itself a rollback, so this brings back revision "

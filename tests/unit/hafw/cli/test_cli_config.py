@@ -345,5 +345,15 @@ def test_a_second_rollback_says_what_it_brings_back_and_can_be_stopped(world, mo
     assert world.in_force() == AFTER
 
 
+def test_a_rollback_after_an_expired_trial_says_what_it_undoes(world):
+    world.gw1.edit(*AFTER)
+    config(world.gw1, "apply")
+    world.gw1.edit(*BEFORE)
+    config(world.gw1, "apply", "--confirm", "10s")
+    world.run(30)
+    words = ["config", "rollback", "--node", "gw1", "--config", str(world.gw1.file)]
+    assert "so this undoes revision 1" in CliRunner().invoke(cli, words).stderr
+
+
 def test_flows_cannot_be_ended_on_trial(world):
     config(world.gw1, "apply", "--flush-changed", "--confirm", "60s", code=2)
