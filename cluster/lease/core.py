@@ -156,6 +156,7 @@ class LeaseCore:
         self._persisting = False
         self._era_stalls_ns = now_ns
         self._era_retry_ns = now_ns
+        self._exit_by_ns = now_ns
         self._beats_sent: dict[int, int] = {}
         self._awaiting_era: dict[tuple[int, int], LeasePrepare | Propose] = {}
         self._asks = MoveRouter(self.view, self.groups)
@@ -270,12 +271,28 @@ class LeaseCore:
 
         The caller then passes `StopRequested` again, which sends the last heartbeat.
         """
-        return self._pledges is None or self._pledges.may_exit(now_ns)
+        if self._pledges is not None:
+            return self._pledges.may_exit(now_ns)
+        return now_ns >= self._exit_by_ns or not self._peer_needs_vote(now_ns)
+
+    def _peer_needs_vote(self, now_ns: int) -> bool:
+        """Return True if the other of two nodes is ready for a group that it does not hold yet.
+
+        Without our vote, it could claim the group only after a whole lease of silence.
+        """
+        view = self.view
+        return view.may_vote(now_ns) and any(
+            view.synced(node, group.index, now_ns)
+            for group in self.params.groups
+            if not view.active_peer(group.index, now_ns)[0]
+            for node in group.order
+        )
 
     def _stop(self, now_ns: int) -> list[Effect]:
         """Release all leases, and tell the peers that this node is stopping."""
         effects: list[Effect] = []
         self.view.stopping = True
+        self._exit_by_ns = now_ns + self.params.step_ns
         for group in self.groups.values():
             effects += group.stop(now_ns)
         if self._pledges is not None:

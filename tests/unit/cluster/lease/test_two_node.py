@@ -17,10 +17,18 @@ from cluster.lease.events import (
     HeavyWorkUntil,
     OwnFaults,
     SetGate,
+    StopRequested,
     UnreadableDatagram,
 )
 from cluster.lease.two_node import PeerSilenceTimer, would_hear_peer
-from cluster.lease.wire import AdvertisedVoters, Beat, GroupBeat, LeaseAccepted
+from cluster.lease.wire import (
+    AdvertisedVoters,
+    Beat,
+    GroupBeat,
+    LeaseAccepted,
+    Propose,
+    SessionAck,
+)
 from tests.support.lease_fixture import (
     BOTH,
     HEARTBEAT,
@@ -33,13 +41,14 @@ from tests.support.lease_fixture import (
     Peer,
     T,
     params,
+    sent,
 )
 
 
-def beat(*, votes=True, active=0):
-    group = GroupBeat(1, active, active, 0, True, True, "")
+def beat(*, votes=True, active=0, synced=True, able=True):
+    group = GroupBeat(1, active, active, 0, synced, True, "")
     told = AdvertisedVoters(BOTH.id, BOTH.members)
-    return Beat(3, votes, True, [group], [], told, None)
+    return Beat(3, votes, able, [group], [], told, None)
 
 
 def envelope(*messages):
@@ -197,6 +206,53 @@ def test_a_twin_is_no_silence():
         alone.core.handle(EnvelopeReceived(1, twin), now_ns=alone.now)
         alone.run(HEARTBEAT)
     assert not alone.active
+
+
+class Stopping(Alone):
+    """A holder that is asked to stop after the given messages from its peer."""
+
+    def __init__(self, *messages):
+        super().__init__()
+        self.epoch = self.core.groups[1].role.epoch
+        self.receive(*messages)
+        self.core.handle(StopRequested(), now_ns=self.now)
+
+    def receive(self, *messages):
+        heard = [SessionAck(1, self.core.view.sessions.own, True)]
+        event = EnvelopeReceived(2, self.peer.envelope(*messages, heard=heard))
+        return self.core.handle(event, now_ns=self.now)
+
+    def may_exit(self):
+        return self.core.may_exit(now_ns=self.now)
+
+
+def test_a_stopping_holder_votes_until_its_peer_is_active():
+    node = Stopping(beat())
+    assert not node.active
+    assert not node.may_exit()
+    peer_epoch = node.epoch + 1
+    assert sent(node.receive(Propose(1, peer_epoch, 1, T, False)), LeaseAccepted)
+    assert not node.may_exit()
+    node.receive(beat(active=peer_epoch))
+    assert node.may_exit()
+
+
+def test_a_stopping_holder_waits_for_at_most_a_lease():
+    node = Stopping(beat())
+    for _ in range(T // HEARTBEAT):
+        assert not node.may_exit()
+        node.run(HEARTBEAT)
+        node.receive(beat())
+    assert node.may_exit()
+
+
+@pytest.mark.parametrize(
+    "messages",
+    [(), (beat(synced=False),), (beat(able=False),)],
+    ids=["no heartbeat", "unsynced", "stopping too"],
+)
+def test_a_stopping_holder_does_not_wait_for_a_peer_that_is_not_ready(messages):
+    assert Stopping(*messages).may_exit()
 
 
 def test_a_majority_is_asked_of_anybody_else():
