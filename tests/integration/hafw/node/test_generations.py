@@ -304,7 +304,9 @@ class TestWithAWitness:
         cluster.type(away, "set add banned 198.18.0.0/24 2001:db8:66::/48")
         cluster.lab.power_off(away)
         cluster.type(active, "set del banned 198.18.0.7")
-        assert f"{away} is not" in cluster.type(active, f"policy apply {cluster.file('missed')}")
+        assert f"{away} takes the revision" in cluster.type(
+            active, f"policy apply {cluster.file('missed')}"
+        )
         cluster.lab.start(away)
         wait_for("hafw-leased", lambda: "leased" in cluster.lab.pids(away))
         assert cluster.has(away) == "missed"

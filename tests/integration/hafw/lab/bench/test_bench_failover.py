@@ -5,25 +5,31 @@ import os
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from hafw.lab.bench.failover import busy_loops
 from hafw.lab.checkers.overlap import NO_SAMPLE
 from hafw.lab.lab import Lab
+from tests.support.own_lab import TOLERANT_TIMERS
 from tests.support.time_bounds import assert_in_time
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.drills]
-HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
-BENCH = [HAFWCTL, "drill", "bench-failover", "--loads", "idle"]
+HAFWCTL = f"""
+from hafw.cli.main import main
+from hafw.lab.bench.systems import SYSTEMS, SystemSpec
+
+SYSTEMS["hafw-tolerant"] = SystemSpec("hafw-tolerant", timers={tuple(TOLERANT_TIMERS.values())})
+main()
+"""
+BENCH = [sys.executable, "-c", HAFWCTL, "drill", "bench-failover", "--loads", "idle"]
 WAIT_S = 90
 CHECKER_PAUSES = (NO_SAMPLE, "the interfaces were not checked for", "an overlap is possible")
 
 
 def test_both_systems_are_measured_by_the_same_judge(lab_alone, tmp_path):
     file = tmp_path / "bench.json"
-    words = ["--systems", "hafw-default,keepalived-100ms", "--faults", "3", "--json", str(file)]
+    words = ["--systems", "hafw-tolerant,keepalived-100ms", "--faults", "3", "--json", str(file)]
     done = subprocess.run(
         [*BENCH, *words], capture_output=True, text=True, timeout=WAIT_S, check=False
     )
