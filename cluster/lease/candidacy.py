@@ -72,6 +72,7 @@ def ranked_successors(view: NodeView, group: GroupParams, now_ns: int) -> list[i
         for node in view.order(group)
         if node != own
         and view.synced(node, index, now_ns)
+        and not view.is_deaf(node)
         and view.may_replace(node, own, index, now_ns)
     ]
     damped = view.flaps.damped(index, now_ns)

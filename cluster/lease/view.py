@@ -465,6 +465,16 @@ class NodeView:
         peer = self.peers.get(node)
         return peer is not None and self._is_reachable(peer, now_ns)
 
+    def is_deaf(self, node: int) -> bool:
+        """Return True if a peer kept sending for two leases without acknowledging a heartbeat.
+
+        It takes the holder for dead and so still reports itself synced, but would miss a release.
+        """
+        peer = self.peers.get(node)
+        if peer is None or peer.echoed_ns is None:
+            return False
+        return peer.heard_ns - peer.echoed_ns > 2 * self.params.lease_ns
+
     def _is_reachable(self, peer: PeerView, now_ns: int) -> bool:
         """Return True if the peer's verified session was active within `REACHABLE_BEATS`
         heartbeats.
@@ -539,7 +549,7 @@ class NodeView:
                     NO_BURDEN,
                     beat is not None and beat.synced,
                 )
-            if has_flows and self.can_carry(node, now_ns):
+            if has_flows and self.can_carry(node, now_ns) and not self.is_deaf(node):
                 synced.append(node)
         return Comparison(burdens, synced)
 

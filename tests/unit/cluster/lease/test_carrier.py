@@ -136,3 +136,18 @@ def test_a_switch_dies_for_both_while_the_group_is_on_its_way(giver_is_fit, has_
     effects = held() + lose(bench, "lan") + bench.hear(1, LeaseRelease(1, epoch, 2, None))
     effects += bench.beat(9) + bench.beat(1, synced=giver_is_fit, carrier=giver_is_fit)
     assert bool(sent(effects + bench.pass_time(HEARTBEAT), LeasePrepare)) == claims
+
+
+def test_a_peer_that_receives_nothing_neither_gets_the_group_nor_outdoes_the_holder():
+    bench, _ = holder()
+    view = bench.core.view
+    view.peers[2].echoed_ns = bench.now - 3 * view.params.lease_ns
+    lose(bench, "lan")
+    for _ in range(30):
+        bench.renew()
+    assert bench.core.groups[1].active
+    assert view.synced(1, 1, bench.now), "it would also claim a free group"
+    view.peers[2].echoed_ns = bench.now
+    for _ in range(8):
+        bench.renew()
+    assert view.counters["moves_no_carrier"] == 1
