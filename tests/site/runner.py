@@ -122,6 +122,7 @@ class Site:
         self._stack, self._say = stack, say
         self._machines = network.machines
         self._traffic = self._seen = self._routers = None
+        self._deaf_gateways = []
         self._has_booted = False
         self._expected_codes = frozenset()
 
@@ -179,6 +180,7 @@ class Site:
 
     def follow(self, state):
         """Give the network and the routers the faults of a state, and boot what is to run."""
+        self._deaf_gateways = [name for name in state.gateways if state.has("deaf", name)]
         for machine in self.network.follow(state):
             machine.start_hafwd()
             self._has_booted = True
@@ -258,6 +260,9 @@ class Site:
     # ---- procedures -----------------------------------------------------------------------------
 
     def hafwctl(self, node, *arguments, check=True):
+        if arguments[:2] in (("policy", "apply"), ("policy", "rollback")):
+            # A gateway that is still heard may be forwarding, so only the operator may skip it.
+            arguments += tuple(f"--without={name}" for name in self._deaf_gateways)
         machine = self._machines[node]
         done = machine.run(machine.programs / "hafwctl", *arguments, check=False)
         if check and done.returncode:
