@@ -34,7 +34,7 @@ def test_both_systems_are_measured_by_the_same_judge(lab_alone, tmp_path):
         [*BENCH, *words], capture_output=True, text=True, timeout=WAIT_S, check=False
     )
     assert file.exists(), done.stdout + done.stderr
-    ours, rival = json.loads(file.read_text())["parts"]
+    ours, rival = sorted(json.loads(file.read_text())["parts"], key=lambda part: part["system"])
     assert ours["own_dual_ms"] == sum(fault["dual_ms"] for fault in ours["faults"]) == 0
     for part in (ours, rival):
         assert part["flows_lost"] == []
