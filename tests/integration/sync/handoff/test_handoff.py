@@ -366,12 +366,15 @@ def test_a_narrow_link_is_left_and_named(lab, stack):
 @pytest.mark.parametrize("node", ["gw1", "gw2"])
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
 def test_streams_outlive_a_syncd(lab, stack, node, how):
+    direct(lab, "gw1")  # A holder whose hafw-syncd was silent may have handed the group over.
     flows = handed(stack, TCP)
     pid = lab.pids(node)["syncd"]
     os.kill(pid, how)
-    wait_20s("gw1 carries on", lambda: "gw1" in who_forwards(lab, flows, 100_000))
-    if how == signal.SIGSTOP:
-        os.kill(pid, signal.SIGCONT)
+    try:
+        wait_20s("gw1 carries on", lambda: "gw1" in who_forwards(lab, flows, 100_000))
+    finally:
+        if how == signal.SIGSTOP:
+            os.kill(pid, signal.SIGCONT)
     wait_20s("gw2 has them again", lambda: who_forwards(lab, flows, 100_000) == ["gw2"])
 
 
