@@ -558,7 +558,9 @@ class HandOver:
         if held is None or not held.opened or group.proposer.claim is not None:
             self._silent_since_ns = None
             return []
-        if not view.syncd_silent_ns(now_ns):
+        # Only time with a successor counts. When hafw-syncd resumes, a peer can hear it before
+        # this node does, and calls itself synced although it lacks the flows of the pause.
+        if not view.syncd_silent_ns(now_ns) or not heirs_of(view, group.params, now_ns):
             self._silent_since_ns = None
             return []
         if self._silent_since_ns is None:

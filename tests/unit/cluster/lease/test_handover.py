@@ -497,6 +497,15 @@ def test_holder_with_a_silent_syncd_gives_the_group_to_a_synced_peer():
     assert bench.core.view.counters["moves_syncd_silent"] == 1
 
 
+def test_holder_keeps_the_group_if_the_peer_is_the_first_to_hear_its_syncd_again():
+    bench, _ = holder()
+    for synced in [False] * 200 + [True] * 5:
+        effects = [*bench.beat(2, synced=synced), *bench.beat(9)]
+        effects += bench.pass_time(HEARTBEAT)
+        assert sent(effects, LeaseRelease) == []
+        bench.answer(effects)
+
+
 def test_holder_with_a_silent_syncd_keeps_the_group_if_nobody_is_synced():
     bench, _ = holder()
     for _ in range(200):
