@@ -5,7 +5,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from hafw.clients import api
@@ -97,22 +97,32 @@ class World:
             env=os.environ | {"HAFW_NODE": self.node},
         )  # fmt: skip
 
+    def kill_all(self):
+        """Kill the processes of this node, and return how many there were.
+
+        They are recognised by their environment, because a starting child has no pid file yet.
+        """
+        marker = os.fsencode(f"HAFW_STUBS={self.stubs}")
+        killed = 0
+        for process in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):  # The process has ended.
+                if marker in (process / "environ").read_bytes().split(b"\0"):
+                    os.kill(int(process.name), signal.SIGKILL)
+                    killed += 1
+        return killed
+
     def close(self):
         for process in self.hafwds:
-            if process.poll() is None:
-                process.kill()
+            process.kill()
             process.communicate()
-        for daemon in ("leased", "syncd", "raftd"):
-            pid = self.pid(daemon)
-            if pid is not None:
-                os.kill(pid, signal.SIGKILL)
+        wait_for("the node's processes have ended", lambda: not self.kill_all())
 
 
 @contextmanager
 def hafwd_world(monkeypatch):
     """Yield a node in a temporary directory, and kill its processes afterwards."""
     # Keep the path short: a Unix socket's path is limited to 107 bytes.
-    with tempfile.TemporaryDirectory(prefix="hafw-t-node-") as name:
+    with tempfile.TemporaryDirectory(prefix="hafw-t-node-", ignore_cleanup_errors=True) as name:
         folder = Path(name)
         for root in ("RUN", "LIB", "ETC", "BPF"):
             monkeypatch.setenv(f"HAFW_{root}_ROOT", str(folder / root.lower()))
