@@ -34,12 +34,11 @@ def test_a_loop_gives_up_its_cpu_before_it_has_read_a_backlog(default_lab):
         os.sched_setaffinity(0, os.sched_getaffinity(leased))
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(FIFO_PRIORITY))
         os.kill(leased, signal.SIGCONT)
-        seen = []
-        for _ in range(20):
-            os.sched_yield()
-            seen.append(waiting_bytes())
+        deadline = time.monotonic() + 10
+        while (left := waiting_bytes()) >= backlog and time.monotonic() < deadline:
+            time.sleep(0.0001)  # Not a yield: the loop may wait for a thread that ranks lower.
         leave_realtime()
-        assert backlog / 10 < seen[-1] < backlog, seen
+        assert backlog / 10 < left < backlog
         wait_for("the end of the backlog", lambda: waiting_bytes() < backlog / 10)
     finally:
         leave_realtime()
