@@ -6,6 +6,7 @@ import os
 import signal
 import sys
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -19,6 +20,10 @@ pytest_plugins = [
 ]
 settings.register_profile("hafw", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("hafw")
+if settings().derandomize:  # CI=true
+    # Hypothesis also draws constants from all imported source files. The examples would then
+    # depend on which tests the worker has run before.
+    patch("hypothesis.internal.conjecture.providers.is_local_module_file", lambda _: False).start()
 os.environ["HAFW_SYSLOG"] = ""  # The daemons under test do not write to the machine's syslog.
 ROOT = Path(__file__).resolve().parents[1]
 sys.dont_write_bytecode = False

@@ -29,6 +29,7 @@ def main(program, *arguments):
             Path(program).absolute(), "run", f"{server.url}/openapi.json", "--checks", "all",
             "--header", f"Authorization: Bearer {WRITE_TOKEN}",
             "--exclude-operation-id", "events",  # The stream never ends.
+            "--suppress-health-check", "too_slow", "--request-timeout", "60",
         ]  # fmt: skip
         return subprocess.run([*command, *arguments], cwd=cwd, check=False).returncode
 

@@ -23,6 +23,7 @@ from hafw.policy.compiler.gate_marks import GATE_OPEN_MARK
 from hafw.policy.loader.install import prepare
 from hafw.policy.loader.kernel_state import send_ruleset
 from tests.support.policy_namespaces import FAMILY, _sum, _with_checksum, datagram, ip_frame
+from tests.support.waiting import wait_for
 
 TUNSETIFF, TAP_WITHOUT_HEAD = 0x400454CA, 0x1002
 SETTINGS = {
@@ -154,6 +155,11 @@ class Router:
     def ip(self, *lines):
         self.run("ip", "-b", "-", text="\n".join(lines) + "\n")
 
+    def wait_for_addresses(self):
+        """Wait for the kernel worker that makes new IPv6 addresses usable, even without DAD."""
+        show = "ip", "-6", "-o", "address", "show", "scope", "global", "tentative"
+        wait_for("no address is tentative", lambda: not self.run(*show).strip())
+
     def listen_to_log(self):
         """Subscribe to nft traces, and to log group 2 without batching (nfnetlink_log.h)."""
         with entered(self.space):
@@ -239,6 +245,7 @@ def plain_router(devices, addresses):
             *(f"addr add {a} dev {devices[place]}" for place in devices for a in addresses[place]),
             *_routes(devices["wan"]),
         )
+        router.wait_for_addresses()
         yield router
 
 
@@ -274,6 +281,7 @@ def gateway(cluster, tunnels=None):
             }}""",
             "what stands in for the open gate",
         )
+        router.wait_for_addresses()
         yield router
 
 

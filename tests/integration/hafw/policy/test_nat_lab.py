@@ -34,6 +34,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("lab_alone")]
 @contextmanager
 def nat_lab(folder, more="", without=frozenset()):
     (folder / "own.nft").write_text(NFT_FILE)
+    more += "\nlease: {heartbeat_ms: 100, lease_ms: 1000}"
     with (
         own_lab(folder, more, POLICY, cluster_text(), without) as lab,
         spaces("other") as (other,),

@@ -156,6 +156,13 @@ class Leased:
         return structs.replace(self.status, groups=[group])
 
 
+@pytest.fixture(autouse=True)
+def _slow_timers(monkeypatch):
+    """Keep a delay of the test's process from ending the wait or repeating the notice."""
+    monkeypatch.setattr(heavy, "AGREED_S_MAX", 60.0)
+    monkeypatch.setattr(heavy, "REPEAT_S", 60.0)
+
+
 def test_the_work_begins_with_the_lease_and_ends_it(bench):
     async def work(leased):
         async with heavy_work(leased):

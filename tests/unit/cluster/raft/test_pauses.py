@@ -2,6 +2,7 @@
 
 from collections import Counter, deque
 from functools import partial
+from random import Random
 from types import SimpleNamespace
 
 import pytest
@@ -24,6 +25,7 @@ class Cluster:
         monkeypatch.setattr("cluster.raft.log.time", clock)
         monkeypatch.setattr("cluster.raft.log.pysyncobj_now", clock.monotonic)
         monkeypatch.setattr("pysyncobj.syncobj.monotonicTime", clock.monotonic)
+        monkeypatch.setattr("pysyncobj.syncobj.random", Random(1))
         for number in MEMBERS:
             (own := directory / str(number)).mkdir()
             self.members[number] = member = RaftLog(

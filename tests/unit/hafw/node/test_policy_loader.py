@@ -66,7 +66,9 @@ def paths(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def there(paths):
+def there(paths, monkeypatch):
+    # The notice would be repeated for a worker that is slow to start.
+    monkeypatch.setattr("hafw.node.policy.long_lease.REPEAT_S", 600.0)
     there = Leased(paths.leased_socket)
     yield there
     there.socket.close()

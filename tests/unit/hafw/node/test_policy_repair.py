@@ -28,6 +28,8 @@ file = pathlib.Path(arguments[arguments.index("--policy") + 1])
 text = file.read_text() if file.exists() else "typo: no such file"
 if "slow" in text:
     time.sleep(0.5)
+    while kernel.with_name("hold").exists():
+        time.sleep(0.01)
 ok = "typo" not in text
 if ok and "--check" not in arguments:
     kernel.write_text(text)
@@ -150,10 +152,12 @@ def test_a_load_by_hand_waits_for_the_one_that_is_going_on(gateway, monkeypatch)
         assert (await gateway.policy.load(other, by_hand=True)).hash == "other"
         assert (await first).hash == "slow"
         monkeypatch.setattr(keeping, "LOAD_WAIT_S_MAX", 0.05)
+        (gateway.folder / "hold").touch()
         first = asyncio.create_task(gateway.policy.load())
         await asyncio.sleep(0.1)
         with pytest.raises(RefusedError, match="another policy is being loaded"):
             await gateway.policy.load(other, by_hand=True)
+        (gateway.folder / "hold").unlink()
         await first
 
     gateway.run(story)

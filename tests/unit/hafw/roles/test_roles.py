@@ -85,8 +85,9 @@ def test_roles_alternate_and_backup_is_never_cut_short(events):
 
 
 def test_a_command_that_fails_in_any_way_is_recorded_and_the_next_one_runs(tmp_path):
+    late = f"until [ -e {tmp_path}/told ]; do sleep 0.1; done; touch {tmp_path}/late"
     listed = [
-        RoleCommand(run=f"(sleep 1; touch {tmp_path}/late) & exec sleep 60", timeout_s=0.1),
+        RoleCommand(run=f"({late}) & exec sleep 60", timeout_s=0.1),
         RoleCommand(run="true", user="no-such-user"),
         RoleCommand(run="a\0b"),
         RoleCommand(run=r"seq 100000; printf 'bad \033\377'; kill -9 $$"),
