@@ -7,12 +7,12 @@
 - ``events``: it ignores its kernel's events about replicas.
 - ``flight``: it drops snapshot chunks from `LOST_FROM` on, until it asks to resume.
 
-``HAFW_TEST_RCVBUF`` sets the buffer size of the event socket, in bytes. ``HAFW_TEST_CHUNK_S`` is a
-delay after each snapshot chunk.
+``HAFW_TEST_RCVBUF`` sets the buffer size of the event socket, in bytes. ``HAFW_TEST_STOP_AFTER``
+is the number of snapshot chunks after which it stops itself, once, with SIGSTOP.
 """
 
 import os
-import time
+import signal
 
 from sync import assembly as parts
 from sync.daemon import main
@@ -48,8 +48,10 @@ def _on_delta_but_one(table, delta, sender_id):
     return _on_delta(table, delta, sender_id)
 
 
-def _slow_credit(client, applied, *, done=False):
-    time.sleep(float(os.environ.get("HAFW_TEST_CHUNK_S", "0")))
+def _stop_and_credit(client, applied, *, done=False):
+    if os.environ.get("HAFW_TEST_STOP_AFTER") == str(applied):
+        del os.environ["HAFW_TEST_STOP_AFTER"]
+        signal.raise_signal(signal.SIGSTOP)
     _credit(client, applied, done=done)
 
 
@@ -71,7 +73,7 @@ if __name__ == "__main__":
         ReplicaReconciler.on_events = _hear_nothing  # type: ignore[method-assign, assignment]
     SnapshotClient.receive = _receive_until_lost  # type: ignore[method-assign, assignment]
     SnapshotClient.go_on = _hear_again  # type: ignore[method-assign, assignment]
-    SnapshotClient.credit = _slow_credit  # type: ignore[method-assign, assignment]
+    SnapshotClient.credit = _stop_and_credit  # type: ignore[method-assign, assignment]
     ReplicaTable.on_delta = _on_delta_but_one  # type: ignore[method-assign, assignment]
     Outbox.put = _put_but_digests  # type: ignore[method-assign, assignment]
     main()

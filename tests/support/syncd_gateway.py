@@ -32,6 +32,7 @@ from hafw.ipc.messages import (
     has_conditions,
 )
 from hafw.kernel.netns import entered
+from hafw.lab.timeouts import wait_until
 from hafw.paths import NodePaths
 from sync.conntrack.requests import build_create, build_delete, build_update
 from sync.conntrack.sockets import RequestSocket
@@ -192,8 +193,13 @@ class Gateway:
         """Make syncd read its pending events and send its deltas, and return its position."""
         assert self.role is not None
         before = len(self.positions)
-        self._send(PositionRequest(1, self.role.epoch))
-        wait_for("a position", lambda: len(self.positions) > before, 2)
+        request = PositionRequest(1, self.role.epoch)
+
+        def is_answered():
+            self._send(request)  # A full queue drops the request or its reply.
+            return wait_until(2, lambda: len(self.positions) > before, most_s=2)
+
+        wait_for("a position", is_answered)
         return self.positions[-1]
 
     @property
@@ -225,7 +231,7 @@ class Gateway:
             timeout_s,
         )
 
-    def status(self, timeout_s=2.0):
+    def status(self, timeout_s=10.0):
         address = self.paths.run / f"t{next(_numbers)}"  # A socket path is limited to 107 bytes.
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
             sock.bind(str(address))

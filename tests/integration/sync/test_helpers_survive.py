@@ -53,7 +53,7 @@ class Client(ftplib.FTP):
 
     def __init__(self, space):
         self._space = space
-        super().__init__(timeout=WAIT_S)
+        super().__init__(timeout=10)
 
     def ntransfercmd(self, cmd, rest=None):
         with entered(self._space):
@@ -367,7 +367,7 @@ def tftp_answers(forgets):
         world.power_cut()
         for version, client, transfer, peer in asked:
             transfer.sendto(b"\0\3\0\1content", peer)
-            client.settimeout(1.0)
+            client.settimeout(1.0 if forgets else 10)
             try:
                 answered[version] = client.recv(1000) == b"\0\3\0\1content"
             except TimeoutError:

@@ -7,11 +7,12 @@ import sys
 import threading
 import time
 from contextlib import contextmanager
-from functools import partial
+from functools import partial, partialmethod
 from pathlib import Path
 
 import pytest
 
+from hafw.clients.client import LocalClient
 from hafw.crypto.keyring import encode_keyring, read_keyring
 from hafw.errors import RefusedError, StateError
 from hafw.membership import rotation
@@ -30,6 +31,12 @@ def _impatient(monkeypatch):
     here.
     """
     monkeypatch.setattr(rotation, "SETTLED_S", 1.5)
+
+
+@pytest.fixture(autouse=True)
+def _patient_status(monkeypatch):
+    """Keep a step from taking a delayed hafw-syncd for one that is down."""
+    monkeypatch.setattr(LocalClient, "ask_syncd", partialmethod(LocalClient.ask_syncd, 10.0))
 
 
 @pytest.fixture

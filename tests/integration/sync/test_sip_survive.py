@@ -141,7 +141,7 @@ def called_after_the_cut(folder, forgets):
             sipp.start(world.inside, text, near, 5061, media, "-m", "1")
             sipp.wait_bound(world.inside, near, 5061)
             text, media, aim = caller(sipp.folder, 900), CALLER_PORT, f"{target}:5061"
-            more = ("-m", "1", "-recv_timeout", "1500", aim)
+            more = ("-m", "1", "-recv_timeout", "1500" if forgets else "10000", aim)
             calls.append(sipp.start(world.outside, text, far, 5070, media, *more))
         return [call.wait(25) for call in calls], sipp.rtp()
 

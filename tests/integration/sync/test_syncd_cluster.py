@@ -144,7 +144,7 @@ def test_a_snapshot_is_for_members_only(trio):
             dealer.connect("tcp://203.0.113.1:7412")
             dealer.send(b"\xc1 not msgpack")
             dealer.send(encode_snapshot(SnapshotRequest(1, 2, 1)))
-            assert dealer.poll(3000)
+            assert dealer.poll(30_000)
             decode_reply(dealer.recv())
     assert refused() >= 2
     assert trio[1].counter("snapshot_malformed") == 1

@@ -101,7 +101,7 @@ def test_with_both_links_cut_all_goes_on_over_a_segment_and_back(pair):
     wait_over(gw2, 1, "links")
     gw1.put(mixed(300, first=900))
     pair.wait_equal(1, 2)
-    assert not alarms(gw1)
+    wait_for(lambda: f"the end of: {alarms(gw1)}", lambda: not alarms(gw1))
     after = gw2.status()
     assert after is not None
     new = Counter(after.counters)
@@ -172,7 +172,7 @@ def test_links_that_pass_multicast_alone_count_as_cut(pair):
     heal_links(pair)
     for gateway, peer in ((gw1, 2), (gw2, 1)):
         wait_over(gateway, peer, "links")
-    assert not alarms(gw1)
+    wait_for(lambda: f"the end of: {alarms(gw1)}", lambda: not alarms(gw1))
 
 
 def test_ends_that_chose_different_segments_serve_each_other_on_both(tmp_path):
@@ -200,6 +200,8 @@ def test_ends_that_chose_different_segments_serve_each_other_on_both(tmp_path):
 
 def test_a_segment_that_is_forbidden_carries_nothing(tmp_path):
     with syncd_world(tmp_path, lan=LAN4, sync="segments: []") as world:
+        # IPv6 would send several packets in the interface's first seconds.
+        inside(world[1].space, "sysctl", "-qw", "net.ipv6.conf.lan0.disable_ipv6=1")
         world.start()
         world.lead(1, 1)
         gw1, gw2 = world[1], world[2]
@@ -209,7 +211,7 @@ def test_a_segment_that_is_forbidden_carries_nothing(tmp_path):
         gw2.wait_reason("replication from gw1 silent")
         gw1.put(mixed(50))
         assert over(gw1, 2) == ""
-        assert lan_packets(gw1) - before < 5, "what IPv6 says by itself"
+        assert lan_packets(gw1) - before < 5
         assert not gw2.table()
 
 

@@ -94,8 +94,9 @@ def test_an_entry_put_into_a_replicas_kernel_goes(world):
     lead(world)
     gw2 = world[2]
     before = snapshots(gw2)
-    gw2.put(mixed(4, first=500))
-    assert len(gw2.table()) == 64
+    with paused(gw2):
+        gw2.put(mixed(4, first=500))
+        assert len(gw2.table()) == 64
     world.wait_equal(1, 2, 5)
     assert gw2.counter("left_overs_deleted") == 4
     assert snapshots(gw2) == before

@@ -1,5 +1,6 @@
 """Test that a snapshot whose connection breaks resumes over the next link."""
 
+import os
 import signal
 from contextlib import contextmanager
 
@@ -17,12 +18,12 @@ FLOWS = 18_000
 
 
 @contextmanager
-def fetching(tmp_path, *, misses=""):
-    """Yield a cluster in which gw1 holds many flows, and gw2 is fetching them slowly."""
+def fetching(tmp_path, *, misses="", stop_after=""):
+    """Yield a cluster in which gw1 holds many flows, and gw2 is fetching them."""
     with syncd_world(tmp_path) as world:
         gw1, gw2 = world.gateways
         gw2.program = "tests.support.deaf_syncd"
-        gw2.environment["HAFW_TEST_CHUNK_S"] = "0.02"
+        gw2.environment["HAFW_TEST_STOP_AFTER"] = stop_after
         gw2.environment["HAFW_TEST_MISSES"] = misses
         flows = mixed(FLOWS)
         for start in range(0, FLOWS, 500):
@@ -39,24 +40,22 @@ def fetching(tmp_path, *, misses=""):
 
 @pytest.fixture
 def world(tmp_path):
-    with fetching(tmp_path) as world:
+    with fetching(tmp_path, stop_after="12") as world:
         yield world
 
 
-def wait_middle(gateway):
-    def some():
-        count = gateway.counter("snapshot_entries")
-        return count if count > FLOWS // 6 else 0
-
-    count: int = wait_for("the middle of the snapshot", some, 30)
-    assert count < FLOWS // 2, "too late to be cut"
-    return count
+def cut_in_the_middle(world):
+    """Cut the first link while gw2 has stopped itself in the middle of its snapshot."""
+    gw2 = world[2]
+    flags = os.WSTOPPED | os.WNOHANG | os.WNOWAIT
+    wait_for("the middle of the snapshot", lambda: os.waitid(os.P_PID, gw2.process.pid, flags), 30)
+    world.cut(0)
+    gw2.signal(signal.SIGCONT)
 
 
 def test_a_cut_link_costs_no_more_than_what_was_in_flight(world):
     gw1, gw2 = world.gateways
-    wait_middle(gw2)
-    world.cut(0)
+    cut_in_the_middle(world)
     asked = gw2.counter("snapshots_asked")  # More than once while gw1 was not ready.
     gw2.wait_synced(40)
     world.wait_equal(1, 2)
@@ -82,8 +81,7 @@ def test_what_was_in_flight_and_lost_is_sent_again(tmp_path):
 
 def test_a_server_that_knows_the_request_no_more_is_asked_anew(world):
     gw1, gw2 = world.gateways
-    wait_middle(gw2)
-    world.cut(0)
+    cut_in_the_middle(world)
     asked = gw2.counter("snapshots_asked")
     gw1.stop(signal.SIGKILL)
     gw1.start()

@@ -9,11 +9,9 @@ from __future__ import annotations
 import os
 import socket
 import struct
-import time
 from collections import Counter
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -248,32 +246,35 @@ def cluster_id(pair):
     return load_cluster(pair.config).cluster_id
 
 
-def recorded(pair, seconds):
-    """Capture the datagrams that gw1 receives from gw2 on the first link."""
+def recorded(pair):
+    """Create flows on gw2, and capture the datagrams that gw1 receives on the first link."""
     with entered(pair[1].space):
-        sock = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(0x0800))
+        sock = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)
         sock.bind(("sync0", 0x0800))
-    sock.settimeout(0.1)
+    sock.settimeout(30)
     found: list[bytes] = []
-    until = time.monotonic() + seconds
+
+    def record_until(kind):
+        while True:
+            packet = sock.recv(2048)
+            is_from_gw2 = packet[12:16] == socket.inet_aton("203.0.113.2") and packet[9] == 17
+            if is_from_gw2 and (datagram := packet[28:]).startswith(b"hCTS"):
+                found.append(datagram)
+                if MessageType(datagram[TYPE_AT]) is kind:
+                    return
+
     with sock:
-        while time.monotonic() < until:
-            with suppress(TimeoutError):
-                packet = sock.recv(2048)
-                if packet[12:16] == socket.inet_aton("203.0.113.2") and packet[9] == 17:
-                    found.append(packet[28:])
-    return [datagram for datagram in found if datagram.startswith(b"hCTS")]
+        for number in range(20):
+            pair[2].put(mixed(4, owner=2, first=6000 + 4 * number))
+            record_until(MessageType.DELTAS)
+            record_until(MessageType.BEACON)
+    return found
 
 
 def test_a_recording_is_refused_counted_and_harmless(pair):
     pair.lead(2, 2)  # gw2 becomes the holder, so it sends deltas.
     pair[1].wait_synced()
-    thread = ThreadPoolExecutor(1)
-    recording = thread.submit(recorded, pair, 1.0)
-    for number in range(20):
-        pair[2].put(mixed(4, owner=2, first=6000 + 4 * number))
-        time.sleep(0.03)
-    datagrams = recording.result(10)
+    datagrams = recorded(pair)
     kinds = Counter(MessageType(datagram[5]) for datagram in datagrams)
     assert kinds[MessageType.DELTAS] > 5
     assert kinds[MessageType.BEACON] > 5
@@ -317,10 +318,13 @@ class Caller:
     own: CurveKeys | None
 
 
-def asked(pair, caller, frames):
-    """Send frames to the snapshot server, and return the answers until half a second of
-    silence.
+def asked(pair, caller, frames, counter):
+    """Send frames to the snapshot server, and wait until `counter`, if any, has counted them.
+
+    Return the answers until half a second of silence.
     """
+    # libzmq lets a non-member retry, whereas a member's frames arrive once.
+    value = pair[1].counter(counter) + (1 if "clients" in counter else len(frames))
     answers: list[bytes] = []
     with entered(pair[2].space), zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
         dealer.linger = 0
@@ -331,6 +335,10 @@ def asked(pair, caller, frames):
         dealer.connect("tcp://203.0.113.1:7412")
         for frame in frames:
             dealer.send_multipart(frame)
+        if counter:
+            wait_for(f"{counter} is {value}", partial(reached, pair[1], counter, value))
+        if counter == "snapshots_refused":
+            assert dealer.poll(30_000), "no refusal was sent"
         while dealer.poll(500):
             answers.append(dealer.recv())
     return answers
@@ -356,11 +364,6 @@ def test_every_false_question_for_a_snapshot_is_refused_counted_and_harmless(pai
         ("too long", "", insider, [[bytes(ASK_BYTES_MAX + 1)]]),
     ]  # fmt: skip
     for what, counter, caller, frames in table:
-        before = pair[1].counter(counter) if counter else 0
         with unharmed(pair):
-            answers = asked(pair, caller, frames)
+            answers = asked(pair, caller, frames, counter)
             assert len(answers) == (counter == "snapshots_refused"), what
-            if counter:
-                # libzmq lets a non-member retry, whereas a member's frames arrive once.
-                value = before + (1 if "clients" in counter else len(frames))
-                wait_for(what, partial(reached, pair[1], counter, value))

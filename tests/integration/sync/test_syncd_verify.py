@@ -70,7 +70,8 @@ def test_without_a_holder_there_is_nothing_to_compare_with(world):
     assert verdict.error == "no digest of the holder could be compared"
 
 
-def test_a_resync_fetches_all_again(world):
+def test_a_resync_fetches_all_again(world, monkeypatch):
+    monkeypatch.setattr("hafw.clients.client.ASK_S", 10.0)
     lead(world)
     gw1, gw2 = world.gateways
     done = gw2.counter("snapshots_done")

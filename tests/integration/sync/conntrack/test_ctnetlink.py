@@ -7,6 +7,7 @@ the codec under test.
 import errno
 import socket
 import struct
+import time
 from dataclasses import replace
 from ipaddress import ip_address
 
@@ -64,13 +65,14 @@ CASES = [
 @pytest.mark.parametrize(("zone", "mark"), [(0, 0), (7, 0x11410007)])
 def test_a_created_entry_is_what_was_asked_for(space, requests, version, proto, nat, zone, mark):
     entry = entry_of(version, proto, nat, zone=zone, mark=mark)
+    began = time.monotonic()
     assert requests.execute([build_create(entry)]) == [0]
 
     listed = the_only(space, version)
     assert listed.proto == proto
     assert listed_tuple(listed.orig, proto) == entry.key.orig
     assert listed_tuple(listed.reply, proto) == entry.reply
-    assert listed.timeout_s in (299, 300)
+    assert 299 - round(time.monotonic() - began) <= listed.timeout_s <= 300
     assert int(listed.facts.get("mark", "0")) == mark
     assert int(listed.facts.get("zone", "0")) == zone
     assert "ASSURED" in listed.words
@@ -131,10 +133,11 @@ def test_an_update_changes_what_it_says_and_nothing_else(space, requests):
         mark=(0x22820000, 0xFFFF0000),
         tcp=TcpState(4, 0xFF, 0xFF, 7, 9),
     )
+    began = time.monotonic()
     assert requests.execute([update]) == [0]
     listed = the_only(space, 6)
     assert listed.state == "FIN_WAIT"
-    assert listed.timeout_s in (54, 55)
+    assert 54 - round(time.monotonic() - began) <= listed.timeout_s <= 55
     assert int(listed.facts["mark"]) == 0x22820007
     assert "ASSURED" in listed.words
     assert listed_tuple(listed.reply, TCP) == entry.reply

@@ -134,8 +134,11 @@ def test_syncd_avoids_the_lease_cpu_while_it_starts(lab):
     holder, _ = holder_and_backup(lab)
     plan, old = plan_cpus(lab.config.cpus, usable_cpus()), lab.pids(holder)["syncd"]
     os.kill(old, signal.SIGKILL)
-    pid = wait_20s("a new syncd", lambda: (new := lab.pids(holder).get("syncd")) != old and new)
-    end = time.monotonic() + 20
+    end = time.monotonic() + 40
+    # The start is brief, and the growing pauses of `wait_for` could miss it.
+    while (pid := lab.pids(holder).get("syncd", old)) == old:
+        assert time.monotonic() < end, "no new syncd"
+        time.sleep(0.002)
     while os.sched_getaffinity(pid) != plan.hafwd:
         assert time.monotonic() < end, "it never left the lease CPU"
         time.sleep(0.001)
@@ -191,7 +194,7 @@ def test_another_programs_rules_switch_it_off_while_they_exist(lab, stack):
     run(lab, holder, f"nft 'table inet theirs {{ {chain}; }}'")
     try:
         ask = LocalClient(lab.paths(holder)).ask_syncd
-        wait_20s("it is off", lambda: "fast_path_off" in [c.code for c in ask().conditions])
+        wait_20s("it is off", lambda: "fast_path_off" in [c.code for c in ask(10).conditions])
         assert "inet theirs tally" in table("explain", *words(flows[0]))[0]["fast_path"]
         assert "inet theirs tally" in " ".join(hafwctl("status").stdout.split())
         problems = json.loads(hafwctl("status", "--json").stdout)["problems"]

@@ -357,7 +357,7 @@ def test_a_narrow_link_is_left_and_named(lab, stack):
     run(lab, "sw", "ip link set gw2-sync0 mtu 1450")
     try:
         ask, alarm = LocalClient(lab.paths("gw1")).ask_syncd, "link sync0 carries no dispatched"
-        wait_20s(alarm, lambda: alarm in str(ask()))
+        wait_20s(alarm, lambda: alarm in str(ask()), 60)  # It is due after 150 heartbeats.
         assert who_forwards(lab, flows, 1428) == ["gw2"]
     finally:
         run(lab, "sw", "ip link set gw2-sync0 mtu 1500")

@@ -11,6 +11,7 @@ import pytest
 
 from hafw.clients.client import LocalClient
 from hafw.lab.namespaces import call_in
+from hafw.lab.timeouts import wait_until
 from sync.handoff.director_shell import OTHER_PATH
 from sync.handoff.neighbours import NeighbourProber
 from sync.handoff.routing import IPSEC
@@ -115,6 +116,7 @@ def test_flows_come_back_when_a_route_changes(lab, stack, node):
     with changed(lab, node, add, remove):
         until(flows, "gw1", owned_by(1), talking=False)
     if node == "gw2":
+        until(flows, "gw1", owned_by(2))  # gw2 may still have the mark of the first hand-off.
         until(flows, "gw2", owned_by(2))
         assert who_forwards(lab, flows) == ["gw2"]
 
@@ -138,7 +140,7 @@ def test_an_owner_that_is_deaf_on_a_segment_has_no_flows(lab, stack):
             until(flows, "gw1", owned_by(1), talking=False)
             explained(lab, flows, "receives no heartbeats")
             assert who_forwards(lab, flows) == ["gw1"]
-            owners = LocalClient(lab.paths("gw1")).ask_syncd().balance[0].owners
+            owners = LocalClient(lab.paths("gw1")).ask_syncd(10).balance[0].owners
             assert [owner.share for owner in owners] == [1, 0]
         until(flows, "gw2", owned_by(2))
 
@@ -201,16 +203,17 @@ def test_flows_come_back_from_a_full_link(lab, stack):
     """Last in this file, because the share grows again only after a minute."""
     flows = handed(stack, UDP)
     ask = LocalClient(lab.paths("gw1")).ask_syncd
-    before = ask().balance[0].owners[1].share
+    before = ask(10).balance[0].owners[1].share
 
     def has_shrunk():
         for flow in flows * 5:
             flow.client.send(bytes(1200))
-        status = ask().balance[0]
+        status = ask(10).balance[0]
         return 0 < status.owners[1].share < before and "was full" in str(status.staying)
 
     slow = "tbf rate 2mbit burst 8k latency 50ms"
     narrow = "; ".join(f"tc qdisc add dev sync{n} root {slow}" for n in (0, 1))
     undo = "; ".join(f"tc qdisc del dev sync{n} root" for n in (0, 1))
     with changed(lab, "gw1", narrow, undo):
-        wait_20s("gw2's share shrinks", has_shrunk)
+        # The polls are the load, so they must not slow down.
+        assert wait_until(20, has_shrunk, poll_s=0.005), ask(10).balance

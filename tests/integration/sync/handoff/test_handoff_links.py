@@ -26,7 +26,7 @@ def test_flows_are_dispatched_over_the_ipv6_link_alone(lab_alone, tmp_path):
     with own_lab(tmp_path, MORE, cluster=cluster) as lab, ExitStack() as stack:
         direct(lab, "gw1")
         assert who_forwards(lab, handed(stack, TCP, UDP)) == ["gw2"]
-        status = LocalClient(lab.paths("gw1")).ask_syncd()
+        status = LocalClient(lab.paths("gw1")).ask_syncd(10)
         assert isinstance(status, SyncdStatus)
         assert [at.links for at in status.balance[0].owners if at.node_id == 2] == [["sync1"]]
         assert not status.alarms
