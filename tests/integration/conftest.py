@@ -46,11 +46,20 @@ def _ready_lab(timers):
     lab.wait_ready(30)
     if not built:
         for node in lab.gateways:
-            answer = RaftClient(NodePaths(node)).agree(ClearLosses(node))
-            assert not isinstance(answer, Unavailable), answer.reason
-            assert answer.ok, answer.reason
+            _clear_losses(node)
         wait_for("nobody is damped", lambda: not any(map(Running(lab).damped, lab.gateways)))
     return lab
+
+
+def _clear_losses(node):
+    """Clear a node's losses, even if a Raft election loses the first proposal."""
+    answers = []
+
+    def is_agreed():
+        answers.append(answer := RaftClient(NodePaths(node)).agree(ClearLosses(node)))
+        return not isinstance(answer, Unavailable) and answer.ok
+
+    wait_for(lambda: answers[-1].reason, is_agreed)
 
 
 def pytest_collection_modifyitems(items):

@@ -1,4 +1,8 @@
-"""Three real hafw-raftd in network namespaces, on two links."""
+"""Three real hafw-raftd in network namespaces, on two links.
+
+A leader steps down after 120 ms without replies. So that other tests cause no elections, the
+daemons have a raised priority, their own sessions (autogroups, sched(7)) and journals on tmpfs.
+"""
 
 import os
 import signal
@@ -82,9 +86,10 @@ class Member:
         with (self.root / "raftd.log").open("ab") as log:
             self.process = start_given(
                 ["nsenter", f"--net=/run/netns/{self._world.space(self.place)}",
-                 sys.executable, "-m", "cluster.raft.daemon",
+                 "nice", "-n", "-10", sys.executable, "-m", "cluster.raft.daemon",
                  "--node", self.node, "--config", str(self._world.config)],
                 self._world.config, os.environ | self.environment, stdout=log, stderr=log,
+                start_new_session=True,
             )  # fmt: skip
 
     def stop(self, number=signal.SIGTERM):
@@ -102,7 +107,7 @@ class Member:
             return RaftClient(NodePaths(self.node))
 
     def status(self):
-        answer = self._client().status(2.0)
+        answer = self._client().status(5.0)
         return None if isinstance(answer, Unavailable) else answer
 
     def must(self):
@@ -185,7 +190,10 @@ def raft_world(folder):
     switch = world.space("sw")
     places = ["gw1", "gw2", "wit", "odd"]
     hosts = {"gw1": 1, "gw2": 2, "wit": 9, "odd": 17}
+    disks = [member.root / "lib" for member in world.members.values()]
     try:
+        for disk in disks:
+            run("mount", "-t", "tmpfs", "-o", "mode=755", "journals", disk)
         for space in (switch, *(world.space(p) for p in places)):
             run("ip", "netns", "add", space)
         for number in (0, 1):
@@ -205,5 +213,7 @@ def raft_world(folder):
             if member.process is not None:
                 member.process.kill()
                 member.process.wait()
+        for disk in disks:
+            subprocess.run(["umount", "--lazy", disk], check=False, capture_output=True)
         for space in (switch, *(world.space(p) for p in places)):
             subprocess.run(["ip", "netns", "del", space], check=False, capture_output=True)

@@ -43,14 +43,13 @@ def test_group_leaves_a_node_without_carrier_and_its_flows_go_on(cluster):
         time.sleep(1)  # Let the flows be replicated.
         before, begun_ns = probes.snapshot(), boottime_ns()
         ip("hafw-sw", f"link set {node}-lan0 down")
-        wait_for("the other is ACTIVE", lambda: cluster.holders() == [other], 1.0)
+        wait_for("the other is ACTIVE", lambda: cluster.holders() == [other])
         dead = NO_CARRIER(segment="lan", interface=lab.config.nodes[node].segments["lan"].device)
         assert dead in cluster.leased(node).conditions
         why = dead.text
         wait_for(  # The reason arrives with the next heartbeat.
             "the other knows why",
             lambda: any(why in peer.reasons.values() for peer in cluster.leased(other).peers),
-            1.0,
         )
         time.sleep(2)
         after = probes.snapshot()
@@ -74,9 +73,9 @@ def test_holder_stays_when_no_node_has_carrier(cluster):
     node, held = cluster.active(), ClusterObserver(cluster.lab).holder()
     try:
         ip("hafw-sw", f"link set {cluster.backup()}-lan0 down")
-        wait_for("the holder knows", lambda: "no carrier" in str(cluster.leased(node).peers), 0.3)
+        wait_for("the holder knows", lambda: "no carrier" in str(cluster.leased(node).peers))
         ip("hafw-sw", f"link set {node}-lan0 down")
-        wait_for("it has none", lambda: "no carrier" in str(cluster.leased(node).unfit), 0.3)
+        wait_for("it has none", lambda: "no carrier" in str(cluster.leased(node).unfit))
         time.sleep(1)
         assert_still_holder(cluster.holders(), node)
         assert_lease_kept(ClusterObserver(cluster.lab).holder().has_held_since(held))

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from hafw.clients.client import LocalClient
+from hafw.clients.client import LocalClient, Unavailable
 from hafw.lab.config_files import balanced_config_file, routed_config_file
 from hafw.lab.lab import Lab
 from hafw.paths import NodePaths
@@ -41,8 +41,13 @@ def site(lab_alone, tmp_path):
 
 
 def is_active(node):
-    status = LocalClient(NodePaths(node)).ask_leased()
+    status = LocalClient(NodePaths(node)).ask_leased(2.0)
     return any(group.active for group in getattr(status, "groups", ()))
+
+
+def has_finished_restart_wait(node):
+    status = LocalClient(NodePaths(node)).ask_leased()
+    return not isinstance(status, Unavailable) and status.now_ns >= status.votes_from_ns
 
 
 def codes(site, node):
@@ -61,7 +66,7 @@ def test_the_active_gateway_stops_while_the_witness_is_down(site):
         site.lab.power_off("wit")
         os.kill(site.pids("hafwd")["gw1", "hafwd"], signal.SIGTERM)
         wait_for("gw1 has stopped", lambda: ("gw1", "hafwd") not in site.pids("hafwd"), 30)
-        assert "sole_voter" in codes(site, "gw2")
+        wait_for("gw2 is the sole voter", lambda: "sole_voter" in codes(site, "gw2"), 30)
     reboot(site, "gw2")
     wait_for("gw2 forwards alone", lambda: is_active("gw2"), 30)
 
@@ -69,9 +74,9 @@ def test_the_active_gateway_stops_while_the_witness_is_down(site):
     site.lab.power_off("gw2")
     reboot(site, "gw1")
     reboot(site, "wit")
-    wait_for("both run", lambda: len(site.pids("raftd")) == 2, 30)
+    wait_for("both run", lambda: all(map(has_finished_restart_wait, ("gw1", "wit"))), 30)
     wait_for("both vote", lambda: "vote_pending" not in codes(site, "gw1"), 30)
-    assert "vote_pledged" in codes(site, "gw1")
+    wait_for("the pledge is shown", lambda: "vote_pledged" in codes(site, "gw1"), 30)
     assert not is_active("gw1")
     site.run("gw1", "node", "run-alone", "--yes")
     assert is_active("gw1")

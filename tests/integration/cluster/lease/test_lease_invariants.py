@@ -31,6 +31,7 @@ from tests.support.waiting import wait_15s as wait_for
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
 STOPPER = SUPPORT / "stopper"
 LEASE_S = 0.1
+SO_RCVBUFFORCE = 33
 VIRTUAL_MAC = bytes.fromhex("00005e000101")
 
 
@@ -64,6 +65,7 @@ def forwarded(node, count=200):
         into = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
         into.bind((f"{node}-lan0", 0))
         out = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
+        out.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 1 << 22)  # Heartbeats pile up too.
         out.bind((f"{node}-wan0", 0))
         out.settimeout(0.2)
         return into, out
@@ -100,8 +102,9 @@ def watch_never_dual(cluster, until, timeout_s):
         while not until():
             assert not patience.is_over, "the claim did not come true"
             for _ in range(20):
-                now = boottime_ns()
-                assert sum(r.read(GROUP).announce_ns > now for r in readers) <= 1, "dual-ACTIVE"
+                deadlines = [reader.read(GROUP).announce_ns for reader in readers]
+                now = boottime_ns()  # An earlier time could be from before the takeover.
+                assert sum(deadline > now for deadline in deadlines) <= 1, "dual-ACTIVE"
                 time.sleep(0.0005)
     finally:
         for reader in readers:

@@ -24,6 +24,8 @@ from tests.support.waiting import wait_5s as wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
 NODES = ("gw1", "gw2")
+TIMERS = "lease: {heartbeat_ms: 20, lease_ms: 300}\n"
+"""A lone holder waits half a lease after a stall, so the stall must fit into the other half."""
 
 
 @pytest.fixture
@@ -48,7 +50,7 @@ class Pair:
         before, rest = CONFIG_TEXT.split("  wit:\n")
         groups = rest[rest.index("groups:") :]
         self.file = Path(net.file).with_name("pair.yaml")
-        self.file.write_text(before + groups + "quorum: two-node\n")
+        self.file.write_text(before + groups + "quorum: two-node\n" + TIMERS)
         self.config = load_cluster(self.file)
         self.daemons: dict[str, subprocess.Popen[bytes]] = {}
 

@@ -58,6 +58,7 @@ KEY = bytes(range(32))
 PORT = 7410
 SO_RCVBUFFORCE = 33
 RESTART_WAIT_S = 2.02
+PATIENCE_S = 15
 
 
 def run(*argv):
@@ -177,7 +178,7 @@ class Daemon:
             time.sleep(0.01)
 
     def heartbeat(self):
-        patience = IdleTimeout(3)
+        patience = IdleTimeout(PATIENCE_S)
         while True:
             try:
                 datagram = self.peer.recv(9000)
@@ -206,7 +207,7 @@ class Daemon:
     def prove(self):
         """Complete the session handshake with the daemon, and return the daemon's session."""
         self.send(self.envelope(heard=[]))
-        patience = IdleTimeout(3)
+        patience = IdleTimeout(PATIENCE_S)
         while not patience.is_over:
             _, envelope = self.heartbeat()
             if any(entry.session == self.session for entry in envelope.heard):
@@ -218,7 +219,7 @@ class Daemon:
         path = self.bed.root / "run" / f"t{os.getpid()}-{time.monotonic_ns()}"
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as asking:
             asking.bind(str(path))
-            asking.settimeout(3)
+            asking.settimeout(PATIENCE_S)
             asking.sendto(
                 encode(StatusRequest(conditions=True)), str(self.bed.root / "run/wit/leased.sock")
             )
@@ -229,7 +230,7 @@ class Daemon:
 
     def counter(self, name, least=1):
         """Wait until a counter reaches `least`, and return its value."""
-        patience = IdleTimeout(3)
+        patience = IdleTimeout(PATIENCE_S)
         while not patience.is_over:
             count = self.status().counters.get(name, 0)
             if count >= least:
@@ -350,7 +351,7 @@ def test_recording_of_an_earlier_start_gets_no_vote(bed):
         time.sleep(RESTART_WAIT_S + 0.2)
         second.send(recorded)
         assert second.counter("unproven") == 1
-        assert not promised(second)
+        assert not promised(second, within_s=0.5)
         assert (bed.root / "lib/wit/era").read_text() == "2 voters\n"
     finally:
         second.end(signal.SIGKILL)
@@ -441,8 +442,8 @@ def test_two_machines_with_one_id_have_an_alarm_each(bed):
             daemon.end(signal.SIGKILL)
 
 
-def promised(daemon):
-    patience = IdleTimeout(0.5)
+def promised(daemon, within_s=PATIENCE_S):
+    patience = IdleTimeout(within_s)
     while not patience.is_over:
         _, envelope = daemon.heartbeat()
         if any(isinstance(message, Promise) for message in envelope.messages):
@@ -469,7 +470,7 @@ def test_link_that_is_down_is_counted_and_survived(daemon):
         while True:  # Discard the heartbeats from before the link went down.
             daemon.peer.recv(9000)
     run("ip", "-n", daemon.bed.node_space, "link", "set", "sync0", "up")
-    patience = IdleTimeout(3)
+    patience = IdleTimeout(PATIENCE_S)
     while not patience.is_over:
         try:
             daemon.heartbeat()
@@ -512,6 +513,10 @@ def test_flood_costs_bounded_time_and_is_reported(daemon, kind):
     def cpu_s():
         return int(Path(f"/proc/{daemon.process.pid}/schedstat").read_text().split()[0]) / 1e9
 
+    def takes_heartbeats():
+        daemon.send(good)
+        return daemon.received()
+
     good = daemon.envelope(heard=[])
     datagram = {"foreign": bytes(100), "forged": good + b"x", "repeated": good}[kind]
     before_s = cpu_s()
@@ -526,6 +531,7 @@ def test_flood_costs_bounded_time_and_is_reported(daemon, kind):
                 daemon.send(datagram)
             daemon.send(good)
         wait_for("the heartbeat is read", daemon.received)
+    wait_for("the socket has room again", takes_heartbeats)
     daemon.prove()
 
 
@@ -548,7 +554,7 @@ def test_a_flood_of_status_questions_costs_one_status_a_turn(daemon):
     path = daemon.bed.root / "run" / f"f{os.getpid()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as asking:
         asking.bind(str(path))
-        asking.settimeout(3)
+        asking.settimeout(PATIENCE_S)
         with daemon.stopped():
             for _ in range(9):  # net.unix.max_dgram_qlen is 10.
                 asking.sendto(

@@ -3,11 +3,13 @@
 In particular, the daemon exits if the gate that it writes is not the one that the kernel reads.
 """
 
+import select
 import socket
 import subprocess
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -58,7 +60,7 @@ def leased(net):
         )
         process = start_given(argv, net.file, stderr=subprocess.PIPE, text=True)
         try:
-            patience = IdleTimeout(5)
+            patience = IdleTimeout(30)
             while not isinstance(LocalClient(net.paths("gw1")).ask_leased(), LeasedStatus):
                 assert not patience.is_over, "leased does not answer"
             yield process
@@ -118,8 +120,9 @@ def test_without_its_gate_it_ends_with_the_reason(net, leased, damage, said):
 )
 def test_a_device_that_is_gone_or_bare_is_why_it_cannot_forward(net, leased, damage, why):
     def unfit():
-        answer = LocalClient(net.paths("gw1")).ask_leased()
-        return "; ".join(answer.unfit) if isinstance(answer, LeasedStatus) else why
+        answer = LocalClient(net.paths("gw1")).ask_leased(SEEN_S)
+        assert isinstance(answer, LeasedStatus), answer
+        return "; ".join(answer.unfit)
 
     assert why not in unfit()
     damage(net)
@@ -132,7 +135,15 @@ def test_a_device_that_is_gone_or_bare_is_why_it_cannot_forward(net, leased, dam
 
 @pytest.mark.parametrize("awaited", [False, True])
 def test_beacon_wakes_a_gateway_only_while_a_gate_waits_for_it(net, monkeypatch, *, awaited):
-    """The test drives the loop itself. An iteration that is not woken ends at its deadline."""
+    """The test drives the loop itself, and records which descriptors have ended each wait."""
+    woken_by = []
+
+    def wait(*arguments):
+        ready = select.select(*arguments)
+        woken_by.append(ready[0])
+        return ready
+
+    monkeypatch.setattr(cluster.leased.daemon, "select", SimpleNamespace(select=wait))
     monkeypatch.setattr(cluster.leased.daemon, "awaits_syncd", lambda _groups: awaited)
     paths, slow = net.paths("gw1"), net.config.lease.model_copy(update={"heartbeat_ms": 1000})
     config = net.config.model_copy(
@@ -152,12 +163,11 @@ def test_beacon_wakes_a_gateway_only_while_a_gate_waits_for_it(net, monkeypatch,
                     leased._iterate(collector)  # Consume the events from startup.
                 with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as syncd:
                     for _ in range(3):
-                        deadline_ns = leased._core.deadline(now_ns=now_boottime_ns())
                         syncd.sendto(encode(beacon), str(paths.leased_socket))
                         leased._iterate(collector)
                         assert leased._core.view.beacon == beacon, "it waits for no further turn"
                         leased._core.view.beacon = None
-                        assert (now_boottime_ns() < deadline_ns) == awaited
+                        assert (leased._local.socket.fileno() in woken_by[-1]) == awaited
             finally:
                 leased.close()
         teardown_node(config, "gw1")

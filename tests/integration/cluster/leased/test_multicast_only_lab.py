@@ -8,7 +8,8 @@ from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
 HEARTBEATS = 8
-PATIENCE_S = 60
+PATIENCE_S = 180
+"""Multicast is trusted after 100 heartbeats without a loss, which take 50 s at rest."""
 
 
 def copies(cluster, active, backup):

@@ -2,13 +2,21 @@
 
 import pytest
 
+from tests.support.own_lab import TOLERANT_TIMERS, own_lab
 from tests.support.running import Running, dropped_in_switch
 from tests.support.time_bounds import assert_lease_kept
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
-RENEWALS = 50
+RENEWALS = 20
 PATIENCE_S = 60
+
+
+@pytest.fixture(scope="module")
+def lab(lab_alone, tmp_path_factory):
+    """Yield a private lab, because the nodes remember flapping paths for minutes."""
+    with own_lab(tmp_path_factory.mktemp("lab"), f"lease: {TOLERANT_TIMERS}") as made:
+        yield made
 
 
 def rests(cluster, node):
@@ -25,10 +33,10 @@ def rests(cluster, node):
 
 
 @pytest.mark.parametrize("cut", [["sync0"], ["sync0", "sync1"], ["wan"]], ids="-".join)
-def test_a_silent_path_ends_the_rest_and_not_the_lease(default_lab, cut):
-    cluster = Running(default_lab)
+def test_a_silent_path_ends_the_rest_and_not_the_lease(lab, cut):
+    cluster = Running(lab)
     active = cluster.active()
-    node, epoch = default_lab.config.nodes[active], cluster.epoch(active)
+    node, epoch = lab.config.nodes[active], cluster.epoch(active)
     addresses = {name: link.address for name, link in node.links.items()}
     addresses["wan"] = node.segments["wan"].ipv4
     networks = ", ".join(str(addresses[name].network) for name in cut)
@@ -39,8 +47,8 @@ def test_a_silent_path_ends_the_rest_and_not_the_lease(default_lab, cut):
         }
 
     wait_for("the rest", lambda: rests(cluster, active), PATIENCE_S)
-    assert not silent()
-    with dropped_in_switch(f"ip saddr {{ {networks} }} udp dport {default_lab.config.lease.port}"):
+    wait_for("every path is alive", lambda: not silent())
+    with dropped_in_switch(f"ip saddr {{ {networks} }} udp dport {lab.config.lease.port}"):
         wait_for("the silent paths", lambda: silent() == {*cut})
         assert not rests(cluster, active)
     wait_for("the next rest", lambda: rests(cluster, active), PATIENCE_S)

@@ -28,6 +28,7 @@ from cluster.raft.state import (
     hash_token,
 )
 from cluster.raft.wire import RaftCodec, RaftFragment, encode_message
+from hafw.clients.client import Unavailable
 from hafw.conditions.keys import OTHER_KEYS
 from hafw.config.load import load_cluster
 from hafw.ipc.messages import ProposeReply, RaftStatus, ReportsRequest
@@ -68,12 +69,14 @@ def move(number):
     return RecordMove(MoveRecord("main", number, 1, 2, 1000.0, "gw1 is silent"))
 
 
-def record(world, through):
+def record(world, through, number=None):
     """Propose a move until it is recorded, even across leader changes, and return the command."""
-    command = move(epoch(world))
+    command = move(number or epoch(world))
 
     def recorded():
-        reply = through.propose(command)
+        reply = through._client().propose(command)
+        if isinstance(reply, Unavailable):  # The leader was lost before it could answer.
+            return False
         return reply.ok or "recorded already" in reply.reason
 
     wait_for("the move is recorded", recorded)
@@ -110,8 +113,7 @@ def test_the_leader_is_killed_and_comes_back(world):
     world[old].stop(signal.SIGKILL)
     others = [m for n, m in world.members.items() if n != old]
     world.wait_agreed(others)
-    command = RecordMove(move(len(others[0].state().history) + 1).move)
-    wait_for("two of three agree", lambda: others[0].propose(command).ok)
+    command = record(world, others[0], len(others[0].state().history) + 1)
     world[old].start()
     wait_for("the old leader has it", lambda: has(world[old], command))
     wait_for("one state", lambda: len({m.must().digest for m in world.members.values()}) == 1)
@@ -192,6 +194,16 @@ def test_without_a_quorum_it_is_read_only_and_says_so(world):
     wait_for("it reads its journal", lambda: gw1.status() is not None and has(gw1, command))
 
 
+def wait_for_stored_commit(member):
+    file = member.folder / "commit"
+
+    def is_stored():
+        stored = int.from_bytes(file.read_bytes()[:8], "little") if file.exists() else 0
+        return stored >= member.must().commit
+
+    wait_for(f"{member.node} has written what is committed", is_stored)
+
+
 def flipped(data):
     middle = len(data) // 2
     return data[:middle] + bytes([data[middle] ^ 0x10]) + data[middle + 1 :]
@@ -219,9 +231,7 @@ def test_a_damaged_file_is_moved_aside_and_fetched_from_the_others(world, file, 
     command = record(world, world["gw1"])
     gw2 = world["gw2"]
     wait_for("gw2 has it", lambda: has(gw2, command))
-    commit = gw2.folder / "commit"
-    wait_for("gw2 has written that it is committed", lambda: commit.exists() and int.from_bytes(
-        commit.read_bytes()[:8], "little") >= gw2.must().commit)  # fmt: skip
+    wait_for_stored_commit(gw2)
     gw2.stop(signal.SIGKILL)
     path = gw2.folder / file
     damaged = harm(path.read_bytes() if path.exists() else b"")
@@ -242,6 +252,7 @@ def test_a_damaged_file_is_moved_aside_and_fetched_from_the_others(world, file, 
 
 def test_a_removed_folder_is_an_alarm_and_what_it_says_mends_it(world):
     gw2 = world["gw2"]
+    wait_for_stored_commit(gw2)  # Otherwise it may write that file during the removal.
     shutil.rmtree(gw2.folder)
     command = record(world, world["gw1"])
     wait_for("gw2 goes on in memory", lambda: has(gw2, command))
@@ -268,6 +279,8 @@ def test_reports_flow_while_the_journal_cannot_be_written(world, fault, tmp_path
     def exchanged():
         request = ReportsRequest(fault.encode(), len(fault))
         replies = [member._client().reports(request) for member in (gw1, gw2)]
+        if any(isinstance(reply, Unavailable) for reply in replies):
+            return False
         return all(fault.encode() in [got.report for got in reply.reports] for reply in replies)
 
     def mount(*options):
@@ -391,7 +404,7 @@ def test_a_pickle_from_one_who_has_the_key_is_refused_and_counted(world, peer, t
     wait_for("and the fifth", lambda: gw1.counter("malformed_message") > 0)
     assert not proof.exists()
     assert gw1.must().term < 99
-    assert world.leader([gw1, world["gw2"]]) is not None
+    wait_for("a leader", lambda: world.leader([gw1, world["gw2"]]))
 
 
 def test_a_recording_is_worth_nothing_after_a_start_and_forgeries_are_logged_once(world, peer):

@@ -33,7 +33,8 @@ def test_not_of_a_node_that_waited_for_the_others_but_of_one_with_another_file(t
         wait_for("the first agreement", agreed)
         assert not differs(first)
 
-        other = world["gw2" if world.wait_agreed() == "gw1" else "gw1"]
+        # A leader would impose its file, so take the follower that stands for election last.
+        other = world["gw2" if world.wait_agreed() == "wit" else "wit"]
         other.stop()
         world.config.write_text(CONFIG.replace("[gw1, gw2]", "[gw2, gw1]"))
         other.start()
