@@ -7,7 +7,7 @@ import subprocess
 import sys
 import tempfile
 from contextlib import ExitStack, contextmanager
-from itertools import product
+from itertools import cycle, product
 from pathlib import Path
 
 from hafw.clients import api
@@ -45,6 +45,8 @@ WAYS = {
 }
 """The client's host and address, the address that it dials, and the server's host and address."""
 SILENCE_S = 4
+_CLIENT_PORTS = cycle(range(20_000, 30_000))
+"""A random port could be that of an earlier connection, which engines and conntrack remember."""
 
 
 class Cluster(Running):
@@ -134,7 +136,7 @@ def connector(cluster):
 
     def one(way, family, port):
         here, source, dialled, there, target = WAYS[way]
-        client = make(here, family, source, 0)
+        client = make(here, family, source, next(_CLIENT_PORTS))
         with make(there, family, target, port) as listener:
             listener.listen()
             client.connect((dialled[family], port))

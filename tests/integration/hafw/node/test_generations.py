@@ -26,7 +26,7 @@ from hafw.lab.probes.loop import now_ns
 from hafw.lab.probes.plan import lab_addresses
 from hafw.policy.store.files import PolicyStore
 from tests.support.earlier_release import TODAY, first_release_lab
-from tests.support.own_lab import FOLDER, own_lab
+from tests.support.own_lab import FOLDER, TOLERANT_TIMERS, own_lab
 from tests.support.running import Running
 from tests.support.time_bounds import assert_drill_passed, assert_lease_kept, assert_still_holder
 from tests.support.waiting import wait_20s as wait_for
@@ -169,9 +169,12 @@ class Cluster(Running):
 
 
 @pytest.fixture(scope="class")
-def built(lab_alone, tmp_path_factory):
+def built(request, lab_alone, tmp_path_factory):
+    """Yield a lab. The long classes show that kills and large loads keep the default lease."""
     folder = tmp_path_factory.mktemp("lab")
-    with own_lab(folder, "", policy("first")) as lab:
+    is_long = request.node.get_closest_marker("long")
+    timers = "" if is_long else f"lease: {json.dumps(TOLERANT_TIMERS)}"
+    with own_lab(folder, timers, policy("first")) as lab:
         yield Cluster(lab, folder)
 
 
@@ -247,12 +250,12 @@ class TestWithAWitness:
         cluster.type("gw2", f"policy show --to {copy.parent}")
         rule = "  - {from: lan, source: 192.0.2.66, action: drop}\n"
         [row, _] = cluster.type("gw1", f"policy apply {cluster.file('newer', rules=rule)} --json")
-        assert rule in cluster.configured.read_text()
+        wait_for("the file follows", lambda: rule in cluster.configured.read_text())
         copy.write_text(copy.read_text() + "log_refused: true\n")
         assert "based on an older revision" in cluster.type("gw2", f"policy apply {copy}", 1)
         assert cluster.all_have("newer")
         assert "reverts changes" in cluster.type("gw2", f"policy apply {copy} --force")
-        assert cluster.configured.read_text() == copy.read_text()
+        wait_for("the file follows", lambda: cluster.configured.read_text() == copy.read_text())
         shown = cluster.type("gw2", "policy show")
         assert re.search(rf"[0-9a-f]{{12}}\W+{row['cluster_generation'] + 1}\b", shown), shown
 

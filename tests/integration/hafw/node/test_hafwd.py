@@ -335,7 +335,8 @@ def test_a_stopped_child_is_shown_not_killed(world):
     world.start()
     leased, _ = world.pids()
     os.kill(leased, signal.SIGSTOP)
-    row = wait_for("leased is silent", lambda: world.daemons()["leased"])
+    wait_for("leased is stopped", lambda: process_state(leased)[0] == "T")
+    row = world.daemons()["leased"]
     assert (row["state"], row["pid"]) == ("silent", leased)
     assert "stopped" in row["reason"]
     assert world.status()["lease"] == []

@@ -9,6 +9,7 @@ import os
 import signal
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -53,12 +54,12 @@ def rows(document, table, **wanted):
 def problems(document):
     """Return the problems in a status document, without warnings that earlier tests may have left.
 
-    Those are repairs by hafwd in the last minute, and links that were cut in the last five.
+    Those are repairs by hafwd in the last minute, links cut in the last five, and flap damping.
     """
     return [
         f"{row['scope']}: {row['problem']}"
         for row in document["problems"]
-        if row["code"] not in ("repaired", "link_flapping")
+        if row["code"] not in ("repaired", "link_flapping", "damped", "damped_by_peers")
     ]
 
 
@@ -128,17 +129,21 @@ def test_a_stopped_witness_is_the_last_loss_that_is_survived(cluster):
     assert len(before) == 7, "three nodes, two links, two segments"
     leased_pid, _ = children(cluster, "wit")
     assert leased_pid is not None
-    os.kill(leased_pid, signal.SIGSTOP)
-    try:
-        wait_for("the witness is not heard", lambda: not _hears(active, "wit"))
-        after = rows(status(), "survival", node=active)
-    finally:
-        os.kill(leased_pid, signal.SIGCONT)
-    lost = {row["losing"]: row["why"] for row in after if not row["survives"]}
-    assert lost == {
+    expected = {
         active: f"no quorum: {backup} of 3 voters would vote",
         backup: f"no quorum: {active} of 3 voters would vote",
     }
+
+    def fatal_losses():
+        after = rows(status(), "survival", node=active)
+        return {row["losing"]: row["why"] for row in after if not row["survives"]}
+
+    os.kill(leased_pid, signal.SIGSTOP)
+    try:
+        wait_for("the witness is not heard", lambda: not _hears(active, "wit"))
+        wait_for(lambda: f"{expected}, not {fatal_losses()}", lambda: fatal_losses() == expected)
+    finally:
+        os.kill(leased_pid, signal.SIGCONT)
     wait_for("the witness is heard again", lambda: _hears(active, "wit"))
     # The loop was delayed by about 0.1 s or more, which only this node's histogram shows.
     [lease] = rows(status(), "lease", node="wit")
@@ -187,7 +192,8 @@ def test_a_killed_hafwd_on_the_active_node_disturbs_nothing(cluster):
 def test_status_while_a_whole_node_is_stopped(cluster):
     active, backup = cluster.active(), cluster.backup()
     for pid in cluster.lab.all_pids(backup):
-        os.kill(pid, signal.SIGSTOP)
+        with suppress(ProcessLookupError):  # A worker may have ended.
+            os.kill(pid, signal.SIGSTOP)
     document = status()
     states = {row["daemon"]: row["state"] for row in rows(document, "daemons", node=backup)}
     names = ("hafwd", "leased", "syncd", "raftd")

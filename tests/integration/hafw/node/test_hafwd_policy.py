@@ -24,7 +24,7 @@ def test_without_a_policy_leased_is_not_started_until_one_loads(world):
     wait_for("syncd is up", lambda: world.daemons()["syncd"]["state"] == "up")
     wait_for("a policy failed", lambda: world.status()["policy"][0]["state"] == "failed")
     assert world.status()["policy"][0]["error"] == "line 3: no such zone"
-    wait_for("forwarding is decided", (world.stubs / "forwarding").exists)
+    wait_for("it is decided", lambda: "no policy" in world.daemons()["leased"]["reason"])
     assert (world.stubs / "forwarding").read_text() == "0"
     leased = world.daemons()["leased"]
     assert leased["state"] == "down"

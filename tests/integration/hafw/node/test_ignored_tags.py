@@ -11,7 +11,7 @@ import pytest
 from tests.support.own_lab import FOLDER, own_lab
 from tests.support.waiting import wait_20s as wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("lab_alone")]
 HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 CODES = {"policy_tag_ignored", "cluster_tag_ignored"}
 

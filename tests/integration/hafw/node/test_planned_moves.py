@@ -8,6 +8,8 @@ import signal
 import pytest
 
 from cluster.leased.placement_file import read_placement
+from cluster.raft.state import ClearLosses
+from hafw.clients.raft import RaftClient
 from hafw.lab.drills.report import render_drill
 from hafw.lab.drills.run import run_with_retry
 from hafw.lab.namespaces import kill_all_in, namespace_of
@@ -35,7 +37,7 @@ def _healthy(cluster):
 
 
 def state_of(node):
-    return str(next(row["state"] for row in table("cluster", "members") if row["member"] == node))
+    return {row["member"]: row["state"] for row in table("cluster", "members")}.get(node)
 
 
 def newest_move():
@@ -73,7 +75,7 @@ def test_drained_a_node_hands_over_ranks_last_and_stays_so_through_a_restart_of_
         lab.release(node)
     lab.wait_ready(30)
     assert cluster.active() == second, "drained, it is the last choice of a cold start too"
-    assert state_of(first) == "draining"
+    wait_for("Raft has applied its log", lambda: state_of(first) == "draining")
     assert read_placement(NodePaths(first).standing).last == [lab.config.nodes[first].id]
     well("node", "online", first)
     well("group", "move", "main", first, "--yes")
@@ -158,6 +160,10 @@ def test_forced_an_unsynced_node_is_active_and_never_without_a_majority(cluster)
     wait_for(
         "it hears and is heard",
         lambda: all(p.alive for node in (backup, active) for p in cluster.leased(node).peers),
+    )
+    raft = RaftClient(NodePaths(backup))
+    wait_for(  # Otherwise the move would be missing from the history.
+        "it can commit", lambda: getattr(raft.agree(ClearLosses(backup)), "ok", False)
     )
     well("group", "force-active", "main", backup, "--yes")
     wait_for("it is ACTIVE", lambda: cluster.holders() == [backup])

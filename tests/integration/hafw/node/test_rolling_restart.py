@@ -7,6 +7,7 @@ import pytest
 from tests.support.busy_connections import connections
 from tests.support.commands import hafwctl, table, well
 from tests.support.own_lab import FOLDER, own_lab
+from tests.support.running import Running
 from tests.support.waiting import wait_20s
 
 pytestmark = [pytest.mark.integration]
@@ -17,10 +18,11 @@ def test_handed_off_flows_outlive_the_restart_of_their_owner(lab_alone, tmp_path
     policy = (FOLDER / "balanced-policy.yaml").read_text()
     timers = "lease: {heartbeat_ms: 100, lease_ms: 1000}"
     with own_lab(tmp_path, timers, policy, cluster) as lab:
-        well("group", "weights", "main", "gw1=0", "gw2=100")
+        running = Running(lab)
+        well("group", "weights", "main", f"{running.active()}=0", f"{running.backup()}=100")
         with connections():
             wait_20s(
-                "gw2 carries flows",
+                "the BACKUP carries flows",
                 lambda: any(
                     row["carried"]
                     for row in json.loads(hafwctl("status", "--json").stdout)["balance"]

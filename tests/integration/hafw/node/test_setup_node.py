@@ -23,6 +23,7 @@ from hafw.node.network.drift import SETTINGS_EACH, DriftDetector
 from hafw.node.network.setup import check_node, find_problems, prepare_node, teardown_node
 from hafw.process.instance import claim_instance
 from tests.support.gate_env import CONFIG_TEXT, GROUP, MAC, VIP4, VIP6, Renewal, built_net
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.integration
 DEVICE = "hv7-lan"
@@ -273,7 +274,7 @@ def test_a_device_made_anew_by_hand_is_found_open_and_healed(node):
     node.ip("gw1", f"addr add {VIP4}/32 dev {DEVICE}")
     node.ip("gw1", f"link set {DEVICE} up")
     node.ping(VIP4)
-    assert MAC in node.neighbour(VIP4), "an open gate, or this test is blind"
+    wait_for("an open gate, or this test is blind", lambda: MAC in node.neighbour(VIP4))
     assert f"{DEVICE}: up without the gate on both hooks" in check_node(node.config, "gw1")
     assert not attached(node.paths("gw1"), DEVICE)
     done = prepare_node(node.config, "gw1")

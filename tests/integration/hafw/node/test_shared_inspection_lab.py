@@ -63,6 +63,11 @@ def engines(cluster):
     return {row["owner"]: row["engine"] for row in rows if row["engine"]}
 
 
+def engine(cluster, node):
+    """Return a node's engine. The status has none while a daemon is slow to answer."""
+    return wait_for(f"the engine of {node}", lambda: engines(cluster).get(node))
+
+
 def send_new_flows_to(cluster, *nodes):
     weights = (f"{name}={50 * (name in nodes)}" for name in cluster.gateways)
     hafwctl(cluster, "group", "weights", "main", *weights)
@@ -116,7 +121,7 @@ def test_each_owner_sees_whole_connections_and_blocks_a_split_signature(cluster,
         )
         explained = hafwctl(cluster, "explain", "tcp", *ends, "--json")
         assert f'"inspected_on": "{node}"' in json.dumps(json.loads(explained))
-        assert engines(cluster)[node]["bytes"] > 12 * 2 * 5 * 30_000
+        wait_for("the bytes", lambda n=node: engine(cluster, n)["bytes"] > 12 * 2 * 5 * 30_000)
         attack(connections)
     assert_silent([each for connections in owned.values() for each in connections])
     assert "engine on" in hafwctl(cluster, "status")
@@ -193,7 +198,7 @@ def crash(cluster, node):
     cluster.kill_engine(node)
     try:
         yield
-        assert "engine does not work" in engines(cluster)[node]["why_not"]
+        wait_for("the reason", lambda: "engine does not work" in engine(cluster, node)["why_not"])
     finally:
         cluster.start_engine(node)
 
@@ -255,6 +260,8 @@ def test_a_damaged_way_passes_nothing_and_is_repaired(cluster, connect, damage):
         assert_silent(connections)
     finally:
         os.kill(hafwd, signal.SIGCONT)
+    for _, receiver in connections:
+        receiver.settimeout(60)  # TCP's back-off can double the time that the repair takes.
     assert {receiver.recv(1) for _, receiver in connections} == {b"?"}
 
 
@@ -267,7 +274,8 @@ def test_sharing_can_be_switched_off_and_on_again(cluster, connect, tmp_path):
         with inspected_by(cluster, director):
             exchange(connections, 20)
         wait_for("no engines in the status", lambda: not engines(cluster))
-        assert "hafw-inspect" not in run(*cluster.lab.nsenter(director), "ip", "link")
+        links = (*cluster.lab.nsenter(director), "ip", "link")
+        wait_for("the interface is removed", lambda: "hafw-inspect" not in run(*links))
     finally:
         hafwctl(cluster, "policy", "rollback")
     send_new_flows_to(cluster, owner)

@@ -107,11 +107,16 @@ def test_a_broken_witness_is_replaced(cluster):
         )
         shutil.rmtree(paths.lib)  # Simulate a freshly installed replacement.
         cluster.lab.start("wit")
-        wait_for(
-            "the new witness is heard",
-            lambda: any(p.alive and p.era for p in cluster.leased(active).peers if p.node_id == 9),
-            20,
-        )
+
+        def knows_the_voters():
+            leased = cluster.leased(active)
+            return any(
+                peer.alive and peer.era and peer.voters_id == leased.voters.id
+                for peer in leased.peers
+                if peer.node_id == 9
+            )
+
+        wait_for("the new witness knows the voters", knows_the_voters, 20)
         told("cluster", "voters", "--node", active, "--add", "wit")
         in_force(cluster, *cluster.lab.config.nodes)
         wait_for("the new witness votes", lambda: cluster.leased("wit").may_vote)
