@@ -4,7 +4,7 @@ import os
 import signal
 import subprocess
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from ipaddress import ip_address
 
 from cluster.gate.deadlines import GateReader
@@ -79,7 +79,8 @@ class Running:
         """Send SIGCONT to every process of every node."""
         for node in self.lab.config.nodes:
             for pid in self.lab.all_pids(node):
-                os.kill(pid, signal.SIGCONT)
+                with suppress(ProcessLookupError):  # A worker may have ended.
+                    os.kill(pid, signal.SIGCONT)
 
     def heal(self, timeout_s=30.0):
         """Undo faults and wait for a healthy cluster."""
