@@ -42,6 +42,15 @@ class Site:
             self.machines[node].start(output, *command, "--json").wait(LONG_S)
         return json.loads(file.read_text())
 
+    def status(self, node):
+        """Return a node's status, as soon as one of its daemons answers."""
+
+        def answer():
+            document = self.ask(node, "status")
+            return "problems" in document and document
+
+        return wait_for(f"{node} has a status", answer, 30)
+
     def start_hafwd(self, node):
         machine = self.machines[node]
         notify = [f"NOTIFY_SOCKET={self.folder}/notify"] if node == "gw1" else []
@@ -78,7 +87,7 @@ class Site:
 
     def wait_silent(self, observer, node):
         def is_silent():
-            peers = self.ask(observer, "status")["peers"]
+            peers = self.status(observer)["peers"]
             return not any(row["alive"] for row in peers if row["peer"] == node)
 
         wait_for(f"{node} is silent", is_silent, 30)
@@ -101,7 +110,7 @@ class Site:
         status = {}
 
         def is_healthy():
-            status.update(self.ask("gw1", "status"))
+            status.update(self.status("gw1"))
             return all(row["severity"] != "failure" for row in status["problems"])
 
         wait_for(lambda: str(status["problems"]), is_healthy, 60)

@@ -54,6 +54,8 @@ SETTLE_S = 5.0
 """The time for which a new hafw-syncd probes its links with all sizes."""
 WAIT_S = 60.0
 CONNECT_S = 5.0
+ANSWER_S = 10.0
+"""How long a busy hafw-syncd may take to answer, before its group counts as moved."""
 ENTRIES = "table entries"
 _OPEN_PORT = 9001
 _SHORT_PORT = 9002
@@ -153,7 +155,7 @@ def _epochs(lab: Lab) -> list[int]:
     """Return the epoch of each group if its first candidate holds it, and otherwise 0."""
     epochs = []
     for group in lab.config.groups.values():
-        status = LocalClient(lab.paths(group.order[0])).ask_syncd()
+        status = LocalClient(lab.paths(group.order[0])).ask_syncd(ANSWER_S)
         known = [] if isinstance(status, Unavailable) else status.groups
         epochs.append(
             next((role.epoch for role in known if role.group == group.index and role.active), 0)

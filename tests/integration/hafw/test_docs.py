@@ -10,7 +10,9 @@ import subprocess
 
 import pytest
 
+from tests.support.own_lab import TOLERANT_TIMERS
 from tests.support.paths import ROOT
+from tests.support.waiting import wait_20s
 
 pytestmark = [
     pytest.mark.integration, pytest.mark.alone,
@@ -19,6 +21,8 @@ pytestmark = [
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 HEADS = {"node", "probe", "fault", "drill", "group", "member"}
 NOT_INSIDE_A_TEST = {"make drill", "make check", "make deb", "make test", "make test-system"}
+TIMERS = "--heartbeat-ms {heartbeat_ms} --lease-ms {lease_ms}".format(**TOLERANT_TIMERS)
+"""Added to the commands that choose a lab. At the default lease, a 50 ms pause fails a drill."""
 
 
 def commands(page):
@@ -50,11 +54,14 @@ def test_the_commands_of_the_page_work_and_print_its_tables(page):
         for command in commands(page):
             if command in NOT_INSIDE_A_TEST:
                 done = run(command.replace("make ", "make -n "))
+            elif re.search("hafwctl (lab up|drill run)", command):
+                done = run(f"{command} {TIMERS}")
             else:
                 done = run(command)
             assert done.returncode == 0, f"{command}\n{done.stdout}\n{done.stderr}"
             if command.endswith("lab up"):  # On a busy machine, gw1 may not have won the group.
                 run(".venv/bin/hafwctl group move main gw1 --yes --wait 20")
+                wait_20s("a healthy lab", lambda: not run(".venv/bin/hafwctl status").returncode)
             printed |= heads(done.stdout)
         assert heads(shown(page)) <= printed
     finally:

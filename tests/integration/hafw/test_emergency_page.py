@@ -28,6 +28,7 @@ PAGE = (ROOT / "docs/emergency.md").read_text()
 CLUSTER = (FOLDER / "cluster.yaml").read_text() + (
     "start_from: revision\n"
     "lease: {heartbeat_ms: 100, lease_ms: 1000, announce_interval_s: 0.5, alone_after_s: 600}\n"
+    "sync: {beacon_ms: 100}\n"  # A move is refused while a beacon of hafw-syncd is late.
 )
 DISK_BYTES = 16 << 20
 WAIT_S = 30
@@ -88,7 +89,7 @@ def site(lab_alone, tmp_path):
         stack.callback(subprocess.check_call, ["umount", "--lazy", disk])
         shutil.copytree(contents, disk, dirs_exist_ok=True)
         site.set_up(CLUSTER, "gw2", "wit")
-        site.run("gw1", "group", "move", "main", "gw1", "--yes")
+        site.run("gw1", "group", "move", "main", "gw1", "--yes", "--wait", "20")
         yield site
 
 
@@ -112,7 +113,7 @@ def is_active(node):
 
 
 def problems(site):
-    return {row["code"] for row in site.ask("gw1", "status")["problems"]}
+    return {row["code"] for row in site.status("gw1")["problems"]}
 
 
 def recover_from_lockout(site, reader):
@@ -165,7 +166,7 @@ def boot_with_a_half_typed_file_and_roll_back_without_hafwd(site, reader):
     reader.type_next("hafwd does not start")
     wait_for("gw1 runs", lambda: ("gw1", "leased") in site.pids("leased"), WAIT_S)
     wait_for("the file is reported", lambda: "cluster_file_invalid" in problems(site), WAIT_S)
-    assert "revision_not_in_force" not in problems(site)
+    wait_for("the warning ends", lambda: "revision_not_in_force" not in problems(site), WAIT_S)
     reader.type_next("hafwd does not start")
     assert file.read_text() == CLUSTER
 

@@ -38,7 +38,9 @@ GATEWAYS = ("gw1", "gw2")
 CHECK = re.compile(r"ping |curl |hafwctl (status|conntrack list|cluster history)")
 """The commands that change nothing, and that a reader repeats until the site has settled."""
 SETTLE_S = 30
-SLOW_TIMERS = "".join(f"{key}: {json.dumps(value)}\n" for key, value in TEST_SETTINGS.items())
+SETTINGS = TEST_SETTINGS | {"sync": {"beacon_ms": 100}}
+"""The page's moves do not wait, and are refused while a beacon of hafw-syncd is late."""
+SLOW_TIMERS = "".join(f"{key}: {json.dumps(value)}\n" for key, value in SETTINGS.items())
 
 
 class BareNetwork(Network):

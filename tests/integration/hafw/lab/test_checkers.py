@@ -59,8 +59,11 @@ def nodes(net):
 
 
 @pytest.fixture
-def judge(nodes):
-    judge = GateChecker(nodes.file, "main", nodes.namespace(""))
+def judge(nodes, tmp_path):
+    # The checker may pause for half a lease, and the kernel can hold both CPUs for 90 ms.
+    file = tmp_path / "cluster.yaml"
+    file.write_text(nodes.file.read_text() + "lease: {heartbeat_ms: 100, lease_ms: 500}\n")
+    judge = GateChecker(file, "main", nodes.namespace(""))
     discard_until_checked_again(judge)
     yield judge
     judge.close()
@@ -113,6 +116,7 @@ def test_shut_gates_and_one_holder_after_the_other_are_clean(nodes, judge):
     assert second_ns < takeover_ns < over_ns
 
 
+@pytest.mark.alone  # It would take the CPU from the checkers of other tests too.
 def test_a_busy_cpu_does_not_blind_the_judge_of_the_gates(nodes, judge):
     """The CPU is held as the kernel would hold it: tasks that wake there wait, and none is
     preempted.

@@ -44,8 +44,8 @@ def attempts(lab, monkeypatch, *, stolen, split_brain=False):
             os.kill(pid, signal.SIGCONT)
         if split_brain:
             (backup,) = conductor.observer.others(conductor.observer.holder().node)
-            until_ns = boottime_ns() + 300_000_000
             with closing(GateWriter.open(lab.paths(backup))) as gate:
+                until_ns = boottime_ns() + 300_000_000
                 gate.store(GROUP, announce_ns=until_ns, accept_ns=until_ns)
         time.sleep(0.3)
 

@@ -14,6 +14,7 @@ import pytest
 from hafw.lab.files import lab_directory
 from hafw.lab.namespaces import namespace_path
 from hafw.lab.timeouts import IdleTimeout
+from tests.support.own_lab import TOLERANT_TIMERS
 
 pytestmark = [
     pytest.mark.integration,
@@ -24,6 +25,7 @@ pytestmark = [
 HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
 WAIT_S = 600
 """On a busy machine, each step may use most of its timeout."""
+TIMERS = [f"--{key.replace('_', '-')}={value}" for key, value in TOLERANT_TIMERS.items()]
 NAMESPACES = ("hafw-sw", "hafw-gw1", "hafw-gw2", "hafw-wit", "hafw-client", "hafw-server")
 
 
@@ -31,7 +33,7 @@ def failed(tmp_path, *words):
     """Run a drill that must exit with 1 and remove its lab, and return its result and output."""
     file = tmp_path / "drill.json"
     done = subprocess.run(
-        [HAFWCTL, "drill", "run", *words, "--json", str(file)],
+        [HAFWCTL, "drill", "run", *words, *TIMERS, "--json", str(file)],
         capture_output=True, text=True, timeout=WAIT_S, check=False,
         env={**os.environ, "TMPDIR": str(tmp_path)},
     )  # fmt: skip
@@ -74,7 +76,7 @@ def test_without_the_gate_both_judges_catch_it(tmp_path):
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_drill_leaves_nothing(number, tmp_path):
     process = subprocess.Popen(
-        [HAFWCTL, "drill", "run", "power-cut", "--variant", "heal"],
+        [HAFWCTL, "drill", "run", "power-cut", "--variant", "heal", *TIMERS],
         stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True,
     )  # fmt: skip
     assert process.stderr is not None

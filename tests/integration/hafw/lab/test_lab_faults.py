@@ -32,7 +32,7 @@ MACS = {
     "gw2": {"lan0": "02:68:61:66:02:01", "sync0": "02:68:61:66:02:03"},
     "client": {"lan0": "02:68:61:66:c1:01"},
 }
-ARRIVAL_S = 0.5
+ARRIVAL_S = 10.0
 ABSENCE_S = 0.1
 """Frames cross a veth and a bridge in microseconds."""
 

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import textwrap
 import time
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,7 @@ from hafw.lab.files import hold_file, lab_directory
 from hafw.lab.lab import Lab
 from hafw.lab.namespaces import namespace_inode
 from hafw.paths import NodePaths
+from tests.support.own_lab import TOLERANT_TIMERS
 from tests.support.waiting import wait_20s as wait_for
 
 pytestmark = pytest.mark.integration
@@ -124,11 +126,14 @@ def test_hold_and_release(stand_in):
 
 
 def test_one_that_fails_at_once_is_not_hammered(stand_in):
-    told = stand_in("exit 3")
+    told = stand_in("date +%s.%N >> $0.times\nexit 3")
+    file = told.script.with_name("hafwd.times")
+    file.touch()
     told.run("gw1")
-    wait_for("four starts", lambda: len(told.starts()) == 4)  # at 0, 0.2, 0.6, 1.4 s
-    time.sleep(0.8)
-    assert len(told.starts()) == 4
+    wait_for("four starts", lambda: file.read_text().count("\n") >= 4)
+    times = [float(line) for line in file.read_text().splitlines()[:4]]
+    for (earlier, later), pause_s in zip(pairwise(times), (0.2, 0.4, 0.8), strict=True):
+        assert later - earlier > 0.75 * pause_s, times
     assert '"code": 3' in (lab_directory() / "labd.log").read_text()
 
 
@@ -178,7 +183,7 @@ def test_missing_script_is_named(monkeypatch, tmp_path):
 def lab(lab_alone):
     lab = Lab()
     lab.down()
-    lab.up()
+    lab.up(**TOLERANT_TIMERS)
     lab.wait_ready(20)
     yield lab
     lab.down()
@@ -229,7 +234,7 @@ def test_power_cut_and_return(lab):
 
 def test_up_again_is_up_already(lab):
     pids = {node: lab.pids(node) for node in lab.config.nodes}
-    assert lab.up() is False
+    assert lab.up(**TOLERANT_TIMERS) is False
     assert {node: lab.pids(node) for node in lab.config.nodes} == pids
 
 
@@ -240,8 +245,8 @@ def test_a_lab_without_labd_is_broken_and_built_anew(lab):
     wait_for("labd ended", lambda: not alive(pid))
     assert lab.problems() == ["labd, the lab's supervisor, is not running"]
     old = [p for node in lab.config.nodes for p in lab.pids(node).values()]
-    assert lab.up() is True
-    assert not any(alive(p) for p in old)
+    assert lab.up(**TOLERANT_TIMERS) is True
+    wait_for("the old daemons have exited", lambda: not any(map(alive, old)))
     lab.wait_ready(20)
 
 
@@ -249,7 +254,8 @@ def test_down_ends_every_process(lab):
     pids = [p for node in lab.config.nodes for p in lab.all_pids(node)]
     assert len(pids) >= 8
     assert lab.down() is True
-    assert not any(alive(p) for p in pids)
+    # A killed process leaves its namespace before the kernel has closed its sockets.
+    wait_for("all have exited", lambda: not any(map(alive, pids)))
     assert not any(Path(root).exists() for root in ("/run/hafw", "/sys/fs/bpf/hafw"))
     assert not any(Path("/etc/hafw", node).exists() for node in ("gw1", "gw2", "wit"))
     assert not any(Path("/var/lib/hafw", node).exists() for node in ("gw1", "gw2", "wit"))
@@ -258,10 +264,10 @@ def test_down_ends_every_process(lab):
 def test_without_sync_and_gate(lab_alone):
     lab = Lab()
     lab.down()
-    lab.up(heartbeat_ms=10, lease_ms=40, without=frozenset({"sync", "gate"}))
+    lab.up(heartbeat_ms=100, lease_ms=500, without=frozenset({"sync", "gate"}))
     try:
         lab.wait_ready(20)
-        assert (lab.config.lease.heartbeat_ms, lab.config.lease.lease_ms) == (10, 40)
+        assert (lab.config.lease.heartbeat_ms, lab.config.lease.lease_ms) == (100, 500)
         assert set(lab.pids("gw1")) == {"hafwd", "leased", "raftd"}
         environment = Path(f"/proc/{lab.pids('gw1')['hafwd']}/environ").read_bytes()
         assert b"HAFW_UNSAFE_GATE_ALWAYS_PASS=1" in environment.split(b"\0")

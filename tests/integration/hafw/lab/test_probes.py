@@ -123,7 +123,8 @@ def test_every_kind_of_flow_moves_checked_bytes(probes):
     after = wait_for(
         probes, "answers", lambda now: set(reasons(probes, before, now).values()) == {""}
     )
-    took_s = (after.taken_ns - before.taken_ns) / 1e9
+    # A snapshot is dated before the agents answer.
+    took_s = (time.clock_gettime_ns(time.CLOCK_BOOTTIME) - before.taken_ns) / 1e9
     for probe in probes.probes:
         flow = after.flows[probe.spec.flow]
         grown = flow.octets - before.flows[probe.spec.flow].octets
@@ -139,6 +140,7 @@ def test_a_cut_is_an_outage_of_its_length_and_no_flow_is_lost(probes, tmp_path):
     before = wait_for(probes, "flows open", all_open)
     start_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
     run(f"ip netns exec {PREFIX}client nft -f {drop_file(tmp_path)}")
+    probes.snapshot()  # A late agent first reads the answers from before the cut.
     time.sleep(0.15)
     run(f"ip netns exec {PREFIX}client nft delete table inet cut")
     healed_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)

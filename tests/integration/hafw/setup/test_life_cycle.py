@@ -17,7 +17,8 @@ from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 FOLDER = Path(hafw.lab.__file__).parent
-THREE = (FOLDER / "cluster.yaml").read_text() + "lease: {heartbeat_ms: 100, lease_ms: 1000}\n"
+TIMERS = "lease: {heartbeat_ms: 100, lease_ms: 1000}\nsync: {beacon_ms: 100}\n"
+THREE = (FOLDER / "cluster.yaml").read_text() + TIMERS
 GW3 = re.findall(r"(?s)  gw3:.*?(?=groups:)", (FOLDER / "balanced-3.yaml").read_text())[0]
 FOUR = THREE.replace("  wit:", f"{GW3}  wit:").replace("[gw1, gw2]", "[gw1, gw2, gw3]")
 TWO = re.sub(r"(?s)  wit:.*?(?=groups:)", "", THREE) + "quorum: two-node\n"
@@ -114,7 +115,7 @@ def test_a_gateway_and_the_witness_are_replaced_under_traffic(site):
         site.machines["gw1"].says("^On gw2:")
         interrupted.kill()
         site.bring_in("gw1", "replace", "gw2")
-        site.run("gw1", "group", "move", "main", "gw2", "--yes")
+        site.run("gw1", "group", "move", "main", "gw2", "--yes", "--wait", "20")
         assert site.ask("gw2", "set", "list", "blocked")[0]["entry"] == "100.64.0.7"
         site.lose("wit")
         site.bring_in("gw2", "replace", "wit")

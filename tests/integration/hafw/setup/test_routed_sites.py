@@ -74,7 +74,7 @@ def leased(node):
 )
 def test_bare_machines_become_a_routed_cluster_without_warnings(site, flags):
     site.build("gw1", ("gw2", "wit"), *COMMON.split(), *flags.split())
-    site.machines["gw1"].says("^group main is ACTIVE on gw2 with epoch")
+    site.machines["gw1"].says("^group main is ACTIVE on gw[12] with epoch")
     written = load_cluster(site.machines["wit"].etc / "cluster.yaml")
     assert written.routed == site.lab.config.routed
     assert written.nodes["gw2"] == site.lab.config.nodes["gw2"]

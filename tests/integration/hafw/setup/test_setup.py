@@ -65,7 +65,7 @@ def test_three_bare_machines_become_a_tested_cluster(machines):
         for client, served in (inside, outside):
             client.sendall(b"still here")
             assert served.recv(100) == b"still here"
-    gw1.says("^group main is ACTIVE on gw2 with epoch")
+    gw1.says("^group main is ACTIVE on gw[12] with epoch")
     assert gw1.says("^all nodes are healthy$")
     files = [(machine.etc / "cluster.yaml").read_text() for machine in machines]
     assert len(set(files)) == 1

@@ -15,7 +15,8 @@ from hafw.lab.bench.scale import (
 )
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.files import Routing
-from tests.support.commands import table, well
+from tests.support.commands import hafwctl, table
+from tests.support.waiting import wait_20s
 
 pytestmark = pytest.mark.integration
 
@@ -37,4 +38,4 @@ def test_each_of_three_gateways_stores_two_shards(lab_alone, tmp_path):
             assert {(row["node"], row["group"]) for row in table("sync", command)} == candidates
         listed = table("flows", "--node", "gw1", "--group", "group2", "--port", "9001")
         assert [row["owner"] for row in listed] == ["gw2"] * load.flows
-        well("status")
+        wait_20s(lambda: hafwctl("status").stdout, lambda: not hafwctl("status").returncode)
