@@ -9,6 +9,7 @@ export const token = () => sessionStorage.getItem(TOKEN);
 
 /** Forget the token. Loading the page again also removes everything that was read with it. */
 export function signOut({ refused }) {
+  if (token() === null) return; // A poll without the token may be refused before the page has gone.
   sessionStorage.removeItem(TOKEN);
   if (refused) sessionStorage.setItem(REFUSED, "yes");
   location.reload();
