@@ -214,7 +214,12 @@ class BootedLab(Connections):
         for name in self.lab.config.nodes:
             self.hosts[name].boot()
         self.wait_healthy()
-        if self.backup.tried(f"systemctl is-active {TARGET}").returncode == 0:
+
+        def with_target():
+            ask = f"systemctl is-active {TARGET}"
+            return [host for host in (self.active, self.backup) if not host.tried(ask).returncode]
+
+        if self.backup in wait_for("a gateway has started its units", with_target, 90):
             self.swap()
 
     def wait_healthy(self):

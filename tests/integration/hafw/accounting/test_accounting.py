@@ -273,6 +273,7 @@ def test_a_part_begins_where_the_one_before_ended_also_after_a_restart(site, tmp
 
 def first_record(collector):
     """Return the first record's values by element, decoded with the templates that precede it."""
+    collector.settimeout(20)  # hafw-acctd has a low priority.
     templates = {}
     while (datagram := collector.recv(2000))[16:18] == b"\0\2":
         words = struct.iter_unpack("!HH", datagram[20:])

@@ -111,7 +111,7 @@ def test_commands_that_fail_hang_fork_or_flood(space, tmp_path):
         it.expect(hangs="killed after", floods="killed after", signal="signal 9")
         it.expect(stranger="no-such-user")
         for name in ("hangs", "forks"):
-            first = read(tmp_path / name).split()[0]
+            first = wait_20s("a child", lambda: read(tmp_path / name).split())[0]  # noqa: B023
             wait_20s(f"the child of {name} is killed", lambda: has_ended(first))  # noqa: B023
         (tmp_path / "broken").touch()
         it.expect(file="exit code 1")

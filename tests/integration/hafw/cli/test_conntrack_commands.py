@@ -49,6 +49,9 @@ def policy(*first):
 @pytest.fixture(scope="module")
 def lab(lab_alone, tmp_path_factory):
     with own_lab(tmp_path_factory.mktemp("lab"), BALANCED, policy()) as made:
+        if Running(made).active() != "gw1":  # It has started later than gw2.
+            well("group", "move", "main", "gw1", "--wait", "20", "--yes")
+            made.wait_ready(60)
         yield made
 
 

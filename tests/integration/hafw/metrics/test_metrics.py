@@ -120,7 +120,7 @@ def test_a_flow_shows_in_top_and_in_the_counter_of_its_rule(lab):
         read_until(ours, r"\[\?1049l")  # It leaves the alternate screen.
         assert top.wait(20) == 0
     counted = r'hafw_rule_packets_total.*rule="mapped"} [1-9]'
-    wait_for("it is counted", lambda: re.search(counted, get(f"2001:db8:1::{active[-1]}")))
+    wait_for("it is counted", lambda: re.search(counted, get(f"2001:db8:1::{active[-1]}")), 60)
     page = well("metrics", "show", "--node", active)
     assert 'rule="other"} 0' in page
     assert 'rule="für {us}"}' in page

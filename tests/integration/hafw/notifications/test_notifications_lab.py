@@ -8,6 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from hafw.lab.drills.machine_faults import MachineFaults
+from hafw.lab.files import lab_directory
 from hafw.lab.namespaces import call_in, namespace_of
 from tests.support.commands import hafwctl, well
 from tests.support.own_lab import own_lab
@@ -27,7 +28,7 @@ notify:
 
 
 @pytest.fixture
-def site(tmp_path):
+def site(lab_alone, tmp_path):
     with own_lab(tmp_path, SETTINGS) as lab, ExitStack() as stack:
         server = call_in(
             namespace_of("server"), lambda: stack.enter_context(webhook(SERVER, 8099))
@@ -48,6 +49,8 @@ def test_a_failover_and_then_the_loss_of_the_majority_are_reported(site):
     cluster, server = site
     active = cluster.active()
     backup = cluster.backup()
+    log = lab_directory() / f"{backup}.hafwd.log"
+    wait_for("the BACKUP's hafwd knows the holder", lambda: "holder_learnt" in log.read_text(), 20)
     well("notify", "test", "chat", "--node", backup)
     assert senders(server, "test") == [backup]
 

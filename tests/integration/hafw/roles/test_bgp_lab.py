@@ -7,7 +7,7 @@ import signal
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -28,6 +28,7 @@ from tests.support.commands import hafwctl, well
 from tests.support.paths import ROOT
 from tests.support.policy_namespaces import SERVER
 from tests.support.probed_lab import ProbedLab, on, planted
+from tests.support.running import Running
 from tests.support.waiting import wait_20s, wait_for
 
 pytestmark = pytest.mark.integration
@@ -73,24 +74,39 @@ def wait_reported(code):
     wait_for(lambda: f"{code} is in {codes()}", lambda: code in codes(), 45)
 
 
+def resume(pidfd):
+    with suppress(ProcessLookupError):
+        signal.pidfd_send_signal(pidfd, signal.SIGCONT)
+
+
 @contextmanager
 def frozen_hafw(lab, node):
     spared = {bgp.pid_of(node, program) for program in bgp.PROGRAMS[lab.routing.kind]}
     pids = [pid for pid in lab.all_pids(node) if pid not in spared]
     with ExitStack() as thaw:
         for pid in pids:
-            pidfd = os.pidfd_open(pid)
-            thaw.callback(os.close, pidfd)
-            signal.pidfd_send_signal(pidfd, signal.SIGSTOP)
-            thaw.callback(signal.pidfd_send_signal, pidfd, signal.SIGCONT)
+            with suppress(ProcessLookupError):  # A worker has ended meanwhile.
+                pidfd = os.pidfd_open(pid)
+                thaw.callback(os.close, pidfd)
+                signal.pidfd_send_signal(pidfd, signal.SIGSTOP)
+                thaw.callback(resume, pidfd)
         yield
 
 
 @pytest.mark.parametrize("kind", ["frr", "bird"])
 def test_routers_follow_a_frozen_hafw_and_a_dead_daemon(lab_alone, kind):
     with started(kind) as lab:
+        # The group may move to the gateway whose sessions come up first. Its old metric lingers.
+        wait_20s(
+            "both gateways are fit",
+            lambda: not any(Running(lab).leased(node).unfit for node in lab.gateways),
+        )
+        wait_20s(
+            "the BACKUP announces only the standby metric",
+            lambda: set(bgp.announced_metrics(roles(lab)[1]).values()) == {STANDBY_METRIC},
+        )
         first, second = roles(lab)
-        assert set(bgp.announced_metrics(second).values()) == {STANDBY_METRIC}
+        wait_routed_to(lab, first)
         stale = bgp.announced_metrics(first)
         with frozen_hafw(lab, first):
             wait_routed_to(lab, second)

@@ -235,7 +235,10 @@ def test_a_power_cut(site):
     site.power_cut()
     all_goes_on(site)
     site.power_on()
-    assert (site.calls[-1]["node"], site.calls[-1]["role"]) == (site.backup.name, "BACKUP")
+    wait_for(
+        lambda: f"the returned node reports BACKUP: {site.calls}",
+        lambda: (site.calls[-1]["node"], site.calls[-1]["role"]) == (site.backup.name, "BACKUP"),
+    )
     units_follow(site)
     wait_sessions(site)
 

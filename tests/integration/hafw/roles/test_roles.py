@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from hafw.clients import api
+from hafw.clients.client import Unavailable, ask_hafwd
 from hafw.process.instance import process_state, running_pid
 from hafw.roles.daemon import HUNG_S, REPAIR_S
 from tests.support.commands import hafwctl, well
@@ -135,7 +137,10 @@ def site(built):
     yield built
     epochs = []
     for node in built.gateways:
-        for place, (role, epoch, group, routes) in enumerate(built.told(node)):
+        told = built.told(node)
+        # A node can win the group before its hafw-roled has started.
+        first_place = 1 if told and told[0][0] == "ACTIVE" else 0
+        for place, (role, epoch, group, routes) in enumerate(told, first_place):
             assert (role, routes) == [("BACKUP", "0"), ("ACTIVE", "6")][place % 2]
             assert group == "main"
             epochs += [epoch] * (place % 2)
@@ -144,7 +149,7 @@ def site(built):
 
 def test_each_is_told_at_start_and_what_fails_is_said(site):
     node = site.wait_active()
-    site.wait_backup(site.backup())
+    site.wait_backup(site.backup(), 15)  # Its hafw-roled may still be starting.
     assert site.told(node)[-1][1] == str(site.epoch(node))
     assert site.pid("wit", "roled") is None
     assert site.says(node, "on_role.1: the command for ACTIVE ended with exit code 3: nobody")
@@ -177,11 +182,17 @@ def test_restarts_of_hafwd_and_syncd_disturb_nothing(site):
     assert site.run("client", "ping", "-c2", "-i0.1", "198.51.100.10")[0] == 0  # To be recovered.
     monitor = site.lab.spawn(node, ["ip", "monitor", "route", "address"], stdout=subprocess.PIPE)
     site.restart(node, "hafwd")
+    wait_for(  # Two starts in a row could leave hafw-syncd silent until the group moves.
+        "hafwd supervises again",
+        lambda: not isinstance(ask_hafwd(site.lab.paths(node), api.Status()), Unavailable),
+    )
     site.restart(node, "syncd")
     wait_for("a new epoch", lambda: site.epoch(node) > epoch)
     time.sleep(REPAIR_S)
     monitor.terminate()
-    assert b"88" not in monitor.communicate()[0]
+    changes = monitor.communicate()[0]
+    assert b"10.88." not in changes
+    assert b"fd00:88:" not in changes
     assert (site.wait_active(), site.told(node)) == (node, told)
 
 
