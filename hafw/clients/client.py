@@ -27,7 +27,7 @@ from hafw.conditions import Condition
 from hafw.flow import FlowKey
 from hafw.ipc.messages import (
     DATAGRAM_BYTES_MAX,
-    POSITION_LATE,
+    RETRIED_MOVE_REASONS,
     Blocked,
     ConfigOffered,
     FastPathPermit,
@@ -67,8 +67,8 @@ ALIVE_S = 10.0
 MOVE_MARGIN_S = 5.0
 """The time for the hand-over itself, in addition to `MoveRequest.wait_s`."""
 MOVE_RETRIES, MOVE_PAUSE_S, RETRY_WAIT_S = 2, 0.2, 1.0
-"""A move is cancelled if hafw-syncd stalls for two heartbeats. Nothing has changed then, so it is
-tried again after a pause, with a short wait for the target."""
+"""A move is refused or cancelled if the holder's hafw-syncd stalls briefly. Nothing has changed
+then, so it is tried again after a pause, with a short wait for the target."""
 
 VERIFY_S = 120.0
 """The timeout of a verification, which walks the whole conntrack table, possibly twice."""
@@ -184,7 +184,7 @@ class LocalClient:
         for pause_s, attempt in _move_attempts(request):
             time.sleep(pause_s)
             reply = self._ask(self._move_question(attempt), attempt.wait_s + MOVE_MARGIN_S)
-            if reply.reason != POSITION_LATE:
+            if reply.reason not in RETRIED_MOVE_REASONS:
                 break
         return reply
 
@@ -282,7 +282,7 @@ class LocalClient:
             await asyncio.sleep(pause_s)
             question = self._move_question(attempt)
             reply = await self._ask_async(question, attempt.wait_s + MOVE_MARGIN_S)
-            if reply.reason != POSITION_LATE:
+            if reply.reason not in RETRIED_MOVE_REASONS:
                 break
         return reply
 

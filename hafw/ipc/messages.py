@@ -560,7 +560,9 @@ class MoveRequest(Message, frozen=True, omit_defaults=True):
 
 
 POSITION_LATE = "the holder's syncd did not report its position in time"
-"""The reason of a `MoveReply` that clients retry. Older daemons send the same text."""
+BEACON_LATE = "the holder's own syncd is not ready: syncd silent"
+RETRIED_MOVE_REASONS = (POSITION_LATE, BEACON_LATE)
+"""The reasons of a `MoveReply` that clients retry. Older daemons send the same texts."""
 
 
 class MoveReply(Message, frozen=True):

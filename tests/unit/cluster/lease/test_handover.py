@@ -29,7 +29,7 @@ from cluster.lease.wire import (
 )
 from hafw.config.sections import VoterSet
 from hafw.human import make_epoch
-from hafw.ipc.messages import MoveReply, MoveRequest, Position
+from hafw.ipc.messages import BEACON_LATE, MoveReply, MoveRequest, Position
 from tests.support.lease_fixture import (
     HEARTBEAT,
     HERE,
@@ -202,7 +202,7 @@ def test_refused_while_the_own_syncd_is_silent():
     bench, _ = holder()
     bench.core.view.beacon = None
     [reply] = replies(ask(bench))
-    assert "syncd silent" in reply.reason
+    assert reply.reason == BEACON_LATE
 
 
 def test_second_move_is_refused_while_one_is_under_way():

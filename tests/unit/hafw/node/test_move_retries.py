@@ -5,19 +5,21 @@ import asyncio
 import pytest
 
 from hafw.clients import client
-from hafw.ipc.messages import POSITION_LATE, MoveReply, MoveRequest
+from hafw.ipc.messages import BEACON_LATE, POSITION_LATE, MoveReply, MoveRequest
 from hafw.paths import NodePaths
 
 MOVED = MoveReply(moved=True, released=True, epoch=7, reason="")
 LATE = MoveReply(moved=False, released=False, epoch=0, reason=POSITION_LATE)
+SILENT = MoveReply(moved=False, released=False, epoch=0, reason=BEACON_LATE)
 REFUSED = MoveReply(moved=False, released=False, epoch=0, reason="the target is not synced")
 
 
 @pytest.mark.parametrize("in_asyncio", [False, True])
 @pytest.mark.parametrize(
-    "replies", [[MOVED], [REFUSED], [LATE, MOVED], [LATE, REFUSED], [LATE, LATE, LATE]]
+    "replies",
+    [[MOVED], [REFUSED], [LATE, MOVED], [SILENT, MOVED], [LATE, REFUSED], [LATE, LATE, LATE]],
 )
-def test_only_a_late_position_is_retried_and_only_twice(monkeypatch, replies, in_asyncio):
+def test_only_a_late_syncd_is_retried_and_only_twice(monkeypatch, replies, in_asyncio):
     left = list(replies)
 
     async def ask_async(*_):
