@@ -13,8 +13,8 @@ nodes:
       lan: {device: lan0, addresses: [10.0.1.1/24, "2001:db8:0:1::1/64"]}
       guest: {device: guest0, addresses: [10.0.2.1/24, "2001:db8:0:2::1/64"]}
       dmz: {device: dmz0, addresses: [10.0.3.1/24, "2001:db8:0:3::1/64"]}
-      wan: {device: wan0, addresses: [198.51.100.1/24, "2001:db8:a::1/64"]}
-      wan2: {device: wan1, addresses: [203.0.113.1/24, "2001:db8:b::1/64"]}
+      wan: {device: wan0, addresses: [198.51.100.1/24, "2001:db8:2::1/64"]}
+      wan2: {device: wan1, addresses: [198.18.3.1/24, "2001:db8:3::1/64"]}
     # Two networks for heartbeats and replication, so that one may fail.
     links:
       sync0: {device: sync0, address: 10.99.0.1/24}
@@ -25,8 +25,8 @@ nodes:
       lan: {device: lan0, addresses: [10.0.1.2/24, "2001:db8:0:1::2/64"]}
       guest: {device: guest0, addresses: [10.0.2.2/24, "2001:db8:0:2::2/64"]}
       dmz: {device: dmz0, addresses: [10.0.3.2/24, "2001:db8:0:3::2/64"]}
-      wan: {device: wan0, addresses: [198.51.100.2/24, "2001:db8:a::2/64"]}
-      wan2: {device: wan1, addresses: [203.0.113.2/24, "2001:db8:b::2/64"]}
+      wan: {device: wan0, addresses: [198.51.100.2/24, "2001:db8:2::2/64"]}
+      wan2: {device: wan1, addresses: [198.18.3.2/24, "2001:db8:3::2/64"]}
     links:
       sync0: {device: sync0, address: 10.99.0.2/24}
       sync1: {device: sync1, address: 10.99.1.2/24}
@@ -49,12 +49,12 @@ groups:
       lan: [10.0.1.254, "2001:db8:0:1::254"]
       guest: [10.0.2.254, "2001:db8:0:2::254"]
       dmz: [10.0.3.254, "2001:db8:0:3::254"]
-      wan: [198.51.100.254, "2001:db8:a::254"]
-      wan2: [203.0.113.254, "2001:db8:b::254"]
+      wan: [198.51.100.254, "2001:db8:2::254"]
+      wan2: [198.18.3.254, "2001:db8:3::254"]
     # Pinging the providers' routers detects an uplink that is dead although it has a carrier.
     upstream:
       wan: {address: 198.51.100.100}
-      wan2: {address: 203.0.113.100}
+      wan2: {address: 198.18.3.100}
 
 devices:
   # The tunnel to the branch office (wg0.conf). Its packets leave from the VIP.

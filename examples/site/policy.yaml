@@ -10,7 +10,7 @@ zones:
   branch: [branch]
 
 addresses:
-  # Filled at run time: hafwctl set add banned 192.0.2.66 --timeout 1h
+  # Filled at run time: hafwctl set add banned 203.0.113.66 --timeout 1h
   banned: {live: true}
 
 # The LAN can reach the gateways by ssh, whatever the rules say.
@@ -33,8 +33,8 @@ rules:
 
 # The providers' routers. A reply leaves through the uplink on which its request arrived.
 uplinks:
-  fibre: {segment: wan, via: [198.51.100.100, "2001:db8:a::100"]}
-  cable: {segment: wan2, via: [203.0.113.100, "2001:db8:b::100"]}
+  fibre: {segment: wan, via: [198.51.100.100, "2001:db8:2::100"]}
+  cable: {segment: wan2, via: [198.18.3.100, "2001:db8:3::100"]}
 
 marks:
   # With weight 0, cable takes new flows only while fibre is down.

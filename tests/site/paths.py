@@ -26,11 +26,11 @@ NETWORKS = {
     "vlan": Network("10.0.4.", "2001:db8:0:4::", "vlan", "vlan"),
     "behind": Network("10.0.8.", "2001:db8:0:8::", "dmz", "dmz"),
     "mapped": Network("10.0.6.", "2001:db8:0:6::", "dmz", "wan"),
-    "public": Network("198.51.100.", "2001:db8:a::", "dmz", "dmz"),
+    "public": Network("198.51.100.", "2001:db8:2::", "dmz", "dmz"),
     "branch": Network("10.0.9.", "2001:db8:0:9::", "branch", "wan"),
-    "wan": Network("198.51.100.", "2001:db8:a::", "internet", "wan"),
-    "wan2": Network("203.0.113.", "2001:db8:b::", "internet", "wan2"),
-    "internet": Network("192.0.2.", "2001:db8:f::", "internet", UPLINK),
+    "wan": Network("198.51.100.", "2001:db8:2::", "internet", "wan"),
+    "wan2": Network("198.18.3.", "2001:db8:3::", "internet", "wan2"),
+    "internet": Network("203.0.113.", "2001:db8:7::", "internet", UPLINK),
 }
 """`mapped` has the outside addresses of a 1:1 NAT, and `public` the WAN's addresses in the DMZ."""
 VIP = {"main": 254, "guests": 253}

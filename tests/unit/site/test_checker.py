@@ -19,7 +19,7 @@ SSH = Probe(Path(LAN, DMZ, 22, stream=True), 6)
 TUNNEL = next(at for at in State().usable if at.path.client.host == "branch")
 MAIL = Probe(Path(LAN, INTERNET, 25), 4)
 GUEST_TO_LAN = Probe(Path(GUEST, LAN, 22), 6)
-FIBRE, CABLE = "198.51.100.254", "203.0.113.254"
+FIBRE, CABLE = "198.51.100.254", "198.18.3.254"
 
 
 def state_after(text):
@@ -106,7 +106,7 @@ def test_who_may_hold_the_group(plan, holders):
         (":", WEB, {FIBRE}),
         (":", WEB6, {"2001:db8:0:1::10"}),
         (": dead wan", WEB, {CABLE}),
-        (": mute internet wan", WEB6, {"2001:db8:b::254"}),
+        (": mute internet wan", WEB6, {"2001:db8:3::254"}),
         ("both-uplinks:", WEB, {FIBRE, CABLE}),
         ("one-uplink: dead wan", WEB, {FIBRE}),
     ],
