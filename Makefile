@@ -17,8 +17,10 @@ unexport PYTHONDONTWRITEBYTECODE
 UNPACKED := $(addprefix $(VENV)/.,conntrackd nfdump prometheus)
 UNPACKED_WITH_LIBRARIES := $(addprefix $(VENV)/.,bird2 frr keepalived pmacct)
 APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
+HAS_APT := command -v apt-get >/dev/null
+require_apt = $(HAS_APT) || { echo "This target needs apt, to fetch these Debian packages: $(1)" >&2; exit 1; }
 
-.PHONY: help bench-balance api-fuzz install install-lab peers debian bpf drill drill-all drill-slow-path drill-balance drill-shards drill-routed compose-drill box vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all test-release install-system durations planted-test schedules check format docs requirements wheel deb bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-bad-days bench-watching churn clean
+.PHONY: help bench-balance api-fuzz install install-lab peers debian bpf drill drill-all drill-slow-path drill-balance drill-shards drill-routed compose-drill box vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all test-release install-system durations planted-test schedules check format docs requirements wheel pure-wheel deb release bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-bad-days bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-16s %s\n", $$1, $$2 }'
@@ -27,7 +29,9 @@ debian:
 	@missing=""; for p in $(DEBIAN_PACKAGES); do \
 	  dpkg-query -W -f='$${Status}' $$p 2>/dev/null | grep -q 'ok installed' || missing="$$missing $$p"; \
 	done; \
-	if [ -n "$$missing" ]; then \
+	if [ -n "$$missing" ] && ! $(HAS_APT); then \
+	  echo "This system has no apt. If a step fails, install its equivalents of these Debian packages:$$missing" >&2; \
+	elif [ -n "$$missing" ]; then \
 	  echo "installing Debian packages:$$missing"; \
 	  apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $$missing; \
 	fi
@@ -77,7 +81,9 @@ install: debian ## everything that tests and benchmarks need: Debian packages an
 
 # One after the other, because each may have to update apt's lists.
 peers: $(VENV)/.created
-	@for stamp in $(UNPACKED) $(UNPACKED_WITH_LIBRARIES); do $(MAKE) $$stamp || exit; done
+	@$(HAS_APT) || { echo "Without apt, the tests and benchmarks that use these Debian packages cannot run:" \
+	  $(patsubst $(VENV)/.%,%,$(UNPACKED) $(UNPACKED_WITH_LIBRARIES)) >&2; exit 0; }; \
+	for stamp in $(UNPACKED) $(UNPACKED_WITH_LIBRARIES); do $(MAKE) $$stamp || exit; done
 
 # To measure beside, and to read what hafw exports. Unpacked, not installed: each package would start a daemon on this machine.
 $(UNPACKED): $(VENV)/.%: $(VENV)/.created
@@ -99,6 +105,7 @@ $(UNPACKED_WITH_LIBRARIES): $(VENV)/.%: $(VENV)/.created
 # Where no Docker answers. Unpacked, not installed: the package would start a daemon on this machine.
 ENGINE := docker.io docker-compose slirp4netns debootstrap
 $(VENV)/.docker: $(VENV)/.installed
+	@$(call require_apt,$(ENGINE))
 	rm -rf $(VENV)/docker && mkdir $(VENV)/docker
 	cd $(VENV)/docker && names() { apt-get install -s --no-install-recommends $(ENGINE) | awk '/^Inst/ { print $$2 }'; }; \
 	  { $(APT_DOWNLOAD) $$(names) || { apt-get update -qq && $(APT_DOWNLOAD) $$(names); }; } \
@@ -148,6 +155,7 @@ vm-test: install box chromium ## package, systemd, ifupdown, cloud-init, reboots
 # What docs/reference/roles.md shows. Only fetched: the tests install them in copies of this machine.
 PROGRAMS := systemd busybox charon-systemd dhcpcd-base dnsmasq frr isc-dhcp-server libcharon-extra-plugins libstrongswan-standard-plugins radvd strongswan-swanctl tayga
 $(VENV)/.programs: $(VENV)/.created Makefile
+	@$(call require_apt,$(PROGRAMS))
 	rm -rf $(VENV)/programs && mkdir $(VENV)/programs
 	cd $(VENV)/programs && apt-get update -qq \
 	  && $(APT_DOWNLOAD) dhcpcd-base isc-dhcp-server radvd tayga $$(apt-get install -s --no-upgrade --no-install-recommends $(PROGRAMS) | awk '/^Inst/ { print $$2 }')
@@ -246,7 +254,7 @@ $(LONG_TARGETS): test-long-%: install-system
 test-all: test test-system $(LONG_TARGETS) ## the tests of CI, the tests marked `long`, and the long simulations
 	$(MAKE) -k -O -j$$(nproc) schedules
 
-RELEASE_TARGETS := deb planted-test api-fuzz drill-all drill-slow-path drill-balance drill-routed drill-shards compose-drill \
+RELEASE_TARGETS := deb release planted-test api-fuzz drill-all drill-slow-path drill-balance drill-routed drill-shards compose-drill \
   $(LONG_TARGETS) site-seeds fast-path-test pppoe-test rows-test vrf-test vm-test schedules
 test-release: ## all that CI leaves out, target by target; resumes, and prints a table (TARGETS=names, REPEAT=names, TABLE=1)
 	@$(PYTHON) -m tests.release $(or $(TARGETS),$(RELEASE_TARGETS)) $(if $(TABLE),--table) $(if $(REPEAT),--repeat $(REPEAT))
@@ -339,10 +347,17 @@ requirements: ## export the pinned requirements again (needs uv)
 wheel: debian $(VENV)/.created ## dist/hafw-*.whl
 	$(BIN)/pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist .
 
+pure-wheel: debian $(VENV)/.created ## dist/hafw-*-py3-none-any.whl, without native modules, for a witness
+	rm -rf build/lib  # Or modules that are gone would be packaged.
+	HAFW_SKIP_NATIVE=1 $(BIN)/pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist .
+
 deb: debian $(VENV)/.installed ## dist/hafw_*.deb, for this release of Debian and this architecture
 	rm -rf build/deb build/lib*  # Or modules that are gone would be packaged.
 	$(BIN)/pip wheel --quiet --no-deps --no-build-isolation --wheel-dir build/deb .
 	$(BIN)/python debian/build.py build/deb/hafw-*.whl
+
+release: debian $(VENV)/.installed ## dist/release: sdist, wheels, checksums, and an apt repository for this release of Debian
+	$(BIN)/python debian/release.py
 
 clean:
 	rm -rf $(VENV) build dist *.egg-info sync/native/*.so cluster/native/*.so hafw/kernel/bpf_objects .pytest_cache .mypy_cache .ruff_cache .hypothesis

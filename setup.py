@@ -48,7 +48,7 @@ class BuildCodec(build_ext):
 
 def extensions() -> list[Extension]:
     """Return the native modules as optional extensions, or none if Cython is missing."""
-    if os.environ.get("HAFW_SKIP_NATIVE"):  # The Makefile builds them in a step of their own.
+    if os.environ.get("HAFW_SKIP_NATIVE"):  # For the pure wheel, and for `make install`.
         return []
     try:
         from Cython.Build import cythonize
@@ -71,7 +71,7 @@ def extensions() -> list[Extension]:
 
 
 def version() -> str:
-    """Return the version from git, or HAFW_VERSION if it is set for a build without history."""
+    """Return the sources' version, or HAFW_VERSION if it is set for a build without history."""
     if given := os.environ.get("HAFW_VERSION"):
         return given
     return str(runpy.run_path(str(ROOT / "hafw/version.py"))["source_version"](ROOT))

@@ -20,6 +20,7 @@ import sys
 import tempfile
 import tomllib
 from email import message_from_string
+from email.utils import formatdate
 from pathlib import Path
 
 import completion
@@ -64,7 +65,7 @@ Description: {summary}
 CHANGELOG = """\
 hafw ({}) stable; urgency=medium
 
-  * Release {}. See the git history for the changes.
+  * Release {}. See CHANGELOG.md for the changes.
 
  -- {}  {}
 """
@@ -95,7 +96,7 @@ def main() -> None:
         python = system_python()
         create_environment(stage, options.wheel, python)
         upstream = options.wheel.name.split("-")[1]
-        version = f"{upstream}{release(platform.freedesktop_os_release())}"
+        version = package_version(upstream, platform.freedesktop_os_release())
         add_files(stage, upstream, version)
         compile_all(stage, python)
         write_control_files(stage, version, python)
@@ -111,6 +112,20 @@ def system_python() -> tuple[int, int]:
     return int(found[0]), int(found[1])
 
 
+def source_date() -> int:
+    """Return the time of the last commit, or in a source archive that of the version file."""
+    if given := os.environ.get("SOURCE_DATE_EPOCH"):
+        return int(given)
+    if (ROOT / ".git").exists():
+        return int(run("git", "-C", ROOT, "log", "-1", "--format=%ct"))
+    return int((ROOT / "hafw/VERSION").stat().st_mtime)
+
+
+def package_version(upstream: str, facts: dict[str, str]) -> str:
+    """Return the package's version for a wheel's. For dpkg, only a tilde sorts below a release."""
+    return upstream.replace(".dev", "~dev") + release(facts)
+
+
 def release(facts: dict[str, str]) -> str:
     """Return the version suffix for the system that an os-release(5) describes, like ``+deb12``.
 
@@ -118,7 +133,7 @@ def release(facts: dict[str, str]) -> str:
     no number yet.
     """
     if facts["ID"] != "debian":
-        return f"+{facts['ID']}"
+        return f"+{facts['ID']}{facts.get('VERSION_ID', '')}"
     if "VERSION_ID" in facts:
         return f"+deb{facts['VERSION_ID']}"
     name = facts.get("VERSION_CODENAME", "sid")
@@ -184,12 +199,10 @@ def compile_all(stage: Path, python: tuple[int, int]) -> None:
     Bytecode records the modification time of its source, so that is fixed first. dpkg preserves
     it.
     """
-    epoch = os.environ.get("SOURCE_DATE_EPOCH") or run(
-        "git", "-C", ROOT, "log", "-1", "--format=%ct"
-    )
+    epoch = source_date()
     for directory, _, names in os.walk(stage):
         for name in names:
-            os.utime(Path(directory, name), (int(epoch), int(epoch)), follow_symlinks=False)
+            os.utime(Path(directory, name), (epoch, epoch), follow_symlinks=False)
     packages = stage / HOME / f"lib/python{python[0]}.{python[1]}/site-packages"
     run(
         f"/usr/bin/python{python[0]}.{python[1]}", "-m", "compileall", "-q", "-j0",
@@ -219,15 +232,16 @@ def add_files(stage: Path, upstream: str, version: str) -> None:
     docs = share / "doc/hafw"
     add_manual(docs)
     write_text(docs / "copyright", copyright_text(stage))
-    date = run("git", "-C", ROOT, "log", "-1", "--format=%cD")
+    date = formatdate(source_date())
     changes = CHANGELOG.format(version, upstream, MAINTAINER, date)
     write_gzipped(docs / "changelog.gz", changes)
     write_text(share / "lintian/overrides/hafw", (HERE / "lintian-overrides").read_text())
 
 
 def add_manual(docs: Path) -> None:
-    """Copy the README, the manual and the examples into the directory `docs`."""
-    for source in (ROOT / "README.md", *ROOT.glob("docs/**/*"), *ROOT.glob("examples/**/*")):
+    """Copy the README, the changelog, the manual and the examples into the directory `docs`."""
+    top_pages = (ROOT / "README.md", ROOT / "CHANGELOG.md")
+    for source in (*top_pages, *ROOT.glob("docs/**/*"), *ROOT.glob("examples/**/*")):
         if source.is_file() and source.suffix not in (".py", ".pyc"):
             copy = docs / packaged(source)
             copy.parent.mkdir(parents=True, exist_ok=True)

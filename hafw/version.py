@@ -1,8 +1,9 @@
 """The version of this build. setup.py runs this file too, so it imports nothing from hafw. Shell.
 
-``0.1.0.post815+g1a2b3c4`` is the 815th commit, 1a2b3c4, so later commits sort higher for pip and
-for dpkg. ``.dirty`` is appended if tracked files have changed. Sources without git history get a
-hash of their contents: ``0.1.0+src1a2b3c4``.
+The file VERSION names a release, such as ``0.9.0``, or the work towards it, ``0.9.0.dev``. Only
+the commit that writes a release there gets the bare number. Other builds add the commit's count
+and hash, or a hash of the sources, so that `status` can tell them apart during an upgrade.
+docs/operating/upgrade.md lists the forms.
 
 The version is for people. Nodes decide what they can exchange by the versions of their protocols.
 """
@@ -16,7 +17,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-RELEASE = "0.1.0"
+RELEASE = Path(__file__).with_name("VERSION").read_text("utf-8").strip()
 _PACKAGES = ("bpf", "cluster", "hafw", "sync")
 _SOURCES = (".py", ".pyx", ".pxi", ".c", ".h")
 
@@ -57,6 +58,11 @@ def _from_git(root: Path) -> str | None:
         count = git("rev-list", "--count", "HEAD")
         commit = git("rev-parse", "HEAD")[:7]
         dirty = ".dirty" if git("status", "--porcelain", "--untracked-files=no") else ""
+        if RELEASE.endswith(".dev"):
+            return f"{RELEASE}{count}+g{commit}{dirty}"
+        # This prints nothing for a merge, or for the first commit of a shallow clone.
+        if not dirty and git("diff-tree", "-r", "HEAD", "--", "hafw/VERSION"):
+            return RELEASE
     except (OSError, subprocess.CalledProcessError):
         return None
     return f"{RELEASE}.post{count}+g{commit}{dirty}"
@@ -78,5 +84,6 @@ def _from_contents(root: Path) -> str:
         for file in sorted((root / package).rglob("*")):
             if file.suffix in _SOURCES:
                 digest.update(hashlib.sha256(file.read_bytes()).digest())
+    count = "0" if RELEASE.endswith(".dev") else ""
     # With a letter first, PEP 440 does not take the hash for a number and drop its leading zeros.
-    return f"{RELEASE}+src{digest.hexdigest()[:7]}"
+    return f"{RELEASE}{count}+src{digest.hexdigest()[:7]}"

@@ -186,10 +186,8 @@ def test_what_it_does_to_a_machine(deb, machine):
     assert "next: hafwctl setup" in said
     assert "from-keepalived.md" in said
     assert "firewalld" not in said
-    assert (
-        machine.run("hafwctl", "--version")
-        == f"hafwctl {field(deb, 'Version').rpartition('+')[0]}\n"
-    )
+    upstream = field(deb, "Version").rpartition("+")[0].replace("~dev", ".dev")
+    assert machine.run("hafwctl", "--version") == f"hafwctl {upstream}\n"
     machine.run("getent", "passwd", "hafw")
     machine.sh("test ! -e /run/hafw")
 

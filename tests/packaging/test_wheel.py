@@ -49,6 +49,7 @@ def test_the_wheel_holds_three_packages_and_their_data(wheel):
     tops = {name.split("/")[0] for name in names if ".dist-info" not in name}
     assert tops == {"hafw", "cluster", "sync"}
     for data in (
+        "hafw/VERSION",
         "hafw/py.typed",
         "hafw/lab/cluster.yaml",
         "hafw/lab/policy.yaml",
@@ -76,6 +77,15 @@ def test_without_a_compiler_the_wheel_is_whole_but_for_the_native_codec(wheel, t
     whole = zipfile.ZipFile(wheel).namelist()
     assert {name for name in names if ".dist-info" not in name} == {
         name for name in whole if ".dist-info" not in name and not name.endswith(".so")
+    }
+
+
+def test_the_pure_wheel_fits_every_platform_and_lacks_only_the_native_modules(wheel, tmp_path):
+    pure, _ = build_wheel(copy_tree(tmp_path / "tree"), tmp_path, "HAFW_SKIP_NATIVE=1")
+    assert pure.name.endswith("-py3-none-any.whl")
+    whole = zipfile.ZipFile(wheel).namelist()
+    assert set(zipfile.ZipFile(pure).namelist()) == {
+        name for name in whole if not name.endswith(".so")
     }
 
 

@@ -1,5 +1,7 @@
 """Test that different builds get different versions, and that later builds sort higher."""
 
+import re
+import runpy
 import subprocess
 from itertools import pairwise
 
@@ -7,6 +9,7 @@ import pytest
 from packaging.version import Version
 
 from hafw.version import RELEASE, running_version, source_version
+from tests.support.paths import ROOT
 
 
 def git(root, *words):
@@ -21,20 +24,56 @@ def tree(tmp_path):
     return tmp_path
 
 
-def test_later_commits_sort_higher_for_pip_and_for_dpkg(tree):
-    git(tree, "init")
-    git(tree, "add", ".")
-    versions = [RELEASE]
-    for _ in range(10):  # The count gains a digit.
+@pytest.fixture
+def commit(tree, monkeypatch):
+    """Return a function that commits with the given version file, and returns the version."""
+
+    def commit(release):
+        monkeypatch.setattr("hafw.version.RELEASE", release)
+        (tree / "hafw/VERSION").write_text(release)
+        git(tree, "add", ".")
         git(tree, "commit", "--allow-empty", "-m", "change")
-        versions.append(source_version(tree))
+        return source_version(tree)
+
+    git(tree, "init")
+    return commit
+
+
+@pytest.fixture
+def package_version(monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / "debian")
+    return runpy.run_path(str(ROOT / "debian/build.py"))["package_version"]
+
+
+def test_the_version_file_names_a_release_or_its_development():
+    assert re.fullmatch(r"\d+\.\d+\.\d+(\.dev)?", RELEASE)
+    assert Version(RELEASE) >= Version("0.9.0.dev0")
+
+
+def test_later_commits_sort_higher_for_pip_and_for_dpkg(commit, package_version):
+    versions = ["0.1.0.post9999+gabc", "0.9.0.dev0+srcabc"]
+    versions += [commit("0.9.0.dev") for _ in range(10)]  # The count gains a digit.
+    versions += [commit("0.9.0"), commit("0.9.0"), commit("0.9.1.dev")]
+    assert versions[-3] == "0.9.0"
     for older, newer in pairwise(versions):
         assert Version(older) < Version(newer)
         assert str(Version(newer)) == newer
-        compare = ["dpkg", "--compare-versions", f"{older}+deb13", "lt", f"{newer}+deb12"]
+        older_package = package_version(older, {"ID": "debian", "VERSION_ID": "13"})
+        newer_package = package_version(newer, {"ID": "debian", "VERSION_ID": "12"})
+        compare = ["dpkg", "--compare-versions", older_package, "lt", newer_package]
         assert subprocess.run(compare, check=False).returncode == 0
+
+
+def test_each_release_of_ubuntu_has_its_own_package_version(package_version):
+    assert package_version("0.9.0", {"ID": "ubuntu", "VERSION_ID": "24.04"}) == "0.9.0+ubuntu24.04"
+
+
+@pytest.mark.parametrize("release", ["0.9.0.dev", "0.9.0"])
+def test_uncommitted_changes_show_in_the_version(tree, commit, release):
+    commit("0.9.0.dev")
+    assert not commit(release).endswith(".dirty")
     (tree / "hafw/module.py").write_text("second")
-    assert source_version(tree) == f"{versions[-1]}.dirty"
+    assert source_version(tree).endswith(".dirty")
 
 
 def test_an_sdist_keeps_its_version_inside_another_repository(tree):
@@ -44,7 +83,9 @@ def test_an_sdist_keeps_its_version_inside_another_repository(tree):
     assert source_version(tree / "hafw") == "0.1.0.post7+gabc"
 
 
-def test_sources_without_history_differ_by_their_contents(tree):
+@pytest.mark.parametrize("release", ["0.9.0.dev", "0.9.0"])
+def test_sources_without_history_differ_by_their_contents(tree, monkeypatch, release):
+    monkeypatch.setattr("hafw.version.RELEASE", release)
     first = source_version(tree)
     assert str(Version(first)) == first == source_version(tree)
     (tree / "hafw/module.py").write_text("second")
