@@ -11,7 +11,7 @@ from pathlib import Path
 
 project = "hafw"
 root_doc = "README"
-include_patterns = ["README.md", "docs/**.md", "examples/**.md"]
+include_patterns = ["README.md", "CHANGELOG.md", "docs/**.md", "examples/**.md"]
 exclude_patterns = [".*", "build"]
 
 extensions = ["myst_parser"]

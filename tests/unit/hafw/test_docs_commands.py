@@ -22,6 +22,7 @@ REFERENCES = (
 )  # fmt: skip
 PAGES = [
     ROOT / "README.md",
+    ROOT / "CHANGELOG.md",
     *sorted((ROOT / "docs").glob("*.md")),
     *(ROOT / f"docs/reference/{name}.md" for name in REFERENCES),
     *sorted((ROOT / "docs/operating").glob("*.md")),
