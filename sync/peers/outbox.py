@@ -15,8 +15,8 @@ import struct
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 
-from sync.native._codec import Sealer, Sender
 from sync.peers.acks import AckTracker
 from sync.peers.audience import Audience
 from sync.peers.ring import DatagramRing, Retransmitter, SendRing
@@ -31,6 +31,9 @@ from sync.wire.datagram import (
 )
 from sync.wire.delta import Delta
 from sync.wire.delta_codec import encode_delta
+
+with suppress(ImportError):  # Without the native codec, `sync.codecs` builds no NativeOutbox.
+    from sync.native._codec import Sealer, Sender
 
 STAMP = struct.Struct(">Q")
 DELTAS_BYTES_MAX = PAYLOAD_BYTES_MAX - STAMP.size
