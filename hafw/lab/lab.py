@@ -40,6 +40,7 @@ from hafw.lab.config_files import (
     routed_config_file,
     routed_lab_files,
 )
+from hafw.lab.crashes import find_crash_loop
 from hafw.lab.files import STATIC_ROUTING, LabState, Routing, hold_file, lab_directory
 from hafw.lab.namespaces import (
     SWITCH,
@@ -73,6 +74,8 @@ class Lab:
         self.source = (config_file or default_config_file()).resolve()
         self._label = label or str(self.source)
         self._switch = Switch()
+        self._is_new = False
+        """True from building the lab until the first wait for it."""
         self._loaded: tuple[tuple[str, int], ClusterConfig] | None = None
         self._planned: tuple[ClusterConfig, Topology] | None = None
 
@@ -247,6 +250,7 @@ class Lab:
             except BaseException:
                 builder.remove_all(self.source)
                 raise
+        self._is_new = True
         return True
 
     def add_machines(self, config: ClusterConfig) -> None:
@@ -413,7 +417,8 @@ class Lab:
         """Wait until every group has exactly one ACTIVE node and its other candidates are synced.
 
         Sync is not required in a lab built without it. `show` receives what is still missing. The
-        timeout counts only idle CPU time. Raises StateError on timeout.
+        timeout counts only idle CPU time. Raises StateError on timeout. The first wait after `up`
+        also fails if a daemon keeps crashing; later crashes may be the work of a drill.
         """
         state = self.state()
         if state is None or not state.complete:
@@ -421,7 +426,11 @@ class Lab:
         if state.bare:
             raise StateError("this lab is bare: it has no daemons that could become ready")
         patience = IdleTimeout(timeout_s)
+        is_new = self._is_new
+        self._is_new = False
         while missing := self._not_ready(state):
+            if is_new and (crash := find_crash_loop(state.nodes)):
+                raise StateError(crash)
             if patience.is_over:
                 raise StateError(
                     f"the lab is up but was not ready after {patience.waited_s:.3g} s: "

@@ -184,7 +184,8 @@ class Children(Reconciler):
             case ChildExited(name, how):
                 write = self._log.info if name in self._signalled else self._log.warning
                 self._signalled.discard(name)
-                write("child_exited", child=name, how=how)
+                exit_code = self._processes.exit_codes.get(name)
+                write("child_exited", child=name, how=how, exit_code=exit_code)
             case StopAll():
                 self._log.info("stopping")
             case ChildAnswered() | SetWanted() | RestartChild():

@@ -81,6 +81,8 @@ class Processes:
         self._on_exit = on_exit
         self._loop = asyncio.get_running_loop()
         self._running: dict[str, _Process] = {}
+        self.exit_codes: dict[str, int | None] = {}
+        """Each child's last exit status: negative for a signal, and None if it was adopted."""
         self._cluster = cluster
         self._cluster_fd = cluster_memfd(cluster) if cluster else os.open(os.devnull, os.O_RDONLY)
 
@@ -174,6 +176,7 @@ class Processes:
         if process.popen is not None:
             code = process.popen.wait()  # Does not block: the process has ended.
             how = f"exit code {code}" if code >= 0 else f"ended by {signal.Signals(-code).name}"
+        self.exit_codes[name] = process.popen.returncode if process.popen else None
         error_text = self._last_error(name, process.log_offset)
         self._on_exit(name, f"{how}: {error_text}" if error_text else how)
 
