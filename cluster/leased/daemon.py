@@ -82,6 +82,7 @@ from cluster.leased.realtime import (
     GcSchedule,
     RealtimeSetup,
     enter_realtime,
+    enter_realtime_as_witness,
     leave_realtime,
     read_clocks,
     set_helper_priority,
@@ -395,7 +396,8 @@ class Leased:
         signal.signal(signal.SIGINT, self._on_signal)
         signal.set_wakeup_fd(self._wake_out.fileno(), warn_on_full_buffer=False)
         collector = GcSchedule(now_boottime_ns())  # Its first collection takes long.
-        self._realtime = enter_realtime(self._cpu)
+        enter = enter_realtime_as_witness if self._gate is None else enter_realtime
+        self._realtime = enter(self._cpu)
         before_threads()
         self._log_event(
             "started",

@@ -10,6 +10,7 @@ from __future__ import annotations
 import ctypes
 import gc
 import os
+import resource
 import threading
 import time
 from contextlib import suppress
@@ -61,6 +62,20 @@ def enter_realtime(cpu: int) -> RealtimeSetup:
         refused.append(f"SCHED_FIFO: {error.strerror}")
         alarms.append(leased.LOOP_NOT_REALTIME(error=str(error.strerror)))
     return RealtimeSetup(realtime, tuple(refused), tuple(alarms))
+
+
+def enter_realtime_as_witness(cpu: int) -> RealtimeSetup:
+    """Apply the settings of `enter_realtime` where they are permitted, and raise no alarm.
+
+    A witness needs no privileges. If its loop is late, the measured delay raises the alarm.
+    """
+    limit, hard_limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    if limit != resource.RLIM_INFINITY:
+        # If mlockall succeeded within a limit, later allocations beyond it would fail (mlock(2)).
+        # With a limit of 0, it succeeds only with CAP_IPC_LOCK, to which no limit applies.
+        resource.setrlimit(resource.RLIMIT_MEMLOCK, (0, hard_limit))
+    setup = enter_realtime(cpu)
+    return RealtimeSetup(setup.realtime, setup.refused)
 
 
 def leave_realtime() -> None:

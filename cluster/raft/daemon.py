@@ -89,6 +89,8 @@ def enter_state_directory(folder: Path) -> None:
         folder.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
         folder.mkdir(mode=0o700, exist_ok=True)
         os.chdir(folder)
+        if os.geteuid() != 0:
+            return  # The daemon stays the ordinary user who started it.
         os.chown(".", who.pw_uid, who.pw_gid)
         Path().chmod(0o700)
         for entry in os.scandir("."):
@@ -435,9 +437,7 @@ class Raftd:
 
 
 def _run(config: ClusterConfig, name: str, _: Path) -> None:
-    """Take the instance lock and run the daemon. Raises StateError unless started as root."""
-    if os.geteuid() != 0:
-        raise StateError("hafw-raftd must start as root; it drops its privileges after the start")
+    """Take the instance lock and run the daemon. Raises StateError."""
     # The lock is never released explicitly, because the process can no longer remove root's pid
     # file. The lock is what counts, and it ends with the process.
     claim_instance(NodePaths(name), "raftd")
@@ -445,7 +445,7 @@ def _run(config: ClusterConfig, name: str, _: Path) -> None:
 
 
 def main() -> None:
-    """Run ``hafw-raftd --node NAME --config FILE``, as root in the node's namespace."""
+    """Run ``hafw-raftd --node NAME --config FILE`` in the node's namespace."""
     daemon_main("hafw-raftd", "Raft of one node. Started by hafwd.", _run)
 
 

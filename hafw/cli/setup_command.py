@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -150,6 +151,7 @@ def setup(
     if ctx.invoked_subcommand is not None:
         return
     require_root()
+    _require_python()
     from hafw.cli.setup_questions import Prompter, SetupFlags, plan_from_flags
     from hafw.setup.discovery import read_machine
     from hafw.setup.node_files import CLUSTER, config_directory
@@ -157,8 +159,11 @@ def setup(
     given = SetupFlags(**flags)
     if (config_directory() / CLUSTER).exists() and not given.any and not force:
         files = existing_files(given.node, yes=yes)
+        if files.policy:
+            _require_gateway_machine()
         check_ssh(files.policy, read_machine(), refuse=False)
     else:
+        _require_gateway_machine()
         plan = plan_from_flags(read_machine(), given, Prompter(by_terminal=not yes))
         if not plan.routed:
             plan = replace(plan, vrid=_choose_vrid(plan, given.vrid, force=force))
@@ -174,6 +179,26 @@ def setup(
         _warn_if_nothing_is_forwarded(files.cluster, files.policy)
     if given.routed:
         say("Now make the routers send to the gateways: /usr/share/doc/hafw/operating/routed.md")
+
+
+def _require_python() -> None:
+    """Raise RefusedError if hafwd cannot run with this interpreter."""
+    from hafw.kernel.features import missing_from_python
+
+    if lacking := missing_from_python():
+        raise RefusedError(lacking[0])
+
+
+def _require_gateway_machine(*, needs_btf: bool = True) -> None:
+    """Raise RefusedError without root or BTF, because the gateway would never become healthy."""
+    from cluster.gate.own_packets import why_no_own_gate
+
+    if os.geteuid() != 0:
+        raise RefusedError(f"only root may set up a gateway (uid is {os.geteuid()})")
+    if needs_btf and why_no_own_gate():
+        raise RefusedError(
+            "this kernel has no BTF, which a gateway needs: boot one with CONFIG_DEBUG_INFO_BTF"
+        )
 
 
 def _choose_vrid(plan: ClusterPlan, given: int | None, *, force: bool) -> int:
@@ -419,6 +444,7 @@ def join(given: str | None, force: bool, no_start: bool) -> None:
     if given not in (None, "-"):
         _hide_argument(str(given))
     require_root()
+    _require_python()
     from hafw.cli.setup_start import start_hafwd
     from hafw.setup import node_files
     from hafw.setup.discovery import read_machine
@@ -429,6 +455,8 @@ def join(given: str | None, force: bool, no_start: bool) -> None:
 
     def before(texts: JoinFiles) -> None:
         """Refuse received files that are invalid, overwrite others or would lock out ssh."""
+        if texts.policy:
+            _require_gateway_machine(needs_btf=not force)
         new = texts.node, texts.cluster, texts.policy, texts.prints, texts.named
         if node_files.differences(*new):
             if not force:

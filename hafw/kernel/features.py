@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+import signal
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,7 +22,9 @@ from hafw.kernel.sysctl import has_ipv6
 
 _CAPABILITIES = {12: "CAP_NET_ADMIN", 13: "CAP_NET_RAW", 21: "CAP_SYS_ADMIN"}
 """CAP_SYS_ADMIN implies CAP_BPF (bpf_capable), which old versions of Docker do not know."""
-_WITNESS_CAPABILITIES = {12: "CAP_NET_ADMIN"}
+_TO_LEAVE_ROOT = {0: "CAP_CHOWN", 6: "CAP_SETGID", 7: "CAP_SETUID"}
+_PYTHON_FUNCTIONS = ((os, "memfd_create"), (os, "pidfd_open"), (signal, "pidfd_send_signal"))
+"""A Python that was built against an old C library or old kernel headers lacks these."""
 
 
 class MissingModule(str):
@@ -47,8 +50,13 @@ def missing_features(
 
     `ipv6` says that the node is configured with IPv6 addresses."""
     probe = probes or FeatureProbes()
-    wanted = _CAPABILITIES if role == "gateway" else _WITNESS_CAPABILITIES
-    lacking = _missing_capabilities(wanted, probe.capabilities())
+    lacking = missing_from_python()
+    if role == "gateway":
+        remedy = f"run it as root (uid is {os.geteuid()})"
+        lacking += _missing_capabilities(_CAPABILITIES, probe.capabilities(), remedy)
+    elif os.geteuid() == 0:
+        remedy = "it cannot give up root, so run it as an ordinary user"
+        lacking += _missing_capabilities(_TO_LEAVE_ROOT, probe.capabilities(), remedy)
     if ipv6 and not probe.ipv6():
         lacking.append(
             "this kernel has no IPv6 (is ipv6.disable=1 on its command line?), and cluster.yaml "
@@ -58,6 +66,18 @@ def missing_features(
         # Without the capabilities, every other probe would fail for the same reason.
         return lacking
     return [*_missing_bpf(probe), *_missing_netlink(probe)]
+
+
+def missing_from_python() -> list[str]:
+    """Return a message if this interpreter lacks system calls that every node needs."""
+    names = [
+        f"{module.__name__}.{name}"
+        for module, name in _PYTHON_FUNCTIONS
+        if not hasattr(module, name)
+    ]
+    if not names:
+        return []
+    return [f"this Python lacks {', '.join(names)}: install hafw with your distribution's python3"]
 
 
 def _capabilities() -> int:
@@ -73,12 +93,12 @@ def _make_array() -> None:
     os.close(bpf.create_array("hafw_probe", 4096))
 
 
-def _missing_capabilities(wanted: dict[int, str], held: int) -> list[str]:
+def _missing_capabilities(wanted: dict[int, str], held: int, remedy: str) -> list[str]:
     """Return a message that names the wanted capabilities whose bits are not in `held`."""
     names = [name for bit, name in wanted.items() if not held >> bit & 1]
     if not names:
         return []
-    return [f"this process lacks {', '.join(names)}: run it as root (uid is {os.geteuid()})"]
+    return [f"this process lacks {', '.join(names)}: {remedy}"]
 
 
 def _missing_bpf(probe: FeatureProbes) -> Iterator[str]:

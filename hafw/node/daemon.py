@@ -4,8 +4,8 @@ First of all, before most of hafw is imported, `hafw.node.forwarding_off` makes 
 is forwarded without a policy.
 
 An error that an operator can act on is written to stderr, with exit code 1. The start is refused
-for these reasons, in this order: an invalid configuration, an unknown node name, not being root,
-packages from different directories, a missing kernel feature, a second instance.
+for these reasons, in this order: an invalid configuration, an unknown node name, a gateway without
+root, packages from different directories, a missing feature, a second instance.
 
 hafwd can replace itself by an exec. It keeps its pid and its lock, so systemd sees no restart.
 Signals are blocked meanwhile, and reach the new hafwd.
@@ -95,10 +95,10 @@ def run_hafwd(arguments: argparse.Namespace, parts: HafwdDependencies) -> None:
     if name not in config.nodes:
         known = ", ".join(config.nodes)
         raise StateError(f"{config_file}: no node is named {name}; its nodes are {known}")
-    if os.geteuid() != 0:
+    role = config.nodes[name].role
+    if role == "gateway" and os.geteuid() != 0:
         raise StateError(f"hafwd must run as root, not as uid {os.geteuid()}")
     check_one_installation()
-    role = config.nodes[name].role
     if role == "gateway" != by_keys:
         disable_unfiltered_forwarding(name, parts)
     if lacking := parts.missing_features(config, name):

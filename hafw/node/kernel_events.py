@@ -37,7 +37,7 @@ class KernelEvents:
     `on_settings` is for forwarding and rp_filter, and `on_devices` for links and addresses.
     `on_tables` is for the inet `tables` and those of nft files. Its argument is the author of the
     change, such as "nft (pid 7)", or "" if unknown. `on_others` is for the chains and rules of all
-    other tables. The constructor raises KernelError.
+    other tables. Only `with_nftables` needs CAP_NET_ADMIN. The constructor raises KernelError.
     """
 
     def __init__(
@@ -48,6 +48,7 @@ class KernelEvents:
         on_devices: Callable[[], None],
         on_tables: Callable[[Author], None],
         on_others: Callable[[], None],
+        with_nftables: bool = True,
     ) -> None:
         self._tables = tuple(netlink.string(TABLE_ATTRIBUTE, name) for name in tables)
         self._on_settings = on_settings
@@ -59,18 +60,21 @@ class KernelEvents:
         self._ours_changed = self._others_changed = False
         try:
             self._route = netlink.open_socket(uapi.NETLINK_ROUTE, INTERFACE_GROUPS, timeout_s=0)
-            self._nftables = netlink.open_socket(
-                uapi.NETLINK_NETFILTER, [uapi.NFNLGRP_NFTABLES], timeout_s=0
-            )
+            self._readers = {self._route: self._read_route}
+            if with_nftables:
+                self._nftables = netlink.open_socket(
+                    uapi.NETLINK_NETFILTER, [uapi.NFNLGRP_NFTABLES], timeout_s=0
+                )
+                self._readers[self._nftables] = self._read_nftables
         except OSError as error:
             code = error.errno or errno.EIO
             raise KernelError(code, "a subscription to events", "netlink") from None
-        self._loop.add_reader(self._route, self._read_route)
-        self._loop.add_reader(self._nftables, self._read_nftables)
+        for sock, read in self._readers.items():
+            self._loop.add_reader(sock, read)
 
     def close(self) -> None:
         """Stop listening to the kernel's notifications, and close the netlink sockets."""
-        for sock in (self._route, self._nftables):
+        for sock in self._readers:
             self._loop.remove_reader(sock)
             sock.close()
 

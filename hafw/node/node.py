@@ -190,7 +190,7 @@ class Node:
         )
         daemons = add(DaemonClients(config, paths))
         self.switch = switch = add(self._config_switch(setup, policy, daemons))
-        add(KernelSubscription(publish))
+        add(KernelSubscription(publish, with_nftables=self._is_gateway))
         add(DeviceReconciler(setup, watch_devices, repairs, publish, unsafe_gate=unsafe_gate))
         faults = add(FaultReporter(config, name, daemons.client, switch.may_load.is_set))
         chains = add(ForeignChainMonitor(config, name, faults.source("blocked"), dead_ends, log))
@@ -493,13 +493,14 @@ class Node:
 class KernelSubscription(Component):
     """The component that publishes the kernel's netlink notifications as events."""
 
-    def __init__(self, publish: Publish) -> None:
+    def __init__(self, publish: Publish, *, with_nftables: bool = True) -> None:
         self._events = KernelEvents(
             OWN_TABLES,
             on_settings=lambda: publish(SysctlsChanged()),
             on_devices=lambda: publish(InterfacesChanged()),
             on_tables=lambda author: publish(OwnTablesChanged(author)),
             on_others=lambda: publish(ForeignRulesChanged()),
+            with_nftables=with_nftables,
         )
 
     def close(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -67,7 +68,13 @@ def hafwd_record(paths: NodePaths) -> dict[str, Any]:
 
 
 def require_root() -> None:
-    """Raise StateError unless the user is root, who alone can reach the daemons' sockets."""
+    """Raise StateError unless the user is root or owns /run/hafw, as a witness's user may.
+
+    This only gives a clear message. The directories' permissions protect the daemons' sockets.
+    """
+    with suppress(OSError):
+        if NodePaths("node").run.parent.stat().st_uid == os.geteuid():
+            return
     if os.geteuid() != 0:
         raise StateError(f"only root may talk to the daemons (uid is {os.geteuid()})")
 

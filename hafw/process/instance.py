@@ -16,6 +16,7 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import os
+import re
 import socket
 import time
 from collections.abc import Iterator
@@ -272,7 +273,7 @@ def running_pid(paths: NodePaths, daemon: str) -> int | None:
         lock_stat = os.fstat(fd)
         for _ in range(3):
             pid = _read_pid(paths.pid(daemon))
-            if pid is not None and _holds(pid, lock_stat):
+            if pid is not None and (_holds(pid, lock_stat) or _holds_hidden(pid, lock_stat)):
                 return pid
             if _try_lock(fd):
                 # Nobody held it; closing the descriptor gives it back.
@@ -305,7 +306,8 @@ def ensure_run_directory(paths: NodePaths) -> None:
         paths.run.mkdir(mode=0o700, exist_ok=True)
     except OSError as error:
         raise StateError(
-            f"cannot create {paths.run}: {error.strerror}; hafw's daemons run as root"
+            f"cannot create {paths.run}: {error.strerror}; run hafw as root, or a witness as the "
+            f"owner of {paths.run.parent}"
         ) from None
 
 
@@ -349,6 +351,21 @@ def _holds(pid: int, target: os.stat_result) -> bool:
                 text = Path(f"{process}/fdinfo/{name}").read_text()
                 if any(line.startswith("lock:") and "FLOCK" in line for line in text.splitlines()):
                     return True
+    return False
+
+
+def _holds_hidden(pid: int, target: os.stat_result) -> bool:
+    """Return True if a process whose descriptors we may not see holds a flock on `target`.
+
+    Root in a container lacks CAP_SYS_PTRACE, but anybody may read proc_locks(5). The device is not
+    compared, because btrfs and overlayfs report another one to stat(2).
+    """
+    with suppress(OSError):
+        try:
+            os.readlink(f"/proc/{pid}/exe")
+        except PermissionError:
+            entry = rf"^\d+: FLOCK +ADVISORY +WRITE +{pid} \w+:\w+:{target.st_ino} "
+            return re.search(entry, Path("/proc/locks").read_text(), re.MULTILINE) is not None
     return False
 
 

@@ -82,8 +82,21 @@ def test_missing_rights_are_all_that_is_said():
     )
     (line,) = missing_features("gateway", bare)
     assert line.startswith("this process lacks CAP_NET_ADMIN, CAP_SYS_ADMIN: run it as root")
-    (line,) = missing_features("witness", bare)
-    assert line.startswith("this process lacks CAP_NET_ADMIN: run it as root")
+    assert missing_features("witness", bare) == []
+
+
+@pytest.mark.parametrize("role", ["gateway", "witness"])
+@pytest.mark.parametrize("name", ["os.memfd_create", "os.pidfd_open", "signal.pidfd_send_signal"])
+def test_a_function_that_python_lacks_is_named(monkeypatch, role, name):
+    monkeypatch.delattr(name)
+    (line,) = missing_features(role, answers())
+    assert name in line
+
+
+@pytest.mark.parametrize(("uid", "refusals"), [(0, 1), (1000, 0)])
+def test_a_witness_needs_capabilities_only_to_give_up_root(monkeypatch, uid, refusals):
+    monkeypatch.setattr("os.geteuid", lambda: uid)
+    assert len(missing_features("witness", FeatureProbes(lambda: 0))) == refusals
 
 
 def test_a_witness_needs_no_gate():

@@ -227,3 +227,18 @@ def test_a_stranger_who_takes_the_name_keeps_nobody_from_starting(paths):
         with claim_instance(paths, "leased"):
             assert running_pid(paths, "leased") == os.getpid()
         stranger.kill()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give up capabilities")
+def test_a_daemon_is_found_without_the_right_to_see_its_descriptors(tmp_path, monkeypatch):
+    monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path))
+    program = (
+        "from hafw.process.instance import NodePaths, running_pid\n"
+        "print(running_pid(NodePaths('wit'), 'leased'))"
+    )
+    ask = ["setpriv", "--bounding-set=-sys_ptrace", sys.executable, "-c", program]
+    paths = NodePaths("wit")
+    with claim_instance(paths, "leased"):
+        assert subprocess.check_output(ask, text=True) == f"{os.getpid()}\n"
+    paths.pid("leased").write_text(f"{os.getpid()}\n")
+    assert subprocess.check_output(ask, text=True) == "None\n"

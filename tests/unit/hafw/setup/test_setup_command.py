@@ -54,6 +54,19 @@ def test_it_says_that_nothing_is_forwarded_and_which_lines_to_add(setup, tmp_pat
     assert f"hafwctl policy apply {tmp_path}/etc/policy.yaml" in said
 
 
+@pytest.mark.parametrize("lacking", ["BTF", "memfd_create"])
+def test_an_unsuitable_machine_is_refused_in_one_line(setup, tmp_path, monkeypatch, lacking):
+    if lacking == "BTF":
+        monkeypatch.setattr("cluster.gate.own_packets._BTF", tmp_path / "absent")
+    else:
+        monkeypatch.delattr("os.memfd_create")
+    code, output = setup(*PLAN)
+    assert code != 0
+    (line,) = output.splitlines()
+    assert lacking in line
+    assert not (tmp_path / "etc").exists()
+
+
 def test_a_segment_called_wan_is_the_way_out(setup, tmp_path):
     code, said = setup(*PLAN, "--segment", "lan=eth1", "--segment", "wan=eth0")
     assert (code, "NOTHING" in said) == (0, False)
