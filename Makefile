@@ -112,21 +112,22 @@ $(VENV)/.docker: $(VENV)/.installed
 	  && for deb in *.deb; do dpkg -x $$deb . || exit 1; done && rm *.deb
 	@touch $@
 
+# On a machine that stalls its CPUs, give these drills a longer lease: TIMERS='--heartbeat-ms 50 --lease-ms 250'.
 drill: install-lab ## the main drills once, default timers, IPv4 and IPv6 (drill-all: every one, 8 minutes)
-	$(BIN)/hafwctl drill run power-cut freeze kill there-and-back
+	$(BIN)/hafwctl drill run $(TIMERS) power-cut freeze kill there-and-back
 
 drill-all: install-lab
-	$(BIN)/hafwctl drill run all
+	$(BIN)/hafwctl drill run $(TIMERS) all
 
 drill-slow-path: install-lab ## every drill with the fast path off (8 minutes)
 	mkdir -p build/slow-path && cp hafw/lab/policy.yaml build/slow-path/
 	{ cat hafw/lab/cluster.yaml; echo 'fast_path: {enabled: false}'; } >build/slow-path/cluster.yaml
-	$(BIN)/hafwctl drill run all --lab-config build/slow-path/cluster.yaml
+	$(BIN)/hafwctl drill run $(TIMERS) all --lab-config build/slow-path/cluster.yaml
 
 drill-routed: install ## every drill that needs no Ethernet, between routers with FRR and with BIRD (ROUTING=)
 	failed=0; for routing in $(or $(ROUTING),frr bird); do \
-	  $(BIN)/hafwctl drill run all --routed --routing $$routing || failed=1; \
-	  $(BIN)/hafwctl drill run planned-move drain rolling-restart --routed --routing $$routing || failed=1; \
+	  $(BIN)/hafwctl drill run $(TIMERS) all --routed --routing $$routing || failed=1; \
+	  $(BIN)/hafwctl drill run $(TIMERS) planned-move drain rolling-restart --routed --routing $$routing || failed=1; \
 	done; exit $$failed
 
 drill-balance: install-lab ## a balanced group under 10,000 checked flows, with two and three gateways
