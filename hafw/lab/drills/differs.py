@@ -87,21 +87,22 @@ def differs(conductor: Conductor, variant: str) -> None:
             return _load(conductor, backup, other=True)
         return faults.run(backup, fill(found.make))
 
+    def count_warnings() -> int:
+        """Count the differences that `hafwctl group move` would show before it asks."""
+        return len(differences_of(newest_reports(_status(conductor, active)), backup, active))
+
     conductor.fault(f"{found.words}, on {backup}", make, takeover="never")
     conductor.await_claim(
         f"the status of {active} warns of it",
         WARNING_TIMEOUT_S,
         lambda: any(row["code"] == found.said for row in _status(conductor, active)["problems"]),
     )
-    reports = newest_reports(_status(conductor, active))
-    warnings = differences_of(
-        reports, backup, active
-    )  # What `hafwctl group move` says, then it asks.
-    conductor.require("a planned move there warns before it asks", len(warnings) == 1)
+    conductor.require("a planned move there warns before it asks", count_warnings() == 1)
     if variant == POLICY:
         _load(conductor, backup, other=False)
     else:
         faults.run(backup, fill(found.mend))
+    conductor.await_claim("the warning ends", WARNING_TIMEOUT_S, lambda: count_warnings() == 0)
     conductor.await_recovery()
 
 
