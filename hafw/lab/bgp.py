@@ -319,6 +319,9 @@ def _launch(kind: str, host: str, program: str) -> None:
             "-f", conf if program == "bgpd" else os.devnull, "-i", directory / f"{program}.pid",
             "-z", directory / "zserv.api", "--vty_socket", directory, "--limit-fds", "1024",
         ]  # fmt: skip
+    if program == "zebra":
+        # Otherwise zebra changes an IPv6 route by deleting and adding it, which drops packets.
+        command.append("--v6-rr-semantics")
     control.unlink(missing_ok=True)
     with (directory / f"{program}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
