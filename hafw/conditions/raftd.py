@@ -8,7 +8,7 @@ NO_LEADER = Kind(
     "raft_no_leader",
     FAILURE,
     "no Raft leader for {age_s:.0f} s: members, orders and history are read-only; leases and "
-    "forwarding go on",
+    "forwarding do not need Raft",
     follows=[
         Follows("other_keys", where={"daemon": "raftd"}, peer="node"),
         Follows("peer_unreachable", node="node"),
