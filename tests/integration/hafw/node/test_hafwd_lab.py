@@ -54,12 +54,12 @@ def rows(document, table, **wanted):
 def problems(document):
     """Return the problems in a status document, without warnings that earlier tests may have left.
 
-    Those are repairs by hafwd in the last minute, links cut in the last five, and flap damping.
+    Those are repairs by hafwd in the last minute, and links that were cut in the last five.
     """
     return [
         f"{row['scope']}: {row['problem']}"
         for row in document["problems"]
-        if row["code"] not in ("repaired", "link_flapping", "damped", "damped_by_peers")
+        if row["code"] not in ("repaired", "link_flapping")
     ]
 
 

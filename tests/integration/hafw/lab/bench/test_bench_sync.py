@@ -25,9 +25,8 @@ EXPECTED: dict[str, tuple[set[str], float, float]] = {
     "event to entry at 1,000/s, p99": (BOTH, 0.001, 60_000),
     "event to entry at 1,000/s, max": (BOTH, 0.001, 60_000),
     "CPU per event, real packets, 2,000/s": (OURS, 0.1, 5_000),
-    # So small a snapshot can be complete before the benchmark has read the daemon's first answer.
-    "snapshot of 1,000, answer to last entry": (OURS, 1e-9, 60),
-    "snapshot of 1,000, answer to synced": (OURS, 1e-9, 60),
+    "snapshot of 1,000, answer to last entry": (OURS, 0.0001, 60),
+    "snapshot of 1,000, answer to synced": (OURS, 0.0001, 60),
     "takeover, 500 replicas: role change to first packet": (OURS, 0, 10_000),
     "takeover, 500 replicas: longest gap after it": (OURS, 0.1, 10_000),
     "takeover, 500 replicas: all adopted": (OURS, 0, 60),
