@@ -143,8 +143,13 @@ def bench_failover(
     help="Comma-separated: hafw-default, hafw-best, peer-default, peer-tuned, peer-best. "
     "[default: all]",
 )
-@_rounds_option(2, None, "Power cuts for each setup, each under 50 new NAT and FTP sessions.")
-@_option("--cuts-s", click.IntRange(1), 15, "Seconds of timed power cuts for each setup.")
+@_option(
+    "--rounds",
+    click.IntRange(0),
+    2,
+    "Power cuts for each setup, each under 50 new NAT and FTP sessions.",
+)
+@_option("--cuts-s", click.IntRange(0), 15, "Seconds of timed power cuts for each setup.")
 @_option(
     "--cost-s",
     click.IntRange(1, 20),
@@ -161,7 +166,8 @@ def bench_peers(
 
     Measures outage, split brain, lost NAT and FTP flows, CPU, memory and traffic in under 5
     minutes. Run nothing else meanwhile. Exits 1 only if hafw lost a flow or had two ACTIVE nodes,
-    or if a measurement failed. docs/reference/drills.md describes the method.
+    or if a measurement failed. With --rounds 0 --cuts-s 0, it measures only the costs.
+    docs/reference/drills.md describes the method.
     """
     from hafw.lab.bench import peers
     from hafw.lab.bench.harness import parse_names

@@ -110,21 +110,27 @@ def measure_setup(
         for number in range(1, rounds + 1):
             with step(f"NAT and FTP through a cut, round {number}"):
                 column.sessions += _sessions_through_cut(cluster, spec)
-        with (
-            step("timing cuts"),
-            CutSeries(FailoverPlan(), spec, "idle", cluster, lambda _: None) as timed,
-        ):
-            timed.run(cuts_s)
-            result = timed.result()
-            column.faults = result.faults
-            column.problems += result.problems + result.flows_lost
-            if result.own_dual_ms:
-                column.problems.append(f"two gates were open for {result.own_dual_ms:g} ms")
+        if cuts_s:
+            with step("timing cuts"):
+                _time_cuts(cluster, spec, cuts_s, column)
         with step("under load"):
             column.load = _measure_usage(cluster, RATE, cost_s)
         if isinstance(cluster, Keepalived):
             column.restarts = cluster.restarts()
     return column
+
+
+def _time_cuts(
+    cluster: FailoverCluster, spec: SystemSpec, seconds: float, column: SetupResult
+) -> None:
+    """Cut off the ACTIVE node again and again, and record the outages and problems in `column`."""
+    with CutSeries(FailoverPlan(), spec, "idle", cluster, lambda _: None) as timed:
+        timed.run(seconds)
+        result = timed.result()
+        column.faults = result.faults
+        column.problems += result.problems + result.flows_lost
+        if result.own_dual_ms:
+            column.problems.append(f"two gates were open for {result.own_dual_ms:g} ms")
 
 
 def _settle(cluster: FailoverCluster) -> None:
