@@ -20,7 +20,6 @@
 #define FILTER_BITS       15 // A larger filter loses its gain to misses in the CPU's cache.
 #define FILTER_STUCK      0xfU
 #define FILTER_TRIES      4
-#define NO_SLOT           0xffffffff
 #define GROUP_SHIFT       28 // The place of the group's index in the ct mark.
 
 // hafw-syncd sets this flag together with BE_LIBERAL on both sides of a TCP entry. It says that the
@@ -41,22 +40,16 @@
 #define GIB_SHIFT             30
 #define GOLDEN_RATIO          0x9e3779b97f4a7c15ULL // The factor of Fibonacci hashing.
 
-// The windows of a TCP flow's original and reply direction. Each segment needs both, so they share
-// a cache line in an array, which saves a second lookup in the hash map.
+// The windows of a TCP flow's original and reply direction. Each segment needs both.
 struct windows {
 	struct tcp_side sides[2];
-	__u32 serial; // It grows when the slot is freed, which invalidates all references.
 	bool has_exact_reset; // Conntrack has been given such a RST since the last review.
 	bool is_in_doubt;     // It has been given a SYN or an inexact RST, and must see what follows.
 	bool has_drifted;     // It has forgotten the ACKs, and would take any RST for an exact one.
-	__u8 padding[9];
-};
-
-struct windows_ref {
-	__u32 slot, serial; // The slot is NO_SLOT for UDP.
 };
 
 // One direction of a flow. Its key is the tuple with which the direction's packets arrive.
+// With an IPv6 key, a map element fills 256 bytes. Another member would double its memory.
 struct direction {
 	// What the slow path did. It is valid until this time, and only in this generation.
 	__u64 until_ns;
@@ -71,10 +64,10 @@ struct direction {
 	__u8 is_reply;
 	bool is_offloaded; // TCP only: the conntrack entry has TCP_FLAG_OFFLOADED.
 	bool is_active;    // A packet has passed since the last review.
-	struct windows_ref windows;
-	__u64 packets, bytes;             // What went fast.
-	struct tuple peer;                // The other direction's key: the inverse of the translation.
-	__u64 taken_packets, taken_bytes; // How much of the counters accounting has been given.
+	// Only the reply direction has the windows, because downloads have most of the packets.
+	struct windows windows;
+	struct tuple peer;    // The other direction's key: the inverse of the translation.
+	__u64 packets, bytes; // What went fast, and has not been given to accounting.
 };
 
 enum report_kind {
@@ -114,7 +107,7 @@ struct fast_page {
 	// The programs write these.
 	__u64 created __attribute__((aligned(64)));
 	__u64 released, no_room, invalid;
-	__u64 fresh_slot; // The first slot of the map `tcp_windows` that has never been used.
+	__u64 is_waiting; // hafw-syncd sets this to be woken by the next report, which clears it.
 	struct cpu_counters cpus[CPUS] __attribute__((aligned(128)));
 
 	// The input of hafw_fast_review: packed tuples of one family, and where the next one starts.
@@ -126,11 +119,11 @@ struct fast_page {
 	__u32 filter[(1 << FILTER_BITS) / 8];
 } page;
 
-_Static_assert(sizeof(struct direction) == 136, "DIRECTION_BYTES");
-_Static_assert(offsetof(struct direction, is_reply) == 47, "_DIRECTION");
-_Static_assert(offsetof(struct direction, windows) == 52, "_DIRECTION");
-_Static_assert(sizeof(struct windows) == 64, "_WINDOWS");
-_Static_assert(offsetof(struct windows, sides[1].has_closed) == 46, "_WINDOWS");
+_Static_assert(sizeof(struct direction) == 160, "DIRECTION_BYTES");
+_Static_assert(offsetof(struct direction, is_reply) == 47, "_IS_REPLY_OFFSET");
+_Static_assert(offsetof(struct direction, windows.sides[0].has_closed) == 74, "_HAS_CLOSED_OFFSETS");
+_Static_assert(offsetof(struct direction, windows.sides[1].has_closed) == 98, "_HAS_CLOSED_OFFSETS");
+_Static_assert(offsetof(struct direction, peer) == 104, "_PEER_OFFSET");
 _Static_assert(sizeof(struct report) == 48, "REPORT_BYTES");
 _Static_assert(offsetof(struct fast_page, review_tuples) == 4288, "REVIEW_TUPLES");
 _Static_assert(sizeof(page.filter) == 16384, "FILTER_BYTES");
@@ -148,20 +141,14 @@ struct {
 } flows6 SEC(".maps");
 
 struct {
-	__uint(type, BPF_MAP_TYPE_ARRAY);
-	__type(key, __u32);
-	__type(value, struct windows);
-} tcp_windows SEC(".maps");
-
-struct {
-	__uint(type, BPF_MAP_TYPE_QUEUE);
-	__type(value, __u32);
-} free_slots SEC(".maps");
-
-struct {
 	__uint(type, BPF_MAP_TYPE_QUEUE);
 	__type(value, struct report);
 } reports SEC(".maps");
+
+// A queue cannot be polled. A ring with the reports themselves would wake hafw-syncd for each one.
+struct {
+	__uint(type, BPF_MAP_TYPE_RINGBUF);
+} wakeups SEC(".maps");
 
 // The counts that accounting has yet to fetch, by original tuple. This map outlives hafw-syncd.
 struct {
@@ -220,6 +207,12 @@ static __always_inline void count(__u64 *counter)
 	__sync_fetch_and_add(counter, 1);
 }
 
+// Return a value, and leave 0 in its place.
+static __always_inline __u64 take(__u64 *value)
+{
+	return __sync_lock_test_and_set(value, 0);
+}
+
 // Return the index of the filter's counter that includes this tuple.
 static __always_inline __u64 filter_index(const struct tuple *tuple, bool ipv6)
 {
@@ -253,12 +246,18 @@ static __noinline void adjust_filter(const struct tuple *tuple, __u32 change)
 	__sync_fetch_and_or(word, FILTER_STUCK << shift);
 }
 
-// Return the windows of a TCP flow. Return NULL for UDP, and after they have been freed.
-static __always_inline struct windows *find_windows(const struct windows_ref *ref)
+// Return the windows of a TCP flow. Return NULL for UDP, and if the reply direction is gone.
+static __always_inline struct windows *find_windows(const struct tuple *tuple, struct direction *self,
+						    bool ipv6)
 {
-	struct windows *windows = bpf_map_lookup_elem(&tcp_windows, &ref->slot);
+	if (protocol_of(tuple) != IPPROTO_TCP)
+		return NULL;
+	if (self->is_reply)
+		return &self->windows;
 
-	return windows && READ_ONCE(windows->serial) == ref->serial ? windows : NULL;
+	struct direction *reply = find(&self->peer, ipv6);
+
+	return reply && reply->is_reply && are_equal(&reply->peer, tuple) ? &reply->windows : NULL;
 }
 
 static __always_inline struct tcp_side *own_side(struct windows *windows, const struct direction *self)
@@ -271,15 +270,6 @@ static __always_inline struct tcp_side *other_side(struct windows *windows, cons
 	return &windows->sides[~self->is_reply & 1];
 }
 
-// Free a slot. Further calls with the same reference do nothing.
-static __noinline void free_windows(const struct windows_ref *ref)
-{
-	struct windows *windows = find_windows(ref);
-
-	if (windows && __sync_val_compare_and_swap(&windows->serial, ref->serial, ref->serial + 1) == ref->serial)
-		bpf_map_push_elem(&free_slots, &ref->slot, 0);
-}
-
 static __noinline bool send_report(const struct tuple *tuple, enum report_kind kind)
 {
 	struct report report;
@@ -287,24 +277,20 @@ static __noinline bool send_report(const struct tuple *tuple, enum report_kind k
 	__builtin_memset(&report, 0, sizeof(report));
 	report.tuple = *tuple;
 	report.kind = kind;
-	return !bpf_map_push_elem(&reports, &report, 0);
+	if (bpf_map_push_elem(&reports, &report, 0))
+		return false;
+	if (take(&page.is_waiting))
+		bpf_ringbuf_output(&wakeups, &report.kind, sizeof(report.kind), BPF_RB_FORCE_WAKEUP);
+	return true;
 }
 
-// Return how much a counter has grown since it was last taken.
-static __always_inline __u64 take(const __u64 *counter, __u64 *taken)
-{
-	__u64 before = READ_ONCE(*taken), now = READ_ONCE(*counter);
-
-	return __sync_val_compare_and_swap(taken, before, now) == before ? now - before : 0;
-}
-
-// Move what is new in a direction's counters to the map `counts`.
+// Move a direction's counts to the map `counts`.
 static __noinline void save_counts(const struct tuple *tuple, struct direction *self)
 {
 	const struct tuple *original = self->is_reply ? &self->peer : tuple;
 	struct counts zero = {}, *saved;
 
-	if (!page.keeps_counts || self->packets == self->taken_packets)
+	if (!page.keeps_counts || !self->bytes)
 		return;
 	bpf_map_update_elem(&counts, original, &zero, BPF_NOEXIST);
 	saved = bpf_map_lookup_elem(&counts, original);
@@ -313,21 +299,19 @@ static __noinline void save_counts(const struct tuple *tuple, struct direction *
 
 	int side = self->is_reply & 1;
 
-	__sync_fetch_and_add(&saved->packets[side], take(&self->packets, &self->taken_packets));
-	__sync_fetch_and_add(&saved->bytes[side], take(&self->bytes, &self->taken_bytes));
+	__sync_fetch_and_add(&saved->packets[side], take(&self->packets));
+	__sync_fetch_and_add(&saved->bytes[side], take(&self->bytes));
 }
 
-static __noinline void delete_direction(const struct tuple *tuple, const struct direction *self)
+static __noinline void delete_direction(const struct tuple *tuple)
 {
-	// These are copies, because another CPU may reuse a deleted map element at once.
-	struct windows_ref windows = self->windows;
+	// This is a copy, because another CPU may reuse a deleted map element at once.
 	struct tuple key = *tuple;
 	bool ipv6 = is_ipv6(&key);
 
 	if (bpf_map_delete_elem(flows_of(ipv6), &key))
 		return;
 	adjust_filter(&key, -1);
-	free_windows(&windows);
 	count(&page.released);
 }
 
@@ -340,9 +324,9 @@ static __noinline void release(const struct tuple *tuple, struct direction *self
 	save_counts(tuple, self);
 	if (peer && are_equal(&peer->peer, tuple)) {
 		save_counts(&self->peer, peer);
-		delete_direction(&self->peer, peer);
+		delete_direction(&self->peer);
 	}
-	delete_direction(tuple, self);
+	delete_direction(tuple);
 }
 
 static __always_inline bool entry_is_offloaded(const struct nf_conn *ct)
@@ -534,10 +518,9 @@ static __always_inline bool is_cached(const struct __sk_buff *skb, const struct 
 }
 
 // Check and record a TCP segment. Return whether it may bypass conntrack.
-static __always_inline bool may_bypass(struct direction *self, const struct segment *segment)
+static __always_inline bool may_bypass(struct direction *self, struct windows *windows,
+				       const struct segment *segment)
 {
-	struct windows *windows = find_windows(&self->windows);
-
 	if (!windows || windows->is_in_doubt)
 		return false;
 
@@ -591,9 +574,14 @@ static __always_inline int send_cached(struct __sk_buff *skb, struct direction *
 	skb->mark = self->mark;
 	skb->priority = self->priority;
 	skb->tc_index = 0;
-	// These are not atomic: a direction's packets arrive on one CPU.
-	self->packets++;
-	self->bytes += packet->length;
+	if (page.keeps_counts) {
+		count(&self->packets);
+		__sync_fetch_and_add(&self->bytes, packet->length);
+	} else {
+		// Only accounting resets the counters, and a direction's packets arrive on one CPU.
+		self->packets++;
+		self->bytes += packet->length;
+	}
 	self->is_active = true;
 	page.cpus[bpf_get_smp_processor_id() % CPUS].fast++;
 	return bpf_redirect(self->out_ifindex, 0);
@@ -618,7 +606,7 @@ static __always_inline int forward(struct __sk_buff *skb, bool ipv6)
 	if (packet.is_tcp && !self->is_offloaded)
 		return take_slow_path(skb, packet.segment.flags & TCP_SYN ? learn_tag(skb, &packet) : 0);
 	if (is_ordinary(skb, &packet) && is_cached(skb, self, &packet) &&
-	    (!packet.is_tcp || may_bypass(self, &packet.segment)))
+	    (!packet.is_tcp || may_bypass(self, find_windows(&tuple, self, ipv6), &packet.segment)))
 		return send_cached(skb, self, &packet, ipv6);
 	if (packet.is_tcp)
 		release_if_replaced(skb, &tuple, self);
@@ -677,38 +665,18 @@ static __noinline void read_windows(struct tcp_side *side, const struct nf_conn 
 	side->scale = TCP_SEEN(ct, is_reply, td_scale);
 }
 
-// Copy the windows of an entry into a free slot. Return false if there is none.
-static __noinline bool add_windows(struct windows_ref *ref, const struct nf_conn *ct)
-{
-	if (bpf_map_pop_elem(&free_slots, &ref->slot)) {
-		__u64 slot = __sync_fetch_and_add(&page.fresh_slot, 1);
-
-		ref->slot = slot < NO_SLOT ? slot : NO_SLOT;
-	}
-
-	struct windows *windows = bpf_map_lookup_elem(&tcp_windows, &ref->slot);
-
-	if (!windows)
-		return false;
-	ref->serial = windows->serial;
-	__builtin_memset(windows->sides, 0, sizeof(windows->sides));
-	windows->has_exact_reset = false;
-	windows->is_in_doubt = false;
-	windows->has_drifted = false;
-	read_windows(&windows->sides[0], ct, false);
-	read_windows(&windows->sides[1], ct, true);
-	return true;
-}
-
 static __noinline long add_direction(const struct tuple *tuple, const struct tuple *peer,
-				     const struct windows_ref *windows, bool is_reply)
+				     const struct nf_conn *ct, bool is_reply)
 {
 	struct direction direction;
 
 	__builtin_memset(&direction, 0, sizeof(direction));
 	direction.is_reply = is_reply;
 	direction.peer = *peer;
-	direction.windows = *windows;
+	if (is_reply && protocol_of(tuple) == IPPROTO_TCP) {
+		read_windows(&direction.windows.sides[0], ct, false);
+		read_windows(&direction.windows.sides[1], ct, true);
+	}
 	adjust_filter(tuple, 1);
 
 	long error = bpf_map_update_elem(flows_of(is_ipv6(tuple)), tuple, &direction, BPF_NOEXIST);
@@ -726,7 +694,6 @@ static __always_inline void add_flow(const struct tuple *original, const struct 
 {
 	bool is_tcp = protocol_of(original) == IPPROTO_TCP;
 	struct direction *earlier = find(original, ipv6);
-	struct windows_ref windows = { .slot = NO_SLOT };
 
 	if (earlier && are_equal(&earlier->peer, reply))
 		return; // Another CPU is adding the flow.
@@ -734,10 +701,9 @@ static __always_inline void add_flow(const struct tuple *original, const struct 
 		release(original, earlier);
 	if ((earlier = find(reply, ipv6)))
 		release(reply, earlier);
-	if ((is_tcp && !add_windows(&windows, ct)) || add_direction(original, reply, &windows, false)) {
+	if (add_direction(original, reply, ct, false)) {
 		count(&page.no_room);
-		free_windows(&windows);
-	} else if (add_direction(reply, original, &windows, true) ||
+	} else if (add_direction(reply, original, ct, true) ||
 		   (is_tcp && !send_report(original, REPORT_OFFLOAD))) {
 		count(&page.no_room);
 		if ((earlier = find(original, ipv6)))
@@ -820,7 +786,7 @@ static __always_inline void learn(struct __sk_buff *skb, __u16 tag, __u32 genera
 	if (!self)
 		return;
 
-	struct windows *windows = find_windows(&self->windows);
+	struct windows *windows = find_windows(&before, self, ipv6);
 
 	if (windows && windows->is_in_doubt && !last_accepted_reset(ct))
 		windows->is_in_doubt = false;
@@ -938,7 +904,7 @@ int hafw_fast_windows(struct bpf_nf_ctx *ctx)
 	__builtin_memcpy(&tuple.ports, &tcp, sizeof(tuple.ports));
 
 	struct direction *self = find(&tuple, is_ipv6(&tuple));
-	struct windows *windows = self ? find_windows(&self->windows) : NULL;
+	struct windows *windows = self ? find_windows(&tuple, self, is_ipv6(&tuple)) : NULL;
 
 	if (!self || !windows)
 		return NF_ACCEPT;
@@ -1029,12 +995,12 @@ static __always_inline bool review(struct nf_conn *ct, const struct tuple *tuple
 {
 	bool is_tcp = protocol_of(tuple) == IPPROTO_TCP;
 	struct direction *peer = find(&self->peer, is_ipv6(tuple));
-	struct windows *windows = find_windows(&self->windows);
+	struct windows *windows = find_windows(tuple, self, is_ipv6(tuple));
 	struct tuple reply;
 
 	read_tuple(&reply, ct, true, tuple);
 	if (!peer || !are_equal(&reply, &self->peer) || !are_equal(&peer->peer, tuple) ||
-	    (is_tcp && (!windows || !find_windows(&peer->windows) || !entry_is_offloaded(ct))))
+	    (is_tcp && (!windows || !entry_is_offloaded(ct))))
 		return false;
 	if (windows && !self->is_offloaded) {
 		take_over_windows(peer, windows, ct);
@@ -1097,17 +1063,17 @@ struct query {
 	struct counts counts;
 };
 
-static __always_inline void add_counts(struct query *query, struct direction *self, int side)
+static __always_inline void add_counts(struct query *query, struct direction *self,
+				       const struct windows *windows, int side)
 {
-	const struct windows *windows = find_windows(&self->windows);
 	__u64 now_ns = bpf_ktime_get_coarse_ns();
 
 	if (query->resets) {
-		query->counts.packets[side] += take(&self->packets, &self->taken_packets);
-		query->counts.bytes[side] += take(&self->bytes, &self->taken_bytes);
+		query->counts.packets[side] += take(&self->packets);
+		query->counts.bytes[side] += take(&self->bytes);
 	} else {
-		query->counts.packets[side] += self->packets - self->taken_packets;
-		query->counts.bytes[side] += self->bytes - self->taken_bytes;
+		query->counts.packets[side] += self->packets;
+		query->counts.bytes[side] += self->bytes;
 	}
 	if (now_ns < self->until_ns && now_ns < page.deadline_ns &&
 	    self->generation == page.generation &&
@@ -1138,10 +1104,11 @@ int hafw_fast_counts(struct __sk_buff *skb)
 
 	if (self && !self->is_reply) {
 		struct direction *peer = find(&self->peer, ipv6);
+		const struct windows *windows = find_windows(&query.original, self, ipv6);
 
-		add_counts(&query, self, 0);
+		add_counts(&query, self, windows, 0);
 		if (peer)
-			add_counts(&query, peer, 1);
+			add_counts(&query, peer, windows, 1);
 	}
 	return bpf_skb_store_bytes(skb, 0, &query, sizeof(query), 0) ? VERDICT_DROP : VERDICT_NEXT;
 }

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import mmap
 import os
 import platform
 import struct
@@ -41,6 +42,7 @@ _LINK_DETACH = 34
 
 _MAP_TYPE_HASH = 1
 _MAP_TYPE_ARRAY = 2
+_MAP_TYPE_RINGBUF = 27
 ATTACH_NETFILTER = 45
 _LINK_TYPE_TCX = 11
 _F_MMAPABLE = 1 << 10
@@ -196,6 +198,7 @@ class Map:
         create = partial(_bpf, _MAP_CREATE, attr, "the creation of a BPF map", name)
         self.fd = create() if path is None else open_or_pin(path, create)
         self._name = name
+        self._number = _SYSCALL[platform.machine()]
         self._key = ctypes.create_string_buffer(key_bytes)
         if kind == "per_cpu":  # A hash with one value for each CPU that could come online.
             possible = Path("/sys/devices/system/cpu/possible").read_text()
@@ -242,13 +245,34 @@ class Map:
         """Run one map command for a key. Return False if there is no such entry."""
         assert len(key) == len(self._key), key
         self._key.raw = key
-        try:
-            _bpf(command, attr, "an entry of a BPF map", self._name)
-        except KernelError as error:
-            if error.errno != errno.ENOENT:
-                raise
-            return False
-        return True
+        # These commands do not write to `attr`. The copy in `_bpf` costs more than the call.
+        if _libc.syscall(self._number, command, attr, len(attr)) >= 0:
+            return True
+        code = ctypes.get_errno()
+        if code != errno.ENOENT:
+            raise KernelError(code, "an entry of a BPF map", self._name, HINTS.get(code))
+        return False
+
+
+class Waker:
+    """A ring buffer by which a program wakes a process. The records' contents are ignored."""
+
+    def __init__(self, name: str) -> None:
+        size = mmap.PAGESIZE
+        attr = struct.pack("=7I16s", _MAP_TYPE_RINGBUF, 0, 0, size, 0, 0, 0, name.encode())
+        self._fd = _bpf(_MAP_CREATE, attr, "the creation of a BPF ring buffer", name)
+        # Each of the first two pages begins with a position (kernel/bpf/ringbuf.c).
+        self._consumer = memoryview(mmap.mmap(self._fd, size)).cast("L")
+        producer_page = mmap.mmap(self._fd, size, prot=mmap.PROT_READ, offset=size)
+        self._producer = memoryview(producer_page).cast("L")
+
+    def fileno(self) -> int:
+        """Return the map's descriptor, which is readable from a program's output until `clear`."""
+        return self._fd
+
+    def clear(self) -> None:
+        """Discard all records."""
+        self._consumer[0] = self._producer[0]
 
 
 def pin(fd: int, path: Path) -> None:

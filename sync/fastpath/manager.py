@@ -14,6 +14,7 @@ The BPF programs learn and forward by themselves. This module does what they can
 from __future__ import annotations
 
 import math
+import socket
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
@@ -35,6 +36,7 @@ from hafw.flow import (
 )
 from hafw.human import first_few
 from hafw.ipc.messages import FastPathPermit, FastPathStatus
+from hafw.kernel.bpf import Waker
 from hafw.paths import NodePaths
 from sync.conntrack.applier import Applier
 from sync.conntrack.requests import (
@@ -50,8 +52,10 @@ from sync.fastpath.programs import REVIEW_TUPLES_MAX, FastPrograms, Report
 LIFE_S_MAX = 10.0
 """How long a cached decision is used. Then one packet takes the slow path, and renews it."""
 DEADLINE_S = 1.0
-POLL_S, BUSY_POLL_S = 0.1, 0.01
-"""How often the reports are read: while there are none, and while there are."""
+POLL_S = DEADLINE_S / 2
+"""How often the deadline is renewed while a group may use the cache."""
+BUSY_POLL_S = 0.01
+"""The first report wakes hafw-syncd. Those that follow are read in batches, at this interval."""
 UDP_SAMPLE, TCP_SAMPLE = 16, 64
 """A flow is cached after this many packets on average. Offloading a TCP flow costs hafw-syncd as
 much as the fast path saves on some dozens of packets.
@@ -96,8 +100,9 @@ class FastPath:
         self._recreate = recreate
         self._flows_max = config.fast_path.flows_max
         self._changes = KernelChanges()
-        self.sockets = self._changes.sockets
         self.programs = FastPrograms(paths, self._flows_max, keeps_counts=config.accounts_flows)
+        self.sockets: list[socket.socket | Waker] = [*self._changes.sockets, self.programs.waker]
+        """When one of these is readable, call `read_changes` and then `work`."""
         self._page = self.programs.page
         self._page.udp_sample = UDP_SAMPLE - 1
         self._page.tcp_sample = TCP_SAMPLE - 1
@@ -127,6 +132,7 @@ class FastPath:
         """Take hafwd's verdict on where the fast path may be used."""
         self._changes.has_rule_changes = False
         self._permit_until = math.inf
+        self.next_at = 0.0
         if permit != self._permit:
             self._permit = permit
             self._choose_interfaces()
@@ -149,6 +155,7 @@ class FastPath:
             if interface.group_index in self._groups:
                 self._ingress.add(interface.name)
         self._must_attach = True
+        self.next_at = 0.0
 
     def _follow_permit(self, groups: Collection[int], now: float) -> None:
         """Stop the fast path without a valid permit, and while programs have to be detached."""
@@ -176,6 +183,8 @@ class FastPath:
 
     def read_changes(self) -> None:
         """Read the kernel's notifications, and discard the cache if they concern forwarding."""
+        self.programs.waker.clear()
+        self.next_at = 0.0
         try:
             has_changed = self._changes.read()
         except KernelError:
@@ -187,7 +196,7 @@ class FastPath:
         """Do one bounded slice of work. `groups` are the held groups that are fully adopted."""
         self._follow_permit(groups, now)
         self._page.deadline_ns = int((now + DEADLINE_S) * 1e9)
-        self.next_at = now + POLL_S
+        self.next_at = now + (POLL_S if self._page.groups else DEADLINE_S)
         if now >= self._second_at:
             self._every_second(now)
         try:

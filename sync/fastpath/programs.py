@@ -9,7 +9,6 @@ from __future__ import annotations
 import ctypes
 import mmap
 import os
-import struct
 import sys
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack
@@ -28,16 +27,16 @@ from hafw.paths import NodePaths
 CPUS = 64
 REVIEW_TUPLES_MAX = 256
 FILTER_BYTES = 16384
-DIRECTION_BYTES = 136
+DIRECTION_BYTES = 160
 REPORT_BYTES = 48
 COUNTS_BYTES = 32
 REPORTS_MAX = 4096
 """The length of the report queue. A TCP flow that finds it full is sampled again later."""
 
-_DIRECTION = struct.Struct("=47xB4x4sI")
-"""The members ``is_reply``, ``windows.slot`` and ``windows.serial`` of ``struct direction``."""
-_WINDOWS = struct.Struct("=22x?23x?xI12x")
-"""Both sides' ``has_closed``, and ``serial``, of ``struct windows``."""
+# These are offsets in ``struct direction``.
+_IS_REPLY_OFFSET = 47
+_HAS_CLOSED_OFFSETS = (74, 98)
+_PEER_OFFSET = 104
 _PREROUTING = 0
 _PRIORITIES = range(-250, -234)
 """After reassembly and the ruleset's source checks (-300), and before conntrack (-200)."""
@@ -76,7 +75,7 @@ class Page(ctypes.Structure):
         ("released", c_uint64),
         ("no_room", c_uint64),
         ("invalid", c_uint64),
-        ("fresh_slot", c_uint64),
+        ("is_waiting", c_uint64),
         ("_padding_2", c_uint8 * 24),
         ("cpus", c_uint64 * (8 * CPUS)),
         ("review_offset", c_uint32),
@@ -127,11 +126,9 @@ class FastPrograms:
             self._flows[family] = table
         self._reports = bpf.Map("hafw_fast_queue", "queue", 0, REPORT_BYTES, REPORTS_MAX)
         self._own(self._reports.fd)
-        slots = flows_max * len(self._flows)
-        self._windows = bpf.Map("hafw_fast_wins", "array", 4, _WINDOWS.size, slots)
+        self.waker = bpf.Waker("hafw_fast_wake")
         maps = {
-            "tcp_windows": self._own(self._windows.fd),
-            "free_slots": self._own(bpf.Map("hafw_fast_free", "queue", 0, 4, slots).fd),
+            "wakeups": self._own(self.waker.fileno()),
             "flows4": self._flows[AF_INET].fd,
             "flows6": self._flows[AF_INET6].fd,
             "reports": self._reports.fd,
@@ -202,7 +199,19 @@ class FastPrograms:
         return False
 
     def reports(self, most: int) -> list[tuple[Report, Tuple]]:
-        """Remove and return the oldest reports."""
+        """Remove and return the oldest reports. If there is none, the next signals `waker`."""
+        if self.page.is_waiting:
+            return []
+        if reports := self._pop_reports(most):
+            return reports
+        self.waker.clear()
+        self.page.is_waiting = True
+        if reports := self._pop_reports(most):  # These may have come before the flag was set.
+            self.page.is_waiting = False
+        return reports
+
+    def _pop_reports(self, most: int) -> list[tuple[Report, Tuple]]:
+        """Remove and decode the oldest reports."""
         return [
             (Report(int.from_bytes(packed[PADDED_TUPLE_BYTES:][:4], sys.byteorder)), flow_tuple)
             for packed in islice(iter(self._reports.pop, None), most)
@@ -215,13 +224,13 @@ class FastPrograms:
 
     def is_open(self, one: Tuple) -> bool:
         """Return whether the fast path has this TCP tuple, and its sender has not closed it."""
-        if (direction := self._flows[one.family].get(pack_tuple(one))) is None:
+        flows = self._flows[one.family]
+        key = pack_tuple(one)
+        if (direction := flows.get(key)) is None:
             return False
-        is_reply, slot, serial = _DIRECTION.unpack_from(direction)
-        if (windows := self._windows.get(slot)) is None:
-            return False
-        *has_closed, current_serial = _WINDOWS.unpack(windows)
-        return serial == current_serial and not has_closed[is_reply]
+        is_reply = direction[_IS_REPLY_OFFSET]
+        reply = direction if is_reply else flows.get(direction[_PEER_OFFSET:][: len(key)])
+        return reply is not None and not reply[_HAS_CLOSED_OFFSETS[is_reply]]
 
     def review(self, tuples: Sequence[Tuple]) -> None:
         """Compare these flows with their conntrack entries at once."""

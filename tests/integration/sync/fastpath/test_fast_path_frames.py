@@ -1,11 +1,15 @@
 """Test the fast path frame by frame in a real kernel, beside a gateway that does not have it."""
 
+import re
+import select
 import time
+from pathlib import Path
 
 import pytest
 
 from hafw.ipc.messages import FastPathPermit
 from hafw.kernel.fast_flows import FastFlows
+from hafw.kernel.netns import entered
 from hafw.paths import NodePaths
 from sync.conntrack.requests import build_delete, set_offloaded, tcp_is_offloaded
 from sync.groups.table_pass import is_liberal
@@ -213,7 +217,7 @@ def test_a_direction_is_open_until_its_own_sender_closes(fast, version, end):
     assert [programs.is_open(one) for one in tuples] == [end != 0, end != 1]
 
 
-def test_ended_and_refused_flows_leave_no_windows_and_no_filter_counts(tmp_path):
+def test_ended_and_refused_flows_leave_no_filter_counts(tmp_path):
     with frame_gateway(tmp_path, 2, fast=True, settings="fast_path: {flows_max: 1}") as gateway:
         page = gateway.fast_path.programs.page
         for _ in range(3):
@@ -234,3 +238,45 @@ def test_a_full_counter_of_the_filter_hides_no_flow(tmp_path):
         assert gateway.goes_fast(flow.packet(0))
         gateway.testbed.forget_flows()
         assert bytes(counters) == full
+
+
+def test_only_the_first_report_of_a_series_wakes_syncd(fast):
+    def open_flow():
+        flow = Flow.of(4, TCP, "snat", next(PORTS))
+        assert all(map(fast.send, flow.opening()))
+        return flow
+
+    def is_woken():
+        return bool(select.select([waker], [], [], 0)[0])
+
+    waker = fast.fast_path.programs.waker
+    assert waker in fast.fast_path.sockets
+    fast.testbed.forget_flows()
+    for _ in range(2):
+        fast.tend()
+        assert not is_woken()
+        first = open_flow()
+        assert is_woken()
+        fast.fast_path.read_changes()
+        second = open_flow()
+        assert not is_woken()
+        fast.tend()
+        assert all(tcp_is_offloaded(fast.entry(flow)) for flow in (first, second))
+
+
+def test_an_idle_fast_path_needs_few_wakeups_and_little_memory(tmp_path):
+    def map_bytes():
+        texts = (file.read_text() for file in Path("/proc/self/fdinfo").iterdir() if file.exists())
+        return sum(map(int, re.findall(r"memlock:\s+(\d+)\nmap_id", "".join(texts))))
+
+    with frame_gateway(tmp_path, 2, fast=False) as gateway:
+        before = map_bytes()
+        gateway.testbed.use_fast_path()
+        assert 0 < map_bytes() - before < 12 << 20
+        start = gateway.fast_path.next_at
+        with entered(gateway.testbed.gateway):
+            for _ in range(30):
+                now = gateway.fast_path.next_at
+                assert now * 1e9 < gateway.fast_path.programs.page.deadline_ns
+                gateway.fast_path.work([1], now=now)
+        assert now - start > 10
