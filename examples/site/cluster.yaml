@@ -10,7 +10,7 @@ nodes:
     id: 1
     # The gateway's own addresses. The system configures them, and hafw checks them.
     segments:
-      lan: {device: lan0, addresses: [10.0.1.1/24, "2001:db8:0:1::1/64"]}
+      lan: {device: lan0, addresses: [192.0.2.1/24, "2001:db8:1::1/64"]}
       guest: {device: guest0, addresses: [10.0.2.1/24, "2001:db8:0:2::1/64"]}
       dmz: {device: dmz0, addresses: [10.0.3.1/24, "2001:db8:0:3::1/64"]}
       wan: {device: wan0, addresses: [198.51.100.1/24, "2001:db8:2::1/64"]}
@@ -22,7 +22,7 @@ nodes:
   gw2:
     id: 2
     segments:
-      lan: {device: lan0, addresses: [10.0.1.2/24, "2001:db8:0:1::2/64"]}
+      lan: {device: lan0, addresses: [192.0.2.2/24, "2001:db8:1::2/64"]}
       guest: {device: guest0, addresses: [10.0.2.2/24, "2001:db8:0:2::2/64"]}
       dmz: {device: dmz0, addresses: [10.0.3.2/24, "2001:db8:0:3::2/64"]}
       wan: {device: wan0, addresses: [198.51.100.2/24, "2001:db8:2::2/64"]}
@@ -46,7 +46,7 @@ groups:
     order: [gw1, gw2]
     # Hosts use these addresses as their router. On the uplinks they are the public addresses.
     vips:
-      lan: [10.0.1.254, "2001:db8:0:1::254"]
+      lan: [192.0.2.254, "2001:db8:1::254"]
       guest: [10.0.2.254, "2001:db8:0:2::254"]
       dmz: [10.0.3.254, "2001:db8:0:3::254"]
       wan: [198.51.100.254, "2001:db8:2::254"]

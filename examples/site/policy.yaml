@@ -14,7 +14,7 @@ addresses:
   banned: {live: true}
 
 # The LAN can reach the gateways by ssh, whatever the rules say.
-ssh_from: [10.0.1.0/24, "2001:db8:0:1::/64"]
+ssh_from: [192.0.2.0/24, "2001:db8:1::/64"]
 
 # The first rule that matches decides. Port forwards come after the rules.
 rules:
@@ -44,7 +44,7 @@ nat:
   masquerade:
     # IPv4 leaves with the VIP of its uplink.
     - {from: [lan, guest, dmz], to: [fibre, cable], source: 0.0.0.0/0}
-    # The fibre provider routes 2001:db8::/48 to the VIP, so IPv6 needs no NAT there. The cable
+    # The fibre provider routes 2001:db8::/47 to the VIP, so IPv6 needs no NAT there. The cable
     # provider does not know that prefix.
     - {from: [lan, guest, dmz], to: cable, source: "::/0"}
   dnat:

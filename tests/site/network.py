@@ -53,6 +53,7 @@ HOSTS = [*sorted({network.host for network in NETWORKS.values()}), CORE]
 INSIDE = ("lan", "guest", "dmz", "vlan")
 BRANCH_ROUTER = Place("wan", 50)
 SITE_PREFIXES = ("10.0.0.0/16", "2001:db8::/48")
+"""The inside networks other than the LAN."""
 EVERYTHING = ("0.0.0.0/0", "::/0")
 LINK_MTU = 1600
 """Room for the header of relayed packets."""
@@ -513,7 +514,9 @@ class Network:
 
     def _add_internet(self):
         """Add both providers and the Internet. A provider drops the other's IPv4 addresses."""
-        routed = [(SITE_PREFIXES, "main")] + [(prefixes("guest"), "guests")] * self._has_two_groups
+        routed = [(SITE_PREFIXES, "main"), (prefixes("lan"), "main")]
+        if self._has_two_groups:
+            routed.append((prefixes("guest"), "guests"))
         routes = [
             f"route add {prefix} via {vip}"
             for networks, group in routed
@@ -528,13 +531,14 @@ class Network:
             [*_enter("branch"), *WIREGUARD, "wg-branch"],
             stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
         )  # fmt: skip
+        office = [*SITE_PREFIXES, *prefixes("lan")]
         configuration = (
             f"[Interface]\nPrivateKey = {self._keys['branch'][0]}\nListenPort = 51820\n"
             f"[Peer]\nPublicKey = {self._keys['gateway'][1]}\n"
             f"Endpoint = {Place('wan', VIP['main']).address(4)}:51820\n"
-            f"AllowedIPs = {', '.join(SITE_PREFIXES)}\n"
+            f"AllowedIPs = {', '.join(office)}\n"
         )
-        _configure_tunnel(_enter("branch"), "wg-branch", configuration, SITE_PREFIXES)
+        _configure_tunnel(_enter("branch"), "wg-branch", configuration, office)
 
     def _start_services(self, machine):
         """Start an inspection engine, and WireGuard and dnsmasq with the site's files."""

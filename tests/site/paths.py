@@ -20,7 +20,7 @@ LINKS = ("sync0", "sync1")
 INSIDE_ROUTED = ("lan", "guest", "dmz")
 """The segments that the feature `routed` puts behind routers."""
 NETWORKS = {
-    "lan": Network("10.0.1.", "2001:db8:0:1::", "lan", "lan"),
+    "lan": Network("192.0.2.", "2001:db8:1::", "lan", "lan"),
     "guest": Network("10.0.2.", "2001:db8:0:2::", "guest", "guest"),
     "dmz": Network("10.0.3.", "2001:db8:0:3::", "dmz", "dmz"),
     "vlan": Network("10.0.4.", "2001:db8:0:4::", "vlan", "vlan"),

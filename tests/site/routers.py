@@ -26,6 +26,7 @@ def destinations(state):
         yield segment, segment, EVERYTHING, guests if segment == "guest" else "main"
     if "routed-uplinks" in state.features:
         yield PROVIDER, "wan", SITE_PREFIXES, "main"
+        yield PROVIDER, "wan", prefixes("lan"), "main"
         yield PROVIDER, "wan", prefixes("guest"), guests
         yield PROVIDER, "wan", Place("wan", 200).addresses, "main"
         yield "branch", "wan", Place("wan", VIP["main"]).addresses, "main"

@@ -39,7 +39,7 @@ PATIENCE_MS = 3_600_000
 CHUNK = bytes(4000)
 PADDING = bytes(1200)
 FAMILY = {4: socket.AF_INET, 6: socket.AF_INET6}
-PRINTER_MAC, PRINTER_ADDRESS = bytes.fromhex("020000000120"), "10.0.1.20"
+PRINTER_MAC, PRINTER_ADDRESS = bytes.fromhex("020000000120"), "192.0.2.20"
 """The fixed lease in examples/site/dnsmasq.conf."""
 
 

@@ -4,7 +4,6 @@
 | --- | --- |
 | a block whose first line is `# /etc/...` | a `File`; a `diff` block changes the earlier text |
 | `gw1# command` in a block without a language | a `Command`, with the output that follows it |
-| a link to one of `PROCEDURES` | an `Action` with the procedure's name |
 | `<!-- test: words -->` | an `Action` for what the text asks for, such as pulling a cable |
 """
 
@@ -13,13 +12,11 @@ from typing import NamedTuple
 
 from tests.support.paths import ROOT
 
-DOCS = ROOT / "docs"
-PAGE = DOCS / "tutorial.md"
+PAGE = ROOT / "docs/tutorial.md"
 CLUSTER, POLICY = "/etc/hafw/cluster.yaml", "/etc/hafw/policy.yaml"
-PROCEDURES = {"operating/keys.md#create-and-copy-the-keys": "copy the keys"}
 _ITEM = re.compile(
     r"^```(?P<language>\w*)\n(?P<block>.*?)^```$"
-    r"|<!-- test: (?P<action>.+?) -->|\]\((?P<link>.+?)\)",
+    r"|<!-- test: (?P<action>.+?) -->",
     re.MULTILINE | re.DOTALL,
 )
 _PROMPT = re.compile(r"^ *(\w+)[#$] (.+?)( +# must fail)?$", re.MULTILINE)
@@ -62,7 +59,7 @@ def items_of(page):
     items: list[File | Command | Action] = []
     texts: dict[str, str] = {}
     for found in _ITEM.finditer(page):
-        if words := found["action"] or PROCEDURES.get(found["link"]):
+        if words := found["action"]:
             items.append(Action(words))
         elif found["language"] == "":
             items += _commands_in(found["block"])
@@ -84,12 +81,6 @@ def patched(text, diff):
         assert text.count(old) == 1, f"this fits in {text.count(old)} places:\n{hunk}"
         text = text.replace(old, new)
     return text
-
-
-def commands_under(page, heading):
-    """Return the commands of a section of a how-to page."""
-    section = (DOCS / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    return [Command(host, line) for host, line, _ in _PROMPT.findall(section)]
 
 
 def _commands_in(block):

@@ -1,13 +1,12 @@
 """Follow docs/tutorial.md with real daemons, on the network of the site test.
 
-The commands run as the page has them, with three exceptions, because the machines have neither
-systemd nor sshd: `systemctl` and `scp` are imitated, and cluster.yaml gets slower timers.
+The commands run as the page has them, with two exceptions: systemd is imitated, because the
+machines lack it, and cluster.yaml gets slower timers.
 """
 
 import json
 import logging
 import re
-import shutil
 import socket
 import ssl
 import threading
@@ -25,9 +24,9 @@ from tests.site import tutorial
 from tests.site.features import TEST_SETTINGS
 from tests.site.model import Fault, State
 from tests.site.network import COMMAND_S, PROGRAMS, SITE_PREFIXES, Network, namespace_of
-from tests.site.paths import DHCP_PORT, INTERNET, UPLINKS, VIP, Place
+from tests.site.paths import DHCP_PORT, INTERNET, UPLINKS, VIP, Place, prefixes
 from tests.site.traffic import _discover
-from tests.site.tutorial import CLUSTER, Action, Command, File, commands_under
+from tests.site.tutorial import CLUSTER, Action, Command, File
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.system]
@@ -72,6 +71,7 @@ class Reader:
         self._machines = self._network.machines
         self._units = {name: [] for name in self._machines}
         self._session = ()
+        self._setups = {}
         stack.callback(self._network.close)
         self._network.build()
         self._network.follow(self._state)
@@ -83,8 +83,8 @@ class Reader:
                 self._write(item)
             case Command():
                 self._type(item)
-            case Action("copy the keys"):
-                self._copy_keys()
+            case Action("finish setup"):
+                self._finish_setup()
             case Action("open the session"):
                 self._open_session()
             case Action("use the session"):
@@ -96,7 +96,8 @@ class Reader:
 
     def _prepare_hosts(self):
         """Make the providers depend on NAT for IPv4, and start the web server."""
-        self._type(Command("outside", f"ip route del {SITE_PREFIXES[0]}"))
+        for prefix in (SITE_PREFIXES[0], prefixes("lan")[0]):
+            self._type(Command("outside", f"ip route del {prefix}"))
         for uplink in UPLINKS:
             for vip, own in zip(
                 Place(uplink, VIP["main"]).addresses, INTERNET.addresses, strict=True
@@ -118,10 +119,9 @@ class Reader:
     # ---- files and commands ---------------------------------------------------------------------
 
     def _write(self, file):
-        """Create a file on all machines that need it, or edit it on gw1."""
-        names = self._machines if file.path == CLUSTER else GATEWAYS
+        """Write one of hafw's files on gw1, or another program's file on both gateways."""
         text = self._network.with_keys(file.text) + SLOW_TIMERS * (file.path == CLUSTER)
-        for name in names if file.is_new else ["gw1"]:
+        for name in ["gw1"] if file.path.startswith("/etc/hafw/") else GATEWAYS:
             # The only part of /etc that a machine has to itself is /etc/hafw.
             (self._machines[name].etc / Path(file.path).name).write_text(text)
 
@@ -130,8 +130,8 @@ class Reader:
         words = command.line.split()
         if words[0] == "systemctl":
             self._systemctl(command.host, *words[1:])
-        elif words[0] == "scp":
-            self._scp(command.host, *words[1:])
+        elif words[:2] == ["hafwctl", "setup"]:
+            self._begin_setup(command)
         else:
             self._run(command)
 
@@ -153,13 +153,6 @@ class Reader:
         is_passed = wait_until(SETTLE_S, is_met, poll_s=0.2) if is_repeated else is_met()
         log.info("%s", outputs[-1])
         assert is_passed, f"{command}\n{outputs[-1]}"
-
-    def _scp(self, host, pattern, target):
-        source = Path(f"/proc/{self._machines[host].pid}/root")
-        name, directory = target.split(":")
-        for file in source.glob(pattern.lstrip("/")):
-            if (name, file.name) != ("wit", "sync.key"):
-                shutil.copy(file, f"/proc/{self._machines[name].pid}/root{directory}")
 
     def _systemctl(self, name, *words):
         match words:
@@ -183,15 +176,39 @@ class Reader:
             assert unit == "wg-quick@wg0"
             assert machine.spawn("wg-quick", "up", "/etc/hafw/wg0.conf").wait() == 0
 
-    # ---- the procedures of the how-to pages -----------------------------------------------------
+    # ---- setup ----------------------------------------------------------------------------------
 
-    def _copy_keys(self):
-        create, *copy = commands_under("operating/keys.md", "Create and copy the keys")
-        self._type(create)
-        for name, option in (("gw2", ""), ("wit", " --witness")):
-            for host, line, *_ in copy:
-                line = line.replace("gw2", name).replace("key init", f"key init{option}")
-                self._type(Command(host.replace("gw2", name), line))
+    def _begin_setup(self, command):
+        """Start setup or a join, each of which waits until all nodes have joined."""
+        answer = "no"
+        if command.line.endswith("join"):
+            answer = self._await_setup("gw1", rf"On {command.host}:\n(.*)\n")[1]
+        script = f"echo '{answer}' | {PROGRAMS}/{command.line}"
+        machine = self._machines[command.host]
+        self._setups[command.host] = machine.spawn("sh", "-c", script, name="setup")
+
+    def _setup_output(self, name):
+        return (self._machines[name].folder / "setup.log").read_text()
+
+    def _await_setup(self, name, pattern):
+        """Wait until the output of a node's setup matches a pattern, and return the match."""
+
+        def search():
+            return re.search(pattern, self._setup_output(name))
+
+        wait_until(
+            COMMAND_S, lambda: search() or self._setups[name].poll() is not None, poll_s=0.1
+        )
+        assert search(), self._setup_output(name)
+        return search()
+
+    def _finish_setup(self):
+        for name in self._setups:
+            self._await_setup(name, "start hafwd here")
+            self._systemctl(name, "enable", "--now", "hafwd")
+        wait_until(COMMAND_S, lambda: self._setups["gw1"].poll() is not None, poll_s=0.1)
+        for name, process in self._setups.items():
+            assert process.poll() == 0, self._setup_output(name)
 
     # ---- what the page asks for in words --------------------------------------------------------
 

@@ -104,7 +104,7 @@ def test_who_may_hold_the_group(plan, holders):
     ("plan", "probe", "sources"),
     [
         (":", WEB, {FIBRE}),
-        (":", WEB6, {"2001:db8:0:1::10"}),
+        (":", WEB6, {"2001:db8:1::10"}),
         (": dead wan", WEB, {CABLE}),
         (": mute internet wan", WEB6, {"2001:db8:3::254"}),
         ("both-uplinks:", WEB, {FIBRE, CABLE}),

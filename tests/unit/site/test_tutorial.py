@@ -12,8 +12,6 @@ from tests.site.tutorial import (
     CLUSTER,
     PAGE,
     POLICY,
-    PROCEDURES,
-    Action,
     Command,
     File,
     items_of,
@@ -63,7 +61,6 @@ def test_every_edit_is_put_in_force_at_once():
     for item, after in pairwise(ITEMS):
         if isinstance(item, File) and not item.is_new:
             assert after == following[item.path], item.text
-    assert {Action(words) for words in PROCEDURES.values()} <= set(ITEMS)
 
 
 def test_every_step_has_a_check():
