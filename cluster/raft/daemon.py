@@ -108,8 +108,9 @@ def become_unprivileged() -> int:
     return os.getuid()
 
 
-KEEPALIVE_CHECK_S = 0.25
 PERIODIC_S = 1.0
+PERIODIC_EARLY_S = 0.25
+"""How much earlier the periodic work runs if the loop is awake anyway."""
 GATHER_S = 0.002
 """The pause after a wake-up, so that replies that arrive close together are read at once."""
 LEADERLESS_ALARM_S = 3.0
@@ -252,26 +253,26 @@ class Raftd:
 
     def _serve(self, wake_in: int) -> None:
         """Serve peers and local clients until a signal, then close the log. Raises OSError."""
-        keep_at = periodic_at = 0.0
+        periodic_at = 0.0
         while not self._stopping:
-            now = time.monotonic()
-            wait_s = min(self._raft.wait_s(), max(0.0, keep_at - now))
-            readers: list[Any] = [wake_in, *self._local.sockets(), *self._net.sockets()]
+            due_at = min(periodic_at, self._net.deadline())
+            wait_s = min(self._raft.wait_s(), max(0.0, due_at - time.monotonic()))
+            local = self._local.sockets()
+            readers: list[Any] = [wake_in, *local, *self._net.sockets()]
             ready, _, _ = select.select(readers, [], [], wait_s)
             if ready:
                 time.sleep(GATHER_S)
             now = time.monotonic()
+            is_periodic = now >= periodic_at - PERIODIC_EARLY_S
             self._net.receive_from(now)
-            if now >= keep_at:
-                keep_at = now + KEEPALIVE_CHECK_S
-                self._net.keep_alive(now)
-            if len(ready) > 0 or now >= periodic_at:
+            self._net.keep_alive(now)
+            if is_periodic or any(client in ready for client in local):
                 for connection, message in self._local.receive(now):
                     self._answer(connection, message)
-            self._raft.tick(may_pause=self._net.all_support_pauses())
-            if now >= periodic_at:
+            if is_periodic:
                 periodic_at = now + PERIODIC_S
                 self._run_periodic(now)
+            self._raft.tick(may_pause=self._net.all_support_pauses())
         self._raft.close()
 
     def _suspend(self, error: OSError) -> None:

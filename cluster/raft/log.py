@@ -35,8 +35,9 @@ from cluster.raft.state_machine import apply
 from cluster.raft.wire import REGULAR
 from hafw.process.optional_imports import hidden_modules
 
-# pysyncobj loads cryptography for its own transport, which hafw replaces.
-with hidden_modules(cryptography=None):
+# pysyncobj loads cryptography for its own transport, which hafw replaces, and shutil loads
+# compression libraries for archives.
+with hidden_modules(cryptography=None, bz2=None, lzma=None):
     import pysyncobj.pickle
     import pysyncobj.syncobj
     from pysyncobj import SyncObj, SyncObjConf
@@ -227,7 +228,7 @@ class RaftLog:
             due = self._get("newAppendEntriesTime")
         else:
             due = self._get("raftElectionDeadline")
-        return float(min(max(due - now, 0.0) + 0.0005, 0.25))
+        return float(max(due - now, 0.0) + 0.0005)
 
     def on_message(self, sender: int, message: dict[str, Any]) -> None:
         """Handle a peer's Raft message, as `cluster.raft.wire.decode_message` returns it."""

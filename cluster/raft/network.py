@@ -14,6 +14,7 @@ have the same id, the one that started last counts. The other is refused and rai
 
 from __future__ import annotations
 
+import math
 import random
 import socket
 from collections import Counter
@@ -38,7 +39,12 @@ from cluster.raft.wire import (
 )
 
 KEEPALIVE_INTERVAL_S = 0.5
-"""The interval of keepalives, which go to every peer over every link."""
+"""The interval of keepalives, which go to every peer over every link.
+
+An idle leader's heartbeats are slightly more frequent, and all keepalives then go out with those,
+so that the daemon wakes once for both. The keepalive goes first: if it overtook the heartbeat or
+its reply on another link, that message would be dropped as old.
+"""
 ALIVE_S = 1.6
 
 DUPLICATE_ID_S = 5.0
@@ -195,6 +201,8 @@ class RaftTransport:
         if peer is None or not peer.connected:
             return False
         self._before_send()  # The state that the message reports must be on disk first.
+        if message.get("pause"):
+            self._send_keepalive(peer, now)
         only = self._next_link(peer, now) if _is_heartbeat(message) else None
         self._send_parts(peer, encode_message(message), only)
         return True
@@ -222,6 +230,13 @@ class RaftTransport:
         ]
         peer.turn += 1
         return heard[peer.turn % len(heard)] if heard else None
+
+    def deadline(self) -> float:
+        """Return when `keep_alive` has work next."""
+        peers = self._peers.values()
+        times = [peer.sent_at + KEEPALIVE_INTERVAL_S for peer in peers]
+        times += [(peer.heard_at or 0.0) + ALIVE_S for peer in peers if peer.connected]
+        return min(times, default=math.inf)
 
     def keep_alive(self, now: float) -> None:
         """Send the keepalives that are due, and mark silent peers as disconnected."""
@@ -334,9 +349,16 @@ class RaftTransport:
             if message is not None and message.startswith(REPORT):
                 self._on_report(peer.id, message[len(REPORT) :])
             elif message is not None:
-                self._on_message(peer.id, decode_message(message))
+                self._deliver(peer, decode_message(message), now)
         else:
             peer.supports_pauses = part.data == SUPPORTS_PAUSES
+
+    def _deliver(self, sender: _Peer, message: dict[str, Any], now: float) -> None:
+        """Pass on a Raft message. If a pause follows it, send the keepalives first."""
+        if message.get("pause"):
+            for peer in self._peers.values():
+                self._send_keepalive(peer, now)
+        self._on_message(sender.id, message)
 
     def close(self) -> None:
         """Close Raft's UDP sockets."""
