@@ -3,8 +3,11 @@
 Each turn handles a bounded amount of these, in order: messages from hafw-leased, datagrams from
 peers, conntrack events, snapshot traffic, and one slice of a pass. The loop checks between them
 whether a beacon is due, because hafw-leased treats overdue beacons as "unsynced". A turn that
-brought only beacons and ordinary flows ends after the events. Long conntrack dumps run in threads
-(`sync.conntrack.dumper`).
+brought only beacons and ordinary flows ends after the events, and at rest after the datagrams.
+Long conntrack dumps run in threads (`sync.conntrack.dumper`).
+
+Background work runs after unusual input, at the parts' deadlines, and once a second. Only a part
+that is in the middle of a job is polled.
 
 The decisions are made elsewhere. `sync.groups.roles` decides who holds a group,
 `sync.groups.publisher` and `sync.groups.table_pass` what is published,
@@ -75,6 +78,7 @@ publish.
 """
 DRAIN_POSITION_S = 0.02
 IDLE_S_MAX = 0.1
+"""The longest wait while a part has a job, whose timeouts and retries name no deadline."""
 BEACON_ALIGN_PERIODS = 1.15
 """How long to wait for a peer's next beacon before sending one anyway, in beacon periods."""
 TRIM_FLOWS = 5_000
@@ -176,6 +180,9 @@ class Syncd:
         """Run one iteration of the main loop: wait, then handle messages, datagrams and events."""
         # Call only the parts that have input: at many turns a second, idle calls dominate.
         ready = self._wait()
+        if self._pace.is_resting and self._turn_at_rest(ready):
+            return
+        self._counters["loop_full_turns"] += 1
         if self._fast_path is not None and not ready.isdisjoint(self._fast_path_fds):
             self._fast_path.read_changes()
         if self._reception.has_more:
@@ -200,15 +207,50 @@ class Syncd:
             self._holder.on_drained()
         unusual = self._reader.unusual + self._reception.unusual
         has_unusual_input = unusual != self._unusual or not ready <= self._waiting.usual
-        if has_unusual_input or self._balanced or time.monotonic() >= self._work_at:
+        if has_unusual_input or self._balanced or self._is_work_due(time.monotonic()):
             self._unusual = unusual
             self._work(ready)
             self._work_at = self._next_work(time.monotonic())
         if self._pace.is_resting and self._pace.wakes(self._news()):
             self._beacon_at = min(self._beacon_at, time.monotonic() + self._beacon_s)
 
+    def _turn_at_rest(self, ready: set[object]) -> bool:
+        """Exchange beacons and probes. Return False if anything else needs a full turn."""
+        now = time.monotonic()
+        peers = self._waiting.peers
+        if self._balanced or self._reader.pending or self._is_work_due(now):
+            return False
+        if ready:
+            if not ready <= peers.keys():
+                return False
+            before = self._stream_state()
+            for descriptor in peers.keys() & ready:
+                self._reception.read(peers[descriptor], now=now)
+                self._deliver(now)
+            if self._stream_state() != before or self._inbox.deadline() is not None:
+                return False
+            self._align_beacon()
+        elif now < self._beacon_at:
+            return False
+        reach = self._parts.reach
+        has_path_news = reach.paths.probed or reach.detour.pressing or self._audience.has_changed
+        if has_path_news or now >= min(self._beacon_at, self._report_at):
+            self._beacons()
+        return True
+
+    def _stream_state(self) -> object:
+        """Return a value that changes if a datagram brings deltas, a session or an epoch."""
+        inbox = self._inbox
+        epochs = inbox.epochs.copy()
+        return self._reception.unusual, inbox.stream.standings(), epochs, self._outbox.session
+
+    def _is_work_due(self, now: float) -> bool:
+        """Return True if a part's deadline has come, or the housekeeping may run."""
+        return now >= self._work_at or now >= self._second_at
+
     def _work(self, ready: set[object]) -> None:
         """Give the snapshot server, follower, hand-off, holder and other parts one slice each."""
+        self._counters["loop_work_passes"] += 1
         self._outbox.flush()
         self._beacons()
         now = time.monotonic()
@@ -263,9 +305,13 @@ class Syncd:
         parts = (self._server, self._follower, self._parts.verifier)
         if any(part.busy for part in parts) or self._holder.busy(now=now):
             return now
+        polled = (self._server, self._follower.reconciler, self._parts.verifier)
+        # The follower's snapshots and repairs are polled because it is unsynced meanwhile.
         unsynced = self._last_report is None or bool(self._last_report.reasons)
         return min(
-            self._beacon_at if unsynced else now + IDLE_S_MAX,
+            self._second_at + IDLE_S_MAX,  # A beacon usually wakes the loop before that.
+            self._beacon_at if unsynced else math.inf,
+            now + IDLE_S_MAX if any(part.has_job for part in polled) else math.inf,
             math.inf if (holder_due_at := self._holder.next_at()) is None else holder_due_at,
             math.inf if self._fast_path is None else self._fast_path.next_at,
             *(balance.next_at for balance in self._balanced.values()),
@@ -298,7 +344,7 @@ class Syncd:
 
     def _on_local(self, message: SyncdMessage, sender: str) -> None:
         """Handle one message from hafw-leased, hafwd or hafwctl."""
-        if not isinstance(message, RoleChange | RestAllowed):
+        if not isinstance(message, RoleChange | RestAllowed | StatusRequest):
             self._work_at = 0.0
         match message:
             case RoleChange():
@@ -504,8 +550,6 @@ class Syncd:
         interval_s = self._parts.reach.detour.interval_s = self._pace.interval_s
         self._beacon_at = max(self._beacon_at + interval_s, now + interval_s / 2)
         self._beacon_sent_at = now
-        if self._pace.is_resting:
-            self._work_at = 0.0  # The background work then needs no wake-up of its own.
 
     def _send_beacon(self, now: float) -> None:
         """Send a beacon to the partners, and now and then to the other peers."""

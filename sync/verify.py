@@ -85,6 +85,11 @@ class Verifier:
             self.counters["verifications_refused"] += 1
 
     @property
+    def has_job(self) -> bool:
+        """Whether a verification is running or waiting."""
+        return bool(self._clients or self._waiting)
+
+    @property
     def busy(self) -> bool:
         """Whether work is ready, so that `work` should be called without delay."""
         group = self._current

@@ -238,6 +238,11 @@ class ReplicaReconciler:
     # -- work
 
     @property
+    def has_job(self) -> bool:
+        """Whether a sweep is running or planned, or leftovers are waiting for their check."""
+        return self._sweep is not None or bool(self._sweep_at or self._left_overs)
+
+    @property
     def busy(self) -> bool:
         """Whether the running sweep has results waiting."""
         return self._sweep is not None and (self._sweep.dump.ready or self._sweep.dump.done)

@@ -179,6 +179,11 @@ class SnapshotServer:
         return self._zap, self._router
 
     @property
+    def has_job(self) -> bool:
+        """Whether a client is being sent a snapshot or a table."""
+        return bool(self._jobs) or (self._tables is not None and self._tables.has_job)
+
+    @property
     def busy(self) -> bool:
         """Whether a chunk could be sent now."""
         return any(self._sendable(job) for job in self._jobs.values())

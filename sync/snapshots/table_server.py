@@ -66,6 +66,11 @@ class TableServer:
                 (client, TableAnswer(error="the dump has expired: run the command again"))
             )
 
+    @property
+    def has_job(self) -> bool:
+        """Whether a dump is running for a client."""
+        return bool(self._dumps)
+
     def answers(self, *, now: float) -> list[tuple[bytes, TableAnswer]]:
         """Return the replies that are ready, each with its client, and drop finished or idle
         dumps.
