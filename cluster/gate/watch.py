@@ -9,8 +9,9 @@ is unfit to forward (`cluster.lease.fitness`) until hafwd has repaired it.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from functools import partial
 
 from cluster.blocking_calls import BlockingCallExecutor
 from cluster.gate import attachment as gate
@@ -37,7 +38,8 @@ programs.
 class GateWatch:
     """A periodic check that the gate's map is still pinned and its programs are still attached.
 
-    `devices` are pairs of group index and device name.
+    `devices` are pairs of group index and device name. `wake` is called in the executor's thread
+    when a check has found a fault, and must cause a `poll`.
     """
 
     def __init__(
@@ -46,7 +48,9 @@ class GateWatch:
         writer: GateWriter,
         devices: Sequence[tuple[int, str]],
         errands: BlockingCallExecutor,
+        wake: Callable[[], None] = lambda: None,
     ) -> None:
+        self._wake = wake
         self._paths = paths
         self._map_id = writer.map_id
         self._devices = list(devices)
@@ -75,8 +79,8 @@ class GateWatch:
         )
 
     def deadline(self) -> int:
-        """Return when `poll` has work next, or 0 while it waits for a result."""
-        return 0 if self._device_check or self._map_check else self._next_ns
+        """Return when the next checks are due. A good result can wait until then."""
+        return self._next_ns
 
     def poll(self, now_ns: int) -> str:
         """Collect finished checks and start those that are due, without blocking.
@@ -98,11 +102,18 @@ class GateWatch:
         self._next_ns = now_ns + max(CHECK_INTERVAL_NS_MIN, ROUND_NS // max(1, len(self._devices)))
         if self._map_check is None:
             self._map_check = self._executor.submit(self._is_map_replaced)
+            self._map_check.add_done_callback(partial(self._wake_unless, expected=False))
         if self._devices and self._device_check is None:
             self._device_check = self._executor.submit(
                 self._is_attached, *self._devices[self._next]
             )
+            self._device_check.add_done_callback(partial(self._wake_unless, expected=True))
         return ""
+
+    def _wake_unless(self, check: Future[bool], *, expected: bool) -> None:
+        """Wake the lease loop unless a finished check has the expected result."""
+        if check.exception() is not None or check.result() != expected:
+            self._wake()
 
     def _record_result(self, now_ns: int, *, ungated: bool) -> None:
         """Record the result for one device. It counts as ungated after two failures in a row."""

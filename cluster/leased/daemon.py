@@ -24,6 +24,7 @@ import signal
 import socket
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, assert_never
@@ -254,7 +255,9 @@ class Leased:
         if node.role == "gateway":
             self._gate = self._open_gate(node_name)
             self._roles = RolePublisher(self._gate, self._paths, plan.followed)
-            self._gate_watch = GateWatch(self._paths, self._gate, plan.devices, self._executor)
+            self._gate_watch = GateWatch(
+                self._paths, self._gate, plan.devices, self._executor, self._wake
+            )
             self._machine = HealthMonitor(plan.needs, self._executor)
         self._announcers = {
             index: AnnouncementSender(frames) for index, frames in plan.frames.items()
@@ -635,6 +638,11 @@ class Leased:
             replies = {True: encode(status), False: encode(without_conditions(status))}
             for client, with_conditions in clients:
                 self._local.send(replies[with_conditions], client)
+
+    def _wake(self) -> None:
+        """End the loop's wait. Any thread may call this."""
+        with suppress(OSError):  # A wake-up is pending already, or the loop has ended.
+            self._wake_out.send(b"\0")
 
     def _handle_wakeups(self) -> None:
         """Drain the wake-up socket, and pass the results of finished disk writes to the core."""

@@ -13,7 +13,7 @@ from cluster.leased.heartbeat_paths import PathPlan
 from cluster.leased.meters import DelayMeter
 from cluster.leased.sockets import LinkSockets
 from hafw.ipc.local_socket import LocalSocket
-from hafw.ipc.messages import LeasedMessage, SyncBeacon
+from hafw.ipc.messages import LeasedMessage, SyncBeacon, encode
 
 if IS_BUILT:
     from cluster.native._pulses import PulseLoop
@@ -75,9 +75,7 @@ class PulseWaiter:
         messages: list[tuple[LeasedMessage, str]] = []
         try:
             while not messages:
-                ready = loop.wait(
-                    steady.beacon_deadline(until_ns) if steady.rests else until_ns, steady.rests
-                )
+                ready = self._run(loop, until_ns)
                 now_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
                 if ready != [local] or now_ns >= steady.deadline(until_ns):
                     break
@@ -93,3 +91,15 @@ class PulseWaiter:
         if loop.send_errors:
             self._view.counters["send_errors"] += loop.send_errors
         return ready, messages
+
+    def _run(self, loop: PulseLoop, until_ns: int) -> list[int]:
+        """Run the native loop. At rest, it also consumes the repeats of hafw-syncd's beacon."""
+        view = self._view
+        rests = self._steady.rests
+        if not rests or not view.params.gateway or view.beacon is None:
+            return loop.wait(until_ns, rests)
+        local = self._local.socket.fileno()
+        loop.expect_beacon(local, encode(view.beacon), view.beacon_ns, view.beacon_lifetime_ns())
+        ready = loop.wait(until_ns, rests)
+        view.on_beacon(view.beacon, loop.beacon_ns)
+        return ready

@@ -28,6 +28,8 @@ class PulseLoop:
     delays_ns: list[int]
     """How late the loop was, once for each interval."""
     send_errors: int
+    beacon_ns: int
+    """When the expected beacon last arrived."""
 
     def __init__(
         self,
@@ -38,5 +40,7 @@ class PulseLoop:
         gates: list[memoryview],
     ) -> None:
         """Take descriptors, (descriptor, sockaddr) pairs by recipient, and the deadlines."""
+    def expect_beacon(self, fd: int, beacon: bytes, heard_ns: int, lifetime_ns: int) -> None:
+        """Let `wait` consume repeats of this datagram, and return when the next one is overdue."""
     def wait(self, until_ns: int, until_doubt: bool) -> list[int]:
         """Run until the time has come or other input waits, and return the ready descriptors."""

@@ -3,6 +3,7 @@
 
 from cpython.buffer cimport PyBUF_WRITABLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.mem cimport PyMem_Calloc, PyMem_Free
+from libc.string cimport memcmp
 from posix.time cimport CLOCK_BOOTTIME, clock_gettime, timespec
 
 cdef extern from "<poll.h>" nogil:
@@ -23,6 +24,7 @@ cdef extern from "<sys/socket.h>" nogil:
 
 cdef enum:
     DRAIN_ROUNDS_MAX = 64  # Rounds of waiting pulses after a deadline, so that a flood cannot postpone it.
+    BEACON_BYTES_MAX = 2048  # A longer beacon of hafw-syncd is left to Python.
 
 
 cdef int64_t boottime_ns() noexcept:
@@ -41,6 +43,10 @@ cdef class PulseLoop:
     cdef list gates
     cdef readonly list delays_ns
     cdef readonly int send_errors
+    cdef bytes beacon
+    cdef int beacon_fd
+    cdef int64_t beacon_lifetime_ns
+    cdef readonly int64_t beacon_ns
 
     def __cinit__(self, Renewer renewer not None, list links, list others, dict targets, list gates):
         self.renewer, self.targets, self.gates, self.delays_ns = renewer, targets, gates, []
@@ -54,6 +60,12 @@ cdef class PulseLoop:
     def __dealloc__(self):
         PyMem_Free(self.fds)
 
+    def expect_beacon(self, int fd, bytes beacon not None, int64_t heard_ns, int64_t lifetime_ns):
+        self.beacon_fd = fd
+        self.beacon = beacon
+        self.beacon_ns = heard_ns
+        self.beacon_lifetime_ns = lifetime_ns
+
     def wait(self, int64_t until_ns, bint until_doubt):
         cdef Renewer renewer = self.renewer
         cdef int64_t now_ns, end_ns, due_ns
@@ -62,6 +74,8 @@ cdef class PulseLoop:
         while not ready and found >= 0:
             now_ns, due_ns = boottime_ns(), renewer.next_ns
             end_ns = min(until_ns, renewer.doubt_ns()) if until_doubt else until_ns
+            if self.beacon is not None:
+                end_ns = min(end_ns, self.beacon_ns + self.beacon_lifetime_ns)
             if now_ns >= end_ns:
                 late_rounds += 1
                 if not found or late_rounds > DRAIN_ROUNDS_MAX:
@@ -72,7 +86,7 @@ cdef class PulseLoop:
                 continue
             found = self.poll(max(0, min(end_ns, due_ns) - now_ns))
             for n in range(self.fd_count if found > 0 else 0):
-                if self.fds[n].revents and not (n < self.link_count and self.take_pulse(n)):
+                if self.fds[n].revents and not (self.take_pulse(n) if n < self.link_count else self.take_beacon(n)):
                     ready.append(self.fds[n].fd)
         return ready
 
@@ -81,6 +95,18 @@ cdef class PulseLoop:
         timeout.tv_sec, timeout.tv_nsec = wait_ns // 1_000_000_000, wait_ns % 1_000_000_000
         with nogil:
             return ppoll(self.fds, self.fd_count, &timeout, NULL)
+
+    cdef bint take_beacon(self, int index) except -1:
+        """Take a descriptor's next datagram if it is the expected beacon. Otherwise return False."""
+        cdef char data[BEACON_BYTES_MAX]
+        if self.beacon is None or self.fds[index].fd != self.beacon_fd:
+            return False
+        cdef ssize_t size = recv(self.beacon_fd, data, BEACON_BYTES_MAX, MSG_DONTWAIT | MSG_PEEK | MSG_TRUNC)
+        if size != len(self.beacon) or size > BEACON_BYTES_MAX or memcmp(data, <char *>self.beacon, size):
+            return False
+        recv(self.beacon_fd, data, BEACON_BYTES_MAX, MSG_DONTWAIT)
+        self.beacon_ns = boottime_ns()
+        return True
 
     cdef bint take_pulse(self, int link) except -1:
         """Handle a link's next datagram. If it is no pulse, leave it queued and return False."""

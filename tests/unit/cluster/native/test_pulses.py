@@ -1,5 +1,7 @@
 """Test the native renewer against a simple model, and with damaged and replayed pulses."""
 
+import socket
+import time
 from hashlib import blake2s
 from struct import pack
 
@@ -9,7 +11,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from cluster.lease.steady import StandingOrder
-from cluster.native._pulses import Renewer
+from cluster.native._pulses import PulseLoop, Renewer
 
 KEY, NODES = b"k" * 32, (1, 2, 3, 9, 62)
 
@@ -92,3 +94,21 @@ def test_doubt_begins_when_any_peer_is_overdue_on_any_link(missing):
         for sender, link in {(n, link) for n in NODES if n != 2 for link in (0, 1)} - {lost}:
             voter.receive(pulse(sender, 1, now, now), link, now)
     assert voter.doubt_ns() == (1040 if missing else 1060)
+
+
+@pytest.mark.parametrize("other", [b"beacoN", b"beaco", b"beacon!", b"", b"beacon" * 999], ids=len)
+def test_the_loop_takes_only_repeats_of_the_beacon(other):
+    local, syncd = socket.socketpair(type=socket.SOCK_DGRAM)
+    with local, syncd:
+        began_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+        loop = PulseLoop(renewer(2), [], [local.fileno()], {}, [])
+        loop.expect_beacon(local.fileno(), b"beacon", began_ns, 20_000_000)
+        for datagram in (b"beacon", b"beacon", other, b"beacon"):
+            syncd.send(datagram)
+        until_ns = began_ns + 20 * 10**9
+        assert loop.wait(until_ns, False) == [local.fileno()]
+        assert local.recv(9999) == other
+        heard_ns = loop.beacon_ns
+        assert loop.wait(until_ns, False) == []  # The beacon after the last one is overdue.
+        assert began_ns < heard_ns < loop.beacon_ns
+        assert loop.beacon_ns + 20_000_000 <= time.clock_gettime_ns(time.CLOCK_BOOTTIME) < until_ns
