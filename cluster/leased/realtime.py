@@ -14,6 +14,7 @@ import resource
 import threading
 import time
 from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 
@@ -22,6 +23,8 @@ from hafw.conditions import Condition, leased
 FIFO_PRIORITY = 20
 _MCL_CURRENT = 1
 _MCL_FUTURE = 2
+_MCL_ONFAULT = 4
+_MADV_POPULATE_READ = 22
 _THREAD_STACK_BYTES = 512 * 1024
 _YOUNG_NS = 1_000_000_000
 _MIDDLE_NS = 60_000_000_000
@@ -39,6 +42,32 @@ class RealtimeSetup(msgspec.Struct, frozen=True):
     alarms: tuple[Condition, ...] = ()
 
 
+def lock_memory() -> str:
+    """Lock all memory, so that this process never waits for a page. Return the error, or "".
+
+    A plain mlockall faults private pages in for writing, which copies all that the process shares
+    with its root helper. So the pages are locked on fault, and then faulted in for reading. No
+    library may be loaded afterwards, because only its used pages would be resident.
+    """
+    libc = ctypes.CDLL(None, use_errno=True)
+    flags = _MCL_CURRENT | _MCL_FUTURE
+    if not libc.mlockall(flags | _MCL_ONFAULT) and _read_all_pages(libc):
+        return ""
+    return os.strerror(ctypes.get_errno()) if libc.mlockall(flags) else ""
+
+
+def _read_all_pages(libc: ctypes.CDLL) -> bool:
+    """Fault in all readable private mappings. Return False on failure, as before Linux 5.14."""
+    for line in Path("/proc/self/maps").read_bytes().splitlines():
+        span, mode, *_, name = line.split()
+        if mode.startswith(b"r") and mode.endswith(b"p") and not name.startswith(b"[v"):
+            start, end = (int(address, 16) for address in span.split(b"-"))
+            size = ctypes.c_size_t(end - start)
+            if libc.madvise(ctypes.c_void_p(start), size, _MADV_POPULATE_READ):
+                return False
+    return True
+
+
 def enter_realtime(cpu: int) -> RealtimeSetup:
     """Pin this thread to `cpu`, lock memory and select SCHED_FIFO, skipping what is denied."""
     refused: list[str] = []
@@ -49,9 +78,7 @@ def enter_realtime(cpu: int) -> RealtimeSetup:
         refused.append(f"CPU {cpu}: {error.strerror}")
         alarms.append(leased.LOOP_NOT_PINNED(cpu=cpu, error=str(error.strerror)))
     threading.stack_size(_THREAD_STACK_BYTES)  # Stacks are locked, so 8 MB each would be waste.
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.mlockall(_MCL_CURRENT | _MCL_FUTURE):
-        why = os.strerror(ctypes.get_errno())
+    if why := lock_memory():
         refused.append(f"mlockall: {why}")
         alarms.append(leased.LOOP_MEMORY_UNLOCKED(error=why))
     realtime = True

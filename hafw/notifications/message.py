@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import html
 from collections.abc import Sequence
 from typing import Literal
 
@@ -11,6 +10,8 @@ import msgspec
 from hafw.conditions.model import FAILURE
 from hafw.ipc.untrusted import one_line, sanitized
 
+_ESCAPES = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;"})
+"""The escapes of `html.escape`, whose module would cost hafwd half a MiB."""
 EVENTS_MAX = 20
 TEXT_CHARS_MAX = 320
 """With these two limits, a message fits into one environment variable (128 KiB, execve(2))."""
@@ -69,7 +70,7 @@ def compose(cluster: str, sender: str, notices: Sequence[Notice]) -> Notificatio
         "sender": sender,
         "subject": subject,
         # Chat services show this key, and take <...> in it for a link or a mention.
-        "text": html.escape(text, quote=False)[: 2 * EVENTS_MAX * TEXT_CHARS_MAX],
+        "text": text.translate(_ESCAPES)[: 2 * EVENTS_MAX * TEXT_CHARS_MAX],
         "events": events,
     }
     return Notification(subject, text, msgspec.json.encode(document).decode())

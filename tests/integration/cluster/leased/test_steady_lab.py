@@ -1,7 +1,13 @@
 """Test that a lab renews its lease in native code, and notices faults meanwhile."""
 
+import os
+import re
+import time
+from pathlib import Path
+
 import pytest
 
+from hafw.lab.bench.harness import wakeup_count
 from tests.support.own_lab import TOLERANT_TIMERS, own_lab
 from tests.support.running import Running, dropped_in_switch
 from tests.support.time_bounds import assert_lease_kept
@@ -32,6 +38,28 @@ def rests(cluster, node):
     return counts()[1] - heartbeats < RENEWALS / 3
 
 
+def test_idle_daemons_are_not_polled(lab):
+    cluster = Running(lab)
+    active = cluster.active()
+    per_second_max = {"loop_work_passes": 8, "loop_full_turns": 22, "raftd": 45}
+    lowest = dict.fromkeys(per_second_max, float("inf"))
+
+    def counts():
+        raftd = sum(wakeup_count(lab.pids(node)["raftd"]) for node in lab.config.nodes)
+        return cluster.syncd(active).counters | {"raftd": raftd}
+
+    def is_cheap():
+        began = time.monotonic()
+        before = counts()
+        time.sleep(2)
+        after = counts()
+        for name, rate in lowest.items():
+            lowest[name] = min(rate, (after[name] - before[name]) / (time.monotonic() - began))
+        return all(lowest[name] <= limit for name, limit in per_second_max.items())
+
+    wait_for("each rate has been within its limit", is_cheap, PATIENCE_S)
+
+
 @pytest.mark.parametrize("cut", [["sync0"], ["sync0", "sync1"], ["wan"]], ids="-".join)
 def test_a_silent_path_ends_the_rest_and_not_the_lease(lab, cut):
     cluster = Running(lab)
@@ -53,3 +81,36 @@ def test_a_silent_path_ends_the_rest_and_not_the_lease(lab, cut):
         assert not rests(cluster, active)
     wait_for("the next rest", lambda: rests(cluster, active), PATIENCE_S)
     assert_lease_kept(cluster.epoch(active) == epoch)
+
+
+def test_leased_shares_pages_with_its_helper_and_takes_over_without_the_disk(lab):
+    cluster = Running(lab)
+    backup = cluster.backup()
+    process = Path(f"/proc/{lab.pids(backup)['leased']}")
+
+    def major_faults():
+        return int((process / "stat").read_text().split()[11])
+
+    def libraries():
+        """Return the mapped files, after checking that each is locked and wholly resident."""
+        mapping = r"(?ms)^\S+ r..p \S+ \S+ \d+ +(/[^\n]+)\nSize: +(\d+).*?^Rss: +(\d+)"
+        found = re.findall(mapping + r".*?^VmFlags:([^\n]+)", (process / "smaps").read_text())
+        assert found
+        for name, size, resident, flags in found:
+            assert resident == size, name
+            assert "lo" in flags.split(), name
+        return {Path(name) for name, *_ in found}
+
+    kib = dict(re.findall(r"(\w+): +(\d+) kB", (process / "smaps_rollup").read_text()))
+    assert int(kib["Pss_Anon"]) < 0.9 * int(kib["Anonymous"])
+    for library in filter(Path.exists, libraries()):
+        with library.open("rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    before = major_faults()
+    lab.silence(cluster.active())
+    try:
+        wait_for("the takeover", lambda: cluster.announces(backup), PATIENCE_S)
+        assert major_faults() == before
+        libraries()
+    finally:
+        lab.heal_all()
