@@ -249,6 +249,9 @@ class HandOver:
             return (
                 f"{name} cannot carry groups now (in maintenance, stopping, or its era file fails)"
             )
+        if not force and (unheard := view.unheard_by_successor(target)):
+            names = ", ".join(map(view.params.label, unheard))
+            return f"{name} receives no heartbeats from {names}: check its links and packet filter"
         if view.disks_prevent_election(group.index, now_ns):
             return f"too few voters can write their era files to elect {name}"
         beat = view.peers[target].groups.get(group.index)

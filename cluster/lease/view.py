@@ -126,6 +126,8 @@ UNACKED_BEATS = 3
 """After this many unacknowledged heartbeats, all paths are used before the peer counts as lost."""
 ALL_PATHS_LEASES = 10
 """For how many leases all paths stay in use, even after contact returns: the fault may recur."""
+UNHEARD_NS = 3_000_000_000
+"""The age that a peer's last heartbeat may reach in the steady state, where they are rare."""
 BEACONS_STALE = 3
 """After this many missed beacons of hafw-syncd, this node counts as unsynced."""
 COUNTER_MAX = (1 << 32) - 1
@@ -474,6 +476,22 @@ class NodeView:
         if peer is None or peer.echoed_ns is None:
             return False
         return peer.heard_ns - peer.echoed_ns > 2 * self.params.lease_ns
+
+    def unheard_by_successor(self, node: int) -> list[int]:
+        """Return the nodes that a peer does not hear, if a move to it would fail for that reason.
+
+        The peer must hear this node's release, and the grants of a majority.
+        """
+        own = self.params.node_id
+        if self.is_deaf(node):
+            return [own]
+        beat = self.peers[node].beat
+        if beat is None:
+            return []
+        limit_ns = UNHEARD_NS + 2 * self.params.lease_ns
+        heard = {own, node} | {other for other, _, age_ns in beat.echoes if age_ns <= limit_ns}
+        unheard = [voter for voter in self.voters.members if voter not in heard]
+        return unheard if len(self.voters.members) - len(unheard) < self.majority else []
 
     def _is_reachable(self, peer: PeerView, now_ns: int) -> bool:
         """Return True if the peer's verified session was active within `REACHABLE_BEATS`

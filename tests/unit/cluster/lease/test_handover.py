@@ -1,6 +1,7 @@
 """Test a planned handover on the old holder, the target, and a node that relays the request."""
 
 import pytest
+from msgspec.structs import replace
 
 from cluster.lease.events import (
     Effect,
@@ -31,6 +32,7 @@ from hafw.config.sections import VoterSet
 from hafw.human import make_epoch
 from hafw.ipc.messages import BEACON_LATE, MoveReply, MoveRequest, Position
 from tests.support.lease_fixture import (
+    FOUR,
     HEARTBEAT,
     HERE,
     MS,
@@ -514,3 +516,23 @@ def test_holder_with_a_silent_syncd_keeps_the_group_if_nobody_is_synced():
         assert sent(effects, LeaseRelease) == []
         bench.answer(effects)
     assert bench.core.groups[1].active
+
+
+def test_a_target_that_does_not_hear_the_holder_is_refused():
+    bench, _ = holder()
+    bench.core.view.peers[2].echoed_ns = bench.now - 3 * T
+    effects = ask(bench, wait_s=5.0)
+    [reply] = replies(effects)
+    assert "receives no heartbeats from node 1" in reply.reason
+    assert done(effects, SetGate) == []
+
+
+@pytest.mark.parametrize(
+    ("echoes", "is_refused"), [([], True), ([(9, 1, 60 * T)], True), ([(9, 1, 10 * T)], False)]
+)
+def test_of_four_voters_the_target_must_hear_more_than_the_holder(echoes, is_refused):
+    bench, _ = holder()
+    view = bench.core.view
+    view.use_voters(FOUR)
+    view.peers[2].beat = replace(view.peers[2].beat, echoes=echoes)
+    assert bool(bench.core.groups[1].handover.refusal(2, 0, bench.now)) == is_refused
