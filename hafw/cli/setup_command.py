@@ -191,11 +191,17 @@ def _require_python() -> None:
 
 def _require_gateway_machine(*, needs_btf: bool = True) -> None:
     """Raise RefusedError without root or BTF, because the gateway would never become healthy."""
-    from cluster.gate.own_packets import why_no_own_gate
-
     if os.geteuid() != 0:
         raise RefusedError(f"only root may set up a gateway (uid is {os.geteuid()})")
-    if needs_btf and why_no_own_gate():
+    if needs_btf:
+        require_btf()
+
+
+def require_btf() -> None:
+    """Raise RefusedError if the kernel has no BTF."""
+    from cluster.gate.own_packets import why_no_own_gate
+
+    if why_no_own_gate():
         raise RefusedError(
             "this kernel has no BTF, which a gateway needs: boot one with CONFIG_DEBUG_INFO_BTF"
         )

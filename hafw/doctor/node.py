@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import re
 from pathlib import Path
 from shlex import quote
@@ -9,7 +10,7 @@ from shlex import quote
 from hafw.conditions.model import FAILURE
 from hafw.crypto.keyring import KEY_NAMES, KeyAccessError, KeyFileError, read_key, read_key_file
 from hafw.doctor.findings import CheckedNode, CheckOutput, Finding, read
-from hafw.errors import StateError
+from hafw.errors import KernelError, StateError
 from hafw.kernel.device_list import mtu_of
 from hafw.kernel.nft.foreign_chains import foreign_base_chains
 from hafw.kernel.nft.nat_anchor import ANCHOR_TABLE
@@ -92,7 +93,13 @@ def _key(examined: CheckedNode, file: Path) -> CheckOutput:
 
 def rules(examined: CheckedNode) -> CheckOutput:
     """Check for foreign firewall rules and enabled services that interfere with hafw."""
-    ends = find_dead_ends(examined.config, examined.name)
+    try:
+        ends = find_dead_ends(examined.config, examined.name)
+    except KernelError as error:
+        if examined.is_gateway or error.errno != errno.EPERM:
+            raise
+        yield "skipped: reading them takes CAP_NET_ADMIN, which a witness does not need"
+        return
     for end in ends:
         remedy = end.condition.command(examined.name)
         assert remedy is not None, "the remedy of each dead end is a command"

@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 from shlex import quote
 
+from cluster.gate.own_packets import why_no_own_gate
 from hafw.attraction import group_interfaces
 from hafw.conditions.model import FAILURE
 from hafw.config.sections import DRIFT
@@ -55,6 +56,10 @@ def kernel(examined: CheckedNode) -> CheckOutput:
             require_libbpf()
         except StateError as error:
             yield Finding("features", str(error), [INSTALL_LIBBPF], severity=FAILURE)
+    if examined.is_gateway and why_no_own_gate():
+        problem = "this kernel has no BTF, which a gateway needs"
+        advice = "Boot a kernel with CONFIG_DEBUG_INFO_BTF."
+        yield Finding("features", problem, ["uname -r"], advice, FAILURE)
     if examined.is_gateway and _number(key := "net.core.bpf_jit_enable") == 0:
         problem = "the BPF JIT compiler is off: the gate is interpreted for each packet"
         advice = "It applies only to programs that are loaded afterwards."

@@ -1,11 +1,13 @@
-"""Test that the doctor reports a gateway that cannot load its BPF programs."""
+"""Test that the doctor asks only a gateway for libbpf, BTF and privileges."""
 
+import os
 from types import SimpleNamespace
 
 import pytest
 
 from hafw.doctor import system
-from hafw.doctor.findings import Finding
+from hafw.doctor.findings import CheckedNode, Finding
+from hafw.doctor.runner import _examine
 from hafw.kernel import bpf_loader
 from tests.support.node_facts import CONFIG
 
@@ -26,3 +28,22 @@ def test_only_a_gateway_needs_libbpf(monkeypatch, name, library, expected):
     examined = SimpleNamespace(config=CONFIG, name=name, node=node, is_gateway=name != "wit")
     found = [at for at in system.kernel(examined) if isinstance(at, Finding)]
     assert [(at.severity, at.commands) for at in found if at.check == "features"] == expected
+
+
+@pytest.mark.parametrize("name", ["gw1", "wit"])
+def test_only_a_gateway_needs_btf(monkeypatch, tmp_path, name):
+    monkeypatch.setattr("cluster.gate.own_packets._BTF", tmp_path / "absent")
+    monkeypatch.setattr(system, "missing_features", lambda *_role, **_ipv6: [])
+    result = _examine(CheckedNode(CONFIG, tmp_path, name), {"features"})
+    assert any("BTF" in finding.problem for finding in result.findings) == (name == "gw1")
+
+
+@pytest.mark.parametrize(("name", "unknown"), [("gw1", ["rules"]), ("wit", [])])
+def test_only_a_gateway_must_be_able_to_read_the_rules(tmp_path, name, unknown):
+    own_uid = os.geteuid()
+    os.seteuid(own_uid or 65534)
+    try:
+        result = _examine(CheckedNode(CONFIG, tmp_path, name), {"drops-all"})
+    finally:
+        os.seteuid(own_uid)
+    assert list(result.unknown) == unknown
