@@ -5,6 +5,11 @@ from graphlib import TopologicalSorter
 from itertools import pairwise
 from pathlib import Path
 
+import pytest
+
+from hafw.paths import NodePaths
+from hafw.policy.store.files import CLUSTER
+
 DEBIAN = Path(__file__).resolve().parents[2] / "debian"
 SYSTEM = [
     "systemd-sysctl.service sysinit.target basic.target multi-user.target",
@@ -65,3 +70,11 @@ def test_the_boot_guard_starts_before_the_network_and_after_the_sysctls():
 
 def test_no_other_service_can_stop_hafwd_by_starting():
     assert settings("hafwd.service")["Conflicts"] == []
+
+
+@pytest.mark.parametrize("unit", ["hafwd.service", "hafw-boot.service"])
+def test_either_the_file_or_a_stored_revision_starts_a_node(unit, monkeypatch):
+    monkeypatch.delenv("HAFW_LIB_ROOT", raising=False)
+    record = str(NodePaths("gw1").generations / CLUSTER).replace("gw1", "*")
+    assert settings(unit)["ConditionPathExists"] == ["|/etc/hafw/cluster.yaml"]
+    assert settings(unit)["ConditionPathExistsGlob"] == [f"|{record}"]
