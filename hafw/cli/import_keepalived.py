@@ -42,19 +42,24 @@ def import_(files: tuple[Path, ...], output: Path | None, force: bool, fmt: str)
     from hafw.migrate.keepalived.local_host import read_local_host
 
     imported = import_files(list(files), read_local_host())
+    to_review = [row for row in imported.left_out if row.instead]
+    text = imported.text
+    if to_review:
+        text += "\n# NOT CONVERTED. Review each line, and then delete it:\n"
+        text += "".join(f"# {line}\n" for line in _left_out_lines(to_review))
     if output is not None:
         output.parent.mkdir(parents=True, exist_ok=True)
         try:
             with output.open("w" if force else "x", encoding="utf-8") as stream:
                 if imported.has_commands and output.is_file():
                     output.chmod(0o600)
-                stream.write(imported.text)
+                stream.write(text)
         except FileExistsError:
             raise RefusedError(
                 f"{output} exists and was left as it is: --force replaces it"
             ) from None
     elif fmt == "pretty":
-        click.echo(imported.text, nl=False)
+        click.echo(text, nl=False)
     if fmt == "pretty":
         for line in _left_out_lines(imported.left_out):
             click.echo(line, err=True)
@@ -71,6 +76,12 @@ def import_(files: tuple[Path, ...], output: Path | None, force: bool, fmt: str)
         ]
         columns = ("file", "line", "left_out", "why", "instead")
         click.echo(render(rows, fmt, columns=columns), nl=False)
+    if to_review:
+        click.echo(
+            f"warning: the conversion is INCOMPLETE. Settings to review: {len(to_review)}; "
+            "the end of the new cluster.yaml lists them",
+            err=True,
+        )
 
 
 def _left_out_lines(left_out: list[LeftOutStatement]) -> list[str]:

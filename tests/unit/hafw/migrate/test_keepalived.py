@@ -443,6 +443,15 @@ def test_the_file_goes_to_standard_output_and_words_to_standard_error(capsys, fi
     assert "instead: `hafwctl key init`" in err
 
 
+@pytest.mark.parametrize("fmt", ["pretty", "json"])
+def test_lost_settings_are_in_the_file_and_in_the_last_message(capsys, files, tmp_path, fmt):
+    output = tmp_path / "cluster.yaml"
+    code, _, err = run(capsys, *files, "--output", output, "--format", fmt)
+    assert code == 0
+    assert "INCOMPLETE" in err.splitlines()[-1]
+    assert re.search(r"(?m)^# .*left out: authentication: ", output.read_text())
+
+
 def test_a_file_that_exists_is_replaced_only_if_asked(capsys, files, tmp_path):
     output = tmp_path / "cluster.yaml"
     assert run(capsys, *files, "--output", output)[:2] == (0, "")
