@@ -12,6 +12,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from hafw.config.document import parse_installed
+from hafw.ipc.untrusted import one_line
 from hafw.policy.schema.list_files import read_list
 from hafw.policy.sources import is_pattern
 from hafw.web.model import FileDifference
@@ -20,6 +21,10 @@ from hafw.web.redaction import Redactor, without_nft_comments
 LINES_MAX = 2000
 """The most lines in the differences of all files together."""
 INLINE_ITEMS_MAX = 8
+SUMMARY_LINES_MAX = 4
+SUMMARY_LINE_CHARS_MAX = 100
+SUMMARY_INPUT_CHARS_MAX = 100_000
+"""A history summarizes many revisions, so above this size it only names the changed files."""
 
 
 class RevisionTexts(NamedTuple):
@@ -56,6 +61,35 @@ def compare_revisions(old: RevisionTexts, new: RevisionTexts) -> list[FileDiffer
         differences.append({"file": name, "lines": lines[:room], "truncated": len(lines) > room})
         room = max(0, room - len(lines))
     return differences
+
+
+def summarize_revision(old: RevisionTexts, new: RevisionTexts) -> list[str]:
+    """Return the first few settings that were removed (-) or added (+). Raises ConfigError."""
+    before = _texts(old)
+    after = _texts(new)
+    changed = [name for name in after | before if before.get(name) != after.get(name)]
+    parsed = {"policy.yaml", *changed}
+    size = max(sum(len(texts.get(name, "")) for name in parsed) for texts in (before, after))
+    lines = changed if size > SUMMARY_INPUT_CHARS_MAX else list(_changed_settings(old, new))
+    shown = []
+    for line in lines[:SUMMARY_LINES_MAX]:
+        ending = "..." if len(line) > SUMMARY_LINE_CHARS_MAX else ""
+        shown.append(one_line(line, SUMMARY_LINE_CHARS_MAX) + ending)
+    return [*shown, "and more"] if len(lines) > len(shown) else shown
+
+
+def _texts(revision: RevisionTexts) -> dict[str, str]:
+    """Return a revision's texts by name, without parsing any."""
+    (_, policy), *others = revision.policy.items()
+    return {**dict(others), "cluster.yaml": revision.cluster, "policy.yaml": policy}
+
+
+def _changed_settings(old: RevisionTexts, new: RevisionTexts) -> Iterator[str]:
+    """Yield the differences without their context. Only the two main files go unnamed."""
+    for difference in compare_revisions(old, new):
+        name = difference["file"]
+        prefix = "" if name in ("cluster.yaml", "policy.yaml") else f"{name}: "
+        yield from (prefix + line for line in difference["lines"] if line[0] in "+-")
 
 
 def _files(revision: RevisionTexts) -> dict[str, _File]:

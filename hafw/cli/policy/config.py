@@ -213,10 +213,14 @@ def rollback(
 @format_option
 def history(node: str | None, config_file: Path | None, fmt: str) -> None:
     """List the recent revisions: who applied each, when, what it changed, and its state."""
-    head = PolicyStore(local_gateway(find_scope(node, config_file))).ledger().head
+    from hafw.cli.policy.revision_files import revision_summary
+
+    store = PolicyStore(local_gateway(find_scope(node, config_file)))
+    head = store.ledger().head
     rows = []
     for generation in (generation for generation in head.history if generation.pack):
         changed = generation.changed_files()
+        summary = revision_summary(store, generation)
         rows.append(
             {
                 "revision": generation.number,
@@ -224,11 +228,14 @@ def history(node: str | None, config_file: Path | None, fmt: str) -> None:
                 "when": datetime.fromtimestamp(generation.at_s, UTC).isoformat(timespec="seconds"),
                 "by": generation.by,
                 "changes": changed if fmt == "json" else ", ".join(changed),
+                "summary": summary if fmt == "json" else "; ".join(summary),
             }
         )
     if not rows:
         click.echo("No change yet: the nodes run revision 0.", err=True)
     click.echo(render(rows, fmt), nl=False)
+    if rows and fmt == "pretty":
+        click.echo("To compare two revisions in full: hafwctl config diff OLD NEW", err=True)
 
 
 @config.command()

@@ -43,9 +43,9 @@ from hafw.node.revision.edits import base_note
 from hafw.paths import NodePaths
 from hafw.policy.reader import pack
 from hafw.policy.sources import is_pattern, unpack
-from hafw.policy.store.cluster_text import stored_head
+from hafw.policy.store.cluster_text import stored_head, stored_text
 from hafw.policy.store.files import CLUSTER, PolicyStore
-from hafw.policy.store.generations import content_hash
+from hafw.policy.store.generations import Generation, content_hash
 from hafw.policy.store.revisions import previous_revision, read_revision
 
 NOTIFY_S = 5.0
@@ -84,6 +84,23 @@ def print_diff(scope: Scope, sides: tuple[str, ...], *, exit_code: bool) -> None
     elif exit_code:
         print_document(indent=2)
         click.get_current_context().exit(1)
+
+
+def revision_summary(store: PolicyStore, revision: Generation) -> list[str]:
+    """Return the first settings that a revision changed, or none if its files cannot be read."""
+    from hafw.web.revision_diff import RevisionTexts, summarize_revision
+
+    def read(cluster: str, policy: str) -> RevisionTexts:
+        """Read one side. An unchanged cluster.yaml is not needed."""
+        text = stored_text(store, cluster) if revision.cluster_back else ""
+        return RevisionTexts(text, unpack(store.pack(policy) or b""))
+
+    with suppress(ConfigError):
+        old = read(revision.cluster_back, revision.back or revision.pack)
+        new = read(revision.cluster, revision.pack)
+        if bool(old.cluster) == bool(new.cluster):
+            return summarize_revision(old, new)
+    return []
 
 
 def edit_and_apply(scope: Scope, *, yes: bool, **how: Any) -> None:

@@ -111,7 +111,10 @@ def test_an_upgrade_from_406c472b_keeps_traffic_and_history(lab_alone, tmp_path,
         assert len(before) == (3 if has_revisions else 0)
         result = change_under_traffic(lab, ["today"])
         for gateway in lab.gateways:
-            assert history(lab, gateway) == before
+            after = history(lab, gateway)
+            for row in after:
+                del row["summary"]  # The older release does not print it.
+            assert after == before
             for number, text in enumerate(texts):
                 assert lab.hafwctl(gateway, "config", "show", str(number)) == text
         assert_drill_passed(result)

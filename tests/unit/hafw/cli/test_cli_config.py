@@ -16,6 +16,7 @@ from hafw.clients.client import Unavailable
 from hafw.errors import HafwError
 from hafw.paths import NodePaths
 from hafw.policy.reader import pack
+from hafw.policy.store.files import PolicyStore
 from tests.support.revision_world import NEW, NEW_POLICY, OLD, OLD_POLICY, SLOWER, World
 
 BEFORE, AFTER = (OLD, OLD_POLICY), (NEW, NEW_POLICY)
@@ -109,6 +110,15 @@ def test_diff_apply_history_and_rollback(world):
         ("replaced", ["cluster", "policy"]),
         ("in force", ["cluster", "policy"]),
     ]
+    first, applied, reverted = (row["summary"] for row in config(gw1, "history"))
+    assert first == []
+    assert applied[1].startswith("+groups.main.vips.lan: ")
+    assert "192.0.2.253" in applied[1]
+    assert reverted[0] == f"-{applied[1][1:]}"
+    name = PolicyStore(gw1.paths).ledger().head.pack
+    for directory in (gw1.paths.generations, gw1.paths.staged):
+        (directory / name).unlink(missing_ok=True)
+    assert [row["summary"] for row in config(gw1, "history")] == [[], [], []]
 
 
 def test_hafwctl_works_with_the_revision_on_trial(world):

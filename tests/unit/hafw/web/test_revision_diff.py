@@ -7,7 +7,7 @@ import re
 import pytest
 
 from hafw.web.redaction import SECRET_KEYS
-from hafw.web.revision_diff import LINES_MAX, RevisionTexts, compare_revisions
+from hafw.web.revision_diff import LINES_MAX, RevisionTexts, compare_revisions, summarize_revision
 from tests.support.paths import ROOT
 
 NAMING_FILES = "addresses: {bad: {file: bad.txt}}\nclassifiers: {x: {file: x.py}}\nnft: own.nft\n"
@@ -76,3 +76,16 @@ def test_a_long_difference_is_truncated():
     file = difference("bad.txt", "192.0.2.0/24\n", entries)
     assert (len(file["lines"]), file["truncated"]) == (LINES_MAX, True)
     assert file["lines"][0] == "-192.0.2.0/24"
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new", "summary"),
+    [
+        ("policy.yaml", "rules: [{to: a}]", "rules: [{to: b}, {to: a}]", ["+rules[]: {to: b}"]),
+        ("own.nft", "", "drop\n" * 5, [*["own.nft: +drop"] * 4, "and more"]),
+        ("bad.txt", "", "192.0.2.1\n" * 20_000, ["bad.txt"]),
+    ],
+    ids=["rule", "many", "large"],
+)
+def test_a_summary_is_short(name, old, new, summary):
+    assert summarize_revision(revision(name, old), revision(name, new)) == summary
