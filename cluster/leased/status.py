@@ -236,6 +236,11 @@ def _voter_conditions(core: LeaseCore, now_ns: int) -> Iterator[Condition]:
         yield leased.VOTER_NOT_CONFIGURED(node_id=node, voter_set=voter_set)
     if view.voters_lost and view.is_voter:
         yield leased.VOTERS_FILE_LOST()
+    if change.record.pledge.forced and not view.pledge.forced:
+        if change.error:
+            yield leased.RUN_ALONE_STILL_STORED()
+        else:  # A disk that hangs reports no error.
+            yield leased.RUNS_ALONE(peer=core.params.label(core.params.node_id))
     if change.error:
         yield leased.VOTERS_FILE_UNWRITABLE(error=change.error)
     if change.rival is not None and change.next is not None:

@@ -359,6 +359,13 @@ CLUSTER_FILE_INVALID = Kind(
     "{file} is missing or invalid, so the node keeps its stored revision",
     "on {node}: `hafwctl check /etc/hafw/cluster.yaml`, and correct the file",
 )
+RESTART_ABANDONED = Kind(
+    "restart_abandoned",
+    WARNING,
+    "a rolling restart has left this gateway drained: it failed, or the gateway that led it "
+    "went down",
+    "`hafwctl cluster restart`, or to end only the drain: hafwctl node online {node}",
+)
 REPAIRED = Kind("repaired", WARNING, "{text} ({age_s:.0f} s ago[, {count} times so far])")
 """hafwd has undone somebody's change. `count` is 0 after the first time."""
 WG_MISSING = Kind(
@@ -371,6 +378,12 @@ WG_MISSING = Kind(
 METRICS_FAILED = Kind("metrics_failed", WARNING, "metrics: {error}")
 DEFAULT_METRICS_FAILED = Kind("default_metrics_failed", NOTE, METRICS_FAILED.text)
 API_FAILED = Kind("api_failed", WARNING, "HTTP API: {error}")
+API_CERTIFICATE_EXPIRES = Kind(
+    "api_certificate_expires",
+    WARNING,
+    "the HTTP API's certificate [expires within {count} d|has expired]",
+    "replace /etc/hafw/{node}/api.pem, or remove it to get a new self-signed certificate",
+)
 WEBD_CRASHED = Kind(
     "webd_crashed", WARNING, "hafw-webd, which serves the metrics and the API, was down: {reason}"
 )

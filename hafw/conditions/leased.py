@@ -128,6 +128,14 @@ RUNS_ALONE = Kind(
     "may forward (split brain)",
     "connect the other nodes before you start them; full voting then returns by itself",
 )
+RUN_ALONE_STILL_STORED = Kind(
+    "run_alone_still_stored",
+    FAILURE,
+    "UNSAFE: the permission to run alone has ended, but cannot be removed from the disk: if this "
+    "gateway boots while it is cut off, two gateways forward (split brain)",
+    "make /var/lib/hafw on {node} writable; if that takes a reboot, keep its links connected and "
+    "the other nodes running",
+)
 VOTE_PLEDGED = Kind(
     "vote_pledged",
     FAILURE,

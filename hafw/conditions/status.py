@@ -10,23 +10,25 @@ _BY_LEASED = {"daemon": "leased"}
 # ---- groups ------------------------------------------------------------------------------------
 
 _START_VOTERS = (
-    "[a majority of the {voters} voters is needed, and {observer} receives no heartbeats from "
+    "a majority of the {voters} voters is needed, and {observer} receives no heartbeats from "
     "{peers: and }: if they run, check the links and the packet filter of {observer}; otherwise "
-    "start them. If they are lost, on a gateway: `hafwctl node run-alone`]"
+    "start them. If they are lost, on a gateway: `hafwctl node run-alone`"
 )
 
 NO_ACTIVE_NODE = Kind(
     "no_active_node",
     FAILURE,
     "no node is ACTIVE: no gate is open",
-    _START_VOTERS,
+    f"[{_START_VOTERS}|if this lasts, fix the other problems first. End any maintenance with "
+    "`hafwctl node online GATEWAY`. As a last resort, on a gateway: "
+    "`hafwctl group force-active GROUP GATEWAY`]",
     subject=Subject.GROUP,
 )
 NO_MAJORITY = Kind(
     "no_majority",
     FAILURE,
     "not known who is ACTIVE: {peer} cannot reach a majority of the voters, and is not forwarding",
-    _START_VOTERS,
+    f"[{_START_VOTERS}]",
     subject=Subject.GROUP,
 )
 HOLDER_UNKNOWN = Kind(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 import os
 import socket
 import sys
@@ -30,7 +31,12 @@ from hafw.node.auxiliary_base import CRASH_ALARM_S
 from hafw.node.runtime.component import NextPass, Reconciler
 from hafw.paths import NodePaths
 from hafw.process.runner import WORKER_OOM_SCORE, set_oom_score
-from hafw.web.certificate import certificate_file, create_self_signed, server_context
+from hafw.web.certificate import (
+    certificate_file,
+    create_self_signed,
+    renewal_period,
+    server_context,
+)
 from hafw.web.contract import CALL_BYTES_MAX, LENGTH_BYTES, Call, Reply, frame
 from hafw.web.tokens import read_tokens
 
@@ -76,6 +82,7 @@ class WebDaemon(Reconciler):
         self._certificate = certificate_file(paths)
         self._checked: tuple[int, int] | None = None
         """The inode and ctime of the certificate's file, if that can be used."""
+        self._renewal: tuple[float, float] | None = None
         self._outdated = asyncio.Event()
         """Set when a running hafw-webd lacks a listener or the current certificate."""
         self._last_line = ""
@@ -108,7 +115,7 @@ class WebDaemon(Reconciler):
         return NextPass(poll_s=poll_s, on_tick=self._config.api.enabled)
 
     def conditions(self) -> list[Condition]:
-        """Return why a port is not served, and whether hafw-webd has crashed lately."""
+        """Return why a port is not served, a recent crash, and a certificate that expires."""
         is_default = self._config.metrics == MetricsConfig()
         kinds = {
             "metrics": hafwd.DEFAULT_METRICS_FAILED if is_default else hafwd.METRICS_FAILED,
@@ -117,6 +124,11 @@ class WebDaemon(Reconciler):
         found = [kinds[section](error=text) for (section, _), text in self._errors.items()]
         if self._crash and time.monotonic() - self._crashed_at < CRASH_ALARM_S:
             found.append(hafwd.WEBD_CRASHED(reason=self._crash))
+        if self._renewal:
+            overdue_s, expires_s = self._renewal
+            if time.time() >= overdue_s:
+                days = math.ceil((expires_s - time.time()) / 86400)
+                found.append(hafwd.API_CERTIFICATE_EXPIRES(count=max(0, days)))
         return found
 
     def close(self) -> None:
@@ -173,6 +185,7 @@ class WebDaemon(Reconciler):
             found = self._certificate.stat()
             if (found.st_ino, found.st_ctime_ns) != self._checked:
                 await asyncio.to_thread(server_context, self._certificate)
+                self._renewal = await asyncio.to_thread(renewal_period, self._certificate)
                 self._checked = found.st_ino, found.st_ctime_ns
                 self._outdated.set()
             self._errors.pop(("api", "certificate"), None)

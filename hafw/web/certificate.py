@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     import ssl
 
 VALID_DAYS = 3650
+NOTICE_DAYS = 30
 
 
 def certificate_file(paths: NodePaths) -> Path:
@@ -39,6 +40,24 @@ def server_context(file: Path) -> ssl.SSLContext:
             "key. Remove the file to get a self-signed certificate"
         ) from None
     return context
+
+
+def renewal_period(file: Path) -> tuple[float, float] | None:
+    """Return the Unix times at which a certificate is overdue for renewal, and expires.
+
+    ACME clients renew when a third of the lifetime is left, so a short-lived certificate is
+    overdue only in its last fifth. Return None if only OpenSSL can parse it. Raises OSError.
+    """
+    from cryptography import x509
+
+    try:
+        certificate = x509.load_pem_x509_certificate(file.read_bytes())
+        end = certificate.not_valid_after_utc
+        lifetime = end - certificate.not_valid_before_utc
+    except (ValueError, x509.InvalidVersion):
+        return None
+    notice = min(timedelta(days=NOTICE_DAYS), lifetime / 5)
+    return (end - notice).timestamp(), end.timestamp()
 
 
 def create_self_signed(file: Path, node: str, addresses: Iterable[str]) -> None:

@@ -6,6 +6,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from cluster.leased.status import _voter_conditions
 from hafw.config.sections import VoterSet
 from hafw.ipc.messages import Placement
 from tests.simulation.lease_node import LEASE_NS, MS
@@ -332,5 +333,28 @@ def test_an_emergency_whose_end_could_not_be_stored_does_not_resume_on_the_faile
     site.isolate(GW2)
     site.do(site.restart, GW2)
     assert site.nodes[GW2].record.pledge.forced
+    assert site.served_by([GW1])
+    assert not site.served_by([GW2])
+
+
+def test_a_permission_to_run_alone_that_cannot_be_removed_is_reported_until_it_is_gone():
+    def is_reported():
+        conditions = _voter_conditions(site.nodes[GW2].core, 0)
+        return "run_alone_still_stored" in {condition.code for condition in conditions}
+
+    site = Site()
+    site.do(site.power_cut, GW1, WITNESS)
+    site.do(site.run_alone, GW2)
+    site.do(break_disk, GW2)
+    assert not is_reported()
+    site.do(site.start, GW1, WITNESS)
+    assert is_reported()
+    site.do(site.restart, GW2)
+    assert is_reported()
+    site.do(repair_disk, GW2)
+    site.outage_ns(SETTLE_NS)
+    assert not is_reported()
+    site.isolate(GW2)
+    site.do(site.restart, GW2)
     assert site.served_by([GW1])
     assert not site.served_by([GW2])

@@ -22,8 +22,10 @@ import structlog
 from msgspec.structs import replace
 
 from cluster.raft.state import SetMemberState, State, decode_state
+from cluster.raft.state_machine import find_member
 from hafw.clients.client import Unavailable
 from hafw.clients.raft import RaftClient
+from hafw.conditions import Condition, hafwd
 from hafw.config.model import ClusterConfig
 from hafw.errors import PeerError, RefusedError, StateError
 from hafw.ipc.untrusted import sanitized
@@ -36,11 +38,19 @@ from hafw.node.restart.roll import (
     RestartNode,
     Roll,
     advance,
+    is_drained_by_roll,
     restart_order,
     start_problem,
 )
 from hafw.node.restart.roll_file import boot_seconds, read_roll_file, write_roll_file
-from hafw.node.runtime.component import WHEN_WOKEN, NextPass, Publish, Reconciler, RestartAnnounced
+from hafw.node.runtime.component import (
+    ON_TICK,
+    WHEN_WOKEN,
+    NextPass,
+    Publish,
+    Reconciler,
+    RestartAnnounced,
+)
 from hafw.paths import NodePaths
 
 TOPIC = "restart"
@@ -49,6 +59,8 @@ POLL_S = 0.5
 ASK_S = 5.0
 SETTLE_S = 5.0
 """How long a start waits for its checks to pass, as during an election or just after a move."""
+ABANDONED_S = 60.0
+"""A rolling restart has ended if its leader has sent no request for this long."""
 ANSWER_BYTES_MAX = 1 << 20
 TEXT_CHARS_MAX = 500
 
@@ -91,6 +103,8 @@ class RestartManager(Reconciler):
         self._publish = publish
         self._restarted_for = environment.get(RESTARTED_FOR, "")
         self._starting = asyncio.Lock()
+        self._last_request_s = boot_seconds()
+        self._is_abandoned = False
         self.roll = read_roll_file(paths)
         """The newest rolling restart that this gateway has led since its boot."""
         channel.serve(TOPIC, self._serve)
@@ -141,7 +155,7 @@ class RestartManager(Reconciler):
     async def reconcile(self) -> NextPass:
         """Take the next steps of the rolling restart that this gateway leads, if any."""
         if self.roll is None or not self._leads:
-            return WHEN_WOKEN
+            return await self._check_own_drain()
         roll, effect = advance(self.roll, await self._view(), now=boot_seconds())
         try:
             if roll != self.roll or read_roll_file(self._paths) is None:
@@ -157,6 +171,22 @@ class RestartManager(Reconciler):
             self._log.info("rolling_restart_completed", message=message)
         await self._carry_out(effect, roll)
         return NextPass(rest_s=POLL_S, poll_s=0.0)
+
+    def conditions(self) -> list[Condition]:
+        """Return a warning if this node is drained for a rolling restart that nobody leads."""
+        return [hafwd.RESTART_ABANDONED()] if self._is_abandoned else []
+
+    async def _check_own_drain(self) -> NextPass:
+        """Find out whether a rolling restart has left this node drained, once it is silent."""
+        left_s = self._last_request_s + ABANDONED_S - boot_seconds()
+        if left_s > 0:
+            self._is_abandoned = False
+            return NextPass(poll_s=left_s)
+        agreed = await self._agreed()
+        if agreed is None:
+            return ON_TICK
+        self._is_abandoned = is_drained_by_roll(find_member(agreed, self._paths.node))
+        return ON_TICK if self._is_abandoned else WHEN_WOKEN
 
     @property
     def _leads(self) -> bool:
@@ -215,6 +245,9 @@ class RestartManager(Reconciler):
 
     async def _answer(self, request: RestartRequest) -> NodeState:
         """Return this node's state, and begin to restart if that is asked for and still safe."""
+        self._last_request_s = boot_seconds()
+        self._is_abandoned = False
+        self.wake()
         if request.turn in self._config.nodes:
             self._publish(RestartAnnounced(request.turn))
         state = sanitized(await self._describe(), TEXT_CHARS_MAX)

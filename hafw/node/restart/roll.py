@@ -103,7 +103,7 @@ def restart_order(names: Collection[str], view: ClusterView) -> tuple[str, ...]:
         """Return a node's sort key."""
         state = view.nodes.get(name, NodeState())
         member = find_member(view.raft, name) if view.raft else None
-        is_first = bool(state.not_ready) or _is_drained_by_roll(member)
+        is_first = bool(state.not_ready) or is_drained_by_roll(member)
         return not is_first, bool(member and member.role == "witness"), state.groups, name
 
     return tuple(sorted(names, key=rank))
@@ -116,7 +116,7 @@ def start_problem(roll: Roll, view: ClusterView) -> str:
         return problem
     assert view.raft is not None
     raft = view.raft
-    if _is_drained_by_roll(find_member(raft, first)):
+    if is_drained_by_roll(find_member(raft, first)):
         raft = apply(raft, SetMemberState(first, "online"))[0]
     for name in later:
         state = view.nodes[name]
@@ -161,7 +161,7 @@ def _waits_for(roll: Roll, view: ClusterView) -> tuple[str, Effect | None]:
                 return f"{name} is not drained", SetMemberState(name, "draining", DRAINED_WHY)
             if state.not_drained:
                 return f"{name} is not drained: {state.not_drained}", None
-            if state.not_arrived and _is_drained_by_roll(member):
+            if state.not_arrived and is_drained_by_roll(member):
                 return state.not_arrived, None
             if roll.step == "drain":
                 return "", None
@@ -171,7 +171,7 @@ def _waits_for(roll: Roll, view: ClusterView) -> tuple[str, Effect | None]:
             problem = state.not_ready or next(new, "")
             return problem and f"{name} is not ready: {problem}", None
         case "online":
-            if _is_drained_by_roll(member):
+            if is_drained_by_roll(member):
                 return f"{name} is not online", SetMemberState(name, "online")
             return "" if view.raft else "there is no Raft leader", None
         case _:
@@ -227,7 +227,7 @@ def _other_leader(roll: Roll, view: ClusterView) -> str:
 def _drain_refusal(raft: State, name: str, state: NodeState) -> str:
     """Return why a node cannot be drained for its restart, or "". An operator's drain stands."""
     member = find_member(raft, name)
-    if state.keeps_traffic and (_is_online_gateway(member) or _is_drained_by_roll(member)):
+    if state.keeps_traffic and (_is_online_gateway(member) or is_drained_by_roll(member)):
         return f"{state.keeps_traffic}; to accept an outage: hafwctl node drain {name} --force"
     if not _is_online_gateway(member):
         return ""
@@ -239,7 +239,7 @@ def _is_online_gateway(member: ClusterMember | None) -> bool:
     return member is not None and (member.role, member.state) == ("gateway", "online")
 
 
-def _is_drained_by_roll(member: ClusterMember | None) -> bool:
+def is_drained_by_roll(member: ClusterMember | None) -> bool:
     """Return True for a member that this or an earlier rolling restart has drained."""
     return member is not None and (member.state, member.why) == ("draining", DRAINED_WHY)
 
@@ -251,7 +251,7 @@ def _failure(roll: Roll, view: ClusterView, waiting: str) -> str:
     parts = [f"the rolling restart has stopped: {waiting}"]
     if untouched:
         parts.append(f"Not restarted: {', '.join(untouched)}")
-    if view.raft and _is_drained_by_roll(find_member(view.raft, name)):
+    if view.raft and is_drained_by_roll(find_member(view.raft, name)):
         parts.append(
             f"{name} stays drained until the next restart, or: hafwctl node online {name}"
         )

@@ -376,3 +376,21 @@ def test_a_gateway_is_not_restarted_into_an_edit_that_reverts_a_revision(
     assert not state_of(1, 2, 9, text=LAB).cannot_start
     assert not state_of(1, 2, 9, text=f"# An edit.\n{newer}").cannot_start
     assert state_of(1, 2, 9, text=f"# An edit.\n{LAB}").cannot_start
+
+
+def test_a_drain_is_reported_once_its_leader_has_rebooted(cluster):
+    def reporting_after(ticks):
+        for _ in range(ticks):
+            asyncio.run(cluster.tick())
+        return [name for name in ALL if cluster.managers[name].conditions()]
+
+    cluster.faults["gw2"] = {"not_drained": "it still has flows"}
+    asyncio.run(cluster.managers["gw1"].start(ALL, why="test"))
+    assert reporting_after(70) == []
+    (NodePaths("gw1").run / FILE_NAME).unlink()
+    cluster.start_hafwd("gw1")
+    assert reporting_after(70) == ["gw2"]
+    cluster.raft = agreed(cluster.raft, SetMemberState("gw2", "online"))
+    assert reporting_after(1) == []
+    cluster.raft = agreed(cluster.raft, SetMemberState("gw2", "draining", "new disk"))
+    assert reporting_after(1) == []

@@ -11,6 +11,7 @@ import signal
 import ssl
 import subprocess
 import sys
+import time
 from contextlib import asynccontextmanager, suppress
 from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
@@ -447,3 +448,22 @@ def test_a_damaged_call_is_decoded_or_raises_what_hafwd_catches():
 def test_hafwd_and_hafwctl_do_not_import_the_framework():
     program = "import sys, hafw.node.node, hafw.cli.api; sys.exit('tornado' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@pytest.mark.parametrize(
+    ("valid_days", "days_later", "reported"),
+    [(3650, 3619, []), (3650, 3621, [29]), (3650, 3700, [0]), (6, 4, []), (6, 5, [1])],
+)
+def test_a_certificate_is_reported_before_it_expires(
+    paths, monkeypatch, valid_days, days_later, reported
+):
+    monkeypatch.setattr("hafw.web.certificate.VALID_DAYS", valid_days)
+    daemon = Web(paths, monkeypatch).daemon
+    asyncio.run(daemon._check_certificate())
+    later = time.time() + days_later * 86400
+    monkeypatch.setattr(web, "time", SimpleNamespace(time=lambda: later))
+    assert [condition.fields["count"] for condition in daemon.conditions()] == reported
+    monkeypatch.setattr("hafw.web.certificate.VALID_DAYS", 5000)
+    certificate_file(paths).unlink()
+    asyncio.run(daemon._check_certificate())
+    assert daemon.conditions() == []
