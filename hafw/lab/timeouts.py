@@ -33,7 +33,7 @@ class IdleTimeout:
         self._bound_s = bound_s
         self._most_s = most_s
         self._began = time.monotonic()
-        self._idle_s = _idle_s()
+        self._idle_s = idle_cpu_seconds()
 
     @property
     def waited_s(self) -> float:
@@ -46,7 +46,7 @@ class IdleTimeout:
         waited_s = self.waited_s
         if waited_s <= self._bound_s:
             return False
-        return waited_s > self._most_s or _idle_s() - self._idle_s > self._bound_s
+        return waited_s > self._most_s or idle_cpu_seconds() - self._idle_s > self._bound_s
 
 
 def wait_until(
@@ -116,7 +116,7 @@ def run_with_idle_timeout(
                 return subprocess.CompletedProcess(argv, process.returncode, stdout, stderr)
 
 
-def _idle_s() -> float:
+def idle_cpu_seconds() -> float:
     """Return the seconds since boot in which a CPU was idle or did work of low priority.
 
     Such work yields to the lab, so it explains no delay.

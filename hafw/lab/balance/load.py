@@ -5,6 +5,9 @@ and UDP, SNAT and DNAT, IPv4 and IPv6. Each flow sends a numbered frame in its t
 echoes it, and every returned byte is compared. Turns are shuffled and spread evenly over time, so
 the UDP flows of a gateway together act as one fast probe of that gateway.
 
+A balanced group's flows send less often while the machine is saturated. Otherwise the gateways'
+daemons would queue for a CPU behind their own clients, which does not happen on separate machines.
+
 With shards, the flows come from all addresses of the client and go to all groups' port forwards.
 
 Each line on stdin is a CLOCK_BOOTTIME value in nanoseconds. The reply is a `LoadReport`.
@@ -35,6 +38,7 @@ from hafw.lab.probes.flows import error_name
 from hafw.lab.probes.loop import TICK_NS, Loop, now_ns, write_line
 from hafw.lab.probes.plan import Addresses, lab_addresses
 from hafw.lab.probes.stream import Frame, encode_frame
+from hafw.lab.timeouts import idle_cpu_seconds
 
 PORT = 8081
 MAGIC = b"hfl1"
@@ -43,6 +47,11 @@ TURNS_PER_TICK_MIN = 2
 """The lowest sending rate. A small load must cycle faster than once a second to time an outage."""
 SHARDED_ROUND_S = 5.0
 """The time between two requests of a flow with shards, whose many nodes need the CPUs too."""
+SPARE_CPUS_MIN = 0.25
+"""The load slows down while less than this is idle, and speeds up while twice as much is."""
+SLOWDOWN_MAX = 3
+"""The most by which the load slows down. Each flow must still send within one capture."""
+_RESIZE_NS = 1_000_000_000
 _TICKS_MADE_UP_MAX = 10
 _BUFFER_BYTES = 8 << 20
 
@@ -115,6 +124,15 @@ class _Flow(msgspec.Struct):
     is_open: bool = False
 
 
+def resized_rate(rate: int, full_rate: int, spare_cpus: float) -> int:
+    """Return the next sending rate, in turns per tick, given how many CPUs were idle at `rate`."""
+    if spare_cpus < SPARE_CPUS_MIN:
+        return max(rate * 3 // 4, full_rate // SLOWDOWN_MAX, TURNS_PER_TICK_MIN)
+    if spare_cpus > 2 * SPARE_CPUS_MIN:
+        return min(rate + 1, full_rate)
+    return rate
+
+
 class LoadGenerator:
     """A generator that opens many flows gradually and lets each send a request in turn."""
 
@@ -139,6 +157,24 @@ class LoadGenerator:
         self._turns_a_tick = max(round(count * TICK_NS / 1e9 / round_s), TURNS_PER_TICK_MIN)
         self._ticks = now_ns() // TICK_NS
         loop.every_tick(self._tick)
+
+    def size_to_machine(self) -> None:
+        """Adjust the sending rate once a second from now on, so that some CPU time stays idle."""
+        full_rate = self._turns_a_tick
+        sampled_ns = now_ns()
+        idle_before_s = idle_cpu_seconds()
+
+        def resize(now: int) -> None:
+            nonlocal sampled_ns, idle_before_s
+            if now - sampled_ns < _RESIZE_NS:
+                return
+            idle_s = idle_cpu_seconds()
+            spare_cpus = (idle_s - idle_before_s) * 1e9 / (now - sampled_ns)
+            self._turns_a_tick = resized_rate(self._turns_a_tick, full_rate, spare_cpus)
+            sampled_ns = now
+            idle_before_s = idle_s
+
+        self._loop.every_tick(resize)
 
     def _prepare(self, place: Addresses, path: str, protocol: str, count: int) -> None:
         """Start the echo server for one kind of flow, and create `count` client sockets for it."""
@@ -297,6 +333,7 @@ def main() -> None:
         load = LoadGenerator(loop, places, count, clients, SHARDED_ROUND_S)
     else:
         load = LoadGenerator(loop, lab_addresses(config), count)
+        load.size_to_machine()
 
     def on_request(_mask: int) -> None:
         if line := os.read(0, 4096):

@@ -10,7 +10,7 @@ from hafw.cli.main import cli
 from hafw.config.load import load_cluster
 from hafw.lab.balance.capture import HOLES_MAX, RetransmissionDetector
 from hafw.lab.balance.drills import SCRIPTS
-from hafw.lab.balance.load import PendingEchoes
+from hafw.lab.balance.load import PendingEchoes, resized_rate
 from hafw.lab.balance.monitor import LoadTotals, check_flow_shares
 from hafw.lab.bench.dispatch import dispatch_figures
 from hafw.lab.config_files import balanced_config_file
@@ -24,6 +24,17 @@ def test_the_labs_are_balanced(gateways):
     load_policy(file.parent / config.policy, config)
     assert config.groups["main"].is_balanced
     assert len(config.groups["main"].order) == gateways
+
+
+@pytest.mark.parametrize(
+    ("start", "full_rate", "spare_cpus", "settled"),
+    [(10, 10, 0, 3), (50, 50, 0, 16), (2, 2, 0, 2), (5, 10, 0.4, 5), (3, 10, 6, 10)],
+)
+def test_the_load_follows_the_idle_cpu_time_within_limits(start, full_rate, spare_cpus, settled):
+    rate = start
+    for _ in range(10):
+        rate = resized_rate(rate, full_rate, spare_cpus)
+    assert rate == settled
 
 
 def test_wrong_words_are_refused_before_a_lab_is_built():

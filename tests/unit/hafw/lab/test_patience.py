@@ -33,7 +33,7 @@ class Machine:
 def machine(monkeypatch):
     made = Machine()
     monkeypatch.setattr(time, "monotonic", lambda: made.now)
-    monkeypatch.setattr(timeouts, "_idle_s", lambda: made.idle)
+    monkeypatch.setattr(timeouts, "idle_cpu_seconds", lambda: made.idle)
     return made
 
 
@@ -89,12 +89,12 @@ def slow_child():
 
 
 def test_a_child_may_start_slowly_while_no_cpu_is_idle(slow_child, monkeypatch):
-    monkeypatch.setattr(timeouts, "_idle_s", lambda: 0.0)
+    monkeypatch.setattr(timeouts, "idle_cpu_seconds", lambda: 0.0)
     assert slow_child.ask(b"ping", timeout_s=0.1) == b"ping"
 
 
 def test_a_silent_child_times_out_on_an_idle_machine(slow_child, monkeypatch):
-    monkeypatch.setattr(timeouts, "_idle_s", time.monotonic)
+    monkeypatch.setattr(timeouts, "idle_cpu_seconds", time.monotonic)
     os.kill(slow_child.pid, signal.SIGSTOP)
     with pytest.raises(StateError, match="did not answer"):
         slow_child.ask(b"ping", timeout_s=0.1)
