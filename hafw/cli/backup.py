@@ -30,10 +30,9 @@ from hafw.errors import RefusedError, StateError
 from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
-    from hafw.setup.backup_file import Backup
+    from hafw.setup.backup_file import ApiFile, Backup
     from hafw.setup.node_files import NodeFiles
     from hafw.setup.plan import MachineInventory
-    from hafw.web.tokens import StoredToken
 
 POLL_S = 0.5
 
@@ -181,17 +180,12 @@ def _describe(saved: Backup) -> None:
     metavar="DIRECTORY",
     help="Only write cluster.yaml and the policy's files into this empty directory.",
 )
-@click.option(
-    "--api-tokens",
-    is_flag=True,
-    help="Restore the API tokens too, including any that were revoked after the backup.",
-)
 @click.option("--force", is_flag=True, help="Replace existing files.")
 @handing_options
 @change_options
 def restore(
     file: Path, node: str | None, cluster_file: Path | None, directory: Path | None,
-    force: bool, by_hand: bool, minutes: int, api_tokens: bool = False,
+    force: bool, by_hand: bool, minutes: int,
 ) -> None:  # fmt: skip
     """Build a cluster on bare machines from a backup. With "-", FILE is standard input.
 
@@ -205,7 +199,6 @@ def restore(
     from hafw.setup.adapt import read_cluster
     from hafw.setup.backup_file import decode_backup
     from hafw.setup.discovery import read_machine
-    from hafw.web.tokens import write_tokens
 
     content = _read(file)
     cluster = read_cluster_text(cluster_file) if cluster_file else None
@@ -222,15 +215,12 @@ def restore(
     machine = read_machine()
     node = steps.find_gateway(read_cluster(saved.cluster), node, machine)
     digest = hashlib.sha256(content + saved.cluster.encode()).hexdigest()
-    tokens = _tokens_to_restore(saved, node, is_wanted=api_tokens)
     if steps.is_begun(node, digest):
         say(f"continuing the restore on {node}")
         with changing():
             files = existing_files(node, for_others=True)
     else:
         files = _install(saved, node, machine, digest, force=force)
-    if tokens:
-        write_tokens(NodePaths(node), tokens)
     distribute(files, by_hand=by_hand, minutes=minutes)
     _start(saved, node)
 
@@ -256,6 +246,7 @@ def _install(
 
     require_bare(node)
     files, changes = restored_files(saved, node, machine)
+    tokens = _token_names(saved.api)
     if not force:
         require_btf()
         prints = node_files.key_fingerprints(files.keys)
@@ -266,7 +257,9 @@ def _install(
     check_ssh(files.policy, machine, refuse=not force)
     for line in (f"this machine is {node}", *changes):
         say(line)
-    if saved.api and node != saved.node:
+    if tokens and node == saved.node:
+        say(f"these API tokens are valid again, even if they were revoked since: {tokens}")
+    elif saved.api and node != saved.node:
         say(f"the API tokens and the certificate are left out, because they are {saved.node}'s")
     with changing():
         for path in install_backup(saved, files, digest):
@@ -274,30 +267,18 @@ def _install(
     return files
 
 
-def _tokens_to_restore(saved: Backup, node: str, *, is_wanted: bool) -> list[StoredToken]:
-    """Return the API tokens that the node gets, and say so. Raises RefusedError if damaged."""
+def _token_names(api: dict[ApiFile, bytes]) -> str:
+    """Return the names of a backup's API tokens. Raises RefusedError if they are damaged."""
     import msgspec
 
     from hafw.ipc.untrusted import one_line
     from hafw.web.tokens import StoredToken
 
     try:
-        tokens = msgspec.json.decode(
-            saved.api.get("api-tokens.json", b"[]"), type=list[StoredToken]
-        )
+        tokens = msgspec.json.decode(api.get("api-tokens.json", b"[]"), type=list[StoredToken])
     except (ValueError, msgspec.MsgspecError, RecursionError):
         raise RefusedError("the API tokens in the backup are damaged") from None
-    if not tokens or node != saved.node:
-        return []
-    names = one_line(", ".join(token.name for token in tokens))
-    if is_wanted:
-        say(f"these API tokens become valid again, even if they were revoked since: {names}")
-        return tokens
-    say(
-        f"warning: these API tokens are left out, because they may have been revoked: {names}. "
-        "Restore with --api-tokens, or create new ones with: hafwctl api token add"
-    )
-    return []
+    return one_line(", ".join(token.name for token in tokens))
 
 
 def _start(saved: Backup, node: str) -> None:

@@ -8,26 +8,20 @@ new incoming connections. The table is also a defence against network managers t
 forwarding on again.
 
 The table has the flag ``owner``: ``nft flush ruleset`` leaves it alone, and the kernel removes it
-when this process ends, for whatever reason. The process ends when a policy is in force.
-
-After `WAIT_S_MAX`, an operator must be able to repair a policy that does not load. The table then
-opens the ports for ssh and for the peers. If there is no ssh server, the operator's way in is
-unknown, and the process ends.
+when this process ends, for whatever reason. The process ends when a policy is in force. It also
+ends after `WAIT_S_MAX`, so that an operator can log in and repair a policy that does not load.
 """
 
 from __future__ import annotations
 
 import argparse
-import math
 import os
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 from hafw.errors import HafwError
 from hafw.kernel import sysctl
-from hafw.kernel.logins import read_tcp_sockets
 from hafw.kernel.nft.libnftables import Nftables
 from hafw.kernel.nft.tables import BOOT_TABLE, own_tables_exist
 from hafw.node.forwarding_off import role_by_keys
@@ -68,32 +62,8 @@ def is_witness(node: str, config_file: Path) -> bool:
     return own is not None and own.role == "witness"
 
 
-def repair_rules(node: str, config_file: Path) -> list[str]:
-    """Return the rules that let ssh and the peers in, or none if they might lock somebody out."""
-    # Imported late, because the network waits for this process to start.
-    from hafw.config.load import parse_cluster
-    from hafw.config.sections import RaftConfig
-    from hafw.kernel.sshd import sshd_ports
-    from hafw.policy.store.cluster_text import current_text
-
-    paths = NodePaths(node)
-    sockets = read_tcp_sockets()
-    listening = {sock.port for sock in sockets if sock.listens and not sock.address.is_loopback}
-    rules = [f"tcp dport {port} accept" for port in sshd_ports("") if port in listening]
-    if not rules or role_by_keys(paths) != "gateway":
-        return []
-    try:
-        raft = parse_cluster(config_file, current_text(paths, config_file)).raft
-    except HafwError:
-        raft = RaftConfig()
-    return [*rules, f"tcp dport {raft.port} accept", f"udp dport {raft.port} accept"]
-
-
-def guard(notifier: Notifier, wait_s: float, late_rules: Callable[[], list[str]] = list) -> bool:
-    """Filter until a policy is in force, with `late_rules` after `wait_s`. Raises KernelError.
-
-    Return False if the time is up and there are no such rules.
-    """
+def guard(notifier: Notifier, wait_s: float) -> bool:
+    """Filter until a policy is in force; return False if none came in time. Raises KernelError."""
     if own_tables_exist():  # After a soft reboot the kernel still has the policy.
         notifier.ready()
         return True
@@ -101,28 +71,12 @@ def guard(notifier: Notifier, wait_s: float, late_rules: Callable[[], list[str]]
     with Nftables() as nft:
         nft.text_cmd(RULES, f"inet {BOOT_TABLE}")
         notifier.ready()
-        if _wait_for_policy(wait_s):
-            return True
-        sysctl.disable_forwarding()
-        rules = late_rules()
-        if not rules:
-            return False
-        commands = [f"add rule inet {BOOT_TABLE} input {rule}" for rule in rules]
-        nft.text_cmd("\n".join(commands), f"inet {BOOT_TABLE}")
-        sys.stderr.write(
-            f"hafw: no policy was loaded within {wait_s:g} s: only the ports for ssh and Raft are "
-            "open; see hafwctl status. To open all ports: systemctl stop hafw-boot\n"
-        )
-        return _wait_for_policy(math.inf)
-
-
-def _wait_for_policy(wait_s: float) -> bool:
-    """Return True as soon as a policy is in force, or False after `wait_s`."""
-    deadline = time.monotonic() + wait_s
-    while not own_tables_exist():
-        if time.monotonic() >= deadline:
-            return False
-        time.sleep(POLL_S)
+        deadline = time.monotonic() + wait_s
+        while not own_tables_exist():
+            if time.monotonic() >= deadline:
+                sysctl.disable_forwarding()
+                return False
+            time.sleep(POLL_S)
     return True
 
 
@@ -138,7 +92,7 @@ def main(argv: list[str] | None = None) -> int:
         notifier.ready()
         return 0
     try:
-        if guard(notifier, options.wait, lambda: repair_rules(options.node, options.config)):
+        if guard(notifier, options.wait):
             return 0
         problem = f"no policy was loaded within {options.wait:g} s"
         problem += ": forwarding is off, and input is not filtered; see hafwctl status"

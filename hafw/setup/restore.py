@@ -103,8 +103,8 @@ def restored_files(
                 "each gateway first; nothing was changed"
             )
     keys = backup.keys or own_files(node, cluster, backup.policy, "gateway").keys
-    if node == backup.node and "api.pem" in backup.api:
-        keys = keys | {"api.pem": backup.api["api.pem"]}
+    if node == backup.node:
+        keys = keys | {str(name): content for name, content in backup.api.items()}
     return NodeFiles(node, cluster, backup.policy, keys, backup.named), changes
 
 

@@ -1,7 +1,6 @@
 """Test the process of hafw-boot.service against a real kernel."""
 
 import os
-import re
 import socket
 import subprocess
 import sys
@@ -14,7 +13,6 @@ from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.blocking_chains import chains_blocking_flows
 from hafw.kernel.nft.foreign_chains import foreign_base_chains
 from hafw.kernel.nft.tables import BOOT_TABLE, OWN_TABLES, inet_table_exists
-from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.integration
 FORWARDING = ("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding")
@@ -50,10 +48,6 @@ def guard(directory, key, wait_s=60):
     (directory / "gw1").mkdir()
     (directory / "gw1" / key).touch()
     argv = [sys.executable, "-m", "hafw.node.boot_guard", "--node=gw1", "--config=/missing"]
-    unit = (ROOT / "debian/hafw-boot.service").read_text()
-    [capabilities] = re.findall(r"CapabilityBoundingSet=(.*)", unit)
-    bounding_set = capabilities.replace("CAP_", "+").replace(" ", ",").lower()
-    argv = ["setpriv", f"--bounding-set=-all,{bounding_set}", *argv]
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind("\0notify")
         systemd.settimeout(60)
@@ -66,10 +60,10 @@ def guard(directory, key, wait_s=60):
                 process.kill()
 
 
-def connects(caller, called, address, timeout_s, port=0):
+def connects(caller, called, address, timeout_s):
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with entered(called):
-        listener = socket.create_server((address, port), family=family)
+        listener = socket.create_server((address, 0), family=family)
     with listener, entered(caller), socket.socket(family) as client:
         client.settimeout(timeout_s)
         return client.connect_ex(listener.getsockname()) == 0
@@ -90,27 +84,7 @@ def test_a_gateway_is_closed_until_its_policy_is_loaded(hosts, tmp_path):
         assert all(connects(neighbour, own, address, 10) for address in GATEWAY)
 
 
-def test_without_a_policy_only_ssh_and_the_peers_get_in(hosts, tmp_path):
-    own, neighbour = hosts
-    with socket.create_server(("::", 2222), family=socket.AF_INET6, dualstack_ipv6=True) as server:
-        sshd = subprocess.Popen(["sshd", "600"], executable="sleep", pass_fds=[server.fileno()])
-    try:
-        with guard(tmp_path, "sync.key", wait_s=0.2) as process:
-            for address in GATEWAY:
-                with entered(neighbour):
-                    socket.create_connection((address, 2222), timeout=60).close()
-                assert connects(neighbour, own, address, 10, port=7413)
-                assert not connects(neighbour, own, address, 0.2)
-            sh("; ".join(f"nft add table inet {table}" for table in OWN_TABLES))
-            assert process.wait(30) == 0
-    finally:
-        sshd.kill()
-        sshd.wait()
-
-
-def test_without_a_policy_or_ssh_the_operator_gets_in_again_and_nothing_is_forwarded(
-    hosts, tmp_path
-):
+def test_without_a_policy_the_operator_gets_in_again_and_nothing_is_forwarded(hosts, tmp_path):
     with guard(tmp_path, "sync.key", wait_s=0.2) as process:
         assert process.wait(30) == 1
     assert not inet_table_exists(BOOT_TABLE)

@@ -143,19 +143,7 @@ def test_what_is_in_force_comes_back_and_the_keys_only_on_request(site, keys):
     assert read_lists(PolicyStore(site.paths)) == LIVE
     assert site.state == agreed(FOUNDED, *SETTINGS)
     assert (site.paths.sync_key.read_bytes() == old) == keys
-    assert read_tokens(site.paths) == []
-    assert ("monitor" in site.err) == keys
-
-
-@pytest.mark.parametrize("is_continued", [False, True])
-def test_api_tokens_come_back_on_request(bare, monkeypatch, is_continued):
-    if is_continued:
-        monkeypatch.setattr(restore, "mark_complete", lambda _node: None)
-        assert bare.restore() == 0, bare.err
-    assert bare.restore("--api-tokens", "--dry-run") == 0, bare.err
-    assert read_tokens(bare.paths) == []
-    assert bare.restore("--api-tokens") == 0, bare.err
-    assert [token.name for token in read_tokens(bare.paths)] == ["monitor"]
+    assert bool(read_tokens(site.paths)) == keys
 
 
 def test_a_kernel_without_btf_is_refused_unless_forced(bare, monkeypatch):
@@ -167,7 +155,7 @@ def test_a_kernel_without_btf_is_refused_unless_forced(bare, monkeypatch):
 
 def test_another_gateway_is_found_by_its_addresses_and_gets_no_api_tokens(bare):
     bare.machine = machine_of("gw2", sync0="ens9")
-    assert bare.restore("--api-tokens") == 0, bare.err
+    assert bare.restore() == 0, bare.err
     assert "{device: ens9, address: 203.0.113.2/25}" in (bare.etc / "cluster.yaml").read_text()
     assert sorted(os.listdir(bare.etc / "gw2")) == ["lease.key", "raft.key", "sync.key"]
 
