@@ -185,7 +185,7 @@ def balance(
 
     NAME is shares, weights, owner-cut, director-cut, link-cut, drain or rolling-restart; the
     default is all of them. Exits with 0 only if the requirements of `drill run` are met, the
-    shares follow the weights, and no hand-off loses a packet. See docs/reference/balance-lab.md.
+    shares follow the weights, and no hand-off loses a packet. See docs/internals/drills.md.
     """
     from hafw.lab.balance.drills import SCRIPTS, balance_drills
     from hafw.lab.balance.monitor import monitored_load
@@ -254,7 +254,7 @@ def shards(
 
     STEP is rehash, power-cut or add-node; the default is all of them. Exits with 0 only if every
     connection opens at its first SYN, no flow is lost, and no group has two ACTIVE nodes. See
-    docs/reference/routed-lab.md.
+    docs/internals/drills.md.
     """
     import msgspec
 

@@ -35,6 +35,11 @@ def test_it_has_the_examples_and_the_pages_that_the_units_name(docs):
     assert not list(docs.rglob("*.py*"))
 
 
+def test_moved_pages_that_released_help_texts_name_lead_to_their_content(docs):
+    for name in ("balance-lab.md", "routed-lab.md", "drills.md"):
+        assert "../internals/drills.md" in (docs / "reference" / name).read_text()
+
+
 @pytest.fixture
 def to_roff():
     return runpy.run_path(str(ROOT / "debian/manual.py"))["emergency_page"]

@@ -167,7 +167,7 @@ def bench_peers(
     Measures outage, split brain, lost NAT and FTP flows, CPU, memory and traffic in under 5
     minutes. Run nothing else meanwhile. Exits 1 only if hafw lost a flow or had two ACTIVE nodes,
     or if a measurement failed. With --rounds 0 --cuts-s 0, it measures only the costs.
-    docs/reference/drills.md describes the method.
+    docs/internals/drills.md describes the method.
     """
     from hafw.lab.bench import peers
     from hafw.lab.bench.harness import parse_names
@@ -457,7 +457,7 @@ def bench_dispatch(rounds: int, json_file: Path | None) -> None:
 
     Reports the CPU time against normal forwarding, for IPv4 and IPv6, and derives the throughput
     of 1, 2 and 3 gateways. Builds its own lab. Run nothing else meanwhile.
-    docs/reference/balance-lab.md explains the figures.
+    docs/internals/drills.md explains the figures.
     """
     from hafw.lab.bench.dispatch import measure_dispatch, render_dispatch
 
@@ -534,7 +534,7 @@ def bench_balance(rounds: int, seconds: int, suricata_root: Path, json_file: Pat
     """Measure the throughput through Suricata on one to four gateways.
 
     Builds its own lab, and gives each gateway's engine a tenth of a CPU. Run nothing else
-    meanwhile. See docs/reference/balance-lab.md.
+    meanwhile. See docs/internals/drills.md.
     """
     from hafw.lab.bench.balance import measure_balance
     from hafw.lab.bench.harness import render_figures

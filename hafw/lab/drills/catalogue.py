@@ -39,7 +39,7 @@ Plan = tuple[str, str]
 """One planned run, as (drill name, variant name)."""
 Need = Literal["", "ethernet", "routed", "static", "bgp"]
 NEEDS: dict[Need, str] = {
-    "ethernet": "shared Ethernet (see docs/reference/routed-lab.md)",
+    "ethernet": "shared Ethernet (see docs/internals/drills.md)",
     "routed": "--routed",
     "static": "--routed with static routing, because the drill sets the routes",
     "bgp": "--routed with --routing frr or bird",

@@ -16,13 +16,13 @@ from hafw.cli.main import cli
 
 ROOT = Path(__file__).resolve().parents[3]
 REFERENCES = (
-    "backup", "conflicts", "failover", "keepalived", "lab", "logs", "membership", "network",
-    "older-versions", "replication", "rules", "scripting", "security", "self-test", "sizing",
-    "web-page",
+    "backup", "conflicts", "failover", "keepalived", "flows", "logs", "membership", "network",
+    "replication", "revisions", "rules", "scripting", "security", "self-test", "sizing",
 )  # fmt: skip
 PAGES = [
     ROOT / "README.md",
     ROOT / "CHANGELOG.md",
+    ROOT / "docs/internals/lab.md",
     *sorted((ROOT / "docs").glob("*.md")),
     *(ROOT / f"docs/reference/{name}.md" for name in REFERENCES),
     *sorted((ROOT / "docs/operating").glob("*.md")),

@@ -118,7 +118,7 @@ def test_a_file_without_the_keys_is_as_it_was():
 
 
 def test_the_examples_of_the_page_pass_without_a_word(tmp_path):
-    ports = {n: {"device": "dmz0", "addresses": [f"198.18.3.{n}/24"]} for n in (1, 2)}
+    ports = {n: {"device": "dmz0", "addresses": [f"10.0.3.{n}/24"]} for n in (1, 2)}
     files = {
         "cluster": added(
             LAB, {"nodes": {f"gw{n}": {"segments": {"dmz": ports[n]}} for n in ports}}
