@@ -35,6 +35,7 @@
 #define TAG_GENERATION_MASK  0x1ff0
 
 #define PADDED_FRAME_BYTES    64
+#define FULL_SEGMENT_BYTES    1200 // A payload of this size is probably followed by more.
 #define EXTENSION_HEADERS_MAX 16
 #define DSCP_MASK             0xfc
 #define GIB_SHIFT             30
@@ -227,6 +228,12 @@ static __always_inline bool may_be_known(const struct tuple *tuple, bool ipv6)
 	__u64 index = filter_index(tuple, ipv6);
 
 	return READ_ONCE(page.filter[index / 8]) >> index % 8 * 4 & FILTER_STUCK;
+}
+
+// Look up a tuple that is often unknown.
+static __always_inline struct direction *find_filtered(const struct tuple *tuple, bool ipv6)
+{
+	return may_be_known(tuple, ipv6) ? find(tuple, ipv6) : NULL;
 }
 
 // Add 1 or -1 to a tuple's counter in the filter. A counter that cannot stay exact gets stuck at its
@@ -493,6 +500,20 @@ static __always_inline __u16 learn_tag(struct __sk_buff *skb, const struct packe
 	return TAG_LEARN | generation_tag() | (is_ordinary(skb, packet) ? TAG_ORDINARY : 0);
 }
 
+// Draw whether to learn from a packet of an unknown flow. Only a flow with many more packets repays
+// the cache's cost. A short segment therefore has a quarter of a full one's chance, and an empty
+// one, such as the end of a handshake, has a 64th.
+static __always_inline bool is_sampled(const struct packet *packet)
+{
+	__u32 mask = packet->is_tcp ? page.tcp_sample : page.udp_sample;
+
+	if (packet->is_tcp && packet->segment.payload_bytes < FULL_SEGMENT_BYTES)
+		mask |= mask << 2;
+	if (packet->is_tcp && !packet->segment.payload_bytes)
+		mask |= mask << 4;
+	return !(bpf_get_prandom_u32() & mask);
+}
+
 // Forget an offloaded TCP flow if its conntrack entry has been deleted, replaced or reused.
 static __noinline void release_if_replaced(struct __sk_buff *skb, const struct tuple *tuple,
 					   struct direction *self)
@@ -595,13 +616,12 @@ static __always_inline int forward(struct __sk_buff *skb, bool ipv6)
 	if (!parse(skb, ipv6, &tuple, &packet))
 		return take_slow_path(skb, 0);
 
-	struct direction *self = may_be_known(&tuple, ipv6) ? find(&tuple, ipv6) : NULL;
+	struct direction *self = find_filtered(&tuple, ipv6);
 
 	if (!self) {
-		// Only a flow with many packets is likely to be sampled, and repays the cache's cost.
-		bool is_sampled = !(bpf_get_prandom_u32() & (packet.is_tcp ? page.tcp_sample : page.udp_sample));
+		__u16 tag = is_sampled(&packet) ? learn_tag(skb, &packet) : 0;
 
-		return take_slow_path(skb, (packet.is_tcp ? TAG_UNKNOWN_TCP : 0) | (is_sampled ? learn_tag(skb, &packet) : 0));
+		return take_slow_path(skb, tag | (packet.is_tcp ? TAG_UNKNOWN_TCP : 0));
 	}
 	if (packet.is_tcp && !self->is_offloaded)
 		return take_slow_path(skb, packet.segment.flags & TCP_SYN ? learn_tag(skb, &packet) : 0);
@@ -764,7 +784,7 @@ static __always_inline void learn(struct __sk_buff *skb, __u16 tag, __u32 genera
 	if (!are_inverse(&after, &peer, ipv6))
 		return; // The packet was encapsulated, or changed by something other than NAT.
 
-	struct direction *self = find(&before, ipv6);
+	struct direction *self = find_filtered(&before, ipv6);
 	bool is_established = state == IP_CT_ESTABLISHED || state == IP_CT_ESTABLISHED_REPLY;
 
 	if (self && (!is_established || !are_equal(&self->peer, &peer) ||
@@ -903,7 +923,7 @@ int hafw_fast_windows(struct bpf_nf_ctx *ctx)
 		return NF_ACCEPT;
 	__builtin_memcpy(&tuple.ports, &tcp, sizeof(tuple.ports));
 
-	struct direction *self = find(&tuple, is_ipv6(&tuple));
+	struct direction *self = find_filtered(&tuple, is_ipv6(&tuple));
 	struct windows *windows = self ? find_windows(&tuple, self, is_ipv6(&tuple)) : NULL;
 
 	if (!self || !windows)

@@ -66,6 +66,7 @@ ADMIT_NAME = "hafw_admit_"
 
 NAME_LENGTH_MAX = 15
 _TEST_RUN = struct.Struct("=IiIIQQIIIIQQ")
+_REPEAT_OFFSET = 32
 _TEST_OUTPUT_BYTES = 4096
 _PROGRAMS_MAX = 64
 _MAPS_MAX = 8
@@ -521,11 +522,13 @@ class RepeatedRun:
         address = _address(self.frame)
         attr = _TEST_RUN.pack(fd, 0, frame_bytes, frame_bytes, address, address, 1, 0, 0, 0, 0, 0)
         self._attr = ctypes.create_string_buffer(attr, len(attr))
+        self._repeat = ctypes.c_uint32.from_buffer(self._attr, _REPEAT_OFFSET)
         self._number = _SYSCALL[platform.machine()]
         self._target = f"fd {fd}"
 
-    def run(self) -> None:
+    def run(self, repeat: int = 1) -> None:
         """Run the program on `frame`, whose length it must keep. Raises KernelError."""
+        self._repeat.value = repeat
         if _libc.syscall(self._number, _PROG_TEST_RUN, self._attr, _TEST_RUN.size) < 0:
             code = ctypes.get_errno()
             raise KernelError(code, "a test run of a BPF program", self._target, HINTS.get(code))

@@ -14,12 +14,12 @@ The BPF programs learn and forward by themselves. This module does what they can
 from __future__ import annotations
 
 import math
-import socket
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from hafw.attraction import group_interfaces
 from hafw.conditions import Condition, syncd
@@ -36,7 +36,6 @@ from hafw.flow import (
 )
 from hafw.human import first_few
 from hafw.ipc.messages import FastPathPermit, FastPathStatus
-from hafw.kernel.bpf import Waker
 from hafw.paths import NodePaths
 from sync.conntrack.applier import Applier
 from sync.conntrack.requests import (
@@ -49,6 +48,9 @@ from sync.conntrack.requests import (
 from sync.fastpath.changes import KernelChanges
 from sync.fastpath.programs import REVIEW_TUPLES_MAX, FastPrograms, Report
 
+if TYPE_CHECKING:
+    from _typeshed import HasFileno
+
 LIFE_S_MAX = 10.0
 """How long a cached decision is used. Then one packet takes the slow path, and renews it."""
 DEADLINE_S = 1.0
@@ -56,9 +58,10 @@ POLL_S = DEADLINE_S / 2
 """How often the deadline is renewed while a group may use the cache."""
 BUSY_POLL_S = 0.01
 """The first report wakes hafw-syncd. Those that follow are read in batches, at this interval."""
-UDP_SAMPLE, TCP_SAMPLE = 16, 64
-"""A flow is cached after this many packets on average. Offloading a TCP flow costs hafw-syncd as
-much as the fast path saves on some dozens of packets.
+UDP_SAMPLE = 16
+TCP_SAMPLE = 16
+"""A flow is cached after this many datagrams or full segments, on average. Offloading a TCP flow
+costs about as much as the fast path saves on these segments and their ACKs.
 """
 REPORTS_PER_SLICE = 64
 SHARE_SAMPLES = 10
@@ -101,7 +104,7 @@ class FastPath:
         self._flows_max = config.fast_path.flows_max
         self._changes = KernelChanges()
         self.programs = FastPrograms(paths, self._flows_max, keeps_counts=config.accounts_flows)
-        self.sockets: list[socket.socket | Waker] = [*self._changes.sockets, self.programs.waker]
+        self.sockets: list[HasFileno] = [*self._changes.sockets, self.programs.waker]
         """When one of these is readable, call `read_changes` and then `work`."""
         self._page = self.programs.page
         self._page.udp_sample = UDP_SAMPLE - 1

@@ -41,7 +41,8 @@ _PREROUTING = 0
 _PRIORITIES = range(-250, -234)
 """After reassembly and the ruleset's source checks (-300), and before conntrack (-200)."""
 _SAVED_COUNTS_PIN = "fast-saved-"
-_ANY_FRAME = bytes(16)
+_REVIEW_FRAME_BYTES = 16
+"""The review ignores its frame, but a test run needs an Ethernet header."""
 
 
 class Report(IntEnum):
@@ -137,7 +138,9 @@ class FastPrograms:
         load = partial(load_compiled, "fast_path", page=page_fd, maps=maps)
         self._forward = self._own(load("hafw_fast_forward", "hafw_fast_path"))
         self._learn = self._own(load("hafw_fast_learn", "hafw_fast_learn"))
-        self._review = self._own(load("hafw_fast_review", "hafw_fast_sweep"))
+        review_fd = self._own(load("hafw_fast_review", "hafw_fast_sweep"))
+        self._review = bpf.RepeatedRun(review_fd, _REVIEW_FRAME_BYTES)
+        self._review_tuples = memoryview(self.page.review_tuples).cast("B")
         self._window_check = self._own(load("hafw_fast_windows", "hafw_fast_tcp", netfilter=True))
         self._attach_window_check()
         with bpf.closing(load("hafw_fast_counts", "hafw_fast_count")) as fd:
@@ -248,9 +251,9 @@ class FastPrograms:
         """Run the review program once for each of the packed tuples."""
         assert count <= REVIEW_TUPLES_MAX, count
         if count:
-            ctypes.memmove(self.page.review_tuples, packed, len(packed))
+            self._review_tuples[: len(packed)] = packed
             self.page.review_offset = 0
-            bpf.run_program(self._review, _ANY_FRAME, repeat=count)
+            self._review.run(repeat=count)
 
     @property
     def tuples(self) -> int:
