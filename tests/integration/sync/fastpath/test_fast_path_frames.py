@@ -12,6 +12,7 @@ from hafw.kernel.fast_flows import FastFlows
 from hafw.kernel.netns import entered
 from hafw.paths import NodePaths
 from sync.conntrack.requests import build_delete, set_offloaded, tcp_is_offloaded
+from sync.fastpath.manager import TCP_SAMPLE
 from sync.groups.table_pass import is_liberal
 from tests.support.fast_path_checks import (
     PORTS,
@@ -280,3 +281,18 @@ def test_an_idle_fast_path_needs_few_wakeups_and_little_memory(tmp_path):
                 assert now * 1e9 < gateway.fast_path.programs.page.deadline_ns
                 gateway.fast_path.work([1], now=now)
         assert now - start > 10
+
+
+def test_full_segments_are_sampled_soon_and_handshakes_rarely(fast, monkeypatch):
+    """On average, 2 flows are sampled by their handshakes and 125 by one full segment.
+
+    Chance breaks a bound in less than one run in a billion.
+    """
+    programs = fast.fast_path.programs
+    monkeypatch.setattr(programs.page, "tcp_sample", TCP_SAMPLE - 1)
+    flows = [Flow.of(version, TCP, "snat", next(PORTS)) for version in (4, 6) * 1000]
+    assert all(fast.send(packet) for flow in flows for packet in flow.opening())
+    assert sum(programs.knows(flow.key.orig) for flow in flows) < 20
+    assert all(fast.send(flow.packet(1, size=1300)) for flow in flows)
+    assert sum(programs.knows(flow.key.orig) for flow in flows) > 60
+    fast.testbed.forget_flows()
