@@ -100,7 +100,7 @@ def _add_first_packet_rules(table: TableWriter, site: GatewayView) -> None:
     group and node.
     """
     # A replicated one-way UDP flow is always `new`, but it is confirmed, so it is not dropped.
-    handover = [ct_state("new"), ct_not_confirmed(), meta("mark", GATE_HANDOVER_MARK)]
+    handover = [meta("mark", GATE_HANDOVER_MARK), ct_state("new"), ct_not_confirmed()]
     table.rule(FIRST_PACKETS, *handover, count("handover"), DROP)
     for group in site.groups.values():
         mark = hafw_mark(group.index, site.node.id, site.node.id)

@@ -28,13 +28,12 @@ def add_helper_rules(table: TableWriter, site: GatewayView) -> None:
         comment = f"helpers.{helper}"
         ingress = iifname(f"@{zone_set('any', 'in')}")
         for protocol in KERNEL_HELPERS[helper]:
-            assigned = [
-                ports_in(protocol, "dport", ports),
-                _helper_statement(table, helper, protocol),
-            ]
-            table.rule(FIRST_PACKETS, ct_state("new"), ingress, *assigned, comment=comment)
+            port = ports_in(protocol, "dport", ports)
+            assign = _helper_statement(table, helper, protocol)
+            # The port comes first, which saves most flows the lookup of the interface.
+            table.rule(FIRST_PACKETS, port, ct_state("new"), ingress, assign, comment=comment)
             if helper in _BROADCAST_HELPERS:
-                table.rule("output", ct_state("new"), *assigned, comment=comment)
+                table.rule("output", ct_state("new"), port, assign, comment=comment)
 
 
 def _helper_statement(table: TableWriter, helper: str, protocol: str) -> Expression:
