@@ -26,6 +26,7 @@ from tests.site.paths import (
     VLAN,
     Path,
     Place,
+    main_host,
     port_forward,
     prefixes,
     transit,
@@ -501,7 +502,7 @@ def routed(files):
         for group in files.cluster["groups"].values():
             if segment in group["vips"]:
                 group["vips"][segment] = []
-                group.get("upstream", {})[segment] = {"address": Place(segment).address(4)}
+                group.get("upstream", {})[segment] = {"address": main_host(segment).address(4)}
 
 
 def routed_feature(chance, *needs, **keys):

@@ -31,7 +31,7 @@ ORDERS = ("drain", "maintenance")
 """The kinds of `Fault` that are an operator's orders, and break nothing."""
 DISK = "disk"
 ALL_LINKS = "links"
-SECOND_SHARD = {*LAN.addresses, *GUEST.addresses}
+SECOND_SHARD = {*LAN.addresses, GUEST.address(6)}
 """The hosts that the hash gives to the second of two shards. No release may change that."""
 _OPTIONAL = [path for each in FEATURES.values() for path in each.opens + each.closes + each.keeps]
 PROBES = tuple(probe for path in (*ALLOWED, *FORBIDDEN, *_OPTIONAL) for probe in path.probes)

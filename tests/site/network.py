@@ -38,6 +38,7 @@ from tests.site.paths import (
     UPLINKS,
     VIP,
     Place,
+    main_host,
     prefixes,
     transit,
 )
@@ -322,7 +323,7 @@ class Network:
             self._keys[side] = private, _run("wg", "pubkey", stdin=private).stdout.strip()
         for host in INSIDE:
             default = _default_routes(Place(host, VIP["main"]))
-            self._add_host(host, [Place(host)], self._router_ports(host) or default)
+            self._add_host(host, [main_host(host)], self._router_ports(host) or default)
         self._add_core()
         self._add_internet()
         self._add_branch()

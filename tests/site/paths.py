@@ -80,8 +80,13 @@ def transit(network, node_id, number=1):
     ]
 
 
+def main_host(network):
+    """Return a network's usual host. The guest's number gives it an address in each shard."""
+    return Place(network, 11 if network == "guest" else 10)
+
+
 LAN, GUEST, DMZ, VLAN, BEHIND, BRANCH, INTERNET = map(
-    Place, ("lan", "guest", "dmz", "vlan", "behind", "branch", "internet")
+    main_host, ("lan", "guest", "dmz", "vlan", "behind", "branch", "internet")
 )
 
 
