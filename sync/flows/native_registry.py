@@ -103,6 +103,10 @@ class NativeRegistry:
         """Return the number of flows in a group."""
         return self.table.count(group)
 
+    def plan_for(self, flows: int) -> None:
+        """Prepare for quick growth to this number of flows. 0 ends the preparation."""
+        self.table.plan_for(flows)
+
     def put(
         self,
         entry: FlowEntry,

@@ -229,6 +229,9 @@ class FlowRegistry(Protocol):
     def count(self, group: int) -> int:
         """Return the number of flows in a group."""
 
+    def plan_for(self, flows: int) -> None:
+        """Prepare for quick growth to this number of flows. 0 ends the preparation."""
+
     def put(
         self,
         entry: FlowEntry,
@@ -320,6 +323,9 @@ class Registry:
     def count(self, group: int) -> int:
         """Return the number of flows in a group."""
         return len(self._groups.get(group, ()))
+
+    def plan_for(self, flows: int) -> None:
+        """Do nothing, because dictionaries already grow in large steps."""
 
     def put(
         self,

@@ -532,7 +532,7 @@ class Follower:
                 elif message.epoch < known:
                     self._abort("older_epoch", now)
                 else:
-                    self.table.begin_snapshot(fetch.group)
+                    self.table.begin_snapshot(fetch.group, message.flows)
                     fetch.head = message
                     fetch.phase = SnapshotPhase.RECEIVING
                     fetch.began_at = now

@@ -226,8 +226,9 @@ class ReplicaTable:
         group.repaired = 0
         self._expected.await_snapshot()
 
-    def begin_snapshot(self, number: int) -> None:
+    def begin_snapshot(self, number: int, holder_flows: int = 0) -> None:
         """Flag the group's flows as UNSEEN when the holder starts sending the snapshot."""
+        self._registry.plan_for(len(self._registry) - self._registry.count(number) + holder_flows)
         buckets = self._groups[number].buckets
         self._registry.set_all(number, Flag.UNSEEN, unless=Flag.TOUCHED, buckets=buckets)
         self._expected.begin_snapshot(self._expectations_in_scope(number))
@@ -329,6 +330,7 @@ class ReplicaTable:
         group.snapshot = group.dead_unknown = False
         group.buckets = None
         group.dead = set()
+        self._registry.plan_for(0)
         self._registry.clear_all(number, Flag.UNSEEN | Flag.TOUCHED)
 
     # -- staleness

@@ -18,6 +18,7 @@ from hafw.crypto.keyring import Keyring
 from hafw.kernel.device_list import vrf_of_address
 from sync.snapshots.curve import curve_keys
 from sync.snapshots.messages import (
+    CHUNKS_IN_FLIGHT,
     HANDSHAKE_MS,
     SnapshotCredit,
     SnapshotReply,
@@ -31,6 +32,7 @@ REPLY_BYTES_MAX = 256 << 10
 """The limit for one frame. A chunk encodes at most 128 kB of a dump, and a delta is shorter than
 the kernel's message for its entry.
 """
+CHUNKS_PER_CREDIT = CHUNKS_IN_FLIGHT // 2
 
 
 def connect(sock: zmq.Socket[bytes], own: str, address: str, port: int, key: bytes) -> None:
@@ -159,9 +161,12 @@ class SnapshotClient:
     def credit(self, applied: int, *, done: bool = False) -> None:
         """Acknowledge the chunks below `applied`, so that the server may send more.
 
-        With `done`, the request is finished.
+        With `done`, the request is finished. While further chunks wait here, several share one
+        credit, because each credit wakes two threads on both nodes.
         """
-        self._send(SnapshotCredit(self._request, applied, done))
+        is_behind = self._socket is not None and zmq.zmq_poll([(self._socket, int(zmq.POLLIN))], 0)
+        if done or not is_behind or applied % CHUNKS_PER_CREDIT == 0:
+            self._send(SnapshotCredit(self._request, applied, done))
 
     def receive(self) -> SnapshotReply | None:
         """Return the next reply to the open request without blocking, or None."""

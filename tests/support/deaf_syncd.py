@@ -19,7 +19,7 @@ from sync.daemon import main
 from sync.groups.repair import ReplicaReconciler
 from sync.groups.replica import ReplicaTable
 from sync.peers.outbox import Outbox
-from sync.snapshots.client import SnapshotClient
+from sync.snapshots.client import CHUNKS_PER_CREDIT, SnapshotClient
 from sync.snapshots.messages import SnapshotChunk
 from sync.wire.delta import Destroy, GroupDigest
 
@@ -29,7 +29,7 @@ _on_delta = ReplicaTable.on_delta
 _credit = SnapshotClient.credit
 _receive = SnapshotClient.receive
 _go_on = SnapshotClient.go_on
-LOST_FROM = 10
+LOST_FROM = CHUNKS_PER_CREDIT
 
 
 def _put_but_digests(outbox, delta):

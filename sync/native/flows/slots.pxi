@@ -36,6 +36,7 @@ cdef struct Segment:
     Slot* slots
     uint32_t capacity
     uint32_t count
+    uint32_t planned  # The capacity that a running snapshot will need, or 0.
 
 
 cdef extern from *:
@@ -227,6 +228,8 @@ cdef Slot* segment_add(Segment* segment, const Slot* item, int64_t* allocated) n
         at = slots_place(segment.slots, capacity // BUCKET_SLOTS, item)
     while at == NULL:
         capacity += max(capacity // 10, <uint32_t>BUCKET_SLOTS) // BUCKET_SLOTS * BUCKET_SLOTS
+        # The plan comes from a peer, so it is followed only as flows really arrive.
+        capacity = max(capacity, min(segment.planned, 8 * segment.count))
         if capacity > 16 * wanted + 64:
             return NULL  # No memory, or hash collisions by someone who knows the secret.
         if segment_resize(segment, capacity, allocated) == 0:
@@ -239,6 +242,8 @@ cdef void segment_remove(Segment* segment, Slot* slot, int64_t* allocated) noexc
     """Clear a slot, and shrink the segment if it has become sparse."""
     memset(slot, 0, sizeof(Slot))
     segment.count -= 1
+    if segment.capacity <= segment.planned:
+        return
     # If there is no memory for the move, the segment keeps its size.
     if segment.capacity > 2 * BUCKET_SLOTS and segment.count < segment.capacity // 10 * 7:
         segment_resize(segment, (segment.count + segment.count // 10 + 15) & ~<uint32_t>7, allocated)

@@ -457,6 +457,14 @@ cdef class FlowTable:
             return ((0, 0),) * BUCKETS
         return tuple([(counts.sums[i], counts.counts[i]) for i in range(BUCKETS)])
 
+    def plan_for(self, flows):
+        """Grow in large steps up to this number of flows, and do not shrink. 0 ends the plan."""
+        cdef uint64_t bounded = max(0, min(flows, 1 << 32))
+        cdef uint32_t planned = <uint32_t>(bounded * 11 // 10 // SEGMENTS // BUCKET_SLOTS * BUCKET_SLOTS)
+        cdef int i
+        for i in range(SEGMENTS):
+            self.segments[i].planned = planned
+
     @property
     def allocated_bytes(self):
         """The memory allocated for the table, in bytes."""

@@ -10,6 +10,8 @@ cdef enum:
     WATCHED_BYTES = 8192
     # The most deltas in the longest datagram, at 26 bytes each.
     PREPARED_MAX = 80
+    # The deltas that `walk` decodes at once, so that their registry slots are fetched in parallel.
+    WALK_AHEAD = 8
 
 cdef enum:
     # sync.flows.registry.Flag
@@ -126,26 +128,46 @@ cdef class Receiver:
         """Apply a payload's live deltas, or those of group `snapshot`. Return where it stopped."""
         cdef const uint8_t* base = <const uint8_t*><const char*>payload
         cdef uint32_t total = <uint32_t>len(payload)
-        cdef NativeDelta d
-        cdef uint64_t h
+        cdef NativeDelta deltas[WALK_AHEAD]
+        cdef uint64_t hashes[WALK_AHEAD]
+        cdef NativeDelta* d
+        cdef uint32_t decoded_until = at
+        cdef int decoded = 0
+        cdef int i = 0
+        cdef int repaired = 0
+        cdef set dead = None
         cdef bint done
         assert len(payload) <= 0x7FFFFFFF
         self.look()
         self.batch.begin(payload, header_epoch, snapshot != 0)
         if snapshot:
             assert self.views[snapshot].snapshot, "no snapshot is under way"
+            dead = self.groups[snapshot].dead
         while at < total and not self.batch.is_full():
-            if read_delta(base, total, at, &header_epoch, &d):
-                break
-            h = flow_hash(&self.table.secret, &d.flow)
+            if i == decoded:
+                i = decoded = 0
+                while decoded < WALK_AHEAD and decoded_until < total:
+                    d = &deltas[decoded]
+                    if read_delta(base, total, decoded_until, &header_epoch, d):
+                        break
+                    hashes[decoded] = flow_hash(&self.table.secret, &d.flow)
+                    self.table.fetch(hashes[decoded])
+                    decoded_until = d.end
+                    decoded += 1
+                if not decoded:
+                    break
+            d = &deltas[i]
             if snapshot:
-                done = not d.destroy and self.on_snapshot_entry(&d, h, snapshot)
+                done = not d.destroy and self.on_snapshot_entry(d, hashes[i], snapshot, dead, &repaired)
             else:
-                done = self.on_live(&d, h, sender_id)
+                done = self.on_live(d, hashes[i], sender_id)
             if not done:
                 break
             self.taken += 1
             at = d.end
+            i += 1
+        if repaired:
+            self.groups[snapshot].repaired += repaired
         return at
 
     cdef bint prepare(self, bytes payload, uint32_t at, uint64_t header_epoch) except -1:
@@ -284,7 +306,7 @@ cdef class Receiver:
             self.table.flag_slot(slot, FLAG_UNSEEN, False)
         return True
 
-    cdef bint on_snapshot_entry(self, NativeDelta* d, uint64_t h, int number) except -1:
+    cdef bint on_snapshot_entry(self, NativeDelta* d, uint64_t h, int number, set dead, int* repaired) except -1:
         """Apply one flow of a snapshot. Return False, with nothing changed, if it needs the
         reference.
         """
@@ -294,7 +316,7 @@ cdef class Receiver:
         slot = self.table.find(h)
         if slot != NULL and slot.hashed & FLAG_TOUCHED:
             return True  # The stream has newer data.
-        if h in self.groups[number].dead:
+        if dead and h in dead:
             return True
         if not self.is_plain(slot, number) or self.is_watched(h):
             return False
@@ -302,9 +324,10 @@ cdef class Receiver:
             return False
         if not self.put(d, &self.views[number], h, slot):
             return False
-        self.table.flag_slot(self.table.find(h), FLAG_UNSEEN, False)
+        if slot != NULL:
+            self.table.flag_slot(self.table.find(h), FLAG_UNSEEN, False)
         if self.newest_op != APPLY_UPDATE and self.newest_op != APPLY_UPDATE_WITHOUT_TCP:
-            self.groups[number].repaired += 1
+            repaired[0] += 1
         return True
 
     cdef bint on_destroy(self, NativeDelta* d, uint64_t h, int sender_id) except -1:

@@ -258,3 +258,32 @@ def test_the_hashes_equal_the_reference(secret, entry, incarnation):
     table, reference = FlowTable(secret), FlowHash(secret)
     assert table.hash(entry.key) == reference.flow(entry.key)
     assert table.contribution(entry, incarnation) == reference.contribution(entry, incarnation)
+
+
+def sizes_while_filling(table):
+    """Put 1,000 flows into one segment, and return each size that the table had."""
+    sizes = set()
+    for number in range(1000):
+        table.put(number * 0x9E3779B97F4A7C15 % 2**54, 1, 0, 1, 0, 0, -1, 0, False)
+        sizes.add(table.allocated_bytes)
+    return sizes
+
+
+def test_a_planned_table_grows_in_few_steps_and_no_larger():
+    planned = FlowTable(SECRET)
+    planned.plan_for(1000 * 1024)
+    sizes = sizes_while_filling(planned)
+    unplanned_sizes = sizes_while_filling(FlowTable(SECRET))
+    assert len(sizes) <= 4 < len(unplanned_sizes)
+    assert max(sizes) < 1.05 * max(unplanned_sizes)
+
+
+@pytest.mark.parametrize("flows", [-1, 2**32, 2**64])
+def test_a_wrong_plan_costs_bounded_memory_until_it_ends(flows):
+    usual_bytes = max(sizes_while_filling(FlowTable(SECRET)))
+    table = FlowTable(SECRET)
+    table.plan_for(flows)
+    assert max(sizes_while_filling(table)) < 8 * usual_bytes
+    table.plan_for(0)
+    table.remove(0)
+    assert table.allocated_bytes < 1.05 * usual_bytes
