@@ -157,6 +157,7 @@ class SyncdParts:
         self._open_follower(config)
         self.follower.reconciler.purge(omitted_groups(config, node_name))
         self._open_reader(random, balanced)
+        self.reader.gather_s = config.sync.gather_ms / 1e3
         self.prober = PathProber(
             config, self.reach, self.transport, self.outbox, self.reader, self.server
         )

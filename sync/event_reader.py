@@ -3,6 +3,9 @@
 With the native codec, the pump turns ordinary events from the socket into encoded deltas by
 itself. It stops at an unusual event, which goes to the Python classes, and then continues. So
 events are published in the order in which the kernel reported them.
+
+Under load, `wait` reads the socket only every `sync.gather_ms`. The gathered events stay in the
+socket, so every turn of the main loop sees them before it works on hand-offs or snapshots.
 """
 
 from __future__ import annotations
@@ -31,9 +34,11 @@ EVENTS_PER_TURN = 128
 PLAIN_PER_EVENT = 8
 """The pump handles this many events in less time than Python needs for one."""
 BURST_PAUSE_S = 100e-6
-"""During a burst, events that arrive within this time are sent together."""
+"""Without gathering, the events of a burst that arrive within this time are sent together."""
 CLOSE_LINGER_S = 0.002
 """Deltas that only close flows wait at most this long to share a datagram with other deltas."""
+MOVE_S = 1.0
+"""The longest time for which a node accepts packets after it has begun to hand a group over."""
 
 
 class EventReader:
@@ -67,6 +72,9 @@ class EventReader:
         self._sent = sent
         self._balanced = balanced
         self._echoes = 0
+        self._moving_until = 0.0
+        self.gather_s = 0.0
+        """How long the native pump may leave an event in the socket."""
         self.unusual = 0
         """The number of times that events or an overrun were passed to the Python classes."""
         if pump is not None and sent is not None:
@@ -83,6 +91,10 @@ class EventReader:
         if not more:
             self._holder.on_drained()
         return more
+
+    def on_move(self, *, now: float) -> None:
+        """Stop gathering during a move, because events that are unread at its end are not sent."""
+        self._moving_until = now + MOVE_S
 
     def fit(self, datagram_bytes: int) -> None:
         """Limit the size of future datagrams."""
@@ -166,6 +178,7 @@ class EventReader:
 
         def turns(passed_on: list[CtEvent]) -> bool:
             self._configure_pump(pump)
+            pump.gather_s = 0.0 if time.monotonic() < self._moving_until else self.gather_s
             events = self._events.fileno()
             limit = EVENTS_PER_TURN * PLAIN_PER_EVENT
             drained = pump.turns(events, others, until, BURST_PAUSE_S, limit, CLOSE_LINGER_S)

@@ -77,6 +77,7 @@ DRAIN_BEFORE_HOLDING_S = 0.1
 publish.
 """
 DRAIN_POSITION_S = 0.02
+DRAIN_BEFORE_STOP_S = 0.2
 IDLE_S_MAX = 0.1
 """The longest wait while a part has a job, whose timeouts and retries name no deadline."""
 BEACON_ALIGN_PERIODS = 1.15
@@ -169,6 +170,9 @@ class Syncd:
         sys.setswitchinterval(0.001)  # A dump thread must not delay the beacon.
         while not self._stopping:
             self._turn()
+        if self._holder.held:
+            self._read_all_events(DRAIN_BEFORE_STOP_S)
+            self._outbox.flush()
         self._log.info("syncd_stopped")
 
     def close(self) -> None:
@@ -338,6 +342,7 @@ class Syncd:
             return
         self._parts.use_segments(config, self._node_name)
         self._conflicts.use(config, self._node_name)
+        self._reader.gather_s = config.sync.gather_ms / 1e3
         self._log.info("config_taken")
 
     # -- leased and hafwd
@@ -346,6 +351,9 @@ class Syncd:
         """Handle one message from hafw-leased, hafwd or hafwctl."""
         if not isinstance(message, RoleChange | RestAllowed | StatusRequest):
             self._work_at = 0.0
+        if self._holder.held and isinstance(message, StatusRequest | FlowRequest):
+            self._read_events()  # The answer must include the gathered flows.
+            self._outbox.flush()
         match message:
             case RoleChange():
                 now = time.monotonic()
@@ -356,6 +364,7 @@ class Syncd:
             case RestAllowed():
                 self._pace.allow_rest(now=time.monotonic())
             case PositionRequest(group, epoch):
+                self._reader.on_move(now=time.monotonic())
                 self._read_all_events(DRAIN_POSITION_S)
                 self._outbox.flush()
                 position = Position(self._node_id, self._outbox.session, self._outbox.position)

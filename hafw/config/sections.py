@@ -504,6 +504,15 @@ class SyncConfig(Model):
         "gateway's latest replication message, so that they notice a loss. While no flow changes, "
         "the interval is twice as long, and at least 80 ms.",
     )
+    gather_ms: int = Field(
+        2,
+        ge=0,
+        le=10,
+        description="How long a busy gateway gathers changes of flows before it sends them "
+        "together. This saves CPU time, but a power cut loses the connections that were opened in "
+        "that time. With 0, or without the native codec, new flows are sent at once.",
+        exclude_if=lambda gather_ms: gather_ms == 2,
+    )
     ring_datagrams: int = Field(
         8192,
         ge=64,

@@ -61,7 +61,10 @@ cdef class EventPump:
     cdef int error
     cdef double turned_at
     cdef double sent_at
+    cdef double gather_until
     cdef bint had_company  # The last turn had several events.
+    cdef bint is_gathering  # Events follow each other within `gather_s`.
+    cdef public double gather_s  # The shortest time between two reads in `turns`.
 
     def __cinit__(self, FlowTable table not None, Incarnations random not None, *, int room,
                   int slow_flags, int passed_by, int unpassed, unsigned int own_port, int kernel=-1):
@@ -141,16 +144,23 @@ cdef class EventPump:
             why = self.run(fd, limit, &events)
             if self.sender is not None:
                 said = self.say()
+        if why != PUMP_EMPTY:
+            self.gather_until = 0.0
+        elif self.is_gathering:
+            self.gather_until = monotonic_s() + self.gather_s
         return self.outcome(why, events, said)
 
     def turns(self, int fd, others, double until, double pause_s, int limit, double linger_s=0.0):
-        """Wait for events and send their deltas at once, in a loop without Python.
+        """Wait for events and send their deltas, in a loop without Python.
 
         The loop ends when a descriptor in `others` is readable or a signal arrives (OTHER), at
         `until` on CLOCK_MONOTONIC (TIME), or when `drain` would stop for any reason but an empty
-        socket. An event soon after a turn waits `pause_s` for more, so that a burst is sent
-        together. Deltas that only close flows wait for another delta, until `linger_s` after the
-        last datagram at most. Flush the sender afterwards.
+        socket. Flush the sender afterwards.
+
+        An event after a quiet time is sent at once. Further events stay in the socket until
+        `gather_s` after the last read, so `drain` can always send them earlier. If `gather_s` is
+        0, only an event within a burst waits `pause_s` for more. Deltas that only close flows wait
+        for another delta, until `linger_s` after the last datagram at most.
         """
         cdef pollfd fds[64]
         cdef int why
@@ -188,7 +198,13 @@ cdef class EventPump:
             fds[i].revents = 0
         while True:
             # poll does not report events that are already in the buffer.
-            if self.next == self.filled:
+            if self.next == self.filled and self.is_gathering and self.gather_s:
+                # The event socket is not polled, so that its events cause no wake-ups.
+                if wait_readable(fds + 1, count - 1, min(until, self.gather_until) - monotonic_s()):
+                    return PUMP_OTHER
+                if until < self.gather_until:
+                    return PUMP_TIME
+            elif self.next == self.filled:
                 done = wait_readable(fds, count, wake_at - monotonic_s())
                 if done == 0 and wake_at < until:
                     said[0] = self.flush()
@@ -199,13 +215,22 @@ cdef class EventPump:
                     return PUMP_TIME
                 if done < 0 or done > (fds[0].revents != 0):
                     return PUMP_OTHER
+                if self.gather_s:
+                    self.is_gathering = monotonic_s() < self.gather_until
+                    if self.is_gathering:
+                        continue
                 # A pause that gains nothing costs as much as a datagram.
-                if monotonic_s() - self.turned_at < (PUMP_BURST_S if self.had_company else 2 * pause_s) and count > 1:
+                elif monotonic_s() - self.turned_at < (PUMP_BURST_S if self.had_company else 2 * pause_s) and count > 1:
                     if wait_readable(fds + 1, count - 1, pause_s):
                         return PUMP_OTHER
             done = events[0]
             why = self.run(fds[0].fd, limit, events)
             self.had_company = events[0] > done + 1
+            if why == PUMP_EMPTY and events[0] > done:
+                self.gather_until = monotonic_s() + self.gather_s
+            else:  # Neither a backlog nor the first event after a quiet time waits.
+                self.gather_until = 0.0
+                self.is_gathering = False
             said[0] = self.say()
             if said[0] != SENT or (why != PUMP_EMPTY and why != PUMP_LIMIT):
                 return why

@@ -27,3 +27,8 @@ def test_a_balanced_group_needs_a_link_that_is_not_routed():
     assert list(settings.links) == settings.peers[2] == ["sync1"]
     with pytest.raises(ValueError, match="needs a link between gw1 and gw2"):
         edited(balanced, {"routed.links": ["sync0", "sync1"]})
+
+
+def test_gathering_changes_without_a_restart_and_its_default_is_not_dumped():
+    assert not restarts_syncd(edited(), edited({"sync.gather_ms": 0}), "gw1")
+    assert "gather_ms" not in edited().sync.model_dump()

@@ -350,6 +350,63 @@ def test_a_closing_flow_is_sent_alone_if_nothing_follows(turning):
     assert len(arrived(heard)) == 2
 
 
+@pytest.fixture
+def gathering(turning):
+    """Return a pump that has sent its first event at once, and gathers for ten minutes."""
+    holder, (peer,) = turning
+    holder.pump.gather_s = 600.0
+    holder.say(1)
+    holder.turns(0.0)
+    assert len(arrived(peer)) == 1
+    return holder, peer
+
+
+def test_gathered_events_share_a_datagram_and_can_be_drained_early(gathering):
+    holder, peer = gathering
+    for port in range(2, 7):
+        holder.say(port)
+        assert holder.turns(0.001) == (holder.pump.TIME, 0, 0)
+    holder.waker.send(b"a move")
+    assert holder.turns(60.0) == (holder.pump.OTHER, 0, 0)
+    assert holder.pump.drain(holder.ours.fileno(), 64).events == 5
+    holder.sender.flush()
+    assert len(arrived(peer)) == 1
+
+
+def test_turning_gathering_off_sends_what_was_gathered(gathering):
+    holder, peer = gathering
+    holder.say(2)
+    assert holder.turns(0.0) == (holder.pump.TIME, 0, 0)
+    holder.pump.gather_s = 0.0
+    assert holder.turns(0.0) == (holder.pump.TIME, 1, 1)
+    assert len(arrived(peer)) == 1
+
+
+def test_a_backlog_is_not_gathered(gathering):
+    holder, _ = gathering
+    for port in range(2, 7):
+        holder.say(port)
+    holder.turns(0.0)
+    assert holder.pump.drain(holder.ours.fileno(), 2).why == holder.pump.LIMIT
+    assert holder.turns(0.0) == (holder.pump.TIME, 3, 3)
+
+
+def test_gathered_events_are_sent_when_the_interval_ends(turning):
+    holder, (peer,) = turning
+    holder.pump.gather_s = 0.02
+
+    def open_flows():
+        for port in range(1, 5):
+            holder.say(port)
+            received(peer)
+        holder.waker.send(b"enough")
+
+    began = time.monotonic()
+    with beside(open_flows):
+        assert holder.turns(60.0) == (holder.pump.OTHER, 4, 4)
+    assert time.monotonic() - began >= 3 * holder.pump.gather_s
+
+
 def test_another_socket_ends_it_and_what_was_said_is_out(turning):
     one, (heard,) = turning
     one.waker.send(b"now")
