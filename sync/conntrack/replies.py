@@ -170,6 +170,7 @@ class DumpPart(msgspec.Struct, frozen=True):
 
 
 _nla = nl.NLA.unpack_from
+_nlmsg_length = struct.Struct("=I").unpack_from
 _nlmsg = nl.NLMSG.unpack_from
 _u32 = nl.VALUE_U32.unpack_from
 _v4_ports = nl.V4_PORTS.unpack_from
@@ -269,6 +270,26 @@ def messages(buffer: Buffer) -> Iterator[tuple[int, int, int, int, int]]:
             )
         yield kind, flags, pid, offset + nl.HEADER_BYTES, offset + length
         offset += (length + 3) & ~3
+
+
+def message_around(buffer: bytes, start: int, position: int) -> tuple[int, int, int]:
+    """Return the type, start and padded end of the netlink message that contains `position`.
+
+    The search begins with the message at `start`, and reads only the lengths of those that it
+    skips. Raises MalformedMessageError.
+    """
+    last = len(buffer) - nl.NLMSG_BYTES
+    while start <= last:
+        (length,) = _nlmsg_length(buffer, start)
+        if length < nl.NLMSG_BYTES:
+            break
+        end = start + (length + 3 & ~3)
+        if end > position:
+            if start + length > len(buffer):
+                break
+            return _nlmsg(buffer, start)[1], start, end
+        start = end
+    raise MalformedMessageError(f"no whole netlink message at byte {start} of {len(buffer)}")
 
 
 class _Extra:

@@ -13,7 +13,7 @@ from hafw import flow
 from hafw.flow import AF_INET, AF_INET6, FlowEntry, FlowKey, Tuple
 from sync.conntrack import attributes as nl
 from sync.conntrack.attributes import PROTOS_WITH_PORTS
-from sync.conntrack.replies import messages, parse_dump
+from sync.conntrack.replies import message_around, parse_dump
 from sync.conntrack.table import DumpFilter, TupleFilter
 
 ICMP = (flow.IPPROTO_ICMP, flow.IPPROTO_ICMPV6)
@@ -237,15 +237,12 @@ def messages_matching(table: Readable, only: DumpFilter, patterns: list[bytes]) 
         re.compile(pattern).search for pattern in sorted(patterns or [b""], key=len)
     ]
     for chunk in table.dump(only):
-        hit = rarest(chunk)
-        for kind, _, _, start, end in messages(chunk):
-            if hit is None:
-                break
-            if hit.start() < end:
-                hit = rarest(chunk, end)
-                message = chunk[start - nl.HEADER_BYTES : end]
-                if kind == nl.CT_NEW and all(search(message) for search in others):
-                    yield message
+        end = 0
+        while end < len(chunk) and (hit := rarest(chunk, end)):
+            kind, start, end = message_around(chunk, end, hit.start())
+            message = chunk[start:end]
+            if kind == nl.CT_NEW and all(search(message) for search in others):
+                yield message
 
 
 def entry_of(message: bytes) -> FlowEntry:

@@ -11,6 +11,7 @@ from hafw.flow import AF_INET, AF_INET6, FlowEntry, FlowKey, SeqAdj, TcpState, T
 from sync.conntrack.replies import (
     EventKind,
     MalformedMessageError,
+    message_around,
     parse_dump,
     parse_errors,
     parse_events,
@@ -214,3 +215,15 @@ def test_errors_carry_sequence_and_errno():
     assert parse_errors(error + acknowledged) == [(9, 17), (10, 0)]
     with pytest.raises(MalformedMessageError):
         parse_errors(struct.pack("=IHHII", 16, 2, 0, 9, 7))
+
+
+def test_each_byte_of_a_dump_is_traced_to_its_message():
+    dump = b"".join(
+        struct.pack("=IH", length, kind).ljust(padded, b"\0")
+        for kind, length, padded in ((1, 20, 20), (2, 21, 24), (3, 16, 16))
+    )
+    found = [message_around(dump, 0, position) for position in range(len(dump))]
+    assert found == [(1, 0, 20)] * 20 + [(2, 20, 44)] * 24 + [(3, 44, 60)] * 16
+    for damaged in (dump[:30], dump[:40], dump[:20] + bytes(40)):
+        with pytest.raises(MalformedMessageError):
+            message_around(damaged, 0, 25)
