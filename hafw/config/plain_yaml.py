@@ -29,11 +29,14 @@ _KEY = r"[A-Za-z_][A-Za-z0-9_.-]*"
 _ENTRY = re.compile(rf"({_KEY}):(?: +(.+))?", re.DOTALL)
 _FIRST = r"(?:[A-Za-z0-9_/]|::|-(?=[0-9]))"
 _WORDS = re.compile(rf"{_FIRST}[A-Za-z0-9_./:+(),=;%@-]*(?<!:)(?: +[A-Za-z0-9_./+(),=;%@-]+)*")
+_PLAIN = rf"{_FIRST}[A-Za-z0-9_./:+-]*(?<!:)(?: [A-Za-z0-9_/(][A-Za-z0-9_./+()-]*)*"
 _TOKEN = re.compile(
     rf"[ \n]*(?:(?P<mark>[\[\]{{}},])|(?P<key>{_KEY}): +"
     rf"|(?P<quoted>\"[^\"\\\n]*\"|'[^'\n]*')"
-    rf"|(?P<plain>{_FIRST}[A-Za-z0-9_./:+-]*(?<!:)(?: [A-Za-z0-9_/(][A-Za-z0-9_./+()-]*)*))[ \n]*"
+    rf"|(?P<plain>{_PLAIN}))[ \n]*"
 )
+_SIMPLE_PAIR = re.compile(rf" *({_KEY}): (?:({_PLAIN})|\[({_PLAIN})\])(?:,|(?=\}}))")
+"""A whole ``key: value,`` or ``key: [value],`` in a flow mapping, which saves several tokens."""
 _QUOTED = re.compile(r"\"[^\"\\\n]*\"|'[^'\n]*'")
 _COMMENT = re.compile(r" +#.*")
 _INT = re.compile(r"0|-?[1-9][0-9]{0,17}")
@@ -85,7 +88,7 @@ def _lines(text: str) -> list[Line]:
         if not flow:
             lines.append((len(raw) - len(raw.lstrip(" ")), words, number))
         if flow or "[" in words or "{" in words:
-            bare = _QUOTED.sub("", words)
+            bare = _QUOTED.sub("", words) if '"' in words or "'" in words else words
             depth += bare.count("[") + bare.count("{") - bare.count("]") - bare.count("}")
             if flow or depth > 0:
                 flow.append(words)
@@ -195,7 +198,14 @@ class _BlockParser:
         is_list = words[offset] == "["
         collection: Any = [] if is_list else {}
         offset += 1
+        takes_pairs = not is_list and not self._mark and self._depth < DEPTH_MAX
         while True:
+            while takes_pairs and (pair := _SIMPLE_PAIR.match(words, offset)):
+                name, scalar, item = pair.groups()
+                if name in collection:
+                    raise _NotPlainError
+                collection[name] = _scalar(scalar) if scalar else [_scalar(item)]
+                offset = pair.end()
             token = _TOKEN.match(words, offset)
             if token is None:
                 raise _NotPlainError

@@ -235,9 +235,10 @@ def object_definition(item: bytes) -> bytes:
 
 def _without_counters(item: bytes) -> bytes:
     """Strip the data of the counter, quota and last expressions from a rule or an element."""
+    if b"quota" not in item and b"last" not in item:  # The common case needs no slow pattern.
+        first, *others = item.split(_COUNTERS[0])
+        return _COUNTERS[0].join([first, *map(_skip_attribute, others)])
     parts = _COUNTING.split(item)
-    if len(parts) == 1:
-        return item
     parts[2::2] = map(_skip_attribute, parts[2::2])
     return b"".join(parts)
 

@@ -210,7 +210,7 @@ def transaction(batch: bytes, *, commit: bool = True) -> bytes:
     """Wrap messages in a transaction. Without `commit` the kernel checks them and aborts."""
     body = nfgenmsg(resource=uapi.NFNL_SUBSYS_NFTABLES)
     end = message(uapi.NFNL_MSG_BATCH_END, uapi.NLM_F_REQUEST, body) if commit else b""
-    return message(uapi.NFNL_MSG_BATCH_BEGIN, uapi.NLM_F_REQUEST, body) + batch + end
+    return b"".join((message(uapi.NFNL_MSG_BATCH_BEGIN, uapi.NLM_F_REQUEST, body), batch, end))
 
 
 @contextmanager

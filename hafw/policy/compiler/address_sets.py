@@ -16,6 +16,7 @@ from hafw.policy.compiler.expressions import (
     TableWriter,
     address_in,
     either,
+    in_network,
     negated,
     payload,
 )
@@ -43,9 +44,7 @@ class AddressSets:
 
     def is_set(self, entries: Sequence[Entry]) -> bool:
         """Return True if the list becomes a named set, because it is long or names other lists."""
-        return len(entries) > INLINE_ADDRESSES_MAX or any(
-            isinstance(entry, str) for entry in entries
-        )
+        return len(entries) > INLINE_ADDRESSES_MAX or str in map(type, entries)
 
     def resolved(self, entries: Sequence[Entry]) -> AddressList:
         """Return all addresses of a list, including those of the named lists that it refers to."""
@@ -86,6 +85,8 @@ class AddressSets:
 
     def _matches(self, field: str, entries: Sequence[Entry], family: int) -> list[Expression]:
         """Return the alternative matches for a list: its fixed addresses, then each live set."""
+        if len(entries) == 1 and not isinstance(network := entries[0], str):
+            return [in_network(field, network)] if network.version == family else []
         if not self.is_set(entries):
             match = address_in(field, [e for e in entries if not isinstance(e, str)], family)
             return [match] if match else []

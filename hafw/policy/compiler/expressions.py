@@ -19,6 +19,7 @@ from ipaddress import (
 from typing import Any
 
 from hafw.policy.compiler.shared_sets import share_sets
+from hafw.policy.schema.addresses import first_address_text
 from hafw.policy.schema.fields import merge_ports
 
 Expression = dict[str, Any]
@@ -314,6 +315,11 @@ def address_in(field: str, networks: Iterable[Net | Ip], family: int) -> Express
     return payload(protocol, field, one_of([_network(net) for net in collapsed]))
 
 
+def in_network(field: str, network: Net) -> Expression:
+    """Return ``ip saddr NETWORK``. This is the quick, common case of `address_in`."""
+    return payload("ip" if network.version == 4 else "ip6", field, _network(network))
+
+
 def _host(address: Ip) -> Net:
     """Return the /32 or /128 network of an address."""
     return IPv4Network(address) if isinstance(address, IPv4Address) else IPv6Network(address)
@@ -322,8 +328,8 @@ def _host(address: Ip) -> Net:
 def _network(net: Net) -> Any:
     """Return a network in nft JSON: a plain address for a single host, otherwise a prefix."""
     if net.prefixlen == net.max_prefixlen:
-        return str(net.network_address)
-    return {"prefix": {"addr": str(net.network_address), "len": net.prefixlen}}
+        return first_address_text(net)
+    return {"prefix": {"addr": first_address_text(net), "len": net.prefixlen}}
 
 
 def ports_in(protocol: str, field: str, ports: list[tuple[int, int]]) -> Expression:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Hashable, Iterable
 from dataclasses import dataclass
 from functools import cached_property
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
@@ -14,6 +14,7 @@ from hafw.config.segments import segment_paths
 from hafw.errors import RefusedError
 from hafw.policy.compiler.address_sets import AddressSets
 from hafw.policy.compiler.entry_ids import limit_names
+from hafw.policy.compiler.expressions import Expression
 from hafw.policy.compiler.rule_names import RuleNumbers
 from hafw.policy.compiler.segment_networks import segment_networks, shared_interfaces
 from hafw.policy.schema.addresses import AddressList, list_of
@@ -67,6 +68,9 @@ class GatewayView:
         self._services: dict[str, Service] = {}
         self.shared_interfaces = shared_interfaces(self.node)
         """The routed segments of each interface that has more than one."""
+        self.compiled_zones: dict[Hashable, list[tuple[str, list[Expression], int | None]]] = {}
+        self.compiled_services: dict[Hashable, list[tuple[int | None, list[Expression]]]] = {}
+        """The conditions that rules with equal zones or services share. Do not modify them."""
         self.lists = AddressSets(policy)
         self.names = RuleNumbers(policy, cluster)
         self.required_events = (

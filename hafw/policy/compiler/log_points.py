@@ -98,7 +98,10 @@ def with_log_points(document: dict[str, Any]) -> dict[str, Any]:
         if "rule" in added:
             rule = added["rule"]
             expressions = _with_log_point(rule, refusals_left[rule["chain"]] > 0)
-            result.append({"add": {"rule": {**rule, "expr": expressions}}})
+            if expressions is rule["expr"]:
+                result.append(command)
+            else:
+                result.append({"add": {"rule": {**rule, "expr": expressions}}})
             refusals_left[rule["chain"]] -= bool(_refusal(rule["expr"][-1]))
         elif (verdict_map := added.get("map")) and verdict_map["name"].startswith("rules_map_"):
             key = lookups.get(f"@{verdict_map['name']}")

@@ -22,8 +22,13 @@ def rule_matches(site: GatewayView, rule: Conditions) -> Iterator[Matches]:
 
     No packet matches more than one of them.
     """
+    names = rule.all_services
+    key = tuple(names or ()), tuple(rule.source_ports or ())
+    if (services := site.compiled_services.get(key)) is None:
+        services = list(service_matches(site, names, rule.source_ports))
+        site.compiled_services[key] = services
     for family, addresses in _address_matches(site, rule):
-        for service_family, service in service_matches(site, rule.all_services, rule.source_ports):
+        for service_family, service in services:
             if family is None or service_family is None or family == service_family:
                 yield family or service_family, [*addresses, *service]
 

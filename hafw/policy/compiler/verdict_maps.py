@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from itertools import groupby, product
 from typing import Any, NamedTuple
 
@@ -141,8 +141,8 @@ class _RuleSplitter:
     """A splitter that turns policy rules into verdict map entries, caching shapes and ports."""
 
     def __init__(self, site: GatewayView) -> None:
-        self._site = site
-        self._ports = cache(self._service_ports)
+        # A cached method would be a reference cycle, which keeps the whole policy in memory.
+        self._ports = cache(partial(_service_ports, site))
         self._shape = cache(Shape)
 
     def entries(self, rule: Rule) -> list[tuple[Shape, Key]]:
@@ -168,23 +168,24 @@ class _RuleSplitter:
                     found.append((shape, (source, destination, port)))
         return found
 
-    def _service_ports(
-        self, names: Sequence[str], sent_from: Sequence[tuple[int, int]]
-    ) -> list[tuple[int | None, str, int, bytes]]:
-        """Return (family, protocol, single port or 0, other conditions) for each case of the
-        services.
-        """
-        found = []
-        for family, matches in service_matches(self._site, names or None, [*sent_from] or None):
-            header = matches[-1]["match"]["left"].get("payload", {}) if matches else {}
-            protocol = header.get("protocol", "")
-            if header.get("field") != "dport":
-                found.append((family, protocol, 0, encode(matches)))
-                continue
-            for low, high in (p for n in names for p in getattr(self._site.service(n), protocol)):
-                span = [ports_in(protocol, "dport", [(low, high)])] if low < high else []
-                found.append((family, protocol, 0 if span else low, encode(matches[:-1] + span)))
-        return found
+
+def _service_ports(
+    site: GatewayView, names: Sequence[str], sent_from: Sequence[tuple[int, int]]
+) -> list[tuple[int | None, str, int, bytes]]:
+    """Return (family, protocol, single port or 0, other conditions) for each case of the
+    services.
+    """
+    found = []
+    for family, matches in service_matches(site, names or None, [*sent_from] or None):
+        header = matches[-1]["match"]["left"].get("payload", {}) if matches else {}
+        protocol = header.get("protocol", "")
+        if header.get("field") != "dport":
+            found.append((family, protocol, 0, encode(matches)))
+            continue
+        for low, high in (p for n in names for p in getattr(site.service(n), protocol)):
+            span = [ports_in(protocol, "dport", [(low, high)])] if low < high else []
+            found.append((family, protocol, 0 if span else low, encode(matches[:-1] + span)))
+    return found
 
 
 def _networks(entries: Sequence[Entry] | None) -> list[tuple[int, int, str]]:

@@ -60,6 +60,14 @@ def rule_placements(site: GatewayView, rule: Rule) -> Iterator[RulePlacement]:
     """Yield each chain in which a rule belongs, with the conditions for its `from` and `to`
     zones.
     """
+    key = tuple(rule.from_), tuple(rule.to)
+    if key not in site.compiled_zones:
+        site.compiled_zones[key] = list(_compile_placements(site, rule))
+    yield from site.compiled_zones[key]
+
+
+def _compile_placements(site: GatewayView, rule: Rule) -> Iterator[RulePlacement]:
+    """Do the work of `rule_placements`, which depends only on the rule's zones."""
     ingress = [zone for zone in rule.from_ if zone != "self"]
     egress = [zone for zone in rule.to if zone != "self"]
     if "any" in ingress and "any" in egress:

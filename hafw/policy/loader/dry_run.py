@@ -39,7 +39,8 @@ from hafw.process.runner import ProcessSpec, run_process
 DRY_RUN_S_MAX = 20.0
 _LOCAL_ERRORS = ("Interface does not exist", "Message too long", "Operation not permitted")
 """nft errors caused by this machine, for rules that root on a gateway may well be able to load."""
-TRANSACTION_RULES = 4000
+TRANSACTION_RULES = 1000
+"""Larger transactions need more memory. With each one, the kernel validates the whole table."""
 _RULES_PER_DECLARATION_MIN = 4
 _NEEDS_FIRST_TRANSACTION = re.compile(rb'"(?:set|map|vmap|meter|concat)":')
 """Anonymous sets are numbered in the order of their creation, and nft 1.0.6 fails on limits in a

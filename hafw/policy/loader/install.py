@@ -103,6 +103,8 @@ def _prepare(
     source, policy = read_policy(file, cluster, sources)
     if policy.asked and find_spec("netfilterqueue") is None:
         raise StateError("`ask` needs NetfilterQueue: pip install -r requirements/classifier.txt")
+    source.value = None  # This frees much memory. Errors are located in the text.
+    content_hash = policy_hash(policy)  # Its temporary copy is gone before the ruleset is built.
     document = with_listable_masks(compile_policy(policy, cluster, node, merged=merged))
     if logged:
         document = with_log_points(document)
@@ -114,7 +116,7 @@ def _prepare(
     obstacles = file_obstacles(cluster, node, document, wanted) if policy.nft else FileObstacles()
     result = PolicyResult(
         ok=True,
-        hash=policy_hash(policy),
+        hash=content_hash,
         ruleset=document_hash(document),
         rules=sum(len(table.rules) for table in (wanted, *wanted.beside.values())),
         file=str(file),

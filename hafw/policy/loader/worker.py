@@ -19,6 +19,7 @@ restore flushed tables.
 from __future__ import annotations
 
 import argparse
+import ctypes
 import os
 import select
 import sys
@@ -49,6 +50,14 @@ from hafw.policy.loader.client import (
 )
 from hafw.policy.loader.kernel_state import kernel_contents, loaded_marker
 from hafw.process.quick_start import spare_collections
+
+_M_MXFAST = 1
+
+
+def _disable_fastbins() -> None:
+    """Make glibc merge freed blocks at once, which is faster for libnftables' many small ones."""
+    with suppress(AttributeError):  # Other C libraries have no mallopt(3).
+        ctypes.CDLL(None).mallopt(_M_MXFAST, 0)
 
 
 def _pin(cpus: CpuConfig) -> None:
@@ -216,4 +225,5 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 if __name__ == "__main__":
     spare_collections()
+    _disable_fastbins()
     sys.exit(main())

@@ -191,6 +191,15 @@ def address_text(number: int, family: int) -> str:
     return socket.inet_ntop(_FAMILY[family], number.to_bytes(_BITS[family] // 8))
 
 
+def first_address_text(network: IPv4Network | IPv6Network) -> str:
+    """Return ``str(network.network_address)``, but faster for IPv4.
+
+    The C library writes some IPv6 addresses differently, which would change a policy's hash.
+    """
+    address = network.network_address
+    return socket.inet_ntoa(address.packed) if type(address) is IPv4Address else str(address)
+
+
 def _element(first: int, last: int, family: int) -> Any:
     """Return a range as an nft JSON set element: a single address, a prefix or a range."""
     low = address_text(first, family)
@@ -388,9 +397,14 @@ def flattened(entries: list[Any]) -> list[Entry]:
     return [member for entry in entries for member in (entry if type(entry) is list else (entry,))]
 
 
+def _entry_text(entry: Entry) -> str:
+    """Format an entry of `source` or `destination` as `str` does."""
+    return entry if isinstance(entry, str) else f"{first_address_text(entry)}/{entry.prefixlen}"
+
+
 AddressEntry = Annotated[
     Entry,
     PlainValidator(_parse_entry),
-    PlainSerializer(str),
+    PlainSerializer(_entry_text),
     WithJsonSchema({"type": "string", "format": "entry"}),
 ]

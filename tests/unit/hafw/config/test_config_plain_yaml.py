@@ -1,5 +1,6 @@
 """Test that the fast YAML reader either agrees with the full reader or declines the input."""
 
+from itertools import product
 from typing import Any
 
 import pytest
@@ -7,7 +8,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from hafw.config.full_yaml import FullYamlParser
-from hafw.config.plain_yaml import read_plain
+from hafw.config.plain_yaml import DEPTH_MAX, read_plain
 from hafw.errors import ConfigError
 from tests.support.paths import ROOT
 
@@ -82,13 +83,13 @@ def assert_same(text):
     """Assert that both readers agree, and return True if the fast reader accepted the text."""
     marks: dict[Any, Any] = {}
     value = read_plain(text, lambda path, line, words: marks.update({path: (line, words)}))
+    assert repr(read_plain(text)) == repr(value)  # Without marks, the reader takes shortcuts.
     if value is None:
         return False
     expected = whole(text)
     assert expected is not None, "a mistake was read over"
     assert repr(value) == repr(expected[0])  # Compare by repr, because 1 == True == 1.0.
     assert marks == expected[1]
-    assert repr(read_plain(text)) == repr(value)
     return True
 
 
@@ -131,6 +132,15 @@ WRAPPED = st.lists(st.sampled_from(WRAPS), min_size=1, max_size=16).map("".join)
 def test_collections_over_several_lines_are_read_alike(text):
     for before in ("a: ", "a:\n- ", "a:\n  "):
         assert_same(before + text)
+
+
+@pytest.mark.parametrize("depth", [0, DEPTH_MAX - 2])
+def test_every_typo_in_a_flow_mapping_is_read_alike(depth):
+    rule = "{a: b c, b: [::1], c: 80}"
+    for offset, typo, removed in product(range(len(rule)), ["", *" :,[]{}\na"], (0, 1)):
+        typed = rule[:offset] + typo + rule[offset + removed :]
+        text = f"a: {'[' * depth}{typed}{']' * depth}"
+        assert read_plain(text) == read_plain(text, lambda *_: None), text
 
 
 def test_a_list_over_several_lines_is_plain():
