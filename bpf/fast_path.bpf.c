@@ -52,6 +52,15 @@ struct windows {
 // One direction of a flow. Its key is the tuple with which the direction's packets arrive.
 // With an IPv6 key, a map element fills 256 bytes. Another member would double its memory.
 struct direction {
+	// These share a cache line with the key, so the lookup of the windows can start early.
+	struct tuple peer; // The other direction's key: the inverse of the translation.
+	__u8 is_reply;
+	bool is_offloaded; // TCP only: the conntrack entry has TCP_FLAG_OFFLOADED.
+	bool is_active;    // A packet has passed since the last review.
+
+	// Only the reply direction has the windows, because downloads have most of the packets.
+	struct windows windows;
+
 	// What the slow path did. It is valid until this time, and only in this generation.
 	__u64 until_ns;
 	__u32 generation;
@@ -62,12 +71,6 @@ struct direction {
 	__u16 address_diff, port_diff; // What the translation adds to a checksum.
 	__u8 dscp;
 
-	__u8 is_reply;
-	bool is_offloaded; // TCP only: the conntrack entry has TCP_FLAG_OFFLOADED.
-	bool is_active;    // A packet has passed since the last review.
-	// Only the reply direction has the windows, because downloads have most of the packets.
-	struct windows windows;
-	struct tuple peer;    // The other direction's key: the inverse of the translation.
 	__u64 packets, bytes; // What went fast, and has not been given to accounting.
 };
 
@@ -121,10 +124,10 @@ struct fast_page {
 } page;
 
 _Static_assert(sizeof(struct direction) == 160, "DIRECTION_BYTES");
-_Static_assert(offsetof(struct direction, is_reply) == 47, "_IS_REPLY_OFFSET");
-_Static_assert(offsetof(struct direction, windows.sides[0].has_closed) == 74, "_HAS_CLOSED_OFFSETS");
-_Static_assert(offsetof(struct direction, windows.sides[1].has_closed) == 98, "_HAS_CLOSED_OFFSETS");
-_Static_assert(offsetof(struct direction, peer) == 104, "_PEER_OFFSET");
+_Static_assert(offsetof(struct direction, is_reply) == 40, "_IS_REPLY_OFFSET");
+_Static_assert(offsetof(struct direction, windows.sides[0].has_closed) == 66, "_HAS_CLOSED_OFFSETS");
+_Static_assert(offsetof(struct direction, windows.sides[1].has_closed) == 90, "_HAS_CLOSED_OFFSETS");
+_Static_assert(offsetof(struct direction, peer) == 0, "_PEER_OFFSET");
 _Static_assert(sizeof(struct report) == 48, "REPORT_BYTES");
 _Static_assert(offsetof(struct fast_page, review_tuples) == 4288, "REVIEW_TUPLES");
 _Static_assert(sizeof(page.filter) == 16384, "FILTER_BYTES");
@@ -625,8 +628,11 @@ static __always_inline int forward(struct __sk_buff *skb, bool ipv6)
 	}
 	if (packet.is_tcp && !self->is_offloaded)
 		return take_slow_path(skb, packet.segment.flags & TCP_SYN ? learn_tag(skb, &packet) : 0);
+
+	struct windows *windows = find_windows(&tuple, self, ipv6);
+
 	if (is_ordinary(skb, &packet) && is_cached(skb, self, &packet) &&
-	    (!packet.is_tcp || may_bypass(self, find_windows(&tuple, self, ipv6), &packet.segment)))
+	    (!packet.is_tcp || may_bypass(self, windows, &packet.segment)))
 		return send_cached(skb, self, &packet, ipv6);
 	if (packet.is_tcp)
 		release_if_replaced(skb, &tuple, self);

@@ -34,9 +34,9 @@ REPORTS_MAX = 4096
 """The length of the report queue. A TCP flow that finds it full is sampled again later."""
 
 # These are offsets in ``struct direction``.
-_IS_REPLY_OFFSET = 47
-_HAS_CLOSED_OFFSETS = (74, 98)
-_PEER_OFFSET = 104
+_IS_REPLY_OFFSET = 40
+_HAS_CLOSED_OFFSETS = (66, 90)
+_PEER_OFFSET = 0
 _PREROUTING = 0
 _PRIORITIES = range(-250, -234)
 """After reassembly and the ruleset's source checks (-300), and before conntrack (-200)."""
