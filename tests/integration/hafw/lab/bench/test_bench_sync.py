@@ -27,6 +27,7 @@ EXPECTED: dict[str, tuple[set[str], float, float]] = {
     "CPU per event, real packets, 2,000/s": (OURS, 0.1, 5_000),
     "snapshot of 1,000, answer to last entry": (OURS, 0.0001, 60),
     "snapshot of 1,000, answer to synced": (OURS, 0.0001, 60),
+    "snapshot of 1,000, answer to synced, floor beside the owner": (OURS, 0.0001, 60),
     "takeover, 500 replicas: role change to first packet": (OURS, 0, 10_000),
     "takeover, 500 replicas: longest gap after it": (OURS, 0.1, 10_000),
     "takeover, 500 replicas: all adopted": (OURS, 0, 60),
