@@ -488,6 +488,9 @@ class NodeView:
         beat = self.peers[node].beat
         if beat is None:
             return []
+        names_others = any(other not in (0, own, node) for other, _, _ in beat.echoes)
+        if not (names_others or self.peers[node].multicast_arrives):
+            return []  # `cluster.lease.unicast` may have removed the other nodes.
         limit_ns = UNHEARD_NS + 2 * self.params.lease_ns
         heard = {own, node} | {other for other, _, age_ns in beat.echoes if age_ns <= limit_ns}
         unheard = [voter for voter in self.voters.members if voter not in heard]

@@ -17,6 +17,7 @@ from cluster.lease.events import (
 )
 from cluster.lease.handover import NOT_HELD, SYNCD_SILENT_MS
 from cluster.lease.move_requests import DRY_RUN_MS, HOLDER_MS
+from cluster.lease.unicast import messages_for
 from cluster.lease.wire import (
     ForwardedDryRun,
     ForwardedMove,
@@ -534,5 +535,15 @@ def test_of_four_voters_the_target_must_hear_more_than_the_holder(echoes, is_ref
     bench, _ = holder()
     view = bench.core.view
     view.use_voters(FOUR)
+    view.peers[2].multicast_arrives = True
     view.peers[2].beat = replace(view.peers[2].beat, echoes=echoes)
     assert bool(bench.core.groups[1].handover.refusal(2, 0, bench.now)) == is_refused
+
+
+def test_a_heartbeat_that_was_cut_down_for_unicast_refuses_no_move():
+    bench, _ = holder()
+    view = bench.core.view
+    view.use_voters(FOUR)
+    whole = replace(view.peers[2].beat, echoes=[(node, 1, 0) for node in (1, 3, 9, 2, 0)])
+    [view.peers[2].beat] = messages_for(1, [whole], replace(view.params, node_id=2))
+    assert bench.core.groups[1].handover.refusal(2, 0, bench.now) == ""
