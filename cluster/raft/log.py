@@ -226,8 +226,10 @@ class RaftLog:
         now = pysyncobj_now()
         if self._sync._isLeader():
             due = self._get("newAppendEntriesTime")
-        else:
+        elif self._get("connectedToAnyone")():
             due = self._get("raftElectionDeadline")
+        else:  # pysyncobj starts no election now, and leaves the deadline in the past.
+            return PAUSE_S
         return float(max(due - now, 0.0) + 0.0005)
 
     def on_message(self, sender: int, message: dict[str, Any]) -> None:

@@ -124,3 +124,15 @@ def test_a_proposal_replaces_a_dead_leader_in_the_usual_time(idle):
     idle.run(ELECTION_S[1])
     assert idle.leaders[3] == 2
     assert [each.again for each in outcomes] == [True]
+
+
+def test_an_isolated_member_sleeps_and_stands_for_election_when_a_peer_returns(idle):
+    member = idle.members[2]
+    idle.cut = {2}
+    for peer in (1, 3):
+        member.connected(peer, False)
+    idle.run(2)
+    assert member.wait_s() > 0.1
+    member.connected(3, True)
+    member.tick()
+    assert member.facts().role == "candidate"
