@@ -20,7 +20,7 @@ APT_DOWNLOAD := apt-get download -qq -o APT::Sandbox::User=root
 HAS_APT := command -v apt-get >/dev/null
 require_apt = $(HAS_APT) || { echo "This target needs apt, to fetch these Debian packages: $(1)" >&2; exit 1; }
 
-.PHONY: help bench-balance api-fuzz install install-lab peers debian bpf drill drill-all drill-slow-path drill-balance drill-shards drill-routed compose-drill box vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all test-release install-system durations planted-test schedules check format docs requirements wheel pure-wheel deb release bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-bad-days bench-watching churn clean
+.PHONY: help bench-balance api-fuzz install install-lab peers debian bpf drill drill-all drill-slow-path drill-balance drill-shards drill-routed compose-drill box vagrant-drill vm-test ansible-test aws-test roles-test suricata-test pppoe-test vrf-test fast-path-test rows-test chromium browser-test site-test site-seeds test test-system test-all test-release install-system durations planted-test schedules check format docs requirements wheel pure-wheel deb release bench-failover bench-sync bench-scale bench-rest bench-policy bench-conntrack bench-forward bench-dispatch bench-doctor bench-peers bench-bad-days bench-watching churn clean
 
 help:
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-16s %s\n", $$1, $$2 }'
@@ -148,6 +148,14 @@ build/box/disk.qcow2: vagrant/box
 
 box: build/box/disk.qcow2 ## a Debian 13 for `vagrant up` with libvirt
 
+# Not libvirt-daemon-system, which would start a daemon on this machine. Debian 13 has a package for each driver.
+LIBVIRT = vagrant-libvirt libvirt-clients libvirt-daemon \
+  $(filter $(addprefix libvirt-daemon-driver-,interface network qemu storage),$(shell apt-cache pkgnames libvirt-daemon-driver-))
+vagrant-drill: install box ## `vagrant up`, a power cut of the ACTIVE machine under traffic, and `vagrant destroy`
+	$(MAKE) debian DEBIAN_PACKAGES="$(MACHINES) $(LIBVIRT)"
+	tests/vm/package
+	tests/world -m tests.vm.vagrant_drill
+
 vm-test: install box chromium ## package, systemd, ifupdown, cloud-init, reboots, revisions, API and IPsec in virtual machines (100 minutes without KVM)
 	cd vagrant && vagrant validate --ignore-provider
 	tests/vm/package
@@ -256,7 +264,7 @@ test-all: test test-system $(LONG_TARGETS) ## the tests of CI, the tests marked 
 	$(MAKE) -k -O -j$$(nproc) schedules
 
 RELEASE_TARGETS := deb release planted-test api-fuzz drill-all drill-slow-path drill-balance drill-routed drill-shards compose-drill \
-  $(LONG_TARGETS) site-seeds fast-path-test pppoe-test rows-test vrf-test vm-test schedules
+  $(LONG_TARGETS) site-seeds fast-path-test pppoe-test rows-test vrf-test vagrant-drill vm-test schedules
 test-release: ## all that CI leaves out, target by target; resumes, and prints a table (TARGETS=names, REPEAT=names, TABLE=1)
 	@$(PYTHON) -m tests.release $(or $(TARGETS),$(RELEASE_TARGETS)) $(if $(TABLE),--table) $(if $(REPEAT),--repeat $(REPEAT))
 

@@ -130,8 +130,7 @@ def prepare(machine, key):
     ]
     public = key.with_suffix(".pub").read_text().strip()
     commands = [
-        f"hostnamectl set-hostname {machine.name}",
-        shlex.join(["bash", "/tmp/prepare", public, *map(" ".join, links)]),
+        shlex.join(["bash", "/tmp/prepare", machine.name, public, *map(" ".join, links)]),
     ]
     if machine.name == WITH_IFUPDOWN:
         files |= ifupdown_files(addresses)

@@ -16,16 +16,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 
-import msgspec
 import pytest
 
-from hafw.config.load import load_cluster
-from hafw.lab.probes import plan
-from hafw.lab.probes.record import lost_reason, progressed
-from hafw.lab.probes.tcp import SEND_BUFFER_BYTES
 from tests.support.waiting import wait_for
 from tests.vm import administration
-from tests.vm.machines import BOOT_S, BUILD, SECOND_S, Machine, make_key, make_network
+from tests.vm.flows import surviving_flows
+from tests.vm.machines import BOOT_S, BUILD, Machine, make_key, make_network
 from tests.vm.systems import (
     FORWARD_AT_BOOT,
     LAB,
@@ -41,14 +37,6 @@ from tests.vm.systems import (
 )
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
-KINDS = frozenset(
-    {"snat icmp", "snat tcp-echo", "snat tcp-idle", "snat tcp-down", "dnat tcp-echo"}
-)
-OCTETS_S = 20_000
-FLOWS_S = 60 + SECOND_S * SEND_BUFFER_BYTES / OCTETS_S
-"""The time for a stream to prove that it continues, by delivering a full buffer at its rate."""
-plan.ASK_S = 60.0
-"""Agents answer after a login and a start of Python, which take long in emulation."""
 ACCOUNTING = "\naccounting: {folder: /var/log/hafw}\n"
 HEALTHY_S = 600
 POLL_S = 5
@@ -153,80 +141,29 @@ def make_active(machines, name):
     return machines[name]
 
 
-@contextmanager
 def living_flows(machines, capsys, what, longest_gaps_ms):
-    """Run flows through SNAT and DNAT in both families during the block, and require that all
-    survive.
-    """
+    """Return `surviving_flows` between the namespaces on the witness."""
     wit = machines["wit"]
 
     def spawn(host, argv, options):
         inside = ["ip", "netns", "exec", host, "/usr/lib/hafw/bin/python3", *argv[1:]]
         return wit.start_command(shlex.join(inside), **options)
 
-    addresses = plan.lab_addresses(load_cluster(LAB))
-    probes = tuple(
-        msgspec.structs.replace(
-            probe,
-            spec=msgspec.structs.replace(probe.spec, interval_ms=10 * probe.spec.interval_ms),
-        )
-        for probe in plan.plan_probes(addresses, octets_s=OCTETS_S, kinds=KINDS)
-    )
-    flows = plan.ProbeSet(spawn, addresses, probes)
-
-    def all_went_on(before):
-        time.sleep(1)  # Polling takes CPU time that the flows need.
-        flows.exchange()
-        now = flows.snapshot()
-        return all(
-            flow in before.flows and progressed(before.flows[flow], report, exchanges=5)
-            for flow, report in now.flows.items()
-        )
-
-    def reasons(before):
-        now = flows.snapshot()
-        return {
-            probe.name: reason
-            for probe in flows.probes
-            if (
-                reason := lost_reason(
-                    before.flows[probe.spec.flow],
-                    now.flows[probe.spec.flow],
-                    exchanges=5,
-                    bound_s=FLOWS_S,
-                )
-            )
-        }
-
-    try:
-        flows.start()
-        first = flows.snapshot()
-        wait_for(lambda: f"flows begin: {reasons(first)}", lambda: all_went_on(first), FLOWS_S)
-        flows.forget()
-        yield
-        before = flows.snapshot()
-        wait_for(lambda: f"flows go on: {reasons(before)}", lambda: all_went_on(before), FLOWS_S)
-        after = flows.snapshot()
-        gaps = [
-            end - start
-            for probe in flows.probes
-            if "icmp" in probe.name
-            for start, end in after.flows[probe.spec.flow].gaps
-        ]
-        longest_gaps_ms[what] = max(gaps, default=0) / 1e6
+    def report(gap_ms):
+        longest_gaps_ms[what] = gap_ms
         with capsys.disabled():
-            print(f"\n{what}: longest gap {longest_gaps_ms[what]:.0f} ms")
-    finally:
-        flows.close()
+            print(f"\n{what}: longest gap {gap_ms:.0f} ms")
+
+    return surviving_flows(spawn, report)
 
 
 def test_vagrants_provisioning_makes_a_cluster(machines):
     gw1 = machines["gw1"]
-    for file in ("hafw/lab/cluster.yaml", "hafw/lab/policy.yaml", "vagrant/cluster"):
-        gw1.write(f"/hafw/{file}", (ROOT / file).read_text())
+    for file in (LAB.with_name("policy.yaml"), ROOT / "vagrant/cluster"):
+        gw1.write(f"/tmp/{file.name}", file.read_text())
     gw1.write("/etc/hafw/cluster.yaml", LAB.read_text() + SLOW + ACCOUNTING)
     gw1.write("/root/hafw.deb", PACKAGE.read_bytes())
-    gw1.run("bash /hafw/vagrant/cluster /root/hafw.deb")
+    gw1.run("bash /tmp/cluster /root/hafw.deb")
     wait_healthy(machines)
 
 

@@ -1,0 +1,236 @@
+"""Cut the power of the ACTIVE machine of vagrant/Vagrantfile under traffic (`make vagrant-drill`).
+
+Vagrant starts the gateways and the witness. The client and the server are network namespaces on
+libvirt's bridges, which saves two machines. The control is a connection in each family that the
+policy excludes from replication, and that the same power cut must therefore break.
+"""
+
+import fcntl
+import json
+import os
+import re
+import select
+import shutil
+import signal
+import socket
+import subprocess
+import time
+from contextlib import ExitStack, contextmanager
+from functools import partial
+
+from hafw.conditions.model import FAILURE
+from hafw.config.load import load_cluster
+from hafw.kernel.netns import entered
+from hafw.lab.bench.harness import run_ip
+from hafw.lab.probes.plan import lab_addresses
+from tests.support.waiting import wait_for
+from tests.vm.flows import surviving_flows
+from tests.vm.machines import BUILD, SECOND_S, sh
+from tests.vm.private_libvirt import private_libvirt, virsh
+from tests.vm.systems import LAB, ROOT
+
+DIRECTORY = BUILD / "vagrant-drill"
+STATE = DIRECTORY / "state"
+LOGS = DIRECTORY / "logs"
+GATEWAYS = ("gw1", "gw2")
+NODES = ("wit", "gw2", "gw1")
+HOSTS = {
+    "client": ("lan0", "192.0.2.", "2001:db8:1::"),
+    "server": ("wan0", "198.51.100.", "2001:db8:2::"),
+}
+ENVIRONMENT = {
+    "VAGRANT_CWD": ROOT / "vagrant",
+    "VAGRANT_HOME": STATE / "home",
+    "VAGRANT_DOTFILE_PATH": STATE / "machines",
+    "VAGRANT_DEFAULT_PROVIDER": "libvirt",
+    "VAGRANT_CHECKPOINT_DISABLE": "1",
+    "HAFW_PACKAGE": BUILD / "vm/hafw.deb",
+    "HAFW_POLICY": STATE / "policy.yaml",
+}
+CONTROL_PORT = 7100
+CONTROL_RULE = f"""
+services:
+  control: {{tcp: [{CONTROL_PORT}]}}
+rules:
+  - {{from: lan, to: wan, services: [control], action: accept, sync: never}}
+"""
+READ_STRICTNESS = "cat /proc/sys/net/netfilter/nf_conntrack_tcp_{loose,be_liberal}"
+UP_S = 900 * SECOND_S
+COMMAND_S = 120 * SECOND_S
+ANSWER_S = 3 * SECOND_S
+INTERRUPTIONS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+def say(text):
+    print(time.strftime("%T"), text, flush=True)
+
+
+def vagrant(*arguments, timeout_s=COMMAND_S, stdout=None):
+    """Run vagrant. On an interruption it is killed, so that it holds no lock on a machine."""
+    return subprocess.run(
+        ["vagrant", *arguments], env=os.environ | ENVIRONMENT, stdin=subprocess.DEVNULL,
+        stdout=stdout, text=True, timeout=timeout_s, check=True, start_new_session=True,
+    ).stdout  # fmt: skip
+
+
+def run_on(node, command):
+    return vagrant("ssh", node, "--no-tty", "--command", command, stdout=subprocess.PIPE)
+
+
+def read_status(node):
+    return json.loads(run_on(node, "sudo hafwctl status --json || true"))
+
+
+def active_nodes(status):
+    return {row["node"] for row in status["groups"] if row["role"] == "ACTIVE"}
+
+
+def wait_healthy():
+    """Wait until the cluster reports no failure, and return the ACTIVE node."""
+    status = {}
+
+    def is_healthy():
+        status.update(read_status("gw1"))
+        return all(row["severity"] != FAILURE for row in status["problems"])
+
+    wait_for(lambda: f"a healthy cluster: {status['problems']}", is_healthy, COMMAND_S)
+    (active,) = active_nodes(status)
+    return active
+
+
+def save_journals():
+    for domain in virsh("list", "--name").split():
+        node = domain.removeprefix("hafw-")
+        try:
+            with (LOGS / f"{node}.log").open("w") as log:
+                vagrant("ssh", node, "--", "sudo journalctl -b", timeout_s=60, stdout=log)
+        except subprocess.SubprocessError:
+            say(f"cannot read the journal of {node}")
+
+
+def write_policy():
+    policy = LAB.with_name("policy.yaml").read_text()
+    ENVIRONMENT["HAFW_POLICY"].write_text(policy.replace("\nrules:\n", CONTROL_RULE))
+
+
+@contextmanager
+def machines():
+    """Start the nodes, and destroy them however the block ends."""
+    write_policy()
+    try:
+        vagrant("up", "--no-destroy-on-error", *NODES, timeout_s=UP_S)
+        yield
+    except Exception:
+        say(f"FAILED; the logs are in {LOGS}")
+        save_journals()
+        raise
+    finally:
+        for number in INTERRUPTIONS:
+            signal.signal(number, signal.SIG_IGN)
+        vagrant("destroy", "--force", "--no-parallel", *NODES)
+    assert not virsh("list", "--all", "--name"), "vagrant destroy has left a machine"
+
+
+def plug_in_hosts():
+    for host, (device, ipv4, ipv6) in HOSTS.items():
+        (bridge,) = re.findall(r"<bridge name='(\w+)'", virsh("net-dumpxml", f"hafw-{device}"))
+        sh("ip", "netns", "add", host)
+        sh(*f"ip link add {host} up master {bridge} type veth peer {device} netns {host}".split())
+        run_ip(
+            host,
+            "link set lo up",
+            f"link set {device} up",
+            *(f"address add {ipv4}{number}/24 dev {device}" for number in (10, 20)),
+            *(f"address add {ipv6}{number}/64 dev {device} nodad" for number in (10, 20)),
+        )
+    # The server has no route to the LAN, so nothing works without NAT.
+    run_ip("client", "route add default via 192.0.2.254", "route add default via 2001:db8:1::fe")
+    for addresses in lab_addresses(load_cluster(LAB)):
+        server = addresses.server
+        wait_for(f"the client reaches {server}", partial(answers_ping, server), COMMAND_S)
+
+
+def answers_ping(address):
+    ping = spawn(
+        "client", ["ping", "-c1", f"-W{ANSWER_S}", address], {"stdout": subprocess.DEVNULL}
+    )
+    return ping.wait() == 0
+
+
+def spawn(host, argv, options):
+    return subprocess.Popen(["ip", "netns", "exec", host, *argv], **options)
+
+
+def open_controls(stack):
+    """Open a connection that is not replicated in each family, and return their pairs of ends."""
+    controls = []
+    for addresses in lab_addresses(load_cluster(LAB)):
+        family = socket.AF_INET if addresses.family == 4 else socket.AF_INET6
+        target = (addresses.server, CONTROL_PORT)
+        with entered("server"):
+            listener = socket.create_server(target, family=family)
+        with listener, entered("client"):
+            listener.settimeout(COMMAND_S)
+            client = stack.enter_context(socket.create_connection(target, COMMAND_S))
+            server = stack.enter_context(listener.accept()[0])
+        assert server.getpeername()[0] == addresses.vip
+        assert carries_data(client, server), f"the IPv{addresses.family} control carries no data"
+        controls.append((client, server))
+    return controls
+
+
+def carries_data(client, server):
+    client.sendall(b"?")
+    readable, _, _ = select.select([server], [], [], ANSWER_S)
+    return bool(readable) and server.recv(1) == b"?"
+
+
+def cut_power_under_traffic():
+    for node in GATEWAYS:
+        assert run_on(node, READ_STRICTNESS).split() == ["0", "0"], f"TCP is not strict on {node}"
+    say("TCP tracking is strict on both gateways")
+
+    def report(gap_ms):
+        say(f"all flows have survived; the outage took {gap_ms / SECOND_S:.0f} ms of guest time")
+
+    with ExitStack() as stack:
+        with surviving_flows(spawn, report):
+            say("TCP and ICMP flow through SNAT, and TCP through DNAT, in IPv4 and IPv6")
+            controls = open_controls(stack)
+            active = wait_healthy()
+            (backup,) = set(GATEWAYS) - {active}
+            assert all(carries_data(*ends) for ends in controls), "a control broke before the cut"
+            say(f"cutting the power of {active}, which is ACTIVE")
+            virsh("destroy", f"hafw-{active}")
+        assert active_nodes(read_status(backup)) == {backup}
+        say(f"{backup} is ACTIVE")
+        assert not any(carries_data(*ends) for ends in controls), "a control has survived"
+        open_controls(stack)
+        say("control: the connections without replication are broken, and new ones work")
+
+
+def main():
+    for number in INTERRUPTIONS:
+        signal.signal(number, signal.default_int_handler)
+    DIRECTORY.mkdir(parents=True, exist_ok=True)
+    try:
+        fcntl.flock(os.open(DIRECTORY, os.O_RDONLY), fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise SystemExit("Another drill is running in this checkout.") from None
+    for directory in (STATE, LOGS):
+        shutil.rmtree(directory, ignore_errors=True)
+        directory.mkdir()
+    say("starting the machines")
+    try:
+        with private_libvirt(STATE, LOGS), machines():
+            plug_in_hosts()
+            cut_power_under_traffic()
+    except KeyboardInterrupt:
+        raise SystemExit("The drill was interrupted.") from None
+    finally:
+        shutil.rmtree(STATE, ignore_errors=True)
+    say("passed, and the machines are destroyed")
+
+
+if __name__ == "__main__":
+    main()
