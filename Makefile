@@ -1,4 +1,4 @@
-# Every target installs what it needs by itself on a fresh Debian 12, as root.
+# Every target installs what it needs by itself on a fresh Debian 13 or 12, as root.
 SHELL := /bin/bash
 VENV := .venv
 BIN := $(VENV)/bin
@@ -6,8 +6,11 @@ BIN := $(VENV)/bin
 PYTHON ?= /usr/bin/python3
 LAB_PACKAGES := python3 python3-venv python3-dev git clang gcc libc6-dev libbpf-dev libbpf1 \
   conntrack ethtool iproute2 iputils-ping kmod netbase nftables procps util-linux
+# From Debian 13 on, the package uses these (debian/build.py).
+SYSTEM_BINDINGS := $(if $(wildcard /usr/bin/python3.1[3-9]),python3-cryptography python3-zmq)
 TEST_PACKAGES := adduser binutils curl dnsmasq-base iptables libnetfilter-cthelper0 libnetfilter-queue1 libnetfilter-queue-dev \
-  libnfnetlink-dev man-db sip-tester spin wireguard-go wireguard-tools
+  libnfnetlink-dev man-db sip-tester spin wireguard-go wireguard-tools $(SYSTEM_BINDINGS)
+BUILD_PACKAGES := $(LAB_PACKAGES) binutils libnetfilter-queue-dev libnfnetlink-dev $(SYSTEM_BINDINGS)
 DEBIAN_PACKAGES := $(LAB_PACKAGES) $(TEST_PACKAGES)
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --no-build-isolation --no-deps
 MAKEFLAGS += --no-print-directory
@@ -263,7 +266,7 @@ $(LONG_TARGETS): test-long-%: install-system
 test-all: test test-system $(LONG_TARGETS) ## the tests of CI, the tests marked `long`, and the long simulations
 	$(MAKE) -k -O -j$$(nproc) schedules
 
-RELEASE_TARGETS := deb release planted-test api-fuzz drill-all drill-slow-path drill-balance drill-routed drill-shards compose-drill \
+RELEASE_TARGETS := platform-test lowest-test planted-test api-fuzz drill-all drill-slow-path drill-balance drill-routed drill-shards compose-drill \
   $(LONG_TARGETS) site-seeds fast-path-test pppoe-test rows-test vrf-test vagrant-drill vm-test schedules
 test-release: ## all that CI leaves out, target by target; resumes, and prints a table (TARGETS=names, REPEAT=names, TABLE=1)
 	@$(PYTHON) -m tests.release $(or $(TARGETS),$(RELEASE_TARGETS)) $(if $(TABLE),--table) $(if $(REPEAT),--repeat $(REPEAT))
@@ -353,20 +356,37 @@ requirements: ## export the pinned requirements again (needs uv)
 	echo ansible-core | uv pip compile --universal --generate-hashes --no-header --no-annotate --no-emit-index-url \
 	  --no-strip-extras --python-version 3.11 - -o requirements/ansible.txt
 
-wheel: debian $(VENV)/.created ## dist/hafw-*.whl
+.PHONY: install-build sign-release platform-test lowest-test
+install-build:
+	@$(MAKE) debian DEBIAN_PACKAGES="$(BUILD_PACKAGES)"
+	@$(MAKE) -s $(VENV)/.runtime
+
+wheel: install-build ## dist/hafw-*.whl
 	$(BIN)/pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist .
 
-pure-wheel: debian $(VENV)/.created ## dist/hafw-*-py3-none-any.whl, without native modules, for a witness
+pure-wheel: install-build ## dist/hafw-*-py3-none-any.whl, without native modules, for a witness
 	rm -rf build/lib  # Or modules that are gone would be packaged.
 	HAFW_SKIP_NATIVE=1 $(BIN)/pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist .
 
-deb: debian $(VENV)/.installed ## dist/hafw_*.deb, for this release of Debian and this architecture
+deb: install-build ## dist/hafw_*.deb, for this release of Debian and this architecture
 	rm -rf build/deb build/lib*  # Or modules that are gone would be packaged.
 	$(BIN)/pip wheel --quiet --no-deps --no-build-isolation --wheel-dir build/deb .
 	$(BIN)/python debian/build.py build/deb/hafw-*.whl
 
-release: debian $(VENV)/.installed ## dist/release: sdist, wheels, checksums, and an apt repository for this release of Debian
+release: install-build ## dist/release: sdist, wheels, witness images, checksums, and an apt repository for Debian 13 and 12
 	$(BIN)/python debian/release.py
+
+sign-release: ## sign dist/release with a GnuPG key of yours (KEY=)
+	$(BIN)/python debian/release.py --sign '$(KEY)'
+
+platform-test: install release ## the README's commands and each way to install the release, on fresh Debian 13 and testing
+	$(MAKE) debian DEBIAN_PACKAGES="gpg gpg-agent"
+	tests/world --online -m pytest -v tests/platforms
+
+LOWEST = $(shell sed -nE '/^dependencies/,/^]/s/ *"([^>]+)>=([0-9.]+).*/\1==\2/p' pyproject.toml)
+lowest-test: ## `make test` on Debian 13, with the lowest versions that pyproject.toml allows
+	debian/inside --fresh trixie-lowest sh -ec 'make install; $(BIN)/pip install --quiet $(LOWEST)'
+	debian/inside --offline trixie-lowest make test
 
 clean:
 	rm -rf $(VENV) build dist *.egg-info sync/native/*.so cluster/native/*.so hafw/kernel/bpf_objects .pytest_cache .mypy_cache .ruff_cache .hypothesis

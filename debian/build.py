@@ -2,6 +2,7 @@
 
 The package has all the Python that hafw needs in /usr/lib/hafw, a virtual environment of the
 system's Python: the pinned requirements, and hafw's wheel with its native codec and BPF objects.
+From Debian 13 on, it uses the system's OpenSSL, libzmq and libsodium.
 ``make deb`` runs this script with a Python that has hafw installed.
 """
 
@@ -33,6 +34,7 @@ HOME = "usr/lib/hafw"
 """The virtual environment's path, which the units and maintainer scripts rely on."""
 AWS_SERVICES = ("ec2", "signin", "sso", "sso-oidc", "sts")
 """The API descriptions that the package keeps of botocore's: EC2, and those for credentials."""
+SYSTEM_PACKAGES = Path("/usr/lib/python3/dist-packages")
 FUTURE_RELEASES = {"forky": 14, "duke": 15}
 MAINTAINER = "hafw maintainers <maintainers@hafw.invalid>"
 SCRIPT = """\
@@ -157,16 +159,15 @@ def create_environment(stage: Path, wheel: Path, python: tuple[int, int]) -> Non
     )
     packages = home / f"lib/python{number}/site-packages"
     packages.mkdir(parents=True)
-    pip = [sys.executable, "-m", "pip", "--python", home / "bin/python3", "install", "--quiet"]
-    pip += [
-        "--disable-pip-version-check",
-        "--no-compile",
-        "--no-deps",
-        "--no-warn-script-location",
-    ]
+    pip = [sys.executable, "-m", "pip", "--python", home / "bin/python3", "--quiet"]
+    pip += ["--disable-pip-version-check"]
+    install = [*pip, "install", "--no-compile", "--no-deps", "--no-warn-script-location"]
     for pinned in ("requirements/run.txt", "requirements/classifier.txt", "requirements/aws.txt"):
-        run(*pip, "--require-hashes", "-r", ROOT / pinned)
-    run(*pip, wheel)
+        run(*install, "--require-hashes", "-r", ROOT / pinned)
+    run(*install, wheel)
+    if uses_system_libraries(python):
+        run(*pip, "uninstall", "--yes", "cryptography", "pyzmq")
+        add_system_bindings(packages)
     if not (codec := list(packages.glob("sync/native/_codec.*.so"))):
         sys.exit(f"{wheel} has no native codec: install a C compiler and build it again")
     others = *packages.glob("cluster/native/*.so"), *packages.glob("netfilterqueue/*.so")
@@ -191,6 +192,31 @@ def create_environment(stage: Path, wheel: Path, python: tuple[int, int]) -> Non
         # These name paths of the build machine, or only pip needs them.
         if record.name in ("RECORD", "INSTALLER", "REQUESTED", "direct_url.json"):
             record.unlink()
+
+
+def uses_system_libraries(python: tuple[int, int]) -> bool:
+    """Return True on Debian 13 and later, whose cryptography and pyzmq are new enough."""
+    return platform.freedesktop_os_release()["ID"] == "debian" and python >= (3, 13)
+
+
+def add_system_bindings(packages: Path) -> None:
+    """Add Debian's cryptography and pyzmq, which load the system's libraries, to `packages`.
+
+    cryptography uses Python's stable ABI, and is linked. pyzmq fits one Python, and is copied: a
+    release upgrade of Debian replaces python3-zmq, and hafwd could then no longer start.
+    """
+    if not (SYSTEM_PACKAGES / "zmq").is_dir():
+        sys.exit("Debian's pyzmq is missing: apt-get install python3-zmq")
+    # Older packages have a directory `cryptography`. dpkg would not replace it with a link, and at
+    # a downgrade would write through such a link. So the link has another path.
+    (packages / "from-debian").mkdir()
+    (packages / "from-debian/cryptography").symlink_to(SYSTEM_PACKAGES / "cryptography")
+    (packages / "from-debian.pth").write_text("from-debian\n")
+    unwanted = shutil.ignore_patterns("__pycache__", "tests")
+    shutil.copytree(SYSTEM_PACKAGES / "zmq", packages / "zmq", ignore=unwanted)
+    (metadata,) = SYSTEM_PACKAGES.glob("pyzmq-*.dist-info")
+    shutil.copytree(metadata, packages / metadata.name)
+    shutil.copy("/usr/share/doc/python3-zmq/copyright", packages / metadata.name / "LICENSE")
 
 
 def compile_all(stage: Path, python: tuple[int, int]) -> None:
@@ -335,10 +361,13 @@ def depends(python: tuple[int, int]) -> list[str]:
     libc = run("dpkg-query", "-W", "-f", "${Version}", "libc6").partition("-")[0]
     time64 = "t64" if python >= (3, 12) else ""  # From Debian 13 on.
     major, minor = python
+    libraries = ["libgcc-s1", "libstdc++6"]  # For pydantic-core and the bundled libzmq.
+    if uses_system_libraries(python):
+        libraries += ["libzmq5 (>= 4.3.5)", "python3-cryptography (>= 43)"]
     return [
         *("adduser", "conntrack", "iproute2", "libnftables1", f"libssl3{time64}", "nftables"),
         *("ethtool", "libbpf1", "libnetfilter-queue1", "libnfnetlink0", "netbase"),
-        *("libgcc-s1", "libstdc++6"),  # For the bundled libzmq.
+        *libraries,
         f"libc6 (>= {libc})",
         # Not a range of `python3`: a release upgrade of Debian would then remove hafw. The old
         # interpreter stays installed beside the new one for as long as a package depends on it.

@@ -1,4 +1,4 @@
-"""The paths of a node's files. Environment variables can move the roots, for tests only.
+"""The paths of a node's files. Tests and the witness image move the roots with variables.
 
 ====================== ======================================================================
 /run/hafw/NODE          hafwd.sock leased.sock syncd.sock raftd.sock, *.pid, *.lock, *.log

@@ -74,11 +74,11 @@ def test_debian_testing_sorts_between_two_releases(monkeypatch):
         assert run("dpkg", "--compare-versions", older, "lt", newer).returncode == 0
 
 
-def test_the_copyright_file_names_everything_that_is_bundled(unpacked):
+def test_the_copyright_file_names_everything_that_is_bundled(deb, unpacked):
     text = (unpacked / "usr/share/doc/hafw/copyright").read_text()
     (packages,) = unpacked.glob("usr/lib/hafw/lib/*/site-packages")
     libraries = {file.name.partition("-")[0] for file in packages.glob("*.libs/*")}
-    assert "libzmq" in libraries
+    assert ("libzmq" in libraries) != ("libzmq5" in field(deb, "Depends"))
     for name in (*libraries, "OpenSSL", "libffi"):
         assert f"\n{name}, " in text
     assert "contains pyo3 " in text

@@ -9,10 +9,11 @@ import pytest
 
 from tests.packaging.building import ROOT, run
 
+SUFFIXES = {"trixie": "deb13", "bookworm": "deb12"}
 CONTROL = """\
 Package: hafw
-Version: 0.9.0~dev1+gabc+deb12
-Architecture: all
+Version: 0.9.0~dev1+gabc+{suffix}
+Architecture: {architecture}
 Maintainer: test <test@example.org>
 Description: a summary
  A second line.
@@ -26,23 +27,29 @@ def script(monkeypatch):
     del sys.modules["build"]
 
 
-def test_apt_fetches_the_package_from_the_repository(script, tmp_path):
-    for name in ("package/DEBIAN", "repository", "etc/apt", "var/lib/apt/lists", "var/cache/apt"):
+@pytest.mark.parametrize("wanted", SUFFIXES)
+def test_apt_fetches_the_package_of_its_debian_release(script, wanted, tmp_path):
+    for name in ("package/DEBIAN", "etc/apt", "var/lib/apt/lists", "var/cache/apt"):
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / "package/DEBIAN").chmod(0o755)
-    (tmp_path / "package/DEBIAN/control").write_text(CONTROL)
     repository = tmp_path / "repository"
-    assert run("dpkg-deb", "--build", tmp_path / "package", repository).returncode == 0
-    script["write_apt_index"](repository)
+    architecture = run("dpkg", "--print-architecture").stdout.strip()
+    for suite, suffix in SUFFIXES.items():
+        control = CONTROL.format(suffix=suffix, architecture=architecture)
+        (tmp_path / "package/DEBIAN/control").write_text(control)
+        package = tmp_path / f"{suite}.deb"
+        assert run("dpkg-deb", "--build", tmp_path / "package", package).returncode == 0
+        script["add_suite"](repository, suite, package)
 
-    (tmp_path / "etc/apt/sources.list").write_text(f"deb [trusted=yes] file:{repository} ./\n")
+    source = f"deb [trusted=yes] file:{repository} {wanted} main\n"
+    (tmp_path / "etc/apt/sources.list").write_text(source)
     config = tmp_path / "apt.conf"
     config.write_text(f'Dir "{tmp_path}";\nAPT::Sandbox::User "root";\n')
     for arguments in (["update"], ["download", "hafw"]):
         done = run("env", f"APT_CONFIG={config}", "apt-get", *arguments, cwd=tmp_path)
         assert done.returncode == 0, done.stderr
-    (package,) = repository.glob("*.deb")
-    assert (tmp_path / package.name).read_bytes() == package.read_bytes()
+    (fetched,) = tmp_path.glob("hafw_*.deb")
+    assert fetched.read_bytes() == (tmp_path / f"{wanted}.deb").read_bytes()
 
 
 def test_sha256sum_notices_a_changed_file(script, tmp_path):

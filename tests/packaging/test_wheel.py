@@ -22,7 +22,8 @@ def gateway(wheel, tmp_path_factory):
     The machine has no network, so the packages that pip needs are placed next to the wheel.
     """
     folder = tmp_path_factory.mktemp("copied")
-    for file in (wheel, ROOT / "requirements/run.txt", *ROOT.glob("debian/*.service")):
+    units = (*ROOT.glob("debian/*.service"), *ROOT.glob("debian/*.target"))
+    for file in (wheel, ROOT / "requirements/run.txt", *units):
         shutil.copy(file, folder)
     done = run(
         sys.executable, "-m", "pip", "download", "-q", "--require-hashes",
@@ -31,7 +32,7 @@ def gateway(wheel, tmp_path_factory):
     assert done.returncode == 0, done.stderr
     section = PAGE.read_text().partition("## Without the package")[2]
     commands = re.findall(r"^gw1# (.+)$", section, re.MULTILINE)
-    assert len(commands) == 6
+    assert len(commands) == 5
     with new_machine() as machine:
         machine.sh("mkdir -p /etc/systemd/system /etc/hafw")
         given = f"cd {folder}\nexport PIP_NO_INDEX=1 PIP_FIND_LINKS=packages"
@@ -112,7 +113,7 @@ def test_console_script_answers_help(script, gateway):
 
 
 def test_the_unit_starts_what_was_installed_and_it_can_be_removed(gateway):
-    unit = gateway.sh("cd /etc/systemd/system; cat hafwd.service hafw-boot.service")
+    unit = gateway.sh("cd /etc/systemd/system; cat hafwd.service hafw-boot.service hafw-lease@*")
     for program in re.findall(r"^Exec\w+=[-+!@:]*(\S+)", unit, re.MULTILINE):
         gateway.sh(f"test -x {program}")
     gateway.sh(f"cat > /etc/hafw/cluster.yaml <<'END'\n{CLUSTER}END")

@@ -82,6 +82,11 @@ class Host:
         self._booted = [ROOT / "tests/booted", self.disk, name, f"/run/netns/hafw-{name}"]
         self._process = None
 
+    def use_system(self, root):
+        """Make the host a copy of the system in the directory `root`, instead of this machine."""
+        self.disk.mkdir()
+        (self.disk / "lower").symlink_to(root)
+
     def prepare(self, script):
         """Run a shell script in the host's file system while the host is off."""
         subprocess.run([*self._booted, "sh", "-ec", script], check=True)
@@ -126,7 +131,8 @@ class Host:
         """Run a shell script on the booted host and return the result, even if it fails."""
         return subprocess.run(
             ["nsenter", "--target", str(self.pid), "-m", "-n", "-p", "-u", "sh", "-ec", script],
-            env={"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}, text=True, check=False, timeout=120,
+            env={"PATH": "/usr/local/sbin:/usr/sbin:/usr/bin:/sbin:/bin"},
+            text=True, check=False, timeout=120,
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         )  # fmt: skip
 
@@ -233,6 +239,8 @@ class BootedLab(Connections):
         name = self.active.name
         self.lab.silence(name)
         self.active.off()
+        if (self.active.disk / "lower").exists():
+            self.active.prepare("nft flush ruleset")  # An older nft can crash on it (ADR 23).
         self.lab.power_off(name)
         lost = "ip -$v route flush proto 104; ip -$v address flush dev lo scope global"
         self.lab.spawn(name, ["sh", "-c", f"for v in 4 6; do {lost}; done"]).wait()
