@@ -55,6 +55,8 @@ def comparable(frames):
         is_own = frame[23] in (1, 50) if is_ipv4 else frame[20] == 58
         if not is_ipv4 and frame[20] == 44:
             frame = frame[:58] + frame[62:]
+        if not is_ipv4 and frame[20] == 50 and frame[68] == 44:
+            frame = frame[:106] + frame[110:-16]  # A fragment in ESP, whose ICV covers the id.
         found.append((side, frame[26 if is_ipv4 else 18 :] if is_own else frame))
     return found
 

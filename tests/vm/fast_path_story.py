@@ -39,8 +39,13 @@ def compare_machines(comparison):
     for gateway in comparison.gateways:
         gateway.run("tc qdisc del dev port-wan0 root")
         gateway.tend()
-    for rng in map(Random, range(12)):
-        comparison.compare_machine(drawn_machine(rng), rng)
+
+
+def compare_drawn_machines_and_resets(comparison):
+    for seed in range(12):
+        rng = Random(seed)
+        went_fast = comparison.compare_machine(drawn_machine(rng), rng)
+        print(f"seed {seed}: no difference, {'fast' if went_fast else 'slow'}")
     for version in (4, 6):
         for octets in (50 << 20, 3 << 30):
             comparison.compare_resets(version, octets, Random(version))
@@ -59,7 +64,9 @@ def main():
                 compare_forged_segments((fast, slow), version, way)
             check_true_reset(fast, version, 3 << 30)
             print(f"IPv{version}: forged segments are dropped, and a true RST passes")
-        compare_machines(Comparison(fast, slow))
+        comparison = Comparison(fast, slow)
+        compare_machines(comparison)
+        compare_drawn_machines_and_resets(comparison)
         fast.testbed.forget_flows()
         assert fast.fast_path.programs.tuples == 0
 
