@@ -65,6 +65,17 @@ def say(text):
     print(time.strftime("%T"), text, flush=True)
 
 
+def handle_interruptions(handler):
+    for number in INTERRUPTIONS:
+        signal.signal(number, handler)
+
+
+def interrupt_once(_number, _frame):
+    """Interrupt the drill, and keep further signals from interrupting the clean-up."""
+    handle_interruptions(signal.SIG_IGN)
+    raise KeyboardInterrupt
+
+
 def vagrant(*arguments, timeout_s=COMMAND_S, stdout=None):
     """Run vagrant. On an interruption it is killed, so that it holds no lock on a machine."""
     return subprocess.run(
@@ -125,8 +136,8 @@ def machines():
         save_journals()
         raise
     finally:
-        for number in INTERRUPTIONS:
-            signal.signal(number, signal.SIG_IGN)
+        handle_interruptions(signal.SIG_IGN)
+        say("destroying the machines")
         vagrant("destroy", "--force", "--no-parallel", *NODES)
     assert not virsh("list", "--all", "--name"), "vagrant destroy has left a machine"
 
@@ -210,8 +221,7 @@ def cut_power_under_traffic():
 
 
 def main():
-    for number in INTERRUPTIONS:
-        signal.signal(number, signal.default_int_handler)
+    handle_interruptions(interrupt_once)
     DIRECTORY.mkdir(parents=True, exist_ok=True)
     try:
         fcntl.flock(os.open(DIRECTORY, os.O_RDONLY), fcntl.LOCK_EX | fcntl.LOCK_NB)
