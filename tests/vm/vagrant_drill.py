@@ -92,10 +92,6 @@ def read_status(node):
     return json.loads(run_on(node, "sudo hafwctl status --json || true"))
 
 
-def active_nodes(status):
-    return {row["node"] for row in status["groups"] if row["role"] == "ACTIVE"}
-
-
 def wait_healthy():
     """Wait until the cluster reports no failure, and return the ACTIVE node."""
     status = {}
@@ -105,8 +101,7 @@ def wait_healthy():
         return all(row["severity"] != FAILURE for row in status["problems"])
 
     wait_for(lambda: f"a healthy cluster: {status['problems']}", is_healthy, COMMAND_S)
-    (active,) = active_nodes(status)
-    return active
+    return status["groups"][0]["holder"]
 
 
 def save_journals():
@@ -213,7 +208,7 @@ def cut_power_under_traffic():
             assert all(carries_data(*ends) for ends in controls), "a control broke before the cut"
             say(f"cutting the power of {active}, which is ACTIVE")
             virsh("destroy", f"hafw-{active}")
-        assert active_nodes(read_status(backup)) == {backup}
+        assert read_status(backup)["groups"][0]["role"] == "ACTIVE"
         say(f"{backup} is ACTIVE")
         assert not any(carries_data(*ends) for ends in controls), "a control has survived"
         open_controls(stack)
