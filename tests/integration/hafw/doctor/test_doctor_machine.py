@@ -41,6 +41,7 @@ for folder in /sys /etc /proc; do mount -nt tmpfs made $folder; done
 mkdir -p {NET}/stat {WANTS} /etc/sysctl.d /etc/modules-load.d /run/systemd/system
 ln -s /run/proc/self /run/proc/net /proc
 put /proc/meminfo 'MemTotal: 4194304 kB'
+put /sys/kernel/btf/vmlinux
 put {CT}_count 1000; put {CT}_max 262144; put {CT}_buckets 262144
 put /proc/sys/net/core/netdev_max_backlog 1000; put /proc/sys/net/core/bpf_jit_enable 1
 put /proc/sys/net/ipv6/neigh/default/gc_thresh2 512
