@@ -27,6 +27,12 @@ def restart(lab, text, *nodes):
         lab.start(node)
 
 
+def problems(node):
+    """Return the code and fields of each problem. There are none until a daemon answers."""
+    status = json.loads(hafwctl("status", "--json", "--node", node).stdout)
+    return [(row["code"], row["fields"]) for row in status.get("problems", [])]
+
+
 def test_a_witness_that_did_not_come_is_left_out_and_added_later(lab_alone):
     lab = Lab()
     lab.up()
@@ -42,15 +48,7 @@ def test_a_witness_that_did_not_come_is_left_out_and_added_later(lab_alone):
     for node in GATEWAYS:
         wait_for(
             f"{node} says who is missing and what to do",
-            lambda node=node: (  # type: ignore[misc]
-                ("voters_unknown", {"peers": ["wit"]})
-                in [
-                    (row["code"], row["fields"])
-                    for row in json.loads(hafwctl("status", "--json", "--node", node).stdout)[
-                        "problems"
-                    ]
-                ]
-            ),
+            lambda node=node: ("voters_unknown", {"peers": ["wit"]}) in problems(node),
         )
     assert cluster.holders() == []
 

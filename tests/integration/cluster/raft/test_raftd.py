@@ -221,7 +221,7 @@ def without_the_last_record(data):
         ("journal", lambda data: data[:-5], "truncated in the record"),
         pytest.param("journal", flipped, "the record at byte", marks=pytest.mark.long),
         ("journal", without_the_last_record, "was committed"),
-        pytest.param("journal", lambda _: b"", "do not begin", marks=pytest.mark.long),
+        pytest.param("journal", lambda _: b"", "lack the journal header", marks=pytest.mark.long),
         ("vote", lambda _: os.urandom(30), "fail the checksum"),
         pytest.param("dump", lambda _: b"x" * 99, "fail the checksum", marks=pytest.mark.long),
     ],
