@@ -6,8 +6,8 @@ BIN := $(VENV)/bin
 PYTHON ?= /usr/bin/python3
 LAB_PACKAGES := python3 python3-venv python3-dev git clang gcc libc6-dev libbpf-dev libbpf1 \
   conntrack ethtool iproute2 iputils-ping kmod netbase nftables procps util-linux
-# From Debian 13 on, the package uses these (debian/build.py).
-SYSTEM_BINDINGS := $(if $(wildcard /usr/bin/python3.1[3-9]),python3-cryptography python3-zmq)
+# From Debian 13 on, the package uses these (debian/build.py). Testing has no number, and Python may not be installed yet.
+SYSTEM_BINDINGS := $(shell . /etc/os-release && [ "$$ID" = debian ] && [ "$${VERSION_ID:-99}" -ge 13 ] && echo python3-cryptography python3-zmq)
 TEST_PACKAGES := adduser binutils curl dnsmasq-base iptables libnetfilter-cthelper0 libnetfilter-queue1 libnetfilter-queue-dev \
   libnfnetlink-dev man-db sip-tester spin wireguard-go wireguard-tools $(SYSTEM_BINDINGS)
 BUILD_PACKAGES := $(LAB_PACKAGES) binutils libnetfilter-queue-dev libnfnetlink-dev $(SYSTEM_BINDINGS)
