@@ -114,6 +114,11 @@ class NodePaths:
         return self.run / "ruleset.pack"
 
     @property
+    def boot_guard_ended(self) -> Path:
+        """The file that the boot guard leaves if it ends without a policy. `run` may not exist."""
+        return Path(f"{self.run.parent}-{self.node}-boot-guard-ended")
+
+    @property
     def inspection_socket(self) -> Path:
         """The socket to which an inspection engine writes its log of dropped packets."""
         return self.run / "inspection.sock"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -211,6 +212,7 @@ def begin(node: str) -> None:
         "gateway\n  hafwctl key rotate switch --node NODE",
         err=True,
     )
+    _warn_of_relay_secret(node)
 
 
 @rotate.command()
@@ -251,6 +253,7 @@ def switch(node: str, without: tuple[str, ...]) -> None:
 def finish(node: str, without: tuple[str, ...]) -> None:
     """Drop the old key. Every other gateway must already encrypt with the new one."""
     _print_keys(node, _rotate_step(node, "finish", without=without))
+    _warn_of_relay_secret(node)
 
 
 @rotate.command()
@@ -298,6 +301,24 @@ def _print_keys(node: str, ring: Keyring) -> None:
     row = _row(node, ring.fingerprints, ring.seals, None, phase(ring))
     del row["seals_s"]
     give_result(f"{node} decrypts with key{plural} {opens}, encrypts with {ring.seals}", **row)
+
+
+def _warn_of_relay_secret(node: str) -> None:
+    """Tell the operator of a gateway with routed segments what a rotation does not replace."""
+    from hafw.attraction.routed import RELAY_DEVICE
+    from hafw.clients.namespace import node_namespace
+    from hafw.errors import HafwError
+    from hafw.kernel.device_list import index_of
+    from hafw.paths import NodePaths
+
+    with suppress(HafwError, OSError), node_namespace(node, NodePaths(node)):
+        if index_of(RELAY_DEVICE):
+            click.echo(
+                "Warning: a rotation keeps the secret with which the gateways relay the packets "
+                "of routed segments. If sync.key has leaked, replace all keys: "
+                "/usr/share/doc/hafw/operating/keys.md",
+                err=True,
+            )
 
 
 def _print_next_step(when: str, step: str) -> None:

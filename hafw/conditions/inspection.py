@@ -11,6 +11,12 @@ INSPECTION_BYPASSED = Kind(
     "on {node}: restart the engine, with every queue of `inspection` in policy.yaml",
 )
 """With `fail: drop`, the condition is `hafw.conditions.fitness.INSPECTION_FAILS` instead."""
+INSPECTION_STOPPED = Kind(
+    "inspection_stopped",
+    WARNING,
+    "the inspection engine (pid {pid}) is stopped, so inspected connections would stall here",
+    "on {node}: `kill -CONT {pid}`, or restart the engine",
+)
 INSPECTION_OVERLOADED = Kind(
     "inspection_overloaded",
     WARNING,

@@ -21,6 +21,8 @@ DAMPED = Kind(
     "group {group}: {peer} is damped after {count} losses ({reason}): not preferred, [until it "
     "has been stable for another {left_s:.0f} s|and the fault persists]; to prefer it again at "
     "once: hafwctl node undamp {peer}",
+    "repair the cause first. Damping does not stop the moves of a check that flaps: raise its "
+    "keys fall and rise in cluster.yaml, or count for an upstream check",
 )
 DAMPED_BY_PEERS = Kind(
     "damped_by_peers",

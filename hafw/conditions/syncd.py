@@ -54,8 +54,13 @@ FAST_PATH_FAILED = Kind(
     "fast_path_failed", WARNING, "the fast path cannot run, so packets take the slow path: {error}"
 )
 FAST_PATH_OFF = Kind("fast_path_off", NOTE, "the fast path is not used: {reason}")
+OBSTACLE_ADVICE = (
+    "; this costs only CPU time. To use the fast path, remove the obstacle or limit it to new "
+    "connections (ct state new): /usr/share/doc/hafw/operating/fast-path.md"
+)
+"""The end of a note about a rule or tc filter that keeps the fast path off."""
 FAST_PATH_PARTLY_OFF = Kind(
-    "fast_path_partly_off", NOTE, "the fast path is not used on {text}: {reason}"
+    "fast_path_partly_off", NOTE, "the fast path is not used on {text}: {reason}" + OBSTACLE_ADVICE
 )
 FAST_PATH_FULL = Kind(
     "fast_path_full",

@@ -18,6 +18,7 @@ import argparse
 import os
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from hafw.errors import HafwError
@@ -95,10 +96,13 @@ def main(argv: list[str] | None = None) -> int:
         if guard(notifier, options.wait):
             return 0
         problem = f"no policy was loaded within {options.wait:g} s"
-        problem += ": forwarding is off, and input is not filtered; see hafwctl status"
+        problem += ": forwarding is off, and this gateway's own ports are now open to every "
+        problem += "network, so that you can log in; see hafwctl status"
     except HafwError as error:
         problem = f"cannot filter until the policy is loaded: {error}"
     sys.stderr.write(f"hafw: {problem}\n")
+    with suppress(OSError):
+        NodePaths(options.node).boot_guard_ended.touch()
     return 1
 
 

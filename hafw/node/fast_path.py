@@ -107,5 +107,6 @@ class FastPathPermission(Reconciler):
                 self._permit = FastPathPermit(f"the rules cannot be read: {error}")
                 self._read_at = 0.0
         why_not = "" if config.fast_path.bypass_rules else self._policy_obstacle()
-        self._client.tell_fast_path(FastPathPermit(why_not) if why_not else self._permit)
+        permit = FastPathPermit(why_not + syncd.OBSTACLE_ADVICE) if why_not else self._permit
+        self._client.tell_fast_path(permit)
         return NextPass(rest_s=max(REST_S, RESTS * (time.monotonic() - begun)), on_tick=True)

@@ -26,6 +26,7 @@ from hafw.process.instance import process_state
 from hafw.status.facts import DaemonFacts, NodeFacts
 from hafw.status.gather import (
     SYNC_DISABLED,
+    boot_guard_alarms,
     daemon_facts,
     now_ns,
     read_devices,
@@ -181,7 +182,8 @@ class StatusCollector:
             has_syncd = self._daemons.has_syncd
             daemons.append(self._child_facts("syncd", syncd) if has_syncd else SYNC_DISABLED)
         daemons.append(self._child_facts("raftd", raft))
-        alarms: list[Condition] = []
+        policy = self._generations.facts() if self._is_gateway else None
+        alarms = boot_guard_alarms(self._paths) if policy and not policy.hash else []
         return NodeFacts(
             node=self._node,
             now_ns=now_ns(),
@@ -191,7 +193,7 @@ class StatusCollector:
             syncd=None if isinstance(syncd, Unavailable) else syncd,
             raft=None if isinstance(raft, Unavailable) else raft,
             gates=read_gates(self._config, self._node, self._paths, alarms),
-            policy=self._generations.facts() if self._is_gateway else None,
+            policy=policy,
             conditions=[*self._components.conditions(), *alarms],
             counters=self._components.counters(),
             drills=self._drills.summary,

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hafw.kernel.nfqueue import socket_inode
+from hafw.process.instance import process_state
 
 FILES_MAX = 16
 FILE_BYTES_MAX = 1 << 20
@@ -24,18 +25,24 @@ _SURVIVABLE = ("ignore", "pass-packet", "pass-flow", "bypass")
 
 
 class Engine(NamedTuple):
-    """The user of the engine's process, and the mistakes in its settings if it is Suricata."""
+    """The engine's user and process, and the mistakes in its settings if it is Suricata."""
 
     uid: int = 0
     lacks_drop_log: bool = False
     drops_after_gaps: bool = False
+    pid: int = 0
+
+    def is_stopped(self) -> bool:
+        """Return True if a signal has stopped the process. An idle queue does not show that."""
+        state = process_state(self.pid)
+        return state is not None and state[0] == "T"
 
 
 def examine_engine(port_id: int, sockets: Collection[Path]) -> Engine:
     """Examine the process that has a netlink port. Its drop log should go to one of `sockets`."""
     with suppress(OSError):  # The engine has ended.
         if process := _owner(port_id):
-            return examine_process(process, sockets)
+            return examine_process(process, sockets)._replace(pid=int(process.name))
     return Engine()
 
 

@@ -124,6 +124,8 @@ class InspectionMonitor(Reconciler):
         if not self._queues:
             return []
         found = [self._failure or inspection.INSPECTION_RUNS()]
+        if not self._failure and self._engine.is_stopped():
+            found = [inspection.INSPECTION_STOPPED(pid=self._engine.pid)]
         if not self._failure and time.monotonic() < self._overloaded_until:
             found.append(inspection.INSPECTION_OVERLOADED())
         if error := self._error or self._drop_log.error:

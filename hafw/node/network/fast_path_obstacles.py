@@ -13,6 +13,7 @@ from functools import cache
 from pathlib import Path
 
 from hafw.attraction import group_interfaces
+from hafw.conditions.syncd import OBSTACLE_ADVICE
 from hafw.config.model import ClusterConfig
 from hafw.ipc.messages import FastPathPermit
 from hafw.kernel import uapi
@@ -47,7 +48,7 @@ def check_machine(config: ClusterConfig, node_name: str) -> FastPathPermit:
             return FastPathPermit(why_not)
         objects = (content for _, content in dump_nftables(uapi.NFT_MSG_GETOBJ, query=_TIMEOUTS))
         if why_not := _legacy_table() or timeout_obstacle(objects):
-            return FastPathPermit(why_not)
+            return FastPathPermit(why_not + OBSTACLE_ADVICE)
         interfaces = group_interfaces(config, node_name)
         links = _read_links()
         served = [_with_lower(interface, links) for interface in served_interfaces(interfaces)]
@@ -56,7 +57,7 @@ def check_machine(config: ClusterConfig, node_name: str) -> FastPathPermit:
     segments = {interface.segment for interface in interfaces if interface.parent not in obstacles}
     # Hardly any flow arrives and leaves by the same segment.
     if obstacles and (len(segments) < 2 or len(obstacles) > OBSTACLES_MAX):
-        return FastPathPermit(next(iter(obstacles.values())))
+        return FastPathPermit(next(iter(obstacles.values())) + OBSTACLE_ADVICE)
     return FastPathPermit("", obstacles)
 
 

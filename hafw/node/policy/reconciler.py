@@ -196,7 +196,8 @@ class PolicyReconciler(Reconciler):
         # The NAT hooks are gone as well, so forwarded packets would leave untranslated.
         self._forwarding.enforce(False)
         self._record_repair(
-            "removed hafw's nftables tables; not forwarded until they were loaded again"
+            "removed hafw's nftables tables, so new connections may have passed unfiltered for a "
+            "moment; keep it from running nft flush ruleset"
         )
         # Stay undecided until a load was tried: stopping leased now would move the group.
         self._policy.decided = False

@@ -1,10 +1,13 @@
 """Test that keys are created once, are equal on all nodes and are not overwritten by accident."""
 
 import os
+from contextlib import nullcontext
 
 import pytest
+from click.testing import CliRunner
 
-from hafw.crypto.keyring import read_key
+from hafw.cli.key import key
+from hafw.crypto.keyring import read_key, read_keyring
 from hafw.errors import RefusedError, StateError
 from hafw.node.membership.keys import init_keys
 from hafw.paths import NodePaths
@@ -94,3 +97,17 @@ def test_a_bad_source_changes_nothing():
 def test_a_name_that_leads_elsewhere_is_refused(name):
     with pytest.raises(RefusedError, match="cannot be a node's name"):
         NodePaths(name)
+
+
+@pytest.mark.parametrize("step", ["begin", "finish"])
+@pytest.mark.parametrize("relays", [False, True])
+def test_a_rotation_says_that_it_keeps_the_secret_of_the_relay(monkeypatch, step, relays):
+    paths = NodePaths("gw1")
+    init_keys(paths)
+    ring = read_keyring(paths.sync_key)
+    monkeypatch.setattr("hafw.cli.key._rotate_step", lambda *_, **__: ring)
+    monkeypatch.setattr("hafw.clients.namespace.node_namespace", lambda *_: nullcontext())
+    monkeypatch.setattr("hafw.attraction.routed.RELAY_DEVICE", "lo" if relays else "missing")
+    result = CliRunner().invoke(key, ["rotate", step, "--node", "gw1"])
+    assert result.exit_code == 0, result.output
+    assert ("replace all keys" in result.stderr) == relays

@@ -13,6 +13,8 @@ from hafw.kernel.netns import empty_namespace, entered
 from hafw.kernel.nft.blocking_chains import chains_blocking_flows
 from hafw.kernel.nft.foreign_chains import foreign_base_chains
 from hafw.kernel.nft.tables import BOOT_TABLE, OWN_TABLES, inet_table_exists
+from hafw.paths import NodePaths
+from hafw.status.gather import boot_guard_alarms
 
 pytestmark = pytest.mark.integration
 FORWARDING = ("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding")
@@ -27,6 +29,11 @@ def configure(addresses):
     sh(f"""ip address add {addresses[0]}/24 dev eth0
       ip address add {addresses[1]}/64 dev eth0 nodad
       ip link set eth0 up""")
+
+
+@pytest.fixture(autouse=True)
+def _run_root(tmp_path, monkeypatch):
+    monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path / "run"))
 
 
 @pytest.fixture
@@ -89,6 +96,17 @@ def test_without_a_policy_the_operator_gets_in_again_and_nothing_is_forwarded(ho
         assert process.wait(30) == 1
     assert not inet_table_exists(BOOT_TABLE)
     assert [sysctl.read(key) for key in FORWARDING] == ["0", "0"]
+
+
+def test_open_ports_are_reported_until_a_policy_is_loaded(hosts, tmp_path, capfd):
+    paths = NodePaths("gw1")
+    assert boot_guard_alarms(paths) == []
+    with guard(tmp_path, "sync.key", wait_s=0) as process:
+        process.wait(30)
+    assert "own ports are now open" in capfd.readouterr().err
+    assert [alarm.code for alarm in boot_guard_alarms(paths)] == ["boot_guard_ended"]
+    sh("; ".join(f"nft add table inet {table}" for table in OWN_TABLES))
+    assert boot_guard_alarms(paths) == []
 
 
 def test_a_witness_is_left_alone(hosts, tmp_path):

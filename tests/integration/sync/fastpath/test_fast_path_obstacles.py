@@ -117,6 +117,7 @@ def test_the_programs_are_detached_while_an_obstacle_lasts(gateway, version, rul
         gateway.sweep()
         gateway.tend()
         assert (codes(gateway), attached(gateway)) == ([code], kept)
+        assert "remove the obstacle" in gateway.fast_path.conditions(now=0)[0].text
         assert gateway.fast_path.programs.checks_windows == bool(kept)
         assert not tcp_is_offloaded(gateway.entry(flow))
         assert all(gateway.send(flow.packet(end)) for end in (0, 1))

@@ -24,7 +24,7 @@ def mistakes(process, command, settings, main=""):
     (directory / "suricata.yaml").write_text(f"exception-policy: auto\n{main}")
     (directory / "hafw.yaml").write_bytes(os.fsencode(settings))
     (process / "cmdline").write_text(command.replace(" ", "\0"))
-    return examine_process(process, [Path("/run/hafw-gw1-inspection.sock")])[1:]
+    return examine_process(process, [Path("/run/hafw-gw1-inspection.sock")])[1:3]
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,10 @@
-"""Test the order in which hafwd ends blocked connections and reports a failed engine."""
+"""Test when hafwd reports a failed engine, and that it ends blocked connections first."""
 
 import asyncio
+import os
+import signal
+import subprocess
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -46,3 +50,30 @@ def test_blocked_hairpin_connections_end_before_the_fault_is_reported(tmp_path, 
     monkeypatch.setattr(monitor, "read_queues", lambda: {0: QueueSample(1, 0, 0)})
     monkeypatch.setattr(monitor.QueueWatch, "failure", lambda *_, now: failures[-1])
     assert asyncio.run(scenario()) == [[1], "fault"]
+
+
+def test_a_stopped_engine_is_reported_although_no_packet_waits(tmp_path, monkeypatch):
+    async def scenario(pid):
+        paths = SimpleNamespace(
+            node="gw1", inspection_socket=tmp_path / "s", run=tmp_path / "hafw/gw1"
+        )
+        config = SimpleNamespace(groups={})
+        component = monitor.InspectionMonitor(config, paths, Mock(), Mock(), Mock())
+        await component.reconcile()
+        running = component.conditions()[0]
+        os.kill(pid, signal.SIGSTOP)
+        os.waitpid(pid, os.WUNTRACED)
+        stopped = component.conditions()[0]
+        component.close()
+        assert (running.code, stopped.code) == ("inspection_runs", "inspection_stopped")
+        assert stopped.command("gw1").line == f"kill -CONT {pid}"
+
+    monkeypatch.setattr(monitor, "loaded_queues", lambda: {0: False})
+    monkeypatch.setattr(monitor, "read_queues", lambda: {0: QueueSample(1, 0, 0)})
+    with subprocess.Popen(["sleep", "600"]) as engine:
+        try:
+            process = Path(f"/proc/{engine.pid}")
+            monkeypatch.setattr("hafw.node.inspection.engine._owner", lambda _: process)
+            asyncio.run(scenario(engine.pid))
+        finally:
+            engine.kill()

@@ -57,6 +57,7 @@ class Gateway:
         )
         log = structlog.get_logger()
         mended = RepairLog()
+        self.repairs = mended
         forwarding = ForwardingSwitch(lambda _: [], mended, log)
         self.care = PolicyReconciler(self.policy, forwarding, mended, self.decide, log)
 
@@ -161,3 +162,14 @@ def test_a_load_by_hand_waits_for_the_one_that_is_going_on(gateway, monkeypatch)
         await first
 
     gateway.run(story)
+
+
+def test_the_warning_after_a_flush_says_that_connections_may_have_passed(gateway):
+    async def story():
+        gateway.flush()
+        await gateway.state("in force")
+
+    gateway.run(story)
+    assert any(
+        "may have passed unfiltered" in alarm.text for alarm in gateway.repairs.conditions()
+    )
