@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 from hafw.conditions.leased import ERA_FILE_UNWRITABLE
 from hafw.lab.drills.conductor import Conductor
 from hafw.lab.drills.steps import NO_NODE, all_restarted
@@ -46,6 +48,8 @@ def disk(conductor: Conductor, _variant: str) -> None:
     machine.shrink_disk(active)
     conductor.wait_ready_and_voting(SMALL_DISK_BOUND_S)
     conductor.fault(f"full disk on {active}", machine.fill_disk, takeover="never", hold_s=FULL_S)
+    free_blocks = os.statvfs(lab.paths(active).lib).f_bfree
+    conductor.require(f"the disk of {active} has no free block", free_blocks == 0)
     old = lab.pids(active).get("leased")
     conductor.fault(
         f"SIGKILL of leased on {active}, its disk full",

@@ -101,7 +101,7 @@ def nothing(*_, **__):
             id="no-kill", marks=pytest.mark.long,
         ),
         pytest.param(
-            "disk", "", ("MachineFaults", "fill_disk", ""), "does not vote while its disk is full",
+            "disk", "", ("MachineFaults", "fill_disk", ""), "has no free block",
             id="no-full-disk", marks=pytest.mark.long,
         ),
         pytest.param(
