@@ -257,17 +257,23 @@ site-seeds: install ## many seeds of site-test side by side, each with a log in 
 	seq $(or $(SEED),1) inf | head -n $(or $(SEEDS),200) | xargs -P $(or $(JOBS),$$(nproc)) -I@ sh -c \
 	  'tests/world -m tests.site.main $(if $(ROUTED),--routed) --seed @ --shrink 0 >build/site-test/seed-@.log 2>&1 && echo seed @ passed || ! echo seed @ FAILED'
 
-# The tests marked `long`, with one target for each directory, so that an interrupted release run loses little.
+# The tests marked `long`, with one target for each directory.
 LONG_DIRECTORIES := unit simulation fuzz integration/cluster integration/hafw integration/sync
 LONG_TARGETS := $(addprefix test-long-,$(subst /,-,$(LONG_DIRECTORIES)))
 $(LONG_TARGETS): test-long-%: install-system
 	tests/world --online -m pytest -m long -k "not many_more_schedules" tests/$(subst -,/,$*)
 
+# These take hours together, so a release runs them file by file.
+LONG_FILES := $(patsubst tests/%.py,test-long/%,$(sort $(shell grep -rlF --include='test_*.py' mark.long tests/integration 2>/dev/null)))
+$(LONG_FILES): test-long/%: install-system
+	tests/world --online -m pytest -m long tests/$*.py
+
 test-all: test test-system $(LONG_TARGETS) ## the tests of CI, the tests marked `long`, and the long simulations
 	$(MAKE) -k -O -j$$(nproc) schedules
 
 RELEASE_TARGETS := platform-test lowest-test planted-test api-fuzz drill-all drill-slow-path drill-balance drill-routed drill-shards compose-drill \
-  $(LONG_TARGETS) site-seeds fast-path-test pppoe-test rows-test vrf-test vagrant-drill vm-test schedules
+  $(filter-out test-long-integration-%,$(LONG_TARGETS)) $(LONG_FILES) \
+  site-seeds fast-path-test pppoe-test rows-test vrf-test vagrant-drill vm-test schedules
 test-release: ## all that CI leaves out, target by target; resumes, and prints a table (TARGETS=names, REPEAT=names, TABLE=1)
 	@$(PYTHON) -m tests.release $(or $(TARGETS),$(RELEASE_TARGETS)) $(if $(TABLE),--table) $(if $(REPEAT),--repeat $(REPEAT))
 

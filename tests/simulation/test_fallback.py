@@ -39,7 +39,7 @@ def test_one_schedule(seed):
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-def test_many_more_schedules():
+def test_more_schedules():
     assert sum(len(world.takeovers) for world in FALLBACK.run_many(range(1000))) > 1000
 
 
