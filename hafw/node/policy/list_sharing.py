@@ -71,8 +71,8 @@ class ListSharing(Component):
         return await send_list_change(self._peers, self._lists, request)
 
     def conditions(self) -> list[Condition]:
-        """Return the lists that the kernel refuses, or that cannot be refreshed."""
-        found = []
+        """Return the lists that the kernel refuses, have revived entries, or fail to refresh."""
+        found = self._lists.conditions(self._policy.list_sources)
         if self._lists.error:
             found.append(hafwd.LIVE_LISTS_REFUSED(error=self._lists.error))
         return found + self.refresher.conditions()

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 
 import msgspec
 
+from hafw.conditions import Condition, hafwd
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError, RefusedError, StateError
 from hafw.kernel.nft.batch import send_batch
@@ -20,6 +21,7 @@ from hafw.node.policy.manager import PolicyManager
 from hafw.policy.store import kernel_sets
 from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
 from hafw.policy.store.kernel_sets import StoredLists, now_ms
+from hafw.policy.store.list_names import sets_by_list, span_texts
 from hafw.policy.store.spans import (
     DELETED,
     SPANS_MAX,
@@ -28,7 +30,9 @@ from hafw.policy.store.spans import (
     active_spans,
     is_whole,
     merged,
+    revived,
     stamped_update,
+    unchanged,
 )
 
 RESERVED_SPANS = 100_000
@@ -39,6 +43,8 @@ because the kernel walks the whole set.
 """
 CLOCK_STEP_S = 5.0
 COUNT_S = 10.0
+EXAMPLES_MAX = 3
+"""The number of entries of each IP version that a warning names."""
 
 
 class LiveLists:
@@ -62,6 +68,8 @@ class LiveLists:
         self.hash = _hash(self._lists, encode_with_checksum(StoredLists(self._lists)))
         self.error = ""
         self.entries = self.blocked = 0
+        self.revived: Lists = {}
+        """The entries that a long absent gateway has brought back, until they are changed."""
 
     @property
     def spans(self) -> Lists:
@@ -149,10 +157,43 @@ class LiveLists:
         }
         content = encode_with_checksum(StoredLists(lists))
         if lists != self._lists:
+            self.revived = self._find_revived(lists, now)
             # The store raises an alarm; the addresses are still blocked.
             with suppress(StateError):
                 self._store.write(LISTS, content)
         return lists, _hash(lists, content)
+
+    def _find_revived(self, lists: Lists, now: int) -> Lists:
+        """Return the revived entries of the lists that are about to replace the stored ones."""
+        try:
+            stored_ms = int(self._store.path(LISTS).stat().st_mtime * 1000)
+        except OSError:
+            return {}  # A new gateway learns all entries, however old.
+        found = {}
+        for name, spans in lists.items():
+            old = self._lists.get(name, [])
+            entries = self.revived.get(name, [])
+            if spans != old:
+                entries = sorted(unchanged(entries, spans) + revived(old, spans, stored_ms, now))
+            if entries:
+                found[name] = entries
+        return found
+
+    def conditions(self, refreshed: Collection[str]) -> list[Condition]:
+        """Return a warning for each list with revived entries, unless it is `refreshed`."""
+        found = []
+        entries = self.revived
+        for name, sets in sets_by_list(list(entries)).items():
+            examples = []
+            count = 0
+            for family, set_name in sets.items():
+                spans = active_spans(entries.get(set_name, []), now_ms())
+                examples += span_texts(spans[:EXAMPLES_MAX], family)
+                count += len(spans)
+            if count and name not in refreshed:
+                what = ", ".join(examples)
+                found.append(hafwd.LIST_ENTRIES_REVIVED(list=name, count=count, what=what))
+        return found
 
     async def _write(self, old: Lists | None, *, refill_all: bool = False) -> None:
         """Write the lists to the kernel's sets, and retry more thoroughly if that is refused.

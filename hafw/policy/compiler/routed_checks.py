@@ -263,6 +263,8 @@ class _ReplyCheck:
                 )
             return
         answering = self._groups(home, _hosts([target]))
+        if len(answering) == 1 and answering <= exposed:
+            yield from self._client_findings(path, rule, target, home, min(answering))
         if not (failing := {name for name in exposed if answering != {name}}):
             return
         remedy = f"add {target} to groups.{min(failing)}.networks in cluster.yaml"
@@ -279,6 +281,43 @@ class _ReplyCheck:
             f"{f'group {min(answering)}' if len(answering) == 1 else 'any shard'}: {remedy}",
             refused=is_certain and failing == asking,
         )
+
+    def _client_findings(
+        self, path: str, rule: Dnat, target: Ip, home: str, group: str
+    ) -> Iterator[_StrayReplies]:
+        """Yield a finding for each group whose `networks` attract the replies to its own hosts.
+
+        A VIP decides the group of the request, but the reply has only the two hosts' addresses.
+        """
+        parts = (part for site in self._sites for part in destination_parts(site, rule))
+        if not any(part.vips for part in parts if part.target.address == target):
+            return
+        rivals = self.contested[home]
+        if group in self._assigned and target in self._assigned[group]:
+            rivals = rivals[rivals.index(group) :]
+        clients = list_of(
+            network
+            for site in self._sites
+            for segment in site.segments
+            if segment in rule.on and segment != home
+            for network in site.networks(segment)
+            if network.version == target.version
+        )
+        lists = self._sites[0].lists
+        if rule.source:
+            clients = clients.without(clients.without(lists.resolved(rule.source)))
+        if rule.except_source:
+            clients = clients.without(lists.resolved(rule.except_source))
+        for name in rivals:
+            if name == group or name not in self._assigned:
+                continue
+            if clients.without(clients.without(self._assigned[name])).count:
+                yield _StrayReplies(
+                    path,
+                    f"replies from {target} to clients in groups.{name}.networks reach group "
+                    f"{name} instead of {group}: let these clients use the server's own address, "
+                    "and add them to except_source",
+                )
 
     def _asking_groups(self, rule: Dnat | Redirect, family: int) -> set[str]:
         """Return the groups that get the requests of a destination NAT rule."""

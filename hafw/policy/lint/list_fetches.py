@@ -1,14 +1,31 @@
-"""Warn of rules that keep the gateways from refreshing their own address lists. Pure."""
+"""Find the rules that depend on refreshed address lists, or prevent their refresh. Pure."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
+from hafw.policy.lint.nft_files import find_in_nft_syntax
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.list_sources import ListSource
-from hafw.policy.schema.model import Policy, Rule
+from hafw.policy.schema.model import Policy, Rule, conditions
+
+
+def refreshed_list_uses(policy: Policy) -> dict[str, str]:
+    """Return the place of the first use of each refreshed list, by the name of the list."""
+    if not (sources := policy.list_sources):
+        return {}
+    uses: dict[str, str] = {}
+    for path, entries in conditions(policy):
+        for entry in entries:
+            if isinstance(entry, str) and entry in sources:
+                uses.setdefault(entry, path)
+    for name in sources:
+        if place := find_in_nft_syntax(policy, rf"@live_{re.escape(name)}_[46]\b"):
+            uses.setdefault(name, place)
+    return uses
 
 
 def blocked_fetches(policy: Policy) -> Iterator[str]:

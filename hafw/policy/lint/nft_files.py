@@ -9,6 +9,7 @@ from itertools import product
 
 from hafw.config.model import ClusterConfig
 from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Policy
 from hafw.policy.schema.nft_text import Line
 
@@ -70,6 +71,27 @@ def file_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
                     f"by {virtual}, not {device}; {remedy}"
                 )
                 break
+
+
+def daylight_saving_warnings(policy: Policy, node: str) -> Iterator[str]:
+    """Yield a warning if the policy matches the time of day, for a node with daylight saving time.
+
+    The kernel compares UTC. nft converts the times once, with the offset at that moment.
+    """
+    if place := find_in_nft_syntax(policy, r"\bmeta\W+(?:key\W+)?hour\b"):
+        yield (
+            f"{place}: meta hour does not follow daylight saving time, so the period shifts when "
+            f"the clocks change: set the time zone of {node} to UTC, and write the times in UTC"
+        )
+
+
+def find_in_nft_syntax(policy: Policy, pattern: str) -> str | None:
+    """Return the place of the first `nft` condition or line of an nft file that has a pattern."""
+    for number, rule in enabled(policy.rules):
+        if rule.nft and re.search(pattern, str(rule.nft)):
+            return f"rules.{number}.nft"
+    found = policy.nft_text.find(pattern)
+    return f"{found[0].file}:{found[0].number}" if found else None
 
 
 def _masquerades_on_a_segment(line: Line, cluster: ClusterConfig) -> bool:

@@ -52,10 +52,10 @@ class _RuleSummary:
         return all(
             outer is None or (inner is not None and inner <= outer)
             for outer, inner in zip(self.parts, other.parts, strict=True)
-        ) and _covers_services(self.services, other.services)
+        ) and covers_services(self.services, other.services)
 
 
-def _covers_services(outer: Services, inner: Services) -> bool:
+def covers_services(outer: Services, inner: Services) -> bool:
     """Return True if the first services match everything that the second match."""
     if outer is None or inner is None:
         return outer is None
@@ -66,7 +66,7 @@ def _covers_services(outer: Services, inner: Services) -> bool:
     )
 
 
-def _service_resolver(policy: Policy) -> Callable[[Conditions], Services]:
+def service_resolver(policy: Policy) -> Callable[[Conditions], Services]:
     """Return a function that resolves a rule's services, so that names and ports compare."""
     resolve = cache(partial(_resolve_services, cache(policy.service)))
     return lambda rule: resolve(tuple(names)) if (names := rule.all_services) else None
@@ -136,7 +136,7 @@ def _index_keys(
 
 def _rules(policy: Policy) -> Iterator[_RuleSummary]:
     """Yield a comparable summary of each filter rule."""
-    services = _service_resolver(policy)
+    services = service_resolver(policy)
     for number, rule in enabled(policy.rules):
         accepts = rule.action == "accept"
         handling = rule.owner, rule.handoff, rule.ask, rule.inspect
@@ -156,7 +156,7 @@ def _snat_rules(policy: Policy, cluster: ClusterConfig) -> Iterator[_RuleSummary
         vip for group in cluster.groups.values() for vips in group.vips.values() for vip in vips
     }
     assigned = list_of(network for group in cluster.groups.values() for network in group.networks)
-    services = _service_resolver(policy)
+    services = service_resolver(policy)
     for path, rule in policy.nat.sources:
         new = rule.address if isinstance(rule, Snat) else []
         # A group's address translates only that group's flows. Other flows reach the later rules.
@@ -178,7 +178,7 @@ def _snat_rules(policy: Policy, cluster: ClusterConfig) -> Iterator[_RuleSummary
 
 def _marks(policy: Policy) -> Iterator[_RuleSummary]:
     """Yield a comparable summary of each entry of `marks`."""
-    services = _service_resolver(policy)
+    services = service_resolver(policy)
     for number, item in enabled(policy.marks):
         yield _RuleSummary(
             f"marks.{number}",

@@ -9,6 +9,7 @@ from hafw.policy.compiler.hint_checks import hint_warnings
 from hafw.policy.compiler.nat_coverage import reply_path_warnings
 from hafw.policy.lint.blocked_forwards import blocked_port_forwards, missed_port_forwards
 from hafw.policy.lint.cross_group import cross_group_warnings
+from hafw.policy.lint.exposed_backup import exposed_backup_warnings
 from hafw.policy.lint.handoff import handoff_warnings
 from hafw.policy.lint.list_fetches import blocked_fetches
 from hafw.policy.lint.nft_files import file_warnings
@@ -36,6 +37,7 @@ def policy_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
         unmatchable_conditions(policy, cluster),
         hint_warnings(policy, cluster),
         uplink_warnings(policy, cluster),
+        exposed_backup_warnings(policy, cluster),
     )
     shown = list(islice(found, WARNINGS_MAX))
     return [*shown, "there are more such warnings"] if next(found, None) else shown

@@ -3,7 +3,8 @@
 An established flow survives a load because its conntrack entry does. That fails where a policy
 decides per packet whether, or where, the entry is looked up: `notrack`, and in nft files also
 `ct zone set`, `tproxy` and stateless address translation. Each load records a fingerprint of every
-such statement, and the next load compares its own with these.
+such statement, and the next load compares its own with these. The layout of the ct mark is
+recorded too, because a flow keeps the mark that it got from its first packet.
 """
 
 from __future__ import annotations
@@ -14,9 +15,16 @@ from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from hafw.flow import UPLINK_ID_MAX, UPLINK_SHIFT, USER_MARK_MASK
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.matches import service_matches
-from hafw.policy.loader.load_record import FLOW_STATEMENTS, FlowStatement
+from hafw.policy.loader.load_record import (
+    FLOW_STATEMENTS,
+    MARK_BIT,
+    OTHER_BIT,
+    ZERO_BIT,
+    FlowStatement,
+)
 from hafw.policy.nft_files.variables import definitions
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Notrack
@@ -35,6 +43,23 @@ def statements(site: GatewayView) -> dict[str, FlowStatement]:
     }
     if site.policy.nft_text.says("|".join(FLOW_STATEMENTS.values())):
         found |= _file_statements(site)
+    return found | _mark_layout(site)
+
+
+def _mark_layout(site: GatewayView) -> dict[str, FlowStatement]:
+    """Return the use of each of the policy's bits in the ct mark."""
+    marks = {item.mark for _, item in enabled(site.policy.marks) if item.mark}
+    found = {}
+    for position in range(USER_MARK_MASK.bit_length()):
+        bit = 1 << position
+        key = f"ct mark bit {position}"
+        if bit & site.names.mask:
+            found[key] = FlowStatement(OTHER_BIT, "accounting")
+        elif site.policy.uplinks and bit & (UPLINK_ID_MAX << UPLINK_SHIFT):
+            found[key] = FlowStatement(OTHER_BIT, "uplinks")
+        elif marks and bit & site.names.mark_mask:
+            is_set = any(mark & bit for mark in marks)
+            found[key] = FlowStatement(MARK_BIT if is_set else ZERO_BIT, "marks")
     return found
 
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import gc
 import json
+import time  # noqa: TID251 - a shell, which reads the time zone
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
@@ -43,6 +44,8 @@ from hafw.policy.compiler.inspection import INSPECT_QUEUE
 from hafw.policy.compiler.log_points import with_log_points
 from hafw.policy.compiler.names import FORMER_TABLES, KEPT_TABLES, REPLACED_TABLES
 from hafw.policy.lint.handoff import handoff_blockers
+from hafw.policy.lint.list_fetches import refreshed_list_uses
+from hafw.policy.lint.nft_files import daylight_saving_warnings
 from hafw.policy.lint.own_networks import guarded_sources
 from hafw.policy.lint.warnings import policy_warnings
 from hafw.policy.loader.client import (
@@ -68,6 +71,10 @@ from hafw.policy.nft_files.load import uses_nft_syntax
 from hafw.policy.reader import read_policy
 from hafw.policy.schema.model import Policy
 from hafw.policy.sources import MAGIC, Sources
+from hafw.policy.store.files import SOURCES, PolicyStore
+from hafw.policy.store.kernel_sets import now_ms, read_lists
+from hafw.policy.store.refreshes import StoredRefreshes, set_names
+from hafw.policy.store.spans import active_spans
 
 
 def prepare(
@@ -114,13 +121,16 @@ def _prepare(
     if has_nft_syntax := uses_nft_syntax(policy):
         send_ruleset(batch, commit=False)
     obstacles = file_obstacles(cluster, node, document, wanted) if policy.nft else FileObstacles()
+    warnings = [*policy_warnings(policy, cluster), *obstacles.warnings(cluster)]
+    if time.daylight:
+        warnings += daylight_saving_warnings(policy, node)
     result = PolicyResult(
         ok=True,
         hash=content_hash,
         ruleset=document_hash(document),
         rules=sum(len(table.rules) for table in (wanted, *wanted.beside.values())),
         file=str(file),
-        warnings=(*policy_warnings(policy, cluster), *obstacles.warnings(cluster)),
+        warnings=tuple(warnings),
         least_packets=min_handoff_packets(policy, cluster) or UNSET,
         flows_stay=handoff_blockers(policy, cluster) or UNSET,
         stays_slow=obstacles.in_own_table or UNSET,
@@ -143,6 +153,7 @@ def _prepare(
         any(rule.synproxy for rule in policy.enabled_rules) or _mentions_synproxy(policy),
         stateful_names(document, wanted),
         entry_ids(policy),
+        refreshed_list_uses(policy),
     )
 
 
@@ -174,7 +185,22 @@ def check_policy(
         staged.parent.mkdir(exist_ok=True)
         write_atomically(staged, msgspec.msgpack.encode(prepared), mode=0o600)
     result = with_cut_flows(paths, prepared)
-    return replace(result, warnings=(*_unread_queue_warnings(paths, prepared), *result.warnings))
+    warnings = _unread_queue_warnings(paths, prepared) + _empty_list_warnings(paths, prepared)
+    return replace(result, warnings=(*warnings, *result.warnings))
+
+
+def _empty_list_warnings(paths: NodePaths, prepared: PreparedPolicy) -> list[str]:
+    """Return a warning for each list that the policy uses before its first refresh."""
+    store = PolicyStore(paths)
+    records = (store.read(SOURCES, StoredRefreshes) or StoredRefreshes()).records
+    new = [name for name in prepared.refreshed_lists if name not in records]
+    stored = read_lists(store) if new else {}  # Reading long lists takes a second.
+    return [
+        f"{prepared.refreshed_lists[name]}: list {name} is empty until its first refresh, so it "
+        "neither blocks nor admits any address yet; `hafwctl set list` shows when it has entries"
+        for name in new
+        if not any(active_spans(stored.get(key, []), now_ms()) for key in set_names(name).values())
+    ]
 
 
 def _unread_queue_warnings(paths: NodePaths, prepared: PreparedPolicy) -> list[str]:

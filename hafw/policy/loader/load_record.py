@@ -24,6 +24,12 @@ FLOW_STATEMENTS = {
     "tproxy": r"\btproxy\b",
     "stateless NAT": r"\b(?:ip6?\s+[sd]addr|(?:tcp|udp|th)\s+[sd]port)\s+set\b",
 }
+MARK_BIT = "mark bit"
+"""A bit of the ct mark that an entry of `marks` sets."""
+ZERO_BIT = "zero bit"
+"""A bit of the ct mark that must be zero for a flow's mark to be recognized."""
+OTHER_BIT = "other bit"
+"""A bit of the ct mark that holds part of a rule number or of an uplink's id."""
 
 
 class FlowStatement(msgspec.Struct, frozen=True):
@@ -75,7 +81,17 @@ def _file(paths: NodePaths) -> Path:
 def cut_flows(
     before: Mapping[str, FlowStatement], after: Mapping[str, FlowStatement]
 ) -> Iterator[str]:
-    """Yield a warning for each way in which the change cuts established flows."""
+    """Yield a warning for each way in which the change cuts or mismarks established flows."""
+    for key, old in before.items():
+        new = after.get(key, old)
+        if old.kind in (MARK_BIT, OTHER_BIT) and (old.kind == OTHER_BIT) != (
+            new.kind == OTHER_BIT
+        ):
+            yield (
+                f"bits of the ct mark pass from `{old.place}` to `{new.place}`: established flows "
+                "keep the old layout, and may have a wrong mark or none until they end"
+            )
+            break
     for kind in FLOW_STATEMENTS:
         removed = _only_in(before, after, kind)
         added = _only_in(after, before, kind)

@@ -73,6 +73,8 @@ class PreparedPolicy(msgspec.Struct, frozen=True):
     """The names of the sets and objects whose state a load keeps."""
     entries: dict[str, str] = {}
     """The id of each rule, NAT rule and mark, by its path."""
+    refreshed_lists: dict[str, str] = {}
+    """Where the policy first uses each list that has a URL or host names."""
 
 
 def take_staged(staged: Path | None) -> PreparedPolicy | None:

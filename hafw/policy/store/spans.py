@@ -142,6 +142,24 @@ def within(spans: list[Span], others: list[Span]) -> list[Span]:
     return _combined(near, others, lambda own, other: _NOTHING if other == _NOTHING else own)
 
 
+def revived(old: list[Span], new: list[Span], stored_ms: int, now_ms: int) -> list[Span]:
+    """Return the entries of `new` that were probably deleted so long ago that `old` has forgotten.
+
+    They are missing from `old`, although they were added before it was stored at `stored_ms`.
+    """
+    limit_ms = min(stored_ms, now_ms - REMEMBER_S * 1000)
+    aged = {span for span in new if span[2][0] < limit_ms and span[2][1] > now_ms}
+    unknown = sorted(aged.difference(old)) if aged else []
+    near = old[slice(*_window(old, unknown))]
+    return _combined(unknown, near, lambda own, other: own if other == _NOTHING else _NOTHING)
+
+
+def unchanged(spans: list[Span], current: list[Span]) -> list[Span]:
+    """Return the parts of `spans` that have the same stamp in `current`."""
+    near = current[slice(*_window(current, spans))]
+    return _combined(spans, near, lambda own, other: own if own == other else _NOTHING)
+
+
 def without(spans: list[Span], few: list[Span]) -> list[Span]:
     """Return `spans` with the addresses of the short list `few` cut out."""
     spans = list(spans)

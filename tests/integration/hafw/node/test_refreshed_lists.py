@@ -69,10 +69,13 @@ def test_a_feed_and_a_host_name_reach_all_gateways_and_outlast_their_servers(tmp
         dns.names = {"a.example.test": [SERVER, SERVER6], "a.example.test.corp.test": OLD}
         lists = f"  feed: {{url: {URL}}}\n  named: {{hosts: [a.example.test], refresh_s: 5}}\n"
         file = cluster.file("lists", lists, "  - {destination: named, action: drop}\n")
-        cluster.type(backup, f"policy apply {file}")
+        output = cluster.type(backup, f"policy apply {file}")
+        assert "list named is empty until" in output
+        assert "list feed is empty until" not in output  # No rule uses it.
         wait_for("the feed", lambda: has(cluster, "feed", OLD) == {True})
         wait_for("the name", lambda: has(cluster, "named", [SERVER, SERVER6]) == {True})
         assert has(cluster, "feed", ["192.0.2.10"]) == {False}
+        assert "is empty until" not in cluster.type(backup, f"policy apply --dry-run {file}")
         assert not cluster.pings(SERVER)
         assert [client for client, *_ in feed.requests] == [OWN[active]]
 

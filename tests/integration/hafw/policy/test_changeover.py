@@ -1,6 +1,7 @@
 """Test on one gateway how a policy change affects established connections and classifiers."""
 
 import socket
+import time
 
 import pytest
 
@@ -147,3 +148,22 @@ def test_code_that_exits_or_hangs_at_its_start_is_refused(code, cause, timeout_s
     order = ClassifierSpec("mine", 32768, "mine.py", code, "classify", "drop", 100, 8, {})
     with pytest.raises(RefusedError, match=cause):
         check_startup([order], timeout_s)
+
+
+@pytest.mark.parametrize(
+    ("zone", "condition", "is_reported"),
+    [
+        ("CET-1CEST,M3.5.0,M10.5.0/3", 'meta hour "08:00"-"17:00"', True),
+        ("CET-1CEST,M3.5.0,M10.5.0/3", "limit rate 5/hour", False),
+        ("JST-9", 'meta hour "10:00"-"17:00"', False),
+    ],
+)
+def test_hours_in_a_zone_with_daylight_saving_are_reported(site, zone, condition, is_reported):
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("TZ", zone)
+            time.tzset()
+            result = work(site, f"rules: [{{nft: '{condition}', action: accept}}]", check=True)
+    finally:
+        time.tzset()
+    assert any("daylight saving" in warning for warning in result.warnings) == is_reported

@@ -90,3 +90,30 @@ def test_thousands_of_statements_are_compared_and_few_are_named(tmp_path):
     (warning,) = warnings(tmp_path, "tcp dport 81 ip daddr set 10.0.0.3", "\n".join(rules))
     assert warning.count("own.nft:") == 3
     assert "own.nft:14 and 2997 more" in warning
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "words"),
+    [
+        ((True, 5), (False, 5), "from `accounting` to `marks`"),
+        ((True, 5), (True, 17), "from `accounting` to `marks`"),
+        ((True, 17), (True, 1), "from `marks` to `accounting`"),
+        ((False, 5), (True, 5), None),
+        ((True, 5), (True, 15), None),
+        ((False, 5), (False, 500), None),
+        ((True, None), (False, None), None),
+    ],
+)
+def test_a_new_layout_of_the_ct_mark_is_reported(tmp_path, before, after, words):
+    found = []
+    for has_accounting, mark in (before, after):
+        text = (ROOT / "hafw/lab/cluster.yaml").read_text()
+        if has_accounting:
+            text += "accounting: {folder: /var/log/hafw}\n"
+        (tmp_path / "cluster.yaml").write_text(text)
+        marks = f"marks: [{{mark: {mark}}}]" if mark else ""
+        (tmp_path / "policy.yaml").write_text(f"zones: {{lan: [lan]}}\n{marks}")
+        cluster = load_cluster(tmp_path / "cluster.yaml")
+        policy = load_policy(tmp_path / "policy.yaml", cluster)
+        found.append(statements(GatewayView(policy, cluster, "gw1")))
+    assert [words in warning for warning in cut_flows(*found)] == ([True] if words else [])

@@ -5,6 +5,7 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
+from hafw.attraction.steering import Steering
 from hafw.config.document import parse_document
 from hafw.config.load import load_cluster
 from hafw.config.routed import RoutedConfig
@@ -189,3 +190,29 @@ def test_the_policy_of_the_lab_with_shards_has_no_warning(tmp_path):
         file.write_text(text)
     cluster = load_cluster(tmp_path / "cluster.yaml")
     assert policy_warnings(load_policy(tmp_path / "policy.yaml", cluster), cluster) == []
+
+
+@pytest.mark.parametrize("index", [1, 15])
+@pytest.mark.parametrize(
+    ("vip", "server", "client"),
+    [("203.0.113.2", "10.7.0.1", "10.2.2.7"), ("2001:db8:f::2", "2001:db8:1::1", "2001:db8:5::7")],
+)
+def test_a_port_forward_for_another_groups_clients_is_checked(
+    tmp_path, index, vip, server, client
+):
+    clients = '[10.2.2.0/29, "2001:db8:5::/120"]'
+    cluster = routed_config(
+        tmp_path,
+        B_HAS_IPV4,
+        ("[10.2.2.10/32]", '[10.2.2.10/24, "2001:db8:5::1:10/64"]'),
+        ('["2001:db8:1::/64"]', clients),
+        ("[10.7.0.0/16]", '[10.7.0.0/16, "2001:db8:1::/64"]'),
+        ("index: 15", f"index: {index}"),
+    )
+    replying = Steering(cluster).group_of("lan", ip_address(server), ip_address(client))
+    assert replying == ("c" if index == 15 else "b")
+    entry = f"vip: '{vip}', to: '{server}'"
+    warnings = policy_warnings(checked(cluster, FORWARD % entry), cluster)
+    assert ["groups.c.networks" in warning for warning in warnings] == [True] * (replying == "c")
+    for others in (f"except_source: {clients}", "source: [198.18.0.0/16, '2001:db8:9::/48']"):
+        assert policy_warnings(checked(cluster, FORWARD % f"{entry}, {others}"), cluster) == []
