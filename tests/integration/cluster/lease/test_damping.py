@@ -14,6 +14,7 @@ from hafw.clients.raft import RaftClient
 from hafw.ipc.messages import ProposeReply
 from hafw.lab.drills.faults import FaultInjector
 from hafw.lab.timeouts import WAIT_S_MAX, wait_until
+from hafw.node.membership.mover import BACK_SOON_S
 from tests.support.commands import hafwctl
 from tests.support.own_lab import own_lab
 from tests.support.running import Running
@@ -72,4 +73,6 @@ def test_it_goes_back_a_bounded_number_of_times_until_it_is_said_to_be_mended(tm
 def test_without_damping_it_goes_back_every_time(tmp_path):
     with falling_back(tmp_path, "{losses: 0}") as cluster:
         faults = FaultInjector(cluster.lab)
-        assert [flap(cluster, faults) for _ in range(FLAPS)] == [True] * FLAPS
+        for _ in range(FLAPS):
+            time.sleep(BACK_SOON_S)  # An earlier return starts hafwd's own back-off.
+            assert flap(cluster, faults)
