@@ -92,9 +92,12 @@ peers: $(VENV)/.created
 $(UNPACKED): $(VENV)/.%: $(VENV)/.created
 	@echo "unpacking $*"
 	rm -rf $(VENV)/$* && mkdir $(VENV)/$*
-	cd $(VENV)/$* && { $(APT_DOWNLOAD) $* || { apt-get update -qq && $(APT_DOWNLOAD) $*; }; } \
-	  && dpkg -x $*_*.deb . && rm $*_*.deb
+	cd $(VENV)/$* && { $(APT_DOWNLOAD) $* $(EXTRA_PACKAGES) || { apt-get update -qq && $(APT_DOWNLOAD) $* $(EXTRA_PACKAGES); }; } \
+	  && for deb in *.deb; do dpkg -x $$deb . || exit 1; done && rm *.deb
 	@touch $@
+
+# Debian 13 has promtool in a package of its own.
+$(VENV)/.prometheus: EXTRA_PACKAGES = $$(apt-cache pkgnames promtool)
 
 # The same, with the libraries that only they need.
 $(UNPACKED_WITH_LIBRARIES): $(VENV)/.%: $(VENV)/.created
@@ -103,6 +106,8 @@ $(UNPACKED_WITH_LIBRARIES): $(VENV)/.%: $(VENV)/.created
 	cd $(VENV)/$* && names() { apt-get install -s --no-install-recommends $* | awk '/^Inst/ { print $$2 }'; }; \
 	  { $(APT_DOWNLOAD) $* $$(names) || { apt-get update -qq && $(APT_DOWNLOAD) $* $$(names); }; } \
 	  && for deb in *.deb; do dpkg -x $$deb . || exit 1; done && rm *.deb
+	@# Debian 13's keepalived starts only if it finds its build options, in /etc or beside the program.
+	@find $(VENV)/$* -path '*/etc/*.config-opts' -exec cp {} $(VENV)/$*/usr/sbin/ \;
 	@touch $@
 
 # Where no Docker answers. Unpacked, not installed: the package would start a daemon on this machine.
