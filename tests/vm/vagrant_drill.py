@@ -124,7 +124,7 @@ def machines():
     """Start the nodes, and destroy them however the block ends."""
     write_policy()
     try:
-        vagrant("up", "--no-destroy-on-error", *NODES, timeout_s=UP_S)
+        vagrant("up", "--no-tty", "--no-destroy-on-error", *NODES, timeout_s=UP_S)
         yield
     except Exception:
         say(f"FAILED; the logs are in {LOGS}")

@@ -106,6 +106,11 @@ class OwnFiles:
         self.lab.power_off(node)
         self.processes[node].wait()
 
+    def power_on(self, node):
+        """Start a node and wait for its interfaces, which may come after its policy."""
+        self.start(node)
+        wait_for("hafw-leased runs", lambda: running_pid(self.lab.paths(node), "leased"), 60)
+
     def begin(self, node, *words):
         argv = [HAFWCTL, *words, "--config", str(self.file(node)), "--json"]
         return self.lab.spawn(node, argv, stdout=-1, stderr=-1, text=True)
@@ -306,7 +311,7 @@ def test_nodes_that_lose_their_power(tmp_path):
         nodes.edit(backup, DMZ, DMZ_POLICY)
         nodes.type(backup, "config", "apply", "--confirm", "1h")
         nodes.power_off(backup)
-        nodes.start(backup)
+        nodes.power_on(backup)
         nodes.wait_until(PLAIN, POLICY)
         nodes.settle()
         nodes.type(backup, "config", "show", "--to", str(tmp_path / backup))
@@ -317,7 +322,7 @@ def test_nodes_that_lose_their_power(tmp_path):
             )
             nodes.edit(active, *wanted)
             assert nodes.type(active, "config", "apply")["nodes"] == ALL_TAKEN | {off: "away"}
-            nodes.start(off)
+            nodes.power_on(off)
             nodes.wait_until(*wanted)
             nodes.settle()
             assert nodes.texts(backup) == wanted
