@@ -16,7 +16,7 @@ global_defs {
 }
 
 vrrp_script chk_gw {
-    script "/bin/ping -c 1 -W 1 192.0.2.254"
+    script "/usr/bin/ping -c 1 -W 1 192.0.2.254"
     interval 2
 }
 

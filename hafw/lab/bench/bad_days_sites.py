@@ -210,7 +210,7 @@ class RebootableKeepalived(KeepalivedWithTunedConntrackd):
     )
     mode = f"{KeepalivedWithTunedConntrackd.mode}\n    StartupResync yes"
     scripts = """vrrp_script upstream {
-  script "/bin/ping -c 1 -W 0.5 198.51.100.10"
+  script "/usr/bin/ping -c 1 -W 0.5 198.51.100.10"
   user root
   interval 1
   fall 3
