@@ -44,7 +44,7 @@ MORE_PROBLEMS = Kind(
 
 # ---- summaries of several `link_unreachable`, in the text output -------------------------------
 
-_CHECK_CABLE = "`ip -br link`; then check the cable and the switch port"
+_CHECK_CABLE = "`ip -br link`; then check the cable, the switch port and the routes"
 
 NODE_LINK_CUT = Kind(
     "node_link_cut",

@@ -132,6 +132,7 @@ def wire_routed():
     for n in (1, 2):
         on(f"gw{n}", "ip link add dmz0 up type veth peer dmz1; ip link set dmz1 up")
         on(f"gw{n}", f"ip address add 10.3.{n}.10/24 dev dmz0")
+        on(f"gw{n}", f"ip route add 10.1.0.0/16 via 10.1.{n}.1")  # For the link over the LAN.
     for host in ("r-lan", "r-wan", "gw1", "gw2"):
         bgp.start("bird", LIVE_ROUTED[1], host)
 
