@@ -56,10 +56,9 @@ class Gateway:
             in_kernel=self.kernel.exists,
         )
         log = structlog.get_logger()
-        mended = RepairLog()
-        self.repairs = mended
-        forwarding = ForwardingSwitch(lambda _: [], mended, log)
-        self.care = PolicyReconciler(self.policy, forwarding, mended, self.decide, log)
+        self.repairs = RepairLog()
+        forwarding = ForwardingSwitch(lambda _: [], self.repairs, log)
+        self.care = PolicyReconciler(self.policy, forwarding, self.repairs, self.decide, log)
 
     def decide(self):
         self.stopped |= self.policy.decided and not self.policy.in_force
