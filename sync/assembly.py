@@ -39,6 +39,7 @@ from sync.groups.holder_state import HolderServices
 from sync.groups.host_probe import TcpHostProber
 from sync.groups.publisher import Publisher, RandomBits
 from sync.groups.replica import ReplicaGroup
+from sync.groups.rescue import unrecorded_delta
 from sync.groups.roles import GroupRoleTracker
 from sync.groups.table_pass import TIMEOUT_SYSCTLS
 from sync.peers.audience import Audience
@@ -299,6 +300,8 @@ class SyncdParts:
                 self._position,
                 self.holder.check_again,
                 native.make_plain(self.registry),
+                self._serve_rescue_from,
+                unrecorded_delta,
             ),
             tables=TableServer(
                 LocalConntrackTable(native.gather()),
@@ -468,6 +471,15 @@ class SyncdParts:
             return "not all flows have been sent yet" if held else "the group is not held here"
         self.outbox.flush()
         return self.outbox.session, self.outbox.position, epoch
+
+    def _serve_rescue_from(self, number: int) -> tuple[int, int, int] | str:
+        """Return the same as `_serve_from`, for the replicas of a group that has no holder."""
+        group = self.groups.get(number)
+        if group is None or group.active:
+            return "there are no replicas of the group here"
+        if number in self.follower.reconciler.blank and not self.registry.count(number):
+            return "the group has no flows here"
+        return self.outbox.session, self._position(), group.epoch
 
     def _holder_ports(self) -> HolderServices:
         """Build the callbacks that the holder needs."""

@@ -13,6 +13,7 @@ at a time::
 A follower that was in sync with the previous holder needs no snapshot from the next one, provided
 that it has missed nothing of that node's stream since. The new holder publishes each flow once,
 and its first digest shows what differs. The first snapshot into an empty table needs no sweep.
+While a group has no holder, such a table is filled from the other peers (`sync.groups.rescue`).
 
 After a failure, requests back off exponentially and use the next link. A request that the server
 refused is repeated soon. Requests are rarer while the local conntrack table is full, and after the
@@ -36,7 +37,9 @@ from sync.flows.registry import Flag, FlowRegistry
 from sync.groups.delta_processor import DeltaProcessor, StoppedAtNewerEpoch
 from sync.groups.repair import ReplicaReconciler
 from sync.groups.replica import Compared, Hole, ReplicaGroup, ReplicaTable, Superseded
+from sync.groups.rescue import ANSWER_S, RescuePlan
 from sync.groups.roles import RoleState
+from sync.groups.synced import SILENT_S
 from sync.peers.acks import ReceiveDelays
 from sync.peers.inbox import Incoming, ReceivedDeltas
 from sync.peers.incoming_stream import SessionAccepted, StreamBroken, StreamReceiver
@@ -100,6 +103,13 @@ class SnapshotFetch(msgspec.Struct):
     """The holder's stream position when it had sent the last chunk."""
     incomplete: bool = False
     """True if a replica went missing during the transfer, so that another snapshot is needed."""
+    is_rescue: bool = False
+    """True if the group has no holder, and `holder_id` is a peer that may have its replicas."""
+
+    def has_stalled(self, *, now: float) -> bool:
+        """Return True if the transfer has made no progress for too long."""
+        is_urgent = self.is_rescue and self.phase is SnapshotPhase.ASKED
+        return now - self.progress_at > (ANSWER_S if is_urgent else NO_PROGRESS_S)
 
     def left_s(self, *, now: float) -> float:
         """Estimate the seconds until a full snapshot is complete. Return 0 if that is unknown."""
@@ -248,6 +258,7 @@ class Follower:
         full snapshot. A full table is not listed here.
         """
         self._fetch: SnapshotFetch | None = None
+        self._rescues = {group: RescuePlan() for group in groups}
         self.retries = SnapshotRetries()
         self.counters: Counter[str] = Counter()
 
@@ -400,9 +411,10 @@ class Follower:
         back-off.
         """
         fetch = self._fetch
-        if fetch is not None and fetch.group == group and fetch.holder_id != holder_id:
+        if fetch and fetch.group == group and (fetch.holder_id != holder_id or fetch.is_rescue):
             self._abort("other_holder", now)
         self.retries.other_holder(group)
+        self._rescues[group].reset()
 
     def force_snapshot(self, group: int, *, now: float) -> None:
         """Force a full snapshot of a group that another node holds, at the operator's request."""
@@ -452,6 +464,8 @@ class Follower:
             if self._client.receive() is not None:
                 self.counters["snapshot_replies_late"] += 1
             self._request_next(now)
+            if self._fetch is None:
+                self._request_rescue(now)
             return
         if fetch.phase is SnapshotPhase.SWEEPING:
             self._sweep(fetch, now)
@@ -459,7 +473,7 @@ class Follower:
             message = self._client.receive()
             if message is not None:
                 self._on_reply(fetch, message, now)
-        if self._fetch is fetch and now - fetch.progress_at > NO_PROGRESS_S:
+        if self._fetch is fetch and fetch.has_stalled(now=now):
             self._on_stall(fetch, now)
 
     def _on_stall(self, fetch: SnapshotFetch, now: float) -> None:
@@ -510,6 +524,39 @@ class Follower:
                 self._abort("no_socket", now)
             return
 
+    def _request_rescue(self, now: float) -> None:
+        """Ask a peer for its replicas of a group that has no holder and was empty here."""
+        for group in sorted(self.reconciler.blank):
+            state = self._roles[group]
+            if not state.known or state.holder_id or not self.retries.may_ask(group, now=now):
+                continue
+            sessions = {
+                peer_id: session
+                for peer_id, session, *_ in self._stream.standings()
+                if (view := self._stream.view(peer_id)) and now - view.heard_at <= SILENT_S
+            }
+            peer_id = self._rescues[group].next_peer(sessions, now=now)
+            if peer_id is None:
+                continue
+            self.table.await_snapshot(group)
+            self._fetch = SnapshotFetch(
+                group, peer_id, sessions[peer_id], SnapshotPhase.ASKED, now, is_rescue=True
+            )
+            if not self._client.ask_for_rescue(
+                peer_id, group, attempt=self.retries.links[peer_id]
+            ):
+                self._abort("no_socket", now)
+            return
+
+    def _end_rescue(self, fetch: SnapshotFetch) -> None:
+        """Keep what a peer has sent. Nothing is swept, because that peer may lack flows too."""
+        self._client.credit(fetch.chunks, done=True)
+        self._client.close()
+        self.table.abort_snapshot(fetch.group)
+        self._rescues[fetch.group].answered.add(fetch.holder_id)
+        self.retries.done(fetch.group)
+        self._fetch = None
+
     def _to_repair(self, group: int) -> frozenset[int]:
         """Return the buckets of a group that differ from its holder's and should be fetched."""
         source = self.sources.get(group)
@@ -523,13 +570,15 @@ class Follower:
         fetch.progress_at = now
         self.retries.answered(fetch.holder_id)
         match message:
+            case SnapshotRefused() | SnapshotEnd() if fetch.is_rescue:
+                self._end_rescue(fetch)
             case SnapshotRefused():
                 self._abort("refused", now, next_link=False)
             case SnapshotHead():
                 known = self._groups[fetch.group].epoch
                 if (message.node_id, message.session) != (fetch.holder_id, fetch.session):
                     self._abort("other_session", now)
-                elif message.epoch < known:
+                elif message.epoch < known and not fetch.is_rescue:
                     self._abort("older_epoch", now)
                 else:
                     self.table.begin_snapshot(fetch.group, message.flows)
@@ -568,7 +617,8 @@ class Follower:
             return
         self.processor.snapshot(deltas, fetch.head.epoch, fetch.group)
         entries = self.processor.take_count()
-        self.counters["snapshot_entries"] += entries
+        self.counters["rescued_entries" if fetch.is_rescue else "snapshot_entries"] += entries
+        self._groups[fetch.group].rescued |= fetch.is_rescue and entries > 0
         fetch.entries += entries
         self.flush(now=now)
         fetch.chunks += 1

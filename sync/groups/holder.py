@@ -361,9 +361,11 @@ class Holder:
         )
         self.deleted.arm(now=now)
         # With few flows, the Python path records which are liberal, which saves later dumps.
-        # Only that path recreates the entries that an earlier process had offloaded.
+        # Only that path recreates the entries that an earlier process had offloaded, and
+        # adopts rescued ones.
         is_large = held.progress.total > BY_GET_MAX
-        if self._ports.adopter is not None and is_large and not held.recovering:
+        is_ordinary = not (held.recovering or self._groups[group].rescued)
+        if self._ports.adopter is not None and is_large and is_ordinary:
             held.adopter = held.own_pass.natively(self._ports.adopter)
             held.dump = self._ports.start_raw(group)
         else:

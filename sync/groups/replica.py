@@ -103,6 +103,8 @@ class ReplicaGroup(msgspec.Struct):
     """
     dead_unknown: bool = False
     """True if more flows were destroyed than `dead` can hold."""
+    rescued: bool = False
+    """True if replicas may name this node as their owner, from the time before its reboot."""
 
 
 class ReplicaTable:
@@ -315,6 +317,7 @@ class ReplicaTable:
         group.repaired += swept
         if group.buckets is None:
             group.suspect = False
+            group.rescued = False
             self._registry.clear_all(number, Flag.STALE)
         self._clear_snapshot(number)
         self._expected.snapshot_over()

@@ -269,6 +269,7 @@ class TablePass:
         if self.replacing:
             self._group.suspect = False
             self._registry.clear_all(self.number, Flag.STALE)
+        self._group.rescued = False
         self._registry.clear_all(self.number, Flag.PASSED_BY)
 
     def _pristine(self, entry: FlowEntry) -> Pristine:
@@ -280,7 +281,7 @@ class TablePass:
     def _adopt(self, entry: FlowEntry, record: Record | None, *, touched: bool) -> Adopt | None:
         """Return the operation that makes a replica this node's own, or None if it already is."""
         is_replica = record is not None and epoch_node(record.version.epoch) != self._node_id
-        if mark_owner(entry.mark) == self._node_id and not is_replica:
+        if mark_owner(entry.mark) == self._node_id and not (is_replica or self._group.rescued):
             return None
         fixed = entry.key.orig.proto == IPPROTO_GRE  # The kernel returns EPERM; see `requests`.
         timeout_s = None if touched or fixed else normal_timeout_s(entry, self._timeouts_s)

@@ -116,6 +116,15 @@ class SnapshotClient:
         self._send(SnapshotRequest(self._request, self._node_id, group, numbers, failures))
         return True
 
+    def ask_for_rescue(self, peer_id: int, group: int, *, attempt: int) -> bool:
+        """Request a peer's replicas of a group that has no holder. Returns what `ask` does."""
+        self._request += 1
+        if not self._open(peer_id, attempt):
+            return False
+        self.counters["rescues_asked"] += 1
+        self._send(SnapshotRequest(self._request, self._node_id, group, rescue=True))
+        return True
+
     def go_on(self, holder_id: int, group: int, *, attempt: int, have: int) -> bool:
         """Resume the open request at chunk `have`, on a new connection over link `attempt`.
 

@@ -79,7 +79,8 @@ class SnapshotRequest(msgspec.Struct, frozen=True, tag=True):
 
     `buckets` has one byte for each bucket to repair, and is empty for the whole group. `failures`
     counts the consecutive repairs that did not help. A nonzero `have` resumes this request at that
-    chunk, on another connection.
+    chunk, on another connection. `rescue` asks a node that does not hold the group for its
+    replicas (`sync.groups.rescue`). Releases before 0.9 ignore it, and refuse the request.
     """
 
     request: int
@@ -88,6 +89,7 @@ class SnapshotRequest(msgspec.Struct, frozen=True, tag=True):
     buckets: bytes = b""
     failures: int = 0
     have: int = 0
+    rescue: bool = False
 
 
 class SnapshotCredit(msgspec.Struct, frozen=True, tag=True):

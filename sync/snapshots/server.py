@@ -13,7 +13,7 @@
 The head has the stream position at the start of the dump. Later changes arrive as live deltas,
 which take precedence over the snapshot. A repair (`sync.flows.digests`) requests only some
 buckets. A node serves a group only while it holds it and has published all its flows under its own
-epoch.
+epoch. The exception is a rescue (`sync.groups.rescue`), which copies the replicas of a follower.
 
 The server dumps its kernel and combines each entry with its registry record. It omits entries that
 the registry does not know (not publishable yet) or knows as another incarnation. Expected flows
@@ -85,6 +85,10 @@ class SnapshotServices(msgspec.Struct, frozen=True):
     """Encodes a raw dump chunk natively, given the epoch and buckets. Returns the deltas of the
     ordinary flows, their number, and the messages of the other flows.
     """
+    start_rescue: Callable[[int], tuple[int, int, int] | str] | None = None
+    """Like `start`, for a group that this node does not hold."""
+    unrecorded: Callable[[FlowEntry], Upsert | None] = lambda entry: None
+    """Returns the delta, if any, for a replica that the registry does not know."""
 
 
 class SnapshotJob(msgspec.Struct):
@@ -111,6 +115,8 @@ class SnapshotJob(msgspec.Struct):
     children: list[Delta] = msgspec.field(default_factory=list)
     late: list[Delta] | None = None
     """The children and expectations that remain to be sent after the dump."""
+    is_unrecorded: bool = False
+    """True for a rescue from a node whose registry was lost in a restart."""
 
 
 JOBS_MAX = 4
@@ -366,11 +372,14 @@ class SnapshotServer:
         self._drop(message.node_id)
         if not self._find_slot(now):
             return self._refuse(identity, message.request, f"{JOBS_MAX} snapshots under way")
-        start = self._serving.start(message.group)
+        if message.rescue and self._serving.start_rescue is not None:
+            start = self._serving.start_rescue(message.group)
+        else:
+            start = self._serving.start(message.group)
         if isinstance(start, str):
             return self._refuse(identity, message.request, start)
         session, seq, epoch = start
-        self.counters["snapshots_served"] += 1
+        self.counters["rescues_served" if message.rescue else "snapshots_served"] += 1
         head = SnapshotHead(
             message.request,
             self._node_id,
@@ -382,9 +391,11 @@ class SnapshotServer:
         if self._send(identity, head):
             dumper = self._serving.dump(message.group)
             buckets = frozenset(message.buckets)
-            self._jobs[message.node_id] = SnapshotJob(
+            job = SnapshotJob(
                 identity, message.request, message.group, epoch, dumper, buckets, now
             )
+            job.is_unrecorded = message.rescue and not head.flows
+            self._jobs[message.node_id] = job
         if message.buckets:
             self.counters["repairs_served"] += 1
         if message.failures:
@@ -431,7 +442,9 @@ class SnapshotServer:
         """Encode one chunk of the dump, natively where possible, and send it."""
         plain = b""
         flows = 0
-        if isinstance(chunk, bytes):
+        if isinstance(chunk, bytes) and job.is_unrecorded:
+            chunk = parse_dump(chunk).entries
+        elif isinstance(chunk, bytes):
             assert self._serving.plain is not None, "a raw dump, and nothing that reads it"
             plain, flows, rest = self._serving.plain(chunk, job.epoch, job.buckets)
             chunk = parse_dump(b"".join(rest)).entries
@@ -455,7 +468,10 @@ class SnapshotServer:
         """
         deltas: list[Delta] = []
         for entry in entries:
-            delta = join_entry(self._registry, job, entry)
+            if job.is_unrecorded:
+                delta = self._serving.unrecorded(entry)
+            else:
+                delta = join_entry(self._registry, job, entry)
             if delta is None:
                 continue
             late = entry.master is not None and len(job.children) < CHILDREN_LATE_MAX
