@@ -87,7 +87,7 @@ class SnapshotServices(msgspec.Struct, frozen=True):
     """
     start_rescue: Callable[[int], tuple[int, int, int] | str] | None = None
     """Like `start`, for a group that this node does not hold."""
-    unrecorded: Callable[[FlowEntry], Upsert | None] = lambda entry: None
+    unrecorded: Callable[[FlowEntry], Upsert | None] = lambda _: None
     """Returns the delta, if any, for a replica that the registry does not know."""
 
 
