@@ -5,6 +5,11 @@ era file, which records that it exists, so a node can tell that it has lost the 
 file is lost or damaged may have forgotten what it announced to its peers, and gets a record marked
 `lost` (`cluster.lease.voters`). A new node's file holds set 0 until the node learns a set; until
 then the node follows its current cluster.yaml.
+
+Release 17b8730 takes any further key or line for damage, and then never votes. The key `pledge` is
+therefore written only while a pledge lasts. At other times its value follows the JSON object as
+white space, a space for each 0 bit and a tab for each 1 bit, which all older releases skip. Unlike
+a second file, this keeps the term under the same checksum and in the same atomic write.
 """
 
 from __future__ import annotations
@@ -14,6 +19,7 @@ import zlib
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster.lease.events import NEWCOMER, PledgeRecord, VoterRecord, is_valid_voter_set
 from cluster.leased.era_file import write_durable
@@ -23,6 +29,9 @@ VERSION = 2
 """The version of a file with a pledge, which an older release must not ignore."""
 _PLAIN_VERSION = 1
 _FILE_BYTES_MAX = 4096
+_BLANKS = b" \t"
+_BITS_TO_BLANKS = bytes.maketrans(b"01", _BLANKS)
+_BLANKS_TO_BITS = bytes.maketrans(_BLANKS, b"01")
 
 
 class _Set(msgspec.Struct, frozen=True):
@@ -92,10 +101,27 @@ def encode_voters(record: VoterRecord) -> bytes:
         return _Set(voters.id, list(voters.members))
 
     follows = None if record.next is None else plain(record.next)
-    version = VERSION if record.pledge.is_engaged else _PLAIN_VERSION
-    file = _File(plain(record.current), follows, record.lost, version, record.pledge)
-    text = msgspec.json.encode(file)
+    file = _File(plain(record.current), follows, record.lost)
+    if record.pledge.is_engaged:
+        text = msgspec.json.encode(replace(file, version=VERSION, pledge=record.pledge))
+    else:
+        text = msgspec.json.encode(file) + _encode_blanks(record.pledge)
     return b"%s\n%08x\n" % (text, zlib.crc32(text))
+
+
+def _encode_blanks(pledge: PledgeRecord) -> bytes:
+    """Return the record as white space, which is empty for the default record."""
+    if pledge == PledgeRecord():
+        return b""
+    bits = "".join(f"{byte:08b}" for byte in msgspec.json.encode(pledge))
+    return bits.encode().translate(_BITS_TO_BLANKS)
+
+
+def _decode_blanks(blanks: bytes) -> PledgeRecord:
+    """Parse the result of `_encode_blanks`. Raises msgspec.DecodeError."""
+    bits = blanks.translate(_BLANKS_TO_BITS)
+    text = bytes(int(bits[start : start + 8], 2) for start in range(0, len(bits), 8))
+    return msgspec.json.decode(text, type=PledgeRecord)
 
 
 def _decode(content: bytes) -> VoterRecord:
@@ -109,6 +135,8 @@ def _decode(content: bytes) -> VoterRecord:
         if version > VERSION:
             raise ValueError(f"was written by a newer hafw (version {version}, here {VERSION})")
         file = msgspec.json.decode(text, type=_File)
+        blanks = text[len(text.rstrip(_BLANKS)) :]
+        pledge = _decode_blanks(blanks) if blanks else file.pledge
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         raise ValueError("is damaged") from None
 
@@ -120,4 +148,4 @@ def _decode(content: bytes) -> VoterRecord:
         return found
 
     follows = None if file.next is None else checked(file.next)
-    return VoterRecord(checked(file.current), follows, file.lost, file.pledge)
+    return VoterRecord(checked(file.current), follows, file.lost, pledge)

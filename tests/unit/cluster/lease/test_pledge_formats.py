@@ -1,6 +1,7 @@
 """Test how pledges are written to heartbeats and to the voters file."""
 
 import json
+import zlib
 from random import Random
 
 import pytest
@@ -55,3 +56,35 @@ def test_a_pledge_out_of_range_marks_the_file_as_lost(tmp_path, pledge):
     write_voters(path, VoterRecord(VOTERS, pledge=pledge))
     record, _ = read_voters(path, VOTERS, first_start=False)
     assert record == VoterRecord(VOTERS, lost=True)
+
+
+def with_checksum(text):
+    return b"%s\n%08x\n" % (text, zlib.crc32(text))
+
+
+@pytest.mark.parametrize(
+    "pledge",
+    [
+        PledgeRecord(),
+        PledgeRecord(agreed=True),
+        PledgeRecord(term=wire.TERM_MAX, voters_id=1, agreed=True, asks=True),
+    ],
+)
+def test_a_file_without_a_pledge_has_only_the_keys_and_lines_of_17b8730(tmp_path, pledge):
+    path = tmp_path / "voters"
+    record = VoterRecord(VOTERS, pledge=pledge)
+    write_voters(path, record)
+    text = path.read_bytes().splitlines()[0]
+    assert path.read_bytes() == with_checksum(text)
+    assert set(json.loads(text)) == {"current", "next", "lost"}
+    assert read_voters(path, VOTERS, first_start=False) == (record, "")
+
+
+def test_arbitrary_white_space_marks_the_file_as_lost(tmp_path):
+    path = tmp_path / "voters"
+    write_voters(path, VoterRecord(VOTERS))
+    text = path.read_bytes().splitlines()[0]
+    rng = Random(0)
+    for length in range(1, 200):
+        path.write_bytes(with_checksum(text + bytes(rng.choices(b" \t", k=length))))
+        assert read_voters(path, VOTERS, first_start=False)[0].lost
