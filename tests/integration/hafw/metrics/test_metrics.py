@@ -39,6 +39,7 @@ HAFWCTL = [sys.executable, "-c", "from hafw.cli.main import main; main()"]
 MORE = """\
     balance: syn-owner
 lease: {heartbeat_ms: 100, lease_ms: 1000}
+checks: {port: {interface: {device: lan0}, weight: 0}}
 api: {enabled: true, listen: [127.0.0.1, lan]}
 metrics: {listen: [127.0.0.1, lan], rules_max: 60, graphite: {host: "::1", each_s: 1}}"""
 POLICY = """\
