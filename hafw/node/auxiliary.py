@@ -15,7 +15,7 @@ from hafw.accounting.contract import STOP_S as ACCTD_STOP_S
 from hafw.accounting.contract import SYSCTLS, config_id, read_report
 from hafw.classifier.protocol import DAEMON as CLASSD
 from hafw.classifier.protocol import REPORT_FILE as CLASSD_REPORT_FILE
-from hafw.classifier.protocol import SPECS_FILE, ClassdReport, ClassifierSpec
+from hafw.classifier.protocol import SPECS_FILE, ClassifierSpec
 from hafw.conditions import Condition, hafwd
 from hafw.conditions.catalogue import FROM_SERVICES
 from hafw.conditions.model import received
@@ -34,6 +34,7 @@ from hafw.node.runtime.component import (
 )
 from hafw.node.supervisor import AuxiliaryTimers
 from hafw.paths import NodePaths
+from hafw.policy.loader.new_classifiers import read_classd_report
 from hafw.roles.record import DAEMON as ROLED
 from hafw.roles.record import read_record, record_file
 
@@ -108,7 +109,7 @@ class ClassifierDaemon(AuxiliaryDaemon):
     """The component that runs hafw-classd while the loaded policy asks a classifier.
 
     A hafw-classd that hangs is killed. It holds packets, and the kernel applies the fail mode to
-    all of them only when it is gone. `classifiers` returns those of the loaded policy, or None
+    all of them only when it is gone. `classifiers` returns those that must run, or None
     while it is not known which policy is loaded.
     """
 
@@ -158,7 +159,7 @@ class ClassifierDaemon(AuxiliaryDaemon):
         """Return hafw-classd's own conditions, and whether it is misconfigured or has crashed."""
         if not self._classifiers():
             return []
-        report = self._read_report()
+        report = read_classd_report(self._paths)
         found = received(report.alarms, report.conditions, FROM_SERVICES)
         if self._write_error:
             found.append(hafwd.CLASSD_NOT_CONFIGURED(error=self._write_error))
@@ -169,14 +170,7 @@ class ClassifierDaemon(AuxiliaryDaemon):
         if not self._classifiers():
             return {}
         crashes = self._child.crashes
-        return self._read_report().counters | {"classd_ended": crashes}
-
-    def _read_report(self) -> ClassdReport:
-        """Return hafw-classd's latest report, or an empty one if there is none."""
-        with suppress(OSError, msgspec.MsgspecError):
-            content = (self._paths.run / CLASSD_REPORT_FILE).read_bytes()
-            return msgspec.json.decode(content, type=ClassdReport)
-        return ClassdReport(0.0, {}, [])
+        return read_classd_report(self._paths).counters | {"classd_ended": crashes}
 
     def _write_classifiers(self, classifiers: Sequence[ClassifierSpec]) -> None:
         """Write the file from which hafw-classd reads its classifiers, unless it is current."""

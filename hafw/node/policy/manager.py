@@ -45,6 +45,7 @@ from hafw.policy.loader.client import (
     read_policy_record,
 )
 from hafw.policy.loader.kernel_state import send_ruleset
+from hafw.policy.loader.new_classifiers import forget_requested_classifiers, requested_classifiers
 from hafw.policy.schema.addresses import referenced_files
 from hafw.policy.schema.list_sources import ListSource
 from hafw.policy.sources import MAGIC, Sources, unpack
@@ -112,6 +113,7 @@ class PolicyManager:
         self._in_kernel = in_kernel
         self._cluster = cluster
         self.record = read_policy_record(paths)
+        forget_requested_classifiers(paths)  # The previous hafwd may have died during a load.
         self._failure: _Failure | None = None
         self._present = in_kernel()
         self._current = configured
@@ -169,8 +171,14 @@ class PolicyManager:
         return (self.record.list_sources or {}) if self.record else {}
 
     def classifiers(self) -> tuple[ClassifierSpec, ...] | None:
-        """Return the classifiers of the loaded policy; None if it is not known what is loaded."""
-        return (self.record.classifiers or ()) if self.record else None
+        """Return the classifiers of the loaded policy, and those that a running load adds.
+
+        Return None if it is not known what is loaded.
+        """
+        if self.record is None:
+            return None
+        loaded = self.record.classifiers or ()
+        return loaded + requested_classifiers(self._paths) if self.loading else loaded
 
     @property
     def wanted_file(self) -> Path:
@@ -422,7 +430,11 @@ class PolicyManager:
             options.append("--new")
         # With the configuration and the result of a check, the worker starts much faster.
         cluster = self._cluster if self._staged_file(source).exists() else None
-        result = await self._run_worker(file, *options, cluster=cluster)
+        try:
+            result = await self._run_worker(file, *options, cluster=cluster)
+        finally:
+            # Nothing is awaited until the record is saved, so the new classifiers keep running.
+            forget_requested_classifiers(self._paths)
         report = parse_result(result.stdout)
         error = (report.error if report is not None else "") or result.error
         if not error and (report is None or not report.ok):

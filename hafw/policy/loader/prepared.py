@@ -44,6 +44,7 @@ from hafw.policy.loader.load_record import (
     read_loaded,
     write_loaded,
 )
+from hafw.policy.loader.new_classifiers import start_new_classifiers
 from hafw.policy.store.kernel_sets import BLOCKED, fill_messages, lists_are_long, live_sets
 from hafw.process.instance import claim_instance
 
@@ -98,6 +99,7 @@ def load_prepared(
     is_awaited: Callable[[], bool],
 ) -> PolicyResult:
     """Load a prepared policy and the live lists, unless the caller has gone. Raises HafwError."""
+    start_new_classifiers(paths, prepared.result.classifiers or (), is_awaited)
     prepared = replace(prepared, result=replace(with_cut_flows(paths, prepared), file=str(file)))
     before = read_loaded(paths)
 

@@ -13,6 +13,7 @@ from hafw.clients import api
 from hafw.clients.client import Unavailable, ask_hafwd
 from hafw.kernel.netns import entered
 from hafw.lab.files import lab_directory
+from hafw.policy.loader.new_classifiers import read_classd_report
 from hafw.process.instance import running_pid
 from tests.support.policy_namespaces import FAMILY, SERVER, run
 from tests.support.waiting import wait_15s as wait_for
@@ -102,3 +103,20 @@ def test_the_life_of_a_classifier(default_lab, tmp_path):
         apply(lab, lab_directory() / "policy.yaml")
     wait_for("classd is stopped", lambda: not any(pids("classd")))
     wait_for("no alarm", lambda: "class" not in str(status(lab, "gw1", "alarms")))
+
+
+def test_a_new_classifier_is_ready_when_its_policy_is_loaded(default_lab, tmp_path):
+    lab = default_lab
+    paths = lab.paths(lab.gateways[-1])
+    policy = tmp_path / "policy.yaml"
+    (tmp_path / "a.py").write_text(CODE.format(1))
+    try:
+        for name in ("first", "second"):
+            policy.write_text(
+                POLICY.replace("{a:", f"{{{name}:").replace("ask: a", f"ask: {name}")
+            )
+            apply(lab, policy)
+            assert read_classd_report(paths).counters.get(f"classifier_{name}_starts") == 1
+    finally:
+        apply(lab, lab_directory() / "policy.yaml")
+    wait_for("classd is stopped", lambda: not running_pid(paths, "classd"))
