@@ -28,7 +28,7 @@ from tests.support.waiting import wait_for
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
 WINDOW_BYTES_MIN = 4_000_000
-STEP_BYTES = {"http": 10_000_000, "tftp": 1_000_000}
+STEP_BYTES = {"http": 14_000_000, "tftp": 1_000_000}
 """More than the receiving socket, curl and the pipe can buffer of a stalled transfer."""
 BUFFERS = "4096 12000000 12000000"
 
