@@ -12,7 +12,7 @@ _BY_LEASED = {"daemon": "leased"}
 _START_VOTERS = (
     "a majority of the {voters} voters is needed, and {observer} receives no heartbeats from "
     "{peers: and }: if they run, check the links and the packet filter of {observer}; otherwise "
-    "start them. If they are lost, on a gateway: `hafwctl node run-alone`"
+    "start them. If they are lost and switched off, on a gateway: `hafwctl node run-alone`"
 )
 
 NO_ACTIVE_NODE = Kind(

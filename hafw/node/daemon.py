@@ -94,7 +94,10 @@ def run_hafwd(arguments: argparse.Namespace, parts: HafwdDependencies) -> None:
         raise
     if name not in config.nodes:
         known = ", ".join(config.nodes)
-        raise StateError(f"{config_file}: no node is named {name}; its nodes are {known}")
+        raise StateError(
+            f"{config_file}: no node is named {name}; its nodes are {known}. "
+            "Under systemd, HAFW_NODE in /etc/default/hafw sets this node's name"
+        )
     role = config.nodes[name].role
     if role == "gateway" and os.geteuid() != 0:
         raise StateError(f"hafwd must run as root, not as uid {os.geteuid()}")

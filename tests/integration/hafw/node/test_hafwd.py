@@ -249,7 +249,10 @@ def test_a_broken_configuration_is_refused(world):
 
 def test_an_unknown_node_is_refused(world):
     world.node = "gw7"
-    assert refusal(world.start()).endswith("no node is named gw7; its nodes are gw1, gw2, wit")
+    assert refusal(world.start()).endswith(
+        "no node is named gw7; its nodes are gw1, gw2, wit. "
+        "Under systemd, HAFW_NODE in /etc/default/hafw sets this node's name"
+    )
 
 
 def test_anybody_but_root_is_refused(world):
