@@ -39,6 +39,7 @@ HAFWCTL = [sys.executable, "-c", "from hafw.cli.main import main; main()"]
 MORE = """\
     balance: syn-owner
 lease: {heartbeat_ms: 100, lease_ms: 1000}
+fast_path: {enabled: true}
 checks: {port: {interface: {device: lan0}, weight: 0}}
 api: {enabled: true, listen: [127.0.0.1, lan]}
 metrics: {listen: [127.0.0.1, lan], rules_max: 60, graphite: {host: "::1", each_s: 1}}"""
@@ -411,6 +412,8 @@ def test_prometheus_has_every_name_and_panel_and_sees_a_fault(lab, tmp_path):
             "hafw_unfit",
             "hafw_conditions",
             "hafw_accounting_missed_total",
+            "hafw_relay_sent_packets_total",  # This lab has no routed segment.
+            "hafw_relay_received_packets_total",
             "hafw_self_test_rounds_total",
             "hafw_self_test_failing_paths",
             "hafw_self_test_resignations_total",

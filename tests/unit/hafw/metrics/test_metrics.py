@@ -62,6 +62,13 @@ def test_figures_are_those_of_the_status_and_the_unknown_has_none():
     assert not {"fit{}", "group_active{group=main}"} & figures(facts("wit")).keys()
 
 
+def test_relay_metrics_exist_only_on_a_gateway_with_a_relay():
+    expected = {"relay_sent_packets_total{}": "3", "relay_received_packets_total{}": "4"}
+    routed = replace(facts("gw1"), counters={"relay_sent": 3, "relay_received": 4})
+    assert figures(routed).items() >= expected.items()
+    assert not figures(facts("gw1")).keys() & expected.keys()
+
+
 def test_what_people_write_stays_a_label_and_a_word():
     promtool("check", "metrics", given=page(facts("gw1"), **RULES))
     lines = plaintext("p", samples_of(RULES), 7.5).decode("ascii").splitlines()
