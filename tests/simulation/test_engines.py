@@ -40,6 +40,7 @@ class EngineWorld(World):
         super().send(node, word)
 
     def fault(self):
+        self.note_fitness()  # An engine may return, answer and fail again within one step.
         if self.rng.random() < 0.7:
             super().fault()
         else:
