@@ -35,6 +35,18 @@ def test_it_has_the_examples_and_the_pages_that_the_units_name(docs):
     assert not list(docs.rglob("*.py*"))
 
 
+def test_it_has_every_page_that_a_message_or_a_unit_names(docs):
+    files = [file for name in ("hafw", "cluster", "sync") for file in (ROOT / name).rglob("*.py")]
+    files += [file for file in (ROOT / "debian").iterdir() if file.is_file()]
+    named = {
+        page
+        for file in files
+        for page in re.findall(r"(?:\bdocs|/doc/hafw)/([\w/-]+\.md)", file.read_text())
+    }
+    assert "emergency.md" in named
+    assert [page for page in sorted(named) if not (docs / page).is_file()] == []
+
+
 def test_moved_pages_that_released_help_texts_name_lead_to_their_content(docs):
     for name in ("balance-lab.md", "routed-lab.md", "drills.md"):
         assert "../internals/drills.md" in (docs / "reference" / name).read_text()
