@@ -50,6 +50,7 @@ from sync.peers.reachability import PeerReachability
 from sync.peers.transport import Transport
 from sync.prober import PathProber
 from sync.snapshots.client import SnapshotClient
+from sync.snapshots.messages import RescueKind
 from sync.snapshots.server import SnapshotServer, SnapshotServices
 from sync.snapshots.table_server import TableServer
 from sync.synproxy_hook import SynproxyHook
@@ -338,7 +339,7 @@ class SyncdParts:
             if (left_s := until - time.monotonic()) > 0 and self._start_dump(number).shows_nothing(
                 left_s
             ):
-                self.follower.reconciler.blank.add(number)
+                self.follower.on_found_empty(number)
 
     def has_all_flows_of(self, sender_id: int) -> bool:
         """Return True if this node needs no snapshot for any group that the sender holds.
@@ -472,13 +473,15 @@ class SyncdParts:
         self.outbox.flush()
         return self.outbox.session, self.outbox.position, epoch
 
-    def _serve_rescue_from(self, number: int) -> tuple[int, int, int] | str:
+    def _serve_rescue_from(self, number: int, kind: RescueKind) -> tuple[int, int, int] | str:
         """Return the same as `_serve_from`, for the replicas of a group that has no holder."""
         group = self.groups.get(number)
         if group is None or group.active:
             return "there are no replicas of the group here"
         if number in self.follower.reconciler.blank and not self.registry.count(number):
             return "the group has no flows here"
+        if group.suspect and kind == "complete":
+            return "the replicas here may be incomplete or stale"
         return self.outbox.session, self._position(), group.epoch
 
     def _holder_ports(self) -> HolderServices:

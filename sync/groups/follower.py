@@ -258,7 +258,8 @@ class Follower:
         full snapshot. A full table is not listed here.
         """
         self._fetch: SnapshotFetch | None = None
-        self._rescues = {group: RescuePlan() for group in groups}
+        self._rescues: dict[int, RescuePlan] = {}
+        """The groups that were empty at the start, until they are held or have a snapshot."""
         self.retries = SnapshotRetries()
         self.counters: Counter[str] = Counter()
 
@@ -386,6 +387,11 @@ class Follower:
 
     # -- roles
 
+    def on_found_empty(self, group: int) -> None:
+        """Record that the kernel has no entries of a group at the start, as after a boot."""
+        self.reconciler.blank.add(group)
+        self._rescues[group] = RescuePlan()
+
     def on_held(self, group: int, *, now: float) -> None:
         """Stop following a group, because this node now holds it."""
         if self._fetch is not None and self._fetch.group == group:
@@ -393,6 +399,7 @@ class Follower:
         self.reconciler.stop(group)
         self.sources.pop(group, None)
         self.reconciler.blank.discard(group)
+        self._rescues.pop(group, None)
         self.retries.held(group)
         self.refusals.pop(group, None)
 
@@ -414,7 +421,8 @@ class Follower:
         if fetch and fetch.group == group and (fetch.holder_id != holder_id or fetch.is_rescue):
             self._abort("other_holder", now)
         self.retries.other_holder(group)
-        self._rescues[group].reset()
+        if group in self._rescues:
+            self._rescues[group] = RescuePlan()
 
     def force_snapshot(self, group: int, *, now: float) -> None:
         """Force a full snapshot of a group that another node holds, at the operator's request."""
@@ -467,7 +475,9 @@ class Follower:
             if self._fetch is None:
                 self._request_rescue(now)
             return
-        if fetch.phase is SnapshotPhase.SWEEPING:
+        if fetch.is_rescue and (holder_id := self._roles[fetch.group].holder_id):
+            self.on_follow(fetch.group, holder_id, now=now)
+        elif fetch.phase is SnapshotPhase.SWEEPING:
             self._sweep(fetch, now)
         else:
             message = self._client.receive()
@@ -480,7 +490,7 @@ class Follower:
         """Handle a stalled transfer: resume it over the next link, or abort it and retry later."""
         holder_id = fetch.holder_id
         group = fetch.group
-        if fetch.may_resume():
+        if not fetch.is_rescue and fetch.may_resume():  # Other groups must not wait for a rescue.
             self.retries.links[holder_id] += 1
             link = self.retries.links[holder_id]
             fetch.progress_at = now
@@ -526,7 +536,7 @@ class Follower:
 
     def _request_rescue(self, now: float) -> None:
         """Ask a peer for its replicas of a group that has no holder and was empty here."""
-        for group in sorted(self.reconciler.blank):
+        for group in sorted(self._rescues):
             state = self._roles[group]
             if not state.known or state.holder_id or not self.retries.may_ask(group, now=now):
                 continue
@@ -535,25 +545,26 @@ class Follower:
                 for peer_id, session, *_ in self._stream.standings()
                 if (view := self._stream.view(peer_id)) and now - view.heard_at <= SILENT_S
             }
-            peer_id = self._rescues[group].next_peer(sessions, now=now)
-            if peer_id is None:
+            request = self._rescues[group].next_request(sessions, now=now)
+            if request is None:
                 continue
+            peer_id, kind = request
             self.table.await_snapshot(group)
             self._fetch = SnapshotFetch(
                 group, peer_id, sessions[peer_id], SnapshotPhase.ASKED, now, is_rescue=True
             )
             if not self._client.ask_for_rescue(
-                peer_id, group, attempt=self.retries.links[peer_id]
+                peer_id, group, kind, attempt=self.retries.links[peer_id]
             ):
                 self._abort("no_socket", now)
             return
 
-    def _end_rescue(self, fetch: SnapshotFetch) -> None:
+    def _end_rescue(self, fetch: SnapshotFetch, *, was_served: bool) -> None:
         """Keep what a peer has sent. Nothing is swept, because that peer may lack flows too."""
         self._client.credit(fetch.chunks, done=True)
         self._client.close()
         self.table.abort_snapshot(fetch.group)
-        self._rescues[fetch.group].answered.add(fetch.holder_id)
+        self._rescues[fetch.group].on_answer(fetch.holder_id, was_served=was_served)
         self.retries.done(fetch.group)
         self._fetch = None
 
@@ -571,7 +582,7 @@ class Follower:
         self.retries.answered(fetch.holder_id)
         match message:
             case SnapshotRefused() | SnapshotEnd() if fetch.is_rescue:
-                self._end_rescue(fetch)
+                self._end_rescue(fetch, was_served=isinstance(message, SnapshotEnd))
             case SnapshotRefused():
                 self._abort("refused", now, next_link=False)
             case SnapshotHead():
@@ -652,6 +663,7 @@ class Follower:
             fetch.incomplete = True
         self.table.snapshot_swept(fetch.group)
         self.reconciler.blank.discard(fetch.group)
+        self._rescues.pop(fetch.group, None)
         watch = self.reconciler.watches[fetch.group]
         group = fetch.group
         if fetch.buckets is not None:

@@ -20,6 +20,7 @@ from sync.snapshots.curve import curve_keys
 from sync.snapshots.messages import (
     CHUNKS_IN_FLIGHT,
     HANDSHAKE_MS,
+    RescueKind,
     SnapshotCredit,
     SnapshotReply,
     SnapshotRequest,
@@ -116,13 +117,13 @@ class SnapshotClient:
         self._send(SnapshotRequest(self._request, self._node_id, group, numbers, failures))
         return True
 
-    def ask_for_rescue(self, peer_id: int, group: int, *, attempt: int) -> bool:
+    def ask_for_rescue(self, peer_id: int, group: int, kind: RescueKind, *, attempt: int) -> bool:
         """Request a peer's replicas of a group that has no holder. Returns what `ask` does."""
         self._request += 1
         if not self._open(peer_id, attempt):
             return False
         self.counters["rescues_asked"] += 1
-        self._send(SnapshotRequest(self._request, self._node_id, group, rescue=True))
+        self._send(SnapshotRequest(self._request, self._node_id, group, rescue=kind))
         return True
 
     def go_on(self, holder_id: int, group: int, *, attempt: int, have: int) -> bool:

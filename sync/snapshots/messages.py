@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Literal, Protocol
 
 import msgspec
 
@@ -72,6 +72,8 @@ frame announces before authentication, and disconnects a client that exceeds thi
 """
 HANDSHAKE_MS = 2000
 """A connection that has not authenticated by then is closed. libzmq's default is 30 s."""
+RescueKind = Literal["complete", "any"]
+"""Which table a rescue accepts: only one that a whole snapshot has filled, or any."""
 
 
 class SnapshotRequest(msgspec.Struct, frozen=True, tag=True):
@@ -89,7 +91,7 @@ class SnapshotRequest(msgspec.Struct, frozen=True, tag=True):
     buckets: bytes = b""
     failures: int = 0
     have: int = 0
-    rescue: bool = False
+    rescue: RescueKind | None = None
 
 
 class SnapshotCredit(msgspec.Struct, frozen=True, tag=True):

@@ -49,6 +49,7 @@ from sync.snapshots.messages import (
     ASK_BYTES_MAX,
     CHUNKS_IN_FLIGHT,
     HANDSHAKE_MS,
+    RescueKind,
     SnapshotChunk,
     SnapshotCredit,
     SnapshotEnd,
@@ -85,7 +86,7 @@ class SnapshotServices(msgspec.Struct, frozen=True):
     """Encodes a raw dump chunk natively, given the epoch and buckets. Returns the deltas of the
     ordinary flows, their number, and the messages of the other flows.
     """
-    start_rescue: Callable[[int], tuple[int, int, int] | str] | None = None
+    start_rescue: Callable[[int, RescueKind], tuple[int, int, int] | str] | None = None
     """Like `start`, for a group that this node does not hold."""
     unrecorded: Callable[[FlowEntry], Upsert | None] = lambda _: None
     """Returns the delta, if any, for a replica that the registry does not know."""
@@ -115,8 +116,8 @@ class SnapshotJob(msgspec.Struct):
     children: list[Delta] = msgspec.field(default_factory=list)
     late: list[Delta] | None = None
     """The children and expectations that remain to be sent after the dump."""
-    is_unrecorded: bool = False
-    """True for a rescue from a node whose registry was lost in a restart."""
+    sends_unrecorded: bool = False
+    """True if entries that the registry lacks, as after a restart, are sent too."""
 
 
 JOBS_MAX = 4
@@ -373,7 +374,7 @@ class SnapshotServer:
         if not self._find_slot(now):
             return self._refuse(identity, message.request, f"{JOBS_MAX} snapshots under way")
         if message.rescue and self._serving.start_rescue is not None:
-            start = self._serving.start_rescue(message.group)
+            start = self._serving.start_rescue(message.group, message.rescue)
         else:
             start = self._serving.start(message.group)
         if isinstance(start, str):
@@ -394,7 +395,7 @@ class SnapshotServer:
             job = SnapshotJob(
                 identity, message.request, message.group, epoch, dumper, buckets, now
             )
-            job.is_unrecorded = message.rescue and not head.flows
+            job.sends_unrecorded = message.rescue == "any"
             self._jobs[message.node_id] = job
         if message.buckets:
             self.counters["repairs_served"] += 1
@@ -442,7 +443,7 @@ class SnapshotServer:
         """Encode one chunk of the dump, natively where possible, and send it."""
         plain = b""
         flows = 0
-        if isinstance(chunk, bytes) and job.is_unrecorded:
+        if isinstance(chunk, bytes) and job.sends_unrecorded:
             chunk = parse_dump(chunk).entries
         elif isinstance(chunk, bytes):
             assert self._serving.plain is not None, "a raw dump, and nothing that reads it"
@@ -468,7 +469,7 @@ class SnapshotServer:
         """
         deltas: list[Delta] = []
         for entry in entries:
-            if job.is_unrecorded:
+            if job.sends_unrecorded and entry.key not in self._registry:
                 delta = self._serving.unrecorded(entry)
             else:
                 delta = join_entry(self._registry, job, entry)

@@ -6,6 +6,7 @@ import pytest
 
 from hafw.flow import IPPROTO_UDP
 from hafw.ipc.messages import RoleChange
+from sync.conntrack.requests import build_update
 from tests.support.syncd_fixture import syncd_world
 from tests.support.syncd_flows import mixed
 from tests.support.waiting import wait_for
@@ -58,6 +59,15 @@ def test_the_rebooted_holder_takes_the_group_with_all_flows(pair, fault):
     }
     # An adopted flow must not keep the 15 minutes of a replica.
     assert max(table[key].timeout_s for key in table if key.orig.proto == IPPROTO_UDP) <= 180
+
+
+def test_a_rescued_flow_without_a_record_gets_its_mark_back(pair):
+    gw1, gw2 = pair.gateways
+    gw2.stop(signal.SIGKILL)
+    gw2.start()
+    boot_and_wait_for_the_flows(gw1)
+    assert gw1.kernel.execute([build_update(FLOWS[0].key, mark=(0, 0xFFFFFFFF))]) == [0]
+    wait_for("the mark", lambda: gw1.counter("replica_marks_restored"))
 
 
 def test_the_peer_still_ranks_first_and_its_table_prevails(pair):
