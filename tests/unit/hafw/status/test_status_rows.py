@@ -216,7 +216,7 @@ def test_accept_alone_is_not_active():
     nodes["gw2"] = replace(nodes["gw2"], leased=leased("gw2", holder="-"))
     nodes["wit"] = replace(nodes["wit"], leased=leased("wit", holder="-"))
     assert document(nodes)["groups"][0]["gate"] == "accept only"
-    assert problems(nodes) == ["main: no node is ACTIVE: no gate is open"]
+    assert problems(nodes) == ["main: no node is ACTIVE, so its VIPs do not answer"]
 
 
 def test_a_holder_that_is_handing_over_is_no_outage():
@@ -241,7 +241,7 @@ def test_a_belief_that_the_kernel_does_not_share_is_a_problem():
     nodes = healthy()
     nodes["gw1"] = replace(nodes["gw1"], gates={1: SHUT})
     assert problems(nodes) == [
-        "main: no node is ACTIVE: no gate is open",
+        "main: no node is ACTIVE, so its VIPs do not answer",
         "main: hafw-leased on gw1 reports ACTIVE, but its gate is shut",
     ]
 
@@ -252,7 +252,7 @@ def test_one_node_alone_may_name_a_holder_elsewhere():
 
 def test_one_node_alone_that_knows_no_holder_is_not_healthy():
     nodes = {"gw2": replace(facts("gw2"), leased=leased("gw2", holder="-"))}
-    assert problems(nodes) == ["main: no node is ACTIVE: no gate is open"]
+    assert problems(nodes) == ["main: no node is ACTIVE, so its VIPs do not answer"]
 
 
 def test_an_unreadable_gate_is_not_taken_for_a_shut_one():
