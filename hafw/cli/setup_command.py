@@ -449,7 +449,7 @@ def join(given: str | None, force: bool, no_start: bool) -> None:
     """
     if given not in (None, "-"):
         _hide_argument(str(given))
-    require_root()
+    _require_own_directories()
     _require_python()
     from hafw.cli.setup_start import start_hafwd
     from hafw.setup import node_files
@@ -489,6 +489,22 @@ def join(given: str | None, force: bool, no_start: bool) -> None:
     say(f"{files.node} has its files, in {node_files.config_directory()}")
     if not no_start:
         start_hafwd(files.node, say)
+
+
+def _require_own_directories() -> None:
+    """Raise RefusedError unless the user is root, or may store the files of a witness."""
+    paths = NodePaths("node")
+    lacking = [
+        str(directory)
+        for directory in (paths.etc.parent, paths.lib.parent, paths.run.parent)
+        if not os.access(directory, os.W_OK, effective_ids=True)
+    ]
+    if lacking and os.geteuid() != 0:
+        raise RefusedError(
+            f"uid {os.geteuid()} cannot write to {', '.join(lacking)}: run this as root, or give "
+            "a witness's user these directories"
+        )
+    require_root()
 
 
 def _read_token() -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import socket
@@ -42,9 +43,12 @@ def start_hafwd(node: str, say: Callable[[str], None]) -> None:
     """Enable and start hafwd with systemd, or else print how to start it, unless it is running."""
     if running_pid(NodePaths(node), "hafwd") is not None:
         return
-    if not _BOOTED.is_dir() or _systemctl("cat", "hafwd.service") is not None:
-        program = shutil.which("hafwd") or str(Path(sys.executable).with_name("hafwd"))
-        say(f"start hafwd here: {program} --node {node} --config {config_directory() / CLUSTER}")
+    may_use_systemd = os.geteuid() == 0 and _BOOTED.is_dir()
+    if not may_use_systemd or _systemctl("cat", "hafwd.service") is not None:
+        # PATH may lead to another installation.
+        program = shutil.which("hafwd", path=Path(sys.executable).parent) or shutil.which("hafwd")
+        options = f"--node {node} --config {config_directory() / CLUSTER}"
+        say(f"start hafwd here: {program or 'hafwd'} {options}")
         return
     if socket.gethostname() != node:
         _set_unit_node_name(node)

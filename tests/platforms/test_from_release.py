@@ -148,7 +148,7 @@ def test_the_wheel_runs_a_drill(with_wheel):
 
 
 def test_wheels_and_a_container_survive_a_power_cut(lab_alone, with_wheel, with_docker, tmp_path):
-    start = commands(section("operating/witness-container.md", "Run the witness in a container"))
+    start = commands(section("operating/witness-container.md", "In a container"))
     prepare = "touch /etc/resolv.conf; systemctl enable --now docker; cd /hafw\n"
     with booted_lab(tmp_path) as site:
         witness = site.hosts["wit"]
@@ -165,6 +165,21 @@ def test_wheels_and_a_container_survive_a_power_cut(lab_alone, with_wheel, with_
         witness.off()
         witness.boot()
         witness.wait("docker exec hafw hafwctl status", 90)
+        require_surviving_a_power_cut(site)
+
+
+def test_a_witness_runs_as_an_ordinary_user(lab_alone, with_wheel, tmp_path):
+    start = commands(section("operating/witness-container.md", "As an ordinary user"))
+    with booted_lab(tmp_path) as site:
+        witness = site.hosts["wit"]
+        set_up(site, with_wheel, with_wheel, start.replace("runuser", "echo TOKEN | runuser"))
+        witness.off()
+        witness.boot()
+        witness.wait("runuser -u witness -- hafwctl status", 90)
+        for daemon in ("hafwd", "leased", "raftd"):
+            process = f"/proc/$(cat /run/hafw/wit/{daemon}.pid)/status"
+            witness.run(f'grep "^Uid:.$(id -u witness)" {process}')
+            witness.run(f"grep -x 'CapPrm:.0*' {process}")
         require_surviving_a_power_cut(site)
 
 

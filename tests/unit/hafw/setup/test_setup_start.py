@@ -1,10 +1,15 @@
 """Test that `hafwctl setup` starts hafwd through systemd, or prints the command to run."""
 
+import os
 import socket
+import sys
+from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 from hafw.cli import setup_start
+from hafw.cli.main import cli
 from hafw.cli.setup_start import start_hafwd, try_move
 from hafw.config.load import load_cluster
 from hafw.errors import RefusedError, StateError
@@ -55,6 +60,23 @@ def test_without_a_unit_it_says_the_command(systemctl, tmp_path):
     start_hafwd("gw1", said.append)
     assert said[0].startswith("start hafwd here: ")
     assert said[0].endswith(f"hafwd --node gw1 --config {tmp_path}/etc/cluster.yaml")
+
+
+def test_an_ordinary_user_is_told_to_start_its_own_installation(systemctl, tmp_path, monkeypatch):
+    (tmp_path / "hafwd").touch(0o755)
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    said = []
+    start_hafwd("wit", said.append)
+    assert said[0].startswith(f"start hafwd here: {Path(sys.executable).with_name('hafwd')} ")
+    assert not systemctl.exists()
+
+
+def test_join_names_the_directories_that_a_user_lacks(systemctl, tmp_path, monkeypatch):
+    (tmp_path / "run").mkdir()
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    result = CliRunner().invoke(cli, ["setup", "join"])
+    assert isinstance(result.exception, RefusedError)
+    assert f"uid 1000 cannot write to {tmp_path}/etc, {tmp_path}/lib: " in str(result.exception)
 
 
 def test_what_systemd_refuses_is_an_error(systemctl, tmp_path):
