@@ -75,7 +75,7 @@ POLICIES_DIFFER = Kind(
     "policies_differ",
     WARNING,
     "the nodes have different policies loaded: {text}",
-    _APPLY,
+    f"if this lasts, {_APPLY}",
     subject=Subject.CLUSTER,
 )
 POLICY_DIFFERS = Kind(

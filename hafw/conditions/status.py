@@ -19,8 +19,8 @@ NO_ACTIVE_NODE = Kind(
     "no_active_node",
     FAILURE,
     "no node is ACTIVE, so its VIPs do not answer",
-    f"[{_START_VOTERS}|if this lasts, fix the other problems first. End any maintenance with "
-    "`hafwctl node online GATEWAY`. As a last resort, on a gateway: "
+    f"[{_START_VOTERS}|if this lasts, end any maintenance with `hafwctl node online GATEWAY`, "
+    "or fix the other problems. As a last resort, on a gateway: "
     "`hafwctl group force-active GROUP GATEWAY`]",
     subject=Subject.GROUP,
 )

@@ -100,7 +100,8 @@ def summary(document: StatusDocument) -> str:
     if warnings:
         works = "" if failures else "works, "
         words.append(f"{works}{warnings} warning{'s' if warnings > 1 else ''}")
-    verdict = _outage(document) + (", ".join(words) or "healthy")
+    outage = _outage(document) or _possible_outage(document)
+    verdict = outage + (", ".join(words) or "healthy")
     busy = {row["holder"] for row in document["groups"]}
     for node, state in _offline_nodes(document):
         is_drained = state == "draining" and node not in busy and not flows_left(document, node)
@@ -131,6 +132,13 @@ def _outage(document: StatusDocument) -> str:
         segments = sorted({str(condition_of(row).fields["segment"]) for row in faults})
         return f"OUTAGE of segment{'s' if len(segments) > 1 else ''} {_join_some(segments)}: "
     return f"OUTAGE, {min(groups)} is held by {held[0]}, which cannot forward: "
+
+
+def _possible_outage(document: StatusDocument) -> str:
+    """Return the verdict's prefix for a minority, which cannot tell whether a peer forwards."""
+    if any(row.get("code") == status.NO_MAJORITY.code for row in document["problems"]):
+        return "NO MAJORITY here, traffic may have stopped: "
+    return ""
 
 
 def _unfit_holders(document: StatusDocument) -> list[str]:

@@ -101,6 +101,7 @@ def test_a_node_that_is_cut_off_does_not_say_that_nobody_is_active():
         "not known who is ACTIVE: gw1 cannot reach a majority of the voters, and is not forwarding"
     ]
     assert "OUTAGE" not in first_line(alone())
+    assert "NO MAJORITY here, traffic may have stopped: " in first_line(alone())
 
 
 def test_what_a_cut_off_node_said_last_is_not_said_of_now():
