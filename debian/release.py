@@ -85,8 +85,11 @@ def build_release(stage: Path, source: Path) -> None:
                 shutil.copy(file, stage)
 
     units = (*source.glob("debian/*.service"), *source.glob("debian/*.target"))
-    for file in (source / "CHANGELOG.md", source / "requirements/run.txt", *units):
+    for file in (source / "CHANGELOG.md", *units):
         shutil.copy(file, stage)
+    (stage / "requirements").mkdir()
+    for name in ("run.txt", "classifier.txt", "aws.txt"):
+        shutil.copy(source / "requirements" / name, stage / "requirements")
     write_checksums(stage)
 
 

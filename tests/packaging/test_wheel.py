@@ -23,11 +23,12 @@ def gateway(wheel, tmp_path_factory):
     """
     folder = tmp_path_factory.mktemp("copied")
     units = (*ROOT.glob("debian/*.service"), *ROOT.glob("debian/*.target"))
-    for file in (wheel, ROOT / "requirements/run.txt", *units):
+    for file in (wheel, *units):
         shutil.copy(file, folder)
+    shutil.copytree(ROOT / "requirements", folder / "requirements")
     done = run(
         sys.executable, "-m", "pip", "download", "-q", "--require-hashes",
-        "-r", "run.txt", "-d", "packages", cwd=folder,
+        "-r", "requirements/run.txt", "-d", "packages", cwd=folder,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
     section = PAGE.read_text().partition("## Without the package")[2]
