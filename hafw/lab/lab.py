@@ -240,7 +240,7 @@ class Lab:
                 raise RefusedError(
                     f"a lab is up already ({describe(present)}), but another is needed "
                     f"({describe(wanted)}); "
-                    "nothing was changed: `hafwctl lab down` first"
+                    "nothing was changed: repeat that lab's options, or `hafwctl lab down` first"
                 )
             self._switch.close()
             builder.remove_all(self.source)

@@ -133,3 +133,19 @@ def test_a_host_opens_connections_only_during_its_hours(router, apply, family):
     assert not router.send(outgoing(family, 2001))
     assert router.send(outgoing(family, 2001, host=11))
     assert router.send(established)
+
+
+@pytest.mark.usefixtures("_utc")
+def test_the_excluded_days_are_closed(router, apply):
+    (weekend,) = re.findall(r"`(meta day .+?)`", PAGE)
+
+    def exclude(*days_from_now):
+        moments = (time.gmtime(time.time() + 86400 * days) for days in days_from_now)
+        names = ", ".join(time.strftime("%A", moment) for moment in moments)
+        condition = weekend.replace("Saturday, Sunday", names)
+        apply(with_period(-1, 1).replace("', action", f" {condition}', action"))
+
+    exclude(2, 3)
+    assert router.send(outgoing(4, 2010))
+    exclude(0, 1)
+    assert not router.send(outgoing(4, 2011))
