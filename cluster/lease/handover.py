@@ -264,12 +264,15 @@ class HandOver:
         return ""
 
     def _unsynced(self, target: int, now_ns: int) -> str:
-        """Return why the target is not synced, or "" if it is."""
+        """Return why the target is not synced or cannot be elected yet, or "" if it is ready."""
         view = self._view
         index = self._group.params.index
-        if view.synced(target, index, now_ns):
-            return ""
-        return f"{view.params.label(target)} is not synced: {view.why_unsynced(target, index)}"
+        name = view.params.label(target)
+        if not view.synced(target, index, now_ns):
+            return f"{name} is not synced: {view.why_unsynced(target, index)}"
+        if view.awaits_own_vote(target, now_ns):
+            return f"{name} does not vote yet, and the other voters are too few to elect it"
+        return ""
 
     # ---- running ------------------------------------------------------------------------------
 

@@ -333,6 +333,17 @@ class NodeView:
         free = [peer for peer in voting if not peer.pledge.to]
         return len(free) < self.majority and not any(peer.pledge.sole for peer in free)
 
+    def awaits_own_vote(self, node: int, now_ns: int) -> bool:
+        """Return True if a peer does not vote yet, and the others are too few to elect it.
+
+        A holder that runs alone would release the group to nobody until the peer's wait ends.
+        """
+        beat = self.peers[node].beat
+        if beat is None or beat.votes:
+            return False
+        others = sum(peer.pledge.to in (0, node) for peer in self._voting_peers(now_ns))
+        return others + self.may_vote(now_ns) < self.majority
+
     def able(self) -> bool:
         """Return True if this node may hold groups: a voting gateway that is in service."""
         if not (self.params.gateway and self.is_voter and self.has_usable_era):

@@ -161,6 +161,22 @@ def test_single_node_that_starts_while_the_other_is_gone_takes_the_group(seed):
     assert RESTART_WAIT_NS + LEASE_NS < took_ns < wait_ns * 103 // 100 + HEARTBEAT_NS
 
 
+@pytest.mark.parametrize("is_planned", [False, True])
+def test_the_group_moves_to_a_returning_node_only_when_that_votes(is_planned):
+    world, holder, other = settled(0)
+    world.power_cut(other)
+    world.run(world.now + 5 * LEASE_NS)
+    if not is_planned:
+        world.carrier(holder, frozenset({"wan"}))
+        world.run(world.now + 5 * LEASE_NS)
+    world.start(other)
+    if is_planned:
+        world.run(world.now + RESTART_WAIT_NS // 3)
+        world.move(holder, other.id, 600)
+    until(world, "silent", holder, 3 * RESTART_WAIT_NS)
+    until(world, "active", other, LEASE_NS // 2)
+
+
 @pytest.mark.long
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("first", range(SEEDS, SEEDS_LONG, BLOCK_LONG))

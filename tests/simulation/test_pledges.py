@@ -51,6 +51,16 @@ def test_one_schedule(seed):
     PLEDGES.run_seed(seed)
 
 
+@pytest.mark.parametrize("absent", [[GW2], [GW2, WITNESS], [WITNESS, GW2]])
+def test_the_sole_voter_hands_over_only_when_the_returning_gateway_votes(absent):
+    site = Site()
+    for node in absent:
+        assert site.do(site.power_cut, node) == 0
+    site.carrier(site.nodes[GW1], frozenset({"wan"}))
+    assert site.do(site.start, GW2) < LEASE_NS  # Any move waits for the next simulated beacon.
+    assert site.served_by([GW2])
+
+
 @pytest.mark.long
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("first", range(0, 30_000, 1000))
