@@ -60,6 +60,16 @@ def has_no_room(step, active):
     return step[0] == "crowd" and step[1] in active.values()
 
 
+def cannot_renew(step):
+    """Return the node whose hafw-leased the step stops, or None.
+
+    Its peer cannot tell this from a power cut and takes over, so the node must not forward.
+    Meanwhile, only the paths that the peer has can work.
+    """
+    fault = step[2:5] if step[0] == "strike" else step
+    return fault[1] if fault[0] in ("kill", "freeze") and fault[2] == "leased" else None
+
+
 def needs_a_new_session(probe):
     """WireGuard never reveals its session keys, so another gateway has to shake hands again."""
     return "branch" in (probe.path.client.host, probe.path.server.host)

@@ -17,10 +17,11 @@ ROUTERS_S = 2.0
 LATE_ROUTERS_S = 3.0
 
 
-def check_outages(bound_s, states, earlier, seen):
+def check_outages(bound_s, states, earlier, seen, lapsed=None):
     """Return the findings about a finished step.
 
     `states` are those before, during and after the step, and `earlier` was seen before it.
+    `lapsed` is a node that could not renew its lease during the step.
     """
     found = []
     for (probe, is_connection), outage_s in seen.outages_s.items():
@@ -29,9 +30,9 @@ def check_outages(bound_s, states, earlier, seen):
         if not all(holders) or not all(_is_possible(state, probe) for state in states):
             continue
         if is_connection:
-            is_served = _keeps_connection(states, probe, holders, earlier)
+            is_served = _keeps_connection(states, probe, holders, earlier, lapsed)
         else:
-            is_served = _keeps_path(states, probe, holders)
+            is_served = _keeps_path(states, probe, holders, lapsed)
         allowed_s = _allowed_s(bound_s, states[-1], probe, seen)
         if is_served and outage_s > allowed_s:
             what = "its connection" if is_connection else "new flows"
@@ -53,25 +54,25 @@ def _is_possible(state, probe):
     return probe in state.usable and state.holders(state.group_of(probe))
 
 
-def _keeps_path(states, probe, holders):
+def _keeps_path(states, probe, holders, lapsed):
     """Return True if the routes of new flows work before the step and after it."""
     before, _, after = states
     routes = [*before.routes(probe, holders[0]).values()]
     routes += after.routes(probe, holders[1]).values()
-    return all(_keeps_route(states, route, holders) for route in routes)
+    return all(_keeps_route(states, route, holders, lapsed) for route in routes)
 
 
-def _keeps_connection(states, probe, holders, earlier):
+def _keeps_connection(states, probe, holders, earlier, lapsed):
     if probe not in earlier.connections:
         return False
     route = states[0].route_of_connection(probe, earlier.connections[probe].source)
-    return _keeps_route(states, route, holders)
+    return _keeps_route(states, route, holders, lapsed)
 
 
-def _keeps_route(states, route, holders):
+def _keeps_route(states, route, holders, lapsed):
     before, during, after = states
     if not (before.serves(holders[0], route) and after.serves(holders[1], route)):
         return False
-    if holders[0] in during.present:
+    if holders[0] in during.present and holders[0] != lapsed:
         return True
     return all(during.serves(gateway, route) for gateway in during.candidates)

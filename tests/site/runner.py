@@ -174,7 +174,8 @@ class Site:
         if excuses.has_no_room(step, earlier.active):
             outages_s = {key: outage_s for key, outage_s in outages_s.items() if key[1]}
         seen = replace(self._seen, outages_s=outages_s)
-        if findings := check_outages(bound_s, (before, during, after), earlier, seen):
+        lapsed = excuses.cannot_renew(step)
+        if findings := check_outages(bound_s, (before, during, after), earlier, seen, lapsed):
             raise BrokenRuleError(*findings)
         self._traffic.end_step()
 
@@ -298,6 +299,8 @@ class Site:
 
         def is_reported():
             add(500)  # Expired flows have made room.
+            # A BACKUP may see no new connection, and the table counts as full once it refuses one.
+            machine.run("bash", "-c", "echo >/dev/udp/127.0.0.1/9", check=False)
             return "connection_table_full" in self._codes(gateway)
 
         add(int(CONNTRACK_MAX.read_text()))

@@ -7,6 +7,7 @@ import pytest
 
 from tests.site import excuses
 from tests.site.checker import BOUNDS_S, Connection, Seen, check_packets, check_status
+from tests.site.excuses import cannot_renew
 from tests.site.model import State
 from tests.site.outages import FAILOVER_S, PLANNED_S, check_outages
 from tests.site.paths import DMZ, GUEST, INTERNET, LAN, Path, Probe
@@ -160,6 +161,17 @@ def test_an_outage_counts_on_paths_that_could_have_worked(
     _, *states = next(states_of(parse(plan)))
     seen = replace(correct(states[-1]), outages_s={(probe, is_connection): outage_s})
     assert rules(check_outages(PLANNED_S, states, correct(states[0]), seen)) == broken
+
+
+@pytest.mark.parametrize(
+    ("probe", "daemon", "broken"),
+    [(SSH, "leased", set()), (WEB, "leased", {"outage"}), (SSH, "syncd", {"outage"})],
+)
+def test_a_lapsed_lease_excuses_only_the_paths_that_the_peer_lacks(probe, daemon, broken):
+    step, *states = list(states_of(parse(f": cut gw2 dmz; freeze gw1 {daemon}")))[1]
+    earlier = correct(states[0])
+    seen = replace(earlier, outages_s={(probe, False): 4})
+    assert rules(check_outages(FAILOVER_S, states, earlier, seen, cannot_renew(step))) == broken
 
 
 def test_status_must_report_a_full_disk_although_traffic_passes():
