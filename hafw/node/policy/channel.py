@@ -25,6 +25,7 @@ import asyncio
 import hmac
 import os
 import socket
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 
@@ -39,6 +40,9 @@ MESSAGE_BYTES_MAX = 128 << 20
 CONNECTIONS_MAX = 64
 """At the limit, the oldest connection that has not authenticated makes room for a new one."""
 CONNECT_S = 0.4
+CONNECT_RETRIES = 4
+"""How often to connect again over the link that worked last. TCP repeats a lost SYN only after one
+second (RFC 6298), which is longer than a request should wait for a node that is off."""
 GREET_S = 3.0
 SERVE_S = 300.0
 SEGMENT_BYTES = 536
@@ -124,23 +128,34 @@ class PolicyChannel:
         """
         peer_links = self._config.nodes[name].links
         links = [link for link in self._links if link in peer_links] if self.has_keys else []
+        good = self._good_link.get(name)
+        attempts = deque(sorted(links, key=lambda link: link != good))
+        retries = CONNECT_RETRIES
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                for link in sorted(links, key=lambda link: link != self._good_link.get(name)):
+                while attempts:
+                    link = attempts.popleft()
                     with suppress(*_BROKEN):
-                        answer = await self._ask_over(link, name, request)
-                        self._good_link[name] = link
-                        return answer
+                        if (answer := await self._ask_over(link, name, request)) is not None:
+                            self._good_link[name] = link
+                            return answer
+                        if link == good and retries:
+                            retries -= 1
+                            attempts.append(link)
+                self._good_link.pop(name, None)
         return None
 
-    async def _ask_over(self, link: str, name: str, request: bytes) -> bytes:
-        """Send a request to a node over one link, and return the decrypted answer."""
-        async with asyncio.timeout(CONNECT_S):
-            reader, writer = await asyncio.open_connection(
-                str(self._config.nodes[name].links[link].address.ip),
-                self._config.raft.port,
-                local_addr=(str(self._links[link].address.ip), 0),
-            )
+    async def _ask_over(self, link: str, name: str, request: bytes) -> bytes | None:
+        """Send a request over one link. Return the answer, or None if connecting timed out."""
+        try:
+            async with asyncio.timeout(CONNECT_S):
+                reader, writer = await asyncio.open_connection(
+                    str(self._config.nodes[name].links[link].address.ip),
+                    self._config.raft.port,
+                    local_addr=(str(self._links[link].address.ip), 0),
+                )
+        except TimeoutError:
+            return None
         with closing(writer):
             _enable_keepalive(writer)
             async with asyncio.timeout(GREET_S):

@@ -6,6 +6,7 @@ The tests run in one namespace that has the addresses of both gateways.
 import asyncio
 import os
 import subprocess
+from contextlib import contextmanager
 
 import pytest
 
@@ -20,6 +21,22 @@ from tests.support.own_lab import FOLDER
 pytestmark = pytest.mark.integration
 SYNC, NEXT, RAFT = b"s" * 32, b"n" * 32, b"r" * 32
 ROTATING = encode_keyring(Keyring((RingKey(0, SYNC), RingKey(1, NEXT)), 0, bytes(32)))
+SYN_BYTES = 60
+
+
+@contextmanager
+def both_gateways(config):
+    """Enter a namespace with both gateways' addresses on sync1, and give them equal keys."""
+    with empty_namespace() as space, entered(space):
+        subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+        for node in ("gw1", "gw2"):
+            paths = NodePaths(node)
+            paths.etc.mkdir()
+            write_atomically(paths.sync_key, SYNC, mode=0o600)
+            write_atomically(paths.raft_key, RAFT, mode=0o600)
+            address = config.nodes[node].links["sync1"].address.ip
+            subprocess.run(["ip", "address", "add", str(address), "dev", "lo"], check=True)
+        yield
 
 
 @pytest.mark.parametrize(
@@ -93,12 +110,31 @@ def test_idle_connections_make_room_for_a_gateway(tmp_path, monkeypatch):
         server.close()
         return answers
 
-    with empty_namespace() as space, entered(space):
-        subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-        for node, address in addresses.items():
-            paths = NodePaths(node)
-            paths.etc.mkdir()
-            write_atomically(paths.sync_key, SYNC, mode=0o600)
-            write_atomically(paths.raft_key, RAFT, mode=0o600)
-            subprocess.run(["ip", "address", "add", address, "dev", "lo"], check=True)
+    with both_gateways(config):
         assert asyncio.run(ask()) == [b"after", b"before"]
+
+
+def test_lost_syns_are_repeated_only_to_a_node_that_has_answered(tmp_path, monkeypatch):
+    monkeypatch.setenv("HAFW_ETC_ROOT", str(tmp_path))
+    config = load_cluster(FOLDER / "cluster.yaml")
+
+    async def echo(request):
+        return request
+
+    async def ask_with_losses(losses):
+        server, client = (PolicyChannel(config, NodePaths(node), echo) for node in ("gw1", "gw2"))
+        await server.listen()
+        answers = []
+        for count in losses:
+            rules = f"""
+              add table lossy; flush table lossy
+              add chain lossy input {{ type filter hook input priority 0; }}
+              add rule lossy input tcp flags == syn quota until {SYN_BYTES * count + 1} bytes drop
+            """
+            await asyncio.to_thread(subprocess.run, ["nft", rules], check=True)
+            answers.append(await client.ask("gw1", b"hello", 20))
+        server.close()
+        return answers
+
+    with both_gateways(config):
+        assert asyncio.run(ask_with_losses([0, 2, 100, 1])) == [b"hello", b"hello", None, None]
