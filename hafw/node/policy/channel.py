@@ -142,7 +142,8 @@ class PolicyChannel:
                         if link == good and retries:
                             retries -= 1
                             attempts.append(link)
-                self._good_link.pop(name, None)
+        if retries < CONNECT_RETRIES:
+            self._good_link.pop(name, None)
         return None
 
     async def _ask_over(self, link: str, name: str, request: bytes) -> bytes | None:

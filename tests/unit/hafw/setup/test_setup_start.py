@@ -28,6 +28,7 @@ def systemctl(tmp_path, monkeypatch):
     )
     program.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:/usr/bin:/bin")
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(setup_start, "_BOOTED", tmp_path)
     monkeypatch.setattr(setup_start, "_DEFAULTS", tmp_path / "default")
     return asked
