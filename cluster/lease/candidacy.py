@@ -73,7 +73,7 @@ def ranked_successors(view: NodeView, group: GroupParams, now_ns: int) -> list[i
         if node != own
         and view.synced(node, index, now_ns)
         and not view.is_deaf(node)
-        and not view.awaits_own_vote(node, now_ns)
+        and not view.lacks_votes(node, now_ns)
         and view.may_replace(node, own, index, now_ns)
     ]
     damped = view.flaps.damped(index, now_ns)

@@ -270,8 +270,8 @@ class HandOver:
         name = view.params.label(target)
         if not view.synced(target, index, now_ns):
             return f"{name} is not synced: {view.why_unsynced(target, index)}"
-        if view.awaits_own_vote(target, now_ns):
-            return f"{name} does not vote yet, and the other voters are too few to elect it"
+        if view.lacks_votes(target, now_ns):
+            return f"too few nodes vote to elect {name}; a node that has just started votes soon"
         return ""
 
     # ---- running ------------------------------------------------------------------------------

@@ -333,16 +333,20 @@ class NodeView:
         free = [peer for peer in voting if not peer.pledge.to]
         return len(free) < self.majority and not any(peer.pledge.sole for peer in free)
 
-    def awaits_own_vote(self, node: int, now_ns: int) -> bool:
-        """Return True if a peer does not vote yet, and the others are too few to elect it.
+    def lacks_votes(self, node: int, now_ns: int) -> bool:
+        """Return True if too few nodes vote to elect a peer, as during that peer's restart wait.
 
-        A holder that runs alone would release the group to nobody until the peer's wait ends.
+        A holder that runs alone would otherwise release the group to nobody.
         """
-        beat = self.peers[node].beat
-        if beat is None or beat.votes:
+        target = self.peers[node]
+        votes = target.beat is not None and target.beat.votes
+        if votes and (target.pledge.sole or not self.pledge.forced):
             return False
-        others = sum(peer.pledge.to in (0, node) for peer in self._voting_peers(now_ns))
-        return others + self.may_vote(now_ns) < self.majority
+        if self.pledge.paired:
+            return not votes  # Paired gateways ignore the witness.
+        voting = self._voting_peers(now_ns)
+        willing = sum(peer is target or peer.pledge.to in (0, node) for peer in voting)
+        return willing + self.may_vote(now_ns) < self.majority
 
     def able(self) -> bool:
         """Return True if this node may hold groups: a voting gateway that is in service."""

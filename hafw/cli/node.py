@@ -664,7 +664,7 @@ def _why_not_ready(scope: Scope, member: ClusterMember, state: State) -> str:
         peer = next((peer for peer in status.peers if peer.node_id == member.id), None)
         if peer is None or not peer.alive:
             return f"{name} cannot reach it"
-        if member.role == "witness" and not peer.votes:
+        if not peer.votes and (peer.able or member.role == "witness"):
             return f"{name} reports that it does not vote"
         for group in state.groups:
             if member.name in group.order and not peer.synced.get(group.index, False):

@@ -37,6 +37,14 @@ def test_one_schedule(seed):
     FALLBACK.run_seed(seed)
 
 
+def test_a_paired_gateway_waits_for_its_partners_vote_although_the_witness_is_back(site):
+    site.do(site.power_cut, GW2)
+    site.carrier(site.nodes[GW1], frozenset({"wan"}))
+    assert site.do(site.start, WITNESS) == 0
+    assert site.do(site.start, GW2) < LEASE_NS
+    assert site.served_by([GW2])
+
+
 @pytest.mark.long
 @pytest.mark.timeout(3600)
 def test_more_schedules():

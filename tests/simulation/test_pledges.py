@@ -61,6 +61,22 @@ def test_the_sole_voter_hands_over_only_when_the_returning_gateway_votes(absent)
     assert site.served_by([GW2])
 
 
+def test_a_forced_gateway_keeps_its_group_from_a_peer_without_a_majority():
+    world = PledgeWorld(Random(1), gateways=(GW1, GW2, 3, 4), witnesses=(WITNESS,))
+    for node in world.nodes.values():
+        world.start(node)
+    world.run(2 * SETTLE_NS)
+    for number in (3, 4, WITNESS):
+        world.power_cut(world.nodes[number])
+    world.run(world.now + SETTLE_NS)
+    world.run_alone(world.nodes[GW1])
+    world.run(world.now + SETTLE_NS)
+    world.carrier(world.nodes[GW1], frozenset({"wan"}))
+    for _ in range(SETTLE_NS // MS):
+        world.run(world.now + MS)
+        assert world.served_by([GW1])
+
+
 @pytest.mark.long
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("first", range(0, 30_000, 1000))

@@ -90,3 +90,14 @@ def test_a_node_that_is_alone_on_its_machine_is_asked_whether_it_is_synced(monke
             module, "_leased_statuses", lambda _scope, status=status: {"gw2": status}
         )
         assert module._why_not_ready(SimpleNamespace(nodes=["gw2"]), member, ASSIGNMENT) == said
+
+
+@pytest.mark.parametrize("votes", [False, True])
+def test_a_gateway_on_another_machine_is_ready_only_when_it_votes(monkeypatch, votes):
+    status = leased("gw1")
+    peers = [structs.replace(peer, able=True, votes=votes) for peer in status.peers]
+    status = structs.replace(status, peers=peers)
+    monkeypatch.setattr(module, "_leased_statuses", lambda _scope: {"gw1": status})
+    member = next(member for member in ASSIGNMENT.members if member.name == "gw2")
+    reason = module._why_not_ready(SimpleNamespace(nodes=["gw1"]), member, ASSIGNMENT)
+    assert reason == ("" if votes else "gw1 reports that it does not vote")
