@@ -103,5 +103,10 @@ if __name__ == "__main__":
             made.up()
             made.wait_ready(600)
             tell(made, has_esp="--without-esp" not in sys.argv)
+        except Exception:
+            for words in (["status", "-v"], ["cluster", "history"]):
+                subprocess.run([Path(sys.executable).with_name("hafwctl"), *words], check=False)
+            print(run(made, "gw1", "ip -s xfrm state; cat /proc/net/xfrm_stat"))
+            raise
         finally:
             made.down()
