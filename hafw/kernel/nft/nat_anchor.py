@@ -13,7 +13,10 @@ packets that the gate has let in and the policy has not seen:
 - On a group's interface, the policy's chain first_packets would have set the ct mark.
 - On other interfaces, the policy would have removed the gate's packet mark or dropped the packet.
 
-nft lists the table as follows, with one more condition in each rule for unconfirmed entries::
+A packet from one of the gateway's own addresses is never dropped. The outer packet of an IPsec
+tunnel is a new flow of the gateway, but keeps the inner packet's input interface and mark.
+
+nft lists the table as follows. Each rule also needs an unconfirmed entry and a foreign source::
 
     table inet hafw_nat {
         flags owner
@@ -73,6 +76,21 @@ def create_nat_anchor() -> socket.socket:
     return owner
 
 
+def _pack_foreign_source() -> bytes:
+    """Encode the condition ``fib saddr type != local``."""
+    lookup = {
+        uapi.NFTA_FIB_DREG: uapi.NFT_REG_1,
+        uapi.NFTA_FIB_RESULT: uapi.NFT_FIB_RESULT_ADDRTYPE,
+        uapi.NFTA_FIB_FLAGS: uapi.NFTA_FIB_F_SADDR,
+    }
+    compare: dict[int, bytes | int] = {
+        uapi.NFTA_CMP_SREG: uapi.NFT_REG_1,
+        uapi.NFTA_CMP_OP: uapi.NFT_CMP_NEQ,
+        uapi.NFTA_CMP_DATA: attribute(uapi.NFTA_DATA_VALUE, struct.pack("=I", uapi.RTN_LOCAL)),
+    }
+    return pack_expression("fib", lookup) + pack_expression("cmp", compare)
+
+
 def _requests() -> Iterator[bytes]:
     """Yield the messages that create the anchor's table, chain and rules."""
     owned = be32(uapi.NFTA_TABLE_FLAGS, uapi.NFT_TABLE_F_OWNER)
@@ -101,7 +119,7 @@ def _requests() -> Iterator[bytes]:
     drop_if_new += pack_equals(
         "ct", uapi.NFT_CT_STATUS, bytes(4), struct.pack("=I", IPS_CONFIRMED)
     )
-    drop_if_new += pack_expression("immediate", drop)
+    drop_if_new += _pack_foreign_source() + pack_expression("immediate", drop)
     for conditions in (ungrouped, *marked):
         rule = name_chain(ANCHOR_TABLE, "anchor")
         rule += attribute(uapi.NFTA_RULE_EXPRESSIONS, conditions + drop_if_new)

@@ -134,6 +134,23 @@ def test_a_new_flow_that_still_has_the_gates_mark_is_not_forwarded(spaces, mark,
         assert passes(inside, as_replica=True)
 
 
+@pytest.mark.parametrize("inside", ["198.51.100.2", "2001:db8:2::2"])
+def test_the_outer_packet_of_a_tunnel_may_have_the_inner_ones_mark(spaces, inside):
+    """A marked socket stands in for ESP, which some kernels lack. See tests/vm/ipsec_story.py."""
+    family = socket.AF_INET6 if ":" in inside else socket.AF_INET
+    with entered(SERVER):
+        server = socket.socket(family, socket.SOCK_DGRAM)
+    with entered(GATEWAY):
+        anchor = create_nat_anchor()
+        tunnel = socket.socket(family, socket.SOCK_DGRAM)
+    with anchor, server, tunnel:
+        server.bind((inside, 0))
+        server.settimeout(ANSWER_S)
+        tunnel.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, OPEN_MARK)
+        tunnel.sendto(b"outer", server.getsockname())
+        assert server.recv(5) == b"outer"
+
+
 def test_the_table_is_ours_and_goes_with_its_socket(spaces):
     with entered(GATEWAY):
         anchor = create_nat_anchor()
