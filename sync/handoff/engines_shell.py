@@ -75,7 +75,10 @@ class EnginesShell:
         backlogs = self._core.backlogs(self._backlog(now), now)
         owners = self._group.owners
         reasons = {self._site.node: "" if self._site.node in backlogs else NO_ENGINE}
-        reasons |= {n: self._core.why_not(peer, now) for n, peer in self._director.peers.items()}
+        for node, peer in self._director.peers.items():
+            # A drain ends when it sees a reason, so the kernel must have stopped sending by then.
+            gets_packets = now * 1e9 < owners[node].deadline_ns
+            reasons[node] = "" if gets_packets else self._core.why_not(peer, now)
         return {
             node: EngineStatus(
                 round(self._shares.get(node, 0.0), 3), owners[node].flows, owners[node].bytes,
