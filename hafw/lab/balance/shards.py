@@ -261,10 +261,11 @@ def one_holder_each(record: GateRecord) -> CheckedRequirement:
 
 
 def _make_realtime(pid: int) -> None:
-    """Give all threads of a checker the lowest real-time priority, so that they miss no check."""
+    """Give a checker's ordinary threads a real-time priority, so that they miss no check."""
     with suppress(OSError):
         for thread in os.listdir(f"/proc/{pid}/task"):
-            os.sched_setscheduler(int(thread), os.SCHED_FIFO, os.sched_param(1))
+            if os.sched_getscheduler(int(thread)) != os.SCHED_FIFO:
+                os.sched_setscheduler(int(thread), os.SCHED_FIFO, os.sched_param(1))
 
 
 def _prefer(pid: int) -> None:

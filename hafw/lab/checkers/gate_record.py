@@ -4,9 +4,9 @@ Run as `python -m hafw.lab.checkers.gate_record deadlines|devices --config FILE 
 Each line on stdin is answered with the record since the previous one. The process exits at end of
 input.
 
-`deadlines` maps each gateway's pinned gate page read-only and samples it every millisecond. It
-does so from two CPUs, because the kernel can occupy one CPU for a tenth of a second without
-preemption, for example during an nft load.
+`deadlines` maps each gateway's pinned gate page read-only and samples it every millisecond, on the
+lease loops' CPU, which hafw's nft loads avoid. If a sample is late, another CPU takes it, because
+the kernel can occupy one CPU for a tenth of a second without preemption.
 
 `devices` checks every 100 ms, in each gateway's namespace, for virtual MAC interfaces that are up
 without a gate first on both hooks. A program counts as a gate only if it drops a test frame after
@@ -19,11 +19,11 @@ from __future__ import annotations
 
 import argparse
 import fcntl
+import gc
 import os
 import select
 import socket
 import struct
-import sys
 import threading
 import time
 from contextlib import closing
@@ -33,6 +33,7 @@ import msgspec
 
 from cluster.gate.deadlines import Deadlines, GateReader
 from cluster.gate.program import TCX_DROP, Hook, program_name
+from cluster.leased.realtime import FIFO_PRIORITY
 from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.config.daemon_main import load_cluster
 from hafw.config.model import ClusterConfig
@@ -47,8 +48,8 @@ from hafw.paths import NodePaths
 SAMPLE_S = 0.001
 DEVICES_S = 0.1
 GAPS_MAX = 2_000_000
-_COMMAND_EVERY = 10
-"""The number of samples between two polls of stdin."""
+SAMPLER_PRIORITY = FIFO_PRIORITY + 1
+"""A lease loop must not preempt the sampler, whose locks would then stop the other CPU's too."""
 _SIOCGIFFLAGS = 0x8913
 _IFF_UP = 1
 
@@ -118,6 +119,26 @@ class GateSampler:
         self._lock = threading.Lock()
         self._last_ns = now_ns()
         self._gaps_ns: list[int] = []
+        self._lease_cpu_ns = self._last_ns
+        self._lease_cpu_gap_ns = 0
+
+    def run_on_lease_cpu(self, cpu: int, sample_s: float) -> None:
+        """Take a sample every `sample_s` forever, and record this thread's longest pause."""
+        become_realtime(cpu, SAMPLER_PRIORITY)
+        while True:
+            with self._lock:
+                self._sample()
+                self._end_lease_cpu_gap()
+            time.sleep(sample_s)
+
+    def _end_lease_cpu_gap(self) -> None:
+        """Count the time up to the last sample as one pause of the lease loops' CPU."""
+        self._lease_cpu_gap_ns = max(self._lease_cpu_gap_ns, self._last_ns - self._lease_cpu_ns)
+        self._lease_cpu_ns = self._last_ns
+
+    def age_s(self) -> float:
+        """Return the time since the last sample."""
+        return (now_ns() - self._last_ns) / 1e9
 
     def sample(self) -> None:
         """Take one sample of every gateway's deadlines, under the lock."""
@@ -139,10 +160,13 @@ class GateSampler:
     def take(self) -> DeadlineRecord:
         """Return the record since the last call, and start a new one."""
         with self._lock:
-            gaps_ns = self._gaps_ns
-            self._gaps_ns = []
+            self._sample()
+            self._end_lease_cpu_gap()
             changes = {name: page.take() for name, page in self._pages.items()}
-            return DeadlineRecord(changes, self._last_ns, gaps_ns)
+            record = DeadlineRecord(changes, self._last_ns, self._gaps_ns, self._lease_cpu_gap_ns)
+            self._gaps_ns = []
+            self._lease_cpu_gap_ns = 0
+            return record
 
 
 class DeviceWatch(threading.Thread):
@@ -305,35 +329,19 @@ def main() -> None:
 def _run_deadlines(config: ClusterConfig, sample_s: float) -> None:
     """Sample the gate deadlines every `sample_s`, and answer requests until stdin ends."""
     sampler = GateSampler(config)
-    # Sample on the lease loop's CPU, which hafw's nft loads avoid. That loop has higher priority.
+    gc.freeze()  # A collection of everything that was imported would delay the lease loops.
     cpus = usable_cpus()
-    own = lease_cpu(config.cpus, cpus)
-    if others := cpus - {own}:
-        beside = (sampler, min(others), sample_s)
-        threading.Thread(target=_sample_beside, args=beside, name="beside", daemon=True).start()
-    become_realtime(own)
-    last_ns = now_ns()
-    gap_ns = 0
-    for number in range(sys.maxsize):
-        sampler.sample()
-        sampled_ns = now_ns()
-        gap_ns = max(gap_ns, sampled_ns - last_ns)
-        last_ns = sampled_ns
-        if number % _COMMAND_EVERY == 0 and select.select([0], [], [], 0)[0]:
+    shared_cpu = lease_cpu(config.cpus, cpus)
+    arguments = (shared_cpu, sample_s)
+    threading.Thread(target=sampler.run_on_lease_cpu, args=arguments, daemon=True).start()
+    become_realtime(min(cpus - {shared_cpu}, default=shared_cpu))
+    while True:
+        if select.select([0], [], [], sample_s)[0]:
             if not os.read(0, 4096):
                 return
-            write_line(msgspec.structs.replace(sampler.take(), lease_cpu_gap_ns=gap_ns))
-            last_ns = now_ns()
-            gap_ns = 0
-        time.sleep(sample_s)
-
-
-def _sample_beside(sampler: GateSampler, cpu: int, sample_s: float) -> None:
-    """Sample the gate deadlines forever from a second CPU, at real-time priority."""
-    become_realtime(cpu)
-    while True:
-        sampler.sample()
-        time.sleep(sample_s)
+            write_line(sampler.take())
+        elif sampler.age_s() > 2 * sample_s:
+            sampler.sample()
 
 
 def _run_devices(config: ClusterConfig, prefix: str) -> None:

@@ -32,13 +32,13 @@ def now_ns() -> int:
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
 
 
-def become_realtime(keep_to: int | None = None) -> None:
-    """Switch to the lowest real-time priority and pin to CPU `keep_to`, as far as permitted."""
+def become_realtime(keep_to: int | None = None, priority: int = _RT_PRIORITY) -> None:
+    """Switch to a real-time priority and pin to CPU `keep_to`, as far as permitted."""
     with suppress(OSError):
         if keep_to is not None:
             os.sched_setaffinity(0, {keep_to})
     with suppress(OSError):
-        os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(_RT_PRIORITY))
+        os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(priority))
 
 
 def write_line(answer: msgspec.Struct, to: int = 1) -> None:

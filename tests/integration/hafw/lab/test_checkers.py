@@ -14,10 +14,12 @@ from pathlib import Path
 import pytest
 
 from cluster.gate.program import Hook, program_name
+from cluster.leased.realtime import FIFO_PRIORITY
 from hafw._compat.gate_programs import load_program, program_bytes
 from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.kernel import bpf
 from hafw.lab.checkers.forwarding import TEST_MAC
+from hafw.lab.checkers.gate_record import SAMPLER_PRIORITY
 from hafw.lab.checkers.overlap import DEVICE_CHECK_GAP_NS_MAX, MoveWindow
 from hafw.lab.checkers.processes import FrameChecker, GateChecker
 from hafw.lab.probes.loop import now_ns
@@ -32,7 +34,7 @@ DEVICE = "hv7-wan"
 HOLD_CPU = """
 import os, sys, time
 os.sched_setaffinity(0, {int(sys.argv[1])})
-os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
+os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(int(sys.argv[2])))
 begun = time.monotonic()
 while time.monotonic() - begun < 0.2:
     pass
@@ -116,19 +118,34 @@ def test_shut_gates_and_one_holder_after_the_other_are_clean(nodes, judge):
     assert second_ns < takeover_ns < over_ns
 
 
+def hold_lease_cpu(nodes, priority):
+    """Keep the lease loops' CPU busy at a real-time priority, and return for how many ms."""
+    cpu = lease_cpu(nodes.config.cpus, usable_cpus())
+    argv = [sys.executable, "-c", HOLD_CPU, str(cpu), str(priority)]
+    held = subprocess.run(argv, capture_output=True, text=True, timeout=90, check=False)
+    assert held.returncode == 0, held.stderr
+    held_ms = float(held.stdout)
+    assert held_ms >= 200
+    return held_ms
+
+
 @pytest.mark.alone  # It would take the CPU from the checkers of other tests too.
 def test_a_busy_cpu_does_not_blind_the_judge_of_the_gates(nodes, judge):
     """The CPU is held as the kernel would hold it: tasks that wake there wait, and none is
     preempted.
     """
-    cpu = lease_cpu(nodes.config.cpus, usable_cpus())
-    argv = [sys.executable, "-c", HOLD_CPU, str(cpu)]
-    held = subprocess.run(argv, capture_output=True, text=True, timeout=90, check=False)
-    assert held.returncode == 0, held.stderr
-    held_ms = float(held.stdout)
-    assert held_ms >= 200
-    gap_ms = verdict(judge).sample_gap_max_ms
+    held_ms = hold_lease_cpu(nodes, SAMPLER_PRIORITY)
+    record = judge.take()
+    assert record.deadlines.lease_cpu_gap_ns / 1e6 > held_ms / 2
+    gap_ms = record.verdict([]).sample_gap_max_ms
     assert_in_time(gap_ms < held_ms / 2, f"no sample for {gap_ms} ms")
+
+
+@pytest.mark.alone
+def test_a_lease_loop_with_a_backlog_does_not_pause_the_sampler(nodes, judge):
+    held_ms = hold_lease_cpu(nodes, FIFO_PRIORITY)
+    pause_ms = judge.take().deadlines.lease_cpu_gap_ns / 1e6
+    assert_in_time(pause_ms < held_ms / 2, f"the sampler paused for {pause_ms} ms")
 
 
 def test_two_holders_at_once_are_dual(nodes, judge):
