@@ -222,7 +222,7 @@ class HandOver:
         if self._move is not None:
             return "another move of this group is under way"
         return self._unfit(target, now_ns, force=force) or (
-            "" if wait_ms or force else self._unsynced(target, now_ns)
+            "" if wait_ms or force else self._reason_to_wait(target, now_ns)
         )
 
     def _unfit(self, target: int, now_ns: int, *, force: bool) -> str:
@@ -263,7 +263,7 @@ class HandOver:
             return f"the holder's own syncd is not ready: {reason}"
         return ""
 
-    def _unsynced(self, target: int, now_ns: int) -> str:
+    def _reason_to_wait(self, target: int, now_ns: int) -> str:
         """Return why the target is not synced or cannot be elected yet, or "" if it is ready."""
         view = self._view
         index = self._group.params.index
@@ -339,7 +339,7 @@ class HandOver:
         """
         refusal = self._unfit(move.target, now_ns, force=move.force)
         if not refusal and not move.force:
-            refusal = self._unsynced(move.target, now_ns)
+            refusal = self._reason_to_wait(move.target, now_ns)
             if refusal and now_ns < move.until_ns:
                 return []
         if refusal:
