@@ -25,15 +25,15 @@ SYN_BYTES = 60
 
 
 @contextmanager
-def both_gateways(config):
-    """Enter a namespace with both gateways' addresses on sync1, and give them equal keys."""
+def both_gateways(config, gw1_keys=(SYNC, RAFT), gw2_keys=(SYNC, RAFT)):
+    """Enter a namespace with both gateways' addresses on sync1, and write their keys."""
     with empty_namespace() as space, entered(space):
         subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-        for node in ("gw1", "gw2"):
+        for node, (sync_key, raft_key) in (("gw1", gw1_keys), ("gw2", gw2_keys)):
             paths = NodePaths(node)
             paths.etc.mkdir()
-            write_atomically(paths.sync_key, SYNC, mode=0o600)
-            write_atomically(paths.raft_key, RAFT, mode=0o600)
+            write_atomically(paths.sync_key, sync_key, mode=0o600)
+            write_atomically(paths.raft_key, raft_key, mode=0o600)
             address = config.nodes[node].links["sync1"].address.ip
             subprocess.run(["ip", "address", "add", str(address), "dev", "lo"], check=True)
         yield
@@ -52,24 +52,16 @@ def test_megabytes_over_the_second_link(tmp_path, monkeypatch, sync, raft, answe
         heard.append(said)
         return said[::-1]
 
-    def channel(node, sync, raft):
-        paths = NodePaths(node)
-        paths.etc.mkdir()
-        write_atomically(paths.sync_key, sync, mode=0o600)
-        write_atomically(paths.raft_key, raft, mode=0o600)
-        address = config.nodes[node].links["sync1"].address.ip
-        subprocess.run(["ip", "address", "add", str(address), "dev", "lo"], check=True)
-        return PolicyChannel(config, paths, answer)
-
     async def ask():
-        server = channel("gw1", ROTATING, RAFT)
+        server, client = (
+            PolicyChannel(config, NodePaths(node), answer) for node in ("gw1", "gw2")
+        )
         await server.listen()
-        said = await channel("gw2", sync, raft).ask("gw1", request, 20)
+        said = await client.ask("gw1", request, 20)
         server.close()
         return said == request[::-1], len(heard), server.refused
 
-    with empty_namespace() as space, entered(space):
-        subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    with both_gateways(config, gw1_keys=(ROTATING, RAFT), gw2_keys=(sync, raft)):
         assert asyncio.run(ask()) == ((True, 1, 0) if answered else (False, 0, 1))
 
 
