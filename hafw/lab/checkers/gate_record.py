@@ -333,9 +333,10 @@ def _run_deadlines(config: ClusterConfig, sample_s: float) -> None:
     cpus = usable_cpus()
     shared_cpu = lease_cpu(config.cpus, cpus)
     arguments = (shared_cpu, sample_s)
-    threading.Thread(target=sampler.run_on_lease_cpu, args=arguments, daemon=True).start()
+    thread = threading.Thread(target=sampler.run_on_lease_cpu, args=arguments, daemon=True)
+    thread.start()
     become_realtime(min(cpus - {shared_cpu}, default=shared_cpu))
-    while True:
+    while thread.is_alive():
         if select.select([0], [], [], sample_s)[0]:
             if not os.read(0, 4096):
                 return
