@@ -177,9 +177,15 @@ class _Classifier:
 
     # ---- workers ---------------------------------------------------------------------------
 
+    def _is_hung(self, now: float) -> bool:
+        """Return True if the worker's answer is overdue, and is not just waiting to be read."""
+        if self._worker is None or self.line.asked_at is None or now - self.line.asked_at < HUNG_S:
+            return False
+        return not select.select([self._worker.socket], [], [], 0)[0]
+
     def supervise(self, now: float) -> None:
         """Kill a worker that hangs or starts too slowly, and start a new one when due."""
-        if self.line.asked_at is not None and now - self.line.asked_at >= HUNG_S:
+        if self._is_hung(now):
             self._down("it hung, and was killed")
         if self._starting and now - self._started_at >= START_S_MAX:
             self._start_failed(f"it did not start within {START_S_MAX:g} s")
@@ -299,7 +305,7 @@ class _Classd:
                 check_at = now + CHECK_INTERVAL_S
                 self._reconcile(now)
             for classifier in classifiers:
-                classifier.advance(now)
+                classifier.advance(time.monotonic())
             until = min([check_at, *filter(None, (c.line.deadline() for c in classifiers))])
             readers = dict(reader for c in classifiers for reader in c.readers())
             for ready in select.select(readers, [], [], max(0.0, until - time.monotonic()))[0]:
