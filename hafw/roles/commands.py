@@ -214,6 +214,7 @@ class CommandRunner:
         """
         sequence = self._sequence
         self._killed = [run for run in self._killed if run.process.poll() is None]
+        polled_at = time.monotonic()  # This process may stall while the command ends in time.
         code = self.runs[-1].poll() if sequence.running else None
         term = self.fence()
         for run in self.runs:
@@ -221,7 +222,7 @@ class CommandRunner:
         if sequence.running and code is not None:
             how = f"ended with exit code {code}" if code > 0 else f"ended by signal {-code}"
             self._ended(how if code else "", self.runs[-1].output)
-        elif time.monotonic() >= self.until:
+        elif polled_at >= self.until:
             limit_s = self._commands[sequence.begun - 1].timeout_s
             self._ended(f"was killed after {limit_s:g} s", self.runs[-1].output)
             self._kill(-1)

@@ -109,6 +109,26 @@ def test_a_command_that_fails_in_any_way_is_recorded_and_the_next_one_runs(tmp_p
     ]
 
 
+def test_a_command_that_ends_while_roled_stalls_has_not_timed_out(tmp_path):
+    def read_role_slowly():
+        for run in stalls_until_ended:
+            (tmp_path / "go").touch()
+            wait_for("the command's end", lambda run=run: run.poll() == 0)
+            run.until = time.monotonic()
+        return 0, 7
+
+    stalls_until_ended = []
+    listed = [RoleCommand(run=f"until [ -e {tmp_path}/go ]; do sleep 0.02; done")]
+    record = RoleRecord()
+    log = structlog.wrap_logger(structlog.ReturnLogger())
+    commands = CommandRunner("on_role", listed, {}, read_role_slowly, record, lambda: None, log)
+    commands.turn()
+    stalls_until_ended.append(commands.runs[0])
+    wait_for("the command is collected", lambda: commands.turn() or commands.is_done)
+    assert record.failures == {}
+    commands.runs[0].kill()
+
+
 def test_a_lease_that_ends_during_the_fork_starts_nothing(tmp_path):
     run = RunningCommand(RoleCommand(run=f"touch {tmp_path}/ran"), {}, lambda: False)
     run.process.wait()
