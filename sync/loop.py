@@ -60,7 +60,14 @@ from hafw.paths import NodePaths
 from sync.assembly import SyncdParts
 from sync.conflict_listener import ConflictListener
 from sync.conntrack.sockets import Overrun
-from sync.groups.roles import BecomeStale, Follow, RoleEffect, StartHolding, StopHolding
+from sync.groups.roles import (
+    BecomeStale,
+    Follow,
+    ListeningClock,
+    RoleEffect,
+    StartHolding,
+    StopHolding,
+)
 from sync.peers.beacon_pace import BeaconPace
 from sync.poller import SyncdPoller
 from sync.status import SyncStatusBuilder
@@ -118,6 +125,7 @@ class Syncd:
         self._inbox = parts.inbox
         self._audience = parts.audience
         self._roles = parts.roles
+        self._role_clock = ListeningClock()
         self._groups = parts.groups
         self._balanced = parts.balanced
         self._fast_path = parts.fast_path
@@ -184,6 +192,7 @@ class Syncd:
         """Run one iteration of the main loop: wait, then handle messages, datagrams and events."""
         # Call only the parts that have input: at many turns a second, idle calls dominate.
         ready = self._wait()
+        self._role_clock.on_poll(now=time.monotonic())
         if self._pace.is_resting and self._turn_at_rest(ready):
             return
         self._counters["loop_full_turns"] += 1
@@ -356,7 +365,7 @@ class Syncd:
             self._outbox.flush()
         match message:
             case RoleChange():
-                now = time.monotonic()
+                now = self._role_clock.listened_s
                 state = self._roles.states.get(message.group)
                 if message.active and state is not None and not state.active:
                     self._drain_peers()
@@ -587,7 +596,7 @@ class Syncd:
             self._schedule_beacon(now)
             self._parts.prober.work(now=now)
             self._send_beacon(now)
-            if effects := self._roles.tick(now=now):
+            if effects := self._roles.tick(now=self._role_clock.listened_s):
                 self._on_roles(effects)
         elif self._parts.reach.detour.pressing:
             self._parts.prober.detour(now=now)

@@ -87,6 +87,22 @@ class RoleState(msgspec.Struct):
     heard_at: float | None = None
 
 
+class ListeningClock:
+    """A clock for hafw-leased's silence, which leaves out most of a stall of this process.
+
+    During such a stall, hafw-leased's messages wait in the socket, or are dropped if that is full.
+    """
+
+    def __init__(self) -> None:
+        self._polled_at = 0.0
+        self.listened_s = 0.0
+
+    def on_poll(self, *, now: float) -> None:
+        """Count the time since the last poll of the socket, up to half of the allowed silence."""
+        self.listened_s += min(now - self._polled_at, LEASED_SILENT_S / 2)
+        self._polled_at = now
+
+
 class GroupRoleTracker:
     """The state machine that decides whether this node holds or follows each group."""
 

@@ -9,6 +9,7 @@ import pytest
 from hafw.flow import MARK_MASK, mark_group
 from sync.conntrack.requests import build_update
 from sync.groups.roles import LEASED_SILENT_S
+from tests.support.syncd_fixture import syncd_world
 from tests.support.syncd_flows import flow, mixed
 from tests.support.waiting import wait_for
 
@@ -30,6 +31,18 @@ def alarmed(pair, number, code, **fields):
     return status is not None and any(
         at.code == code and fields.items() <= at.fields.items() for at in status.conditions
     )
+
+
+def test_a_stalled_syncd_does_not_take_its_leased_for_silent(tmp_path):
+    with syncd_world(tmp_path) as world:
+        gw1 = world[1]
+        gw1.program = "tests.support.stalling_syncd"
+        gw1.start()
+        world.lead(1, 1)
+        gw1.wait_synced()
+        gw1.signal(signal.SIGHUP)
+        wait_for("the end of the stall", lambda: gw1.status() and gw1.counter("stalls") == 1)
+        assert gw1.counter("role_leased_silent") == 0
 
 
 def test_a_leased_that_was_silent_for_a_moment_costs_what_happened_meanwhile(pair):

@@ -8,6 +8,7 @@ from sync.groups.roles import (
     BecomeStale,
     Follow,
     GroupRoleTracker,
+    ListeningClock,
     StartHolding,
     StopHolding,
 )
@@ -111,6 +112,15 @@ def test_a_silent_leased_ends_the_hold_and_the_same_epoch_resumes_it(roles):
     assert roles.tick(now=10.0 + LEASED_SILENT_S) == []
     assert roles.tick(now=10.1 + LEASED_SILENT_S) == [StopHolding(GROUP)]
     assert hold(roles, 1, now=12.0) == [StartHolding(GROUP, epoch(1, ME), True, False)]
+
+
+def test_after_a_stall_leased_gets_time_to_repeat_a_dropped_role(roles):
+    clock = ListeningClock()
+    clock.on_poll(now=10.0)
+    hold(roles, 1, now=clock.listened_s)
+    for now, effects in ((70.0, []), (70.4, []), (70.6, [StopHolding(GROUP)])):
+        clock.on_poll(now=now)
+        assert roles.tick(now=clock.listened_s) == effects
 
 
 def test_an_unknown_group_is_counted(roles):
