@@ -45,8 +45,6 @@ _RECHECK = 0x40
 """A new holder sets this flag on its own entries. A replica must not have it."""
 TIMEOUT_SLACK_S = 3
 """Timeouts are whole seconds, and the two tables are not read at the same moment."""
-_UNACKNOWLEDGED_S = 300
-_ESTABLISHED_S = 432_000
 AGAIN_AFTER_S = 1.0
 EXAMPLES_MAX = 5
 _SENTINELS = [
@@ -220,13 +218,12 @@ def timeout_problem(
 
     The timeout of a flow that `sends` also changes its length without an event
     (nf_conntrack_proto_tcp.c: 300 s with unacknowledged data, 5 days otherwise), so its replica
-    only has to outlive the next refresh, and may have the longer of the two.
+    only has to outlive the next refresh.
     """
     slack = TIMEOUT_SLACK_S + abs(apart_s)
     if replica_s < (min(owner_s, hold_s) if sends else owner_s) - slack - refreshed_s:
         return "timeout below the owner's"
-    longest_s = _ESTABLISHED_S if sends and owner_s <= _UNACKNOWLEDGED_S else owner_s
-    if replica_s > max(longest_s, hold_s) + slack:
+    if replica_s > max(owner_s, hold_s) + slack:
         return "timeout above owner and hold"
     return ""
 

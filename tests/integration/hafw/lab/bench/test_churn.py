@@ -142,9 +142,6 @@ def test_the_hold_bound():
     assert timeout_problem(431_999, 890, 900, 1, refreshed_s=10) == "timeout below the owner's"
     assert timeout_problem(431_999, 890, 900, 1, refreshed_s=10, sends=True) == ""
     assert timeout_problem(431_999, 880, 900, 1, refreshed_s=10, sends=True) != ""
-    assert timeout_problem(299, 431_992, 900, 1, sends=True) == ""
-    assert timeout_problem(299, 431_992, 900, 1) == "timeout above owner and hold"
-    assert timeout_problem(299, 432_010, 900, 1, sends=True) == "timeout above owner and hold"
 
 
 def test_a_syncd_that_does_not_start_says_why():
