@@ -20,6 +20,7 @@ import structlog
 
 from cluster.leased.placement_file import placement_of, write_placement
 from cluster.raft.state import (
+    DAMPED_MAX,
     DampedNode,
     MoveRecord,
     RecordDamped,
@@ -27,6 +28,7 @@ from cluster.raft.state import (
     State,
     decode_state,
 )
+from cluster.raft.state_machine import DAMPED_AGAIN_S
 from hafw.clients.client import LocalClient, Unavailable
 from hafw.clients.raft import RaftClient
 from hafw.conditions import Condition, hafwd
@@ -38,6 +40,7 @@ from hafw.ipc.messages import (
     MoveReply,
     MoveRequest,
     Placement,
+    ProposeReply,
     RaftStatus,
 )
 from hafw.membership.voters import VoterPlanner
@@ -109,18 +112,26 @@ def newly_damped(
     *,
     now_s: float | None = None,
 ) -> list[RecordDamped]:
-    """Return Raft commands for the nodes damped since `before`, in the groups held here."""
+    """Return Raft commands for the nodes that this node has damped since `before`."""
     known = {(damped.group, damped.node_id): damped.losses for damped in before}
     names = {group.index: name for name, group in config.groups.items()}
-    held = {group.group for group in leased.groups if group.active} & names.keys()
     at_s = round(time.time() if now_s is None else now_s, 3)
     return [
         RecordDamped(
             DampedNode(names[damped.group], damped.node_id, damped.losses, at_s, damped.why[:120])
         )
         for damped in leased.damped
-        if damped.group in held and damped.losses > known.get((damped.group, damped.node_id), 0)
+        if damped.group in names and damped.losses > known.get((damped.group, damped.node_id), 0)
     ]
+
+
+def _is_recorded(state: State, damped: DampedNode) -> bool:
+    """Return True if the history has this damping, as reported by any node."""
+    return any(
+        (known.group, known.node_id, known.losses) == (damped.group, damped.node_id, damped.losses)
+        and abs(known.at_s - damped.at_s) < DAMPED_AGAIN_S
+        for known in state.damped
+    )
 
 
 class RaftRelay(Component):
@@ -145,6 +156,7 @@ class RaftRelay(Component):
         self._recorded: object = None
         self.mover = MovePlanner(config, node)
         self._damped: list[DampedStatus] = []
+        self._unrecorded_dampings: list[RecordDamped] = []
         self._voters = VoterPlanner()
         self.moved = self.refused = 0
 
@@ -161,10 +173,8 @@ class RaftRelay(Component):
         self._recorded = None if takes else inputs
         for taken in takes:
             await self._raft.propose_async(taken)  # If this fails, the next poll retries.
-        if not raft.read_only and leased.damped != self._damped:
-            for damped in newly_damped(self._config, leased, self._damped):
-                await self._raft.propose_async(damped)
-            self._damped = leased.damped
+        if self._unrecorded_dampings or leased.damped != self._damped:
+            await self._record_dampings(leased, raft)
         state = _state_of(raft.state)
         if not state.members:
             return  # A cluster that has never had a leader agrees on nothing.
@@ -192,6 +202,31 @@ class RaftRelay(Component):
     def counters(self) -> dict[str, int]:
         """Return how many automatic moves were made, and how many refused."""
         return {"moves_made": self.moved, "moves_refused": self.refused}
+
+    async def _record_dampings(self, leased: LeasedStatus, raft: RaftStatus) -> None:
+        """Propose the dampings in the groups held here, until Raft has decided on them.
+
+        A standby keeps a damping for a while, because the same loss may make it the holder.
+        """
+        reports = self._unrecorded_dampings + newly_damped(self._config, leased, self._damped)
+        self._damped = leased.damped
+        active = {group.group for group in leased.groups if group.active}
+        held = {name for name, group in self._config.groups.items() if group.index in active}
+        is_writable = not raft.read_only
+        waiting = []
+        for report in reports[-DAMPED_MAX:]:
+            if _is_recorded(_state_of(raft.state), report.damped):
+                continue
+            if report.damped.group not in held:
+                if time.time() - report.damped.at_s < DAMPED_AGAIN_S:
+                    waiting.append(report)
+                continue
+            if is_writable:
+                reply = await self._raft.propose_async(report)
+                is_writable = isinstance(reply, ProposeReply) and reply.known and not reply.again
+            if not is_writable:
+                waiting.append(report)
+        self._unrecorded_dampings = waiting
 
     async def _change_voters(self, leased: LeasedStatus, state: State, *, leads: bool) -> None:
         """Ask hafw-leased for the next change of the voter set, if one is due."""

@@ -1,9 +1,11 @@
 """Test how status and `hafwctl cluster` show Raft, and what a node adds to the history."""
 
 import asyncio
+import time
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 from msgspec import structs
 
 from cluster.leased.placement_file import read_placement
@@ -18,7 +20,7 @@ from cluster.raft.state import (
 )
 from cluster.raft.state_machine import apply
 from hafw.human import make_epoch
-from hafw.ipc.messages import CandidateStatus, DampedStatus, MoveReply
+from hafw.ipc.messages import CandidateStatus, DampedStatus, MoveReply, ProposeReply
 from hafw.node.membership.raft_relay import (
     RaftRelay,
     newly_damped,
@@ -158,7 +160,6 @@ def test_the_holder_reports_who_is_damped_once_for_each_loss():
     assert report == RecordDamped(DampedNode("main", 2, 3, 5.0, "silent"))
     assert newly_damped(CONFIG, holder, [at]) == []
     assert newly_damped(CONFIG, holder, [structs.replace(at, losses=2)]) != []
-    assert newly_damped(CONFIG, structs.replace(leased("gw1"), damped=[at]), []) == []
     told = structs.replace(at, losses=0, told_by=[2])
     assert newly_damped(CONFIG, structs.replace(holder, damped=[told]), []) == []
     state, refusal = apply(ASSIGNMENT, RecordDamped(DampedNode("main", 2, 3, 2e9, "silent")))
@@ -166,3 +167,52 @@ def test_the_holder_reports_who_is_damped_once_for_each_loss():
     row = history_rows(CONFIG, state)[-1]
     assert (row["group"], row["from"], row["to"]) == ("main", "gw2", "-")
     assert row["why"] == "damped after 3 losses: silent"
+
+
+@pytest.fixture
+def poll_damped(tmp_path, monkeypatch):
+    """Return a function that polls gw1 while gw2 is damped, and lists the losses proposed."""
+    monkeypatch.setattr(NodePaths, "lib", tmp_path)
+    raft_client = SimpleNamespace()
+    client = SimpleNamespace(tell_standing=lambda _: True)
+    relay = RaftRelay(CONFIG, "gw1", client, raft_client, None)
+
+    def poll(*, active=True, losses=2, state=ASSIGNMENT, read_only=False, reply=None):
+        proposed = []
+
+        async def propose(command):
+            proposed.append(command.damped.losses)
+            return reply or ProposeReply(True)
+
+        raft_client.propose_async = propose
+        damped = [DampedStatus(1, 2, losses, "silent", 60.0, [])]
+        status = structs.replace(leased("gw1", active=active), damped=damped)
+        asyncio.run(relay.on_daemons_polled(status, with_state("gw1", state, read_only=read_only)))
+        return proposed
+
+    return poll
+
+
+def test_a_damping_seen_just_before_the_takeover_is_recorded_after_it(poll_damped):
+    assert poll_damped(active=False) == []
+    assert poll_damped() == [2]
+    assert poll_damped() == []
+
+
+def test_dampings_are_proposed_until_raft_decides(poll_damped):
+    assert poll_damped(read_only=True) == []
+    assert poll_damped(losses=3, reply=ProposeReply(False, again=True)) == [2]
+    assert poll_damped(losses=3, reply=ProposeReply(False, known=False)) == [2]
+    assert poll_damped(losses=3, reply=ProposeReply(False, "refused")) == [2, 3]
+    assert poll_damped(losses=3) == []
+
+
+def test_a_new_holder_does_not_repeat_a_recorded_or_old_damping(poll_damped, monkeypatch):
+    now_s = time.time()
+    state, _ = apply(ASSIGNMENT, RecordDamped(DampedNode("main", 2, 2, now_s, "silent")))
+    assert poll_damped(active=False) == []
+    assert poll_damped(state=state) == []
+    assert poll_damped(active=False, losses=3) == []
+    monkeypatch.setattr(time, "time", lambda: now_s + 600)
+    assert poll_damped(active=False, losses=3) == []
+    assert poll_damped(losses=3) == []
