@@ -41,9 +41,20 @@ class BuildCodec(build_ext):
     """The build step that compiles the native codec, and warns if that fails."""
 
     def run(self) -> None:
+        for extension in self.extensions:
+            extension.sources = generate_c(extension)
         super().run()
-        if not all(Path(self.get_ext_fullpath(at.name)).exists() for at in self.extensions):
+        paths = [self.get_ext_fullpath(extension.name) for extension in self.extensions]
+        if not all(Path(path).exists() for path in paths):
             sys.stderr.write(SLOW.format("it could not be compiled"))
+
+
+def generate_c(extension: Extension) -> list[str]:
+    """Run Cython and return the C files. This is slow, and an sdist does not need it."""
+    from Cython.Build import cythonize
+
+    (generated,) = cythonize([extension], build_dir="build/cython", quiet=True)
+    return list(generated.sources)
 
 
 def extensions() -> list[Extension]:
@@ -51,23 +62,20 @@ def extensions() -> list[Extension]:
     if os.environ.get("HAFW_SKIP_NATIVE"):  # For the pure wheel, and for `make install`.
         return []
     try:
-        from Cython.Build import cythonize
+        import Cython  # noqa: F401
     except ImportError:
         sys.stderr.write(SLOW.format("there is no Cython"))
         return []
-    modules = [
+    return [
         Extension(
             name,
             [name.replace(".", "/") + ".pyx"],
             extra_compile_args=[*COMPILE, *WARNINGS],
             extra_link_args=LINK,
+            optional=True,
         )
         for name in ("sync.native._codec", "cluster.native._pulses")
     ]
-    built: list[Extension] = cythonize(modules, build_dir="build/cython", quiet=True)
-    for extension in built:
-        extension.optional = True  # cythonize() does not carry it over.
-    return built
 
 
 def version() -> str:
