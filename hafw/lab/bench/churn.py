@@ -78,6 +78,8 @@ BLOCKED_SHARE = 0.005
 
 ECHO_PORT = 7777
 ECHO_INTERVAL_S = 0.2
+ACKNOWLEDGED_S = 1.0
+"""The time for the last echo and its delayed ACK."""
 CONNECT_WAIT_S = 5.0
 ECHO_PAYLOAD = b"there and back again" * 8
 
@@ -161,7 +163,8 @@ def _run_steps(plan: ChurnPlan, testbed: SyncTestbed, report: ChurnReport, say: 
             report.swept_s = _wait_for_sweep(plan, testbed)
             _wait_equal_counts(plan, testbed, report)
             report.frames_lost = testbed.lost_frames()
-            _compare_tables(plan, testbed, report, time.monotonic() - swept_from, say)
+            with traffic.paused():
+                _compare_tables(plan, testbed, report, time.monotonic() - swept_from, say)
             report.owner_counters = testbed[1].status().counters
             report.replica_counters = testbed[2].status().counters
             say("gw2 takes over")
@@ -501,6 +504,7 @@ class EchoConnections:
             sock.setblocking(False)
         self.keys = [self._key(sock) for sock in self._clients]
         self._received = dict.fromkeys(self._clients, 0)
+        self._is_paused = False
         self._ending = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
@@ -523,7 +527,7 @@ class EchoConnections:
         servers = set(self._servers)
         send_at = 0.0
         while not self._ending.is_set():
-            if time.monotonic() >= send_at:
+            if time.monotonic() >= send_at and not self._is_paused:
                 send_at = time.monotonic() + ECHO_INTERVAL_S
                 for sock in self._clients:
                     self._send(sock, ECHO_PAYLOAD)
@@ -552,6 +556,16 @@ class EchoConnections:
             pass  # The send buffer is full; TCP is retransmitting.
         except OSError as error:
             self.broken.append(str(error))
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Stop sending, because unacknowledged data shortens a flow's timeout without an event."""
+        self._is_paused = True
+        time.sleep(ACKNOWLEDGED_S)
+        try:
+            yield
+        finally:
+            self._is_paused = False
 
     def progress(self) -> list[int]:
         """Return the number of bytes echoed so far on each connection."""
