@@ -290,9 +290,7 @@ class Holder:
                 wanted = held.want_take or held.want_repair or held.want_refresh
                 if wanted and self._drained and now >= held.retry_at:
                     self._begin_pass(group, held, now)
-            if held.own_pass is not None and not held.ready:
-                held.liberal.wait_for_adoption(now=now)
-            held.liberal.work(self._applier, self._ports.start_gathered, now=now)
+            self._poll_liberal(held, now)
             if 0 < held.adopted_until < now and held.own_pass is None:
                 held.adopted_until = 0.0
                 self._registry.clear_all(group, Flag.ADOPTED)
@@ -301,6 +299,16 @@ class Holder:
         self.expectations.work(self.epochs, now=now)
         for check in self.end_checks:
             check.work(self.held, now=now)
+
+    def _poll_liberal(self, held: HeldGroupState, now: float) -> None:
+        """Make adopted flows strict, even during adoption, which can take many seconds.
+
+        Only an adoption that replaces entries is awaited: a poll could see their old windows.
+        """
+        adoption = None if held.ready else held.own_pass
+        if adoption is not None and (adoption.replacing or held.recovering):
+            held.liberal.wait_for_adoption(now=now)
+        held.liberal.work(self._applier, self._ports.start_gathered, now=now, adopted=held.ready)
 
     def _scan_for_recovery(self, group: int, held: HeldGroupState, now: float) -> None:
         """After a restart, read the group's dump to find out whether there are flows to

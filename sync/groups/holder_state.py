@@ -138,8 +138,7 @@ class HeldGroupState(msgspec.Struct):
         times = [self.refresh_at]
         if self.ready:
             times.append(self.digest_at)
-        if len(self.liberal):
-            times.append(self.liberal.poll_at)
+        times += self.liberal.times()
         if self.own_pass is not None or self.want_take or self.want_repair:
             times.append(max(self.next_chunk_at, self.retry_at))
         if self.epoch_wait_until is not None and self.epoch_asked_at is not None:

@@ -13,12 +13,15 @@ this test, and their entry stays liberal.
 The registry's LIBERAL flag marks the flows. While they are few, their keys are also kept here, and
 each is looked up once a second. Otherwise the whole group is dumped; the native codec can check
 several hundred thousand entries a second. If few flows remain after a dump, their keys are kept
-again.
+again. A dump of a large table takes seconds, so flows whose flags it has cleared are also looked
+up soon afterwards.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from hafw.errors import KernelError
@@ -41,6 +44,7 @@ IDLE_POLL_S = 2.5
 bounds how long a flow with packets in both directions stays liberal.
 """
 AFTER_ADOPTION_S = 0.2
+CONFIRM_AFTER_S = 0.5
 BY_GET_MAX = 512
 """Up to this many flows are looked up one by one. More are found by a dump."""
 LOOKUPS_PER_SLICE = 40
@@ -58,6 +62,11 @@ def needs_recheck(entry: FlowEntry) -> bool:
     return is_open and tcp_is_learnt(entry) and not (tcp and tcp.flags_orig & TCP_FLAG_RECHECK)
 
 
+def _key_of(message: bytes) -> FlowKey:
+    """Return the key of the flow in one message of a dump."""
+    return parse_dump(message).entries[0].key
+
+
 class LiberalFlows:
     """Polls one held group's liberal TCP flows, and makes them strict once their windows are
     known.
@@ -73,6 +82,12 @@ class LiberalFlows:
         self._keys: set[FlowKey] = set()
         self.poll_at = 0.0
         self._todo: list[FlowKey] = []
+        self._to_confirm: deque[tuple[float, FlowKey]] = deque()
+        """The flows that a dump has rechecked, each with the time for its lookup."""
+        self._is_adopted = True
+        """False if the last poll began during adoption. It then leaves closing flows liberal:
+        they are never rechecked, and adoption has yet to reset their windows.
+        """
         self._dump: Dumper | None = None
         self._learnt = 0
         """The number of flows that the running or last dump has rechecked or made strict."""
@@ -88,6 +103,13 @@ class LiberalFlows:
         dump = self._dump
         return bool(self._todo) or (dump is not None and (dump.ready or dump.done))
 
+    def times(self) -> list[float]:
+        """Return the times at which `work` is due. A running dump wakes the loop by itself."""
+        times = [self.poll_at] if len(self) and self._dump is None else []
+        if self._to_confirm:
+            times.append(self._to_confirm[0][0])
+        return times
+
     def add(self, key: FlowKey) -> None:
         """Start polling a liberal flow, unless the hand-off is responsible for it."""
         if self._is_handed_off(key):
@@ -100,11 +122,7 @@ class LiberalFlows:
         self._keys.discard(key)
 
     def wait_for_adoption(self, *, now: float) -> None:
-        """Postpone the next poll while the group is being adopted.
-
-        A dump would also show replicas whose windows adoption has yet to reset
-        (`sync.groups.table_pass`).
-        """
+        """Postpone the next poll while adoption is replacing entries."""
         self.poll_at = max(self.poll_at, now + AFTER_ADOPTION_S)
 
     def cancel(self) -> None:
@@ -113,17 +131,23 @@ class LiberalFlows:
             self._dump.cancel()
             self._dump = None
         self._todo.clear()
+        self._to_confirm.clear()
 
-    def work(self, applier: Applier, start_dump: Callable[[int], Dumper], *, now: float) -> None:
+    def work(
+        self, applier: Applier, start_dump: Callable[[int], Dumper], *, now: float, adopted: bool
+    ) -> None:
         """Do one bounded step: process dump chunks or lookups, or start the next poll if it is
         due.
         """
-        if self._dump is not None:
-            self._step(applier, self._dump, now)
-        elif self._todo:
+        while self._to_confirm and self._to_confirm[0][0] <= now:
+            self._todo.append(self._to_confirm.popleft()[1])
+        if self._todo:
             self._make_strict(applier, self._look_up(applier))
+        elif self._dump is not None:
+            self._step(applier, self._dump, now)
         elif now >= self.poll_at and len(self):
             self.poll_at = now + POLL_S
+            self._is_adopted = adopted
             if len(self) > len(self._keys):
                 self._dump = start_dump(self._group)
                 self._learnt = 0
@@ -136,28 +160,40 @@ class LiberalFlows:
         for _ in range(1 if self._strict is None else RAW_CHUNKS_PER_SLICE):
             chunk = dump.take_any()
             if isinstance(chunk, bytes):
-                self._make_strict_natively(applier, chunk)
+                self._make_strict_natively(applier, chunk, now)
             elif chunk is not None:
                 self._learnt += self._make_strict(applier, chunk)
+                rechecked = (
+                    entry for entry in chunk if is_liberal(entry) and needs_recheck(entry)
+                )
+                self._confirm_soon((entry.key for entry in rechecked), now)
             else:
                 break
         if dump.done:
             self._dump = None
             self.poll_at = now + (POLL_S if self._learnt else IDLE_POLL_S)
 
-    def _make_strict_natively(self, applier: Applier, chunk: bytes) -> None:
+    def _make_strict_natively(self, applier: Applier, chunk: bytes, now: float) -> None:
         """Make the flows of a raw dump chunk strict natively, if their windows are known."""
         strict = self._strict
         assert strict is not None
         index = 0
         while index < len(chunk):
             wanted = BY_GET_MAX - len(self._keys)
-            index, made_strict, still = strict.judge(chunk, index, self._group, wanted)
-            self._keys.update(parse_dump(message).entries[0].key for message in still)
+            index, made_strict, still = strict.judge(
+                chunk, index, self._group, wanted, self._is_adopted
+            )
+            self._keys.update(map(_key_of, still))
             applier.apply_native(strict.batch)
             applier.counters["made_strict"] += made_strict
-            self._learnt += made_strict + strict.rechecked
+            self._learnt += made_strict + len(strict.rechecked)
+            self._confirm_soon(map(_key_of, strict.rechecked), now)
         strict.batch.clear()
+
+    def _confirm_soon(self, keys: Iterable[FlowKey], now: float) -> None:
+        """Schedule lookups of rechecked flows. Those beyond the limit wait for the next poll."""
+        room = BY_GET_MAX - len(self._to_confirm)
+        self._to_confirm.extend((now + CONFIRM_AFTER_S, key) for key in islice(keys, room))
 
     def _look_up(self, applier: Applier) -> list[FlowEntry]:
         """Look up a batch of the queued flows, and forget those that are gone."""
@@ -186,7 +222,7 @@ class LiberalFlows:
             elif needs_recheck(entry):
                 guessed.append(entry.key)
                 self.add(entry.key)
-            elif tcp_is_learnt(entry):
+            elif tcp_is_learnt(entry) and (self._is_adopted or entry.tcp.state <= _ESTABLISHED):
                 learnt.append(entry.key)
             else:
                 self.add(entry.key)

@@ -38,6 +38,7 @@ from hafw.flow import (
     SCTP_STATES,
     TCP_FLAG_BE_LIBERAL,
     TCP_FLAG_MAXACK_SET,
+    TCP_FLAG_RECHECK,
     TCP_STATES,
     USER_MARK_MASK,
     FlowEntry,
@@ -132,9 +133,12 @@ def _may_be_outdated(entry: FlowEntry) -> bool:
     The packets may have strayed to this node's own MAC long before the takeover, and a strict
     entry with those windows would block its flow. So adoption clears MAXACK_SET. The kernel sets
     it again only for a packet inside the windows (`tcp_in_window`); until then the entry stays
-    liberal.
+    liberal. `sync.groups.liberal` may have done the same already.
     """
-    flags = 0 if entry.tcp is None else entry.tcp.flags_orig | entry.tcp.flags_reply
+    tcp = entry.tcp
+    if tcp is None or tcp.flags_orig & ~tcp.flags_reply & TCP_FLAG_RECHECK:
+        return False
+    flags = tcp.flags_orig | tcp.flags_reply
     return bool(flags & TCP_FLAG_BE_LIBERAL and flags & TCP_FLAG_MAXACK_SET)
 
 

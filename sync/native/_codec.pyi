@@ -264,10 +264,10 @@ class Adopter:
 
 class StrictMaker:
     batch: Batch
-    rechecked: int
+    rechecked: list[bytes]
     def __init__(self, table: FlowTable, liberal: int, others: int = 0) -> None: ...
     def judge(
-        self, dump: bytes, at: int, group: int, wanted: int
+        self, dump: bytes, at: int, group: int, wanted: int, closing_too: bool = True
     ) -> tuple[int, int, list[bytes]]: ...
 
 def receive_dump(fd: int, room: int) -> tuple[bytes, int | None]: ...

@@ -106,6 +106,7 @@ cdef class Adopter:
         cdef uint32_t other = (flow.mark >> 22 & 0x3F) ^ self.node_id
         cdef uint32_t kind = TIMEOUT_UDP_STREAM if flow.status & STATUS_ASSURED else TIMEOUT_UDP
         cdef uint8_t flags = flow.flags_orig | flow.flags_reply
+        cdef bint is_rechecked = flow.flags_orig & ~flow.flags_reply & TCPF_RECHECK
         cdef bint adopts
         if not self.is_plain(flow, h, slot) or not with_known(self.table, h, slot, flow):
             return False
@@ -120,7 +121,7 @@ cdef class Adopter:
                 self.table.flag_slot(slot, self.liberal_flag, True)
         if adopts:
             self.batch.add(d, APPLY_ADOPT, write_adopt(self.batch.next(), flow, True, self.timeouts_s[kind], True, flow.mark))
-            if flow.has_tcp and flags & TCPF_LIBERAL and flags & TCPF_MAXACK:
+            if flow.has_tcp and flags & TCPF_LIBERAL and flags & TCPF_MAXACK and not is_rechecked:
                 # See `_may_be_outdated` of the pass. A failure counts as a failed adoption.
                 self.batch.add(d, APPLY_ADOPT, write_loosen(self.batch.next(), flow))
             self.batch.ops += 1

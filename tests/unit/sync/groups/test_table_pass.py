@@ -84,7 +84,14 @@ def test_a_replica_becomes_ours_and_is_said_under_the_new_epoch(bench):
 
 @pytest.mark.parametrize(
     ("flags", "doubted"),
-    [((0x2B, 0x2B), True), ((0x0B, 0x2B), True), ((0x0B, 0x0B), False), ((0x23, 0x23), False)],
+    [
+        ((0x2B, 0x2B), True),
+        ((0x0B, 0x2B), True),
+        ((0x0B, 0x0B), False),
+        ((0x23, 0x23), False),
+        ((0x6B, 0x2B), False),
+        ((0x6B, 0x6B), True),
+    ],
 )
 def test_windows_that_a_replica_learnt_from_stray_packets_are_proved_again(bench, flags, doubted):
     entry = bench.replica(replace(tcp(owner=2), tcp=TcpState(3, flags[0], flags[1], 7, 7)))

@@ -67,7 +67,10 @@ def passed(flows, *, refresh, natively):
 @st.composite
 def flow(draw):
     states = st.builds(
-        TcpState, st.integers(1, 9), *[st.sampled_from([3, 11, 0x23, 0x2B])] * 2, *[st.just(7)] * 2
+        TcpState,
+        st.integers(1, 9),
+        *[st.sampled_from([3, 11, 0x23, 0x2B, 0x6B])] * 2,
+        *[st.just(7)] * 2,
     )
     ports = st.integers(1, 999)
     entry = draw(entries() | ports.map(udp) | st.builds(replace, ports.map(tcp), tcp=states))
