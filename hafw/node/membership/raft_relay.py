@@ -13,6 +13,7 @@ change of the voter set (`hafw.membership.voters`).
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from functools import lru_cache
 
@@ -125,11 +126,11 @@ def newly_damped(
     ]
 
 
-def _is_recorded(state: State, damped: DampedNode) -> bool:
+def _is_recorded(state: State, damped: DampedNode, within_s: float) -> bool:
     """Return True if the history has this damping, as reported by any node."""
     return any(
         (known.group, known.node_id, known.losses) == (damped.group, damped.node_id, damped.losses)
-        and abs(known.at_s - damped.at_s) < DAMPED_AGAIN_S
+        and abs(known.at_s - damped.at_s) < within_s
         for known in state.damped
     )
 
@@ -155,7 +156,7 @@ class RaftRelay(Component):
         self._sent: object = None
         self._recorded: object = None
         self.mover = MovePlanner(config, node)
-        self._damped: list[DampedStatus] = []
+        self._damped: list[DampedStatus] | None = None
         self._unrecorded_dampings: list[RecordDamped] = []
         self._voters = VoterPlanner()
         self.moved = self.refused = 0
@@ -208,14 +209,17 @@ class RaftRelay(Component):
 
         A standby keeps a damping for a while, because the same loss may make it the holder.
         """
-        reports = self._unrecorded_dampings + newly_damped(self._config, leased, self._damped)
+        # The dampings that the first poll finds may be of any age.
+        within_s = math.inf if self._damped is None else DAMPED_AGAIN_S
+        new = newly_damped(self._config, leased, self._damped or [])
+        reports = self._unrecorded_dampings + new
         self._damped = leased.damped
         active = {group.group for group in leased.groups if group.active}
         held = {name for name, group in self._config.groups.items() if group.index in active}
         is_writable = not raft.read_only
         waiting = []
         for report in reports[-DAMPED_MAX:]:
-            if _is_recorded(_state_of(raft.state), report.damped):
+            if _is_recorded(_state_of(raft.state), report.damped, within_s):
                 continue
             if report.damped.group not in held:
                 if time.time() - report.damped.at_s < DAMPED_AGAIN_S:

@@ -216,3 +216,9 @@ def test_a_new_holder_does_not_repeat_a_recorded_or_old_damping(poll_damped, mon
     monkeypatch.setattr(time, "time", lambda: now_s + 600)
     assert poll_damped(active=False, losses=3) == []
     assert poll_damped(losses=3) == []
+
+
+def test_a_restarted_hafwd_does_not_record_a_lasting_damping_again(poll_damped):
+    state, _ = apply(ASSIGNMENT, RecordDamped(DampedNode("main", 2, 2, 5.0, "silent")))
+    assert poll_damped(state=state) == []
+    assert poll_damped(state=state, losses=3) == [3]
