@@ -89,6 +89,7 @@ class LiberalFlows:
         they are never rechecked, and adoption has yet to reset their windows.
         """
         self._dump: Dumper | None = None
+        self._is_first_dump = True
         self._learnt = 0
         """The number of flows that the running or last dump has rechecked or made strict."""
 
@@ -171,7 +172,11 @@ class LiberalFlows:
                 break
         if dump.done:
             self._dump = None
-            self.poll_at = now + (POLL_S if self._learnt else IDLE_POLL_S)
+            # Where the first dump overtook adoption, it missed flows whose flags were just reset.
+            has_missed_flows = self._is_first_dump and not self._is_adopted
+            self._is_first_dump = False
+            if not has_missed_flows:
+                self.poll_at = now + (POLL_S if self._learnt else IDLE_POLL_S)
 
     def _make_strict_natively(self, applier: Applier, chunk: bytes, now: float) -> None:
         """Make the flows of a raw dump chunk strict natively, if their windows are known."""

@@ -10,7 +10,7 @@ from hafw.flow import TcpState
 from sync.conntrack.operations import MakeStrict
 from sync.flows.native_registry import NativeRegistry
 from sync.flows.registry import Flag
-from sync.groups.liberal import BY_GET_MAX, CONFIRM_AFTER_S, LiberalFlows
+from sync.groups.liberal import BY_GET_MAX, CONFIRM_AFTER_S, IDLE_POLL_S, POLL_S, LiberalFlows
 from sync.native._codec import StrictMaker
 from sync.wire.delta import Version
 from tests.support.flow_strategies import write_attributes, write_message
@@ -39,10 +39,10 @@ class SlowDump:
             registry.set(entry.key, Flag.LIBERAL)
         raw = b"".join(write_message(0x100, 0, 0, write_attributes(entry)) for entry in entries)
         chunks = iter([raw if native else entries])
-        self._dump = SimpleNamespace(take_any=lambda: next(chunks, None), done=False, ready=False)
+        self.dump = SimpleNamespace(take_any=lambda: next(chunks, None), done=False, ready=False)
         self.state = state
         self.operations = []
-        self._applier = SimpleNamespace(
+        self.applier = SimpleNamespace(
             get=lambda key: replace(entries[0], key=key, tcp=self.state),
             apply=self.operations.extend,
             apply_native=lambda batch: batch.clear(),
@@ -50,13 +50,13 @@ class SlowDump:
         )
         strict = StrictMaker(registry.table, Flag.LIBERAL) if native else None
         self.flows = LiberalFlows(registry, GROUP, strict)
-        self.flows.work(self._applier, lambda _group: self._dump, now=0.0, adopted=adopted)
+        self.flows.work(self.applier, lambda _group: self.dump, now=0.0, adopted=adopted)
         self.work(0.0)
 
     def work(self, now):
-        self.flows.work(self._applier, None, now=now, adopted=True)
+        self.flows.work(self.applier, None, now=now, adopted=True)
         while self.flows.busy:
-            self.flows.work(self._applier, None, now=now, adopted=True)
+            self.flows.work(self.applier, None, now=now, adopted=True)
 
 
 @pytest.mark.parametrize(("state", "is_strict"), [(CONFIRMED, True), (UNCONFIRMED, False)])
@@ -79,3 +79,14 @@ def test_the_lookups_are_limited(native):
 @pytest.mark.parametrize(("adopted", "still_liberal"), [(False, 1), (True, 0)])
 def test_a_closing_flow_waits_for_a_dump_that_began_after_adoption(native, adopted, still_liberal):
     assert len(SlowDump(CLOSING, native, adopted=adopted).flows) == still_liberal
+
+
+@pytest.mark.parametrize(("adopted", "due"), [(False, POLL_S), (True, 3 + IDLE_POLL_S)])
+def test_only_the_dump_that_overtook_adoption_is_repeated_without_a_pause(native, adopted, due):
+    poll = SlowDump(UNCONFIRMED, native, count=BY_GET_MAX + 1, adopted=adopted)
+    poll.dump.done = True
+    poll.work(3)
+    assert poll.flows.times() == [due]
+    poll.flows.work(poll.applier, lambda _group: poll.dump, now=10, adopted=adopted)
+    poll.work(13)
+    assert poll.flows.times() == [13 + IDLE_POLL_S]
