@@ -135,7 +135,12 @@ class LiberalFlows:
         self._to_confirm.clear()
 
     def work(
-        self, applier: Applier, start_dump: Callable[[int], Dumper], *, now: float, adopted: bool
+        self,
+        applier: Applier,
+        start_dump: Callable[[int], Dumper],
+        *,
+        now: float,
+        adopted: bool = True,
     ) -> None:
         """Do one bounded step: process dump chunks or lookups, or start the next poll if it is
         due.
@@ -191,8 +196,8 @@ class LiberalFlows:
             self._keys.update(map(_key_of, still))
             applier.apply_native(strict.batch)
             applier.counters["made_strict"] += made_strict
-            self._learnt += made_strict + len(strict.rechecked)
-            self._confirm_soon(map(_key_of, strict.rechecked), now)
+            self._learnt += made_strict + strict.rechecked
+            self._confirm_soon(map(_key_of, strict.to_confirm), now)
         strict.batch.clear()
 
     def _confirm_soon(self, keys: Iterable[FlowKey], now: float) -> None:

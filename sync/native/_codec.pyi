@@ -264,7 +264,8 @@ class Adopter:
 
 class StrictMaker:
     batch: Batch
-    rechecked: list[bytes]
+    rechecked: int
+    to_confirm: list[bytes]
     def __init__(self, table: FlowTable, liberal: int, others: int = 0) -> None: ...
     def judge(
         self, dump: bytes, at: int, group: int, wanted: int, closing_too: bool = True

@@ -112,17 +112,20 @@ def newly_damped(
     before: list[DampedStatus],
     *,
     now_s: float | None = None,
+    held_only: bool = True,
 ) -> list[RecordDamped]:
-    """Return Raft commands for the nodes that this node has damped since `before`."""
+    """Return Raft commands for the nodes damped since `before`, in the held or in all groups."""
     known = {(damped.group, damped.node_id): damped.losses for damped in before}
     names = {group.index: name for name, group in config.groups.items()}
+    wanted = {group.group for group in leased.groups if group.active or not held_only}
     at_s = round(time.time() if now_s is None else now_s, 3)
     return [
         RecordDamped(
             DampedNode(names[damped.group], damped.node_id, damped.losses, at_s, damped.why[:120])
         )
         for damped in leased.damped
-        if damped.group in names and damped.losses > known.get((damped.group, damped.node_id), 0)
+        if damped.group in wanted & names.keys()
+        and damped.losses > known.get((damped.group, damped.node_id), 0)
     ]
 
 
@@ -211,7 +214,7 @@ class RaftRelay(Component):
         """
         # The dampings that the first poll finds may be of any age.
         within_s = math.inf if self._damped is None else DAMPED_AGAIN_S
-        new = newly_damped(self._config, leased, self._damped or [])
+        new = newly_damped(self._config, leased, self._damped or [], held_only=False)
         reports = self._unrecorded_dampings + new
         self._damped = leased.damped
         active = {group.group for group in leased.groups if group.active}

@@ -10,7 +10,7 @@ cdef class StrictMaker:
     cdef uint64_t liberal
     cdef uint64_t others
     cdef readonly Batch batch
-    cdef readonly list rechecked
+    cdef readonly list to_confirm
 
     def __cinit__(self, FlowTable table not None, unsigned int liberal, unsigned int others=0):
         """`liberal` is the registry flag of flows that must be polled again. Flows with a flag in
@@ -21,13 +21,19 @@ cdef class StrictMaker:
         self.liberal = liberal
         self.others = others
         self.batch = Batch()
+        self.to_confirm = []
+
+    @property
+    def rechecked(self):
+        """The number of flows that the last call of `judge` has rechecked."""
+        return len(self.to_confirm)
 
     def judge(self, bytes dump not None, uint32_t at, int group, int wanted, bint closing_too=True):
         """Queue requests to recheck the windows of a raw dump's flows, or to make them strict.
 
         It starts at offset `at`, and stops at the end or when the batch is full. Return that
         offset, the number made strict, and the messages of up to `wanted` flows that remain
-        liberal. `rechecked` has the messages of the flows to recheck. Raises MalformedMessageError.
+        liberal. `to_confirm` has the messages of the flows to recheck. Raises MalformedMessageError.
         """
         cdef const uint8_t* base = <const uint8_t*><const char*>dump
         cdef const uint8_t* here = base + at
@@ -43,7 +49,7 @@ cdef class StrictMaker:
         assert at <= <uint32_t>len(dump) and len(dump) <= 0x7FFFFFFF
         assert 1 <= group < 16, group
         self.batch.begin(dump, 0)
-        self.rechecked = []
+        self.to_confirm = []
         while not self.batch.is_full():
             d.start = <uint32_t>(here - base)
             more = next_message(&here, end, &message)
@@ -71,7 +77,7 @@ cdef class StrictMaker:
                 if is_learnt:  # Its errors are handled like those of the other request.
                     self.batch.add(&d, APPLY_STRICT, write_recheck(self.batch.next(), &d.flow))
                     self.batch.ops += 1
-                    self.rechecked.append(dump[d.start:d.end])
+                    self.to_confirm.append(dump[d.start:d.end])
                 self.flag(slot, True)
                 if slot != NULL and len(still) < wanted:
                     still.append(dump[d.start:d.end])

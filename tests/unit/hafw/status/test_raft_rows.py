@@ -160,6 +160,7 @@ def test_the_holder_reports_who_is_damped_once_for_each_loss():
     assert report == RecordDamped(DampedNode("main", 2, 3, 5.0, "silent"))
     assert newly_damped(CONFIG, holder, [at]) == []
     assert newly_damped(CONFIG, holder, [structs.replace(at, losses=2)]) != []
+    assert newly_damped(CONFIG, structs.replace(leased("gw1"), damped=[at]), []) == []
     told = structs.replace(at, losses=0, told_by=[2])
     assert newly_damped(CONFIG, structs.replace(holder, damped=[told]), []) == []
     state, refusal = apply(ASSIGNMENT, RecordDamped(DampedNode("main", 2, 3, 2e9, "silent")))
