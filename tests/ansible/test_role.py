@@ -62,7 +62,6 @@ def play(folder, lists, *options, code=0):
     return [int(changed[name]) for name in NODES]
 
 
-@pytest.mark.timeout(func_only=True)  # The commands that build the package have their own limits.
 def test_the_role_builds_a_cluster_and_then_changes_only_what_differs(lab_alone, deb, tmp_path):
     folder = shutil.copytree(ROOT / "examples/ansible", tmp_path / "ansible")
     shutil.copy(deb, folder / "hafw.deb")

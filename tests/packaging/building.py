@@ -5,14 +5,12 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-COMMAND_S_MAX = 600
 
 
 def run(*argv, cwd=None):
     return subprocess.run(
-        [str(part) for part in argv],
-        capture_output=True, text=True, cwd=cwd, check=False, timeout=COMMAND_S_MAX,
-    )  # fmt: skip
+        [str(part) for part in argv], capture_output=True, text=True, cwd=cwd, check=False
+    )
 
 
 def tracked(*under, root=ROOT):
