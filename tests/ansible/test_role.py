@@ -16,7 +16,8 @@ from tests.support.booted_lab import NOTHING_ENABLED, booted_lab
 from tests.support.own_lab import FOLDER
 from tests.support.paths import ROOT
 
-pytestmark = [pytest.mark.integration, pytest.mark.online]
+# The package and the six plays need minutes of CPU time, and starve beside other labs.
+pytestmark = [pytest.mark.integration, pytest.mark.online, pytest.mark.alone]
 PLAYBOOK = ROOT / "build/ansible-venv/bin/ansible-playbook"
 NODES = ("gw1", "gw2", "wit")
 QUICK_APT = """
