@@ -82,7 +82,7 @@ def move(
     if not rows:
         known = ", ".join(dict.fromkeys(row["group"] for row in document["groups"]))
         raise RefusedError(f"no group is named {name}; there are {known}")
-    holder = _holder(name, rows)
+    holder = find_holder(name, rows)
     if holder == target:
         click.echo(f"group {name} is already ACTIVE on {target}; nothing to move", err=True)
         return
@@ -318,7 +318,7 @@ def _propose(node: str | None, config_file: Path | None, command: Command) -> No
     propose(asked, command)
 
 
-def _holder(name: str, rows: list[GroupRow]) -> str:
+def find_holder(name: str, rows: list[GroupRow]) -> str:
     """Return the group's ACTIVE node according to its status rows.
 
     A node with an open gate counts before the holder that the nodes report. Raises RefusedError

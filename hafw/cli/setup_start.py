@@ -10,11 +10,13 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 import click
 
-from hafw.cli.group import move
+from hafw.cli.group import find_holder, move
 from hafw.cli.scope import find_scope
 from hafw.cli.status import collect
 from hafw.conditions import status
@@ -25,6 +27,8 @@ from hafw.process.instance import running_pid
 from hafw.process.runner import ProcessSpec, run_process
 from hafw.setup.node_files import CLUSTER, config_directory
 from hafw.status.causes import find_causes
+
+T = TypeVar("T")
 
 POLL_S = 1.0
 REPORT_AFTER_S = 2.0
@@ -124,30 +128,39 @@ def print_warnings(node: str, say: Callable[[str], None]) -> None:
 def try_move(ctx: click.Context, node: str, *, ask: bool) -> None:
     """Move the first group to the next gateway as a test, and print how long that took."""
     scope = find_scope(node, config_directory() / CLUSTER)
-    rows = collect(scope)["groups"]
-    holder = next((row["node"] for row in rows if row["role"] == "ACTIVE"), None)
     name, group = next(iter(scope.config().groups.items()))
+
+    def current_holder() -> str:
+        return find_holder(name, [row for row in collect(scope)["groups"] if row["group"] == name])
+
+    holder = _retry_refusals(current_holder)
     others = [other for other in group.order if other != holder]
-    if holder is None or not others:
+    if not others:
         return
     if ask and not click.confirm(
         f"Try a planned move of group {name} from {holder} to {others[0]}?", default=True, err=True
     ):
         return
     begun = time.monotonic()
-    while True:
-        try:
-            ctx.invoke(
-                move, name=name, target=others[0], yes=True, wait_s=SYNCED_S, node=node,
-                config_file=scope.config_file,
-            )  # fmt: skip
-            break
-        except RefusedError:  # On a slow machine a daemon may still be starting.
-            if time.monotonic() - begun > SYNCED_S:
-                raise
-            time.sleep(POLL_S)
+    request = partial(
+        ctx.invoke, move, name=name, target=others[0], yes=True, wait_s=SYNCED_S, node=node,
+        config_file=scope.config_file,
+    )  # fmt: skip
+    _retry_refusals(request)
     click.echo(
         f"the move took {time.monotonic() - begun:.1f} s, including checks and waiting", err=True
     )
     with suppress(HafwError):
         wait_until_healthy(node, SYNCED_S, lambda text: click.echo(text, err=True))
+
+
+def _retry_refusals(action: Callable[[], T]) -> T:
+    """Repeat a refused action for up to `SYNCED_S`, because a daemon may still be starting."""
+    deadline = time.monotonic() + SYNCED_S
+    while True:
+        try:
+            return action()
+        except RefusedError:
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(POLL_S)

@@ -3,6 +3,7 @@ cluster.
 """
 
 import shlex
+import signal
 import socket
 import subprocess
 from contextlib import contextmanager
@@ -10,8 +11,10 @@ from contextlib import contextmanager
 import pytest
 
 from hafw.kernel.netns import entered
+from hafw.lab.lab import Lab
 from hafw.lab.namespaces import namespace_of
-from tests.support.bare_machine import Machine
+from tests.support.bare_machine import READY_S, Machine
+from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timed]
 FLAGS = shlex.split(
@@ -21,12 +24,18 @@ FLAGS = shlex.split(
 
 
 @pytest.fixture
-def machines(bare_lab, tmp_path):
+def machines(lab_alone, tmp_path):
+    lab = Lab()
+    lab.up(bare=True)
     made = [Machine(name, tmp_path) for name in ("gw1", "gw2", "wit")]
+    for gateway in made[:2]:
+        route = ["route", "add", "default", "via", "198.51.100.20"]
+        subprocess.run(["ip", "-n", namespace_of(gateway.name), *route], check=True)
     yield made
     for process in [process for machine in made for process in machine.processes]:
         process.kill()
         process.wait()
+    lab.down()
 
 
 @contextmanager
@@ -41,22 +50,24 @@ def session(host, node, address):
         yield client, served
 
 
+def join(first, *others):
+    """Run the commands that the first machine prints, and return each machine's process."""
+    processes = {}
+    for machine in others:
+        (command,) = first.says(rf"^On {machine.name}:\nhafwctl (.*)$")
+        processes[machine] = machine.hafwctl(*command.split())
+    return processes
+
+
 def test_three_bare_machines_become_a_tested_cluster(machines):
     """The test uses only the commands that setup prints, and existing logins must survive."""
     gw1, gw2, wit = machines
-    for gateway in (gw1, gw2):
-        route = ["route", "add", "default", "via", "198.51.100.20"]
-        subprocess.run(["ip", "-n", namespace_of(gateway.name), *route], check=True)
     with (
         session("client", "gw1", "192.0.2.1") as inside,
         session("server", "gw2", "198.51.100.2") as outside,
     ):
         setup = gw1.hafwctl("setup", *FLAGS)
-        gw1.says(r"^On wit:\nhafwctl .*$")
-        joining = {}
-        for machine in (gw2, wit):
-            (command,) = gw1.says(rf"^On {machine.name}:\nhafwctl (.*)$")
-            joining[machine] = machine.hafwctl(*command.split())
+        joining = join(gw1, gw2, wit)
         for machine in machines:
             machine.start_hafwd()
         for machine, process in joining.items():
@@ -79,3 +90,20 @@ def test_three_bare_machines_become_a_tested_cluster(machines):
     other = gw2.hafwctl("setup", *FLAGS, "--vrid", "7")
     gw2.ends(other, 1)
     gw2.says("nothing was changed; --force replaces what is there")
+
+
+def test_the_move_is_tried_if_the_other_gateway_is_active(machines):
+    gw1, gw2, wit = machines
+    setup = gw1.hafwctl("setup", *FLAGS)
+    for machine, process in join(gw1, gw2, wit).items():
+        machine.ends(process, 0)
+    gw1.says("^start hafwd here")
+    setup.send_signal(signal.SIGSTOP)
+    for machine in machines:
+        machine.start_hafwd()
+    move = shlex.split("group move main gw2 --node gw2 --yes --wait 20")
+    wait_for(gw2.output.read_text, lambda: gw2.hafwctl(*move).wait() == 0, READY_S)
+
+    setup.send_signal(signal.SIGCONT)
+    gw1.ends(setup, 0)
+    assert "group main is ACTIVE on gw1 with epoch" in gw1.output.read_text()

@@ -102,9 +102,8 @@ def test_a_move_that_is_refused_while_something_still_begins_is_tried_again(monk
                 raise RefusedError("the holder's own syncd is not ready")
 
     monkeypatch.setattr(setup_start, "find_scope", lambda *_: Scope())
-    monkeypatch.setattr(
-        setup_start, "collect", lambda _: {"groups": [{"node": "gw1", "role": "ACTIVE"}]}
-    )
+    row = {"group": "main", "node": "gw1", "role": "ACTIVE", "gate": "open", "holder": "gw1"}
+    monkeypatch.setattr(setup_start, "collect", lambda _: {"groups": [row]})
     monkeypatch.setattr(setup_start, "wait_until_healthy", lambda *_: None)
     monkeypatch.setattr(setup_start, "POLL_S", 0.0)
     try_move(Context(), "gw1", ask=False)
