@@ -620,7 +620,7 @@ def _why_stuck(scope: Scope, state: State, group: str, node: str) -> list[str]:
     found = find_group(state, group)
     leased = _leased_statuses(scope).get(node)
     if found is None or leased is None:
-        return [f"leased of {node} cannot be asked here"]
+        return [f"for the reason, run hafwctl status on {node}"]
     members = [find_member(state, name) for name in found.ranked if name != node]
     problems = [move_target_problem(leased, found.index, m) for m in members if m is not None]
     return [problem for problem in problems if problem] or ["no move was tried yet"]

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 
 from hafw.cli.main import EXIT_REFUSED
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options
@@ -37,11 +38,12 @@ def sync() -> None:
 def status(ctx: click.Context, node: str | None, config_file: Path | None, fmt: str) -> None:
     """Show the flows, sync state, lag and repairs of each group on each gateway.
 
-    The exit code is 0 if every gateway could take over its groups, and 1 otherwise.
+    The exit code is 0 if every gateway could take over its groups, and 1 otherwise. Gateways on
+    other machines show only their role and sync state, and --node leaves them out.
     """
     require_root()
     from hafw.cli.status import collect
-    from hafw.status.sync_rows import sync_rows
+    from hafw.status.sync_rows import peer_sync_rows, sync_rows
 
     scope = find_scope(node, config_file)
     document = collect(Scope(_gateways(scope), scope.config_file))
@@ -49,6 +51,11 @@ def status(ctx: click.Context, node: str | None, config_file: Path | None, fmt: 
     if not rows and not document["streams"]:
         # The configuration was unreadable, and no node reported itself as a gateway.
         raise _no_gateway(scope)
+    if not _names_one_node(ctx):
+        try:
+            rows += peer_sync_rows(scope.config(), document)
+        except HafwError as error:
+            click.echo(f"warning: gateways on other machines are not shown: {error}", err=True)
     click.echo(render(rows, fmt), nl=False)
     ctx.exit(0 if all(row["in_sync"] for row in rows) else EXIT_REFUSED)
 
@@ -58,9 +65,9 @@ def status(ctx: click.Context, node: str | None, config_file: Path | None, fmt: 
 @format_option
 @click.pass_context
 def verify(ctx: click.Context, node: str | None, config_file: Path | None, fmt: str) -> None:
-    """Check that each gateway has the same flows as the ACTIVE gateway.
+    """Check that this gateway has the same flows as the ACTIVE gateway.
 
-    The command compares each kernel's connection table with the records of syncd, the replication
+    The command compares the kernel's connection table with the records of syncd, the replication
     daemon. It also compares checksums (digests) of those records with the ACTIVE gateway's.
 
     \b
@@ -80,6 +87,8 @@ def verify(ctx: click.Context, node: str | None, config_file: Path | None, fmt: 
         parts = list(pool.map(lambda gateway: _verify(scope, gateway), gateways))
     rows = [row for part in parts for row in part]
     click.echo(render(rows, fmt), nl=False)
+    if not _names_one_node(ctx) and all(row["role"] == "ACTIVE" for row in rows):
+        click.echo("no BACKUP was compared: run this command on the other gateways too", err=True)
     ctx.exit(0 if all(row["verdict"] == "equal" for row in rows) else EXIT_REFUSED)
 
 
@@ -121,6 +130,11 @@ def resync(target: str, yes: bool, config_file: Path | None) -> None:
         if not result["groups"]:
             raise _nothing_to_fetch(target)
     _wait_for_snapshots(scope, target, result["groups"], before)
+
+
+def _names_one_node(ctx: click.Context) -> bool:
+    """Return True if --node was given. HAFW_NODE only says which node this machine is."""
+    return ctx.get_parameter_source("node") is ParameterSource.COMMANDLINE
 
 
 def _follows_a_group(scope: Scope, node: str) -> bool:

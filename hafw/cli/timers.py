@@ -64,6 +64,8 @@ def timers(
         scope = find_scope(node, config_file)
         config = scope.config()
         status = collect(scope)
+        if rtt_ms is None and all(row["role"] == "witness" for row in status["nodes"]):
+            click.echo("warning: to use measured round trips, run this on a gateway", err=True)
     document = timers_document(config, status, rtt_ms)
     if fmt == "json":
         click.echo(json.dumps(document, indent=2))

@@ -8,7 +8,8 @@ import msgspec
 
 from hafw.config.model import ClusterConfig
 from hafw.ipc.messages import ResyncReply, VerifyReply
-from hafw.status.model import GroupRole, GroupRow, StatusDocument, StreamRow, SyncRow
+from hafw.status.model import GroupRole, GroupRow, ReportRow, StatusDocument, StreamRow, SyncRow
+from hafw.status.verdict import newest_reports
 
 
 class SyncSummaryRow(TypedDict):
@@ -161,4 +162,34 @@ def _summary_row(
         row["lag_deltas"] = stream["lag_deltas"]
         row["delay_p50_ms"] = stream["delay_p50_ms"]
         row["delay_p99_ms"] = stream["delay_p99_ms"]
+    return row
+
+
+def peer_sync_rows(config: ClusterConfig, document: StatusDocument) -> list[SyncSummaryRow]:
+    """Summarize the replication on the candidates that were not asked, from their reports."""
+    asked = {row["node"] for row in document["nodes"]}
+    # The last report of a dead peer still counts as recent for some seconds.
+    dead = {row["peer"] for row in document["peers"] if not row["alive"]}
+    reports = {row["of"]: row for row in newest_reports(document) if row["of"] not in dead}
+    return [
+        _reported_row(peer, name, reports.get(peer))
+        for name, group in config.groups.items()
+        for peer in group.order
+        if peer not in asked
+    ]
+
+
+def _reported_row(peer: str, group: str, report: ReportRow | None) -> SyncSummaryRow:
+    """Return a peer's row for a group. A report has the role and the sync state, but no counts."""
+    row = cast(SyncSummaryRow, dict.fromkeys(SYNC_KEYS))
+    row |= {"node": peer, "group": group, "in_sync": False}
+    if report is None or group not in report["roles"]:
+        row["reason"] = "unreachable, or no recent report: see hafwctl status"
+        return row
+    row["role"] = cast(GroupRole | None, report["roles"][group])
+    if report["synced"] is None:
+        row["reason"] = "hafw-syncd did not answer"
+    else:
+        row["in_sync"] = group not in report["not_synced"]
+        row["reason"] = report["not_synced"].get(group, "")
     return row

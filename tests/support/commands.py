@@ -7,9 +7,14 @@ import sys
 from typing import Any
 
 
-def hafwctl(*arguments, given=None):
-    """Run hafwctl with `given` on stdin, and assert that it prints no traceback."""
+def hafwctl(*arguments, given=None, machine=None):
+    """Run hafwctl with `given` on stdin, and assert that it prints no traceback.
+
+    With `machine`, it asks only that node of the lab, as on a real machine.
+    """
     environment = {k: v for k, v in os.environ.items() if k not in ("HAFW_NODE", "HAFW_CONFIG")}
+    if machine:
+        environment["HAFW_NODE"] = machine
     program = "from hafw.cli.main import main; main()"
     done = subprocess.run(
         [sys.executable, "-c", program, *arguments],

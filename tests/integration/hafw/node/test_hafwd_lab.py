@@ -338,6 +338,29 @@ def test_sync_verify_says_who_cannot_be_asked(cluster):
     assert (row["in_sync"], row["reason"]) == (False, "hafw-syncd did not answer")
 
 
+def test_sync_status_on_the_active_machine_fails_if_its_peer_cannot_take_over(cluster):
+    active = cluster.active()
+    backup = cluster.backup()
+
+    def outcome(*options):
+        result = hafwctl("sync", "status", "--json", *options, machine=active)
+        return result.returncode, {r["node"]: r["in_sync"] for r in json.loads(result.stdout)}
+
+    wait_for("both are synced", lambda: outcome() == (0, {active: True, backup: True}))
+    assert "no BACKUP was compared" in hafwctl("sync", "verify", machine=active).stderr
+    cluster.lab.silence(backup)
+    try:
+        wait_for("the peer is missed", lambda: outcome() == (1, {active: True, backup: False}))
+        assert outcome("--node", active) == (0, {active: True})
+    finally:
+        cluster.lab.heal(backup)
+
+
+def test_timers_on_the_witness_warn_that_they_use_no_measurements(cluster):
+    assert "run this on a gateway" in hafwctl("timers", machine="wit").stderr
+    assert not hafwctl("timers", machine=cluster.active()).stderr
+
+
 def test_raft_may_die_on_every_node_and_no_lease_notices(cluster):
     active, held = cluster.active(), ClusterObserver(cluster.lab).holder()
     nodes = tuple(cluster.lab.config.nodes)

@@ -7,12 +7,14 @@ import pytest
 
 from hafw.ipc.messages import ResyncReply, SyncVerdict, VerifyReply
 from hafw.status.document import merge
+from hafw.status.report_rows import own_report, report_row
 from hafw.status.rows import build_tables
 from hafw.status.sync_rows import (
     SYNC_KEYS,
     VERIFY_KEYS,
     encode_resync_reply,
     encode_verify_reply,
+    peer_sync_rows,
     sync_rows,
     unverified_row,
     verify_rows,
@@ -97,3 +99,26 @@ def test_a_followers_lag_is_of_the_holders_stream():
     _, row = sync_rows(merge("lab", [build_tables(CONFIG, one) for one in nodes]))
     assert (row["role"], row["flows"], row["in_sync"]) == ("BACKUP", 8, True)
     assert (row["lag_deltas"], row["delay_p50_ms"]) == (2, 0.5)
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_alive", "reason"),
+    [
+        ({}, True, ""),
+        ({"synced": False, "not_synced": {"main": "snapshot"}}, True, "snapshot"),
+        ({"synced": None}, True, "hafw-syncd did not answer"),
+        ({"age_ms": 60_000.0}, True, "unreachable"),
+        ({"roles": {}}, True, "unreachable"),
+        ({}, False, "unreachable"),
+    ],
+)
+def test_a_peer_on_another_machine_is_judged_by_its_report(changes, is_alive, reason):
+    document = merge("lab", [build_tables(CONFIG, facts("gw1", active=True))])
+    report = own_report(CONFIG, facts("gw2"), build_tables(CONFIG, facts("gw2")), [])
+    document["reports"].append(report_row("gw1", report, 10.0) | changes)
+    for peer in document["peers"]:
+        peer["alive"] = is_alive
+    (row,) = peer_sync_rows(CONFIG, document)
+    assert tuple(row) == SYNC_KEYS
+    assert (row["node"], row["in_sync"]) == ("gw2", not reason)
+    assert row["reason"].partition(",")[0] == reason
