@@ -397,7 +397,7 @@ def list_scheduled(node: str | None, config_file: Path | None, fmt: str) -> None
             else entry.at.isoformat(timespec="seconds"),
             "what": entry.what, "state": entry.state, "why": entry.why, "report": entry.report,
         }
-        for name in find_scope(node, config_file).nodes
+        for name in find_scope(node, config_file).local_nodes()
         for stage in STAGES
         for entry in DrillStore(NodePaths(name)).entries(stage)
     ]  # fmt: skip

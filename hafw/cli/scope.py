@@ -85,7 +85,7 @@ def running_gateway(scope: Scope) -> NodePaths:
     """
     from hafw.process.instance import running_pid
 
-    gateways = [paths for paths in map(NodePaths, scope.nodes) if paths.sync_key.exists()]
+    gateways = [paths for paths in map(NodePaths, scope.local_nodes()) if paths.sync_key.exists()]
     if not gateways:
         raise RefusedError(f"{', '.join(scope.nodes)} has no sync.key: run this on a gateway")
     for paths in gateways:

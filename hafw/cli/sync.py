@@ -38,8 +38,9 @@ def sync() -> None:
 def status(ctx: click.Context, node: str | None, config_file: Path | None, fmt: str) -> None:
     """Show the flows, sync state, lag and repairs of each group on each gateway.
 
-    The exit code is 0 if every gateway could take over its groups, and 1 otherwise. Gateways on
-    other machines show only their role and sync state, and --node leaves them out.
+    The exit code is 0 if every gateway is synced, and 1 otherwise. Gateways on other machines show
+    only their role and sync state, and --node leaves them out. For other obstacles to a takeover,
+    such as maintenance, see hafwctl status.
     """
     require_root()
     from hafw.cli.status import collect
@@ -87,8 +88,10 @@ def verify(ctx: click.Context, node: str | None, config_file: Path | None, fmt: 
         parts = list(pool.map(lambda gateway: _verify(scope, gateway), gateways))
     rows = [row for part in parts for row in part]
     click.echo(render(rows, fmt), nl=False)
-    if not _names_one_node(ctx) and all(row["role"] == "ACTIVE" for row in rows):
-        click.echo("no BACKUP was compared: run this command on the other gateways too", err=True)
+    held = {row["group"] or "" for row in rows if row["role"] == "ACTIVE"}
+    if held and len(gateways) == 1 and not _names_one_node(ctx):
+        names = ", ".join(sorted(held))
+        click.echo(f"no BACKUP was compared for {names}: run this command there too", err=True)
     ctx.exit(0 if all(row["verdict"] == "equal" for row in rows) else EXIT_REFUSED)
 
 

@@ -46,6 +46,14 @@ class Scope:
 
         return parse_cluster(self.config_file, current_text(paths, self.config_file))
 
+    def local_nodes(self) -> list[str]:
+        """Return the nodes, for using their files. Raises StateError if one runs elsewhere."""
+        from hafw.status.client import require_local
+
+        for node in self.nodes:
+            require_local(node)
+        return self.nodes
+
     def cluster_name(self) -> str:
         """Return the cluster name that hafwd recorded, or else the one in cluster.yaml.
 
@@ -85,7 +93,9 @@ def gateways_of(scope: Scope) -> list[str]:
     """
     require_root()
     roles = scope.config().nodes
-    names = [name for name in scope.nodes if name not in roles or roles[name].role == "gateway"]
+    names = [
+        name for name in scope.local_nodes() if name not in roles or roles[name].role == "gateway"
+    ]
     if not names:
         raise RefusedError("there is no gateway among the nodes named: a witness has no policy")
     return names

@@ -270,7 +270,7 @@ def show(
     config_file: Path | None,
     fmt: str,
 ) -> None:
-    """Show whether the policy is in force on each gateway, or print the text of REVISION."""
+    """Show whether the policy is in force on this gateway, or print the text of REVISION."""
     if not directory:
         only_reading()
     require_root()

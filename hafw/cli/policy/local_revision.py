@@ -100,7 +100,7 @@ def apply_locally(scope: Scope, path: Path | None) -> None:
     require_root()
     if len(scope.nodes) > 1:
         raise RefusedError("--local changes one node: name it with --node")
-    paths = NodePaths(scope.nodes[0])
+    paths = NodePaths(scope.local_nodes()[0])
     file = path or scope.config_file
     if file.is_dir():
         file /= scope.config_file.name

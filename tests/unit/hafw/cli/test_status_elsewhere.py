@@ -30,6 +30,25 @@ def test_only_nodes_of_this_machine_are_examined(tmp_path, monkeypatch):
     require_local("gw2")
 
 
+@pytest.mark.parametrize(
+    "command",
+    [
+        "config apply --local",
+        "config rollback --local",
+        "config history",
+        "policy history",
+        "drill schedule list",
+        "notify test",
+    ],
+)
+def test_the_files_of_another_machines_node_are_refused(command, on_gw1, tmp_path, monkeypatch):
+    monkeypatch.setenv("HAFW_LIB_ROOT", str(tmp_path / "state"))
+    result = CliRunner().invoke(cli, [*command.split(), "--node", "gw2"])
+    assert result.exit_code != 0
+    assert "gw2 does not run on this machine" in f"{result.output}{result.exception}"
+    assert not (tmp_path / "state").exists()
+
+
 GW2 = NodeReport("gw2", "gateway", groups=[GroupReport("main", "BACKUP", True)])
 BROKEN = replace(GW2, problems=[ProblemReport("gw2", "a fault", "failure")], problem_count=1)
 
