@@ -48,6 +48,15 @@ def pytest_sessionstart(session):
             compileall.compile_dir(ROOT / package, quiet=1)
 
 
+@pytest.fixture
+def stable_descriptors():
+    """Collect the garbage of earlier tests, for a test that counts or exhausts descriptors.
+
+    A memory map owns a descriptor, which the collector would otherwise close at any moment.
+    """
+    gc.collect()
+
+
 @pytest.fixture(scope="module", autouse=True)
 def _environment_is_left_as_found():
     """Fail a module that changes HAFW_* variables, which would break later tests in its worker."""

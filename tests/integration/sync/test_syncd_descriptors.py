@@ -84,6 +84,7 @@ def test_a_holder_repeats_a_pass_that_could_not_dump(pair):
 
 
 @pytest.mark.parametrize("free", [0, 1, 2])
+@pytest.mark.usefixtures("stable_descriptors")
 def test_a_dump_always_ends(free):
     """The dump may lack a descriptor for its sockets, for a socket's namespace, or for our own."""
     waker = Waker()

@@ -4,7 +4,6 @@ Each program is compared with its specification and with the program of earlier 
 """
 
 import errno
-import gc
 import mmap
 import os
 import random
@@ -307,9 +306,9 @@ def test_an_unusable_object_is_named_with_the_remedy(own, loader, tmp_path, capf
     assert capfd.readouterr().err == ""
 
 
+@pytest.mark.usefixtures("stable_descriptors")
 def test_a_refusal_quotes_the_verifier_and_leaks_no_descriptor(own):
     page, too_small = Page(own), own(bpf.create_array("hafw_test", 8))
-    gc.collect()  # Otherwise the garbage of earlier tests could close descriptors meanwhile.
     before = os.listdir("/proc/self/fd")
     with pytest.raises(KernelError, match=r"hafw_open_1.*verifier: .*invalid access") as refusal:
         load_open_mark_program(1, too_small)

@@ -265,6 +265,7 @@ def test_only_the_first_report_of_a_series_wakes_syncd(fast):
         assert all(tcp_is_offloaded(fast.entry(flow)) for flow in (first, second))
 
 
+@pytest.mark.usefixtures("stable_descriptors")
 def test_an_idle_fast_path_needs_few_wakeups_and_little_memory(tmp_path):
     def map_bytes():
         texts = (file.read_text() for file in Path("/proc/self/fdinfo").iterdir() if file.exists())

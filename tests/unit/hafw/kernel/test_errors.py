@@ -32,6 +32,7 @@ def test_every_sysctl_gives_its_reason_and_none_switches_forwarding_on():
         assert "forward" not in setting.key
 
 
+@pytest.mark.usefixtures("stable_descriptors")
 def test_a_network_namespace_that_is_not_there(tmp_path):
     open_before = len(os.listdir("/proc/self/fd"))
     before = netns.inode()
