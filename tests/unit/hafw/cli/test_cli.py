@@ -64,21 +64,21 @@ def test_help_imports_nothing_heavy():
 def test_help_is_fast():
     """Help must cost less than twice the minimum, which is starting Python and importing click.
 
-    The test compares the best CPU time of several runs, so load and machine speed do not matter.
+    The test compares the best CPU times of alternating runs, so that load affects both alike.
     """
 
     def cpu_s(*argv):
-        best = 60.0
-        for _ in range(8):
-            before = resource.getrusage(resource.RUSAGE_CHILDREN)
-            subprocess.run([sys.executable, *argv], check=True, stdout=subprocess.DEVNULL)
-            after = resource.getrusage(resource.RUSAGE_CHILDREN)
-            used = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
-            best = min(best, used)
-        return best
+        before = resource.getrusage(resource.RUSAGE_CHILDREN)
+        subprocess.run([sys.executable, *argv], check=True, stdout=subprocess.DEVNULL)
+        after = resource.getrusage(resource.RUSAGE_CHILDREN)
+        return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
-    shown = cpu_s("-c", "from hafw.cli.main import main; main()", "--help")
-    assert shown < 2 * cpu_s("-c", "import click")
+    help_s = []
+    floor_s = []
+    for _ in range(8):
+        help_s.append(cpu_s("-c", "from hafw.cli.main import main; main()", "--help"))
+        floor_s.append(cpu_s("-c", "import click"))
+    assert min(help_s) < 2 * min(floor_s)
 
 
 def test_version():
