@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from hafw.errors import RefusedError, StateError
 from hafw.operations.scope import Scope as Scope
@@ -46,6 +47,11 @@ def scope_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return click.option("--node", envvar="HAFW_NODE", help="Use only this node (also HAFW_NODE).")(
         command
     )
+
+
+def names_one_node() -> bool:
+    """Return True if --node was given. HAFW_NODE only says which node this machine is."""
+    return click.get_current_context().get_parameter_source("node") is ParameterSource.COMMANDLINE
 
 
 def find_scope(node: str | None, config_file: Path | None) -> Scope:

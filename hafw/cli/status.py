@@ -10,10 +10,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import click
-from click.core import ParameterSource
 
 from hafw.cli.main import EXIT_REFUSED, EXIT_UNKNOWN
-from hafw.cli.scope import Scope, find_scope, require_root, scope_options
+from hafw.cli.scope import Scope, find_scope, names_one_node, require_root, scope_options
 from hafw.cli.show.outcome import print_error
 from hafw.cli.show.render import Row, format_option, render, render_tables, terminal_width
 from hafw.errors import HafwError, StateError
@@ -72,9 +71,7 @@ def status(
     is not, and 3 if the status cannot be determined (you are not root, there is no node here, or
     nothing answers).
     """
-
-    # HAFW_NODE says who this machine is, --node that one node is meant.
-    alone = ctx.get_parameter_source("node") is ParameterSource.COMMANDLINE
+    alone = names_one_node()
 
     def poll() -> StatusDocument:
         """Collect the status of the nodes that the options select."""

@@ -8,10 +8,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
-from click.core import ParameterSource
 
 from hafw.cli.main import EXIT_REFUSED
-from hafw.cli.scope import Scope, find_scope, require_root, scope_options
+from hafw.cli.scope import Scope, find_scope, names_one_node, require_root, scope_options
 from hafw.cli.show.outcome import change_options, changing, confirm, give_result, outcome
 from hafw.cli.show.render import format_option, render
 from hafw.errors import HafwError, RefusedError, StateError
@@ -52,7 +51,7 @@ def status(ctx: click.Context, node: str | None, config_file: Path | None, fmt: 
     if not rows and not document["streams"]:
         # The configuration was unreadable, and no node reported itself as a gateway.
         raise _no_gateway(scope)
-    if not _names_one_node(ctx):
+    if not names_one_node():
         try:
             rows += peer_sync_rows(scope.config(), document)
         except HafwError as error:
@@ -89,7 +88,7 @@ def verify(ctx: click.Context, node: str | None, config_file: Path | None, fmt: 
     rows = [row for part in parts for row in part]
     click.echo(render(rows, fmt), nl=False)
     held = {row["group"] or "" for row in rows if row["role"] == "ACTIVE"}
-    if held and len(gateways) == 1 and not _names_one_node(ctx):
+    if held and len(gateways) == 1 and not names_one_node():
         names = ", ".join(sorted(held))
         click.echo(f"no BACKUP was compared for {names}: run this command there too", err=True)
     ctx.exit(0 if all(row["verdict"] == "equal" for row in rows) else EXIT_REFUSED)
@@ -133,11 +132,6 @@ def resync(target: str, yes: bool, config_file: Path | None) -> None:
         if not result["groups"]:
             raise _nothing_to_fetch(target)
     _wait_for_snapshots(scope, target, result["groups"], before)
-
-
-def _names_one_node(ctx: click.Context) -> bool:
-    """Return True if --node was given. HAFW_NODE only says which node this machine is."""
-    return ctx.get_parameter_source("node") is ParameterSource.COMMANDLINE
 
 
 def _follows_a_group(scope: Scope, node: str) -> bool:

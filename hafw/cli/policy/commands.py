@@ -14,7 +14,6 @@ from typing import Any
 
 import click
 import msgspec
-from click.core import ParameterSource
 
 from hafw.cli.policy.common import ask_gateway, gateways_of, local_gateway, warn
 from hafw.cli.policy.precautions import (
@@ -25,7 +24,7 @@ from hafw.cli.policy.precautions import (
     warn_of_lockout,
     warn_of_second_rollback,
 )
-from hafw.cli.scope import Scope, find_scope, require_root, scope_options
+from hafw.cli.scope import Scope, find_scope, names_one_node, require_root, scope_options
 from hafw.cli.show.outcome import (
     attempting,
     changing,
@@ -129,9 +128,7 @@ def apply(
     """
     scope = find_scope(node, config_file)
     file = _policy_path(scope, file)
-    local |= (
-        click.get_current_context().get_parameter_source("node") is ParameterSource.COMMANDLINE
-    )
+    local |= names_one_node()
     if local and (flush or any(how.values())):
         raise click.UsageError(
             "--confirm, --flush-changed and --without cannot be used with --local or --node"
