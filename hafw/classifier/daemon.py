@@ -58,6 +58,11 @@ _CAPABILITIES = (
 """NET_ADMIN is for verdicts. The others are for starting and ending workers of another user."""
 
 
+def _is_silent(worker: ClassifierProcess) -> bool:
+    """Return True if no message of the worker is waiting. One may be, if this daemon stalled."""
+    return not select.select([worker.socket], [], [], 0)[0]
+
+
 class _Classifier:
     """One running classifier: its kernel queue, its worker, and a replacement worker while it
     starts.
@@ -181,13 +186,13 @@ class _Classifier:
         """Return True if the worker's answer is overdue, and is not just waiting to be read."""
         if self._worker is None or self.line.asked_at is None or now - self.line.asked_at < HUNG_S:
             return False
-        return not select.select([self._worker.socket], [], [], 0)[0]
+        return _is_silent(self._worker)
 
     def supervise(self, now: float) -> None:
         """Kill a worker that hangs or starts too slowly, and start a new one when due."""
         if self._is_hung(now):
             self._down("it hung, and was killed")
-        if self._starting and now - self._started_at >= START_S_MAX:
+        if self._starting and now - self._started_at >= START_S_MAX and _is_silent(self._starting):
             self._start_failed(f"it did not start within {START_S_MAX:g} s")
         if self._starting:
             return
