@@ -1,8 +1,9 @@
 """Cut the power of the ACTIVE machine of vagrant/Vagrantfile under traffic (`make vagrant-drill`).
 
-Vagrant starts the gateways and the witness. The client and the server are network namespaces on
-libvirt's bridges, which saves two machines. The control is a connection in each family that the
-policy excludes from replication, and that the same power cut must therefore break.
+Vagrant starts all machines, and the drill runs the manual's commands on them. Network namespaces
+then replace the client and the server, because the checked traffic needs hafw's probes. The
+control is a connection in each family that the policy excludes from replication, and that the
+same power cut must therefore break.
 """
 
 import fcntl
@@ -23,6 +24,7 @@ from hafw.config.load import load_cluster
 from hafw.kernel.netns import entered
 from hafw.lab.bench.harness import run_ip
 from hafw.lab.probes.plan import lab_addresses
+from tests.platforms.systems import section
 from tests.support.waiting import wait_for
 from tests.vm.flows import surviving_flows
 from tests.vm.machines import BUILD, SECOND_S, sh
@@ -33,7 +35,6 @@ DIRECTORY = BUILD / "vagrant-drill"
 STATE = DIRECTORY / "state"
 LOGS = DIRECTORY / "logs"
 GATEWAYS = ("gw1", "gw2")
-NODES = ("wit", "gw2", "gw1")
 HOSTS = {
     "client": ("lan0", "192.0.2.", "2001:db8:1::"),
     "server": ("wan0", "198.51.100.", "2001:db8:2::"),
@@ -121,10 +122,10 @@ def write_policy():
 
 @contextmanager
 def machines():
-    """Start the nodes, and destroy them however the block ends."""
+    """Start the machines, and destroy them however the block ends."""
     write_policy()
     try:
-        vagrant("up", "--no-tty", "--no-destroy-on-error", *NODES, timeout_s=UP_S)
+        vagrant("up", "--no-tty", "--no-destroy-on-error", timeout_s=UP_S)
         yield
     except Exception:
         say(f"FAILED; the logs are in {LOGS}")
@@ -133,19 +134,33 @@ def machines():
     finally:
         handle_interruptions(signal.SIG_IGN)
         say("destroying the machines")
-        vagrant("destroy", "--force", "--no-parallel", *NODES)
+        vagrant("destroy", "--force", "--no-parallel")
     assert not virsh("list", "--all", "--name"), "vagrant destroy has left a machine"
 
 
-def plug_in_hosts():
+def follow_the_manual():
+    """Run the commands that the manual shows, as the user that `vagrant ssh` logs in."""
+    text = section("internals/lab.md", "In virtual machines")
+    commands = re.findall(r"(?m)^lab# vagrant ssh (\w+) -c '(.+)'$", text)
+    assert {machine for machine, _ in commands} == {"gw1", "client"}
+    wait_healthy()
+    for machine, command in commands:
+        say(f"{machine}$ {command}")
+        vagrant("ssh", machine, "--no-tty", "--command", command)
+
+
+def replace_hosts_by_namespaces():
+    """Each namespace takes its machine's MAC, which the gateways have learned."""
     for host, (device, ipv4, ipv6) in HOSTS.items():
+        (mac,) = re.findall(rf"hafw-{device} +\S+ +(\S+)", virsh("domiflist", f"hafw-{host}"))
+        virsh("destroy", f"hafw-{host}")
         (bridge,) = re.findall(r"<bridge name='(\w+)'", virsh("net-dumpxml", f"hafw-{device}"))
         sh("ip", "netns", "add", host)
         sh(*f"ip link add {host} up master {bridge} type veth peer {device} netns {host}".split())
         run_ip(
             host,
             "link set lo up",
-            f"link set {device} up",
+            f"link set {device} address {mac} up",
             *(f"address add {ipv4}{number}/24 dev {device}" for number in (10, 20)),
             *(f"address add {ipv6}{number}/64 dev {device} nodad" for number in (10, 20)),
         )
@@ -228,7 +243,8 @@ def main():
     say("starting the machines")
     try:
         with private_libvirt(STATE, LOGS), machines():
-            plug_in_hosts()
+            follow_the_manual()
+            replace_hosts_by_namespaces()
             cut_power_under_traffic()
     except KeyboardInterrupt:
         raise SystemExit("The drill was interrupted.") from None
