@@ -17,6 +17,7 @@ import msgspec
 from hafw.attraction import group_interfaces, node_methods
 from hafw.attraction.model import eui64_link_local
 from hafw.conditions import Condition, fitness
+from hafw.config.gated_devices import name_matches
 from hafw.config.model import ClusterConfig
 from hafw.kernel.rtnetlink import (
     ALL_DEVICES,
@@ -63,6 +64,11 @@ class ConnectedNetwork(msgspec.Struct, frozen=True):
     host: bytes
 
     @property
+    def is_link_local(self) -> bool:
+        """True for IPv6's link-local network."""
+        return self.host.startswith(_LINK_LOCAL)
+
+    @property
     def route_missing(self) -> Condition:
         """The reason for being unfit if the network has no route."""
         network = ip_network((self.own[0], self.own[1]), strict=False)
@@ -83,6 +89,10 @@ class ForwardingRequirements(msgspec.Struct, frozen=True):
     """The IP versions whose default route is added with a group, or may differ in a cluster
     with an `active_only` device, so that a BACKUP does not need one."""
     allows_vrfs: bool = False
+    group_devices: tuple[str, ...] = ()
+    """The names or patterns of the `devices` that forward for a group, such as tunnels."""
+    other_devices: tuple[str, ...] = ()
+    """The names or patterns of the remaining `devices`, and of the links' interfaces."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> ForwardingRequirements:
@@ -129,13 +139,33 @@ class ForwardingRequirements(msgspec.Struct, frozen=True):
                 network.version for network in config.may_differ.routes if network.prefixlen == 0
             }
         families = {group.index: config.families_of(group) for group in groups}
-        return cls(segments, tuple(ports), families, by_role, config.vrf)
+        group_devices = []
+        other_devices = [link.device for link in node.links.values()]
+        for declared in config.devices.values():
+            if declared.group or declared.active_only:
+                group_devices.append(declared.on(node_name))
+            else:
+                other_devices.append(declared.on(node_name))
+        return cls(
+            segments,
+            tuple(ports),
+            families,
+            by_role,
+            config.vrf,
+            tuple(group_devices),
+            tuple(other_devices),
+        )
 
 
 def _addresses(texts: Iterable[str]) -> frozenset[Address]:
     """Parse addresses in CIDR notation into packed addresses and prefix lengths."""
     found = [ip_interface(text) for text in texts]
     return frozenset((address.ip.packed, address.network.prefixlen) for address in found)
+
+
+def _is_among(name: str, patterns: Iterable[str]) -> bool:
+    """Return True if one of the names or patterns matches an interface's name."""
+    return any(name_matches(pattern, name) for pattern in patterns)
 
 
 def _family_first(address: Address) -> tuple[int, Address]:
@@ -178,6 +208,7 @@ class InterfaceModel:
         """Check against these needs from now on. The model already has every interface."""
         self._needs = needs
         self._names = {port.device for port in needs.ports} | {*needs.segments.values()}
+        self._parents = {port.device: port.parent for port in needs.ports if port.virtual}
 
     def forget(self) -> None:
         """Clear the model before a new dump is applied."""
@@ -229,6 +260,36 @@ class InterfaceModel:
         """Return the index of the VRF, or 0, for each segment's interface that exists."""
         wanted = set(self._needs.segments.values())
         return {link.name: link.vrf_index for link in self._links.values() if link.name in wanted}
+
+    def indexes(self) -> dict[str, int]:
+        """Return the index of each interface, by its name."""
+        return {link.name: index for index, link in self._links.items()}
+
+    def name_unless_on(self, index: int, device: str) -> str:
+        """Return an interface's name, or "" if it is `device`, a group's on it, or unknown."""
+        link = self._links.get(index)
+        if link is None or device in (link.name, self._parents.get(link.name)):
+            return ""
+        return link.name
+
+    def carries_groups(self, index: int) -> bool:
+        """Return True if an interface belongs to a segment, or is a device of a group."""
+        link = self._links.get(index)
+        if link is None:
+            return False
+        return link.name in self._names or _is_among(link.name, self._needs.group_devices)
+
+    def undeclared_subnets(self) -> list[Address]:
+        """Return the addresses of undeclared interfaces that bring a route to a subnet."""
+        found = set()
+        for index, link in self._links.items():
+            for octets, prefix in self._addresses.get(index, ()):
+                if prefix == 8 * len(octets) or octets.startswith(_LINK_LOCAL):
+                    continue
+                if self.carries_groups(index) or _is_among(link.name, self._needs.other_devices):
+                    break
+                found.add((octets, prefix))
+        return sorted(found)
 
     # ---- what is missing ----------------------------------------------------------------------
 

@@ -4,8 +4,8 @@
 socket                 notifies of                     check
 ====================== =============================== ===========================================
 rtnetlink              links, addresses, forwarding    those of `cluster.health.needs`
-rtnetlink, filtered    short prefixes, connected       Is there a default route, and a route to
-                       routes, rules                   the hosts of each segment?
+rtnetlink, filtered    short prefixes, connected       Is there a default route? Also those of
+                       routes, rules                   `cluster.health.routes`.
 nfnetlink, filtered    the end of an nft transaction   Do hafw's tables exist?
 ====================== =============================== ===========================================
 
@@ -36,14 +36,15 @@ from cluster.health.needs import (
     InterfaceModel,
     connected_networks,
 )
+from cluster.health.routes import route_faults
 from cluster.lease.events import OwnFaults
 from cluster.lease.fitness import FAMILIES
-from hafw.conditions import Condition
+from hafw.conditions import Condition, fitness
 from hafw.errors import KernelError
 from hafw.kernel import netlink, rtnetlink, uapi
 from hafw.kernel.nft.nat_anchor import create_nat_anchor
 from hafw.kernel.nft.tables import open_query_socket, own_tables_exist
-from hafw.kernel.rtnetlink import InterfaceMessage, has_default_route, matching_prefixes
+from hafw.kernel.rtnetlink import InterfaceMessage, has_default_route
 from hafw.kernel.socket_filter import assemble
 
 WINDOW_NS = 20_000_000
@@ -91,7 +92,7 @@ class HealthMonitor:
         self._routed = [family for family in FAMILIES if family not in needs.routed_by_role]
         self._networks = connected_networks(needs.ports)
         self._unrouted: tuple[tuple[int, Condition], ...] = ()
-        """The group and the reason for each connected network that has no route."""
+        """The group and the reason for each missing or competing route."""
         self.faults = OwnFaults()
         """The result of the last poll. It does not include the upstream checks."""
         self._devices = _subscribe(uapi.NETLINK_ROUTE, rtnetlink.INTERFACE_GROUPS)
@@ -114,8 +115,9 @@ class HealthMonitor:
         self._networks = networks
         self._routes_due = True
         if self._unrouted:
-            wanted = {(network.group, network.route_missing) for network in networks}
-            self._unrouted = tuple(fault for fault in self._unrouted if fault in wanted)
+            wanted = self._machine.attached(networks)
+            remaining = route_faults(self._machine, wanted)
+            self._unrouted = tuple(fault for fault in self._unrouted if fault in remaining)
         routeless = self.faults.routeless.intersection(self._routed)
         self.faults = replace(self.faults, routeless=routeless)
         self._update_faults()
@@ -208,25 +210,22 @@ class HealthMonitor:
         )
         self.faults = replace(self.faults, routeless=routeless)
         wanted = self._machine.attached(self._networks)
-        lengths: dict[ConnectedNetwork, int | None] = {}
-        for vrf in used:
-            inside = [network for network in wanted if vrfs[network.device] == vrf]
-            lengths.update(
-                zip(
-                    inside,
-                    matching_prefixes([network.host for network in inside], vrf),
-                    strict=True,
-                )
-            )
         self._checks += len(wanted) // CHECKS_PER_WINDOW_MAX
-        unrouted = tuple(
-            (network.group, network.route_missing)
-            for network, length in lengths.items()
-            if length is not None and length < network.own[1]
-        )
+        unrouted = route_faults(self._machine, wanted)
         if unrouted != self._unrouted:
             self._unrouted = unrouted
             self._update_faults()
+
+
+def competing_routes(needs: ForwardingRequirements) -> list[Condition]:
+    """Return the routes that would make a node with these needs unfit now. Raises KernelError."""
+    dumped = _dump_interfaces()
+    if dumped is None:
+        raise KernelError(errno.EIO, "a list of the devices", "rtnetlink")
+    machine = InterfaceModel(needs)
+    machine.take(dumped)
+    faults = route_faults(machine, machine.attached(connected_networks(needs.ports)))
+    return list(dict.fromkeys(why for _, why in faults if why.kind is fitness.ROUTE_COMPETES))
 
 
 def _subscribe(protocol: int, groups: Iterable[int], program: bytes = b"") -> socket.socket:

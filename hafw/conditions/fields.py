@@ -37,7 +37,7 @@ _NAMES = {
     FieldType.NAME: "check classifier counter daemon device digest group link links list mode "
     "node observer other other_digest peer peers program protocol role segment state stored_by "
     "action eni receiver region sysctl warning",
-    FieldType.INTERFACE: "interface interfaces",
+    FieldType.INTERFACE: "interface interfaces other_interface",
     FieldType.ADDRESS: "address mac network router",
     FieldType.FOREIGN_CHAIN: "chain",
     FieldType.NUMBER: "cpu era family generation key lease_ms log_group mtu next_voter_set "

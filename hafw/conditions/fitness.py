@@ -75,6 +75,12 @@ ROUTE_MISSING = _reason(
     "no route to {network} on {interface}",
     "`ip route add {network} dev {interface}`",
 )
+ROUTE_COMPETES = _reason(
+    "route_competes",
+    "{network} is routed through {other_interface} instead of {interface}",
+    "`ip route del {network} dev {other_interface}[ table {table}]`, "
+    "and correct the system's configuration of {other_interface}",
+)
 NETWORKS_UNROUTED = _reason(
     "networks_unrouted",
     "no route through {interface} leads to {network}",

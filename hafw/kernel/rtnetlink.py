@@ -10,6 +10,7 @@ import socket
 import struct
 import sys
 from collections.abc import Iterator, Sequence
+from functools import cache
 from ipaddress import ip_interface
 
 import msgspec
@@ -310,9 +311,15 @@ def matching_prefixes(addresses: Sequence[bytes], vrf_index: int = 0) -> list[in
     return lengths
 
 
+@cache
+def unassigned_address(family: int) -> bytes:
+    """Return a packed address of IP version 4 or 6 to which only a default route leads."""
+    return ip_interface(_UNASSIGNED[family]).packed
+
+
 def has_default_route(family: int, vrf_index: int = 0) -> bool:
     """Return True if there is a default route for the IP version 4 or 6. Never blocks."""
-    [length] = matching_prefixes([ip_interface(_UNASSIGNED[family]).packed], vrf_index)
+    [length] = matching_prefixes([unassigned_address(family)], vrf_index)
     return length is not None and length >= 0
 
 

@@ -33,6 +33,8 @@ from typing import NamedTuple
 import structlog
 
 from cluster.gate.device_plan import is_own_device
+from cluster.health.needs import ForwardingRequirements
+from cluster.health.watch import competing_routes
 from hafw.attraction import group_interfaces
 from hafw.conditions import Condition, hafwd
 from hafw.config.changes import (
@@ -145,6 +147,29 @@ def new_interface_problems(
     return found
 
 
+def new_route_problems(old: ClusterConfig, new: ClusterConfig, node: str) -> list[str]:
+    """Return the routes that compete with a segment's only under `new`. Raises KernelError."""
+    before = ForwardingRequirements.from_config(old, node)
+    after = ForwardingRequirements.from_config(new, node)
+    if before == after:
+        return []
+    known = competing_routes(before)
+    found = []
+    for fault in competing_routes(after):
+        if fault in known:
+            continue
+        other = fault.fields["other_interface"]
+        if other in before.segments.values():
+            # Deleting the route on all gateways would stop the segment until the apply is done.
+            found.append(
+                f"{fault.text}: drain {node}, remove the addresses from {other}, "
+                "and apply the change for one gateway at a time"
+            )
+        else:
+            found.append(str(fault))
+    return found
+
+
 def _users(config: ClusterConfig, node: str) -> set[str]:
     """Return the users that run the node's `on_role` commands and checks."""
     commands = [
@@ -251,6 +276,7 @@ class ConfigSwitch(Component):
         services = self._services
         yield from services.missing_features(new, node)
         yield from new_interface_problems(old, new, node, services.read_devices())
+        yield from new_route_problems(old, new, node)
         for user in sorted(_users(new, node) - _users(old, node)):
             try:
                 pwd.getpwnam(user)

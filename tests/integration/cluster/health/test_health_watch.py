@@ -10,12 +10,15 @@ import pytest
 
 from cluster.blocking_calls import BlockingCallExecutor
 from cluster.health.needs import ForwardingRequirements, RequiredInterface
-from cluster.health.watch import CHECKS_PER_WINDOW_MAX, HealthMonitor
+from cluster.health.watch import CHECKS_PER_WINDOW_MAX, HealthMonitor, competing_routes
 from cluster.lease.events import OwnFaults
 from cluster.leased.daemon import now_boottime_ns
+from hafw.config.load import parse_cluster
 from hafw.kernel.netns import entered
 from hafw.kernel.nft.tables import OWN_TABLES
 from hafw.lab.timeouts import IdleTimeout
+from hafw.node.switch import new_route_problems
+from tests.support.policy_namespaces import LAB
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
@@ -131,6 +134,109 @@ def test_a_loss_is_told_and_so_is_the_repair(watch, lose, seen):
         ip(f"link set {device} up")
     put_back()
     await_faults(watch, lambda faults: faults == OwnFaults(), "put back")
+
+
+def add_port(name, *addresses):
+    ip(f"link add {name} up type veth peer name {name}-far")
+    ip(f"link set {name}-far up")
+    show = ["ip", "-n", SPACE, "link", "show", name]
+    wait_for(f"{name} is up", lambda: b" state UP " in subprocess.check_output(show))
+    for address in addresses:
+        ip(f"address add {address} dev {name}" + (" nodad" if ":" in address else ""))
+
+
+def lab_cluster(lan="lan0"):
+    """Return the lab's cluster with tunnels and a management port, and the LAN on an interface."""
+    text = (LAB / "cluster.yaml").read_text().replace("lan0", lan)
+    text += 'devices: {road: {device: "tun*", group: main}, admin: {device: admin0}}\n'
+    return parse_cluster(LAB / "cluster.yaml", text)
+
+
+def competitors():
+    with entered(SPACE):
+        found = competing_routes(ForwardingRequirements.from_config(lab_cluster(), "gw1"))
+    return [why.fields["network"] for why in found]
+
+
+@pytest.mark.parametrize(
+    ("address", "network"),
+    [
+        ("192.0.2.77/24", "192.0.2.0/24"),
+        ("192.0.2.254/24", "192.0.2.0/24"),  # The address that is looked up first.
+        ("192.0.2.77/26", "192.0.2.64/26"),
+        ("2001:db8:1::77/64", "2001:db8:1::/64"),
+        ("2001:db8:1::77/112", "2001:db8:1::/112"),
+    ],
+)
+def test_a_management_port_in_the_lan_is_a_fault_until_its_remedy(watch, address, network):
+    add_port("mgmt0", address)
+    ip("address flush dev lan0")
+    ip("address add 192.0.2.1/24 dev lan0")
+    ip("address add 2001:db8:1::1/64 dev lan0 nodad")
+    ip("address add fe80::1/64 dev lan0 nodad")
+    seen = reported("route_competes", network=network, interface="lan0", other_interface="mgmt0")
+    await_faults(watch, seen, address)
+    [(_, why)] = watch.faults.unfit
+    run(*why.command("gw1").line.split())
+    await_faults(watch, lambda faults: not faults.unfit, "after the remedy")
+
+
+@pytest.mark.parametrize("port", ["mgmt0", "admin0"])
+@pytest.mark.parametrize(
+    ("default", "router"), [("0.0.0.0/0", "10.0.2.2"), ("::/0", "fd00::2 metric 100")]
+)
+def test_a_management_port_may_have_the_default_route_unless_it_hides_a_segments(
+    space, port, default, router
+):
+    add_port(port, "10.0.2.15/24", "fd00::15/64")
+    ip(f"route prepend {default} via {router}")
+    assert competitors() == [default]
+    ip(f"route del {default} dev lan0")
+    assert competitors() == []
+    # This is how an uplink's route looks to a lookup that names its interface.
+    ip(f"route add {default} dev lan0 table 9")
+    ip(f"{'-6' if ':' in default else '-4'} rule add oif lan0 table 9")
+    assert competitors() == []
+
+
+def test_intended_routes_are_no_fault_and_hide_none(space):
+    add_port("mgmt0", "192.0.2.77/24 metric 2000", "2001:db8:1::77/64 metric 2000")
+    add_port("docker0", "172.17.0.1/16")
+    add_port("tun0", "192.0.2.129/25", "2001:db8:1:0:8000::1/65")
+    ip("route add 192.0.2.127 dev docker0")
+    ip("route prepend default via 192.0.2.130")
+    ip("route add default via 2001:db8:1:0:8000::2 metric 1")
+    assert competitors() == []
+    ip("route prepend 192.0.2.0/24 dev hv1-lan")
+    ip("route add 2001:db8:1::/64 dev hv1-lan metric 2")
+    assert competitors() == []
+    ip("route prepend 192.0.2.0/24 dev tun0")
+    ip("route add 2001:db8:1::/64 dev tun0 metric 1")
+    assert competitors() == ["192.0.2.0/24", "2001:db8:1::/64"]
+
+
+def test_the_remedy_names_the_table_of_a_competing_route(watch):
+    add_port("mgmt0")
+    ip("route add 192.0.2.0/24 dev mgmt0 table 1000")
+    assert competitors() == []
+    ip("rule add table 1000")
+    await_faults(watch, reported("route_competes", table=1000), "with the rule")
+    run(*watch.faults.unfit[0][1].command("gw1").line.split())
+    assert competitors() == []
+
+
+def test_an_apply_is_refused_while_the_old_card_has_the_route(space):
+    add_port("new0", "192.0.2.1/24", "2001:db8:1::1/64")
+    old = lab_cluster()
+    new = lab_cluster("new0")
+    with entered(SPACE):
+        four, six = new_route_problems(old, new, "gw1")
+        assert "192.0.2.0/24" in four
+        assert "2001:db8:1::/64" in six
+        # A fault that exists already must not stop other changes.
+        assert new_route_problems(new, new.model_copy(update={"devices": {}}), "gw1") == []
+        ip("address flush dev lan0")
+        assert new_route_problems(old, new, "gw1") == []
 
 
 def test_a_device_that_is_renamed_or_removed_is_missing(watch):
