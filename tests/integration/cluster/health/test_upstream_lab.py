@@ -1,6 +1,6 @@
 """Test that no group moves when the upstream check fails on every gateway.
 
-The move of a group away from a dead segment is tested in `test_failures.py`.
+The move of a group away from a dead segment is tested by the drill `segment`.
 """
 
 import time

@@ -1,7 +1,6 @@
-"""Test each row of docs/internals/outages.md by injecting its fault into a running cluster.
+"""Test rows of docs/internals/outages.md in a running cluster, and that a row can fail.
 
-The rows run one after another in one lab. The rows in `QUICK` run in CI with those of
-`test_drills.py`; the others take longer than a few seconds.
+The rows run one after another in one lab. `make drill-all` and the release gate run every row.
 """
 
 import os
@@ -13,7 +12,6 @@ import pytest
 
 from hafw.config.cpus import lease_cpu, usable_cpus
 from hafw.lab import steal_time
-from hafw.lab.drills.catalogue import rows
 from hafw.lab.drills.run import run_with_retry
 from tests.support.running import run
 
@@ -23,25 +21,15 @@ pytestmark = [
     pytest.mark.timeout(600),
 ]
 
-QUICK = frozenset(
-    {
-        ("carrier", "lan"), ("segment", "unchecked"), ("sync-links", "active"),
-        ("sync-links-power", ""), ("one-way", "from-active"), ("one-way", "to-active"),
-        ("witness", "gone"), ("witness", "slow"), ("raft", "leader"), ("clock", "ahead"),
-        ("cold-start", ""), ("unfit", "policy"), ("unfit-backup", "route"), ("small-loss", ""),
-    }
-)  # fmt: skip
+ROWS = (
+    ("freeze", ""),
+    ("carrier", "lan"),
+    ("sync-links-power", ""),
+    ("one-way", "to-active"),
+    ("unfit", "policy"),
+    ("small-loss", ""),
+)
 HELD_UP_S = 2.5
-IN_TEST_DRILLS = frozenset({"power-cut", "freeze", "kill", "there-and-back"})
-ALL_ROWS = [
-    pytest.param(
-        drill.name, row.variant,
-        marks=[] if (drill.name, row.variant) in QUICK else [pytest.mark.long],
-        id=f"{drill.name}-{row.variant}".strip("-"),
-    )
-    for drill, row in rows()
-    if drill.name not in IN_TEST_DRILLS
-]  # fmt: skip
 
 
 @pytest.fixture(scope="module")
@@ -51,7 +39,7 @@ def lab(shared_lab):
         shared_lab.down()  # A small test disk stays mounted until the lab is down.
 
 
-@pytest.mark.parametrize(("drill", "variant"), ALL_ROWS)
+@pytest.mark.parametrize(("drill", "variant"), ROWS)
 def test_row(lab, drill, variant):
     result = run(lab, drill, variant)
     assert result.reasons == []

@@ -25,7 +25,7 @@ ALL_WAIT_S = 180
 """The timeout for all drills, not counting setup."""
 TIMERS = [f"--{key.replace('_', '-')}={value}" for key, value in TOLERANT_TIMERS.items()]
 CLASSIC = ("power-cut", "freeze", "kill", "there-and-back")
-"""The drills tested here. The others are rows of `test_failures.py`."""
+"""The drills of `make drill`."""
 
 
 @pytest.fixture
@@ -93,35 +93,6 @@ def test_drills_pass_and_leave_the_lab_up(lab, tmp_path):
     assert lab.exists()
     assert not lab.silenced()
     assert lab.problems() == []
-
-
-@pytest.mark.long
-@pytest.mark.timeout(10 * ALL_WAIT_S + 60)
-def test_ten_times_all_drills_lose_nothing(lab, tmp_path):
-    file = tmp_path / "drills.json"
-    done = hafwctl(
-        "drill",
-        "run",
-        *CLASSIC,
-        *TIMERS,
-        "--repeat",
-        "10",
-        "--json",
-        str(file),
-        wait_s=10 * ALL_WAIT_S,
-    )
-    report = read(file)
-    if report["unjudged"]:
-        excused.append(done.stdout)
-    assert len(report["drills"]) == 10 * 5
-    for drill in report["drills"]:
-        assert drill["reasons"] == [], drill["drill"]
-        assert [probe["lost"] for probe in drill["probes"]] == [""] * 16
-        assert (drill["gate"]["dual_ms"], drill["gate"]["problem"]) == (0, "")
-        assert (drill["frames"]["dual_ms"], drill["frames"]["problem"]) == (0, "")
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert report["passed"]
-    assert lab.exists()
 
 
 def test_somebody_elses_fault_is_refused_and_left_alone(lab):

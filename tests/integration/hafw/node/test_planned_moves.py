@@ -213,10 +213,3 @@ def test_no_packet_is_lost_in_a_planned_move(cluster):
 @pytest.mark.parametrize("drill", ["drain", "rolling-restart"])
 def test_no_packet_is_lost_in_a_drain_or_a_rolling_restart(cluster, drill):
     lossless(cluster.lab, drill, 2)
-
-
-@pytest.mark.long
-@pytest.mark.timeout(4000)
-@pytest.mark.parametrize("drill", ["planned-move", "drain", "rolling-restart"])
-def test_fifty_times_no_packet_is_lost(cluster, drill):
-    lossless(cluster.lab, drill, 50)

@@ -1,4 +1,4 @@
-"""Run the self-test for an hour with the default timers, beside two busy loops for each CPU."""
+"""Run the self-test with the default timers, beside two busy loops for each CPU."""
 
 import os
 import time
@@ -10,19 +10,20 @@ from hafw.lab.drills.machine_faults import MachineFaults
 from tests.support.own_lab import own_lab
 from tests.support.probed_lab import ProbedLab
 
-OVERLOAD_S = 3600
+HOUR_S = 3600
 POLL_S = 0.5
 """Half the interval of hafw-probed's reports, so that each one is read."""
-pytestmark = [pytest.mark.long, pytest.mark.timeout(OVERLOAD_S + 600)]
+pytestmark = [pytest.mark.long, pytest.mark.alone, pytest.mark.timeout(HOUR_S + 600)]
 
 
 @pytest.mark.usefixtures("lab_alone")
-def test_an_hour_of_overload_raises_no_alarm(tmp_path):
+@pytest.mark.parametrize("overload_s", [300, HOUR_S])
+def test_overload_raises_no_alarm(tmp_path, overload_s):
     with own_lab(tmp_path, "self_test: {enabled: true}") as lab:
         cluster, observer, machine = ProbedLab(lab), ClusterObserver(lab), MachineFaults(lab)
         cluster.settle()
         first = {node: cluster.report(node) for node in lab.gateways}
-        holder, ends_at = observer.holder(), time.monotonic() + OVERLOAD_S
+        holder, ends_at = observer.holder(), time.monotonic() + overload_s
         machine.overload_cpus()
         try:
             while time.monotonic() < ends_at:
@@ -38,6 +39,6 @@ def test_an_hour_of_overload_raises_no_alarm(tmp_path):
                 node, {key: n - before.counters.get(key, 0) for key, n in after.counters.items()}
             )
             assert (after.pid, after.counters["resignations"]) == (before.pid, 0)
-            assert after.counters["passed"] - before.counters["passed"] > OVERLOAD_S / 2
+            assert after.counters["passed"] - before.counters["passed"] > overload_s / 2
         logs = [(lab.paths(node).run / "leased.log").read_text() for node in lab.gateways]
         assert observer.holder().has_held_since(holder), "".join(logs)

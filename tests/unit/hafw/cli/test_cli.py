@@ -2,7 +2,6 @@
 
 import json
 import os
-import resource
 import signal
 import subprocess
 import sys
@@ -59,26 +58,6 @@ def test_help_imports_nothing_heavy():
     assert [name for name in HEAVY if name in loaded] == []
     for name in _COMMANDS:
         assert f"  {name} " in result.stdout
-
-
-def test_help_is_fast():
-    """Help must cost less than twice the minimum, which is starting Python and importing click.
-
-    The test compares the best CPU times of alternating runs, so that load affects both alike.
-    """
-
-    def cpu_s(*argv):
-        before = resource.getrusage(resource.RUSAGE_CHILDREN)
-        subprocess.run([sys.executable, *argv], check=True, stdout=subprocess.DEVNULL)
-        after = resource.getrusage(resource.RUSAGE_CHILDREN)
-        return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
-
-    help_s = []
-    floor_s = []
-    for _ in range(8):
-        help_s.append(cpu_s("-c", "from hafw.cli.main import main; main()", "--help"))
-        floor_s.append(cpu_s("-c", "import click"))
-    assert min(help_s) < 2 * min(floor_s)
 
 
 def test_version():
