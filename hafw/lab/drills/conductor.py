@@ -268,6 +268,11 @@ class Conductor:
         self._check_alive(0.0 if stays else (now_ns() - fault_ns) / 1e9)
         self._strict += self.observer.strict(f"after {what}")
 
+    def bound_outage_by_first_step(self) -> None:
+        """Allow the latest step the outage of the first step plus one lease."""
+        lease_ms = self.lab.config.lease.lease_ms
+        self._steps[-1].over_first_ms = allowed_ms("must", 1, lease_ms, given=False)
+
     def _has_failed_over(self, step: DrillStep) -> bool:
         """Return True once the failover or the new epoch that the step expects has happened."""
         open_now = self.observer.open_gateways()
@@ -417,17 +422,22 @@ class Conductor:
         self._problems += [f"unexpected traffic at {words}" for words in last.strangers]
         windows = fault_windows([step.fault_ns for step in self._steps], last.taken_ns)
         opened = [probe for probe in self._plan if probe.spec.flow in last.flows]
+        outages_ms = [
+            worst_udp_ms(self._plan, last.flows, window) if self._first else 0.0
+            for window in windows
+        ]
         steps = [
             step_result(
                 step,
                 window,
                 began_ns=self._began_ns,
                 taken_ns=record.takeover_ns(step.fault_ns, step.before.node),
-                outage_ms=worst_udp_ms(self._plan, last.flows, window) if self._first else 0.0,
+                outage_ms=outage_ms,
+                first_outage_ms=outages_ms[0],
                 given=step.commanded
                 and released_lease_early(record.changes(step.before.node), step.fault_ns),
             )
-            for step, window in zip(self._steps, windows, strict=True)
+            for step, window, outage_ms in zip(self._steps, windows, outages_ms, strict=True)
         ]
         frames = None
         if self.frame_checker:

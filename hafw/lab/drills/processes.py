@@ -43,7 +43,14 @@ def power_cut(conductor: Conductor, variant: str) -> None:
 
 
 def small_loss(conductor: Conductor, _variant: str) -> None:
-    """Delete one replica on the BACKUP, and cut the ACTIVE node off before it is synced again."""
+    """Delete one replica on the BACKUP, and cut the ACTIVE node off before it is synced again.
+
+    A routing daemon adds its own delay to every outage, so an ordinary power cut measures that
+    delay first.
+    """
+    has_routing_daemon = conductor.lab.routing.kind != "static"
+    if has_routing_daemon:
+        power_cut(conductor, "heal")
     observer = conductor.observer
     faults = conductor.faults
     active = observer.holder().node
@@ -66,6 +73,8 @@ def small_loss(conductor: Conductor, _variant: str) -> None:
         takeover="must",
         within_t=SMALL_LOSS_T,
     )
+    if has_routing_daemon:
+        conductor.bound_outage_by_first_step()
     time.sleep(BACK_AFTER_S)
     faults.heal(active)
     conductor.await_recovery()

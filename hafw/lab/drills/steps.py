@@ -45,7 +45,8 @@ class DrillStep:
     """The record of one fault of a drill, from its injection until the next fault.
 
     `notes` lists the requirements that were met. `within_ms` is the allowed outage. `commanded`
-    means that the ACTIVE node must release its lease.
+    means that the ACTIVE node must release its lease. With `over_first_ms`, `within_ms` bounds
+    only the takeover, and the outage may exceed that of the drill's first step by this much.
     """
 
     what: str
@@ -58,6 +59,7 @@ class DrillStep:
     commanded: bool = False
     problems: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    over_first_ms: float | None = None
 
 
 def fault_windows(starts_ns: Sequence[int], end_ns: int) -> list[tuple[int, int]]:
@@ -97,12 +99,17 @@ def step_result(
     taken_ns: int | None,
     outage_ms: float,
     given: bool = False,
+    first_outage_ms: float = 0.0,
 ) -> StepResult:
     """Convert a step's record to its result, including problems with how the group moved.
 
     `taken_ns` is when another gate first opened after the fault, even in a later window. `given`
-    means that the ACTIVE node released its lease.
+    means that the ACTIVE node released its lease. `first_outage_ms` is the outage of the drill's
+    first step.
     """
+    within_ms = step.within_ms
+    if step.over_first_ms is not None:
+        within_ms = first_outage_ms + step.over_first_ms
     took_ms = None
     if taken_ns is not None and taken_ns < window[1]:
         took_ms = (taken_ns - step.fault_ns) / 1e6
@@ -121,7 +128,7 @@ def step_result(
         ready_s=step.ready_s,
         problem="; ".join([*step.problems, *move_problems]),
         note="; ".join(step.notes),
-        within_ms=step.within_ms,
+        within_ms=within_ms,
         # A commanded step is timed from before the command, so it has no failover bound.
         taken_within_ms=None if step.commanded else step.within_ms,
         only_lease_lost=lease_lost and not step.problems,

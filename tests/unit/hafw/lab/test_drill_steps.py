@@ -4,10 +4,12 @@ from collections import Counter
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from hafw.human import make_epoch
 from hafw.lab.checkers.overlap import DeadlineChange, Span
 from hafw.lab.drills.faults import ActiveNode
+from hafw.lab.drills.report import evaluate_drill
 from hafw.lab.drills.steps import (
     NO_NODE,
     DrillStep,
@@ -22,6 +24,7 @@ from hafw.lab.drills.steps import (
 )
 from hafw.lab.probes.plan import Addresses, plan_probes
 from hafw.lab.probes.record import FlowReport
+from tests.support.drill_results import GOOD
 
 
 def test_each_fault_has_the_time_until_the_next():
@@ -184,3 +187,21 @@ def test_a_lost_packet_is_told_with_its_direction_and_its_moment():
         "done, 2.5 ms after move to gw2, 3.0 ms after move to gw2",
         "snat icmp IPv4: 2 of 1000 packets lost; sent before anything was done",
     ]
+
+
+@pytest.mark.parametrize(
+    ("takeover_ms", "outage_ms", "passes"),
+    [(130, 310, True), (130, 330, False), (210, 250, False)],
+)
+def test_the_first_step_bounds_the_outage_and_not_the_takeover(takeover_ms, outage_ms, passes):
+    holders = ActiveNode("gw1", 1), ActiveNode("gw2", 2)
+    step = DrillStep("small loss", 0, *holders, "must", within_ms=200, over_first_ms=100)
+    result = step_result(
+        step,
+        (0, 10**9),
+        began_ns=0,
+        taken_ns=takeover_ms * 10**6,
+        outage_ms=outage_ms,
+        first_outage_ms=220,
+    )
+    assert evaluate_drill(replace(GOOD, steps=[result], agent_late_ms=0)).passed == passes
