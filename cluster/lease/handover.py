@@ -42,6 +42,7 @@ from cluster.lease.events import (
 )
 from cluster.lease.proposer import Claim, Proposer
 from cluster.lease.role import Role
+from cluster.lease.switch_wait import SwitchWait
 from cluster.lease.view import NodeView
 from cluster.lease.wire import LeaseRelease, Message, MoveAnswer
 from hafw.human import epoch_node
@@ -182,6 +183,7 @@ class HandOver:
         """The faults that this node has had without a break since a gateway was last drained."""
         self._tolerated: Sequence[WeighedFault] = ()
         """This node's faults when there last was no such peer."""
+        self._switch_wait = SwitchWait(view)
 
     @property
     def gate_frozen(self) -> bool:
@@ -285,6 +287,7 @@ class HandOver:
             if self._group.proposer.held is None:
                 self._worse_since_ns = self._silent_since_ns = None
                 self._tolerated = ()
+                self._switch_wait.reset()
                 return []
             return self._watch_fitness(now_ns) or self._watch_syncd(now_ns)
         match move.step:
@@ -466,7 +469,9 @@ class HandOver:
             self._worse_since_ns = None
             if not faults:
                 self._tolerated = ()
+                self._switch_wait.reset()
             return []
+        self._switch_wait.observe(index, now_ns)
         if view.all_share(index) or view.fitness.is_excused(index):
             self._worse_since_ns = None
             self._tolerated = faults
@@ -482,7 +487,7 @@ class HandOver:
             return []
         if self._worse_since_ns is None:
             self._worse_since_ns = now_ns
-        settled = [fault for fault in faults if fault.settle_ns <= now_ns - self._worse_since_ns]
+        settled = [fault for fault in faults if self._has_settled(fault, heirs[0], now_ns)]
         if len(settled) < len(faults):
             lightest = Cost() if comparison is None else comparison.burdens[heirs[0]].total
             if not self._is_certain(settled, lightest):
@@ -525,6 +530,13 @@ class HandOver:
         return (
             is_new and node not in self._view.standing.out and cost.is_lighter(cost_of(blocking))
         )
+
+    def _has_settled(self, fault: WeighedFault, target: int, now_ns: int) -> bool:
+        """Return True if a fault has had time to begin on `target` too, or to end here."""
+        since_ns = self._worse_since_ns
+        assert since_ns is not None
+        ends_ns = self._switch_wait.ends_ns(fault, target, self._tolerated, since_ns)
+        return now_ns >= max(since_ns + fault.settle_ns, ends_ns)
 
     def _is_certain(self, settled: Sequence[WeighedFault], peer_cost: Cost) -> bool:
         """Return True if the settled faults alone justify a move, whatever the others turn out as.

@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from cluster.lease import burden
+from cluster.lease import burden, switch_wait
 from cluster.lease.burden import Burden, Comparison, Cost
 from cluster.lease.handover import HandOver
 from cluster.lease.view import NodeView
@@ -129,6 +129,28 @@ def check_skew_moves_nothing(site, rng):
     assert len(site.world.takeovers) == takeovers, "a check that fails everywhere moved the group"
 
 
+def check_switch_restart(site, rng):
+    """Restart each switch, whose ports fail and return at different times.
+
+    The group may move, but not to a gateway that has a fault which the holder lacks.
+    """
+    before = dict(site.faults)
+    for name in NAMES:
+        if any(name in faults.dead | faults.unanswered for faults in before.values()):
+            continue  # The dead switch would hide a difference, which may justify a move.
+        [holder] = site.holders()
+        takeovers = len(site.world.takeovers)
+        outage = Faults(dead=frozenset({name}))
+        for added, skew_ns in ((outage, HEARTBEAT_NS // 2), (Faults(), HEARTBEAT_NS)):
+            for node in rng.sample(list(before), len(before)):
+                site.set(node, before[node] | added)
+                site.wait(skew_ns)
+            site.wait(2 * LEASE_NS)
+        held = before[holder].counted(site.weights)
+        for _, node, _ in site.world.takeovers[takeovers:]:
+            assert before[node].counted(site.weights) <= held, "a switch moved the group"
+
+
 def check_power_cut(site):
     """Assert that the lightest survivor takes over as fast as a gateway without faults."""
     [holder] = site.holders()
@@ -157,6 +179,7 @@ def check_seed(seed):
         assert site.run(QUIET_LOOKS) == 0, "the group bounces"
     check_lightest(site)
     check_skew_moves_nothing(site, rng)
+    check_switch_restart(site, rng)
     check_power_cut(site)
 
 
@@ -185,6 +208,8 @@ MISTAKES = {
     "all_faults_count_alike": (burden, "cost_of", _one_bit),
     "equal_faults_outdo": (Comparison, "is_outdone", _ties_outdo),
     "checks_not_awaited": (HandOver, "_is_certain", lambda *_: True),
+    "failing_switch_not_awaited": (switch_wait, "LOSS_BEATS", 0),
+    "returning_switch_not_awaited": (switch_wait, "RECOVERY_DIVISOR", 10**12),
     "mover_ignores_faults": (mover, "_faults", lambda *_: (0, False)),
     "faults_not_compared": (NodeView, "comparison", lambda *_: None),
     "lighter_hard_faults_suffice": (Burden, "outdoes", lambda a, b: a.hard.amount < b.hard.amount),
@@ -216,6 +241,32 @@ def test_a_shared_fault_blocks_neither_a_drain_nor_a_failback(shared):
     assert (site.run(2), site.holders()) == (1, [2])
     site.place({1: "online", 2: "online"}, preempt=True)
     assert (site.run(SETTLING_LOOKS), site.holders()) == (1, [1])
+
+
+def site_with_a_dead_switch(backup_faults):
+    """Return a site whose holder is gateway 1, and whose WAN switch is off."""
+    site = Site()
+    site.set(2, backup_faults | WAN)
+    site.wait(LEASE_NS)
+    site.set(1, WAN)
+    site.wait(4 * LEASE_NS)
+    return site
+
+
+def test_a_port_that_does_not_return_with_its_switch_moves_the_group_after_the_wait():
+    site = site_with_a_dead_switch(DNS)
+    site.set(2, DNS)
+    site.wait(2 * HEARTBEAT_NS)
+    assert site.holders() == [1]
+    site.wait(2 * LEASE_NS)
+    assert site.holders() == [2]
+
+
+def test_a_gateway_that_recovers_from_all_faults_takes_over_at_once():
+    site = site_with_a_dead_switch(Faults())
+    site.set(2, Faults())
+    site.wait(2 * HEARTBEAT_NS + 10 * MS)
+    assert site.holders() == [2]
 
 
 def test_a_drain_does_not_exchange_one_dead_segment_for_another():
