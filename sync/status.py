@@ -240,7 +240,7 @@ class SyncStatusBuilder:
         state = self._roles[number]
         replica = self._groups[number]
         if state.active:
-            self._small_losses.forget(number)
+            self._small_losses.on_held(number, now=now)
             return why_holder_unsynced(self._holder.facts(number))
         holder_id = state.last_holder_id
         if not holder_id and self._clean_epochs.was_clean(number, state.epoch):

@@ -99,6 +99,61 @@ class VacantGroups:
         return reason
 
 
+class _HolderChange(msgspec.Struct):
+    """What a node may have missed of one group since it last had all flows."""
+
+    holder: str
+    """The holder at `seen_at`, or an empty string for this node."""
+    seen_at: float
+    has_begun: bool = False
+    missed_s: float = 0.0
+
+
+class HolderChanges:
+    """The groups of which this node had all flows when another node became the holder.
+
+    Such a node is unsynced until the new holder has confirmed or replaced its entries. It lacks no
+    flow meanwhile, as long as it applies the new holder's stream. Stale entries are no loss,
+    because a node that takes over replaces its own.
+    """
+
+    def __init__(self, missed_s_max: float) -> None:
+        self._missed_s_max = missed_s_max
+        self._changes: dict[int, _HolderChange] = {}
+
+    def on_complete(self, group: int, holder: str, *, now: float) -> None:
+        """Record that this node has all flows of a live holder, whose name is "" for this node."""
+        self._changes[group] = _HolderChange(holder, now)
+
+    def has_kept_up(self, group: int, facts: FollowFacts, *, now: float) -> bool:
+        """Count the missed time. Return True if the holder has changed, and little was missed."""
+        change = self._changes.get(group)
+        if change is None:
+            return False
+        is_new_holder = facts.holder != change.holder
+        if not (is_new_holder or change.has_begun):
+            return False
+        # Time without a holder counts once a holder is seen, because this node may be cut off.
+        if is_new_holder or facts.holder_lives:
+            elapsed_s = now - change.seen_at
+            if elapsed_s > SILENT_S or not _applies_stream(facts):
+                change.missed_s += elapsed_s
+            change.holder = facts.holder
+            change.seen_at = now
+            change.has_begun = True
+        return change.missed_s <= self._missed_s_max
+
+    def forget(self, group: int) -> None:
+        """Forget that this node had all flows of the group."""
+        self._changes.pop(group, None)
+
+
+def _applies_stream(facts: FollowFacts) -> bool:
+    """Return True if a follower would be synced but for its unfinished snapshot."""
+    finished = replace(facts, stale=0, snapshot_done=True, caught_up=True)
+    return not (facts.refusal or why_follower_unsynced(finished))
+
+
 class SmallLosses:
     """The groups in which this follower is unsynced, but has nearly all flows.
 
@@ -112,6 +167,12 @@ class SmallLosses:
         self._window_s = SMALL_LOSS_S + lease_s
         self._in_step: dict[int, tuple[str, float]] = {}
         """Whose stream this node last followed without a gap since a snapshot, and when."""
+        self._changes = HolderChanges(self._window_s)
+
+    def on_held(self, group: int, *, now: float) -> None:
+        """Record that this node holds the group, and so has all its flows."""
+        self.forget(group)
+        self._changes.on_complete(group, "", now=now)
 
     def observe(
         self, group: int, facts: FollowFacts, *, replicas: int, missing: int, now: float
@@ -120,21 +181,32 @@ class SmallLosses:
         is_synced = not why_follower_unsynced(facts)
         if is_synced or not why_follower_unsynced(replace(facts, repair="")):
             self._in_step[group] = facts.holder, now
-        if is_synced or group not in self._in_step:
+            if facts.holder_lives and not facts.holder_is_self:
+                self._changes.on_complete(group, facts.holder, now=now)
+        missing_max = max(min(SMALL_LOSS_FLOWS, replicas), SMALL_LOSS_SHARE * replicas)
+        if is_synced:
             self.groups.discard(group)
-            return
+        elif missing <= missing_max and (
+            self._changes.has_kept_up(group, facts, now=now)
+            or self._was_in_step(group, facts, now)
+        ):
+            self.groups.add(group)
+        else:
+            self.forget(group)
+
+    def _was_in_step(self, group: int, facts: FollowFacts, now: float) -> bool:
+        """Return True if this node was in step with the same holder until recently."""
+        if group not in self._in_step:
+            return False
         holder, in_step_at = self._in_step[group]
         is_outdated = facts.holder_lives and now - in_step_at > self._window_s
-        missing_max = max(min(SMALL_LOSS_FLOWS, replicas), SMALL_LOSS_SHARE * replicas)
-        if holder != facts.holder or facts.stale or is_outdated or missing > missing_max:
-            self.forget(group)
-        else:
-            self.groups.add(group)
+        return holder == facts.holder and not (facts.stale or is_outdated)
 
     def forget(self, group: int) -> None:
         """Count no loss in the group as small until this node has been in step again."""
         self.groups.discard(group)
         self._in_step.pop(group, None)
+        self._changes.forget(group)
 
 
 def why_follower_unsynced(facts: FollowFacts) -> str:

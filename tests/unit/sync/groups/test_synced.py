@@ -108,7 +108,9 @@ def test_a_new_stream_needs_a_snapshot_if_the_holder_lived_or_flows_were_missing
         ({"snapshot_done": False}, 100, 0, 1, True),
         ({"snapshot_done": False}, 100, 0, 60, False),
         ({"snapshot_done": False, "holder_lives": False}, 100, 0, 60, True),
-        ({"snapshot_done": False, "holder": "gw7"}, 100, 0, 1, False),
+        ({"snapshot_done": False, "holder": "gw7"}, 100, 0, 1, True),
+        ({"snapshot_done": False, "holder": "gw7"}, 100, 0, 60, False),
+        ({"snapshot_done": False, "holder": "gw7", "holder_lives": False}, 100, 0, 60, False),
         ({"stale": 5}, 100, 0, 1, False),
     ],
 )
@@ -122,4 +124,42 @@ def test_which_losses_are_small(changes, replicas, missing, after_s, is_small):
 def test_unfinished_first_snapshot_is_no_small_loss():
     losses = SmallLosses(lease_s=0.1)
     losses.observe(1, replace(IN_STEP, snapshot_done=False), replicas=100, missing=0, now=0)
+    assert not losses.groups
+
+
+REPLACING = replace(IN_STEP, holder="gw2", snapshot_done=False, caught_up=False, stale=100)
+SUCCESSOR_DEAD = replace(REPLACING, holder_lives=False)
+SUCCESSOR_SILENT = replace(REPLACING, heard_age_s=2)
+CUT_OFF = replace(IN_STEP, holder_is_self=True, holder_lives=False)
+
+
+@pytest.mark.parametrize(
+    ("course", "is_small"),
+    [
+        pytest.param([(REPLACING, 1), (SUCCESSOR_DEAD, 60)], True, id="successor-dies"),
+        pytest.param([(REPLACING, 60)], True, id="long-snapshot"),
+        pytest.param([(SUCCESSOR_SILENT, 6), (REPLACING, 1)], False, id="stream-missed"),
+        pytest.param([(SUCCESSOR_SILENT, 3), (REPLACING, 1)] * 2, False, id="losses-add-up"),
+        pytest.param([(replace(REPLACING, refusal="EPERM"), 6)], False, id="replicas-refused"),
+        pytest.param([(CUT_OFF, 60), (REPLACING, 1)], False, id="partition"),
+        pytest.param([(CUT_OFF, 60), (SUCCESSOR_DEAD, 1)], False, id="partition-then-dead"),
+        pytest.param([(SUCCESSOR_DEAD, 60), (REPLACING, 1)], False, id="successor-was-unheard"),
+    ],
+)
+def test_a_former_holder_has_a_small_loss_while_it_follows_its_successor(course, is_small):
+    losses = SmallLosses(lease_s=0.1)
+    now = 0.0
+    losses.on_held(1, now=now)
+    for facts, duration_s in course:
+        for _ in range(2 * duration_s):
+            now += 0.5
+            losses.observe(1, facts, replicas=100, missing=0, now=now)
+    assert (1 in losses.groups) is is_small
+
+
+def test_a_former_holder_that_has_lost_many_entries_has_no_small_loss():
+    losses = SmallLosses(lease_s=0.1)
+    losses.on_held(1, now=0)
+    losses.observe(1, REPLACING, replicas=50, missing=50, now=0.5)
+    losses.observe(1, REPLACING, replicas=50, missing=0, now=1)
     assert not losses.groups
