@@ -73,8 +73,3 @@ def cannot_renew(step):
 def needs_a_new_session(probe):
     """WireGuard never reveals its session keys, so another gateway has to shake hands again."""
     return "branch" in (probe.path.client.host, probe.path.server.host)
-
-
-def fails_before_the_upgrade(state):
-    """The earlier release loses handed-off flows that use group routes, and cannot be changed."""
-    return {"balance", "routes"} <= state.features

@@ -38,6 +38,7 @@ EXAMPLE = ROOT / "examples" / "site"
 _CLUSTER, _POLICY = (
     YAML(typ="safe").load(EXAMPLE / name) for name in ("cluster.yaml", "policy.yaml")
 )
+del _POLICY["tests"]  # Features change what passes, and earlier releases do not know the key.
 TEST_SETTINGS = {
     "lease": {"heartbeat_ms": 100, "lease_ms": 1000},
     "sync": {"beacon_ms": 50},
@@ -132,7 +133,7 @@ def key(changed_by, name, value, **keys):
 def files_of(features):
     """Return the reference site's files with these features."""
     files = Files(copy.deepcopy(_CLUSTER | TEST_SETTINGS), copy.deepcopy(_POLICY))
-    del files.cluster["self_test"]  # It is a feature here, because an old release lacks the key.
+    del files.cluster["self_test"]  # It is a feature here, so that sites without it are tested.
     del files.cluster["start_from"]  # So is this one.
     for each in FEATURES.values():
         if each.name in features:
@@ -206,7 +207,7 @@ def one_uplink(files):
     del files.policy["uplinks"], files.policy["marks"]
 
 
-@feature(None, chance=0.2, unreleased=True)
+@feature(None, chance=0.2)
 def bridge(_files):
     """The gateways' LAN interface is a bridge, which only the network has to know."""
 
@@ -219,8 +220,8 @@ def public_server(files):
 # A node cannot talk to a peer that uses other ports or addresses, so these are never edited.
 key(None, "name", "branch-office")
 key(None, "lease.port", 7420)
-key(None, "lease.strict_majority", True, chance=0.15, unreleased=True)
-key(None, "lease.alone_after_s", 1, chance=0.4, unreleased=True)
+key(None, "lease.strict_majority", True, chance=0.15)
+key(None, "lease.alone_after_s", 1, chance=0.4)
 key(None, "lease.multicast", "224.0.0.142")
 key(None, "sync.port", 7421)
 key(None, "sync.snapshot_port", 7422)
@@ -282,17 +283,17 @@ def reverse_order(files):
     files.main["order"].reverse()
 
 
-@feature("edit", chance=0.35, unreleased=True)
+@feature("edit", chance=0.35)
 def optional_segments(files):
     files.main["optional_segments"] = [at for at in ("guest", "wan2") if at in files.main["vips"]]
 
 
-@feature("edit", chance=0.6, unreleased=True)
+@feature("edit", chance=0.6)
 def self_test(files):
     files.cluster["self_test"] = {"enabled": True}
 
 
-@feature("edit", chance=0.35, unreleased=True)
+@feature("edit", chance=0.35)
 def checks(files):
     """Add the check that the step `fail` makes fail, and two that always pass."""
     command = {"run": f"test ! -e {SERVICE_DOWN}"}
@@ -304,24 +305,24 @@ def checks(files):
 
 
 # Without heartbeats, only an upstream check notices a port that drops all frames.
-@feature("edit", chance=0.2, excludes=("no-upstream", "sync.segments"), unreleased=True)
+@feature("edit", chance=0.2, excludes=("no-upstream", "sync.segments"))
 def quiet_uplinks(files):
     files.cluster["quiet_segments"] = list(UPLINKS)
 
 
-@feature("edit", chance=0.2, unreleased=True)
+@feature("edit", chance=0.2)
 def send_from_virtual_mac(files):
     for group in files.cluster["groups"].values():
         group["send_from_virtual_mac"] = list(UPLINKS)
 
 
-@feature("edit", chance=0.1, unreleased=True)
+@feature("edit", chance=0.1)
 def link_local_vip(files):
     for segment in ("lan", "dmz"):
         files.main["vips"][segment].append("fe80::1")
 
 
-@feature("edit", chance=0.6, needs=("public-server",), opens=(PROXIED,), unreleased=True)
+@feature("edit", chance=0.6, needs=("public-server",), opens=(PROXIED,))
 def proxy_arp(files):
     files.main["proxy_arp"] = [
         {"address": address, "segment": "dmz", "answer_on": "wan"}
@@ -329,27 +330,25 @@ def proxy_arp(files):
     ]
 
 
-@feature(
-    "edit", chance=0.4, needs=("one-uplink",), excludes=("notrack", "synproxy"), unreleased=True
-)
+@feature("edit", chance=0.4, needs=("one-uplink",), excludes=("notrack", "synproxy"))
 def vrf(files):
     """Use the ruleset for VRFs. No interface is in one, because not every kernel has them."""
     files.cluster["vrf"] = True
 
 
 key("edit", "groups.main.vrid", OTHER_VRID)
-key("edit", "groups.main.preempt_after_s", 1, chance=0.15, unreleased=True)
-key("edit", "groups.main.ignore_conflicts", ["wan"], unreleased=True)
-key("edit", "groups.main.segment_weights", {"lan": 500, "dmz": 50}, unreleased=True)
+key("edit", "groups.main.preempt_after_s", 1, chance=0.15)
+key("edit", "groups.main.ignore_conflicts", ["wan"])
+key("edit", "groups.main.segment_weights", {"lan": 500, "dmz": 50})
 key("edit", "groups.main.addresses", [{"address": "10.0.7.1/32"}])
 key("edit", "groups.main.on_role", [{"run": "true"}])
-key("edit", "api.enabled", True, chance=0.1, unreleased=True)
-key("edit", "fast_path.enabled", False, chance=0.5, unreleased=True)
-key("edit", "fast_path.flows_max", 4, unreleased=True)
+key("edit", "api.enabled", True, chance=0.1)
+key("edit", "fast_path.enabled", False, chance=0.5)
+key("edit", "fast_path.flows_max", 4)
 key("edit", "devices.mgmt", {"device": "mgmt*"})
 key("edit", "lease.heartbeat_ms", 150)
 key("edit", "lease.lease_ms", 800)
-key("edit", "lease.announce_interval_s", 1)
+key("edit", "lease.announce_interval_s", 10)
 key("edit", "sync.transport", "unicast")
 key("edit", "sync.segments", ["lan", "dmz", "wan", "wan2"])
 key("edit", "sync.beacon_ms", 20)
@@ -366,13 +365,12 @@ key("edit", "metrics.port", 7424)
 key("edit", "metrics.rules_max", 2)
 key("edit", "accounting.folder", "/var/lib/hafw/flows")
 key("edit", "repair_policy", False)
-key(None, "start_from", "revision", chance=0.7, unreleased=True)
-key("edit", "notify", {"slow": {"command": "sleep 5"}}, unreleased=True)
+key(None, "start_from", "revision", chance=0.7)
+key("edit", "notify", {"slow": {"command": "sleep 5"}})
 key(
     "edit",
     "acknowledged",
     [{"warning": "memory_low", "reason": "a shared machine"}],
-    unreleased=True,
 )
 
 # ---- policy.yaml --------------------------------------------------------------------------------
@@ -447,7 +445,7 @@ def snat(files):
     files.policy["nat"]["snat"] = [entry | {"address": Place("wan", VIP["main"]).address(4)}]
 
 
-@feature("apply", closes=(Path(LAN, INTERNET, 7007),), unreleased=True)
+@feature("apply", closes=(Path(LAN, INTERNET, 7007),))
 def ports_in_rules(files):
     files.add_rule("lan", "any", "drop", udp=7007)
     files.add_rule("lan", "any", "drop", tcp=443, udp=443, disabled=True)
@@ -469,7 +467,7 @@ def netmap(files):
     files.add_rule("fibre", "dmz", "accept", destination=MAPPED.server.addresses)
 
 
-@feature("apply", closes=(Path(LAN, INTERNET, BLOCKED_PORT),), unreleased=True)
+@feature("apply", closes=(Path(LAN, INTERNET, BLOCKED_PORT),))
 def inspect(files):
     files.policy["inspection"] = {"queues": 2}
     files.policy["nat"]["dnat"][0]["inspect"] = True
@@ -490,7 +488,7 @@ _ON_ETHERNET = (
 )  # fmt: skip
 
 
-@feature(None, excludes=_ON_ETHERNET, unreleased=True)
+@feature(None, excludes=_ON_ETHERNET)
 def routed(files):
     """Put the inside networks behind routers, and each gateway into subnets of its own."""
     segments = {at: {"networks": prefixes(at)} for at in INSIDE_ROUTED}
@@ -507,7 +505,7 @@ def routed(files):
 
 def routed_feature(chance, *needs, **keys):
     """Declare a feature that only a routed site can have."""
-    return feature(None, chance=chance, needs=("routed", *needs), unreleased=True, **keys)
+    return feature(None, chance=chance, needs=("routed", *needs), **keys)
 
 
 @routed_feature(0.5)

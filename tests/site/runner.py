@@ -78,7 +78,7 @@ def run(plan, logs, say=lambda _text: None):
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="hafw-site-")))
         programs = PROGRAMS
         if plan.steps[:1] == (("upgrade",),):
-            programs = earlier_release.install(folder / "release", earlier_release.RELEASES[-1])
+            programs = earlier_release.install(folder / "release", earlier_release.PREVIOUS)
         site = Site(Network(state, folder, programs), stack, say)
         began = time.monotonic()
         try:
@@ -227,8 +227,6 @@ class Site:
             statuses = dict(zip(gateways, pool.map(self._status, gateways), strict=True))
         if silent := [name for name, status in statuses.items() if status is None]:
             return [Finding("redundancy", f"{name} has no status") for name in silent]
-        if self._machines["gw1"].programs != PROGRAMS:  # The release's problems have no codes.
-            return checker.check_redundancy(state, seen, statuses)
         for status in statuses.values():
             rows = status["problems"]
             status["problems"] = [row for row in rows if row["code"] not in self._expected_codes]

@@ -722,8 +722,7 @@ class Upgrade(Kind):
 
     def choices(self, state):
         is_released = not any(FEATURES[name].unreleased for name in state.features)
-        is_safe = not excuses.fails_before_the_upgrade(state)
-        return [()] if is_released and is_safe and not state.past else []
+        return [()] if is_released and not state.past else []
 
     def perform(self, site, state):
         site.upgrade()

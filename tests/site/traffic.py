@@ -4,6 +4,7 @@ Both ends of every probe are in this thread, so it notices a forbidden packet th
 no reply can return.
 """
 
+import errno
 import itertools
 import selectors
 import socket
@@ -30,6 +31,8 @@ ROUND_TICKS = 8
 ROUNDS_KEPT = 4
 FEED_TICKS = 2
 """How often the connections send. Outages are counted in ticks too, so a pause here is none."""
+FIRST_PORT = 10000
+PORT_TRIES_MAX = 100
 SPARE_SOCKETS = 12
 """Sockets are created in batches, because entering a namespace costs more than a probe."""
 WINDOW_BYTES = 16384
@@ -234,16 +237,26 @@ class Traffic(threading.Thread):
         if kind == socket.SOCK_STREAM:
             made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, WINDOW_BYTES)
             made.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, PATIENCE_MS)
-        made.bind(("" if port == DHCP_PORT + 1 else place.address(family), port))
+        try:
+            made.bind(("" if port == DHCP_PORT + 1 else place.address(family), port))
+        except OSError:
+            self._close(made)
+            raise
         return made
 
     def _client(self, probe, kind, on_readable):
         """Return a token, and a socket whose port no recent flow has used."""
-        number = next(self._numbers)
-        port = 10000 + number % 50000
-        client = self._socket(probe.path.client, probe.family, kind, port, on_readable)
-        client.connect_ex((probe.path.target.address(probe.family), probe.path.port))
-        return struct.pack("!I", number), client
+        for number in itertools.islice(self._numbers, PORT_TRIES_MAX):
+            port = FIRST_PORT + number % 50000
+            try:
+                client = self._socket(probe.path.client, probe.family, kind, port, on_readable)
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    raise
+                continue  # Another program on that host has the port, such as WireGuard.
+            client.connect_ex((probe.path.target.address(probe.family), probe.path.port))
+            return struct.pack("!I", number), client
+        raise AssertionError(f"the client of {probe} finds no free port")
 
     def _close(self, closing):
         self._selector.unregister(closing)

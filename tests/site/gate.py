@@ -1,0 +1,61 @@
+"""The plans of the release gate. `python -m tests.site.gate` prints their names.
+
+Together they take every kind of step and use every feature, which `tests/unit/site/test_gate.py`
+checks. The longest plans come first, so that parallel runs end at about the same time.
+"""
+
+import sys
+
+PLANS = {
+    # These seeds once failed. Each keeps its features, and the steps that matter.
+    "seed-69": "classifier groups.main.preempt_after_s lease.lease_ms optional-segments "
+    "quiet-uplinks redirect routes self-test start_from three-gateways: "
+    "swallow; crowd gw2; lossy gw1 links; draft gw1 unapplied reboot",
+    "seed-77": "accounting.folder classifier fast_path.enabled inspect metrics.port no-upstream "
+    "notrack optional-segments reverse-order routes second-vip self-test send-from-virtual-mac "
+    "ssh_from sync.port two-node: "
+    "strike 18 kill gw2 hafwd during restart gw1; stop gw1; draft gw2 half-typed blackout",
+    "seed-76": "bgp fast_path.enabled guest-printing inspect lease.strict_majority no-smtp "
+    "notrack ports-in-rules routed routed-links routed-uplinks self-test shards snat start_from "
+    "two-node upstream-by-ipv6: move main gw2; strike 2 reboot gw2 during move main gw1",
+    "seed-70": "address-file balance both-uplinks bridge checks fast_path.enabled "
+    "lease.alone_after_s ports-in-rules routes start_from two-groups vlan weights: "
+    "drain gw1; dead lan; mute gw1 wan; undo dead lan",
+    # Operations.
+    "upgrade": "balance classifier routes self-test start_from: upgrade; reboot gw1",
+    "edit": "groups.main.addresses sync.transport: edit second-vip vlan; apply gw1 vlan-zone",
+    "trials": "start_from two-node: draft gw1 on-trial blackout; draft gw2 expired reboot",
+    "replace": "name raft.port start_from: replace gw2; rotate",
+    "restart": "api.enabled groups.main.on_role lease.port notify: restart gw1; kill gw1 hafwd",
+    "revision": "public-server start_from: configure gw1 proxy-arp; "
+    "strike 7 kill gw2 raftd during configure gw2 reverse-order synproxy",
+    # Routed sites.
+    "routed-bgp": "bgp routed routed-uplinks: misexport gw1 ::/0; off gw2",
+    "routed-relay": "routed routed-links: sever; block sync0; move main gw2",
+    "routed-ecmp": "ecmp routed routed-uplinks three-gateways: deploy gw2 no-smtp; reboot gw1",
+    "routed-late": "late-routers routed two-groups: stray; cut gw1 lan",
+    # Each of these repeats the situation of a fault that has been fixed.
+    "reboot-beside-maintenance": "sync.hold_s sync.snapshot_port: maintenance gw2; reboot gw1",
+    "peer-returns": "lease.multicast: stop gw2; stop wit; cut gw1 guest; undo off gw2",
+    "synproxy-removed": "clamp_mss synproxy: apply gw1 synproxy; reboot gw2; move main gw2",
+    "deaf-backup": "groups.main.segment_weights sync.multicast: deaf gw2; cut gw1 guest",
+    "drained-takes-over": "damping.losses groups.main.vrid: drain gw2; mute gw1 wan",
+    "bad-links": "metrics.listen sync.ring_datagrams: deaf gw2 sync0; undo deaf gw2 sync0; "
+    "lossy gw1 links; deploy gw2 no-smtp",
+    "new-classifier": "helpers log_refused: apply gw1 classifier; rollback gw2; trial gw2 netmap",
+    "full-disk": "acknowledged may_differ.routes: fill gw2 disk; fill wit disk; off gw1",
+    "missing-interface": "devices.mgmt link-local-vip: remove gw1 dmz",
+    # Other faults.
+    "last-gateway": "lease.alone_after_s lease.announce_interval_s: off wit; off gw2",
+    "snapshot": "sync.beacon_ms sync.refresh_s: resync; strike 1 kill gw1 hafwd during resync",
+    "blackout": "groups.main.index nft-file repair_policy: set gw1 banned blocked; blackout",
+    "partition": "lease.heartbeat_ms one-uplink vrf: isolate gw1",
+    "daemons": "cpus.lease sync.segments: freeze gw1 leased; kill gw2 syncd",
+    "ruleset": "fast_path.flows_max may_differ.sysctls own-next-hop: stray; flush gw1; "
+    "strike 1 kill wit raftd during deploy gw1 netmap",
+    "checks": "checks groups.main.ignore_conflicts metrics.rules_max sync.delay_s: "
+    "fail gw1 service; mute internet wan",
+}
+
+if __name__ == "__main__":
+    sys.stdout.write("".join(f"{name}\n" for name in PLANS))
