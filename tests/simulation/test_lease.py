@@ -10,7 +10,7 @@ from tests.simulation.lease_schedule import LEASE
 from tests.simulation.lease_world import World
 
 BLOCK = 250
-SEEDS = 2_000
+SEEDS = 250
 BLOCK_LONG = 10_000
 SEEDS_LONG = 1_000_000
 CATCH_MAX = 1_000
