@@ -11,12 +11,13 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import Callable, Collection
+from contextlib import suppress
 
 from hafw.errors import KernelError
 from hafw.kernel import netlink, uapi
 from hafw.kernel.netlink import NFGENMSG_BYTES, NFTABLES
 from hafw.kernel.nft.messages import TABLE_ATTRIBUTE
-from hafw.kernel.nft.tables import FILE_TABLE_PREFIX
+from hafw.kernel.nft.tables import FILE_TABLE_PREFIX, dormant_tables, is_dormant
 from hafw.kernel.rtnetlink import INTERFACE_GROUPS
 from hafw.node.runtime.component import Author
 
@@ -37,7 +38,8 @@ class KernelEvents:
     `on_settings` is for forwarding and rp_filter, and `on_devices` for links and addresses.
     `on_tables` is for the inet `tables` and those of nft files. Its argument is the author of the
     change, such as "nft (pid 7)", or "" if unknown. `on_others` is for the chains and rules of all
-    other tables. Only `with_nftables` needs CAP_NET_ADMIN. The constructor raises KernelError.
+    other tables, and for their flag `dormant`. Only `with_nftables` needs CAP_NET_ADMIN.
+    The constructor raises KernelError.
     """
 
     def __init__(
@@ -69,6 +71,11 @@ class KernelEvents:
         except OSError as error:
             code = error.errno or errno.EIO
             raise KernelError(code, "a subscription to events", "netlink") from None
+        self._dormant: set[tuple[int, str]] | None = None
+        """The family and name of each dormant table, or None if they are unknown."""
+        if with_nftables:
+            with suppress(KernelError):
+                self._dormant = dormant_tables()
         for sock, read in self._readers.items():
             self._loop.add_reader(sock, read)
 
@@ -92,6 +99,7 @@ class KernelEvents:
         for datagram in netlink.notifications(self._nftables):
             if datagram == b"":
                 self._ours_changed = False
+                self._dormant = None
                 self._on_tables(Author())
                 self._on_others()
             for kind, body in netlink.messages(datagram):
@@ -107,6 +115,19 @@ class KernelEvents:
                     self._ours_changed = True
                 elif kind in _CHAINS_AND_RULES:
                     self._others_changed = True
+                elif kind == NFTABLES | uapi.NFT_MSG_NEWTABLE:
+                    self._others_changed |= self._note_dormancy(body)
+
+    def _note_dormancy(self, body: bytes) -> bool:
+        """Record a table's flag `dormant`, and return True if the flag may have changed."""
+        if self._dormant is None:
+            return True
+        fields = netlink.attributes(body[NFGENMSG_BYTES:])
+        table = body[0], netlink.text(fields[uapi.NFTA_TABLE_NAME])
+        has_changed = is_dormant(fields) != (table in self._dormant)
+        if has_changed:
+            self._dormant ^= {table}
+        return has_changed
 
 
 def _author(body: bytes) -> Author:

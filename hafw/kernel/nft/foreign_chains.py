@@ -15,7 +15,13 @@ from functools import cache
 from hafw.kernel import uapi
 from hafw.kernel.netlink import Attributes, attribute, attributes, dump_nftables, text
 from hafw.kernel.nft.messages import Expression, parse_expressions, parse_hook, parsing, signed
-from hafw.kernel.nft.tables import BOOT_TABLE, FAMILIES, FILE_TABLE_PREFIX, INSPECTION_TABLE
+from hafw.kernel.nft.tables import (
+    BOOT_TABLE,
+    FAMILIES,
+    FILE_TABLE_PREFIX,
+    INSPECTION_TABLE,
+    dormant_tables,
+)
 
 _HOOKS = ("prerouting", "input", "forward", "output", "postrouting", "ingress")
 _ARP_HOOKS = ("input", "output", "forward")
@@ -68,9 +74,14 @@ def foreign_base_chains(ours: Collection[str]) -> list[ForeignChain]:
 
 
 def dump_foreign_base_chains(ours: Collection[str]) -> Iterator[tuple[str, str, Attributes]]:
-    """Yield the family, table and attributes of each base chain outside hafw's tables."""
+    """Yield the family, table and attributes of each base chain outside hafw's tables.
+
+    Dormant tables are left out."""
+    dormant = {(FAMILIES.get(number), name) for number, name in dormant_tables()}
     for family, chain in list(_dump(uapi.NFT_MSG_GETCHAIN)):
         table = text(chain[uapi.NFTA_CHAIN_TABLE])
+        if (family, table) in dormant:
+            continue
         is_ours = family == "inet" and table in (*ours, BOOT_TABLE)
         is_ours |= table == INSPECTION_TABLE
         if uapi.NFTA_CHAIN_HOOK in chain and not (is_ours or table.startswith(FILE_TABLE_PREFIX)):

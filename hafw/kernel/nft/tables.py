@@ -50,6 +50,21 @@ def all_tables() -> list[tuple[int, str]]:
     return [(family, text(attributes(table)[uapi.NFTA_TABLE_NAME])) for family, table in dumped]
 
 
+def is_dormant(table: netlink.Attributes) -> bool:
+    """Return True if a table's attributes say ``flags dormant``, so that it sees no packet."""
+    return bool(int.from_bytes(table.get(uapi.NFTA_TABLE_FLAGS, b"")) & uapi.NFT_TABLE_F_DORMANT)
+
+
+def dormant_tables() -> set[tuple[int, str]]:
+    """Return the family and name of every dormant table. Raises KernelError."""
+    found = set()
+    for family, content in dump_nftables(uapi.NFT_MSG_GETTABLE):
+        table = attributes(content)
+        if is_dormant(table):
+            found.add((family, text(table[uapi.NFTA_TABLE_NAME])))
+    return found
+
+
 def ruleset_generation() -> int:
     """Return the ruleset's generation number, which any transaction raises. Raises KernelError."""
     _, generation = next(dump_nftables(uapi.NFT_MSG_GETGEN))

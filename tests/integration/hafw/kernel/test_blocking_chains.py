@@ -297,3 +297,14 @@ def test_random_rules_are_judged_as_the_kernel_judges_a_heartbeat(unknown):
             assert blocked or arrived or unknown, ruleset
             results.add(blocked)
     assert results == {True, False}
+
+
+def test_a_dormant_table_blocks_nothing_until_it_wakes():
+    def blocking_after(change):
+        subprocess.run(["nft", change], check=True)
+        return {chain.family for chain in chains_blocking_flows((), DEVICES)}
+
+    with empty_namespace() as space, entered(space):
+        assert blocking_after(DOCKER + UFW) == {"ip", "ip6"}
+        assert blocking_after("add table ip filter { flags dormant; }") == {"ip6"}
+        assert blocking_after("add table ip filter") == {"ip", "ip6"}

@@ -82,6 +82,19 @@ def test_a_chain_of_others_is_told_and_what_is_in_their_sets_is_not(space):
     assert heard_after(space, change) == ["others"]
 
 
+def test_a_table_that_becomes_dormant_or_wakes_is_reported(space):
+    def sleep():
+        command("nft", "add table ip former { flags dormant; }")
+
+    def wake():
+        command("nft", "add table ip former")
+
+    with entered(space):
+        command("nft", "add table ip former; add chain ip former f")
+    assert heard_after(space, sleep) == ["others"]
+    assert heard_after(space, wake) == ["others"]
+
+
 def test_a_flush_is_told(space):
     with entered(space):
         command("nft", "add", "table", "inet", "hafw_policy")
