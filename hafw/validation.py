@@ -2,8 +2,8 @@
 
 The top-level keys decide which kind a file is. A cluster file is checked together with the policy
 that it names, and a policy file with the cluster.yaml beside it, if there is one. Only `nft:`
-conditions involve the kernel, in a separate namespace (`hafw.policy.loader.dry_run`). Nothing is
-changed.
+conditions and the policy's tests involve the kernel, in separate namespaces
+(`hafw.policy.loader.dry_run`, `hafw.policy.testing`). Nothing is changed.
 """
 
 from __future__ import annotations
@@ -20,12 +20,13 @@ from hafw.config.document import Document, read_document, validate
 from hafw.config.model import ClusterConfig
 from hafw.config.on_role_file import read_access_note, write_access_problem
 from hafw.config.sections import GroupConfig
-from hafw.errors import ConfigError, ConfigProblem
+from hafw.errors import ConfigError, ConfigProblem, HafwError
 from hafw.human import first_few
 from hafw.policy.compiler.compile import compile_policy, document_rules, policy_hash
 from hafw.policy.compiler.nat_coverage import coverage_gaps
-from hafw.policy.lint.warnings import policy_warnings
+from hafw.policy.lint.warnings import policy_warnings, with_lines
 from hafw.policy.loader.dry_run import try_nft_syntax
+from hafw.policy.loader.time_zone import time_zone_warnings
 from hafw.policy.reader import policy_file, validate_policy
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import Policy
@@ -52,6 +53,10 @@ class CheckReport:
     notes: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     also: CheckReport | None = None
+    untested: tuple[Document, Policy, ClusterConfig | None] | None = field(
+        default=None, repr=False
+    )
+    """What is needed to run the policy's tests, until that has been tried."""
 
     @property
     def ok(self) -> bool:
@@ -71,6 +76,34 @@ def check_file(file: Path, cluster_file: Path | None = None) -> CheckReport:
     A policy is checked against `cluster_file`, which must then be valid. The default is the
     cluster.yaml beside the policy, which may be missing.
     """
+    report = check_without_tests(file, cluster_file)
+    _run_tests(report.also or report)
+    return report
+
+
+def _run_tests(report: CheckReport) -> None:
+    """Run the tests of a valid policy, and add the result to its report."""
+    if report.untested is None:
+        return
+    from hafw.policy.testing.run import FailedTestsError, run_tests  # It is slow to import.
+
+    document, policy, cluster = report.untested
+    report.untested = None
+    if cluster is None:
+        report.notes.append("the tests were NOT run: they need a valid cluster.yaml")
+        return
+    try:
+        samples = run_tests(document, policy, cluster)
+    except FailedTestsError as error:
+        report.problems += error.problems
+    except HafwError as error:
+        report.notes.append(f"the tests were NOT run: run this as root on a gateway ({error})")
+    else:
+        report.facts.append(("tests", f"{len(policy.tests)} passed, with {samples} samples"))
+
+
+def check_without_tests(file: Path, cluster_file: Path | None = None) -> CheckReport:
+    """Check a file as `check_file` does, but do not run the policy's tests."""
     try:
         document = read_document(file)
     except ConfigError as error:
@@ -318,7 +351,8 @@ def _check_policy(
             for name, kind in places.items()
             if name not in zoned
         ]
-        report.warnings += policy_warnings(policy, cluster)
+        report.warnings += with_lines(document, policy_warnings(policy, cluster))
+        report.warnings += with_lines(document, time_zone_warnings(policy, "each gateway"))
         if (obstacles := try_nft_syntax(document, policy, cluster)) is not None:
             report.warnings += obstacles.warnings(cluster)
         else:
@@ -327,6 +361,8 @@ def _check_policy(
             )
         report.notes += coverage_gaps(policy, cluster)
     report.notes += _policy_notes(policy)
+    if policy.tests:
+        report.untested = document, policy, cluster
     return report
 
 

@@ -1,4 +1,4 @@
-"""Warn of filter rules that block a port forward completely, or only seem to block it. Pure.
+"""Warn of filter rules that block a port forward completely. Pure.
 
 A DNAT rule accepts its translated flows only after all filter rules. A final "drop the rest from
 the WAN" therefore silently closes every forwarded port. That is valid, but `hafwctl check` warns
@@ -20,8 +20,6 @@ from hafw.policy.schema.model import Dnat, Policy, Redirect, Rule
 
 STEPS_MAX = 1_000_000
 """Maximum number of rules examined, about half a second's work. Later findings are omitted."""
-PAIRS_MAX = 20_000
-"""Maximum number of comparisons of a port forward with a rule that refuses certain ports."""
 
 
 def blocked_port_forwards(policy: Policy, cluster: ClusterConfig) -> list[str]:
@@ -45,44 +43,6 @@ def blocked_port_forwards(policy: Policy, cluster: ClusterConfig) -> list[str]:
                     if place is not None and policy.rules[place].action != "accept":
                         found[_warning(place, policy.rules[place], path, target)] = None
     return list(found)
-
-
-def missed_port_forwards(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
-    """Yield a warning for each port forward whose public port, but not its target, is refused.
-
-    Rules see the translated port, so such a rule leaves the forward open.
-    """
-    forwards = [
-        (path, dnat, target)
-        for path, dnat in policy.nat.destinations
-        for target in dnat.to
-        if isinstance(dnat, Dnat) and target.port is not None
-    ]
-    if not forwards:
-        return
-    site = GatewayView(policy, cluster, next(iter(cluster.groups.values())).order[0])
-    refusals = [
-        (place, rule)
-        for place, rule in enabled(policy.rules)
-        if rule.action in ("drop", "reject") and rule.all_services
-    ]
-    for path, dnat, target in forwards[: PAIRS_MAX // max(len(refusals), 1)]:
-        zones = {"any", *(z for z, members in policy.zones.items() if {*members} & {*dnat.on})}
-        near = [
-            (place, rule)
-            for place, rule in refusals
-            if zones.intersection(rule.from_)
-            and (not rule.destination or target.address in site.lists.resolved(rule.destination))
-        ]
-        if any(_decides(site, rule, dnat, target) for _, rule in near):
-            continue
-        for place, rule in near:
-            if _decides(site, rule, dnat, TargetAddress(target.address)):
-                yield (
-                    f"rules.{place} does not refuse what {path} forwards to {target}, because "
-                    f"rules see the translated port: to refuse it, add port {target.port}"
-                )
-                break
 
 
 def _refuses(rule: Rule) -> bool:

@@ -85,6 +85,16 @@ def daylight_saving_warnings(policy: Policy, node: str) -> Iterator[str]:
         )
 
 
+def weekday_warnings(policy: Policy, node: str) -> Iterator[str]:
+    """Yield a warning if the policy matches the day of the week, for a node outside UTC."""
+    pattern = r"\bmeta\W+(?:key\W+)?day\b|(?<![\w/-])day\W+(?i:mon|tue|wed|thu|fri|sat|sun)"
+    if place := find_in_nft_syntax(policy, pattern):
+        yield (
+            f"{place}: meta day changes at midnight UTC, not at local midnight: set the time "
+            f"zone of {node} to UTC, and write the days and times in UTC"
+        )
+
+
 def find_in_nft_syntax(policy: Policy, pattern: str) -> str | None:
     """Return the place of the first `nft` condition or line of an nft file that has a pattern."""
     for number, rule in enabled(policy.rules):

@@ -68,8 +68,14 @@ def covers_services(outer: Services, inner: Services) -> bool:
 
 def service_resolver(policy: Policy) -> Callable[[Conditions], Services]:
     """Return a function that resolves a rule's services, so that names and ports compare."""
+    resolve = named_service_resolver(policy)
+    return lambda rule: resolve(rule.all_services)
+
+
+def named_service_resolver(policy: Policy) -> Callable[[Sequence[str] | None], Services]:
+    """Return a function that resolves the names of services, and caches its results."""
     resolve = cache(partial(_resolve_services, cache(policy.service)))
-    return lambda rule: resolve(tuple(names)) if (names := rule.all_services) else None
+    return lambda names: resolve(tuple(names)) if names else None
 
 
 def _resolve_services(service: Callable[[str], Service], names: Sequence[str]) -> Services:

@@ -151,7 +151,12 @@ def _destination_warning(index: AddressIndex, rule: Rule | Masquerade, net: Net)
     if net.prefixlen == net.max_prefixlen and net.network_address in index.vips:
         if isinstance(rule, Masquerade):
             return "traffic to a VIP is not forwarded"
-        return None if "self" in rule.to else ("this is a VIP: traffic to it needs `to: self`")
+        if "self" in rule.to:
+            return None
+        return (
+            "this is a VIP: for a port forward, name the server's address and port instead; for "
+            "a service of the gateway itself, write `to: self`"
+        )
     segment = index.segment(net)
     zones = index.zone_segments(rule.to)
     if segment is None:

@@ -2,24 +2,37 @@
 
 from __future__ import annotations
 
-from itertools import chain, islice
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import chain, islice, product
 
+from hafw.config.document import Document
 from hafw.config.model import ClusterConfig
+from hafw.errors import ConfigError
+from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.hint_checks import hint_warnings
 from hafw.policy.compiler.nat_coverage import reply_path_warnings
-from hafw.policy.lint.blocked_forwards import blocked_port_forwards, missed_port_forwards
+from hafw.policy.lint.blocked_forwards import blocked_port_forwards
 from hafw.policy.lint.cross_group import cross_group_warnings
 from hafw.policy.lint.exposed_backup import exposed_backup_warnings
 from hafw.policy.lint.handoff import handoff_warnings
 from hafw.policy.lint.list_fetches import blocked_fetches
 from hafw.policy.lint.nft_files import file_warnings
+from hafw.policy.lint.open_forwards import diverted_services, missed_port_forwards
 from hafw.policy.lint.own_networks import list_warnings
+from hafw.policy.lint.partial_refusals import missed_families, missed_interfaces
+from hafw.policy.lint.samples import RuleSampler, StepsExhaustedError
 from hafw.policy.lint.shadowed import shadowed_rules
 from hafw.policy.lint.unmatchable import unmatchable_conditions
 from hafw.policy.lint.uplinks import uplink_warnings
 from hafw.policy.schema.model import Policy
 
 WARNINGS_MAX = 20
+YAML_CHARACTERS_MAX = 500_000
+JSON_CHARACTERS_MAX = 20_000
+"""The longest files that are parsed again for their line numbers. JSON needs the slow parser."""
+_ENTRY = re.compile(r"(rules|marks|notrack|nat\.\w+)\.(\d+)\b")
 
 
 def policy_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
@@ -28,7 +41,7 @@ def policy_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
         list_warnings(policy, cluster),
         blocked_fetches(policy),
         blocked_port_forwards(policy, cluster),
-        missed_port_forwards(policy, cluster),
+        _sampled_warnings(policy, cluster),
         file_warnings(policy, cluster),
         handoff_warnings(policy, cluster),
         reply_path_warnings(policy, cluster),
@@ -41,3 +54,38 @@ def policy_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
     )
     shown = list(islice(found, WARNINGS_MAX))
     return [*shown, "there are more such warnings"] if next(found, None) else shown
+
+
+def _sampled_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
+    """Run the checks that try sample packets, and yield each of their warnings once."""
+    # Gateways with the same segments and groups would give the same warnings.
+    sites: dict[tuple[frozenset[str], frozenset[str]], GatewayView] = {}
+    for name in dict.fromkeys(group.order[0] for group in cluster.groups.values()):
+        site = GatewayView(policy, cluster, name)
+        sites.setdefault((frozenset(site.segments), frozenset(site.groups)), site)
+    checks = missed_port_forwards, diverted_services, missed_families, missed_interfaces
+    seen = set()
+    for site, check in product(sites.values(), checks):
+        with suppress(StepsExhaustedError):
+            for warning in check(RuleSampler(site)):
+                if warning not in seen:
+                    seen.add(warning)
+                    yield warning
+
+
+def with_lines(document: Document, warnings: Iterable[str]) -> list[str]:
+    """Add the line number to each warning that starts with the path of a rule."""
+    is_json = document.text.lstrip().startswith("{")
+    longest = JSON_CHARACTERS_MAX if is_json else YAML_CHARACTERS_MAX
+    if not document.marks and len(document.text) > longest:
+        return list(warnings)
+    return [warning + _line_note(document, warning) for warning in warnings]
+
+
+def _line_note(document: Document, warning: str) -> str:
+    """Return the text that says where a warning's rule is, or "" if that is unknown."""
+    if entry := _ENTRY.match(warning):
+        with suppress(ConfigError):  # Some valid JSON is not valid YAML.
+            if mark := document.mark((*entry[1].split("."), int(entry[2]))):
+                return f" ({entry[0]} is on line {mark.line})"
+    return ""

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import gc
 import json
-import time  # noqa: TID251 - a shell, which reads the time zone
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
@@ -45,9 +44,8 @@ from hafw.policy.compiler.log_points import with_log_points
 from hafw.policy.compiler.names import FORMER_TABLES, KEPT_TABLES, REPLACED_TABLES
 from hafw.policy.lint.handoff import handoff_blockers
 from hafw.policy.lint.list_fetches import refreshed_list_uses
-from hafw.policy.lint.nft_files import daylight_saving_warnings
 from hafw.policy.lint.own_networks import guarded_sources
-from hafw.policy.lint.warnings import policy_warnings
+from hafw.policy.lint.warnings import policy_warnings, with_lines
 from hafw.policy.loader.client import (
     PolicyResult,
 )
@@ -66,6 +64,7 @@ from hafw.policy.loader.prepared import (
     take_staged,
     with_cut_flows,
 )
+from hafw.policy.loader.time_zone import time_zone_warnings
 from hafw.policy.nft_files.fast_path import FileObstacles, file_obstacles
 from hafw.policy.nft_files.load import uses_nft_syntax
 from hafw.policy.reader import read_policy
@@ -122,15 +121,14 @@ def _prepare(
         send_ruleset(batch, commit=False)
     obstacles = file_obstacles(cluster, node, document, wanted) if policy.nft else FileObstacles()
     warnings = [*policy_warnings(policy, cluster), *obstacles.warnings(cluster)]
-    if time.daylight:
-        warnings += daylight_saving_warnings(policy, node)
+    warnings += time_zone_warnings(policy, node)
     result = PolicyResult(
         ok=True,
         hash=content_hash,
         ruleset=document_hash(document),
         rules=sum(len(table.rules) for table in (wanted, *wanted.beside.values())),
         file=str(file),
-        warnings=tuple(warnings),
+        warnings=tuple(with_lines(source, warnings)),
         least_packets=min_handoff_packets(policy, cluster) or UNSET,
         flows_stay=handoff_blockers(policy, cluster) or UNSET,
         stays_slow=obstacles.in_own_table or UNSET,
