@@ -22,7 +22,8 @@ from hafw.operations.flow_query import FlowRow, flow_row, parse_flow
 from hafw.operations.gateways import GatewayTables
 from hafw.operations.steering import why_steered
 from hafw.paths import NodePaths
-from hafw.policy.compiler.names import TABLES
+from hafw.policy.compiler.declared_block_list import DECLARED_BLOCKED
+from hafw.policy.compiler.names import POLICY_TABLE, TABLES
 from hafw.policy.loader.client import read_ruleset
 from hafw.policy.reader import load_policy
 from hafw.policy.trace.follow import PacketTrace, trace_packet
@@ -165,6 +166,8 @@ def _is_blocked(address: bytes) -> bool:
     """Return True if the gateway drops all packets from an address. Raises KernelError."""
     family = 4 if len(address) == 4 else 6
     with open_query_socket() as sock:
+        if set_contains(sock, POLICY_TABLE, f"{DECLARED_BLOCKED}{family}", address):
+            return True
         sets = (f"blocked{family}", f"live_blocked{family}")
         return any(set_contains(sock, "hafw_state", name, address) for name in sets)
 

@@ -29,7 +29,7 @@ from hafw.migrate.firewall.packet_sets import (
     subtract_spans,
 )
 from hafw.migrate.firewall.ruleset import ImportedTable, NamedObject, unique_nft_name
-from hafw.policy.schema.addresses import RESERVED_LIST_NAMES, AddressList
+from hafw.policy.schema.addresses import BLOCK_LIST_NAMES, RESERVED_LIST_NAMES, AddressList
 from hafw.policy.schema.services import BUILT_IN
 
 Keys = dict[str, Any]
@@ -163,7 +163,7 @@ class PolicyKeyBuilder:
                 "-"
             )
             self._list_names[key] = unique_nft_name(
-                name or "hosts", self.lists, RESERVED_LIST_NAMES
+                name or "hosts", self.lists, (*RESERVED_LIST_NAMES, *BLOCK_LIST_NAMES)
             )
             self.lists[self._list_names[key]] = value
         return self._list_names[key]

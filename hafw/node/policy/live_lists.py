@@ -20,7 +20,7 @@ from hafw.kernel.nft.batch import send_batch
 from hafw.node.policy.manager import PolicyManager
 from hafw.policy.store import kernel_sets
 from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
-from hafw.policy.store.kernel_sets import StoredLists, now_ms
+from hafw.policy.store.kernel_sets import StoredLists, now_ms, stored_spans
 from hafw.policy.store.list_names import sets_by_list, span_texts
 from hafw.policy.store.spans import (
     DELETED,
@@ -141,7 +141,9 @@ class LiveLists:
         """Recount the current entries of all lists, and those of the block lists."""
         self._count_at = time.monotonic() + COUNT_S
         counts = {name: len(active_spans(spans, now_ms())) for name, spans in self._lists.items()}
-        self.entries = sum(counts.values())
+        self.entries = sum(
+            counts[name] for name in counts.keys() - kernel_sets.BLOCKED_COPIES.keys()
+        )
         self.blocked = sum(counts.get(name, 0) for name in kernel_sets.BLOCKED.values())
 
     def _merged(self, encoded: bytes) -> tuple[Lists, str]:
@@ -155,6 +157,7 @@ class LiveLists:
             for name in sorted(self._lists.keys() | others.keys())
             if (spans := merged(self._lists.get(name, []), others.get(name, []), now))
         }
+        lists = kernel_sets.with_block_lists_joined(lists)
         content = encode_with_checksum(StoredLists(lists))
         if lists != self._lists:
             self.revived = self._find_revived(lists, now)
@@ -252,12 +255,12 @@ class LiveLists:
 
     def _differs(self, old: Lists | None, name: str) -> bool:
         """Return True if a set has changed since `old`, or if that is not known."""
-        return old is None or old.get(name) != self._lists.get(name)
+        return old is None or stored_spans(old, name) != stored_spans(self._lists, name)
 
     def _in_kernel(self, lists: Lists, name: str, now: int) -> list[Span]:
         """Return the spans that a set should hold, without the time of their update. An entry
         that is only listed again then needs no change."""
-        spans = kernel_sets.effective_spans(self._config, name, lists.get(name, []), now)
+        spans = kernel_sets.effective_spans(self._config, name, stored_spans(lists, name), now)
         return [(start, end, (0, until)) for start, end, (_, until) in spans]
 
 

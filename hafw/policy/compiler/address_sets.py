@@ -20,12 +20,19 @@ from hafw.policy.compiler.expressions import (
     negated,
     payload,
 )
-from hafw.policy.schema.addresses import AddressList, Entry, list_of, set_elements, union_of
+from hafw.policy.schema.addresses import AddressList, Entry, Range, list_of, set_elements, union_of
 from hafw.policy.schema.model import Policy, conditions
 
 INLINE_ADDRESSES_MAX = 64
 """Maximum number of addresses in a list that is written inline in its rules."""
 _TYPES = {4: "ipv4_addr", 6: "ipv6_addr"}
+
+
+def add_address_set(table: TableWriter, name: str, ranges: tuple[Range, ...], family: int) -> None:
+    """Add a constant set. It is a hash if it has only single addresses."""
+    plain = all(first == last for first, last in ranges)
+    flags = ["constant"] if plain else ["constant", "interval"]
+    table.set(name, _TYPES[family], set_elements(ranges, family), flags=flags)
 
 
 class AddressSets:
@@ -106,10 +113,7 @@ class AddressSets:
             name, found = self._name_and_addresses(entries)
             for family in (4, 6) if name not in declared else ():
                 if (ranges := found.of(family)) or entries in self._for_files:
-                    plain = all(first == last for first, last in ranges)
-                    flags = ["constant"] if plain else ["constant", "interval"]
-                    elements = set_elements(ranges, family)
-                    table.set(f"{name}{family}", _TYPES[family], elements, flags=flags)
+                    add_address_set(table, f"{name}{family}", ranges, family)
             declared.add(name)
 
     def _name_and_addresses(self, entries: Sequence[Entry]) -> tuple[str, AddressList]:

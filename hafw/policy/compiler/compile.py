@@ -18,6 +18,7 @@ import msgspec
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError, ConfigProblem
 from hafw.policy.compiler.antispoof import add_raw_chains
+from hafw.policy.compiler.declared_block_list import add_declared_block_rules
 from hafw.policy.compiler.expressions import TableWriter, delete_table_commands
 from hafw.policy.compiler.filter import add_filter_rules
 from hafw.policy.compiler.gateway_view import GatewayView
@@ -56,6 +57,7 @@ def compile_policy(
     add_vip_rules(table, site)
     add_shared_inspection(table, site)
     add_relay_rules(table, site)
+    add_declared_block_rules(table, site)
     adapt_to_vrfs(table, site)
     rest = [
         *state_table().kept(),

@@ -31,6 +31,8 @@ from hafw.policy.schema.list_sources import (
 
 RESERVED_LIST_NAMES = ("any", "all")
 """Reserved list names, because people write them to mean every address."""
+BLOCK_LIST_NAMES = ("blocked", "blocked4", "blocked6")
+"""The names of the built-in block list. A list that is declared with one of them joins it."""
 PROBLEMS_MAX = 20
 """Maximum number of problems reported for one list, which may not be a list file at all."""
 

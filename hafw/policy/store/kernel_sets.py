@@ -10,7 +10,7 @@ import time
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from ipaddress import ip_network
-from itertools import pairwise
+from itertools import pairwise, product
 
 import msgspec
 
@@ -34,7 +34,7 @@ from hafw.kernel.nft.messages import (
     read_elements,
 )
 from hafw.paths import NodePaths
-from hafw.policy.schema.addresses import list_of
+from hafw.policy.schema.addresses import BLOCK_LIST_NAMES, AddressList, list_of
 from hafw.policy.store.files import LISTS, PolicyStore
 from hafw.policy.store.spans import (
     BEYOND,
@@ -42,12 +42,19 @@ from hafw.policy.store.spans import (
     Lists,
     Span,
     active_spans,
+    merged,
     spans_of,
     steps,
     without,
 )
 
 BLOCKED = {4: "live_blocked4", 6: "live_blocked6"}
+BLOCKED_COPIES = {
+    f"live_{name}_{family}": BLOCKED[family] for name, family in product(BLOCK_LIST_NAMES, BLOCKED)
+}
+"""The sets of a declared block list, each with the built-in set whose entries it holds. Rules need
+the copy, because they cannot use a set of another table.
+"""
 STEP_SPANS, STEPS_MAX = 1024, 64
 """The size and number of transactions for one change. A transaction holds its CPU and allocates a
 page per element for notifications (nf_tables_setelem_notify), so 100,000 spans at once outlast the
@@ -80,7 +87,30 @@ def now_ms() -> int:
 
 def read_lists(store: PolicyStore) -> Lists:
     """Return the live lists from the store, or none if the file is missing or damaged."""
-    return (store.read(LISTS, StoredLists) or StoredLists()).lists
+    return with_block_lists_joined((store.read(LISTS, StoredLists) or StoredLists()).lists)
+
+
+def with_block_lists_joined(lists: Lists) -> Lists:
+    """Merge the entries that builds before 0.9.0 stored for a declared block list into the
+    built-in list.
+
+    Both names keep the result, so that a gateway with such a build arrives at the same lists.
+    """
+    copies = BLOCKED_COPIES.keys() & lists.keys()
+    if not copies:
+        return lists
+    joined = dict(lists)
+    for copy in copies:
+        built_in = BLOCKED_COPIES[copy]
+        joined[built_in] = merged(joined.get(built_in, []), lists[copy], now_ms())
+    for copy in copies:
+        joined[copy] = joined[BLOCKED_COPIES[copy]]
+    return {name: spans for name, spans in sorted(joined.items()) if spans}
+
+
+def stored_spans(lists: Lists, name: str) -> list[Span]:
+    """Return the stored spans from which a kernel set is filled."""
+    return lists.get(BLOCKED_COPIES.get(name, name), [])
 
 
 def lists_are_long(paths: NodePaths) -> bool:
@@ -103,9 +133,9 @@ def fill_messages(
     lists = read_lists(PolicyStore(paths)) if created else {}
     now = now_ms()
     return b"".join(
-        refill(name, effective_spans(config, name, lists[name], now), now)
+        refill(name, effective_spans(config, name, spans, now), now)
         for name in created
-        if name in lists
+        if (spans := stored_spans(lists, name))
     )
 
 
@@ -126,21 +156,25 @@ def _live(sets: Iterable[bytes]) -> list[str]:
 
 
 def never_blocked(config: ClusterConfig, name: str) -> list[Span]:
-    """Return the addresses that must stay out of a block set: loopback, link-local and the nodes'
-    own.
+    """Return the spans that must stay out of a set."""
+    if name not in BLOCKED.values():
+        return []
+    family = int(name[-1])
+    return spans_of(unblockable_addresses(config).of(family), family, (1, FOREVER))
+
+
+def unblockable_addresses(config: ClusterConfig) -> AddressList:
+    """Return the addresses that `blocked` never drops: loopback, link-local and the nodes' own.
 
     A bogon list would otherwise cut the nodes off from each other.
     """
-    if name not in BLOCKED.values():
-        return []
     own = [ip_network(network) for network in ("127.0.0.0/8", "::1", "fe80::/10")]
     for node in config.nodes.values():
         own += [ip_network(link.address.ip) for link in node.links.values()]
         own += [
             ip_network(address.ip) for port in node.segments.values() for address in port.addresses
         ]
-    family = int(name[-1])
-    return spans_of(list_of(own).of(family), family, (1, FOREVER))
+    return list_of(own)
 
 
 def effective_spans(config: ClusterConfig, name: str, spans: list[Span], now: int) -> list[Span]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from hafw.policy.schema.addresses import AddressList
-from hafw.policy.store.kernel_sets import BLOCKED
+from hafw.policy.store.kernel_sets import BLOCKED, BLOCKED_COPIES
 from hafw.policy.store.spans import FOREVER, Span, range_of
 
 Sets = dict[int, str]
@@ -14,7 +14,8 @@ Sets = dict[int, str]
 
 def sets_by_list(set_names: Sequence[str]) -> dict[str, Sets]:
     """Group nftables set names by live list and IP version, and add blocked4 and blocked6."""
-    names = {name[len("live_") : -len("_4")] for name in set_names if name not in BLOCKED.values()}
+    declared = set(set_names).difference(BLOCKED.values(), BLOCKED_COPIES)
+    names = {name[len("live_") : -len("_4")] for name in declared}
     built_in = {f"blocked{family}": {family: name} for family, name in BLOCKED.items()}
     return built_in | {name: {f: f"live_{name}_{f}" for f in (4, 6)} for name in sorted(names)}
 

@@ -18,9 +18,11 @@ from hafw.kernel.nft.batch import send_batch
 from hafw.kernel.nft.tables import ruleset_generation
 from hafw.node.policy import live_lists
 from hafw.node.policy.manager import PolicyManager
+from hafw.operations.lists import sets_of_list
 from hafw.paths import NodePaths
 from hafw.policy.store import kernel_sets
-from hafw.policy.store.files import PolicyStore
+from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
+from hafw.policy.store.list_names import sets_by_list
 from hafw.policy.store.spans import (
     DELETED,
     FOREVER,
@@ -41,10 +43,10 @@ def nft(*words):
     return subprocess.run(["nft", *words], capture_output=True, check=True).stdout
 
 
-def in_kernel(name):
+def in_kernel(name, table="hafw_policy"):
     """Return the expiry of each address in the kernel's set."""
     found = {}
-    listing = json.loads(nft("-j", f"list set inet hafw_policy {name}"))
+    listing = json.loads(nft("-j", f"list set inet {table} {name}"))
     for element in listing["nftables"][1]["set"].get("elem", []):
         until = FOREVER
         if "elem" in element:
@@ -157,6 +159,36 @@ def test_a_refresh_replaces_both_families_in_one_transaction(tmp_path, monkeypat
                 "add table inet hafw_policy;",
                 f"add set inet hafw_policy live_x_{family} {{ {flags} }}",
             )
+        asyncio.run(run())
+
+
+def test_a_declared_list_named_blocked_joins_the_built_in_one(tmp_path, monkeypatch):
+    """Address 1 was added to the declared list by an earlier build, where it blocked nothing."""
+    for root in ("RUN", "LIB"):
+        monkeypatch.setenv(f"HAFW_{root}_ROOT", str(tmp_path / root))
+    policy = SimpleNamespace(
+        in_force=True, loading=False, loads=0, own_change=lambda **_: nullcontext()
+    )
+    sets = {"live_blocked4": "hafw_state", "live_blocked_4": "hafw_policy"}
+    store = PolicyStore(NodePaths("gw1"))
+    earlier = {"live_blocked_4": spans_of([(1, 1)], 4, (kernel_sets.now_ms(), FOREVER))}
+    store.write(LISTS, encode_with_checksum(kernel_sets.StoredLists(earlier)))
+
+    async def run():
+        lists = live_lists.LiveLists(SimpleNamespace(nodes={}), store, policy)
+        target = sets_of_list("blocked", sets_by_list(kernel_sets.live_sets()))[4]
+        for address, until, listed in ((5, FOREVER, {1, 5}), (1, DELETED, {5})):
+            change = spans_of([(address, address)], 4, (kernel_sets.now_ms(), until))
+            await lists.merge(await lists.stamped({target: change}))
+            await lists.merge(msgspec.msgpack.encode(earlier))
+            for name, table in sets.items():
+                assert in_kernel(name, table).keys() == listed
+            assert lists.entries == len(listed)
+
+    with empty_namespace() as space, entered(space):
+        flags = "type ipv4_addr; flags interval, timeout;"
+        for name, table in sets.items():
+            nft(f"add table inet {table}; add set inet {table} {name} {{ {flags} }}")
         asyncio.run(run())
 
 
