@@ -6,7 +6,7 @@ contains the source address. The incoming interface then decides:
 
     the segment's virtual MAC interface    accept: this is forwarded traffic
     the segment's physical interface       accept, and check for cluster traffic
-    another, to our own address there      accept: a standby is reached via the ACTIVE node
+    another, to our own address there      chain input decides (`hafw.policy.compiler.peer_access`)
     any other configured interface         drop as spoofed
     an undeclared interface                drop, unless the source is routed there
 
@@ -79,10 +79,7 @@ def add_raw_chains(table: TableWriter, site: GatewayView) -> None:
         table.chain(_chain_name(segment))
         _add_segment_rules(table, site, segment)
         networks |= dict.fromkeys(site.networks(segment), _chain_name(segment))
-    for family in (4, 6):
-        _add_network_dispatch(
-            table, {net: chain for net, chain in networks.items() if net.version == family}
-        )
+    add_network_dispatch(table, "raw_prerouting", "saddr", networks)
     for family in (4, 6):
         if peers := _peers_outside(site, list(networks), family):
             name = f"linked{family}"
@@ -150,19 +147,23 @@ def _admit_link_and_neighbour_traffic(table: TableWriter, site: GatewayView, cha
     table.rule(chain, address_in("daddr", _LINK_SCOPE, 6), discovery, ACCEPT)
 
 
-def _add_network_dispatch(table: TableWriter, chains: Mapping[Net, str]) -> None:
-    """Add the rules that send a packet to the chain for its source network.
+def add_network_dispatch(
+    table: TableWriter, chain: str, field: str, targets: Mapping[Net, str]
+) -> None:
+    """Add the rules that send a packet to the target chain for the network of its `field`.
 
     They use comparisons, hash lookups or an interval map, whichever is fastest.
     """
-    if len(chains) <= _NETWORKS_FEW:
-        for net, chain in chains.items():
-            table.rule("raw_prerouting", address_in("saddr", [net], net.version), goto(chain))
-        return
-    ordered = sorted(chains, key=lambda net: (net.prefixlen, int(net.network_address)))
-    by_length = [list(nets) for _, nets in groupby(ordered, key=lambda net: net.prefixlen)]
-    for nets in by_length if len(by_length) <= _LENGTHS_FEW else [ordered]:
-        table.rule("raw_prerouting", verdict_by_network("saddr", {n: chains[n] for n in nets}))
+    for family in (4, 6):
+        networks = [network for network in targets if network.version == family]
+        if len(networks) <= _NETWORKS_FEW:
+            for network in networks:
+                table.rule(chain, address_in(field, [network], family), goto(targets[network]))
+            continue
+        networks.sort(key=lambda net: (net.prefixlen, int(net.network_address)))
+        by_length = [list(nets) for _, nets in groupby(networks, key=lambda net: net.prefixlen)]
+        for nets in by_length if len(by_length) <= _LENGTHS_FEW else [networks]:
+            table.rule(chain, verdict_by_network(field, {net: targets[net] for net in nets}))
 
 
 def _shares_prefix(peers: Sequence[Ip]) -> Expression | None:

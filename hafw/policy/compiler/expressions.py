@@ -146,7 +146,7 @@ def verdict_by_network(field: str, chains: Mapping[Net, str]) -> Expression:
     return {"vmap": {"key": key, "data": {"set": elements}}}
 
 
-def payload_set(protocol: str, field: str, value: str) -> Expression:
+def payload_set(protocol: str, field: str, value: str | int) -> Expression:
     """Return a statement that overwrites a header field. The kernel corrects the checksums."""
     key = {"payload": {"protocol": protocol, "field": field}}
     return {"mangle": {"key": key, "value": value}}
@@ -313,6 +313,23 @@ def address_in(field: str, networks: Iterable[Net | Ip], family: int) -> Express
         return None
     protocol = "ip" if family == 4 else "ip6"
     return payload(protocol, field, one_of([_network(net) for net in collapsed]))
+
+
+def next_hop_in(networks: Iterable[Net], family: int) -> Expression | None:
+    """Return ``rt ip nexthop { ... }`` for the networks of one family, or None without any."""
+    if (addresses := address_in("daddr", networks, family)) is None:
+        return None
+    next_hop = {"rt": {"key": "nexthop", "family": "ip" if family == 4 else "ip6"}}
+    return _match(next_hop, addresses["match"]["right"])
+
+
+def before_dnat(match: Expression) -> Expression:
+    """Turn a match on the destination address or port into one on its value before DNAT."""
+    if "either" in match:
+        return either([before_dnat(alternative) for alternative in match["either"]])
+    header = match["match"]["left"]["payload"]
+    key = "proto-dst" if header["field"] == "dport" else f"{header['protocol']} daddr"
+    return {"match": {**match["match"], "left": {"ct": {"key": key, "dir": "original"}}}}
 
 
 def in_network(field: str, network: Net) -> Expression:

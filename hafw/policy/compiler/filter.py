@@ -34,10 +34,8 @@ from hafw.policy.compiler.expressions import (
     ACCEPT,
     DROP,
     TableWriter,
-    address_in,
     count,
     ct_state,
-    goto,
     iifname,
     jump,
     meta,
@@ -53,18 +51,20 @@ from hafw.policy.compiler.helpers import accept_established, add_helper_rules
 from hafw.policy.compiler.inspection import add_inspection_chains
 from hafw.policy.compiler.mss import add_mss_rules
 from hafw.policy.compiler.nat import accept_translated
+from hafw.policy.compiler.peer_access import add_peer_access_rules
+from hafw.policy.compiler.route_checks import add_route_checks
 from hafw.policy.compiler.rule import add_synproxy_ack_rules, log_statements
 from hafw.policy.compiler.self_test import accept_probes
 from hafw.policy.compiler.sync_classes import add_sync_class_chains
 from hafw.policy.compiler.untracked import add_notrack_rules
 from hafw.policy.compiler.verdict_maps import write_rules
-from hafw.policy.compiler.zones import ROUTED, add_zone_sets, to_gateway
+from hafw.policy.compiler.zones import ROUTED, TO_GATEWAYS, add_zone_sets, to_gateway
 from hafw.policy.compiler.zones import zone_set as zone_set  # Of the first release.
 from hafw.policy.schema.model import Log
 
 COUNTERS = {
     "forward_refused": "first packets that no rule accepts, to be forwarded",
-    "input_refused": "packets to the node that no rule accepts",
+    "input_refused": "packets to a gateway that no rule accepts",
     "vip_refused": "packets to a VIP that nothing translates and no rule accepts",
 }
 """Named counters of the table and what each counts."""
@@ -110,7 +110,8 @@ def add_filter_rules(table: TableWriter, site: GatewayView, *, merged: bool = Tr
     add_inspection_chains(table, site)
     add_hint_chains(table, site)
     _add_builtin_rules(table, site)
-    _add_routed_input_rules(table, site)
+    add_peer_access_rules(table, site)
+    add_route_checks(table, site)
     write_rules(table, site, merged=merged)
     accept_translated(table, site)
     if site.policy.log_refused:
@@ -119,7 +120,7 @@ def add_filter_rules(table: TableWriter, site: GatewayView, *, merged: bool = Tr
     table.rule("forward", count("forward_refused"))
     table.rule("input", payload("ip", "daddr", "@vips4"), count("vip_refused"), DROP)
     table.rule("input", payload("ip6", "daddr", "@vips6"), count("vip_refused"), DROP)
-    for chain in ("input", ROUTED):
+    for chain in ("input", ROUTED, TO_GATEWAYS):
         table.rule(chain, count("input_refused"))
 
 
@@ -127,7 +128,7 @@ def _log_refused(table: TableWriter, site: GatewayView, log: Log | bool) -> None
     """Append rules that log the packets that no rule accepted, under one shared rate limit."""
     table.chain("log_refused")
     table.rule("log_refused", *site.names.logging("log_refused", log_statements(log, "refused")))
-    for chain in ("forward", "input", ROUTED):
+    for chain in ("forward", "input", ROUTED, TO_GATEWAYS):
         table.rule(chain, jump("log_refused"), comment="log_refused")
 
 
@@ -181,16 +182,3 @@ def _add_builtin_rules(table: TableWriter, site: GatewayView) -> None:
             table.rule("input", sources, not_vip, ssh, ACCEPT, comment="ssh_from")
             table.rule("forward", sources, to_gateway(family), ssh, ACCEPT, comment="ssh_from")
     protect_cluster_ports(table, site)
-
-
-def _add_routed_input_rules(table: TableWriter, site: GatewayView) -> None:
-    """Add the input rules that send packets from another segment's networks to chain input_routed.
-
-    Such packets reach a standby through the ACTIVE node, so only their source tells their zone.
-    """
-    table.chain(ROUTED)
-    for device in dict.fromkeys(map(site.device, site.segments)):
-        others = [n for s in site.segments if site.device(s) != device for n in site.networks(s)]
-        for family in (4, 6):
-            if sources := address_in("saddr", others, family):
-                table.rule("input", iifname(device), sources, goto(ROUTED))

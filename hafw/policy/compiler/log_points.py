@@ -31,8 +31,9 @@ DROPS = {
     "input_refused": "no rule with `to: self` accepts it",
     "vip_refused": "it is for a VIP, and neither a dnat nor a rule with `to: self` takes it",
     "spoofed": "its source belongs to another segment than the one it arrives on",
-    "blocked": "its source is blocked: hafwctl set list blocked, or if nft has put it there, "
-    "nft list table inet hafw_state",
+    "misrouted": "it is for a segment, but its route leaves by another interface: see ip route",
+    "blocked": "its source is blocked: hafwctl set list blocked, addresses.blocked in the policy, "
+    "or if nft has put it there, nft list table inet hafw_state",
     "other_way": "it comes to the gateway's own MAC or by a link. Only what is sent to a VIP's "
     "MAC is forwarded, unless the segment is in the group's own_next_hop",
     "invalid": "it belongs to no known flow and begins none, as a SYN or an ICMP query would",

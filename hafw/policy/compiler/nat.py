@@ -37,6 +37,7 @@ from hafw.policy.compiler.expressions import (
     Expression,
     TableWriter,
     address_in,
+    before_dnat,
     count,
     ct,
     ct_mark_is,
@@ -313,7 +314,7 @@ def _prefix_arguments(network: Net) -> dict[str, Any]:
 
 
 def _add_hairpin_rules(table: TableWriter, site: GatewayView) -> None:
-    """Add SNAT rules for hosts that reach a server on their own segment through a port forward.
+    """Add SNAT rules for hosts that reach a server on their own segment by a translated address.
 
     These follow the policy's own SNAT rules. Hosts elsewhere keep their address, because their
     replies pass through the gateway anyway.
@@ -326,6 +327,12 @@ def _add_hairpin_rules(table: TableWriter, site: GatewayView) -> None:
         if segment in site.node.segments
         and site.segment_of(part.target.address) in (segment, None)
     }
+    for _, netmap in site.policy.nat.maps:
+        for segment in site.node.segments.keys() & netmap.on:
+            # Mapped hosts behind a router reply directly to that router's neighbours too.
+            is_behind_router = len(netmap.on) > 1 and site.segment_of(netmap.inside[0]) is None
+            if is_behind_router or any(map(netmap.inside.overlaps, site.networks(segment))):
+                wanted.add((segment, netmap.inside.version))
     for name, group in site.groups.items():
         for segment, family in sorted(wanted):
             vips = site.vips(group, segment, family)
@@ -452,6 +459,27 @@ def accept_translated(table: TableWriter, site: GatewayView) -> None:
         _accept_translated(table, site, path, dnat)
 
 
+def _original_matches(
+    site: GatewayView, rule: Dnat | Redirect, part: DestinationPart, protocol: str
+) -> list[Expression]:
+    """Return the conditions for flows that were sent to an address and port that the rule names.
+
+    Another translation, such as a netmap, may lead to the same target without accepting the flow.
+    """
+    family = part.target.address.version
+    matches: list[Expression | None]
+    if isinstance(rule, Redirect):
+        matches = [payload(_protocol(family), "daddr", f"@vips{family}", "!=")]
+        matches += site.lists.none_of("daddr", rule.except_destination, family)
+    elif rule.destination:
+        matches = [site.lists.match("daddr", rule.destination, family)]
+    else:
+        matches = [address_in("daddr", part.vips, family)]
+    if rule.ports:
+        matches.append(ports_in(protocol, "dport", rule.ports))
+    return [before_dnat(match) for match in matches if match is not None]
+
+
 def _accept_translated(
     table: TableWriter, site: GatewayView, path: str, dnat: Dnat | Redirect
 ) -> None:
@@ -479,6 +507,7 @@ def _accept_translated(
                 *sources,
                 address_in("daddr", [target.address], family),
                 _service_match(protocol, ports, family),
+                *_original_matches(site, dnat, part, protocol),
                 count(),
                 ACCEPT if to_self else site.names.accepting(table, name, accept_as(dnat.sync)),
                 comment=rule_comment(path, dnat.comment),

@@ -21,6 +21,8 @@ EXPANDED_RULES_MAX = 4
 
 NftObject = dict[str, Any]
 _META = {"iifname": "ifname", "sdifname": "ifname", "oifname": "ifname", "l4proto": "inet_proto"}
+_CT = {"ip daddr": "ipv4_addr", "ip6 daddr": "ipv6_addr", "proto-dst": "inet_service"}
+_NEXT_HOP = {"ip": "ipv4_addr", "ip6": "ipv6_addr"}
 _PAYLOAD = {
     ("ip", "saddr"): "ipv4_addr",
     ("ip", "daddr"): "ipv4_addr",
@@ -96,9 +98,13 @@ def _anonymous_set(part: NftObject) -> tuple[str, str] | None:
         return None
     left = match["left"]
     payload = left.get("payload", {})
-    set_type = _META.get(left.get("meta", {}).get("key")) or _PAYLOAD.get(
-        (payload.get("protocol"), payload.get("field"))
+    set_type = (
+        _META.get(left.get("meta", {}).get("key"))
+        or _CT.get(left.get("ct", {}).get("key"))
+        or _PAYLOAD.get((payload.get("protocol"), payload.get("field")))
     )
+    if left.get("rt", {}).get("key") == "nexthop":
+        set_type = _NEXT_HOP.get(left["rt"].get("family"))
     return None if set_type is None else (set_type, json.dumps(right["set"]))
 
 

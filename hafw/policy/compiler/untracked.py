@@ -24,7 +24,7 @@ from hafw.policy.compiler.expressions import (
 )
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.matches import rule_matches
-from hafw.policy.compiler.zones import by_zones, shared_interface_cases, zone_cases
+from hafw.policy.compiler.zones import by_zones, shared_interface_cases, to_gateway, zone_cases
 from hafw.policy.schema.conditions import enabled
 
 CHAIN = "untracked"
@@ -40,6 +40,8 @@ def add_notrack_rules(table: TableWriter, site: GatewayView) -> None:
         return
     table.base_chain(CHAIN, "prerouting", -290)
     table.rule(CHAIN, iifname("@unforwarded"), ACCEPT)
+    for version in (4, 6):
+        table.rule(CHAIN, to_gateway(version), ACCEPT)  # Only rules to `self` open a gateway.
     for chain, verdict in (("untrack_answer", {"notrack": None}), ("accept_answer", ACCEPT)):
         table.chain(chain)
         table.rule(chain, syn(), RETURN)

@@ -37,7 +37,7 @@ from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.matches import service_matches
 from hafw.policy.compiler.rule import add_reject_chain, comment_of, write_rule
 from hafw.policy.compiler.sync_classes import accept_as
-from hafw.policy.compiler.zones import ROUTED, rule_placements
+from hafw.policy.compiler.zones import ROUTED, TO_GATEWAYS, rule_placements
 from hafw.policy.schema.addresses import Entry, address_text
 from hafw.policy.schema.conditions import enabled
 from hafw.policy.schema.model import PLAIN_KEYS, Rule
@@ -77,16 +77,12 @@ class Shape(NamedTuple):
     """The remaining conditions, as JSON."""
 
     def overlaps(self, other: Shape) -> bool:
-        """Return True if one packet could match both shapes.
-
-        `self` overlaps every zone, because the other gateways' addresses lie in zones too.
-        """
+        """Return True if one packet could match both shapes."""
         return (
             self.family == other.family
             and (self.protocol == other.protocol or not (self.protocol and other.protocol))
             and all(
-                not {*zones}.isdisjoint(other_zones)
-                or not {"any", "self"}.isdisjoint((*zones, *other_zones))
+                not {*zones}.isdisjoint(other_zones) or "any" in (*zones, *other_zones)
                 for zones, other_zones in ((self.from_, other.from_), (self.to, other.to))
             )
         )
@@ -134,7 +130,7 @@ def write_rules(table: TableWriter, site: GatewayView, *, merged: bool) -> None:
     for rule in rules:
         if rule.disabled and rule.jump:  # An nft file may add to the chain without declaring it.
             table.users_chain(rule.jump)
-    table.split_long_chains(before, ("forward", "input", ROUTED, "output"))
+    table.split_long_chains(before, ("forward", TO_GATEWAYS, "input", ROUTED, "output"))
 
 
 class _RuleSplitter:

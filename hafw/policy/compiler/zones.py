@@ -29,6 +29,8 @@ from hafw.policy.schema.model import Rule
 
 ROUTED = "input_routed"
 """The chain for packets that reach a standby gateway through the ACTIVE node."""
+TO_GATEWAYS = "to_gateways"
+"""The chain in which the ACTIVE node decides about those packets."""
 
 RulePlacement = tuple[str, list[Expression], int | None]
 """A chain, the interface conditions of a rule there, and the IP version they imply (None:
@@ -143,9 +145,8 @@ def _to_all_gateways(site: GatewayView, zones: Sequence[str]) -> Iterator[RulePl
     The ACTIVE node forwards the packets for the other gateways, and a standby receives them
     routed.
     """
-    for family in (4, 6):
-        if site.other_gateways(family):
-            yield "forward", [*_zones_or_any(site, zones, "in"), to_gateway(family)], family
+    if site.other_gateways(4) or site.other_gateways(6):
+        yield TO_GATEWAYS, _zones_or_any(site, zones, "in"), None
     if "any" in zones:
         yield ROUTED, [], None
         return

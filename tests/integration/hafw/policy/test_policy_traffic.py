@@ -310,28 +310,6 @@ def test_a_source_of_another_segment_does_not_get_into_a_flow(site, family):
 
 
 @both
-def test_a_host_of_another_segment_reaches_a_standby_through_the_active_node(site, family):
-    """The standby gets the packet on the interface of its address, from a MAC of that segment.
-
-    A rule's `from` still refers to the segment where the host is.
-    """
-    own = OWN_LAN[family]
-    link = run("ip", "-n", site.gateway, "-o", "link", "show", "lan0")
-    mac = bytes.fromhex(link.split("link/ether ")[1].split()[0].replace(":", ""))
-    daemon = site.socket(site.gateway, family, socket.SOCK_DGRAM, own, 5015)
-    for port, zone in ((4001, "wan"), (4002, "lan")):
-        assert site.apply(f"{ZONES}rules: [{{from: {zone}, to: self, action: accept}}]").ok
-        text = datagram(family, SERVER[family], own, port, 5015, b"in")
-        send_frame(site.client, family, SERVER[family], own, IPPROTO_UDP, text, to=mac)
-        if zone == "wan":
-            assert daemon.recv(2) == b"in"
-        else:
-            assert silent(daemon)
-    assert site.counter("spoofed") == 0
-    assert site.counter("input_refused") == 1
-
-
-@both
 def test_the_active_node_forwards_to_a_standby_what_the_rules_let_to_self(site, family):
     """Such packets are not translated, and pass although the node sees only one direction of
     them.
