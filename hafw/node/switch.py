@@ -162,8 +162,8 @@ def new_route_problems(old: ClusterConfig, new: ClusterConfig, node: str) -> lis
         if other in before.segments.values():
             # Deleting the route on all gateways would stop the segment until the apply is done.
             found.append(
-                f"{fault.text}: drain {node}, remove the addresses from {other}, "
-                "and apply the change for one gateway at a time"
+                f"{fault.text}: change only one gateway, a BACKUP, at a time, "
+                f"and remove the addresses from its {other} first"
             )
         else:
             found.append(str(fault))
