@@ -4,6 +4,10 @@ zones:
   wan: [wan]
 services:
   dhcp6-client: {udp: [546]}
+# An apply refuses a policy that breaks one of these statements.
+tests:
+  - {from: lan, to: wan, services: [https], expect: accepted}
+  - {from: wan, to: self, services: [ssh], expect: refused}
 rules:
   - {from: lan, to: wan, action: accept, comment: the hosts reach the Internet}
   - {from: lan, to: self, services: [ssh, ping], action: accept, comment: administration}

@@ -57,3 +57,10 @@ nat:
 
 # The tunnel's MTU is smaller than that of the LAN.
 clamp_mss: true
+
+# An apply refuses a policy that breaks one of these statements.
+tests:
+  - {from: [guest, dmz, fibre, cable], to: lan, expect: refused}
+  - {from: [guest, fibre, cable], to: self, services: [ssh], expect: refused}
+  - {from: [fibre, cable], to: self, tcp: 443, expect: accepted}
+  - {from: [lan, guest], to: fibre, services: [https], expect: accepted}

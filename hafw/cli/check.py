@@ -38,6 +38,8 @@ def check(file: Path, cluster: Path | None) -> None:
     with its line and a hint. `nft:` conditions are tested in a separate network namespace, if the
     user may create one. When root runs the check on a gateway, a cluster.yaml must also be
     compatible with the revision in force, because that revision is loaded at boot.
+
+    Only root can run the policy's `tests`. A note says if they were not run.
     """
     report = check_file(file, cluster)
     if report.kind == "cluster" and not report.problems and file.is_file():

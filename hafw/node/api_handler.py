@@ -128,6 +128,7 @@ class ApiHandler:
     async def _apply_locally(self, file: str) -> dict[str, Any]:
         """Load a policy file, or the configured one, on this gateway only; describe the result."""
         policy = self._policy
+        await policy.run_tests(Path(file) if file else policy.configured)
         record = await policy.load(Path(file) if file else None, by_hand=True)
         await self._generations.record_local_load()
         policy.decided = True

@@ -123,3 +123,11 @@ class Sources:
                 self.shown(self.policy), f"has more than {PACK_BYTES_MAX >> 20} MiB with its files"
             )
         return MAGIC + bytes([VERSION]) + zlib.compress(plain)
+
+
+def may_have_tests(file: Path) -> bool:
+    """Return True if a policy or pack seems to have the key `tests`, without parsing its YAML."""
+    with suppress(ConfigError):  # Loading it reports the error.
+        sources = Sources(file)
+        return re.search(r"""tests["']?\s*:""", sources.text(sources.policy)) is not None
+    return False

@@ -31,7 +31,7 @@ from hafw.policy.store.cluster_text import config_if_valid
 from hafw.policy.store.revisions import store_first_revision
 from hafw.process.instance import running_pid
 from hafw.setup.adapt import for_witness, read_cluster
-from hafw.validation import CheckReport, check_file
+from hafw.validation import CheckReport, check_without_tests
 
 CLUSTER = "cluster.yaml"
 POLICY = "policy.yaml"
@@ -82,7 +82,8 @@ def check_texts(
         (directory / CLUSTER).write_text(cluster)
         if policy != NO_POLICY and not named:
             (directory / POLICY).write_text(policy)
-        report = check_file(directory / CLUSTER)
+        # A policy's tests must not stop a restore, or a node that joins.
+        report = check_without_tests(directory / CLUSTER)
     for part in (report, report.also):
         if part is not None and part.problems:
             name = Path(part.file).name

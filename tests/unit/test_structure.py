@@ -26,7 +26,9 @@ hafw.node.local
 hafw.node.runtime
 hafw.notifications hafw.operations
 hafw.setup hafw.status
-hafw.validation hafw.policy.trace
+hafw.validation
+hafw.policy.testing
+hafw.policy.trace
 hafw.checks hafw.migrate.firewall hafw.policy.fetch hafw.policy.loader sync
 hafw.membership hafw.policy
 hafw.policy.lint hafw.policy.nft_files hafw.roles sync.fastpath sync.handoff

@@ -36,6 +36,7 @@ from hafw.node.policy.changes import GATHER_S, LOADED_S, UNCHANGED
 from hafw.node.switch import new_interface_problems, new_route_problems, switch_obstacle
 from hafw.paths import NodePaths
 from hafw.policy.reader import pack
+from hafw.policy.sources import may_have_tests
 from hafw.policy.store.cluster_text import (
     config_if_valid,
     read_record,
@@ -114,8 +115,18 @@ def apply_locally(scope: Scope, path: Path | None) -> None:
             if problem := write_access_problem(checked, config):
                 raise RefusedError(f"{problem} {UNCHANGED}")
         policy = pack(file.parent / config.policy)
+        _require_passing_tests(file.parent / config.policy, config)
     _take(paths, StoredRevision(stored_head(paths).in_force, text, policy))
     click.echo("To apply the files on all nodes: hafwctl config apply", err=True)
+
+
+def _require_passing_tests(file: Path, config: ClusterConfig) -> None:
+    """Raise RefusedError unless a policy passes its tests."""
+    if may_have_tests(file):
+        from hafw.policy.testing.worker import why_tests_refuse  # It is slow to import.
+
+        if refusal := why_tests_refuse(file, config):
+            raise RefusedError(f"{refusal} {UNCHANGED}")
 
 
 def roll_back_locally(paths: NodePaths, number: int | None) -> None:

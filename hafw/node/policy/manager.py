@@ -43,12 +43,13 @@ from hafw.policy.loader.client import (
     policy_record_file,
     read_batch,
     read_policy_record,
+    tests_command,
 )
 from hafw.policy.loader.kernel_state import send_ruleset
 from hafw.policy.loader.new_classifiers import forget_requested_classifiers, requested_classifiers
 from hafw.policy.schema.addresses import referenced_files
 from hafw.policy.schema.list_sources import ListSource
-from hafw.policy.sources import MAGIC, Sources, unpack
+from hafw.policy.sources import MAGIC, Sources, may_have_tests, unpack
 from hafw.policy.store.files import PolicyStore
 from hafw.policy.store.kernel_sets import fill_messages
 
@@ -301,6 +302,18 @@ class PolicyManager:
             with suppress(StateError):  # The worker reports it.
                 return await asyncio.to_thread(PolicyStore(self._paths).stage, content)
         return self._require_ok(await self._run_worker(file, "--pack"), with_hint=False).hash
+
+    async def run_tests(self, file: Path, cluster: Path | None = None) -> None:
+        """Run the `tests` of a policy that an operator applies. Raises RefusedError if they fail.
+
+        `cluster` is a cluster.yaml to use instead of the running one.
+        """
+        if not await asyncio.to_thread(may_have_tests, file):
+            return
+        command = tests_command(cluster or self._running_file, file)
+        async with self.heavy_work.piece():
+            result = await run_worker(command, timeout_s=LOAD_S_MAX, cpus=self._cpus)
+        self._require_ok(result, with_hint=cluster is None)
 
     async def run_module(self, module: str, *arguments: str) -> WorkerResult:
         """Run a Python module that compiles policies, with a long lease as for a load."""

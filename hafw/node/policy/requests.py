@@ -112,6 +112,16 @@ class RevisionOperations:
         """Store a policy with all files that it names, and return the pack's name."""
         return await self._policy.pack(file)
 
+    async def run_tests(self, pack: str, cluster: str | None = None) -> None:
+        """Run the tests of a stored policy, with a stored cluster.yaml or the running one."""
+        store = self._manager.store
+        try:
+            await self._policy.run_tests(
+                store.path(pack), store.path(cluster) if cluster else None
+            )
+        except RefusedError as error:
+            raise RefusedError(f"{error} {UNCHANGED}") from None
+
     async def change_policy(self, request: api.PolicyChange) -> PolicyOutcome | ApplyAlone:
         """Carry out a request about the policy alone, and wait until the gateways have it."""
         gateway = self._gateway
@@ -162,6 +172,7 @@ class RevisionOperations:
                 pack = await self.pack(Path(file))
             except RefusedError as error:
                 raise RefusedError(f"{error} {UNCHANGED}") from None
+            await self.run_tests(pack)
 
         async def check_base(newest: Decision) -> None:
             """Refuse, or warn, if the file would revert changes of a newer revision."""

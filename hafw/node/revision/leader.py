@@ -205,6 +205,8 @@ class RevisionLeader(Reconciler):
         if request.confirm_s and self._cluster.lacks(head.cluster_id):
             raise RefusedError(f"{self._node} has not taken the last revision yet {UNCHANGED}")
         pack, back = (manager.store.stage(text.encode()) for text in (wanted.text, in_force))
+        if request.verb != "rollback":
+            await self._operations.run_tests(wanted.generation.pack, pack)
         new = replace(
             wanted.generation, by=self._operations.author(request), confirm_s=request.confirm_s
         )

@@ -176,6 +176,12 @@ def worker_command(
     return command
 
 
+def tests_command(config_file: Path, policy_file: Path) -> list[str]:
+    """Return the command line that runs a policy's tests, and prints a `PolicyResult`."""
+    files = [f"--config={config_file}", f"--policy={policy_file}"]
+    return [sys.executable, "-m", "hafw.policy.testing.worker", *files]
+
+
 def parse_result(stdout: bytes) -> PolicyResult | None:
     """Parse the last line of the policy worker's output; return None if it is not a result."""
     lines = stdout.strip().splitlines()

@@ -60,7 +60,7 @@ def _disable_fastbins() -> None:
         ctypes.CDLL(None).mallopt(_M_MXFAST, 0)
 
 
-def _pin(cpus: CpuConfig) -> None:
+def pin_to_policy_cpu(cpus: CpuConfig) -> None:
     """Pin this process to the CPU for policy loads. Raises StateError if a configured one is
     unusable.
     """
@@ -90,7 +90,7 @@ def run(
     cluster = load_cluster(config)
     paths = NodePaths(node)
     if verify:
-        _pin(cluster.cpus)
+        pin_to_policy_cpu(cluster.cpus)
         return _verify(paths, started)
     if inherits_cluster() and policy:
         result = _load_without_compiler(cluster, paths, policy, staged)
@@ -98,7 +98,7 @@ def run(
     # Verifying runs once a minute and should not pay for importing the compiler.
     from hafw.policy.loader.install import check_policy, load_staged
 
-    _pin(cluster.cpus)
+    pin_to_policy_cpu(cluster.cpus)
     file = policy or config.parent / cluster.policy
     if check:
         result = check_policy(cluster, paths, file, staged)
@@ -117,7 +117,7 @@ def _load_without_compiler(
         # A process that has inherited its configuration cannot validate a policy.
         environment = {key: os.environ[key] for key in os.environ.keys() - INHERIT_ON_STDIN}
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
-    _pin(cluster.cpus)
+    pin_to_policy_cpu(cluster.cpus)
     return load_prepared(cluster, paths, file, prepared, _is_awaited)
 
 

@@ -38,6 +38,7 @@ from hafw.policy.schema.conditions import (
 )
 from hafw.policy.schema.conditions import Service as Service
 from hafw.policy.schema.conditions import families_of as families_of
+from hafw.policy.schema.expectations import TESTS_MAX, PolicyTest
 from hafw.policy.schema.fields import (
     Handoff,
     IfGiven,
@@ -75,8 +76,8 @@ if TYPE_CHECKING:
 RELATIONS = (
     "A segment or device may be in only one zone. The zones `any` (every segment and device) and "
     "`self` (the node) are built in.",
-    "Zones, services and lists of addresses that a rule names must be declared in the file, or be "
-    "built in.",
+    "Zones, services and lists of addresses that a rule or a test names must be declared in the "
+    "file, or be built in.",
     "`except_from` and `except_to` must leave at least one zone. A policy that uses them must "
     "have every segment and device in a zone.",
     "The source, destination and services of a rule must have an address family in common.",
@@ -135,6 +136,7 @@ def policy_problems(policy: Policy) -> list[Violation]:
         *marks_problems(policy),
         *_hint_problems(policy),
         *_inspect_problems(policy),
+        *_test_problems(policy),
     ]
 
 
@@ -222,6 +224,28 @@ def _rule_problems(policy: Policy) -> Iterator[Violation]:
                     "use a rule instead",
                 )
             )
+
+
+def _test_problems(policy: Policy) -> Iterator[Violation]:
+    """Yield errors for the unknown zones, services and address lists of `tests`."""
+    zones = [*policy.zones, *RESERVED_ZONES]
+    services = sorted(BUILT_IN.keys() | policy.services.keys())
+    for number, test in enumerate(policy.tests):
+        path = f"tests.{number}"
+        if "self" in (test.from_ or ()):
+            yield Violation(f"{path}.from", "the gateway's own packets cannot be tested")
+        for key, kind, names, known in (
+            ("from", "zone", test.from_, zones),
+            ("to", "zone", test.to, zones),
+            ("services", "service", test.services, services),
+        ):
+            for name in names or ():
+                if name not in known:
+                    yield unknown_name(f"{path}.{key}", kind, name, known)
+        for key in ("source", "destination", "except_source", "except_destination"):
+            for entry in getattr(test, key) or ():
+                if isinstance(entry, str) and entry not in policy.addresses:
+                    yield _unknown_list(f"{path}.{key}", entry, policy)
 
 
 def _snat_and_mark_problems(policy: Policy) -> Iterator[Violation]:
@@ -736,6 +760,13 @@ class Policy(Model):
         description="How rules with `inspect` pass packets to the inspection engine, such as "
         "Suricata.",
         exclude_if=lambda engine: engine.model_dump() == Inspection().model_dump(),
+    )
+    tests: list[PolicyTest] = Field(
+        default=[],
+        max_length=TESTS_MAX,
+        description="What the policy must accept and refuse. `check` and `apply` refuse a policy "
+        "whose tests fail.",
+        exclude_if=operator.not_,
     )
 
     _nft_text: NftText = NftText()

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from hafw.config.model import ClusterConfig
 from hafw.errors import KernelError
-from hafw.flow import FlowEntry, FlowKey, Tuple, mark_group
+from hafw.flow import FlowEntry, FlowKey, Tuple, inverse, mark_group
 from hafw.kernel import uapi
 from hafw.kernel.netlink import NFLOG, nflog_config
 from hafw.policy.loader.install import prepare
@@ -154,6 +154,10 @@ class _FlowTester:
         ways = self._twin.ways_in(entry.key.orig, self._groups.get(mark_group(entry.mark)))
         return _FlowTest(entry, [(way, {}) for way in ways])
 
+    def _send(self, way: str, orig: Tuple, packet: bytes) -> None:
+        """Send one attempt. One that cannot be sent counts as refused."""
+        self._twin.send(way, orig, packet)
+
     def _send_attempts(self, cases: list[_FlowTest]) -> None:
         """Send the next attempt of each flow into the sandbox, and record the results."""
         for number, case in enumerate(cases):
@@ -163,7 +167,7 @@ class _FlowTester:
             for slot, face in faces.items():
                 struct.pack_into("=I", slots, 4 * slot, face)
             tail = _OURS + number.to_bytes(4) + slots
-            self._twin.send(way, orig, build(orig, length=HEADERS_BYTES_MAX, tail=tail))
+            self._send(way, orig, build(orig, length=HEADERS_BYTES_MAX, tail=tail))
         reports: list[tuple[list[Tag], list[Tuple]]] = [([], []) for _ in cases]
         for report in self._twin.drain(self._log):
             packet = report.get(uapi.NFULA_PAYLOAD, b"")
@@ -175,6 +179,43 @@ class _FlowTester:
                     left.append(tuple_of(packet))
         for case, (tags, left) in zip(cases, reports, strict=True):
             _record_attempt(case, tags, left)
+
+
+class PacketFate(NamedTuple):
+    """The destinations, after NAT, with which a packet can pass. A refused packet has none.
+
+    `certain` is False if not all outcomes of limits and random choices were tried.
+    """
+
+    destinations: set[bytes]
+    certain: bool
+
+
+class PacketTester(_FlowTester):
+    """A tester that finds out whether first packets can pass a ruleset with empty live lists."""
+
+    def __init__(self, sandbox: Sandbox, batch: bytes) -> None:
+        super().__init__(sandbox, DeterministicRuleset(batch), [])
+
+    def _send(self, way: str, orig: Tuple, packet: bytes) -> None:
+        """Send one attempt. Raises KernelError, so that a lost packet is not taken as refused."""
+        if code := self._twin.send(way, orig, packet):
+            raise KernelError(code, "sending a packet", "a copy of the gateway")
+
+    def fates(self, packets: list[tuple[str, Tuple]]) -> Iterator[PacketFate]:
+        """Yield the fate of each packet, which is given with its incoming interface."""
+        for start in range(0, len(packets), PACKETS_AT_ONCE):
+            cases = [
+                _FlowTest(FlowEntry(FlowKey(0, packet), inverse(packet), 0), [(way, {})])
+                for way, packet in packets[start : start + PACKETS_AT_ONCE]
+            ]
+            while waiting := [case for case in cases if case.tries]:
+                self._send_attempts(waiting)
+            for case in cases:
+                destinations = {destination for _, destination in case.seen}
+                if case.fits:
+                    destinations.add(case.entry.key.orig.dst)
+                yield PacketFate(destinations, case.certain)
 
 
 def _record_attempt(case: _FlowTest, tags: list[Tag], left: list[Tuple]) -> None:

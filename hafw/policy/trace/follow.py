@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
+from hafw.config.document import Document
 from hafw.flow import AF_INET, FlowEntry, Tuple
 from hafw.kernel import uapi
 from hafw.kernel.netlink import text
@@ -22,6 +23,7 @@ from hafw.policy.compiler.log_points import DROPS
 from hafw.policy.compiler.rule_names import RuleNumbers
 from hafw.policy.loader.install import prepare
 from hafw.policy.reader import read_policy
+from hafw.policy.schema.nft_text import NftText
 from hafw.policy.trace.deterministic import QUEUED, without_queues
 from hafw.policy.trace.locations import RuleLocation, RuleLocations
 from hafw.policy.trace.packets import tuple_of
@@ -84,10 +86,7 @@ def trace_packet(
     prepared = prepare(twin.cluster, twin.node, policy, merged=False, logged=False)
     twin.load(without_queues(prepared.batch), lists)
     document, read = read_policy(policy)
-    with Nftables() as nft:
-        places = RuleLocations(
-            nft.text_cmd("list ruleset", "the copy", _LISTED_AS), document, read.nft_text
-        )
+    places = _rule_locations(document, read.nft_text)
     listener = twin.listener(_TRACE_GROUPS)
     journey = PacketTrace(tuple_of(packet))
     refused = twin.send(way, journey.left, packet, mac)
@@ -102,6 +101,45 @@ def trace_packet(
         if refused and way == SELF:
             journey.why = f"it cannot be sent: {os.strerror(refused).lower()}"
     return journey
+
+
+class PacketTracer:
+    """A sandbox with a ruleset, in which several packets that arrive on `ways` can be traced.
+
+    Each packet is dropped at the very end, so it leaves no conntrack entry for the next one.
+    """
+
+    def __init__(
+        self, sandbox: Sandbox, batch: bytes, document: Document, files: NftText, ways: list[str]
+    ) -> None:
+        self._sandbox = sandbox
+        chains = ""
+        for number, carrier in enumerate(sorted(set(map(sandbox.carrier, ways)))):
+            hook = f'type filter hook ingress device "{carrier}" priority {FIRST}'
+            chains += f"chain ingress{number} {{ {hook}; meta nftrace set 1\n}}\n"
+        sandbox.watch("drop", f"table netdev {TABLE} {{ {chains} }}")
+        sandbox.load(without_queues(batch), [])
+        self._places = _rule_locations(document, files)
+        self._listener = sandbox.listener(_TRACE_GROUPS)
+
+    def trace(self, way: str, packet: bytes) -> PacketTrace:
+        """Send a packet in on an interface, and return its trace."""
+        sandbox = self._sandbox
+        result = PacketTrace(tuple_of(packet))
+        sandbox.send(way, result.left, packet)
+        for event in sandbox.drain(self._listener):
+            _record_event(result, event, self._places, sandbox, way)
+        if not result.why:
+            result.why = (
+                _why_passed(result) if result.passes else _why_lost(sandbox, result, packet)
+            )
+        return result
+
+
+def _rule_locations(document: Document, files: NftText) -> RuleLocations:
+    """Return the origins of the rules that are loaded in the sandbox."""
+    with Nftables() as nft:
+        return RuleLocations(nft.text_cmd("list ruleset", "the copy", _LISTED_AS), document, files)
 
 
 def _record_event(

@@ -1,0 +1,45 @@
+"""The model of an entry under `tests` in policy.yaml. `hafw.policy.testing` runs the tests."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from hafw.config.fields import Model
+from hafw.policy.schema.conditions import Comment, Names, Only, OnlyPorts, OnlyServices
+from hafw.policy.schema.fields import IfGiven
+
+TESTS_MAX = 200
+
+
+class PolicyTest(Model):
+    """A statement that the policy accepts or refuses some traffic. hafw checks it with sample
+    packets ([how-to](../operating/policy-tests.md)). A narrower test is an exception to a wider
+    one.
+    """
+
+    from_: Annotated[Names | None, *IfGiven] = Field(
+        None, alias="from", description="Zones the packets come from; by default all."
+    )
+    to: Annotated[Names | None, *IfGiven] = Field(
+        None,
+        description="Zones the packets are addressed to; by default all, and `self`. `self` is "
+        "the gateways' addresses and the VIPs, even if a port forward then takes the packet.",
+    )
+    source: Only = Field(None, description="Source addresses, networks, ranges and list names.")
+    except_source: Only = Field(None, description="Addresses to exclude.")
+    destination: Only = Field(None, description="Destination addresses, before DNAT.")
+    except_destination: Only = Field(None, description="Addresses to exclude.")
+    services: OnlyServices = Field(
+        None,
+        description="Services, before DNAT. Without `services`, `tcp`, `udp` and `sctp`, the "
+        "test is about all protocols and ports.",
+    )
+    tcp: OnlyPorts = Field(None, description="TCP destination ports, in addition to `services`.")
+    udp: OnlyPorts = Field(None, description="UDP destination ports, in addition to `services`.")
+    sctp: OnlyPorts = Field(None, description="SCTP destination ports, in addition to `services`.")
+    expect: Literal["accepted", "refused"] = Field(
+        description="What must happen to the packets. `refused` means dropped or rejected."
+    )
+    comment: Comment | None = Field(None, description="Shown if the test fails.")

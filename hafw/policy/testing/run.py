@@ -1,0 +1,295 @@
+"""Send the samples of a policy's tests through a sandbox, and explain each failure. Shell.
+
+All samples go through one sandbox for each kind of gateway. Only if a test fails, a second sandbox
+traces one of its packets to find the rule.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket  # noqa: TID251 - a shell
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from hafw.config.document import Document, locate
+from hafw.config.model import ClusterConfig
+from hafw.errors import ConfigError, ConfigProblem, KernelError
+from hafw.flow import IPPROTO_ICMP, IPPROTO_ICMPV6
+from hafw.kernel.nft.batch import make_batch
+from hafw.kernel.nft.event_masks import with_listable_masks
+from hafw.policy.compiler.compile import compile_policy
+from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.names import FORMER_TABLES, KEPT_TABLES, REPLACED_TABLES
+from hafw.policy.loader.dry_run import DryRun
+from hafw.policy.loader.large_sets import restore_large_sets, strip_large_sets
+from hafw.policy.schema.expectations import PolicyTest
+from hafw.policy.schema.fields import IP_PROTOCOLS
+from hafw.policy.schema.model import Policy
+from hafw.policy.testing.network import described_sandbox, route_remote_addresses, ways_in
+from hafw.policy.testing.ranges import address_of, contains
+from hafw.policy.testing.samples import Alternatives, Sample, Sampler
+from hafw.policy.testing.traffic import GATEWAYS, SiteTraffic
+from hafw.policy.trace.changed import PacketTester
+from hafw.policy.trace.follow import PacketTracer
+from hafw.policy.trace.packets import WITH_PORTS, build
+
+SAMPLES_MAX = 250_000
+
+
+class _Outcome(NamedTuple):
+    """What a gateway did with a sample. `reached` has its destinations after NAT, if it passed."""
+
+    sample: Sample
+    node: str
+    way: str
+    reached: frozenset[int]
+    certain: bool
+
+
+def run_tests(document: Document, policy: Policy, cluster: ClusterConfig) -> int:
+    """Run a policy's tests, and return the number of samples.
+
+    Raises `FailedTestsError` if a test fails, and another HafwError if the tests cannot be run.
+    """
+    if not policy.tests:
+        return 0
+    try:
+        return _TestRun(document, policy, cluster).run()
+    except OSError as error:
+        raise KernelError(
+            error.errno or errno.EIO, "sending packets", "a copy of the gateway"
+        ) from None
+
+
+class FailedTestsError(ConfigError):
+    """A policy with tests that fail, or that have no samples or too many."""
+
+
+class _TestRun:
+    """One run of all tests of a policy."""
+
+    def __init__(self, document: Document, policy: Policy, cluster: ClusterConfig) -> None:
+        self._document = document
+        self._policy = policy
+        self._cluster = cluster
+        self._site = SiteTraffic(policy, cluster)
+        self._outcomes: dict[Sample, list[_Outcome]] = defaultdict(list)
+        # nft syntax may name interfaces that cluster.yaml lacks.
+        code = policy.nft_text.code + str([rule.nft for rule in policy.rules if rule.nft])
+        self._other_devices = [name for _, name in socket.if_nameindex() if name in code]
+
+    def run(self) -> int:
+        """Do the work of `run_tests`."""
+        planned = self._plan()
+        samples: dict[Sample, None] = {}
+        for cases in planned:
+            for alternatives in cases:
+                samples.update(dict.fromkeys(alternatives))
+        gateways = list(self._distinct_gateways())
+        for gateway in gateways:
+            self._send(gateway, samples)
+        problems = {}
+        failures = {}
+        for number, cases in enumerate(planned):
+            test = self._policy.tests[number]
+            results = list(filter(None, map(self._outcomes_of, cases)))
+            find = self._wrongly_accepted if test.expect == "refused" else self._wrongly_refused
+            if not results:
+                problems[number] = self._problem(number, "no gateway connects these zones")
+            elif failure := find(test, results):
+                failures[number] = failure
+        for gateway in gateways:
+            own = {key: found for key, found in failures.items() if found.node == gateway.name}
+            if own:
+                problems |= self._explain(gateway, own)
+        if problems:
+            raise FailedTestsError(self._document.file, [problems[n] for n in sorted(problems)])
+        return len(samples)
+
+    def _problem(self, number: int, message: str, hint: str | None = None) -> ConfigProblem:
+        """Return a problem at the line of a test."""
+        if comment := self._policy.tests[number].comment:
+            message = f"{comment}: {message}"
+        return locate(self._document, ("tests", number), message, hint)
+
+    def _plan(self) -> list[list[Alternatives]]:
+        """Return the samples of each test. Raises FailedTestsError for none or too many."""
+        sampler = Sampler(self._site)
+        planned = []
+        problems = []
+        count = 0
+        for number, test in enumerate(self._policy.tests):
+            cases: dict[Alternatives, None] = {}
+            for alternatives in sampler.samples(number):
+                count += 0 if alternatives in cases else len(alternatives)
+                cases[alternatives] = None
+                if count > SAMPLES_MAX:
+                    message = f"the tests up to here need more than {SAMPLES_MAX:,} samples"
+                    problem = self._problem(number, message, "name zones, addresses or ports")
+                    raise FailedTestsError(self._document.file, [problem])
+            named = [*(test.source or ()), *(test.destination or ())]
+            if empty := [entry for entry in named if not self._site.addresses([entry])]:
+                hint = "tests do not see live entries, so name addresses instead"
+                problems.append(self._problem(number, f"{empty[0]} has no samples", hint))
+            elif not cases:
+                hint = (
+                    "its addresses must be of hosts in its zones and of one family, and narrower "
+                    "tests must leave some traffic"
+                )
+                problems.append(self._problem(number, "has no samples", hint))
+            planned.append(list(cases))
+        if problems:
+            raise FailedTestsError(self._document.file, problems)
+        return planned
+
+    def _distinct_gateways(self) -> Iterator[GatewayView]:
+        """Yield the first gateway of each combination of segments and groups."""
+        seen = set()
+        for name, node in self._cluster.nodes.items():
+            groups = [key for key, group in self._cluster.groups.items() if name in group.order]
+            kind = frozenset(node.segments), frozenset(groups)
+            if node.role == "gateway" and kind not in seen:
+                seen.add(kind)
+                yield GatewayView(self._policy, self._cluster, name)
+
+    def _ruleset(self, node: str, *, merged: bool) -> bytes:
+        """Return the transaction that loads the policy. The thread must be in the sandbox."""
+        compiled = compile_policy(self._policy, self._cluster, node, merged=merged)
+        short, keys = strip_large_sets(with_listable_masks(compiled))
+        tables = DryRun(self._document, self._policy, self._cluster, node).run(short)
+        tables = restore_large_sets(tables, keys)
+        return make_batch(
+            tables, replaced=REPLACED_TABLES, kept=KEPT_TABLES, removed=FORMER_TABLES
+        )
+
+    def _way_out(self, gateway: GatewayView, sample: Sample) -> str | None:
+        """Return where to route remote addresses for a sample; None if it cannot arrive here."""
+        if not gateway.has(sample.from_place):
+            return None
+        if sample.to_place != GATEWAYS:
+            return sample.to_place if gateway.has(sample.to_place) else None
+        owner, segment = self._site.gateways[sample.destination]
+        is_known = owner in gateway.groups or owner in self._cluster.nodes
+        return sample.from_place if is_known and gateway.has(segment) else None
+
+    def _send(self, gateway: GatewayView, samples: Iterable[Sample]) -> None:
+        """Send the samples through a sandbox of one gateway, and record the outcomes."""
+        by_way_out = defaultdict(list)
+        for sample in samples:
+            if place := self._way_out(gateway, sample):
+                by_way_out[place].append(sample)
+        with described_sandbox(gateway, self._other_devices) as sandbox:
+            tester = PacketTester(sandbox, self._ruleset(gateway.name, merged=True))
+            for place, batch in by_way_out.items():
+                route_remote_addresses(gateway, place)
+                sent = []
+                packets = []
+                for sample in batch:
+                    packet = sample.packet
+                    for way in ways_in(sandbox, gateway, sample, packet):
+                        sent.append((sample, way))
+                        packets.append((way, packet))
+                for (sample, way), fate in zip(sent, tester.fates(packets), strict=True):
+                    reached = frozenset(map(int.from_bytes, fate.destinations))
+                    outcome = _Outcome(sample, gateway.name, way, reached, fate.certain)
+                    self._outcomes[sample].append(outcome)
+
+    def _outcomes_of(self, alternatives: Alternatives) -> list[_Outcome]:
+        """Return the outcomes of some samples on all gateways and interfaces."""
+        found = []
+        for sample in alternatives:
+            found += self._outcomes[sample]
+        return found
+
+    def _wrongly_accepted(
+        self, test: PolicyTest, results: list[list[_Outcome]]
+    ) -> _Outcome | None:
+        """Return an outcome that contradicts `expect: refused`."""
+        for outcomes in results:
+            for outcome in outcomes:
+                arrives = any(self._arrives(test, outcome.sample, to) for to in outcome.reached)
+                if arrives or not outcome.certain:
+                    return outcome
+        return None
+
+    def _arrives(self, test: PolicyTest, sample: Sample, reached: int) -> bool:
+        """Return False if a redirect has taken a sample away from the zones of a test."""
+        is_addressed = sample.to_place == GATEWAYS or test.destination or not test.to
+        if is_addressed or reached == sample.destination:
+            return True
+        site = self._site
+        places = site.places(test.to)
+        if reached in site.gateways:
+            return GATEWAYS in places
+        if contains(site.remote, reached):
+            return not places.isdisjoint(site.outside)
+        return any(contains(site.hosts[place], reached) for place in places - {GATEWAYS})
+
+    def _wrongly_refused(self, test: PolicyTest, results: list[list[_Outcome]]) -> _Outcome | None:
+        """Return an outcome that contradicts `expect: accepted`."""
+        for outcomes in results:
+            if not any(outcome.reached for outcome in outcomes):
+                sample = outcomes[0].sample
+                if test.destination or not self._is_for_other_family(sample, results):
+                    on_segments = (o for o in outcomes if self._is_direct(o.sample))
+                    return next(on_segments, outcomes[0])
+        return None
+
+    def _is_direct(self, sample: Sample) -> bool:
+        """Return True if a sample is addressed to a gateway on the segment where it arrives."""
+        _, segment = self._site.gateways.get(sample.destination, ("", ""))
+        return segment == sample.from_place
+
+    def _is_for_other_family(self, sample: Sample, results: list[list[_Outcome]]) -> bool:
+        """Return True if a sample's port is forwarded only in the other, tested family."""
+        if sample.to_place != GATEWAYS:
+            return False
+        families = self._site.forwarded_families(sample.service)
+        if not families or address_of(sample.source).version in families:
+            return False
+        for outcomes in results:
+            for outcome in outcomes:
+                is_forwarded = outcome.reached - {outcome.sample.destination}
+                if is_forwarded and outcome.sample.to_place == GATEWAYS:
+                    return True
+        return False
+
+    def _explain(
+        self, gateway: GatewayView, failures: dict[int, _Outcome]
+    ) -> dict[int, ConfigProblem]:
+        """Trace the packet of each failed test, and return the problems by the tests' numbers."""
+        problems = {}
+        with described_sandbox(gateway, self._other_devices) as sandbox:
+            ruleset = self._ruleset(gateway.name, merged=False)
+            ways = [outcome.way for outcome in failures.values()]
+            tracer = PacketTracer(sandbox, ruleset, self._document, self._policy.nft_text, ways)
+            for number, outcome in failures.items():
+                sample = outcome.sample
+                route_remote_addresses(gateway, self._way_out(gateway, sample) or "")
+                trace = tracer.trace(outcome.way, build(sample.packet))
+                fate = f"is {trace.verdict}: {trace.why}"
+                if not (trace.passes or trace.verdict == "taken"):
+                    if outcome.reached:
+                        fate = f"passes when a limit, a time or the like differs; now it {fate}"
+                    elif not outcome.certain:
+                        fate = "meets too many limits and random choices to try them all"
+                expected = self._policy.tests[number].expect
+                message = f"expected {expected}, but {_describe(sample)} {fate}"
+                problems[number] = self._problem(number, message)
+        return problems
+
+
+def _describe(sample: Sample) -> str:
+    """Return the protocol, addresses, ports and places of a sample."""
+    protocol, port = divmod(sample.service, 65536)
+    names = {number: name for name, number in IP_PROTOCOLS.items()}
+    names |= {IPPROTO_ICMP: f"icmp type {port}", IPPROTO_ICMPV6: f"icmpv6 type {port}"}
+    ends = []
+    for value, its_port in ((sample.source, sample.source_port), (sample.destination, port)):
+        address = address_of(value)
+        host = f"[{address}]" if address.version == 6 else address
+        ends.append(f"{host}:{its_port}" if protocol in WITH_PORTS else str(address))
+    name = names.get(protocol, f"protocol {protocol}")
+    target = "self" if sample.to_place == GATEWAYS else sample.to_place
+    return f"{name} {ends[0]} to {ends[1]} ({sample.from_place} to {target})"

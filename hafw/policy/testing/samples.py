@@ -1,0 +1,336 @@
+"""Choose the sample packets that a policy's test stands for. Pure.
+
+The addresses and ports that the policy mentions cut each field into pieces. A value from each
+piece gets a bit mask of the entries that match it. Of all combinations of values, one is kept for
+each set of entries that match together. This keeps the samples few, and includes the combination
+that no entry mentions.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
+from itertools import pairwise, product
+from typing import NamedTuple
+
+from hafw.flow import AF_INET, AF_INET6, IPPROTO_ICMP, IPPROTO_ICMPV6, Tuple
+from hafw.policy.schema.conditions import TRANSPORTS
+from hafw.policy.schema.expectations import PolicyTest
+from hafw.policy.testing.ranges import (
+    EVERYTHING,
+    FAMILIES,
+    Ranges,
+    address_of,
+    common,
+    contains,
+    of_ports,
+    of_values,
+    union,
+    without,
+)
+from hafw.policy.testing.traffic import GATEWAYS, SiteTraffic, Traffic
+from hafw.policy.trace.packets import WITH_PORTS
+
+ENTRIES_AT_ONCE = 64
+"""So many entries are combined with each other, so that the work grows linearly with a policy."""
+RANGES_MAX = 16
+"""So many ranges of a long list yield samples."""
+SOURCE_PORT = 49152
+
+_ICMP = {4: of_ports(IPPROTO_ICMP), 6: of_ports(IPPROTO_ICMPV6)}
+_PING = of_values([IPPROTO_ICMP << 16 | 8, IPPROTO_ICMPV6 << 16 | 128])
+_PORT_ZERO = of_values(protocol << 16 for protocol in WITH_PORTS)
+_USUAL = (of_ports("tcp"), of_ports("udp"), _PING, of_ports("gre"))
+"""The kinds of traffic that are tried even if the policy does not mention them."""
+
+
+class Sample(NamedTuple):
+    """The first packet of a flow, with the places that it comes from and is addressed to."""
+
+    from_place: str
+    to_place: str
+    source: int
+    destination: int
+    service: int
+    source_port: int
+
+    @property
+    def packet(self) -> Tuple:
+        """The packet's conntrack tuple."""
+        source = address_of(self.source).packed
+        destination = address_of(self.destination).packed
+        family = AF_INET if len(source) == 4 else AF_INET6
+        protocol, port = divmod(self.service, 65536)
+        if protocol in WITH_PORTS:
+            return Tuple(family, protocol, source, destination, self.source_port, port)
+        if protocol in (IPPROTO_ICMP, IPPROTO_ICMPV6):
+            return Tuple(family, protocol, source, destination, 1, (port & 0xFF) << 8)
+        return Tuple(family, protocol, source, destination, 0, 0)
+
+
+Alternatives = tuple[Sample, ...]
+"""Samples that differ only in the gateway's address, or in the way to a remote address. The
+traffic is accepted if one of them passes.
+"""
+
+
+class _End(NamedTuple):
+    """Some senders or receivers: their addresses, and the places at one of which they are."""
+
+    places: tuple[str, ...]
+    addresses: Ranges
+
+
+class Sampler:
+    """The source of the samples for the tests of one policy."""
+
+    def __init__(self, site: SiteTraffic) -> None:
+        self._site = site
+        self._tests = [(test, site.traffic_of(test)) for test in site.policy.tests]
+        self._families = {place: site.families(place) for place in site.networks}
+        self._families[GATEWAYS] = EVERYTHING
+        protocols = [of_ports(name) for name in TRANSPORTS]
+        for entry in site.mentioned:
+            is_open = contains(entry.services, EVERYTHING[0][1])
+            if not is_open:
+                protocols.append(entry.services)
+        # Most other ICMP types begin no flow, and gateways always accept IGMP.
+        special = union([*_ICMP.values(), of_ports("igmp")])
+        self._open_services = union([without(union(protocols), special), *_USUAL])
+
+    def samples(self, number: int) -> Iterator[Alternatives]:
+        """Yield the samples of a test, except those that a narrower test is about."""
+        test, traffic = self._tests[number]
+        exceptions = []
+        for other, its_traffic in self._tests:
+            is_within = other.expect != test.expect and _is_within(its_traffic, traffic)
+            if is_within and not _is_within(traffic, its_traffic):
+                exceptions.append(its_traffic)
+        pairs = list(product(self._senders(test, traffic), self._receivers(test, traffic)))
+        # The hosts of one place do not need a gateway to reach each other.
+        apart = []
+        for senders, receivers in pairs:
+            is_routed = test.destination and common(receivers.addresses, self._site.remote)
+            if is_routed or senders.places != receivers.places:
+                apart.append((senders, receivers))
+        for (senders, receivers), family in product(apart or pairs, FAMILIES):
+            for samples in self._between(number, senders, receivers, family, exceptions):
+                kept = tuple(sample for sample in samples if self._counts(sample, exceptions))
+                if kept:
+                    yield kept
+
+    def _counts(self, sample: Sample, exceptions: list[Traffic]) -> bool:
+        """Return True if both places have the sample's family, and no exception covers it."""
+        return (
+            contains(self._families[sample.from_place], sample.source)
+            and contains(self._families[sample.to_place], sample.source)
+            and not any(_covers(exception, sample) for exception in exceptions)
+        )
+
+    def _senders(self, test: PolicyTest, traffic: Traffic) -> list[_End]:
+        """Return the senders of a test. A refusal must hold for remote sources from any place."""
+        site = self._site
+        outside = frozenset(site.networks) if test.expect == "refused" else site.outside
+        named = common(traffic.sources, site.usable) if test.source else ()
+        return self._ends(traffic.from_places, traffic.sources, named, outside)
+
+    def _receivers(self, test: PolicyTest, traffic: Traffic) -> list[_End]:
+        """Return the receivers of a test."""
+        site = self._site
+        wanted = traffic.destinations
+        named = common(wanted, site.remote) if test.destination else ()
+        ends = self._ends(traffic.to_places, wanted, named, site.outside)
+        if test.expect == "refused":
+            for zone in map(frozenset, site.policy.zones.values()):
+                behind = common(self._behind(zone), wanted)
+                for place in sorted(zone & (traffic.to_places or zone) - site.outside):
+                    ends.append(_End((place,), behind))
+        if not test.to or GATEWAYS in traffic.to_places:
+            ends.append(_End((GATEWAYS,), common(of_values(site.gateways), wanted)))
+        return [end for end in ends if end.addresses]
+
+    def _behind(self, zone: frozenset[str]) -> Ranges:
+        """Return the remote destinations that rules name together with exactly this zone."""
+        site = self._site
+        local = union(site.networks.values())
+        named = {entry.destinations for entry in site.mentioned if entry.to_places == zone}
+        return common(union(_apart_from(ranges, local) for ranges in named), site.remote)
+
+    def _ends(
+        self, places: frozenset[str], wanted: Ranges, named: Ranges, outside: frozenset[str]
+    ) -> list[_End]:
+        """Return the hosts among `wanted` at some places, or at all if there are none.
+
+        Addresses in `named` are taken to be at the places, even if cluster.yaml does not say so.
+        """
+        site = self._site
+        remote = common(site.remote, wanted)
+        ends = []
+        if named and not places:
+            has_uplink = bool(outside - site.cluster.devices.keys())
+            ends.append(_End(tuple(sorted(outside if has_uplink else site.networks)), remote))
+            remote = named = ()
+        chosen = sorted(places - {GATEWAYS} if places else site.networks)
+        if named:
+            local = union(site.networks[place] for place in chosen)
+            named = common(named, _apart_from(wanted, local))
+        for place in chosen:
+            ends.append(_End((place,), common(site.hosts[place], wanted)))
+            is_outside = place in outside or not site.hosts[place]
+            ends.append(_End((place,), union([named, remote if is_outside else ()])))
+        return [end for end in ends if end.addresses]
+
+    def _between(
+        self, number: int, senders: _End, receivers: _End, family: int, exceptions: list[Traffic]
+    ) -> Iterator[list[Sample]]:
+        """Yield a test's samples of one family between two ends."""
+        test, traffic = self._tests[number]
+        services = self._open_services if traffic.services == EVERYTHING else traffic.services
+        domain = Traffic(
+            common(senders.addresses, FAMILIES[family]),
+            common(receivers.addresses, FAMILIES[family]),
+            without(services, union([_PORT_ZERO, _ICMP[6 if family == 4 else 4]])),
+        )
+        if not (domain.sources and domain.destinations and domain.services):
+            return
+        is_local = receivers.places == (GATEWAYS,)
+        # After DNAT, the rules for another zone, address and port apply.
+        may_translate = is_local or bool(test.destination)
+        entries = list(_own_entries(traffic))
+        for entry in self._site.mentioned:
+            leads_there = may_translate or _applies(entry.to_places, receivers.places)
+            if leads_there and _applies(entry.from_places, senders.places):
+                entries.append(entry)
+        ways = list(product(senders.places, receivers.places))
+        gateways = self._gateway_addresses(domain, senders) if is_local else []
+        for start in range(0, len(entries), ENTRIES_AT_ONCE):
+            part = [*entries[start : start + ENTRIES_AT_ONCE], *exceptions]
+            columns = [entry.destinations for entry in part]
+            targets: list[tuple[int, Sequence[int]]]
+            if not is_local:
+                values = _values(domain.destinations, columns)
+                targets = [(mask, [value]) for mask, value in values.items()]
+            elif test.destination:
+                targets = [(-1, [address]) for address in gateways]
+            else:
+                targets = [(-1, gateways)]
+            for index, source, service, port in _combine(domain, part, targets, may_translate):
+                yield [
+                    Sample(way_in, way_out, source, destination, service, port)
+                    for destination, (way_in, way_out) in product(targets[index][1], ways)
+                ]
+
+    def _gateway_addresses(self, domain: Traffic, senders: _End) -> list[int]:
+        """Return the gateways' addresses in a domain, the VIPs next to the senders first."""
+        ranks = {}
+        for address, (owner, segment) in self._site.gateways.items():
+            if contains(domain.destinations, address):
+                ranks[address] = segment not in senders.places, owner in self._site.cluster.nodes
+        return sorted(ranks, key=ranks.__getitem__)
+
+
+def _combine(
+    domain: Traffic,
+    entries: list[Traffic],
+    targets: list[tuple[int, Sequence[int]]],
+    may_translate: bool,
+) -> Iterator[tuple[int, int, int, int]]:
+    """Yield target index, source, service and source port for each set of matching entries."""
+    sources = _values(domain.sources, [entry.sources for entry in entries])
+    services = _values(domain.services, [entry.services for entry in entries])
+    ports = {1 << bit: entry.source_port for bit, entry in enumerate(entries) if entry.source_port}
+    pairs: dict[object, tuple[int, int, int]] = {}
+    for (source_mask, source), index in product(sources.items(), range(len(targets))):
+        mask = source_mask & targets[index][0]
+        pairs.setdefault((source, index) if may_translate else mask, (mask, source, index))
+    seen: set[int] = set()
+    for pair_mask, source, index in pairs.values():
+        if may_translate:
+            seen.clear()
+        for service_mask, service in services.items():
+            if (mask := pair_mask & service_mask) not in seen:
+                seen.add(mask)
+                named = {port for bit, port in ports.items() if may_translate or bit & mask}
+                for port in (SOURCE_PORT, *sorted(named)):
+                    yield index, source, service, port
+
+
+def _values(domain: Ranges, columns: list[Ranges]) -> dict[int, int]:
+    """Return a value of the domain for each bit mask of the columns that contain one.
+
+    It is the middle of the largest piece, which other entries are least likely to single out.
+    """
+    bits: dict[Ranges, int] = {}
+    for bit, column in enumerate(columns):
+        bits[column] = bits.get(column, 0) | 1 << bit
+    cuts = set()
+    for column in (EVERYTHING, *bits):
+        for low, high in _some(common(domain, column)):
+            cuts |= {low, high + 1}
+    sizes = {(low + end) // 2: end - low for low, end in pairwise(sorted(cuts))}
+    values = [value for value in sizes if contains(domain, value)]
+    masks = dict.fromkeys(values, 0)
+    for column, mask in bits.items():
+        spans = common(column, of_values(values)) if len(column) > RANGES_MAX else column
+        for low, high in spans:
+            for value in values[bisect_left(values, low) : bisect_right(values, high)]:
+                masks[value] |= mask
+    return {masks[value]: value for value in sorted(values, key=sizes.__getitem__)}
+
+
+def _some(ranges: Ranges) -> Ranges:
+    """Return at most `RANGES_MAX` of the ranges, evenly spread."""
+    return ranges[:: 1 + max(0, len(ranges) - 1) // RANGES_MAX]
+
+
+def _apart_from(ranges: Ranges, others: Ranges) -> Ranges:
+    """Return those of the ranges that have no value in common with `others`."""
+    return tuple(span for span in ranges if not common((span,), others))
+
+
+def _own_entries(test: Traffic) -> Iterator[Traffic]:
+    """Yield entries that make samples of what a test lists, even if no rule tells it apart."""
+    for span in _some(test.sources):
+        yield Traffic(sources=(span,))
+    for span in _some(test.destinations):
+        yield Traffic(destinations=(span,))
+    for span in test.services:
+        yield Traffic(services=(span,))
+    for services in _USUAL:
+        yield Traffic(services=services)
+
+
+def _applies(named: frozenset[str], places: Sequence[str]) -> bool:
+    """Return True if an entry names one of the places, or names none."""
+    return not named or not named.isdisjoint(places)
+
+
+def _covers(test: Traffic, sample: Sample) -> bool:
+    """Return True if a test is about a sample."""
+    return (
+        contains(test.services, sample.service)
+        and contains(test.sources, sample.source)
+        and contains(test.destinations, sample.destination)
+        and _applies(test.from_places, [sample.from_place])
+        and _applies(test.to_places, [sample.to_place])
+    )
+
+
+def _is_within(inner: Traffic, outer: Traffic) -> bool:
+    """Return True if no field of one test is wider than that of another.
+
+    Addresses without a zone count as narrower than a zone.
+    """
+    for places, addresses, outer_places, outer_addresses in (
+        (inner.from_places, inner.sources, outer.from_places, outer.sources),
+        (inner.to_places, inner.destinations, outer.to_places, outer.destinations),
+    ):
+        if places:
+            fits = places <= outer_places
+        else:  # A set that begins at 0 is a whole family, or has only exceptions.
+            starts = [family[0][0] for family in FAMILIES.values()]
+            is_open = any(contains(addresses, start) for start in starts)
+            fits = not is_open and addresses != outer_addresses
+        if (outer_places and not fits) or without(addresses, outer_addresses):
+            return False
+    return not without(inner.services, outer.services)

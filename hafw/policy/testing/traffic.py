@@ -1,0 +1,220 @@
+"""The traffic that each rule and test is about, and where the hosts of a site are. Pure.
+
+This only guides the choice of samples. The kernel decides what happens to them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from ipaddress import ip_network
+from typing import NamedTuple
+
+from hafw.config.model import ClusterConfig
+from hafw.policy.compiler.expressions import Net
+from hafw.policy.compiler.segment_networks import segment_networks
+from hafw.policy.schema.addresses import Entry, list_of
+from hafw.policy.schema.conditions import TRANSPORTS, Conditions, enabled
+from hafw.policy.schema.expectations import PolicyTest
+from hafw.policy.schema.model import Policy
+from hafw.policy.schema.nat import Dnat, Netmap, Redirect
+from hafw.policy.testing.ranges import (
+    EVERYTHING,
+    FAMILIES,
+    Ranges,
+    common,
+    contains,
+    of_list,
+    of_ports,
+    of_service,
+    of_values,
+    union,
+    without,
+)
+
+GATEWAYS = "(self)"
+"""The place of the gateways' addresses and VIPs. Other places are segments and devices."""
+
+
+def of_networks(networks: Iterable[Net]) -> Ranges:
+    """Return the set of the addresses in some networks."""
+    return of_list(list_of(networks))
+
+
+_UNICAST = without(
+    of_networks(map(ip_network, ("0.0.0.0/0", "64:ff9b::/32", "2000::/3", "fc00::/7"))),
+    of_networks(map(ip_network, ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3"))),
+)
+
+
+class Traffic(NamedTuple):
+    """The packets that an entry of the policy is about. No places means that it names none."""
+
+    sources: Ranges = EVERYTHING
+    destinations: Ranges = EVERYTHING
+    services: Ranges = EVERYTHING
+    from_places: frozenset[str] = frozenset()
+    to_places: frozenset[str] = frozenset()
+    source_port: int | None = None
+
+
+class SiteTraffic:
+    """The places and addresses of a cluster, and the traffic that its policy mentions.
+
+    `hosts` are the addresses in each place's networks, and `remote` those of no place. `outside`
+    are the places that lead to remote addresses. `gateways` maps each VIP and each address of a
+    gateway to its group or node, and its segment.
+    """
+
+    def __init__(self, policy: Policy, cluster: ClusterConfig) -> None:
+        self.policy = policy
+        self.cluster = cluster
+        self._lists = {name: of_list(entries) for name, entries in policy.addresses.items()}
+        self._services: dict[str, Ranges] = {}
+        self.gateways: dict[int, tuple[str, str]] = {}
+        self.networks: dict[str, Ranges] = {}
+        reserved = []
+        for name, node in cluster.nodes.items():
+            reserved += [int(link.address.ip) for link in node.links.values()]
+            for segment, networks in segment_networks(cluster, node).items():
+                known = self.networks.get(segment, ())
+                self.networks[segment] = union([known, of_networks(networks)])
+                for own in node.segments[segment].addresses:
+                    reserved.append(int(own.ip))
+                    if own.network.num_addresses > 2:
+                        reserved += [int(own.network[0]), int(own.network[-1])]
+                    if node.role == "gateway" and not own.ip.is_link_local:
+                        self.gateways[int(own.ip)] = name, segment
+        for name, group in cluster.groups.items():
+            for segment, vips in group.routable_vips.items():
+                self.gateways |= dict.fromkeys(map(int, vips), (name, segment))
+        self.networks |= dict.fromkeys(cluster.devices, ())
+        self.usable = without(_UNICAST, of_values([*reserved, *self.gateways]))
+        self.hosts = {place: common(own, self.usable) for place, own in self.networks.items()}
+        self.remote = without(self.usable, union(self.networks.values()))
+        self.outside = self._outside_places()
+        self.mentioned = list(self._mentioned())
+
+    def _outside_places(self) -> frozenset[str]:
+        """Return the places that, by the two files, lead to other networks than their own."""
+        found: set[str] = set()
+        translations = [rule for _, rule in self.policy.nat.sources]
+        for rule in translations:
+            found |= self.places(rule.to)
+        for rule in translations:
+            found -= self.places(set(rule.from_) - {"any"})
+        found |= {uplink.segment for uplink in self.policy.uplinks.values()}
+        routed = self.cluster.routed.segments
+        found |= {name for name in routed if not routed[name].networks}
+        found |= {"wan", *self.policy.zones.get("wan", ()), *self.cluster.devices}
+        return frozenset(found & self.networks.keys())
+
+    def families(self, place: str) -> Ranges:
+        """Return all addresses of the families that a segment has, or else that the site has."""
+        versions: set[int] = set()
+        for node in self.cluster.nodes.values():
+            for segment, port in node.segments.items():
+                if place == segment or place in self.cluster.devices:
+                    versions |= {own.version for own in port.addresses}
+        for group in self.cluster.groups.values():
+            versions |= {vip.version for vip in group.vips.get(place, ())}
+        versions |= {key for key in FAMILIES if common(FAMILIES[key], self.networks[place])}
+        return union(FAMILIES[version] for version in versions or FAMILIES)
+
+    def places(self, zones: Iterable[str] | None) -> frozenset[str]:
+        """Return the places of some zones."""
+        found: set[str] = set()
+        for zone in zones or ():
+            if zone == "self":
+                found.add(GATEWAYS)
+            else:
+                found.update(self.networks if zone == "any" else self.policy.zones[zone])
+        return frozenset(found)
+
+    def addresses(self, entries: Sequence[Entry]) -> Ranges:
+        """Return the addresses of some networks and lists. Live entries are not included."""
+        lists = [self._lists.get(entry, ()) for entry in entries if isinstance(entry, str)]
+        networks = [entry for entry in entries if not isinstance(entry, str)]
+        return union([*lists, of_networks(networks)])
+
+    def _matched(self, item: object, key: str) -> Ranges:
+        """Return the addresses that an entry's `source` or `destination` matches."""
+        entries = getattr(item, key, None)
+        found = self.addresses(entries) if entries else EVERYTHING
+        excepted = getattr(item, f"except_{key}", None)
+        return without(found, self.addresses(excepted)) if excepted else found
+
+    def _service(self, name: str) -> Ranges:
+        """Return the set of a named service."""
+        if name not in self._services:
+            self._services[name] = of_service(self.policy.service(name))
+        return self._services[name]
+
+    def traffic_of(self, item: Conditions | PolicyTest) -> Traffic:
+        """Return the traffic that a test, or an entry with a rule's conditions, is about."""
+        services = [self._service(name) for name in item.services or ()]
+        services += [of_ports(key, getattr(item, key)) for key in TRANSPORTS if getattr(item, key)]
+        excepted = union(map(self._service, getattr(item, "except_services", None) or ()))
+        source_ports = getattr(item, "source_ports", None)
+        return Traffic(
+            self._matched(item, "source"),
+            self._matched(item, "destination"),
+            without(union(services) or EVERYTHING, excepted),
+            self.places(getattr(item, "from_", None)),
+            self.places(getattr(item, "to", None)),
+            source_ports[0][1] if source_ports else None,
+        )
+
+    def _forwarded(self, rule: Dnat | Redirect) -> Traffic:
+        """Return the traffic that a port forward or a redirect takes."""
+        services = []
+        for protocol in rule.protocol:
+            if protocol == "any":
+                services.append(EVERYTHING)
+            elif protocol == "icmp":
+                services.append(self._service("icmp"))
+            else:
+                services.append(of_ports(protocol, rule.ports or [(0, 65535)]))
+        destinations = self._matched(rule, "destination")
+        if isinstance(rule, Dnat) and not rule.destination:
+            destinations = of_values(map(int, rule.vip) if rule.vip else self.gateways)
+        return Traffic(self._matched(rule, "source"), destinations, union(services))
+
+    def forwarded_families(self, service: int) -> set[int]:
+        """Return the IP versions in which port forwards have targets for a service."""
+        found: set[int] = set()
+        for _, rule in self.policy.nat.destinations:
+            if contains(self._forwarded(rule).services, service):
+                found |= {target.address.version for target in rule.to}
+        return found
+
+    def _mapped(self, netmap: Netmap, rules: list[Traffic]) -> Iterator[Traffic]:
+        """Yield the traffic to a 1:1 NAT, and that of the rules for it, by outside addresses."""
+        yield Traffic(self._matched(netmap, "destination"), of_networks([netmap.outside]))
+        inside = of_networks([netmap.inside])
+        shift = int(netmap.outside[0]) - int(netmap.inside[0])
+        for rule in rules:
+            if rule.destinations != EVERYTHING and (hosts := common(rule.destinations, inside)):
+                outside = tuple((low + shift, high + shift) for low, high in hosts)
+                yield rule._replace(destinations=outside, to_places=frozenset())
+
+    def _mentioned(self) -> Iterator[Traffic]:
+        """Yield the traffic of every entry that can decide about a packet."""
+        policy = self.policy
+        ssh = of_ports("tcp", [(22, 22)])
+        yield Traffic(self.addresses(policy.ssh_from), of_values(self.gateways), ssh)
+        for _, forward in policy.nat.destinations:
+            yield self._forwarded(forward)
+        for _, mark in enabled(policy.marks):
+            yield self.traffic_of(mark)
+        for _, untracked in enabled(policy.notrack):
+            request = self.traffic_of(untracked)
+            yield request
+            for _, service in request.services:  # Replies pass without a request.
+                yield Traffic(
+                    request.destinations, request.sources, EVERYTHING,
+                    request.to_places, request.from_places, service & 0xFFFF,
+                )  # fmt: skip
+        rules = [self.traffic_of(rule) for rule in policy.enabled_rules]
+        for _, netmap in policy.nat.maps:
+            yield from self._mapped(netmap, rules)
+        yield from rules

@@ -1,0 +1,44 @@
+"""Test in a lab that a policy's tests stop every apply, and nothing else."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.own_lab import FOLDER, TOLERANT_TIMERS, own_lab
+
+pytestmark = pytest.mark.integration
+HAFWCTL = str(Path(sys.executable).with_name("hafwctl"))
+POLICY = (FOLDER / "policy.yaml").read_text() + "addresses: {banned: {live: true}}\n"
+FAILING = POLICY + "tests: [{from: wan, to: self, tcp: 8080, expect: refused}]\n"
+PASSING = FAILING.replace("expect: refused", "expect: accepted")
+
+
+def test_failing_tests_stop_an_apply_but_no_boot_list_change_or_rollback(lab_alone, tmp_path):
+    with own_lab(tmp_path, f"lease: {TOLERANT_TIMERS}", FAILING) as lab:
+
+        def hafwctl(words, code=0):
+            process = lab.spawn("gw1", [HAFWCTL, *words.split()], stdout=-1, stderr=-1, text=True)
+            output = "".join(process.communicate(timeout=200))
+            assert process.returncode == code, output
+            return output
+
+        hafwctl("set add banned 203.0.113.66")
+        policy = lab.config_file.with_name("policy.yaml")
+        policy.write_text(FAILING + "clamp_mss: true\n")
+        for command in (
+            "config apply --yes",
+            "config apply --local --node gw1",
+            "policy apply",
+            "policy apply --local",
+            "policy check",
+        ):
+            output = hafwctl(command, 1)
+            assert "tests.0: expected refused" in output
+            assert "nat.dnat.0" in output
+        policy.write_text(PASSING)
+        hafwctl("config apply --yes")
+        assert hafwctl("policy show --text") == PASSING
+        hafwctl("config rollback --yes")
+        assert hafwctl("policy show --text") == FAILING
+        hafwctl("policy rollback 0")

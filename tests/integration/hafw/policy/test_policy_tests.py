@@ -1,0 +1,192 @@
+"""Test the key `tests` of policy.yaml with real packets, in the cluster of the reference site."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from hafw.policy.reader import load_policy
+from hafw.policy.testing import run
+from hafw.setup.node_files import check_texts
+from hafw.validation import check_file
+from tests.support.paths import ROOT
+
+pytestmark = pytest.mark.integration
+CLUSTER = ROOT / "examples/site/cluster.yaml"
+HEAD = """\
+zones: {lan: [lan], guest: [guest], dmz: [dmz], wan: [wan], vpn: [branch]}
+addresses:
+  office: [203.0.113.7, "2001:db8:f::7"]
+  private: [10.0.0.0/8, 192.0.2.0/24]
+  banned: {live: true}
+"""
+GUESTS = "from: guest, to: lan, expect: refused"
+STRANGERS = "from: wan, to: self, tcp: 2222, expect: refused"
+OFFICE = "source: office, to: self, tcp: 2222, expect: accepted"
+FORWARD = "on: wan, ports: 2222, to: 192.0.2.10:22"
+
+
+@pytest.fixture
+def check(tmp_path):
+    """Return a function that checks a policy and returns its errors. It ignores warnings."""
+
+    def errors(tests, rules=(), more=""):
+        text = HEAD + "tests:\n" + "".join(f"  - {{{test}}}\n" for test in tests)
+        text += "rules: [" + ", ".join(f"{{{rule}}}" for rule in rules) + "]\n"
+        (tmp_path / "policy.yaml").write_text(text + more)
+        report = check_file(tmp_path / "policy.yaml", CLUSTER)
+        assert report.problems or "tests" in dict(report.facts), report.notes
+        return "\n".join(report.lines).replace(f"{tmp_path}/", "")
+
+    return errors
+
+
+def nat(entry, kind="dnat"):
+    return f"nat: {{{kind}: [{{{entry}}}]}}\n"
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        "from: wan, to: lan, source: office, destination: 192.0.2.10, tcp: 22, action: accept",
+        "from: wan, except_source: office, tcp: 2222, action: drop",
+        "from: wan, to: self, except_source: office, destination: 198.51.100.254, tcp: 2222, "
+        "action: drop",
+    ],
+    ids=["accept", "drop", "drop-to-self"],
+)
+def test_a_rule_that_fails_to_limit_a_port_forward_is_refused(check, rule):
+    [error] = check([GUESTS, STRANGERS, OFFICE], [rule], nat(FORWARD)).splitlines()
+    assert error.startswith("policy.yaml:8: tests.1: expected refused, but tcp ")
+    assert "to 198.51.100.254:2222 (wan to self)" in error
+    assert "accepted by nat.dnat.0 (policy.yaml:11)" in error
+
+
+def test_a_limited_port_forward_passes(check):
+    tests = [GUESTS, STRANGERS, OFFICE]
+    drop = "from: wan, to: lan, except_source: office, tcp: 22, action: drop"
+    assert check(tests, [], nat(f"{FORWARD}, source: office")) == ""
+    assert check(tests, [drop], nat(FORWARD)) == ""
+    assert "tcp 203.0.113.7:" in check([STRANGERS], [drop], nat(FORWARD))
+    assert "tests.1" in check(tests, [], nat(f"{FORWARD}, source: 203.0.113.6/31"))
+    assert "tests.2: expected accepted" in check(tests)
+
+
+def test_a_port_forward_of_both_families_must_work_in_both(check):
+    forward = 'on: wan, ports: 2222, to: [192.0.2.10, "2001:db8:1::10"], source: '
+    assert check([OFFICE], [], nat(forward + "office")) == ""
+    mistyped = '[203.0.113.7, "2001:db8:f::8"]'
+    assert "[2001:db8:f::7]" in check([OFFICE], [], nat(forward + mistyped))
+
+
+def test_an_ipv4_exception_that_opens_ipv6_is_refused(check):
+    tests = [GUESTS, "from: guest, to: wan, destination: office, expect: accepted"]
+    error = check(tests, ["from: guest, except_destination: private, action: accept"])
+    assert "2001:db8:1:" in error
+    assert "accepted by rules.0 (policy.yaml:9)" in error
+    both = 'from: guest, except_destination: [private, "2001:db8:1::/64"], action: accept'
+    assert check(tests, [both]) == ""
+
+
+@pytest.mark.parametrize(
+    "hole",
+    [
+        "source: 10.0.2.77, destination: 192.0.2.9, udp: 631",
+        "source: 172.16.0.0/24",
+        "destination: 172.16.0.0/24",
+        "source_ports: 53, udp: 1024-65535",
+        "services: ping",
+        "sctp: 9",
+        "limit: 1/hour",
+        "tcp: 80, synproxy: true",
+    ],
+)
+def test_a_small_hole_among_many_rules_is_found(check, hole):
+    rules = [f"source: 10.0.2.{n}, tcp: {1000 + n}, action: drop" for n in range(10, 110)]
+    assert "rules.100 " in check(
+        [GUESTS], [*rules, f"from: guest, to: lan, {hole}, action: accept"]
+    )
+
+
+def test_limits_and_times_do_not_decide_the_result(check):
+    limited = "from: guest, to: lan, limit: 1/hour, action: accept"
+    assert check(["from: guest, to: lan, expect: accepted"], [limited]) == ""
+    past = "from: guest, to: lan, nft: 'meta time < \"2001-01-01\"', action: accept"
+    assert "passes when a limit, a time" in check([GUESTS], [past])
+
+
+def test_a_narrower_test_is_an_exception_and_an_equal_one_is_not(check):
+    rules = ["from: lan, tcp: 25, action: reject", "from: lan, to: [wan, vpn], action: accept"]
+    wide = "from: lan, to: [wan, vpn], expect: accepted"
+    assert "rejected: by rules.0" in check([wide], rules)
+    assert check([wide, "from: lan, to: [wan, vpn], tcp: 25, expect: refused"], rules) == ""
+    assert "tests.1" in check([GUESTS, "from: guest, to: lan, expect: accepted"])
+
+
+def test_a_redirected_packet_counts_where_it_arrives(check):
+    redirect = "on: guest, protocol: udp, ports: 53, to: "
+    assert check([GUESTS], [], nat(redirect + "10.0.3.53", "redirect")) == ""
+    assert "nat.redirect.0" in check([GUESTS], [], nat(redirect + "192.0.2.53", "redirect"))
+
+
+def test_access_to_a_zone_is_no_access_to_the_gateways(check):
+    rules = ["from: lan, to: any, action: accept"]
+    assert check(["from: lan, to: self, expect: refused"], rules) == ""
+    assert "is dropped" in check(["from: lan, to: self, tcp: 22, expect: accepted"], rules)
+
+
+def test_a_forged_source_can_be_tested(check):
+    forged = "from: wan, source: 192.0.2.7, to: dmz, expect: accepted"
+    assert "belongs to another segment" in check([forged], ["action: accept"])
+
+
+@pytest.mark.parametrize(
+    ("test", "error"),
+    [
+        ("source: [office, banned]", "banned has no samples"),
+        ("source: 10.0.2.7, destination: '2001:db8:1::7'", "has no samples"),
+        ("to: self, destination: 192.0.2.7", "has no samples"),
+        ("to: dmz, destination: 192.0.2.7", "has no samples"),
+        ("from: gust", "did you mean guest?"),
+        ("source: ofice", "did you mean office?"),
+        ("services: shh", "no service is named shh"),
+        ("from: self", "cannot be tested"),
+        ("from: []", "tests.0.from"),
+    ],
+)
+def test_a_test_that_checks_nothing_is_an_error(check, test, error):
+    found = check([f"{test}, expect: refused"])
+    assert found.startswith("policy.yaml:7: tests.0")
+    assert error in found
+
+
+def test_too_many_samples_are_refused(check, monkeypatch):
+    monkeypatch.setattr(run, "SAMPLES_MAX", 3)
+    assert "more than 3 samples" in check([GUESTS])
+
+
+def test_check_says_when_it_cannot_run_the_tests(check, tmp_path):
+    assert check([OFFICE])
+    hafwctl = Path(sys.executable).with_name("hafwctl")
+    command = [hafwctl, "check", tmp_path / "policy.yaml", "--cluster", CLUSTER]
+    output = subprocess.check_output(["setpriv", "--bounding-set=-sys_admin", *command], text=True)
+    assert "the tests were NOT run" in output
+    assert "the tests were NOT run" in check_file(tmp_path / "policy.yaml").notes[-1]
+
+
+def test_a_restore_ignores_failing_tests(check, tmp_path):
+    assert check([OFFICE])
+    policy = (tmp_path / "policy.yaml").read_text()
+    assert check_texts(CLUSTER.read_text(), policy, is_installed=True).ok
+
+
+def test_a_policy_without_tests_keeps_the_form_that_is_hashed():
+    assert "tests" not in load_policy(ROOT / "hafw/lab/policy.yaml").model_dump()
+
+
+@pytest.mark.parametrize("example", ["site", "aws"])
+def test_the_examples_pass_their_tests(example):
+    report = check_file(ROOT / "examples" / example / "policy.yaml")
+    assert report.lines == []
+    assert "tests" in dict(report.facts), report.notes
