@@ -197,7 +197,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
     lease_ns_max: int = LEASE_MS_MAX * NS_PER_MS
     """The longest lease that every voter grants, and that `restart_wait_ns` covers."""
     beacon_ns: int = 20 * NS_PER_MS
-    announce_interval_ns: int = 10_000 * NS_PER_MS
+    announce_interval_ns: int = 1000 * NS_PER_MS
     drift_ppm: int = int(DRIFT * PPM)
     two_node: bool = False
     """True for two voters, of which one may decide alone (`cluster.lease.two_node`)."""
