@@ -2,7 +2,7 @@
 
 A release that assembled its programs accepts no others: its hafwd would set the virtual MAC
 devices down to replace them, and an ACTIVE node would lose packets. The Debian package therefore
-runs this before it is downgraded::
+runs this before it is downgraded to such a release::
 
     python -m hafw._compat.downgrade --node gw1
 

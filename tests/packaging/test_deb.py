@@ -217,10 +217,13 @@ def test_what_it_does_to_a_machine(deb, machine):
     assert machine.sh(pid) == leased
     assert machine.run(*forwarding) == "1\n"
 
-    # Only a downgrade attaches the gate of the first releases.
+    # Only a downgrade to the first releases attaches their gate.
     tag = ("/usr/lib/hafw/bin/python3", "-c", PRINT_GATE_TAG)
+    prerm = ("/var/lib/dpkg/info/hafw.prerm", "upgrade")
+    assert machine.run(*prerm, "0.9.0~dev1743+g0ea2237+deb12") == ""
+    assert "not supported" in machine.run(*prerm, "0.1.0.post1453+g406c472+deb12")
     assert machine.run(*tag).strip() not in RELEASED_TAGS["hafw_gate_in"]
-    assert machine.run("/var/lib/dpkg/info/hafw.prerm", "upgrade", "0.1.0+deb12") == ""
+    assert "VIPs down" not in machine.run(*prerm, "0.1.0+deb12")
     assert machine.run(*tag).strip() in RELEASED_TAGS["hafw_gate_in"]
 
     enabled = "/etc/systemd/system/multi-user.target.wants/hafwd.service"
