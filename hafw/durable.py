@@ -25,11 +25,12 @@ def write_atomically(path: Path, content: bytes, *, mode: int) -> None:
         raise StateError(f"cannot write {path}: {error.strerror}") from None
 
 
-def write_output(path: Path, content: bytes) -> None:
+def write_output(path: Path, content: bytes, *, private: bool = False) -> None:
     """Write a result to a path that the user has named. Raises StateError.
 
     A symbolic link is followed. A FIFO or a character device is written to, a regular file is
-    replaced atomically, and anything else is refused. So is a FIFO that nobody reads.
+    replaced atomically, and anything else is refused. So is a FIFO that nobody reads. A file
+    keeps its mode, and its owner if we may set that. With `private`, only the owner has access.
     """
     try:
         if path.is_fifo() or path.is_char_device():
@@ -38,13 +39,31 @@ def write_output(path: Path, content: bytes) -> None:
                 stream.write(content)
         else:
             target = Path(os.path.realpath(path))
-            with staged_file(target, content, mode=0o644) as temporary:
+            old = target.stat() if target.is_file() else None
+            mode = 0o600 if private or old else 0o644
+            with staged_file(target, content, mode=mode) as temporary:
+                if old:
+                    _copy_access(old, temporary, private=private)
                 os.replace(temporary, target)
             with suppress(OSError):  # Some network file systems cannot fsync a directory.
                 fsync_directory(target.parent)
     except OSError as error:
         reason = "nothing reads from it" if error.errno == errno.ENXIO else error.strerror
         raise StateError(f"cannot write {path}: {reason}") from None
+
+
+def _copy_access(old: os.stat_result, path: Path, *, private: bool) -> None:
+    """Give a file the owner and, unless it is `private`, the mode of the file that it replaces."""
+    fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
+    try:
+        with suppress(OSError):  # A user may choose among their own groups, but not the owner.
+            os.fchown(fd, -1, old.st_gid)
+            os.fchown(fd, old.st_uid, -1)
+        if not private:
+            with suppress(OSError):  # Some file systems have no modes.
+                os.fchmod(fd, old.st_mode & 0o777)
+    finally:
+        os.close(fd)
 
 
 def replace_file(

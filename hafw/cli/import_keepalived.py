@@ -37,6 +37,7 @@ def import_(files: tuple[Path, ...], output: Path | None, force: bool, fmt: str)
 
     A file may be 4 MiB in size with everything it includes, and includes may nest 16 deep.
     """
+    from hafw.durable import write_output
     from hafw.errors import RefusedError
     from hafw.migrate.keepalived.importer import import_files
     from hafw.migrate.keepalived.local_host import read_local_host
@@ -49,15 +50,9 @@ def import_(files: tuple[Path, ...], output: Path | None, force: bool, fmt: str)
         text += "".join(f"# {line}\n" for line in _left_out_lines(to_review))
     if output is not None:
         output.parent.mkdir(parents=True, exist_ok=True)
-        try:
-            with output.open("w" if force else "x", encoding="utf-8") as stream:
-                if imported.has_commands and output.is_file():
-                    output.chmod(0o600)
-                stream.write(text)
-        except FileExistsError:
-            raise RefusedError(
-                f"{output} exists and was left as it is: --force replaces it"
-            ) from None
+        if not force and (output.exists() or output.is_symlink()):
+            raise RefusedError(f"{output} exists and was left as it is: --force replaces it")
+        write_output(output, text.encode(), private=imported.has_commands)
     elif fmt == "pretty":
         click.echo(text, nl=False)
     if fmt == "pretty":

@@ -210,6 +210,7 @@ def draw(folder: Path, gateways: int, groups: int, segments: int) -> None:
     An even number of gateways gets a witness. Each group's order starts with a different gateway.
     Existing files with different content are not overwritten.
     """
+    from hafw.durable import write_output
     from hafw.errors import RefusedError, StateError
     from hafw.lab.config_files import generated_lab_files
 
@@ -223,7 +224,7 @@ def draw(folder: Path, gateways: int, groups: int, segments: int) -> None:
                 f"{names}: already present with different content; nothing was written"
             )
         for file, text in drawn.items():
-            file.write_text(text)
+            write_output(file, text.encode())
     except OSError as error:
         raise StateError(f"cannot write into {folder}: {error.strerror}") from None
     click.echo(f"hafwctl lab up --config {folder}/cluster.yaml", err=True)

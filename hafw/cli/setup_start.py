@@ -21,6 +21,7 @@ from hafw.cli.scope import find_scope
 from hafw.cli.status import collect
 from hafw.conditions import status
 from hafw.conditions.model import FAILURE
+from hafw.durable import write_output
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.paths import NodePaths
 from hafw.process.instance import running_pid
@@ -73,7 +74,7 @@ def _set_unit_node_name(node: str) -> None:
     line = f"HAFW_NODE={node}"
     if line not in text.splitlines():
         text = re.sub(r"(?m)^HAFW_NODE=.*\n?", "", text)
-        _DEFAULTS.write_text(f"{text.rstrip()}\n{line}\n".lstrip())
+        write_output(_DEFAULTS, f"{text.rstrip()}\n{line}\n".lstrip().encode())
 
 
 def wait_until_healthy(node: str, within_s: float, say: Callable[[str], None]) -> None:

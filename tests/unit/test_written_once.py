@@ -38,6 +38,46 @@ MAY_COMMIT_A_FILE = {
     "hafw/report/drill_store.py": "claims a drill by renaming it",
     "hafw/roles/daemon.py": "CommandRunner.replace only looks like Path.replace",
 }
+WRITES_IN_PLACE = (
+    r".*\.write_(text|bytes)|shutil\.copy(2|file|tree)?|os\.O_(CREAT|TRUNC)|open for writing"
+)
+MAY_WRITE_IN_PLACE = {
+    "hafw/durable.py": "the writer",
+    "cluster/leased/era_file.py": "preallocated records",
+    "cluster/raft/journal.py": "the journal",
+    "hafw/accounting/files.py": "logs",
+    "hafw/node/log_copier.py": "logs",
+    "hafw/node/processes.py": "logs",
+    "hafw/web/audit.py": "a log",
+    "cluster/gate/deadlines.py": "a lock",
+    "hafw/node/network/setup.py": "a lock",
+    "hafw/process/instance.py": "locks",
+    "hafw/report/scheduled/worker.py": "a lock",
+    "hafw/accounting/daemon.py": "/proc",
+    "hafw/classifier/worker.py": "/proc",
+    "hafw/kernel/nft/inspection_device.py": "/proc",
+    "hafw/kernel/sysctl.py": "/proc",
+    "hafw/node/daemon.py": "/proc",
+    "hafw/process/runner.py": "/proc",
+    "hafw/cli/setup_command.py": "/proc",
+    "hafw/classifier/startup.py": "a file in memory",
+    "cluster/leased/plan.py": "a file in memory",
+    "hafw/kernel/nft/libnftables.py": "a file in memory",
+    "hafw/setup/node_files.py": "temporary copies to check",
+    "hafw/cli/conditions_reference.py": "generates a page of the manual",
+    "hafw/cli/config_reference.py": "generates pages of the manual",
+    "hafw/cli/reference.py": "generates a page of the manual",
+}
+
+
+def has_writing_mode(call):
+    """Return True if an argument of a call contains a mode such as "w" or "r+b"."""
+    for argument in [*call.args, *call.keywords]:
+        for node in ast.walk(argument):
+            text = str(node.value) if isinstance(node, ast.Constant) else ""
+            if re.fullmatch(r"[rbt]*[wxa+][bt+]*", text):
+                return True
+    return False
 
 
 @cache
@@ -63,6 +103,10 @@ def called_names(source):
         # Of the methods of this name, only that of a path takes a single argument.
         if full_name(call.func).endswith(".replace") and len(call.args) == 1 and not call.keywords:
             names.add("Path.replace")
+        if full_name(call.func) == "os.open":
+            names.update(map(full_name, ast.walk(call)))  # These include the flags.
+        elif full_name(call.func).rpartition(".")[2] == "open" and has_writing_mode(call):
+            names.add("open for writing")
     return names
 
 
@@ -90,6 +134,11 @@ def test_there_is_no_private_writer():
     assert not private, "use hafw.durable"
 
 
+def test_no_file_is_written_in_place():
+    private = modules_that_use(WRITES_IN_PLACE) - MAY_WRITE_IN_PLACE.keys()
+    assert not private, "use hafw.durable"
+
+
 @pytest.mark.parametrize(
     "mistake",
     [
@@ -114,3 +163,17 @@ def test_a_private_runner_is_noticed(mistake):
 )
 def test_a_private_writer_is_noticed(mistake):
     assert uses(COMMITS_A_FILE, mistake)
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        "(directory / name).write_text(text)",
+        "path.open('w' if force else 'x')",
+        "open(path, mode='r+b')",
+        "os.open(path, os.O_WRONLY | os.O_TRUNC)",
+        "shutil.copyfile(draft, path)",
+    ],
+)
+def test_a_write_in_place_is_noticed(mistake):
+    assert uses(WRITES_IN_PLACE, mistake)

@@ -10,6 +10,7 @@ import click
 
 from hafw.cli.scope import DEFAULT_CONFIG, find_scope
 from hafw.cli.show.render import format_option, print_rows
+from hafw.durable import write_output
 from hafw.errors import ConfigError, RefusedError, StateError
 
 if TYPE_CHECKING:
@@ -132,7 +133,7 @@ def _write(texts: dict[Path, str], originals: tuple[Path, ...], *, force: bool) 
                 raise RefusedError(f"{file} exists, and nothing was written: --force replaces it")
         for file, text in reversed(texts.items()):  # Write the policy after the files it names.
             file.parent.mkdir(parents=True, exist_ok=True)
-            file.write_text(text, encoding="utf-8")
+            write_output(file, text.encode())
     except OSError as error:
         raise StateError(f"{file} cannot be written: {error.strerror}") from None
 

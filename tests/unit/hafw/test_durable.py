@@ -59,3 +59,16 @@ def test_output_follows_a_link_and_refuses_a_socket(tmp_path, monkeypatch):
         listener.bind("socket")
         with pytest.raises(StateError, match="not a regular file"):
             write_output(Path("socket"), b"report")
+
+
+@pytest.mark.parametrize(("private", "mode"), [(False, 0o660), (True, 0o600)])
+def test_output_keeps_the_owner_and_never_widens_the_mode(tmp_path, private, mode):
+    file = tmp_path / "cluster.yaml"
+    file.touch()
+    file.chmod(0o660)
+    if os.geteuid() == 0:
+        os.chown(file, 1, 2)
+    old = file.stat()
+    write_output(file, b"new", private=private)
+    new = file.stat()
+    assert (new.st_uid, new.st_gid, new.st_mode & 0o777) == (old.st_uid, old.st_gid, mode)
