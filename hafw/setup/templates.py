@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from hafw.config.new_cluster import recommended_lines
 from hafw.kernel.logins import SSH_PORT
 from hafw.setup.plan import ClusterPlan, FoundDevice, NodePlan
-
-_SELF_TEST = "self_test: {enabled: true}      # the gateways send probes through each other"
 
 
 def cluster_text(plan: ClusterPlan) -> str:
@@ -15,8 +14,7 @@ def cluster_text(plan: ClusterPlan) -> str:
     lines = [
         "# The same file on every node. All keys: /usr/share/doc/hafw/reference/cluster.md",
         f"name: {plan.name}",
-        "start_from: revision            # an edit takes effect with hafwctl config apply",
-        *(() if plan.routed else (_SELF_TEST,)),  # Routed segments carry no probes.
+        *recommended_lines(routed=plan.routed),
         "nodes:",
     ]
     for number, node in enumerate(plan.nodes):
@@ -106,6 +104,13 @@ def policy_text(plan: ClusterPlan) -> str:
         "# From here the gateways answer ssh. Do not lock yourself out.",
         ssh_line(plan.ssh_from),
     ]
+    if plan.outside is not None and inner:
+        lines += [
+            "# An apply refuses a policy that breaks one of these statements.",
+            "tests:",
+            f"  - {{from: {plan.outside}, to: [{', '.join(inner)}], expect: refused}}",
+            f"  - {{from: {plan.outside}, to: self, services: [dns, snmp], expect: refused}}",
+        ]
     lines += rules_head(plan.ssh_from, (plan.ssh_port, *plan.more_ssh_ports))
     if plan.outside is not None:
         lines += _accept(inner, plan.outside)

@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterable, Iterator
 
 from hafw.config.fields import DEVICE_PATTERN
+from hafw.config.new_cluster import recommended_lines
 from hafw.migrate.keepalived.names import escape_unprintable
 from hafw.migrate.keepalived.plan import (
     PlannedCluster,
@@ -43,7 +44,7 @@ def render_cluster_yaml(plan: PlannedCluster, files: Iterable[str]) -> str:
         )
     lines += [
         _commented_line("name: firewall", "choose any name"),
-        _commented_line("start_from: revision", "an edit takes effect with hafwctl config apply"),
+        *recommended_lines(routed=False),
         "nodes:",
     ]
     for number, node in enumerate(plan.nodes, 1):

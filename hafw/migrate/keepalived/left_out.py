@@ -44,7 +44,11 @@ _NAMESPACE = (
     "hafw uses the devices of the network namespace that hafwd runs in",
     "start hafwd in that namespace",
 )
-_MAIL = ("hafw sends no mail", "`hafwctl status --json` for your monitoring")
+_MAIL = (
+    "mail settings are not converted",
+    "`notify` in cluster.yaml, with the mail command from "
+    "/usr/share/doc/hafw/operating/notifications.md",
+)
 _PROCESS = ("it only concerns keepalived's own processes", "")
 _VRRP = ("hafw does not speak VRRP", "")
 _UNKNOWN = ("unknown keyword", "check whether you need it")

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import resource
 from ipaddress import ip_interface
 
 import pytest
@@ -461,6 +462,26 @@ def test_a_file_that_exists_is_replaced_only_if_asked(capsys, files, tmp_path):
     assert "--force" in err
     assert run(capsys, *files, "--output", output, "--force")[0] == 0
     assert output.read_text() != "mine"
+
+
+def test_a_write_that_fails_halfway_keeps_the_old_file(capsys, files, tmp_path):
+    output = tmp_path / "cluster.yaml"
+    output.write_text("mine")
+    run(capsys, *files)  # Python must not write bytecode under the limit.
+    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (100, hard))
+    try:
+        code, _, err = run(capsys, *files, "--output", output, "--force")
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
+    assert (code, output.read_text()) == (1, "mine")
+    assert f"cannot write {output}" in err
+
+
+def test_an_imported_cluster_has_the_settings_of_a_new_one(imported):
+    config = validate(parse_document("x", imported(PAIR).text), ClusterConfig)
+    assert config.self_test.enabled
+    assert config.start_from == "revision"
 
 
 def test_programs_get_the_list(capsys, files):

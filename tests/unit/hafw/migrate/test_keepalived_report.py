@@ -103,3 +103,7 @@ def test_what_is_lost_says_what_to_do(imported, keepalived, conntrackd, what):
     made = imported(instance() + keepalived, CHANNEL + conntrackd)
     (row,) = (row for row in made.left_out if row.what == what)
     assert row.instead
+
+
+def test_mail_settings_point_to_notify(imported):
+    assert "`notify`" in said(imported(instance("smtp_alert")), "smtp_alert")
