@@ -73,7 +73,7 @@ def ruleset_generation() -> int:
 
 def file_tables() -> list[tuple[int, str]]:
     """Return the family and name of the loaded tables that come from a policy's nft files."""
-    return [table for table in all_tables() if table[1].startswith(FILE_TABLE_PREFIX)]
+    return [(family, name) for family, name in all_tables() if name.startswith(FILE_TABLE_PREFIX)]
 
 
 def inet_table_exists(name: str, kept: socket.socket | None = None) -> bool:

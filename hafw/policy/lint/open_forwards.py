@@ -22,7 +22,7 @@ from hafw.policy.lint.samples import (
     refuses,
     yaml_list,
 )
-from hafw.policy.lint.shadowed import Services
+from hafw.policy.lint.shadowed import Services, covers_services
 from hafw.policy.schema.conditions import TRANSPORTS, enabled, families_of
 from hafw.policy.schema.fields import TargetAddress, merge_ports
 from hafw.policy.schema.model import Dnat, Rule
@@ -49,7 +49,7 @@ def missed_port_forwards(sampler: RuleSampler) -> Iterator[str]:
             forward = _Forward(sampler, f"nat.dnat.{index}", dnat, place, target)
             for number, rule in limits:
                 if warning := forward.check(number, rule):
-                    yield warning
+                    yield warning + forward.split_note(rule)
 
 
 def _may_be_a_limit(rule: Rule) -> bool:
@@ -124,7 +124,7 @@ class _Forward:
 
     def check(self, number: int, rule: Rule) -> str | None:
         """Return a warning if a rule is meant to limit this traffic, and fails to."""
-        self._sampler.spend()
+        self._sampler.spend(3)
         if self._from_zone not in rule.from_ and "any" not in rule.from_:
             return None
         ports = self._sampler.ports([rule], self._target_ports)
@@ -136,6 +136,14 @@ class _Forward:
         if refuses(rule) or _drops_excess(rule):
             return self._check_missing(number, rule, ports, cause)
         return self._check_accept(number, rule, ports)
+
+    def split_note(self, rule: Rule) -> str:
+        """Return further advice if a rule is meant for only some of the port forward's ports."""
+        services = self._sampler.services(rule)
+        for ports in (self._public_ports, self._target_ports):
+            if covers_services(services, ports):
+                return ""
+        return "; first move the ports that must stay open to a port forward of their own"
 
     def _check_matching(self, number: int, rule: Rule, ports: list[Port]) -> str | None:
         """Check a rule that matches the translated packets."""
@@ -149,7 +157,7 @@ class _Forward:
             return (
                 f"rules.{number} does not limit {self._path}, because it refuses only the "
                 "connections up to its `limit`: make it accept them, and add "
-                f"{self._closing_rule(rule)} after it"
+                f"{self._closing_rule()} after it"
             )
         return None
 
@@ -194,7 +202,7 @@ class _Forward:
         if is_conditional(rule) and None in self._deciding_rules(rule, clients, ports):
             return (
                 f"{start}: let the rule match `{self._translated_keys()}`, and add "
-                f"{self._closing_rule(rule)} after it"
+                f"{self._closing_rule()} after it"
             )
         if self._dnat.source or not clients:
             return None
@@ -305,9 +313,9 @@ class _Forward:
             keys += [f"{protocol}: {ports}" for protocol in self._dnat.protocol]
         return ", ".join(keys)
 
-    def _closing_rule(self, rule: Rule) -> str:
+    def _closing_rule(self) -> str:
         """Return a rule that drops the rest of the port forward's traffic."""
-        return f"`{{from: {yaml_list(rule.from_)}, {self._translated_keys()}, action: drop}}`"
+        return f"`{{from: {self._from_zone}, {self._translated_keys()}, action: drop}}`"
 
 
 def diverted_services(sampler: RuleSampler) -> Iterator[str]:
@@ -348,6 +356,7 @@ def _own_service(sampler: RuleSampler, dnat: Dnat, place: str) -> str | None:
     zone = sampler.zone_of(place)
     vips = [vip for vip in sampler.site.vips_on([place]) if dnat.shares(vip.version)]
     for (number, rule), vip in product(sampler.rules_between(zone, "self"), vips):
+        sampler.spend(5)
         ports = sampler.ports([rule], _public_ports(dnat))
         if refuses(rule) or not ports:
             continue

@@ -14,7 +14,7 @@ from hafw.policy.lint.samples import (
     RuleSampler,
     SamplePacket,
     matches_zones,
-    next_range,
+    overlaps,
     range_around,
     refuses,
     yaml_list,
@@ -70,7 +70,7 @@ def _missed_segments(
         segment
         for segment in segments
         if _covers_any(listed, sampler.site.networks(segment), other)
-        and not _overlaps(sampler.ranges(entries, family), sampler.networks[segment].of(family))
+        and not overlaps(sampler.ranges(entries, family), sampler.networks[segment].of(family))
     ]
 
 
@@ -81,13 +81,6 @@ def _covers_any(ranges: Sequence[Range], networks: Sequence[Net], family: int) -
         if found and network.version == family and int(network.broadcast_address) <= found[1]:
             return True
     return False
-
-
-def _overlaps(ranges: Sequence[Range], networks: Sequence[Range]) -> bool:
-    """Return True if the ranges contain an address of the networks."""
-    return any(
-        (found := next_range(ranges, first)) and found[0] <= last for first, last in networks
-    )
 
 
 def _family_warning(

@@ -59,6 +59,15 @@ def range_around(ranges: Sequence[Range], address: int) -> Range | None:
     return found if found and found[0] <= address else None
 
 
+def overlaps(ranges: Sequence[Range], others: Sequence[Range]) -> bool:
+    """Return True if two sorted lists of ranges have a number in common."""
+    for first, last in others:
+        found = next_range(ranges, first)
+        if found and found[0] <= last:
+            return True
+    return False
+
+
 def refuses(rule: Rule) -> bool:
     """Return True if a rule drops or rejects."""
     return rule.action in ("drop", "reject")
@@ -92,6 +101,16 @@ def has_port(services: Services, port: Port) -> bool:
     return ranges is not None and (not ranges or range_around(ranges, port[1]) is not None)
 
 
+def _overlap(services: Services, others: Services) -> bool:
+    """Return True if some packet belongs to both sets of services."""
+    if services is None or others is None:
+        return True
+    for key in services.keys() & others.keys():
+        if not services[key] or overlaps(services[key], others[key]):
+            return True
+    return False
+
+
 class RuleSampler:
     """A bounded search of one gateway's filter rules. Its methods raise StepsExhaustedError."""
 
@@ -102,6 +121,8 @@ class RuleSampler:
         self._services = named_service_resolver(site.policy)
         self._addresses: dict[int, AddressList] = {}
         """The contents of each address condition, by its `id()` in the policy."""
+        self._rule_services: dict[int, tuple[Rule, Services]] = {}
+        """The services of each rule by its `id()`, which stays unique while the rule is held."""
         self._union_of_lists = cache(self._join_lists)
         self.rules_between = cache(self._find_rules_between)
 
@@ -149,7 +170,7 @@ class RuleSampler:
             names = frozenset(entry for entry in entries if isinstance(entry, str))
             found = self._union_of_lists(names)
             if networks := [entry for entry in entries if not isinstance(entry, str)]:
-                self.spend(10 + found.count // 4)
+                self.spend(20 + found.count // 4)
                 found = union_of([found, list_of(networks)]) if names else list_of(networks)
             self._addresses[id(entries)] = found
         return self._addresses[id(entries)].of(family)
@@ -186,13 +207,22 @@ class RuleSampler:
                     yield address
                     break
 
+    def services(self, rule: Rule) -> Services:
+        """Return the services that a rule names."""
+        if id(rule) not in self._rule_services:
+            self.spend(20)
+            self._rule_services[id(rule)] = rule, self._services(rule.all_services)
+        return self._rule_services[id(rule)][1]
+
     def ports(self, rules: Sequence[Rule], wanted: Services = None) -> list[Port]:
         """Return samples of the `wanted` ports that all of the rules match."""
+        if not _overlap(self.services(rules[0]), wanted):
+            return []
         candidates: list[Port] = [("tcp", 65535), ("udp", 65535)]
-        for services in (wanted, *(self._services(rule.all_services) for rule in rules)):
+        for services in (wanted, *(self.services(rule) for rule in rules)):
             for key, ranges in (services or {}).items():
                 candidates += [(key, first) for first, _ in ranges or [(0, 0)]]
-        self.spend(len(candidates))
+        self.spend(10 + 2 * len(candidates))
         return [
             port
             for port in dict.fromkeys(candidates)
@@ -203,7 +233,7 @@ class RuleSampler:
         """Return True if a rule's services match a port."""
         if rule.except_services and has_port(self._services(rule.except_services), port):
             return False
-        return has_port(self._services(rule.all_services), port)
+        return has_port(self.services(rule), port)
 
     def matches_destination(self, rule: Rule, family: int, address: int) -> bool:
         """Return True if a rule's destination conditions match an address."""

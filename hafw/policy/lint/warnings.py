@@ -10,12 +10,12 @@ from itertools import chain, islice, product
 from hafw.config.document import Document
 from hafw.config.model import ClusterConfig
 from hafw.errors import ConfigError
+from hafw.policy.compiler.declared_block_list import block_list_warnings
 from hafw.policy.compiler.gateway_view import GatewayView
 from hafw.policy.compiler.hint_checks import hint_warnings
 from hafw.policy.compiler.nat_coverage import reply_path_warnings
 from hafw.policy.lint.blocked_forwards import blocked_port_forwards
 from hafw.policy.lint.cross_group import cross_group_warnings
-from hafw.policy.lint.exposed_backup import exposed_backup_warnings
 from hafw.policy.lint.handoff import handoff_warnings
 from hafw.policy.lint.list_fetches import blocked_fetches
 from hafw.policy.lint.nft_files import file_warnings
@@ -39,6 +39,7 @@ def policy_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
     """Run all lint checks on a valid policy and return the first `WARNINGS_MAX` warnings."""
     found = chain(
         list_warnings(policy, cluster),
+        block_list_warnings(policy, cluster),
         blocked_fetches(policy),
         blocked_port_forwards(policy, cluster),
         _sampled_warnings(policy, cluster),
@@ -50,7 +51,6 @@ def policy_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
         unmatchable_conditions(policy, cluster),
         hint_warnings(policy, cluster),
         uplink_warnings(policy, cluster),
-        exposed_backup_warnings(policy, cluster),
     )
     shown = list(islice(found, WARNINGS_MAX))
     return [*shown, "there are more such warnings"] if next(found, None) else shown

@@ -72,6 +72,12 @@ def test_working_limits_and_unrelated_rules_are_not_reported(rules, forward):
     assert warned(rules, forward) == []
 
 
+def test_the_advice_spares_the_other_ports_of_a_port_forward():
+    rule = "{from: wan, source: office, tcp: 22, action: accept}"
+    assert "first move the ports" in warned(rule, "on: wan, ports: [22, 80], to: 192.0.2.20")[0]
+    assert "first move the ports" not in warned(rule, FORWARD)[0]
+
+
 def test_a_server_behind_a_router_is_taken_to_be_in_the_zone_of_the_rule():
     forward = "on: wan, ports: 22, to: 10.7.0.1"
     accept = "{from: wan, to: lan, source: office, tcp: 22, action: accept}"
@@ -129,7 +135,7 @@ def test_a_hairpin_forward_is_reported_if_the_gateway_serves_its_port(own, port,
 def test_a_check_that_runs_out_of_steps_keeps_its_findings(monkeypatch):
     rules = "{from: wan, source: office, tcp: 22, action: accept}, " * 10
     assert len(warned(rules, FORWARD)) == 10
-    monkeypatch.setattr(samples, "STEPS_MAX", 150)
+    monkeypatch.setattr(samples, "STEPS_MAX", 500)
     assert 0 < len(warned(rules, FORWARD)) < 10
 
 

@@ -236,38 +236,6 @@ def test_nothing_is_to_be_said_of_the_manual_s_own_policies():
         assert [*policy_warnings(policy, LAB), *coverage_gaps(policy, LAB)] == [], text
 
 
-@pytest.mark.parametrize(
-    ("inbound", "own", "is_exposed"),
-    [
-        ("", "services: dns", True),
-        ("", "", True),
-        ("tcp: 20-30", "services: ssh", True),
-        ("destination: '2001:db8:1::/64'", "services: ssh", True),
-        ("source: 203.0.113.7", "services: ssh", True),
-        ("source: 198.51.100.7", "services: ssh", False),
-        ("destination: 192.0.2.20", "services: ssh", False),
-        ("services: https", "services: ssh", False),
-        ("disabled: true", "services: ssh", False),
-        ("", "services: ping", False),
-        ("", "source: office", False),
-    ],
-)
-def test_a_rule_that_exposes_the_backup_is_reported_with_a_remedy(inbound, own, is_exposed):
-    rules = f"""
-- {{from: lan, to: self, action: accept, {own}}}
-- {{from: wan, to: lan, action: accept, {inbound}}}
-"""
-    warnings = warned(f"rules:{rules}")
-    assert len(warnings) == is_exposed
-    if is_exposed:
-        addresses = re.search(r"add (.*) to except_destination of rules.1", warnings[0])[1]
-        excepted = rules.replace(
-            "to: lan,", f"to: lan, except_destination: {addresses.split(', ')},"
-        )
-        assert warned(f"rules:{excepted}") == []
-        assert warned(f"rules:\n- {{from: wan, to: self, action: drop}}{rules}") == []
-
-
 def test_a_service_for_the_wan_is_not_exposed_by_outbound_traffic():
     rules = "{from: wan, to: self, udp: 500, action: accept}, {from: lan, to: wan, action: accept}"
     assert warned(f"rules: [{rules}]") == []
