@@ -127,9 +127,11 @@ drill: install-lab ## the main drills once, default timers, IPv4 and IPv6 (drill
 drill-all: install-lab
 	$(BIN)/hafwctl drill run $(TIMERS) all
 
-drill-slow-path: install-lab ## every drill with the fast path off (8 minutes)
-	mkdir -p build/slow-path && cp hafw/lab/policy.yaml build/slow-path/
-	{ cat hafw/lab/cluster.yaml; echo 'fast_path: {enabled: false}'; } >build/slow-path/cluster.yaml
+build/slow-path/cluster.yaml: hafw/lab/cluster.yaml hafw/lab/policy.yaml
+	mkdir -p $(@D) && cp hafw/lab/policy.yaml $(@D)
+	{ cat $<; echo 'fast_path: {enabled: false}'; } >$@
+
+drill-slow-path: install-lab build/slow-path/cluster.yaml ## every drill with the fast path off (8 minutes)
 	$(BIN)/hafwctl drill run $(TIMERS) all --lab-config build/slow-path/cluster.yaml
 
 drill-routed: install ## every drill that needs no Ethernet, between routers with FRR and with BIRD (ROUTING=)
@@ -138,8 +140,8 @@ drill-routed: install ## every drill that needs no Ethernet, between routers wit
 	  $(BIN)/hafwctl drill run $(TIMERS) planned-move drain rolling-restart --routed --routing $$routing || failed=1; \
 	done; exit $$failed
 
-drill-balance: install-lab ## a balanced group under 10,000 checked flows, with two and three gateways
-	$(BIN)/hafwctl drill balance
+drill-balance: install-lab ## a balanced group under checked flows, with two and three gateways
+	$(BIN)/hafwctl drill balance $(TIMERS)
 
 drill-shards: install-lab ## shards behind ECMP routers under 10,000 checked flows, with four and eight gateways
 	$(BIN)/hafwctl drill shards
@@ -238,24 +240,28 @@ schedules: install $(BLOCKS) ## the long simulations (-j2: on two CPUs); goes on
 test: install ## unit tests, a few seeds of each simulation, quick kernel tests and one lab (2 to 4 minutes)
 	tests/tiers quick smoke
 
+.PHONY: install-ci
+install-ci: install
+	@$(MAKE) debian DEBIAN_PACKAGES="systemd $(BROWSER_PACKAGES)"
+
 # apt runs first and by itself, because it locks its database.
-install-system: install ## also Chromium, Suricata, Ansible and the other programs that test-system needs
-	@$(MAKE) debian DEBIAN_PACKAGES="debootstrap python3-apt systemd $(BROWSER_PACKAGES)"
+install-system: install ## also Chromium, Suricata, Ansible and the other programs that the gate and the soak need
+	@$(MAKE) debian DEBIAN_PACKAGES="debootstrap gpg gpg-agent python3-apt systemd $(BROWSER_PACKAGES)"
 	@$(MAKE) -s -j2 build/suricata/.installed $(VENV)/.programs $(ANSIBLE_VENV)/.installed
 
-test-system: install-system ## the other tests that CI runs: clusters, labs, packages, the browser, fuzzing, simulations
+test-system: install-ci ## the other tests that CI runs: clusters, labs, packages, the browser, fuzzing, simulations
 	tests/tiers computing parallel timed alone
 
-durations: install ## the slowest files and tests of the runs in this checkout (STORE=1: after a whole .ci/run)
-	@$(BIN)/python -m tests.support.durations $(if $(STORE),--store)
+durations: install ## the slowest tests, and CI's stored sum beside its budget (STORE=1: after a whole run; LEVEL=gate, CHECKOUT=)
+	@$(BIN)/python -m tests.support.durations $(if $(STORE),--store) $(if $(LEVEL),--level $(LEVEL)) $(if $(CHECKOUT),--checkout '$(CHECKOUT)')
 
 planted-test: install ## plant mistakes one at a time, and require that a test of CI catches each
 	$(BIN)/python -m tests.planted
 
-site-test: install ## random features, operations and faults on examples/site (SEED=, SEEDS=, ROUTED=, STEPS=, PLAN=, SHRINK=, REVERT=)
+site-test: install ## random features, operations and faults on examples/site (SEED=, SEEDS=, ROUTED=, STEPS=, PLAN=, NAME=, SHRINK=, REVERT=)
 	tests/world -m tests.site.main $(if $(ROUTED),--routed) $(if $(SEED),--seed $(SEED)) $(if $(SEEDS),--seeds $(SEEDS)) \
 	  $(if $(STEPS),--steps $(STEPS)) $(if $(PLAN),--plan '$(PLAN)') $(if $(SHRINK),--shrink $(SHRINK)) \
-	  $(if $(REVERT),--revert $(REVERT))
+	  $(if $(REVERT),--revert $(REVERT)) $(if $(NAME),--name $(NAME))
 
 site-seeds: install ## many seeds of site-test side by side, each with a log in build/site-test (SEED=, SEEDS=, ROUTED=, JOBS=)
 	mkdir -p build/site-test
@@ -268,19 +274,97 @@ LONG_TARGETS := $(addprefix test-long-,$(subst /,-,$(LONG_DIRECTORIES)))
 $(LONG_TARGETS): test-long-%: install-system
 	tests/world --online -m pytest -m long -k "not many_more_schedules" tests/$(subst -,/,$*)
 
-# These take hours together, so a release runs them file by file.
+# The same, file by file.
 LONG_FILES := $(patsubst tests/%.py,test-long/%,$(sort $(shell grep -rlF --include='test_*.py' mark.long tests/integration 2>/dev/null)))
 $(LONG_FILES): test-long/%: install-system
 	tests/world --online -m pytest -m long tests/$*.py
 
-test-all: test test-system $(LONG_TARGETS) ## the tests of CI, the tests marked `long`, and the long simulations
-	$(MAKE) -k -O -j$$(nproc) schedules
+# The release gate. Each target is small, so that it is cheap to repeat, and each lab has private namespaces.
+VERSION = $(patsubst %.dev,%,$(file <hafw/VERSION))
 
-RELEASE_TARGETS := platform-test lowest-test planted-test api-fuzz drill-all drill-slow-path drill-balance drill-routed drill-shards compose-drill \
-  $(filter-out test-long-integration-%,$(LONG_TARGETS)) $(LONG_FILES) \
-  site-seeds fast-path-test pppoe-test rows-test vrf-test vagrant-drill vm-test schedules
-test-release: ## all that CI leaves out, target by target; resumes, and prints a table (TARGETS=names, REPEAT=names, TABLE=1)
-	@$(PYTHON) -m tests.release $(or $(TARGETS),$(RELEASE_TARGETS)) $(if $(TABLE),--table) $(if $(REPEAT),--repeat $(REPEAT))
+# The parts of tests/levels.toml that need neither the files of a release nor a virtual machine.
+GATE_TESTS := $(addprefix gate-,upgrade lab setup traffic daemons last-gateway generations faults revisions lossless ansible churn overload)
+$(GATE_TESTS): gate-%: install-system
+	tests/tiers --part $* parallel timed alone
+
+site-plan/%: install
+	tests/world -m tests.site.main --name $* --shrink 0
+
+gate-api:
+	$(MAKE) api-fuzz EXAMPLES=10 SEED=1
+
+# The seeds lie above those of the soak. They depend on the version alone, so that a repeat runs the schedule that failed.
+gate-schedules: install
+	first=$$(echo $(VERSION) | cksum | cut -d' ' -f1)000000; \
+	printf 'tests.simulation.%s_schedule --many %s\n' lease 4000 pair 4000 pledge 2000 | sed "s/$$/ --seed $$first/" \
+	  | xargs -t -P2 -L1 $(BIN)/python -m
+
+# These test the files that the target `release` has built. After a fix of the product, repeat that target too.
+gate-install: install-system
+	tests/world --online -m pytest -v --part install tests/platforms
+
+build/vm/.released: dist/release/SHA256SUMS build/box/disk.qcow2 $(wildcard build/vm/hafw.deb)
+	tests/vm/package dist/release/apt/pool/hafw_*+deb13_*.deb
+	@touch $@
+
+gate-vm-cluster gate-vm-ipsec gate-vm-fast-path: gate-%: install
+	flock build/vm.lock $(MAKE) build/vm/.released
+	tests/world -m pytest -svx --durations=0 --part $* tests/vm
+
+GATE_DRILL := tests/world $(BIN)/hafwctl drill
+GATE_TIMERS := --heartbeat-ms 50 --lease-ms 250
+# Each takes every third drill of `drill run all`.
+gate-drills-1 gate-drills-2 gate-drills-3: gate-drills-%: install
+	names=$$($(BIN)/python -c 'from hafw.lab.drills.catalogue import plan_drills; print(*list(dict(plan_drills(["all"], None, 1)))[$* - 1::3])') \
+	  && $(GATE_DRILL) run $(GATE_TIMERS) $$names
+
+gate-drills-planned: install
+	$(GATE_DRILL) run $(GATE_TIMERS) planned-move drain rolling-restart
+
+gate-drills-default-lease: install
+	$(GATE_DRILL) run power-cut --variant restart
+
+gate-drills-frr gate-drills-bird: gate-drills-%: install
+	$(GATE_DRILL) run $(GATE_TIMERS) power-cut planned-move small-loss --routed --routing $*
+
+gate-drills-slow-path: install build/slow-path/cluster.yaml
+	$(GATE_DRILL) run $(GATE_TIMERS) power-cut planned-move --lab-config build/slow-path/cluster.yaml
+
+gate-drills-balance-2: install
+	$(GATE_DRILL) balance $(GATE_TIMERS) director-cut drain --gateways 2 --flows 2000
+
+gate-drills-balance-3: install
+	$(GATE_DRILL) balance $(GATE_TIMERS) owner-cut --gateways 3
+
+# Targets that are joined by + run side by side, three at a time. If the plans cannot be listed, the runner refuses the empty name.
+SITE_PLANS = "$$($(BIN)/python -m tests.site.gate | xargs -r printf 'site-plan/%s\n' | paste -sd+)"
+RELEASE_TARGETS = gate-schedules release+planted-test+gate-api $(SITE_PLANS) $(GATE_TESTS) \
+  $(addprefix gate-drills-,1 2 3 planned default-lease frr bird slow-path balance-2 balance-3) \
+  gate-install gate-vm-cluster gate-vm-ipsec+gate-vm-fast-path
+RUNNER_OPTIONS = $(if $(TABLE),--table) $(if $(REPEAT),--repeat $(REPEAT))
+# The installation comes first, or targets that run side by side would all start it.
+test-release: ## the release gate, about two hours; resumes, and prints a table (TARGETS=names, REPEAT=names, TABLE=1)
+	@mkdir -p build && flock build/install.lock $(MAKE) -s $(if $(TABLE),install,install-system)
+	@$(PYTHON) -m tests.release $(or $(TARGETS),$(RELEASE_TARGETS)) --background gate-schedules $(RUNNER_OPTIONS)
+
+# The soak. pytest exits with 5 for a file whose long tests are all in the gate or among the blocks of schedules.
+SOAK_FILES = $(patsubst tests/%.py,soak/%,$(sort $(shell grep -rlF --include='test_*.py' --exclude-dir=vm --exclude-dir=platforms mark.long tests)))
+soak/%: install-system
+	tests/world --online -m pytest --part soak -k "not many_more_schedules" tests/$*.py || [ $$? = 5 ]
+
+# Each of 64 targets runs three seeds, and others in the next round. Every fourth has routed segments.
+soak-site/%:
+	$(MAKE) site-seeds SEED=$$((($(or $(ROUND),0) * 64 + $*) * 3 + 1)) SEEDS=3 JOBS=3 $$([ $$(($* % 4)) != 3 ] || echo ROUTED=1)
+
+SOAK_TARGETS = $(SOAK_FILES) $(addprefix soak-site/,$(shell seq 0 63)) api-fuzz lowest-test platform-test \
+  drill-slow-path drill-balance drill-routed drill-shards compose-drill vagrant-drill pppoe-test rows-test vrf-test vm-test $(BLOCKS)
+.PHONY: soak bench-help
+soak: ## all that CI and the gate leave out, for MINUTES=; continues where it stopped (TARGETS=names, REPEAT=names, TABLE=1)
+	@$(PYTHON) -m tests.soak $(or $(TARGETS),$(SOAK_TARGETS)) $(if $(MINUTES),--minutes '$(MINUTES)') $(RUNNER_OPTIONS)
+
+test-all: test test-system $(GATE_TESTS) ## the tests of all three levels that need no virtual machine, and the long simulations
+	$(MAKE) -k $(SOAK_FILES)
+	$(MAKE) -k -O -j$$(nproc) schedules
 
 # Schemathesis has an environment of its own, which nothing else needs.
 build/schemathesis/.installed: | debian
@@ -349,6 +433,9 @@ bench-bad-days: install ## standing faults crossed with routine events, beside k
 
 bench-watching: install ## metrics at 1,000,000 flows, accounting at 50,000 a second, the lease beside both (4 minutes)
 	$(BIN)/hafwctl drill bench-watching --json build/bench-watching.json
+
+bench-help: install ## CPU time of `hafwctl --help`, beside a Python that only imports click
+	$(BIN)/python -m tests.bench_help
 
 churn: install ## 1,000,000 flows of churn under loss, both tables compared (some 10 minutes)
 	$(BIN)/hafwctl drill churn

@@ -1,4 +1,4 @@
-"""Plant mistakes in a copy of the tree, one at a time, and require that a test of CI catches each.
+"""Plant mistakes in copies of the tree, one at a time, and require that a test of CI catches each.
 
 Run `python -m tests.planted [NAME]...` as root in an installed checkout. A mistake counts as
 caught only if a test fails in its body, and the same test passes once the mistake is removed.
@@ -12,9 +12,11 @@ import subprocess
 import sys
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from queue import SimpleQueue
 from xml.etree import ElementTree
 
 from hafw.lab.drills.report import table
@@ -22,7 +24,10 @@ from tests.support.fast_path_machines import kernel_has
 from tests.support.paths import ROOT
 
 LOGS = ROOT / "build/planted"
+COPIES = 2
+"""How many copies of the tree are tested side by side."""
 DIFFERENTIAL = "tests/integration/sync/fastpath/test_fast_path_differential.py"
+EDGES = "tests/integration/hafw/policy/test_policy_edges.py"
 
 
 @dataclass(frozen=True)
@@ -101,6 +106,22 @@ MISTAKES = (
         'none_of("daddr", rule.except_destination',
         'none_of("saddr", rule.except_destination',
         "tests/integration/hafw/policy/test_policy_rules.py",
+    ),
+    Mistake(
+        "compiler",
+        "forged-source-chooses-the-zone",
+        "hafw/policy/compiler/peer_access.py",
+        'table.rule(_FOREIGN_SOURCE, count("spoofed"), DROP)',
+        "table.rule(_FOREIGN_SOURCE, goto(ROUTED))",
+        EDGES,
+    ),
+    Mistake(
+        "compiler",
+        "competing-route-bypasses-a-zone",
+        "hafw/policy/compiler/filter.py",
+        "    add_route_checks(table, site)\n",
+        "",
+        EDGES,
     ),
     Mistake(
         "compiler",
@@ -206,11 +227,14 @@ def write_source(file, text):
 def planted(tree, mistake):
     file = tree / mistake.file
     source = file.read_text()
+    objects = {path: path.read_bytes() for path in tree.glob("hafw/kernel/bpf_objects/*.o")}
     write_source(file, mistake.apply(source))
     try:
         yield
     finally:
         write_source(file, source)
+        for path, content in objects.items():  # This saves compiling the right source again.
+            path.write_bytes(content)
 
 
 def run_tests(tree, log, tests):
@@ -243,6 +267,29 @@ def check(tree, log, mistake):
     return "caught" if control == "passed" else "FAILS WITHOUT IT", test
 
 
+def copy_checkout(tree):
+    """Copy the checkout with BPF objects that match its sources, and return the copy."""
+    ignored = shutil.ignore_patterns(".*", "build", "dist")
+    shutil.copytree(ROOT, tree, symlinks=True, ignore=ignored)
+    (tree / ".venv").symlink_to(sys.prefix)
+    (tree / ".git").symlink_to(ROOT / ".git")  # Some tests read earlier releases.
+    subprocess.run([sys.executable, tree / "bpf/build.py"], check=True)
+    return tree
+
+
+def check_in_free_tree(trees, mistake):
+    """Check a mistake in a copy from the queue `trees`, and return its row of the table."""
+    tree = trees.get()
+    began = time.monotonic()
+    try:
+        with (LOGS / f"{mistake.name}.log").open("w") as log:
+            outcome, test = check(tree, log, mistake)
+    finally:
+        trees.put(tree)
+    sys.stderr.write(f"{mistake.name}: {outcome}\n")
+    return mistake.area, mistake.name, outcome, f"{time.monotonic() - began:.0f}", test
+
+
 def main():
     parser = argparse.ArgumentParser(prog="python -m tests.planted", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME")
@@ -255,22 +302,13 @@ def main():
     if not set(names) <= set(mistakes):
         parser.error(f"unknown mistake; choose from {', '.join(mistakes)}")
     LOGS.mkdir(parents=True, exist_ok=True)
-    rows = []
-    caught = 0
     with tempfile.TemporaryDirectory(prefix="hafw-planted-") as scratch:
-        tree = Path(scratch)
-        ignored = shutil.ignore_patterns(".*", "build", "dist")
-        shutil.copytree(ROOT, tree, symlinks=True, ignore=ignored, dirs_exist_ok=True)
-        (tree / ".venv").symlink_to(sys.prefix)
-        (tree / ".git").symlink_to(ROOT / ".git")  # Some tests read earlier releases.
-        for name in names:
-            began = time.monotonic()
-            with (LOGS / f"{name}.log").open("w") as log:
-                outcome, test = check(tree, log, mistakes[name])
-            sys.stderr.write(f"{name}: {outcome}\n")
-            caught += outcome == "caught"
-            seconds = f"{time.monotonic() - began:.0f}"
-            rows.append((mistakes[name].area, name, outcome, seconds, test))
+        trees = SimpleQueue()
+        for number in range(COPIES):
+            trees.put(copy_checkout(Path(scratch, str(number))))
+        with ThreadPoolExecutor(COPIES) as pool:
+            rows = list(pool.map(lambda name: check_in_free_tree(trees, mistakes[name]), names))
+    caught = sum(outcome == "caught" for _, _, outcome, _, _ in rows)
     lines = table(("area", "mistake", "result", "seconds", "failed test"), rows)
     lines.append(f"{caught} of {len(rows)} caught; the logs are in {LOGS}")
     sys.stdout.write("\n".join(lines) + "\n")

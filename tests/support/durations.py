@@ -1,7 +1,8 @@
 """A pytest plugin that stores how long each test takes, and a program that ranks the results.
 
 Every run appends to `MEASURED`. ``python -m tests.support.durations`` prints the slowest files and
-tests. With ``--store`` it also replaces `STORED`, by which tests are put into tiers and ordered.
+tests, and fails if the stored durations of CI exceed the budget. With ``--store`` it first
+replaces `STORED`, by which tests are also put into tiers and ordered.
 """
 
 import argparse
@@ -15,11 +16,19 @@ from typing import NamedTuple
 
 import pytest
 
+from tests.support.levels import CI, GATE, SOAK, level_of
 from tests.support.paths import ROOT
 
-MEASURED = ROOT / "build/durations.tsv"
-STORED = ROOT / "tests/durations.tsv"
+MEASURED = {
+    CI: "build/durations.tsv",
+    GATE: "build/durations-gate.tsv",
+    SOAK: "build/durations-soak.tsv",
+}
+STORED = {CI: ROOT / "tests/durations.tsv", GATE: ROOT / "tests/durations-gate.tsv"}
 STORED_S_MIN = 0.7
+"""Quicker functions are not stored. Every file is, so that the files add up to the whole."""
+BUDGET_CPU_S = 2400
+"""The CPU time of all tests of CI together: 20 minutes of two cores."""
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 IN_WORLD = Path("/run/world").exists()
 """True under `tests/world`, where /proc shows only the processes of this worker's tests."""
@@ -51,13 +60,13 @@ def summed(durations, separator):
 
 
 @cache
-def _stored():
-    return read(STORED)
+def _stored(level):
+    return read(STORED[level])
 
 
-def stored_s(name):
+def stored_s(name, level=CI):
     """Return the stored seconds of a file or of all cases of a test, or 0 if it is quick."""
-    return _stored().get(name, Duration()).seconds
+    return _stored(level).get(name, Duration()).seconds
 
 
 def line_of(name, duration, digits):
@@ -85,31 +94,61 @@ def pytest_runtest_protocol(item):
     # In the background, the elapsed time says more about the other tests than about this one.
     is_background = os.sched_getscheduler(0) == os.SCHED_IDLE
     duration = Duration(cpu_s if is_background else os.times().elapsed - began_s, cpu_s)
-    MEASURED.parent.mkdir(exist_ok=True)
-    with MEASURED.open("a") as file:
+    measured = ROOT / MEASURED[level_of(item)]
+    measured.parent.mkdir(exist_ok=True)
+    with measured.open("a") as file:
         file.write(line_of(item.nodeid[:300], duration, 2))
     return result
 
 
-def main():
-    parser = argparse.ArgumentParser(description="List the slowest tests of the latest runs.")
-    parser.add_argument("--top", type=int, default=20, help="how many to list")
-    parser.add_argument("--store", action="store_true", help="after a whole run of .ci/run")
-    arguments = parser.parse_args()
-    if not MEASURED.exists():
-        sys.exit("no test has run in this checkout yet")
-    measured = read(MEASURED)
-    files = summed(measured, "::")
-    functions = summed(measured, "[")
-    for title, totals in (("file", files), ("test", functions)):
-        sys.stdout.write(f"\nseconds\tCPU\t{title}\n")
-        for name in sorted(totals, key=totals.get, reverse=True)[: arguments.top]:
+def show_slowest(measured, count):
+    for title, separator in (("file", "::"), ("test", "[")):
+        totals = summed(measured, separator)
+        sys.stdout.write(f"seconds\tCPU\t{title}\n")
+        for name in sorted(totals, key=totals.get, reverse=True)[:count]:
             sys.stdout.write(line_of(name, totals[name], 1))
-    if arguments.store:
-        totals = files | functions
-        slow = [name for name in sorted(totals) if totals[name].seconds > STORED_S_MIN]
-        STORED.write_text("".join(line_of(name, totals[name], 1) for name in slow))
+        sys.stdout.write("\n")
+
+
+def store(measured, file):
+    totals = summed(measured, "::")
+    for name, duration in summed(measured, "[").items():
+        if duration.seconds > STORED_S_MIN:
+            totals[name] = duration
+    file.write_text("".join(line_of(name, totals[name], 1) for name in sorted(totals)))
+
+
+def check_budget():
+    """Print the stored CPU time of CI, and return True if it is within the budget."""
+    stored = read(STORED[CI])
+    cpu_s = sum(duration.cpu_s for name, duration in stored.items() if "::" not in name)
+    sys.stdout.write(f"stored for CI: {cpu_s:.0f} CPU seconds; the budget is {BUDGET_CPU_S}\n")
+    if cpu_s > BUDGET_CPU_S:
+        sys.stderr.write(
+            "CI is over its budget: shorten a test, or move one in tests/levels.toml\n"
+        )
+    return cpu_s <= BUDGET_CPU_S
+
+
+def main(argv=None):
+    parser = argparse.ArgumentParser(description="List the slowest tests, and check CI's budget.")
+    parser.add_argument("--top", type=int, default=20, help="how many to list")
+    parser.add_argument("--level", choices=STORED, default=CI)
+    parser.add_argument("--checkout", type=Path, default=ROOT, help="where the tests have run")
+    parser.add_argument("--store", action="store_true", help="after a whole run of the level")
+    arguments = parser.parse_args(argv)
+    file = arguments.checkout / MEASURED[arguments.level]
+    if file.exists():
+        measured = read(file)
+        show_slowest(measured, arguments.top)
+        cpu_s = sum(duration.cpu_s for duration in measured.values())
+        sys.stdout.write(f"measured: {cpu_s:.0f} CPU seconds in {len(measured)} tests\n")
+        if arguments.store:
+            store(measured, STORED[arguments.level])
+    elif arguments.store:
+        parser.error(f"there is nothing to store: {file} does not exist")
+    return 0 if check_budget() else 1
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

@@ -8,6 +8,7 @@ import pytest
 from xdist.scheduler import LoadScopeScheduling
 
 from tests.support.durations import stored_s
+from tests.support.levels import CI, GATE, GATE_PARTS
 from tests.support.tiers import source_of
 
 SPLIT_DIRECTORIES = ("tests/integration/", "tests/packaging/", "tests/simulation/test_lease")
@@ -59,10 +60,11 @@ class Scheduling(LoadScopeScheduling):
     def _rank_scopes(self):
         """Return a sort key for each scope. The lowest runs first."""
         case_counts = Counter(nodeid.partition("[")[0] for nodeid in self.collection)
+        level = GATE if self.config.getoption("part") in GATE_PARTS else CI
         seconds = Counter()
         for nodeid in self.collection:
             function = nodeid.partition("[")[0]
-            seconds[self._split_scope(nodeid)] += stored_s(function) / case_counts[function]
+            seconds[self._split_scope(nodeid)] += stored_s(function, level) / case_counts[function]
         return {
             scope: (scope != DRILLS, mentions(scope, "shared_lab"), -seconds[scope])
             for scope in seconds

@@ -1,7 +1,8 @@
-"""A pytest plugin that puts each test into exactly one tier, and selects a tier with ``--tier``.
+"""A pytest plugin that puts each test into exactly one tier, and selects by tier and by level.
 
-docs/internals/testing.md describes the tiers. Stored durations only choose between `make test` and
-`make test-system`, and CI runs both. A test without a stored duration counts as quick.
+docs/internals/testing.md describes both. The level says when a test runs, and the tier says what
+may run beside it. Stored durations only choose between `make test` and `make test-system`, and CI
+runs both. A test without a stored duration counts as quick.
 """
 
 import re
@@ -11,6 +12,7 @@ from functools import cache
 import pytest
 
 from tests.support import durations
+from tests.support.levels import CI, GATE_PARTS, SOAK, file_may_be_in, part_of
 from tests.support.paths import ROOT
 
 TIERS = ("quick", "smoke", "computing", "parallel", "timed", "alone", "long")
@@ -33,7 +35,7 @@ def source_of(file):
 
 def file_may_have(file, tier):
     """Return False if a file has no test of this tier, so that it need not be imported."""
-    if tier in ("smoke", "timed", "alone"):
+    if tier in ("smoke", "timed", "alone", "long"):
         return f"pytest.mark.{tier}" in source_of(file)
     if tier == "computing":
         return file.startswith(COMPUTING_DIRECTORIES)
@@ -45,19 +47,20 @@ def file_may_have(file, tier):
     return True
 
 
-def is_long(item):
-    return bool(item.get_closest_marker("long")) and not item.get_closest_marker("sample")
-
-
 def tier_of(item, cases_s):
     """Return a test's tier. `cases_s` is the time of its function's cases up to this one."""
     file = item.nodeid.partition("::")[0]
     markers = {marker.name for marker in item.iter_markers()}
-    if is_long(item):
+    part = part_of(item)
+    if part == SOAK:
         return "long"
-    for tier in ("smoke", "alone", "timed"):
+    if part == CI and "smoke" in markers:
+        return "smoke"
+    for tier in ("alone", "timed"):
         if tier in markers:
             return tier
+    if part != CI:
+        return "parallel"
     if file.startswith("tests/integration/"):
         is_quick = CLUSTER_FIXTURES.isdisjoint(item.fixturenames)
     else:
@@ -69,7 +72,7 @@ def tier_of(item, cases_s):
 
 def tiers_of(items):
     """Yield each test with its tier."""
-    functions = ["" if is_long(item) else item.nodeid.partition("[")[0] for item in items]
+    functions = [item.nodeid.partition("[")[0] if part_of(item) == CI else "" for item in items]
     case_counts = Counter(functions)
     seen = Counter()
     for item, function in zip(items, functions, strict=True):
@@ -80,23 +83,40 @@ def tiers_of(items):
 
 def pytest_addoption(parser):
     parser.addoption("--tier", choices=TIERS, help="run only the tests of this tier")
+    parser.addoption(
+        "--part",
+        choices=(CI, *GATE_PARTS, SOAK),
+        help="run only the tests of CI, of this part of the release gate, or of the soak",
+    )
 
 
 def pytest_ignore_collect(collection_path, config):
-    if (tier := config.getoption("tier")) and collection_path.match("test_*.py"):
-        return not file_may_have(str(collection_path.relative_to(ROOT)), tier) or None
-    return None
+    tier = config.getoption("tier")
+    part = config.getoption("part")
+    if not (tier or part) or not collection_path.match("test_*.py"):
+        return None
+    file = str(collection_path.relative_to(ROOT))
+    if part and not file_may_be_in(file, part):
+        return True
+    return not file_may_have(file, tier) or None
 
 
 @pytest.hookimpl(tryfirst=True)  # Before `-k` changes the numbers of cases.
 def pytest_collection_modifyitems(config, items):
-    if not (wanted := config.getoption("tier")):
+    wanted_tier = config.getoption("tier")
+    wanted_part = config.getoption("part")
+    if not (wanted_tier or wanted_part):
         return
-    tiers = dict(tiers_of(items))
-    for item, tier in tiers.items():
+    selected = []
+    deselected = []
+    for item, tier in tiers_of(items):
         if not file_may_have(item.nodeid.partition("::")[0], tier):
             raise pytest.UsageError(
                 f"{item.nodeid} would never run: write pytest.mark.{tier} in its own file"
             )
-    config.hook.pytest_deselected(items=[item for item in items if tiers[item] != wanted])
-    items[:] = [item for item in items if tiers[item] == wanted]
+        if wanted_tier in (None, tier) and wanted_part in (None, part_of(item)):
+            selected.append(item)
+        else:
+            deselected.append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
