@@ -75,6 +75,7 @@ from cluster.leased.disk_writer import DiskWriter
 from cluster.leased.heartbeat_paths import MulticastTracker
 from cluster.leased.input_budget import InputBudget
 from cluster.leased.longest_file import read_longest_ms
+from cluster.leased.mac_refresh import MacRefreshTimer
 from cluster.leased.meters import ClockRate, DelayMeter, FirstCopy, LinkMeter
 from cluster.leased.placement_file import read_placement
 from cluster.leased.plan import LeasedPlan, PlanLoader
@@ -268,6 +269,7 @@ class Leased:
         self._wake_out.setblocking(False)
         self._disk = DiskWriter(self._paths, self._wake_out, config, config.lease.longest_ms)
         self._core = self._make_core(node_name)
+        self._mac_refresh = MacRefreshTimer(self._core.params.announce_interval_ns)
         counters = self._core.view.counters
         self._links = LinkSockets(
             plan.paths,
@@ -458,7 +460,7 @@ class Leased:
         polls_local = self._local_waits and local not in self._flooded
         if not polls_local or awaits_syncd(self._core.groups.values()):
             readers.append(local)
-        wait_ns = max(0, deadline_ns - now_ns)
+        wait_ns = max(0, self._mac_refresh.deadline(deadline_ns) - now_ns)
         if announcing := [
             announcer for announcer in self._announcers.values() if announcer.pending
         ]:
@@ -494,11 +496,27 @@ class Leased:
             self._housekeeping_at_ns = now_ns + HOUSEKEEPING_NS
             collector.collect_if_due(now_ns)
             self._clock_rate.observe(*read_clocks())
+        if self._mac_refresh.due(now_ns):
+            announcing += self._refresh_macs(now_ns)
         for announcer in announcing[:1]:  # One batch per iteration, for any number of groups.
             announcer.send_batch()
         if (old := self._loader.poll()) is not None:
             self._take_plan(old)
         return "" if self._gate_watch is None else self._gate_watch.poll(now_ns)
+
+    def _refresh_macs(self, now_ns: int) -> list[AnnouncementSender]:
+        """Queue a refresh for each held group, and return the senders that have frames."""
+        senders = []
+        for index, group in self._core.groups.items():
+            announcer = self._announcers.get(index)
+            if announcer is None or group.proposer.held is None:
+                continue
+            announcer.refresh()
+            if announcer.pending:
+                senders.append(announcer)
+        if senders:
+            self._mac_refresh.start(now_ns)
+        return senders
 
     def _charge_input(
         self, ready: list[int], counts: dict[int, int], rejected: set[str], work_ns: int
@@ -712,6 +730,7 @@ class Leased:
                         self._roles.wake(group)
                 case Announce(group):
                     self._announcers[group].announce()
+                    self._mac_refresh.start(now_boottime_ns())
                 case PersistEra(era):
                     self._disk.write_era(era)
                 case PersistVoters(record):

@@ -388,6 +388,7 @@ class AnnouncementSender:
 
     def __init__(self, frames: dict[str, list[bytes]]) -> None:
         self._queue = AnnounceQueue(frames)
+        self._refresh = AnnounceQueue({ifname: frames[ifname][:1] for ifname in frames})
         self._sockets: dict[str, socket.socket] = {}
         self._bound: set[str] = set()
         self.refused = 0
@@ -397,22 +398,26 @@ class AnnouncementSender:
 
     @property
     def pending(self) -> bool:
-        """Whether some frames of the current announcement have not been sent yet."""
-        return self._queue.pending
+        """Whether some frames of the current announcement or refresh have not been sent yet."""
+        return self._queue.pending or self._refresh.pending
+
+    def refresh(self) -> None:
+        """Queue one frame for each interface, from which switches learn the virtual MAC's port."""
+        self._refresh.start()
 
     def announce(self) -> int:
         """Start an announcement of all frames, and send its first batch unless one is in progress.
 
         Return the number of frames that were sent. This never blocks and never raises.
         """
-        begun = self.pending
+        begun = self._queue.pending
         self._queue.start()
         return 0 if begun else self.send_batch()
 
     def send_batch(self) -> int:
         """Send the next batch of frames, and return how many of them the kernel accepted."""
         sent = 0
-        for ifname, frame in self._queue.take():
+        for ifname, frame in self._queue.take() or self._refresh.take():
             try:
                 self._socket(ifname).send(frame)
                 sent += 1

@@ -5,14 +5,14 @@ import subprocess
 import threading
 from collections import Counter
 from contextlib import closing
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, ip_address
 
 import pytest
 
 from cluster.blocking_calls import BlockingCallExecutor
 from cluster.leased.heartbeat_paths import PathPlan
 from cluster.leased.sockets import AnnouncementSender, LinkSockets
-from hafw.attraction.virtual_mac import arp_frames
+from hafw.attraction.virtual_mac import announcement_frames, arp_frames
 from hafw.kernel.netns import empty_namespace, entered
 
 pytestmark = pytest.mark.integration
@@ -59,3 +59,14 @@ def test_announcements_keep_their_socket():
         ip(MAKE)
         assert announcer.announce() == 2
         assert announcer._sockets["a0"] is first
+
+
+@pytest.mark.parametrize("first", ["192.0.2.1", "2001:db8::1"])
+def test_a_refresh_is_one_frame_for_any_number_of_vips(first):
+    vips = [ip_address(first) + offset for offset in range(100)]
+    frames = announcement_frames("00:00:5e:00:01:01", vips)
+    with closing(AnnouncementSender({"a0": frames})) as announcer:
+        announcer.refresh()
+        assert announcer.pending
+        assert announcer.send_batch() == 1
+        assert not announcer.pending

@@ -2,12 +2,16 @@
 
 import os
 import re
+import socket
 import time
 from pathlib import Path
 
 import pytest
 
+from hafw.attraction.virtual_mac import arp_frames
+from hafw.kernel.netns import entered
 from hafw.lab.bench.harness import wakeup_count
+from hafw.lab.namespaces import namespace_of
 from tests.support.own_lab import TOLERANT_TIMERS, own_lab
 from tests.support.running import Running, dropped_in_switch
 from tests.support.time_bounds import assert_lease_kept
@@ -16,6 +20,7 @@ from tests.support.waiting import wait_for
 pytestmark = [pytest.mark.integration, pytest.mark.timed, pytest.mark.timeout(600)]
 RENEWALS = 20
 PATIENCE_S = 60
+ETH_P_ARP = 0x0806
 
 
 @pytest.fixture(scope="module")
@@ -58,6 +63,25 @@ def test_idle_daemons_are_not_polled(lab):
         return all(lowest[name] <= limit for name, limit in per_second_max.items())
 
     wait_for("each rate has been within its limit", is_cheap, PATIENCE_S)
+
+
+def test_a_resting_holder_sends_from_the_virtual_mac_between_its_announcements(lab):
+    cluster = Running(lab)
+    wait_for("the rest", lambda: rests(cluster, cluster.active()), PATIENCE_S)
+    group = lab.config.groups["main"]
+    request, reply = arp_frames(group.virtual_mac, group.vips["lan"][0])
+    with entered(namespace_of("client")):
+        tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ARP))
+    tap.settimeout(PATIENCE_S)
+    frames = []
+
+    def is_refreshed():
+        """A full announcement has a reply for each request, and a refresh has none."""
+        frames.append(tap.recv(100))
+        return frames.count(request) - frames.count(reply) >= 3
+
+    with tap:
+        wait_for("three refreshes", is_refreshed, 10)
 
 
 @pytest.mark.parametrize("cut", [["sync0"], ["sync0", "sync1"], ["wan"]], ids="-".join)
