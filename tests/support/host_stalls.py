@@ -1,7 +1,7 @@
 """A pytest plugin that repeats an integration test once if a stalled CPU made it miss a deadline.
 
 The lab's lease lasts 100 ms, and a busy host can stop a virtual CPU for longer. A test is repeated
-only if its sole failure is a `TimeBoundError`, and the kernel counted such a stall as steal time.
+only if its sole failure is a `TimeBoundError`, and steal time or the pause sampler shows a stall.
 Drills can repeat themselves, but the two retries never add up. The summary prints every failure
 that either of them has excused.
 """
@@ -11,12 +11,22 @@ import time
 import pytest
 from _pytest.runner import runtestprotocol
 
+from hafw.lab.pause_watch import PauseWatch
 from hafw.lab.steal_time import StallWatch
 from tests.support.time_bounds import TimeBoundError, excused
 
 LEASE_MS = 100
 KERNEL_TICK_S = 0.01
 MISSED_TIME_BOUND = pytest.StashKey[bool]()
+PAUSE_WATCH = pytest.StashKey[PauseWatch]()
+
+
+def pause_watch(config):
+    """Return the pause watch that all tests of this process share."""
+    if PAUSE_WATCH not in config.stash:
+        config.stash[PAUSE_WATCH] = PauseWatch(LEASE_MS)
+        config.add_cleanup(config.stash[PAUSE_WATCH].close)
+    return config.stash[PAUSE_WATCH]
 
 
 def is_only_late(error):
@@ -36,14 +46,18 @@ def pytest_runtest_protocol(item, nextitem):
         return None
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
     excused.clear()
+    pauses = pause_watch(item.config)
+    pauses.take_ms()  # A pause before this test excuses nothing.
     with StallWatch(LEASE_MS) as watch:
         reports = runtestprotocol(item, nextitem=nextitem, log=False)
         failed = [report for report in reports if report.failed]
         late = len(failed) == 1 and item.stash.get(MISSED_TIME_BOUND, False)
         if late:
             time.sleep(KERNEL_TICK_S)  # The kernel adds up steal time at its next tick.
-    if late and watch.longest_ms and not excused:
-        excused.append(f"steal time: {watch.longest_ms} ms\n{failed[0].longreprtext}")
+    paused_ms = pauses.take_ms() if late else 0
+    if late and (watch.longest_ms or paused_ms) and not excused:
+        evidence = f"steal time: {watch.longest_ms} ms, pause: {paused_ms} ms"
+        excused.append(f"{evidence}\n{failed[0].longreprtext}")
         reports = runtestprotocol(item, nextitem=nextitem, log=False)
     reports[-1].user_properties += [("excused", text) for text in excused]
     for report in reports:
@@ -57,6 +71,6 @@ def pytest_terminal_summary(terminalreporter):
     for report in reports:
         for name, text in getattr(report, "user_properties", ()):
             if name == "excused":
-                title = f"STALLED by the hypervisor, and repeated: {report.nodeid}"
+                title = f"STALLED by the machine, and repeated: {report.nodeid}"
                 terminalreporter.section(title, "-", yellow=True)
                 terminalreporter.line(text)

@@ -12,7 +12,7 @@ TOLERANT_TIMERS = {"heartbeat_ms": 50, "lease_ms": 250}
 """The timers for tests whose bounds are multiples of the lease.
 
 A kernel without preemption can hold both CPUs for most of the default lease, for example while it
-compacts memory. That is not steal time, so it excuses no failure.
+compacts memory. Such a pause excuses only one missed time bound.
 """
 
 

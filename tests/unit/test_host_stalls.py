@@ -1,4 +1,4 @@
-"""Test that pytest repeats only a missed time bound, only after steal time, and only once."""
+"""Test that pytest repeats only a missed time bound, only after a stall, and only once."""
 
 import os
 import resource
@@ -17,12 +17,15 @@ import pytest
 from msgspec.structs import replace
 from hafw.lab import steal_time
 from hafw.lab.drills.report import evaluate_drill
+from hafw.lab.pause_watch import PauseWatch
 from tests.support import running
 from tests.support.drill_results import GATE, GOOD
 from tests.support.time_bounds import *
 
 stolen_ms = [0]
 steal_time.read_stolen_ms = lambda _fd: list(stolen_ms)
+pauses_ms = []
+PauseWatch.take_ms = lambda _self: pauses_ms.pop() if pauses_ms else 0
 PAUSED = replace(GATE, problem="it paused")
 SPLIT = replace(PAUSED, dual_ms=1.0)
 
@@ -47,6 +50,14 @@ def test_late_once(attempt):
 
 def test_late_always():
     assert_in_time(False, "late")
+
+def test_late_in_a_pause_without_steal(attempt):
+    pauses_ms[:] = [70]
+    assert_in_time(attempt > 1, "late")
+
+def test_split_brain_in_a_pause_without_steal():
+    pauses_ms[:] = [70]  # The next test must not profit from this pause.
+    assert_gates_clean(SPLIT)
 
 def test_late_without_steal():
     assert_in_time(False, "late")
@@ -103,6 +114,8 @@ EXPECTED = {
     # The name of the test: its attempts, its excused failures, and whether it passes.
     "late_once": (2, 1, True),
     "late_always": (2, 1, False),
+    "late_in_a_pause_without_steal": (2, 1, True),
+    "split_brain_in_a_pause_without_steal": (1, 0, False),
     "late_without_steal": (1, 0, False),
     "plain_assertion": (1, 0, False),
     "lease_expired": (2, 1, True),
@@ -199,3 +212,4 @@ def test_a_stall_excuses_one_missed_time_bound_and_nothing_else(tmp_path):
     assert found == EXPECTED, done.stdout
     assert "took 401 ms" in done.stdout
     assert "steal time: 100000 ms" in done.stdout
+    assert "pause: 70 ms" in done.stdout

@@ -147,6 +147,8 @@ class FrameVerdict(msgspec.Struct, frozen=True):
     injected: int
     forwarded: dict[str, int]
     problem: str = ""
+    too_few: bool = False
+    """True if the only problem is that too few of the injected frames were forwarded."""
 
     @property
     def clean(self) -> bool:
@@ -308,6 +310,7 @@ def evaluate_frames(
     dual, allowed_ns = _subtract_move_allowance(_merge(spans), moves)
     wanted = injected - dark_ns // interval_ns
     share = sum(forwarded.values()) / wanted if wanted > 0 else 0.0
+    too_few = share < share_min and not problem and not unnoted
     if not problem and share < share_min:
         problem = f"only {share:.0%} of the injected frames were forwarded by anybody"
     if not problem and unnoted:
@@ -319,6 +322,7 @@ def evaluate_frames(
         injected=injected,
         forwarded=forwarded,
         problem=problem,
+        too_few=too_few,
     )
 
 

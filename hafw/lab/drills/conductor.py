@@ -52,6 +52,7 @@ from hafw.lab.drills.steps import (
     worst_udp_ms,
 )
 from hafw.lab.lab import Lab
+from hafw.lab.pause_watch import PauseWatch
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.probes.plan import (
     DrillProbe,
@@ -120,6 +121,7 @@ class Conductor:
         self._moves: list[MoveWindow] = []
         self._strict: list[StrictReading] = []
         self._problems: list[str] = []
+        self._delays: list[str] = []
         self._lost: dict[int, str] = {}
         self._established_ns: dict[int, int] = {}
         self._tuples: dict[int, Tuple] = {}
@@ -134,6 +136,8 @@ class Conductor:
             self._stack.callback(self.faults.undo_all)
             self._stack.callback(self.machine.undo_all)
             self._stalls = self._stack.enter_context(StallWatch(self.lab.config.lease.lease_ms))
+            self.pauses = PauseWatch(self.lab.config.lease.lease_ms)
+            self._stack.callback(self.pauses.close)
             config_file = self.lab.config_file
             self.gate_checker = GateChecker(config_file, DRILL_GROUP)
             self._stack.callback(self.gate_checker.close)
@@ -325,6 +329,14 @@ class Conductor:
         else:
             step.problems.append(f"requirement not met: {what}")
 
+    def require_in_time(self, what: str, claim: bool) -> None:
+        """Do as `require` for a time bound, which a stall of the machine can excuse once."""
+        step = self._steps[-1]
+        if claim:
+            step.notes.append(what)
+        else:
+            self._delays.append(f"too long: {step.what}: requirement not met: {what}")
+
     def await_claim(self, what: str, bound_s: float, claim: Callable[[], bool]) -> None:
         """Wait until `claim` is true and note the delay, or record a problem after `bound_s`."""
         step = self._steps[-1]
@@ -457,9 +469,10 @@ class Conductor:
             agent_late_ms=last.late_ms,
             timeline=self._timeline(record, last) if self._with_timeline else UNSET,
             stolen_ms=self._stalls.longest_ms,
+            paused_ms=self.pauses.take_ms(),
         )
         problems = [problem, *self._problems] if problem else self._problems
-        return evaluate_drill(result, problems, expiry_losses)
+        return evaluate_drill(result, problems, expiry_losses, self._delays)
 
     def _packets_lost(self, record: GateRecord, last: Snapshot) -> tuple[list[str], list[str]]:
         """Describe the flows' lost packets: the unexplained ones, and those of expired leases."""

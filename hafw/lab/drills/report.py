@@ -98,6 +98,13 @@ class DrillResult(msgspec.Struct, frozen=True):
     """The `reasons` that are missed time bounds, which a stall of the machine could explain."""
     stolen_ms: int = 0
     """The longest time for which the hypervisor stopped a CPU, or 0 if under half a lease."""
+    paused_ms: int = 0
+    """The longest pause of a CPU that the pause sampler saw, or 0 if under half a lease."""
+
+    @property
+    def stalled_ms(self) -> int:
+        """The longest stall of a CPU, by steal time or by the pause sampler."""
+        return max(self.stolen_ms, self.paused_ms)
 
     @property
     def title(self) -> str:
@@ -131,16 +138,20 @@ def title_of(drill: str, variant: str) -> str:
 
 
 def evaluate_drill(
-    result: DrillResult, problems: Sequence[str] = (), expiry_losses: Sequence[str] = ()
+    result: DrillResult,
+    problems: Sequence[str] = (),
+    expiry_losses: Sequence[str] = (),
+    delays: Sequence[str] = (),
 ) -> DrillResult:
     """Evaluate a drill's measurements, and return the result with `reasons` and `passed` set.
 
     `problems` has failures that the conductor already found, such as a node that did not return.
     `expiry_losses` describes the packets that a lossless drill lost while a lease had expired.
+    `delays` has the missed time bounds that the drill measured by itself.
     """
     reasons = [*problems, *expiry_losses]
     reasons += [f"{step.what}: {step.problem}" for step in result.steps if step.problem]
-    timing = _delays(result)
+    timing = [*delays, *_delays(result)]
     reasons += timing
     if result.gate is not None and result.gate.lease_cpu_stalled:
         # The lease loops of a lab share one CPU, so its stall makes their leases expire.
@@ -162,7 +173,10 @@ def evaluate_drill(
     if result.gate is not None and result.gate.dual_ms > 0:
         reasons.append(f"dual-ACTIVE for {in_ms(result.gate.dual_ms)} by the gates' deadlines")
     if result.frames is not None and result.frames.problem:
-        reasons.append(f"checker (b) could not decide: {result.frames.problem}")
+        undecided = f"checker (b) could not decide: {result.frames.problem}"
+        reasons.append(undecided)
+        if result.frames.too_few:
+            timing.append(undecided)
     if result.frames is not None and result.frames.dual_ms > 0:
         reasons.append(f"dual-ACTIVE for {in_ms(result.frames.dual_ms)} by forwarded frames")
     reasons += [
@@ -206,13 +220,13 @@ def _too_long(step: StepResult, late_ms: float) -> list[str]:
 
 
 def is_inconclusive(result: DrillResult) -> bool:
-    """Return True if a drill only missed time bounds, and the hypervisor stalled a CPU in it.
+    """Return True if a drill only missed time bounds or was undecided, and a CPU stalled in it.
 
     A pause of the checker is no evidence by itself, because hafw's daemons can cause one. No stall
     explains a split brain, an unexpected packet, a wrong byte or a lost flow.
     """
     only_late = bool(result.reasons) and sorted(result.reasons) == sorted(result.timing_reasons)
-    return only_late and result.stolen_ms > 0
+    return only_late and result.stalled_ms > 0
 
 
 def failed_to_start(drill: str, variant: str, seconds: float, reason: str) -> DrillResult:
@@ -391,6 +405,8 @@ def checker_lines(result: DrillResult) -> list[str]:
     lines.append(f"agents' ticks were at most {result.agent_late_ms:.1f} ms late")
     if result.stolen_ms:
         lines.append(f"the hypervisor stopped a CPU for {result.stolen_ms} ms (steal time)")
+    if result.paused_ms:
+        lines.append(f"a CPU paused for {result.paused_ms} ms (pause sampler)")
     return lines
 
 

@@ -186,7 +186,7 @@ def run_with_retry(
     result = run_drill(lab, drill, variant, say, drills, timeline)
     yield result
     if is_inconclusive(result):
-        say(f"no verdict after {result.stolen_ms} ms of steal time; repeating the drill")
+        say(f"no verdict after a stall of {result.stalled_ms} ms; repeating the drill")
         yield run_drill(lab, drill, variant, say, drills, timeline)
 
 

@@ -190,7 +190,7 @@ def test_a_row_fails_if_packets_are_held_up(lab, monkeypatch, drill, variant, wh
 OCCUPY_CPU = """
 import os, sys, time
 os.sched_setaffinity(0, {int(sys.argv[1])})
-os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(99))
+os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(int(sys.argv[2])))
 end = time.monotonic() + 0.3
 while time.monotonic() < end:
     pass
@@ -198,8 +198,8 @@ while time.monotonic() < end:
 
 
 @pytest.mark.long  # It would make the leases of any other lab on the machine expire.
-@pytest.mark.parametrize("stolen", [True, False])
-def test_a_row_is_repeated_only_if_the_hypervisor_took_the_lease_cpu(lab, monkeypatch, stolen):
+@pytest.mark.parametrize("evidence", ["steal", "pause", None])
+def test_a_row_is_repeated_only_if_the_hypervisor_took_the_lease_cpu(lab, monkeypatch, evidence):
     from hafw.lab.drills.faults import FaultInjector
 
     cut = FaultInjector.cut
@@ -210,12 +210,13 @@ def test_a_row_is_repeated_only_if_the_hypervisor_took_the_lease_cpu(lab, monkey
         monkeypatch.setattr(FaultInjector, "cut", cut)
         at_ns = cut(self, *words)
         cpu = lease_cpu(lab.config.cpus, usable_cpus())
-        subprocess.run([sys.executable, "-c", OCCUPY_CPU, str(cpu)], check=True)
-        stolen_ms[0] = 300 if stolen else 0
+        priority = "99" if evidence == "pause" else "98"  # Only 99 holds up the pause sampler.
+        subprocess.run([sys.executable, "-c", OCCUPY_CPU, str(cpu), priority], check=True)
+        stolen_ms[0] = 300 if evidence == "steal" else 0
         return at_ns
 
     monkeypatch.setattr(FaultInjector, "cut", cut_and_stall_once)
     first, *others = run_with_retry(lab, "sync-links", "active", lambda _text: None)
     assert first.steps[0].epoch_after > first.steps[0].epoch_before
     assert not first.passed
-    assert [result.reasons for result in others] == ([[]] if stolen else []), first.reasons
+    assert [result.reasons for result in others] == ([[]] if evidence else []), first.reasons

@@ -26,7 +26,7 @@ def lab(lab_alone, tmp_path_factory):
         yield lab
 
 
-def attempts(lab, monkeypatch, *, stolen, split_brain=False):
+def attempts(lab, monkeypatch, *, stolen, paused=False, split_brain=False):
     """Run a drill whose gate checker is stopped in the first attempt, and return all results."""
     stolen_ms = [0]
     monkeypatch.setattr(steal_time, "read_stolen_ms", lambda _fd: list(stolen_ms))
@@ -36,11 +36,14 @@ def attempts(lab, monkeypatch, *, stolen, split_brain=False):
         conductors.append(conductor)
         if len(conductors) > 1:
             return
-        for pid in conductor.gate_checker.pids:
+        pids = conductor.gate_checker.pids
+        if paused:
+            pids.append(conductor.pauses.sampler.pid)
+        for pid in pids:
             os.kill(pid, signal.SIGSTOP)
         stolen_ms[0] = STALL_MS if stolen else 0
         time.sleep(STALL_MS / 1000)
-        for pid in conductor.gate_checker.pids:
+        for pid in pids:
             os.kill(pid, signal.SIGCONT)
         if split_brain:
             (backup,) = conductor.observer.others(conductor.observer.holder().node)
@@ -66,8 +69,9 @@ def test_a_pause_without_steal_time_fails(lab, monkeypatch):
 
 
 def test_a_split_brain_in_a_stalled_drill_fails(lab, monkeypatch):
-    (result,) = attempts(lab, monkeypatch, stolen=True, split_brain=True)
+    (result,) = attempts(lab, monkeypatch, stolen=True, paused=True, split_brain=True)
     assert result.gate.stalled
     assert result.stolen_ms == STALL_MS
+    assert result.paused_ms > 0
     assert result.gate.dual_ms > 0
     assert not result.passed

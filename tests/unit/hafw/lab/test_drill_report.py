@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from hafw.errors import RefusedError
-from hafw.lab.checkers.overlap import NO_SAMPLE, Span
+from hafw.lab.checkers.overlap import NO_SAMPLE, Span, evaluate_frames
 from hafw.lab.drills import run as drills
 from hafw.lab.drills.catalogue import plan_drills, rows
 from hafw.lab.drills.report import (
@@ -157,22 +157,37 @@ def test_repeated_rows_are_one_line_each_with_all_their_packets():
 
 PAUSED = changed(GATE, problem=f"{NO_SAMPLE} for 80.0 ms", stalled=True, lease_cpu_stalled=True)
 MOVED = changed(STEP, problem="the group left gw1", only_lease_lost=True)
-STALLED = changed(GOOD, gate=PAUSED, steps=[MOVED], stolen_ms=80)
+STALLED = changed(GOOD, gate=PAUSED, steps=[MOVED], stolen_ms=80, paused_ms=70)
+
+
+def sparse_frames(**findings):
+    """Return the verdict of a frame checker that saw almost none of its frames forwarded."""
+    return evaluate_frames(
+        [], interval_ns=1, injected=100, forwarded={"gw1": 1}, moves=[], faults_ns=[], **findings
+    )
 
 
 @pytest.mark.parametrize(
     ("changes", "expiry_losses"),
     [
         ({"gate": PAUSED}, []),
+        ({"frames": sparse_frames()}, []),
         ({"steps": [changed(STEP, within_ms=9.0)]}, []),
         ({"gate": PAUSED, "steps": [MOVED]}, ["90 packets lost"]),
     ],
 )
-def test_a_missed_time_bound_is_excused_only_by_steal_time(changes, expiry_losses):
+def test_a_missed_time_bound_is_excused_only_by_a_stall(changes, expiry_losses):
     result = evaluate_drill(changed(GOOD, **changes), [], expiry_losses)
     assert not result.passed
     assert not is_inconclusive(result)
     assert is_inconclusive(changed(result, stolen_ms=80))
+    assert is_inconclusive(changed(result, paused_ms=80))
+
+
+def test_a_delay_that_the_drill_measured_is_a_missed_time_bound():
+    result = evaluate_drill(GOOD, delays=["too long: the outage of the load"])
+    assert not result.passed
+    assert is_inconclusive(changed(result, paused_ms=80))
 
 
 def test_a_stall_of_another_cpu_explains_no_expired_lease():
@@ -188,6 +203,8 @@ def test_a_stall_of_another_cpu_explains_no_expired_lease():
         ({"probes": [changed(PROBE, lost="gone")]}, []),
         ({"steps": [changed(STEP, problem="requirement not met: no flow lost")]}, []),
         ({"strict": []}, []),
+        ({"frames": sparse_frames(unnoted=1)}, []),
+        ({"frames": sparse_frames(problem="a frame left by the wrong gateway")}, []),
         ({}, ["unexpected traffic at the server"]),
         ({}, ["1 packet lost"]),
     ],
@@ -200,6 +217,7 @@ def test_no_stall_excuses_anything_else(changes, problems):
 def test_a_stall_and_the_repeats_are_shown():
     assert "the CPU of the lease loops stalled" in render_drill(STALLED)
     assert "80 ms (steal time)" in render_drill(STALLED)
+    assert "70 ms (pause sampler)" in render_drill(STALLED)
     shown = render_report(changed(report(evaluate_drill(GOOD)), unjudged=2))
     assert "2 more had no verdict" in shown
 
@@ -228,7 +246,7 @@ def test_the_json_keys_are_a_contract():
     (drill,) = document["drills"]
     assert set(drill) == {
         "drill", "variant", "seconds", "probes", "steps", "gate", "frames", "strict",
-        "agent_late_ms", "passed", "reasons", "timing_reasons", "stolen_ms",
+        "agent_late_ms", "passed", "reasons", "timing_reasons", "stolen_ms", "paused_ms",
     }  # fmt: skip
     assert set(drill["probes"][0]) == {
         "name", "family", "outage_ms", "resolution_ms", "before", "after", "unit", "missing",
@@ -245,7 +263,7 @@ def test_the_json_keys_are_a_contract():
         "lease_cpu_stalled",
     }  # fmt: skip
     assert set(drill["frames"]) == {
-        "dual_ms", "allowed_ms", "apart", "injected", "forwarded", "problem"
+        "dual_ms", "allowed_ms", "apart", "injected", "forwarded", "problem", "too_few"
     }  # fmt: skip
     assert document["passed"] is drill["passed"] is True
 
