@@ -165,7 +165,12 @@ def run(
 @click.option(
     "--gateways", type=click.IntRange(2, 3), help="Number of gateways. [default: 2 and 3]"
 )
-@FLOWS_OPTION
+@click.option(
+    "--flows",
+    type=click.IntRange(1000, 50_000),
+    help="Number of flows in the load. [default: 10000; with three gateways, at most 2000 for "
+    "each CPU]",
+)
 @click.option("--repeat", type=click.IntRange(1), default=1, help="Run everything N times.")
 @click.option("--heartbeat-ms", type=click.IntRange(1), help="Override lease.heartbeat_ms.")
 @click.option("--lease-ms", type=click.IntRange(1), help="Override lease.lease_ms.")
@@ -174,7 +179,7 @@ def run(
 def balance(
     names: tuple[str, ...],
     gateways: int | None,
-    flows: int,
+    flows: int | None,
     repeat: int,
     heartbeat_ms: int | None,
     lease_ms: int | None,
@@ -187,7 +192,8 @@ def balance(
     default is all of them. Exits with 0 only if the requirements of `drill run` are met, the
     shares follow the weights, and no hand-off loses a packet. See docs/internals/drills.md.
     """
-    from hafw.lab.balance.drills import SCRIPTS, balance_drills
+    from hafw.config.cpus import usable_cpus
+    from hafw.lab.balance.drills import SCRIPTS, balance_drills, default_flows
     from hafw.lab.balance.monitor import monitored_load
     from hafw.lab.config_files import balanced_config_file
     from hafw.lab.drills.report import render_drill, render_report
@@ -208,12 +214,14 @@ def balance(
     reports = []
     for count in [gateways] if gateways else [2, 3]:
         plan = [(name, f"{count} gateways") for name in names or SCRIPTS] * repeat
+        lab_flows = flows or default_flows(count, len(usable_cpus()))
+        click.echo(f"{count} gateways under a load of {lab_flows} flows")
         lab = Lab(balanced_config_file(count))
         with (
             ended_by_sigterm(),
             progress() as say,
             lab_for_drills(lab, say, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms),
-            monitored_load(lab, flows) as watch,
+            monitored_load(lab, lab_flows) as watch,
         ):
             drills = balance_drills(watch)
             reports.append(run_drills(lab, plan, say, show, drills, timeline=bool(page_file)))

@@ -25,6 +25,16 @@ EVEN = 50
 COMMAND_S = 20.0
 DETECTED_T = 1
 """Leases allowed for detecting a dead owner or link. By default four heartbeats are under one."""
+FLOWS = 10_000
+FLOWS_PER_CPU = 2_000
+"""The default load with three gateways. With 5,000 for each CPU, hand-offs lack CPU time."""
+
+
+def default_flows(gateways: int, cpus: int) -> int:
+    """Return the number of flows for a lab with this many gateways, on this many CPUs."""
+    if gateways <= 2:
+        return FLOWS
+    return min(FLOWS, FLOWS_PER_CPU * cpus)
 
 
 class _BalanceSteps:
@@ -64,8 +74,14 @@ class _BalanceSteps:
         """
         check_losses = self.watch.take_totals()
         outage_ms = outage_t * self.lab.config.lease.lease_ms
-        for claim in check_losses.claims(outage_ms, self.conductor.fault_ns):
-            self.conductor.require(*claim)
+        claims = check_losses.claims(outage_ms, self.conductor.fault_ns)
+        if outage_ms:
+            flows_kept, outage = claims
+            self.conductor.require(*flows_kept)
+            self.conductor.require_in_time(*outage)
+        else:
+            for claim in claims:
+                self.conductor.require(*claim)
         return check_losses
 
     def settle(self, weights: dict[str, int]) -> None:

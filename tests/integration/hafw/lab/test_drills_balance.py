@@ -22,6 +22,7 @@ def test_flows_are_shared_and_outlive_their_owner():
     assert done.exit_code == 0, done.output
     if "had no verdict" in done.output:
         excused.append(done.output)
+    assert "2 gateways under a load of 1000 flows" in done.output
     assert "flows shared 50/0 (gw1 1000, gw2 0)" in done.output
     assert ", 0 retransmitted" not in done.output, "the capture sees what a cut causes"
 

@@ -9,7 +9,7 @@ from hafw.cli.drill import balance
 from hafw.cli.main import cli
 from hafw.config.load import load_cluster
 from hafw.lab.balance.capture import HOLES_MAX, RetransmissionDetector
-from hafw.lab.balance.drills import SCRIPTS
+from hafw.lab.balance.drills import SCRIPTS, default_flows
 from hafw.lab.balance.load import PendingEchoes, resized_rate
 from hafw.lab.balance.monitor import LoadTotals, check_flow_shares
 from hafw.lab.bench.dispatch import dispatch_figures
@@ -137,3 +137,8 @@ def test_the_busiest_gateway_sets_the_throughput():
     }  # fmt: skip
     ratios = [figure.ratio for figure in dispatch_figures(4, ns)]
     assert ratios == pytest.approx([1, 1, 0.25, 1, 1, 1.6, 1.75, 2, 2.5])
+
+
+def test_only_three_gateways_get_a_load_that_follows_the_cpus():
+    assert [default_flows(3, cpus) for cpus in (1, 2, 64)] == [2000, 4000, 10_000]
+    assert default_flows(2, 2) == 10_000
