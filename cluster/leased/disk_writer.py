@@ -28,7 +28,7 @@ from cluster.lease.events import (
 from cluster.leased.era_file import had_voters, read_era, reserve_space, write_durable, write_era
 from cluster.leased.longest_file import read_longest_ms, write_longest_ms
 from cluster.leased.realtime import set_helper_priority
-from cluster.leased.voters_file import encode_voters, read_voters, write_voters
+from cluster.leased.voters_file import convert_voters, encode_voters, read_voters, write_voters
 from hafw.conditions import Condition, leased
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import DRIFT, LEASE_MS_MAX, VoterSet
@@ -98,6 +98,8 @@ class DiskWriter:
             self._write(self.era + 1)
         except OSError as error:
             return error.strerror or str(error)
+        with suppress(OSError, ValueError):  # The old file serves until the next write or start.
+            convert_voters(self._paths.voters)
         return ""
 
     def start_monitor(self, log: Callable[..., None]) -> None:

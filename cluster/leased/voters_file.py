@@ -6,10 +6,10 @@ file is lost or damaged may have forgotten what it announced to its peers, and g
 `lost` (`cluster.lease.voters`). A new node's file holds set 0 until the node learns a set; until
 then the node follows its current cluster.yaml.
 
-Release 17b8730 takes any further key or line for damage, and then never votes. The key `pledge` is
-therefore written only while a pledge lasts. At other times its value follows the JSON object as
-white space, a space for each 0 bit and a tab for each 1 bit, which all older releases skip. Unlike
-a second file, this keeps the term under the same checksum and in the same atomic write.
+Version 2 has the keys `version` and `pledge`. A file without them has version 1, and is converted
+at the next start. In version 1, release 0ea2237b put the record of an ended pledge after the JSON
+object, as a space for each 0 bit and a tab for each 1 bit. That record must still be read, because
+a node's term must never fall.
 """
 
 from __future__ import annotations
@@ -19,18 +19,17 @@ import zlib
 from pathlib import Path
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict
 
 from cluster.lease.events import NEWCOMER, PledgeRecord, VoterRecord, is_valid_voter_set
 from cluster.leased.era_file import write_durable
 from hafw.config.sections import VoterSet
 
 VERSION = 2
-"""The version of a file with a pledge, which an older release must not ignore."""
-_PLAIN_VERSION = 1
+"""The version that is written, and the highest that is read."""
+_FIRST_VERSION = 1
 _FILE_BYTES_MAX = 4096
 _BLANKS = b" \t"
-_BITS_TO_BLANKS = bytes.maketrans(b"01", _BLANKS)
 _BLANKS_TO_BITS = bytes.maketrans(_BLANKS, b"01")
 
 
@@ -44,11 +43,11 @@ class _Set(msgspec.Struct, frozen=True):
 class _Version(msgspec.Struct, frozen=True):
     """Only the version field of the file, which is decoded before the rest."""
 
-    version: int = _PLAIN_VERSION
+    version: int = _FIRST_VERSION
 
 
-class _File(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The JSON content of the voters file.
+class _File(msgspec.Struct, frozen=True):
+    """The keys that are read from a voters file of a known version.
 
     Unknown keys are ignored, so that a node still votes after a downgrade. A change that older
     releases must not ignore raises `version`.
@@ -57,7 +56,6 @@ class _File(msgspec.Struct, frozen=True, omit_defaults=True):
     current: _Set
     next: _Set | None
     lost: bool
-    version: int = _PLAIN_VERSION
     pledge: PledgeRecord = PledgeRecord()
 
 
@@ -94,31 +92,33 @@ def write_voters(path: Path, record: VoterRecord) -> None:
     write_durable(path, encode_voters(record))
 
 
+def convert_voters(path: Path) -> None:
+    """Rewrite a file of an older version with the same record. Raises OSError or ValueError."""
+    content = path.read_bytes()
+    record = _decode(content)
+    if msgspec.json.decode(content.splitlines()[0], type=_Version).version < VERSION:
+        write_voters(path, record)
+
+
 def encode_voters(record: VoterRecord) -> bytes:
     """Return the content of the file."""
 
     def plain(voters: VoterSet) -> _Set:
         return _Set(voters.id, list(voters.members))
 
-    follows = None if record.next is None else plain(record.next)
-    file = _File(plain(record.current), follows, record.lost)
-    if record.pledge.is_engaged:
-        text = msgspec.json.encode(replace(file, version=VERSION, pledge=record.pledge))
-    else:
-        text = msgspec.json.encode(file) + _encode_blanks(record.pledge)
+    file = {
+        "version": VERSION,
+        "current": plain(record.current),
+        "next": None if record.next is None else plain(record.next),
+        "lost": record.lost,
+        "pledge": asdict(record.pledge),  # The struct itself would omit its default values.
+    }
+    text = msgspec.json.encode(file)
     return b"%s\n%08x\n" % (text, zlib.crc32(text))
 
 
-def _encode_blanks(pledge: PledgeRecord) -> bytes:
-    """Return the record as white space, which is empty for the default record."""
-    if pledge == PledgeRecord():
-        return b""
-    bits = "".join(f"{byte:08b}" for byte in msgspec.json.encode(pledge))
-    return bits.encode().translate(_BITS_TO_BLANKS)
-
-
 def _decode_blanks(blanks: bytes) -> PledgeRecord:
-    """Parse the result of `_encode_blanks`. Raises msgspec.DecodeError."""
+    """Parse a pledge record that is stored as white space. Raises msgspec.DecodeError."""
     bits = blanks.translate(_BLANKS_TO_BITS)
     text = bytes(int(bits[start : start + 8], 2) for start in range(0, len(bits), 8))
     return msgspec.json.decode(text, type=PledgeRecord)

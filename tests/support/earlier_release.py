@@ -18,7 +18,10 @@ import pytest
 from hafw.lab.lab import Lab
 from tests.support.own_lab import TOLERANT_TIMERS
 
-RELEASES = ("17b8730", "52ede1a")
+RELEASES = ("17b8730", "52ede1a", "406c472b", "0ea2237b")
+"""The releases from which an upgrade must work, the oldest first."""
+PREVIOUS = RELEASES[-1]
+"""The only release to which a downgrade must work."""
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build" / "releases"
 QUICK_CC = ROOT / "tests/quick-cc"
@@ -42,8 +45,8 @@ def built_tree(commit):
 def _build(tree, commit):
     """Unpack and compile a release.
 
-    17b8730 runs with its Python codec. 52ede1a needs its native codec, which is built here
-    without optimization to save time."""
+    17b8730 runs with its Python codec. Later releases need their native modules, which are built
+    here without optimization to save time."""
     tree.mkdir()
     git = ["git", "-C", ROOT, "-c", f"safe.directory={ROOT}", "archive", commit]
     archive = subprocess.run(git, capture_output=True, check=False)

@@ -193,12 +193,12 @@ def test_pledges_beside_the_last_release_without_them(lab_alone, tmp_path):
             stop("wit")
             stop(backup)
             wait_for_code("sole_voter", active)
-            start("wit", lab.first)
+            start("wit", TODAY)
             wait_for("the pledge ends", lambda: "sole_voter" not in lease_codes(active), 30)
             start(backup, TODAY)
             wait_for_full_voting(lab)
             lab.power_off(active)
-            wait_for("the older witness elects the BACKUP", lambda: is_active(backup), 30)
+            wait_for("the upgraded witness elects the BACKUP", lambda: is_active(backup), 30)
 
 
 @pytest.mark.long

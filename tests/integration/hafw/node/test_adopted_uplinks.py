@@ -7,7 +7,7 @@ from hafw.lab.namespaces import namespace_of
 from hafw.lab.timeouts import wait_until
 from hafw.policy.loader.uplink_routes import PRIORITY
 from tests.support.ct_namespaces import inside
-from tests.support.earlier_release import RELEASES, TODAY, first_release_lab
+from tests.support.earlier_release import TODAY, first_release_lab
 from tests.support.own_lab import FOLDER
 
 pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.timeout(300)]
@@ -36,7 +36,7 @@ def mute(host, on):
     inside(namespace_of(host), "sysctl", "-qw", *(f"{key}={int(on)}" for key in keys))
 
 
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("commit", ["17b8730", "52ede1a"])
 def test_only_the_uplink_whose_check_fails_takes_no_new_flows(lab_alone, tmp_path, commit):
     source, policy = tmp_path / "cluster.yaml", (FOLDER / "policy.yaml").read_text()
     source.write_text((FOLDER / "cluster.yaml").read_text() + UPSTREAM)

@@ -5,6 +5,7 @@ import zlib
 from random import Random
 
 import pytest
+from msgspec.structs import asdict
 
 from cluster.lease import wire
 from cluster.lease.events import PledgeRecord, VoterRecord
@@ -34,20 +35,23 @@ def test_an_older_release_is_not_willing():
 
 
 @pytest.mark.parametrize(
-    ("pledge", "version"),
+    "pledge",
     [
-        (PledgeRecord(term=7, agreed=True), 1),
-        (PledgeRecord(to=1, to_term=3, voters_id=1), 2),
-        (PledgeRecord(giver=9, voters_id=1), 2),
-        (PledgeRecord(forced=True), 2),
+        PledgeRecord(),
+        PledgeRecord(term=wire.TERM_MAX, voters_id=1, agreed=True, asks=True),
+        PledgeRecord(to=1, to_term=3, voters_id=1),
+        PledgeRecord(giver=9, voters_id=1),
+        PledgeRecord(forced=True),
     ],
 )
-def test_only_a_file_with_a_pledge_is_closed_to_older_releases(tmp_path, pledge, version):
+def test_the_file_shows_its_version_and_the_complete_pledge_record(tmp_path, pledge):
     path = tmp_path / "voters"
     record = VoterRecord(VOTERS, pledge=pledge)
     write_voters(path, record)
     assert read_voters(path, VOTERS, first_start=False) == (record, "")
-    assert json.loads(path.read_text().splitlines()[0]).get("version", 1) == version
+    stored = json.loads(path.read_text().splitlines()[0])
+    assert stored["version"] == 2
+    assert stored["pledge"] == asdict(pledge)
 
 
 @pytest.mark.parametrize("pledge", [PledgeRecord(term=0), PledgeRecord(to=300)])
@@ -62,28 +66,9 @@ def with_checksum(text):
     return b"%s\n%08x\n" % (text, zlib.crc32(text))
 
 
-@pytest.mark.parametrize(
-    "pledge",
-    [
-        PledgeRecord(),
-        PledgeRecord(agreed=True),
-        PledgeRecord(term=wire.TERM_MAX, voters_id=1, agreed=True, asks=True),
-    ],
-)
-def test_a_file_without_a_pledge_has_only_the_keys_and_lines_of_17b8730(tmp_path, pledge):
-    path = tmp_path / "voters"
-    record = VoterRecord(VOTERS, pledge=pledge)
-    write_voters(path, record)
-    text = path.read_bytes().splitlines()[0]
-    assert path.read_bytes() == with_checksum(text)
-    assert set(json.loads(text)) == {"current", "next", "lost"}
-    assert read_voters(path, VOTERS, first_start=False) == (record, "")
-
-
 def test_arbitrary_white_space_marks_the_file_as_lost(tmp_path):
     path = tmp_path / "voters"
-    write_voters(path, VoterRecord(VOTERS))
-    text = path.read_bytes().splitlines()[0]
+    text = b'{"current":{"id":1,"members":[1,2,9]},"next":null,"lost":false}'
     rng = Random(0)
     for length in range(1, 200):
         path.write_bytes(with_checksum(text + bytes(rng.choices(b" \t", k=length))))
