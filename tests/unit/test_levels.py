@@ -14,8 +14,8 @@ from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.system
 HAFW = "tests/integration/hafw"
+PLANTED = {mistake.tests for mistake in MISTAKES}
 WHOLLY_IN_CI = {
-    *(mistake.tests for mistake in MISTAKES),
     f"{HAFW}/test_site.py",
     "tests/integration/cluster/lease/test_failover_time.py::test_a_failover_with_default_timers",
     f"{HAFW}/lab/test_drills_fail.py::test_without_sync",
@@ -84,7 +84,7 @@ def collect(directory, *arguments):
 @pytest.fixture(scope="module")
 def collected(tmp_path_factory):
     files = {pattern.file for pattern in PATTERNS if not pattern.file.startswith(OWN_TARGETS)}
-    files.update(name.partition("::")[0] for name in WHOLLY_IN_CI)
+    files.update(name.partition("::")[0] for name in PLANTED | WHOLLY_IN_CI)
     files.update(FEATURES.values(), OWN_TARGETS)
     return collect(tmp_path_factory.mktemp("levels"), *sorted(files))
 
@@ -115,7 +115,12 @@ def test_a_misspelt_key_is_refused():
         read_patterns('[lab]\nshrot = ["test_a.py"]')
 
 
-def test_ci_keeps_the_planted_mistakes_the_site_plans_and_the_controls(collected):
+def test_ci_keeps_all_tests_that_run_against_planted_mistakes(collected):
+    short = [test for test in collected if not test[1]]  # tests/planted.py runs no long test.
+    assert [name for name in PLANTED if parts_of(short, name) != {CI}] == []
+
+
+def test_ci_keeps_the_site_plans_and_the_controls(collected):
     assert [name for name in WHOLLY_IN_CI if parts_of(collected, name) != {CI}] == []
 
 
