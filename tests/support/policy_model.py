@@ -165,7 +165,7 @@ class Model:
         destination = translated.destination
         if is_vip(destination) or host_of(destination) == GATEWAYS[probe.gateway]:
             return self.deliver(translated, probe.place, kind)
-        return self.forward(translated, kind)
+        return self.forward(translated, kind, probe.destination)
 
     def is_spoofed(self, probe):
         home = home_of(probe.source)
@@ -207,7 +207,7 @@ class Model:
             return None
         return Arrival(probe.gateway, probe.source, "", probe.port)
 
-    def forward(self, probe, kind):
+    def forward(self, probe, kind, asked):
         if not probe.is_for_group and probe.place not in (MANAGEMENT, UNDECLARED):
             return None
         home = home_of(probe.destination)
@@ -222,7 +222,7 @@ class Model:
         if segment in SEGMENTS and goes not in (segment, TUNNEL):
             self.steps.add(("misrouted", probe.family))
             return None
-        source, source_kind = self.translate_source(probe, goes, kind)
+        source, source_kind = self.translate_source(probe, goes, kind, asked)
         for step in (kind, source_kind, probe.place, goes):
             self.steps.add((step, probe.family))
         return self.leave(replace(probe, source=source), goes)
@@ -272,13 +272,13 @@ class Model:
                 return replace(probe, destination=server, port=int(port))
         return None
 
-    def translate_source(self, probe, goes, destination_kind):
+    def translate_source(self, probe, goes, destination_kind, asked):
         """Return the source with which a probe leaves, and the kind of NAT that has chosen it."""
         if not probe.is_for_group:
             return probe.source, ""
         for kind in ("netmap", "nptv6"):
             for entry in self.nat[kind]:
-                applies = goes in entry["on"] or destination_kind == kind
+                applies = goes in entry["on"] or within(asked, entry["outside"])
                 if applies and within(probe.source, entry["inside"]):
                     return mapped(probe.source, entry["outside"]), kind
         for entry in self.nat["snat"]:

@@ -45,7 +45,7 @@ from tests.support.policy_model import (
 from tests.support.policy_namespaces import VIRTUAL_MAC, _sum
 from tests.support.tap_routers import ECHO, ICMP, Packet, Router
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 POLICIES = 30
 PROBES = 1000
 """The number of packets for each policy."""
@@ -103,7 +103,8 @@ def build_gateway(stack, name):
         lines += [f"address add {vip} dev hv1-{segment} noprefixroute" for vip in vips]
     for family in FAMILIES:
         lines.append(f"route add default via {address('wan', 100, family)}")
-        lines.append(f"route add {network('branch', family)} via {address('lan', 100, family)}")
+        branch = network("branch", family)
+        lines.append(f"route add {branch} via {address('lan', 100, family)} metric 100")
     router.ip(*lines)
     if name == ACTIVE:
         router.nft.text_cmd(
