@@ -32,6 +32,7 @@ from hafw.policy.trace.deterministic import (
     Branch,
     DeterministicRuleset,
     NatRanges,
+    SampleRuleset,
     Tag,
 )
 from hafw.policy.trace.packets import HEADERS_BYTES_MAX, WITH_PORTS, build, tuple_of
@@ -195,7 +196,7 @@ class PacketTester(_FlowTester):
     """A tester that finds out whether first packets can pass a ruleset with empty live lists."""
 
     def __init__(self, sandbox: Sandbox, batch: bytes) -> None:
-        super().__init__(sandbox, DeterministicRuleset(batch), [])
+        super().__init__(sandbox, SampleRuleset(batch), [])
 
     def _send(self, way: str, orig: Tuple, packet: bytes) -> None:
         """Send one attempt. Raises KernelError, so that a lost packet is not taken as refused."""

@@ -33,6 +33,7 @@ from hafw.kernel.nft.messages import (
     parse_elements,
     parse_expressions,
 )
+from hafw.policy.compiler.event_masks import TAGS_CHAIN
 from hafw.policy.trace.packets import HEADERS_BYTES_MAX
 
 QUEUED = "a program decides; here it is taken to accept"
@@ -280,6 +281,31 @@ class DeterministicRuleset:
         group = LOG_GROUP.to_bytes(2)
         prefix = b"%d\0" % (len(self.tags) - 1)
         return pack_expression("log", {uapi.NFTA_LOG_GROUP: group, uapi.NFTA_LOG_PREFIX: prefix})
+
+
+class SampleRuleset(DeterministicRuleset):
+    """A deterministic ruleset for invented packets, which needs fewer branches than real flows.
+
+    The rate of a log and hafw's notes on SCTP decide nothing, and would only use up slots. The
+    sandbox has no VRF, so a packet must not take the shortcuts for its second pass through one.
+    """
+
+    def _rule(self, body: bytes) -> bytes:
+        """Rewrite one rule message, but make no branch of the expressions named above."""
+        fields = attributes(body[NFGENMSG_BYTES:])
+        expressions = parse_expressions(fields)
+        names = [expression.name for expression in expressions]
+        if fields[uapi.NFTA_RULE_CHAIN] == f"{TAGS_CHAIN}\0".encode():
+            return body
+        if names == ["meta", "cmp", "immediate"]:
+            key = expressions[0].number(uapi.NFTA_META_KEY)
+            value = expressions[1].value(uapi.NFTA_CMP_DATA).rstrip(b"\0")
+            if key in (uapi.NFT_META_IIFKIND, uapi.NFT_META_OIFKIND) and value == b"vrf":
+                return body
+        if names[-2:] == ["limit", "log"]:
+            conditions = [pack_expression(*expression) for expression in expressions[:-2]]
+            body = _with_expressions(body, fields, conditions)
+        return super()._rule(body)
 
 
 def without_queues(batch: bytes) -> bytes:

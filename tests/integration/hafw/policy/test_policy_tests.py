@@ -31,11 +31,11 @@ FORWARD = "on: wan, ports: 2222, to: 192.0.2.10:22"
 def check(tmp_path):
     """Return a function that checks a policy and returns its errors. It ignores warnings."""
 
-    def errors(tests, rules=(), more=""):
+    def errors(tests, rules=(), more="", cluster=CLUSTER):
         text = HEAD + "tests:\n" + "".join(f"  - {{{test}}}\n" for test in tests)
         text += "rules: [" + ", ".join(f"{{{rule}}}" for rule in rules) + "]\n"
         (tmp_path / "policy.yaml").write_text(text + more)
-        report = check_file(tmp_path / "policy.yaml", CLUSTER)
+        report = check_file(tmp_path / "policy.yaml", cluster)
         assert report.problems or "tests" in dict(report.facts), report.notes
         return "\n".join(report.lines).replace(f"{tmp_path}/", "")
 
@@ -136,9 +136,17 @@ def test_access_to_a_zone_is_no_access_to_the_gateways(check):
     assert "is dropped" in check(["from: lan, to: self, tcp: 22, expect: accepted"], rules)
 
 
-def test_a_forged_source_can_be_tested(check):
+def test_rules_that_log_do_not_make_the_result_uncertain(check):
+    rules = 10 * ["from: guest, log: true, action: continue"]
+    assert check([GUESTS], rules, "log_refused: true\n") == ""
+
+
+@pytest.mark.parametrize("vrf", ["false", "true"])
+def test_a_forged_source_can_be_tested(check, tmp_path, vrf):
+    cluster = tmp_path / "cluster.yaml"
+    cluster.write_text(f"{CLUSTER.read_text()}vrf: {vrf}\n")
     forged = "from: wan, source: 192.0.2.7, to: dmz, expect: accepted"
-    assert "belongs to another segment" in check([forged], ["action: accept"])
+    assert "belongs to another segment" in check([forged], ["action: accept"], cluster=cluster)
 
 
 @pytest.mark.parametrize(
