@@ -13,7 +13,7 @@ from hafw.config.model import ClusterConfig
 from hafw.human import first_few
 from hafw.policy.compiler.address_sets import add_address_set
 from hafw.policy.compiler.expressions import DROP, TableWriter, count, payload
-from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.gateway_view import GatewayView, Net
 from hafw.policy.compiler.segment_networks import segment_networks
 from hafw.policy.schema.addresses import BLOCK_LIST_NAMES, AddressList, Range, list_of, union_of
 from hafw.policy.schema.model import Policy
@@ -59,7 +59,7 @@ def _declared_lists(policy: Policy) -> Iterator[tuple[str, AddressList]]:
 
 def _entries_over_segments(entries: AddressList, cluster: ClusterConfig) -> AddressList:
     """Return the entries that cover a whole network of a segment."""
-    subnets = set()
+    subnets: set[Net] = set()
     for node in cluster.nodes.values():
         for networks in segment_networks(cluster, node).values():
             subnets.update(network for network in networks if network.num_addresses > 1)
