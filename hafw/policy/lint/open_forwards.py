@@ -287,8 +287,8 @@ class _Forward:
         excepted = [self._dnat.except_source, rule.except_source]
         found = list(self._sampler.addresses(self._clients, self._family, only, excepted))
         if not found:
-            only = [self._dnat.source, self._sampler.possible(rule.source)]
-            found = list(self._sampler.addresses(self._clients, self._family, only, excepted))
+            possible = [self._dnat.source, self._sampler.possible(rule.source)]
+            found = list(self._sampler.addresses(self._clients, self._family, possible, excepted))
         return found
 
     def _deciding_rules(
