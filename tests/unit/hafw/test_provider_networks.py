@@ -189,9 +189,15 @@ def test_a_quiet_segment_has_no_path_and_admits_no_peer():
     config = cluster({"quiet_segments": ["wan"]})
     assert [path.name for path in plan_paths(config, "gw1")] == ["sync0", "sync1", "lan"]
     assert [path.segment for path in segment_paths(config, "gw1")] == ["lan"]
+    assert "peers4" in sets_with_wan_peer({})
+    # This set admits nothing. It only selects the forwarded packets whose TTL is raised.
+    assert sets_with_wan_peer({"quiet_segments": ["wan"]}) == ["adjacent_gateways4"]
+
+
+def sets_with_wan_peer(more):
     peer = json.dumps(["wan0", "198.51.100.2"])
-    assert peer in json.dumps(ruleset({}))
-    assert peer not in json.dumps(ruleset({"quiet_segments": ["wan"]}))
+    found = [command for command in ruleset(more)["nftables"] if peer in json.dumps(command)]
+    return [command["add"]["set"]["name"] for command in found]
 
 
 @pytest.mark.parametrize(
