@@ -18,6 +18,7 @@ from hafw.policy.lint.blocked_forwards import blocked_port_forwards
 from hafw.policy.lint.cross_group import cross_group_warnings
 from hafw.policy.lint.handoff import handoff_warnings
 from hafw.policy.lint.list_fetches import blocked_fetches
+from hafw.policy.lint.management_ports import exposed_management_ports
 from hafw.policy.lint.nft_files import file_warnings
 from hafw.policy.lint.open_forwards import diverted_services, missed_port_forwards
 from hafw.policy.lint.own_networks import list_warnings
@@ -63,7 +64,13 @@ def _sampled_warnings(policy: Policy, cluster: ClusterConfig) -> Iterator[str]:
     for name in dict.fromkeys(group.order[0] for group in cluster.groups.values()):
         site = GatewayView(policy, cluster, name)
         sites.setdefault((frozenset(site.segments), frozenset(site.groups)), site)
-    checks = missed_port_forwards, diverted_services, missed_families, missed_interfaces
+    checks = (
+        missed_port_forwards,
+        diverted_services,
+        missed_families,
+        missed_interfaces,
+        exposed_management_ports,
+    )
     seen = set()
     for site, check in product(sites.values(), checks):
         with suppress(StepsExhaustedError):
