@@ -59,6 +59,7 @@ class AddressIndex:
 
     def __init__(self, policy: Policy, cluster: ClusterConfig) -> None:
         self._zones = policy.zones
+        self.maps = policy.nat.maps
         self._devices = cluster.devices.keys()
         gateways = {name: n for name, n in cluster.nodes.items() if n.role == "gateway"}
         ports = [port for node in gateways.values() for port in node.segments.items()]
@@ -153,6 +154,10 @@ def _destination_warning(index: AddressIndex, rule: Rule | Masquerade, net: Net)
             return "traffic to a VIP is not forwarded"
         if "self" in rule.to:
             return None
+        for path, netmap in index.maps:
+            if net[0] in netmap.outside:
+                inside = netmap.inside[int(net[0]) - int(netmap.outside[0])]
+                return f"this is a VIP that {path} translates: name the inside address, {inside}"
         return (
             "this is a VIP: for a port forward, name the server's address and port instead; for "
             "a service of the gateway itself, write `to: self`"

@@ -19,6 +19,7 @@ from hafw.policy.lint.cross_group import cross_group_warnings
 from hafw.policy.lint.handoff import handoff_warnings
 from hafw.policy.lint.list_fetches import blocked_fetches
 from hafw.policy.lint.management_ports import exposed_management_ports
+from hafw.policy.lint.mapped_vips import forwards_at_mapped_vips
 from hafw.policy.lint.nft_files import file_warnings
 from hafw.policy.lint.open_forwards import diverted_services, missed_port_forwards
 from hafw.policy.lint.own_networks import list_warnings
@@ -43,6 +44,7 @@ def policy_warnings(policy: Policy, cluster: ClusterConfig) -> list[str]:
         block_list_warnings(policy, cluster),
         blocked_fetches(policy),
         blocked_port_forwards(policy, cluster),
+        forwards_at_mapped_vips(policy, cluster),
         _sampled_warnings(policy, cluster),
         file_warnings(policy, cluster),
         handoff_warnings(policy, cluster),

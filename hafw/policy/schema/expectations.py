@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import Field, field_validator
 
 from hafw.config.fields import Model
 from hafw.policy.schema.conditions import Comment, Names, Only, OnlyPorts, OnlyServices
@@ -43,3 +43,11 @@ class PolicyTest(Model):
         description="What must happen to the packets. `refused` means dropped or rejected."
     )
     comment: Comment | None = Field(None, description="Shown if the test fails.")
+
+    @field_validator("expect", mode="before")
+    @classmethod
+    def _suggest_refused(cls, value: object) -> object:
+        """Suggest `refused` for its synonyms. By spelling, `rejected` is closer to `accepted`."""
+        if value in ("drop", "dropped", "reject", "rejected", "deny", "denied", "blocked"):
+            raise ValueError("must be one of accepted, refused; did you mean refused?")
+        return value

@@ -31,7 +31,7 @@ from hafw.policy.testing.ranges import address_of, contains
 from hafw.policy.testing.samples import Alternatives, Sample, Sampler
 from hafw.policy.testing.traffic import GATEWAYS, SiteTraffic
 from hafw.policy.trace.changed import PacketTester
-from hafw.policy.trace.follow import PacketTracer
+from hafw.policy.trace.follow import PacketTrace, PacketTracer
 from hafw.policy.trace.packets import WITH_PORTS, build
 
 SAMPLES_MAX = 250_000
@@ -274,10 +274,46 @@ class _TestRun:
                         fate = f"passes when a limit, a time or the like differs; now it {fate}"
                     elif not outcome.certain:
                         fate = "meets too many limits and random choices to try them all"
-                expected = self._policy.tests[number].expect
-                message = f"expected {expected}, but {_describe(sample)} {fate}"
-                problems[number] = self._problem(number, message)
+                test = self._policy.tests[number]
+                hint = None
+                if test.expect == "accepted":
+                    fate = self._translation(sample, trace) + fate
+                    hint = self._hint(test, sample, trace)
+                message = f"expected {test.expect}, but {_describe(sample)} {fate}"
+                problems[number] = self._problem(number, message, hint)
         return problems
+
+    def _translation(self, sample: Sample, trace: PacketTrace) -> str:
+        """Return the words that say where DNAT has sent a sample, or "" if it has not."""
+        packet = trace.left
+        if (packet.dst, packet.dport) == (sample.packet.dst, sample.packet.dport):
+            return ""
+        destination = int.from_bytes(packet.dst)
+        target = _endpoint(packet.proto, destination, packet.dport)
+        for place, hosts in self._site.hosts.items():
+            if contains(hosts, destination):
+                return f"is translated to {target} ({sample.from_place} to {place}) and "
+        return f"is translated to {target} and "
+
+    def _hint(self, test: PolicyTest, sample: Sample, trace: PacketTrace) -> str | None:
+        """Return what may be missing for a sample that should have been accepted."""
+        if test.destination and trace.left.dst == sample.packet.dst:
+            address = address_of(sample.destination)
+            maps = {path: rule for path, rule in self._policy.nat.maps if address in rule.outside}
+            if maps and not any(sample.from_place in rule.on for rule in maps.values()):
+                path = next(iter(maps))
+                places = ", ".join([*maps[path].on, sample.from_place])
+                return f"to translate it, give {path} `on: [{places}]`"
+        if test.source and not test.from_ and contains(self._site.remote, sample.source):
+            return f"if this sender is not behind {sample.from_place}, name its zone in `from`"
+        return None
+
+
+def _endpoint(protocol: int, value: int, port: int) -> str:
+    """Return an address, with the port if the protocol has ports."""
+    address = address_of(value)
+    host = f"[{address}]" if address.version == 6 else address
+    return f"{host}:{port}" if protocol in WITH_PORTS else str(address)
 
 
 def _describe(sample: Sample) -> str:
@@ -285,11 +321,8 @@ def _describe(sample: Sample) -> str:
     protocol, port = divmod(sample.service, 65536)
     names = {number: name for name, number in IP_PROTOCOLS.items()}
     names |= {IPPROTO_ICMP: f"icmp type {port}", IPPROTO_ICMPV6: f"icmpv6 type {port}"}
-    ends = []
-    for value, its_port in ((sample.source, sample.source_port), (sample.destination, port)):
-        address = address_of(value)
-        host = f"[{address}]" if address.version == 6 else address
-        ends.append(f"{host}:{its_port}" if protocol in WITH_PORTS else str(address))
+    source = _endpoint(protocol, sample.source, sample.source_port)
+    destination = _endpoint(protocol, sample.destination, port)
     name = names.get(protocol, f"protocol {protocol}")
     target = "self" if sample.to_place == GATEWAYS else sample.to_place
-    return f"{name} {ends[0]} to {ends[1]} ({sample.from_place} to {target})"
+    return f"{name} {source} to {destination} ({sample.from_place} to {target})"

@@ -130,9 +130,29 @@ class Sampler:
     def _senders(self, test: PolicyTest, traffic: Traffic) -> list[_End]:
         """Return the senders of a test. A refusal must hold for remote sources from any place."""
         site = self._site
-        outside = frozenset(site.networks) if test.expect == "refused" else site.outside
         named = common(traffic.sources, site.usable) if test.source else ()
-        return self._ends(traffic.from_places, traffic.sources, named, outside)
+        if test.expect == "refused":
+            everywhere = frozenset(site.networks)
+            return self._ends(traffic.from_places, traffic.sources, named, everywhere)
+        if named and not traffic.from_places:
+            ends = [_End((place,), common(hosts, named)) for place, hosts in site.hosts.items()]
+            remote = common(site.remote, named)
+            families = FAMILIES.values()
+            ends += [_End(site.entrances(family), common(remote, family)) for family in families]
+        else:
+            ends = self._ends(traffic.from_places, traffic.sources, named, site.outside)
+        blocked = self._unnamed_blocked(test)
+        ends = [_End(end.places, without(end.addresses, blocked)) for end in ends]
+        return [end for end in ends if end.places and end.addresses]
+
+    def _unnamed_blocked(self, test: PolicyTest) -> Ranges:
+        """Return the blocked addresses, except a test's sources that are blocked as a whole."""
+        blocked = self._site.blocked
+        named: list[Ranges] = []
+        for entry in test.source or ():
+            spans = self._site.addresses([entry])
+            named += [(span,) for span in spans if common((span,), blocked) == (span,)]
+        return without(blocked, union(named))
 
     def _receivers(self, test: PolicyTest, traffic: Traffic) -> list[_End]:
         """Return the receivers of a test."""

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from hafw.config.model import ClusterConfig
 from hafw.policy.compiler.expressions import Net
 from hafw.policy.compiler.segment_networks import segment_networks
-from hafw.policy.schema.addresses import Entry, list_of
+from hafw.policy.schema.addresses import BLOCK_LIST_NAMES, Entry, list_of
 from hafw.policy.schema.conditions import TRANSPORTS, Conditions, enabled
 from hafw.policy.schema.expectations import PolicyTest
 from hafw.policy.schema.model import Policy
@@ -91,22 +91,44 @@ class SiteTraffic:
         self.usable = without(_UNICAST, of_values([*reserved, *self.gateways]))
         self.hosts = {place: common(own, self.usable) for place, own in self.networks.items()}
         self.remote = without(self.usable, union(self.networks.values()))
-        self.outside = self._outside_places()
+        self.outside = self._uplinks() | self._nat_exits() | frozenset(cluster.devices)
+        self.blocked = self._blocked()
         self.mentioned = list(self._mentioned())
 
-    def _outside_places(self) -> frozenset[str]:
-        """Return the places that, by the two files, lead to other networks than their own."""
+    def _nat_exits(self) -> frozenset[str]:
+        """Return the places to which source NAT leads."""
         found: set[str] = set()
         translations = [rule for _, rule in self.policy.nat.sources]
         for rule in translations:
             found |= self.places(rule.to)
         for rule in translations:
             found -= self.places(set(rule.from_) - {"any"})
+        return frozenset(found & self.networks.keys())
+
+    def _uplinks(self) -> frozenset[str]:
+        """Return the places that, by the two files, lead to the Internet."""
+        found = set(self._nat_exits() - self.cluster.devices.keys())
         found |= {uplink.segment for uplink in self.policy.uplinks.values()}
         routed = self.cluster.routed.segments
         found |= {name for name in routed if not routed[name].networks}
-        found |= {"wan", *self.policy.zones.get("wan", ()), *self.cluster.devices}
+        found |= {"wan", *self.policy.zones.get("wan", ())}
         return frozenset(found & self.networks.keys())
+
+    def entrances(self, family: Ranges) -> tuple[str, ...]:
+        """Return where remote senders of a family arrive. A tunnel is the last choice."""
+        segments = frozenset(self.networks.keys() - self.cluster.devices.keys())
+        usual = self._uplinks() or self._nat_exits() or segments
+        found = [place for place in usual if common(self.families(place), family)]
+        return tuple(sorted(found or self.cluster.devices))
+
+    def _blocked(self) -> Ranges:
+        """Return the addresses that the policy blocks. An entry over a segment blocks nothing."""
+        listed = self.addresses(BLOCK_LIST_NAMES)
+        covered = []
+        for networks in self.networks.values():
+            covered += [span for span in networks if common((span,), listed) == (span,)]
+        firsts = of_values(first for first, _ in covered)
+        return tuple(span for span in listed if not common((span,), firsts))
 
     def families(self, place: str) -> Ranges:
         """Return all addresses of the families that a segment has, or else that the site has."""

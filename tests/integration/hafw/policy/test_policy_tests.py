@@ -31,8 +31,8 @@ FORWARD = "on: wan, ports: 2222, to: 192.0.2.10:22"
 def check(tmp_path):
     """Return a function that checks a policy and returns its errors. It ignores warnings."""
 
-    def errors(tests, rules=(), more="", cluster=CLUSTER):
-        text = HEAD + "tests:\n" + "".join(f"  - {{{test}}}\n" for test in tests)
+    def errors(tests, rules=(), more="", cluster=CLUSTER, head=HEAD):
+        text = head + "tests:\n" + "".join(f"  - {{{test}}}\n" for test in tests)
         text += "rules: [" + ", ".join(f"{{{rule}}}" for rule in rules) + "]\n"
         (tmp_path / "policy.yaml").write_text(text + more)
         report = check_file(tmp_path / "policy.yaml", cluster)
@@ -198,3 +198,44 @@ def test_the_examples_pass_their_tests(example):
     report = check_file(ROOT / "examples" / example / "policy.yaml")
     assert report.lines == []
     assert "tests" in dict(report.facts), report.notes
+
+
+def test_a_tunnel_does_not_stand_in_for_the_uplink(check):
+    rules = ["from: vpn, to: self, action: accept"]
+    error = check([OFFICE], rules)
+    assert "(wan to self)" in error
+    assert "name its zone in `from`" in error
+    assert check([f"from: vpn, {OFFICE}"], rules) == ""
+    head = HEAD.replace("[wan], vpn: [branch]", "[wan, branch]")
+    forward = "on: branch, vip: 198.51.100.254, ports: 2222, to: 192.0.2.10"
+    assert check([OFFICE], [], nat(forward), head=head) == ""
+
+
+def test_blocked_senders_are_samples_only_if_named(check):
+    head = HEAD + '  blocked: [203.0.113.7, "2001:db8:f::7", 10.0.0.0/8]\n'
+    rules = ["source: blocked, action: drop", "action: accept"]
+    senders = ["source: 203.0.113.0/24", "source: '2001:db8:f::/48'", "source: office"]
+    tests = [f"{sender}, to: lan, expect: accepted" for sender in [*senders, "from: guest"]]
+    named, segment = check(tests, rules, head=head).splitlines()
+    assert "tests.2: expected accepted" in named
+    assert "(guest to lan) is dropped: by rules.0" in segment
+
+
+@pytest.mark.parametrize(
+    ("inside", "outside", "shown"),
+    [
+        ("192.0.2.70", "198.51.100.254", "192.0.2.70:443"),
+        ("2001:db8:1::70", "2001:db8:2::254", "[2001:db8:1::70]:443"),
+    ],
+)
+def test_a_failure_explains_the_translation(check, inside, outside, shown):
+    test = f"destination: '{outside}', tcp: 443, expect: accepted"
+    netmap = nat(f"on: wan, inside: '{inside}', outside: '{outside}'", "netmap")
+    wan, dmz = check([f"from: wan, {test}", f"from: dmz, {test}"], [], netmap).splitlines()
+    assert f"is translated to {shown} (wan to lan) and is dropped" in wan
+    assert "give nat.netmap.0 `on: [wan, dmz]`" in dmz
+
+
+@pytest.mark.parametrize("word", ["drop", "reject", "deny"])
+def test_a_synonym_of_refused_gets_a_suggestion(check, word):
+    assert "did you mean refused?" in check([f"expect: {word}"])

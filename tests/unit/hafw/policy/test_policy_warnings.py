@@ -239,3 +239,22 @@ def test_nothing_is_to_be_said_of_the_manual_s_own_policies():
 def test_a_service_for_the_wan_is_not_exposed_by_outbound_traffic():
     rules = "{from: wan, to: self, udp: 500, action: accept}, {from: lan, to: wan, action: accept}"
     assert warned(f"rules: [{rules}]") == []
+
+
+@pytest.mark.parametrize(
+    ("inside", "outside", "other"),
+    [
+        ("192.0.2.70", "198.51.100.254", "192.0.2.254"),
+        ("2001:db8:1::70", "2001:db8:2::fe", "2001:db8:1::fe"),
+    ],
+)
+def test_entries_that_overlook_a_mapped_vip(inside, outside, other):
+    netmap = f"nat:\n  netmap: [{{on: wan, inside: '{inside}', outside: '{outside}'}}]\n"
+    forward = netmap + f"  dnat:\n  - ports: 443\n    to: '{inside}'\n"
+    (line,) = warned(forward + "    on: [wan, lan]")
+    assert line.startswith(f"nat.dnat.0 also takes traffic for {outside}")
+    assert f'`vip: ["{other}"]`' in line
+    assert warned(forward + f'    on: [wan, lan]\n    vip: ["{other}"]') == []
+    assert warned(forward + "    on: wan") == []
+    (line,) = warned(netmap + f"rules: [{{from: wan, destination: '{outside}', action: accept}}]")
+    assert line.endswith(f"name the inside address, {inside}")
