@@ -28,7 +28,10 @@ PAGES = [
     *sorted((ROOT / "docs/operating").glob("*.md")),
 ]
 LINE = re.compile(r"^\w+# (?:.* )?hafwctl (.+?)(?: +(?:&&|\||>).*)?$", re.MULTILINE)
-SHOWN = [(page, line) for page in PAGES for line in LINE.findall(page.read_text())]
+REMOTE = re.compile(r"vagrant ssh \w+ -c '(.+)'$", re.MULTILINE)
+SHOWN = [
+    (page, line) for page in PAGES for line in LINE.findall(REMOTE.sub(r"\1", page.read_text()))
+]
 NAMED = sorted(
     {
         (page, " ".join(named.split()))
