@@ -43,8 +43,9 @@ _NAMES = {
     FieldType.NUMBER: "cpu era family generation key lease_ms log_group mtu next_voter_set "
     "node_id own_era own_version pid port ports priority size table uplink version voter_set "
     "voters vrid",
-    FieldType.MEASURE: "age_s count left_s limit needed_ms other_count percent",
-    FieldType.FLAG: "answers fast ipv6 isolated more newer several settled witness",
+    FieldType.MEASURE: "fitting_ms round_trip_ms stall_ms "
+    "age_s count left_s limit needed_ms other_count percent",
+    FieldType.FLAG: "answers fast ipv6 isolated lost more newer several settled witness",
     FieldType.TEXT: "command directory error file reason route text what",
 }
 FIELD_TYPES = {name: kind for kind, names in _NAMES.items() for name in names.split()}

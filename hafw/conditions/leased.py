@@ -193,6 +193,21 @@ LEASE_TOO_SHORT = Kind(
     "the lease of {lease_ms} ms is too short for this machine: heartbeat + 2 round trips + loop "
     "delay need {needed_ms:.0f} ms",
     "`hafwctl timers`",
+    follows=[Follows("voter_too_distant", node="node")],
+)
+VOTER_TOO_DISTANT = Kind(
+    "voter_too_distant",
+    WARNING,
+    "a round trip to {peer} takes {round_trip_ms:.0f} ms, so its vote comes too late for a lease "
+    "of {lease_ms} ms",
+    "[set lease.lease_ms to {fitting_ms} on all nodes, or ]use a faster path to {peer}",
+)
+NODE_STALLED = Kind(
+    "node_stalled",
+    NOTE,
+    "{peer} stalled for {stall_ms} ms[ and lost its lease{lost}], {text}[ (the worst of {count} "
+    "stalls)]; [a lease_ms of {fitting_ms} outlasts that|no lease outlasts that]",
+    extra=["age_s"],
 )
 CLOCK_RATE = Kind(
     "clock_rate",
