@@ -153,7 +153,9 @@ class DampingParams(msgspec.Struct, frozen=True):
 
 
 def is_unicast_link(config: ClusterConfig, node_name: str, link: str) -> bool:
-    """Return True if a link carries no multicast, because it is routed or uses IPv6."""
+    """Return True if a link carries no multicast, because it is routed, IPv6 or on a segment."""
+    if link in config.segment_links:
+        return True  # A switch would flood every pulse to all hosts.
     return link in config.routed.links or config.nodes[node_name].links[link].address.version == 6
 
 

@@ -612,8 +612,11 @@ class Leased:
                     elif error.reason == "wrong_version":
                         self._other_version_ns[datagram[3]] = now_ns
                         self._versions[datagram[3]] = datagram[2]
+                    is_ignored = reported_unreadable or self._links.could_be_forged(
+                        path, error.reason
+                    )
                     # A paired gateway acts on its partner's silence, and not on the witness's.
-                    if not reported_unreadable and self._core.view.may_vote_for(datagram[3]):
+                    if not is_ignored and self._core.view.may_vote_for(datagram[3]):
                         reported_unreadable = True
                         self._execute(self._core.handle(UnreadableDatagram(), now_ns=now_ns))
             else:

@@ -37,12 +37,18 @@ class PathPlan(msgspec.Struct, frozen=True):
     link: bool = False
     turns: int = 1
     unicast_from: str = ""
-    """This node's address on a link without multicast, which is a routed or an IPv6 link."""
+    """This node's address on a link without multicast (`is_unicast_link`)."""
+    on_segment: bool = False
+    """True for a link on a segment, where any host can send to this node."""
 
 
 def plan_paths(config: ClusterConfig, node_name: str) -> list[PathPlan]:
-    """Return a heartbeat path for each link and each IPv4 segment that is not quiet or routed."""
+    """Return a heartbeat path for each link and each IPv4 segment that is not quiet or routed.
+
+    A link on a segment takes the place of that segment.
+    """
     own = config.nodes[node_name]
+    segment_links = config.segment_links
     plans: list[PathPlan] = []
     others = [node for name, node in config.nodes.items() if name != node_name]
     for name, link in own.links.items():
@@ -50,11 +56,15 @@ def plan_paths(config: ClusterConfig, node_name: str) -> list[PathPlan]:
             node.id: str(node.links[name].address.ip) for node in others if name in node.links
         }
         source = str(link.address.ip) if is_unicast_link(config, node_name, name) else ""
-        plans.append(PathPlan(name, link.device, peers, link=True, unicast_from=source))
+        shared = name in segment_links
+        plans.append(
+            PathPlan(name, link.device, peers, link=True, unicast_from=source, on_segment=shared)
+        )
+    unused = {*config.silent_segments, *segment_links.values()}
     addressed = {
         name: port
         for name, port in own.segments.items()
-        if port.ipv4 is not None and name not in config.silent_segments
+        if port.ipv4 is not None and name not in unused
     }
     # Two-node mode acts on the peer's silence, which must not be caused by one failed path.
     turns = 1 if config.quorum == "two-node" else -(-len(addressed) // SEGMENTS_PER_ROUND)

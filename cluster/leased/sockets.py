@@ -7,7 +7,8 @@ has not confirmed the multicast (ADR 0043). A datagram for one peer is sent by u
 `cluster.leased.heartbeat_paths` chooses the paths.
 
 Routed links and IPv6 links carry only unicast. Their sockets are also bound to the link's address,
-because the interface may have other addresses and other links.
+because the interface may have other addresses and other links. The same applies to a link on a
+segment, whose socket also has a filter that drops what does not come from a peer's address.
 
 An error on one path is counted and never ends the loop, since cables get pulled and devices get
 recreated. The socket of a recreated device is bound again within `_REBIND_NS`.
@@ -31,7 +32,7 @@ from cluster.lease.wire import DATAGRAM_BYTES_MAX, MAGIC
 from cluster.leased.heartbeat_paths import PathPlan, PathRotation
 from cluster.leased.meters import FirstCopy
 from hafw.kernel.device_list import index_of
-from hafw.kernel.socket_filter import assemble, attach_filter
+from hafw.kernel.socket_filter import assemble, attach_filter, peer_filter
 
 _REBIND_NS = 200_000_000
 _DRAIN_MAX = 64
@@ -145,6 +146,8 @@ class _PathSocket:
                 opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_TCLASS, _TOS_CS6)
             else:
                 opened.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, _TOS_CS6)
+            if self.plan.on_segment:
+                attach_filter(opened, peer_filter(self.plan.peers.values()))
             if source:
                 opened.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)  # It may be added later.
                 opened.bind((source, self._port))
@@ -201,11 +204,13 @@ class _PathSocket:
             into.append((datagram, name, by_multicast))
 
     def set_filter(self, program: bytes, counters: Counter[str]) -> None:
-        """Attach a socket filter, or detach it if `program` is empty."""
+        """Attach a socket filter, or detach it if `program` is empty. The peer filter stays."""
         if self.socket is None or program == self._filter:
             return
         try:
-            if program:
+            if self.plan.on_segment:
+                attach_filter(self.socket, peer_filter(self.plan.peers.values(), program))
+            elif program:
                 attach_filter(self.socket, program)
             else:
                 self.socket.setsockopt(socket.SOL_SOCKET, _SO_DETACH_FILTER, 0)
@@ -277,6 +282,13 @@ class LinkSockets:
         """
         links = self.link_numbers
         return fault == "malformed" or (fault in ("bad_tag", "wrong_version") and path in links)
+
+    def could_be_forged(self, path: str, fault: str) -> bool:
+        """Return True if a host with a peer's address could have sent what `is_from_peer` accepts.
+
+        Such a datagram may explain a peer's silence to the operator, but must not reach the core.
+        """
+        return fault != "malformed" and self._links[self.link_numbers[path]].plan.on_segment
 
     def descriptors(self) -> Iterable[int]:
         """Return the file descriptors of the sockets that were open at the last `check`."""

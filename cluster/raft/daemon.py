@@ -126,6 +126,7 @@ def plan_links(config: ClusterConfig, node_name: str) -> list[LinkPlan]:
             link.device,
             str(link.address.ip),
             {o.id: str(o.links[name].address.ip) for o in others.values() if name in o.links},
+            on_segment=name in config.segment_links,
         )
         for name, link in config.nodes[node_name].links.items()
     ]

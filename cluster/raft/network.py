@@ -37,6 +37,7 @@ from cluster.raft.wire import (
     encode_message,
     split,
 )
+from hafw.kernel.socket_filter import attach_filter, peer_filter
 
 KEEPALIVE_INTERVAL_S = 0.5
 """The interval of keepalives, which go to every peer over every link.
@@ -63,6 +64,8 @@ class LinkPlan(msgspec.Struct, frozen=True):
     device: str
     address: str
     peers: dict[int, str]
+    on_segment: bool = False
+    """True for a link on a segment, where any host can send to this node."""
 
 
 class PeerFacts(msgspec.Struct, frozen=True):
@@ -385,6 +388,8 @@ def _open(link: LinkPlan, port: int) -> socket.socket:
         else:
             opened.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, _TOS_CS6)
         opened.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BYTES)
+        if link.on_segment:
+            attach_filter(opened, peer_filter(link.peers.values()))
         opened.bind((link.address, port))
     except OSError:
         opened.close()

@@ -171,6 +171,7 @@ def compare_configs(old: ClusterConfig, new: ClusterConfig) -> list[ConfigChange
     ]
     changes += [*_moved_between_groups(old, new), *_cut_links(old, new), *_reused_ids(old, new)]
     changes += _converted_segments(old, new)
+    changes += _converted_links(old, new)
     if overall_effect(changes) is Effect.LIVE:
         changes += _handoff_changes(old, new)
     if overall_effect(changes) is Effect.RESTART and not (old.sync.enabled and new.sync.enabled):
@@ -332,6 +333,20 @@ def _cut_links(old: ClusterConfig, new: ClusterConfig) -> Iterator[ConfigChange]
         if not links(old, first, other) & links(new, first, other):
             text = f"{first} and {other} keep no link with the same addresses"
             yield ConfigChange(f"nodes.{other}.links", text, Effect.REFUSED, reason)
+
+
+def _converted_links(old: ClusterConfig, new: ClusterConfig) -> Iterator[ConfigChange]:
+    """Yield a change for each link that keeps its interface while a segment joins or leaves it."""
+    reason = "remove the link in one revision, and add it again in the next"
+    for link in sorted(old.segment_links.keys() ^ new.segment_links.keys()):
+        for name in sorted(old.nodes.keys() & new.nodes.keys()):
+            before = old.nodes[name].links.get(link)
+            after = new.nodes[name].links.get(link)
+            if new.nodes[name].segments and before and after and before.device == after.device:
+                verb = "begins" if link in new.segment_links else "ceases"
+                text = f"link {link} {verb} to share its interface with a segment"
+                yield ConfigChange(f"nodes.{name}.links.{link}", text, Effect.REFUSED, reason)
+                break
 
 
 def _converted_segments(old: ClusterConfig, new: ClusterConfig) -> Iterator[ConfigChange]:

@@ -28,6 +28,7 @@ from hafw.config.node_constraints import (
     node_problems,
     port_problems,
     quorum_problems,
+    segment_link_problems,
     self_test_problems,
     sync_segment_problems,
 )
@@ -53,10 +54,15 @@ CONSTRAINTS = (
     "be different CPUs.",
     "Node ids, group indexes and VRIDs must be unique.",
     "A gateway must have segments, and a witness must have none.",
-    "An interface may belong to only one segment or link, and the networks of a node's segments "
-    "must not overlap. Routed segments and routed links may, however, share an interface and its "
+    "An interface may belong to only one segment and one link, and the networks of a node's "
+    "segments must not overlap. "
+    "Routed segments and routed links may, however, share an interface and its "
     "addresses. Exactly one of the segments on that interface must then omit `networks`. "
     "Addresses that no other segment lists belong to that segment.",
+    "A link on the interface of an Ethernet segment must use that segment on all gateways, with "
+    "their addresses there. The link must not be routed, the segment must not be quiet, and the "
+    "cluster can have neither routed segments nor `vrf`. `balance`, `quorum: two-node` and "
+    "`lease.two_node_fallback` need another link between the gateways.",
     "`quorum: two-node` requires exactly two nodes, both of them gateways. `lease.lease_ms` must "
     "then be at least four times `lease.heartbeat_ms`.",
     "The nodes' addresses must be unique. An address may be a /32 or /128 only on a routed "
@@ -127,6 +133,7 @@ def cluster_problems(cluster: ClusterSections) -> list[Violation]:
         *network_problems(cluster),
         *address_problems(cluster),
         *link_problems(cluster),
+        *segment_link_problems(cluster),
         *sync_segment_problems(cluster),
         *self_test_problems(cluster),
         *api_problems(cluster),

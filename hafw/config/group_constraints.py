@@ -167,7 +167,10 @@ def proxy_problems(cluster: ClusterSections) -> Iterator[Violation]:
     taken = {entry[3].ip: f"an own address of {entry[2]}" for entry in node_interfaces(cluster)}
     for name, group in cluster.groups.items():
         taken |= {vip: f"a VIP of {name}" for vips in group.vips.values() for vip in vips}
-    links = [link.address.network for n in cluster.nodes.values() for link in n.links.values()]
+    links = []
+    for node in cluster.nodes.values():
+        dedicated = node.links.keys() - cluster.segment_links
+        links += [node.links[link].address.network for link in dedicated]
     segments: dict[Address, str] = {}
     answered: dict[tuple[Address, str], str] = {}
     for name, group in cluster.groups.items():

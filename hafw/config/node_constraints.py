@@ -92,7 +92,10 @@ def node_problems(cluster: ClusterSections) -> Iterator[Violation]:
         devices: dict[str, str] = {}
         routed = {f"nodes.{name}.segments.{segment}" for segment in cluster.routed.segments}
         routed |= {f"nodes.{name}.links.{link}" for link in cluster.routed.links}
+        on_segments = {f"nodes.{name}.links.{link}" for link in _links_on_segments(cluster, node)}
         for path, device in node_devices(name, node):
+            if path in on_segments:
+                continue
             if device in devices and not {path, devices[device]} <= routed:
                 yield Violation(
                     f"{path}.device", f"{device} is already the device of {devices[device]}"
@@ -110,6 +113,11 @@ def node_problems(cluster: ClusterSections) -> Iterator[Violation]:
                                 f"{y.network} overlaps {x.network} of segment {segment}",
                             )
                         )
+
+
+def _links_on_segments(cluster: ClusterSections, node: NodeConfig) -> list[str]:
+    """Return a node's links on its Ethernet segments, which `segment_link_problems` checks."""
+    return [link for link in cluster.segment_links if link in node.links and node.segment_of(link)]
 
 
 def node_devices(name: str, node: NodeConfig) -> Iterator[tuple[str, str]]:
@@ -137,8 +145,11 @@ def address_problems(cluster: ClusterSections) -> Iterator[Violation]:
     """Yield errors for nodes' own addresses that are used twice or have a host prefix."""
     owners: dict[str, tuple[str, str]] = {}
     routed = _routed_devices(cluster)
+    on_segments: set[tuple[str, str]] = set()
+    for name, node in cluster.nodes.items():
+        on_segments |= {(name, f"link {link}") for link in _links_on_segments(cluster, node)}
     for path, place, name, interface in node_interfaces(cluster):
-        if interface.ip.is_link_local:
+        if interface.ip.is_link_local or (name, place) in on_segments:
             continue
         if interface.network.prefixlen == interface.max_prefixlen and (name, place) not in routed:
             yield (
@@ -214,6 +225,51 @@ def link_problems(cluster: ClusterSections) -> Iterator[Violation]:
                     f"({', '.join(a.links)}), so the two cannot communicate",
                 )
             )
+
+
+def segment_link_problems(cluster: ClusterSections) -> Iterator[Violation]:
+    """Yield errors for links that use the interface of an Ethernet segment (ADR 0071)."""
+    segment_links = cluster.segment_links
+    gateways = {name: node for name, node in cluster.nodes.items() if node.segments}
+    first_links: dict[str, str] = {}
+    for link, segment in segment_links.items():
+        first_link = first_links.setdefault(segment, link)
+        for name, node in gateways.items():
+            if link not in node.links:
+                continue
+            path = f"nodes.{name}.links.{link}"
+            if node.segment_of(link) != segment:
+                text = f"must be the device of segment {segment}, as on another gateway"
+                yield Violation(f"{path}.device", text)
+            elif first_link != link:
+                text = f"segment {segment} already carries link {first_link}"
+                yield Violation(f"{path}.device", text)
+            elif node.links[link].address not in node.segments[segment].addresses:
+                yield Violation(
+                    f"{path}.address",
+                    f"{node.links[link].device} is the device of segment {segment}, so the link "
+                    f"needs the node's address there: {node.segments[segment].addresses[0]}",
+                )
+        for key, is_set in (
+            ("quiet_segments", segment in cluster.quiet_segments),
+            ("routed.segments", bool(cluster.routed.segments)),
+            ("vrf", cluster.vrf),
+        ):
+            if is_set:
+                yield Violation(
+                    key,
+                    f"cannot be combined with link {link} on segment {segment}; give the link an "
+                    "interface of its own",
+                )
+    if cluster.quorum == "two-node" or cluster.lease.two_node_fallback:
+        for first, other in combinations(gateways.values(), 2):
+            common = first.links.keys() & other.links.keys()
+            if common and common.issubset(segment_links):
+                yield Violation(
+                    "quorum" if cluster.quorum == "two-node" else "lease.two_node_fallback",
+                    "gateways that decide without a witness need a link with an interface of its "
+                    "own, such as a cable or a VLAN",
+                )
 
 
 def sync_segment_problems(cluster: ClusterSections) -> Iterator[Violation]:

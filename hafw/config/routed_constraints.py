@@ -125,13 +125,16 @@ def routed_group_problems(cluster: ClusterSections) -> Iterator[Violation]:
 
 
 def handoff_link_problems(cluster: ClusterSections) -> Iterator[Violation]:
-    """Yield an error for two candidates of a balanced group that only routed links connect."""
+    """Yield an error for two candidates of a balanced group without a link for the hand-off."""
     for name, group in cluster.groups.items():
         candidates = [node for node in group.order if group.is_balanced and node in cluster.nodes]
         for first, other in combinations(candidates, 2):
             shared = cluster.nodes[first].links.keys() & cluster.nodes[other].links.keys()
-            if shared and shared.issubset(cluster.routed.links):
-                text = f"needs a link between {first} and {other} that is not in routed.links"
+            if shared and shared.issubset(cluster.links_without_handoff):
+                text = (
+                    f"needs a link between {first} and {other} that is not in routed.links, and "
+                    "not on a segment's interface"
+                )
                 yield Violation(f"groups.{name}.balance", text)
                 break
 

@@ -128,11 +128,11 @@ class SegmentPort(Model):
 
 
 class LinkConfig(Model):
-    """A node's connection to a link, a network that only hafw's own traffic uses."""
+    """A node's connection to a link, a network that carries hafw's own traffic."""
 
     device: Device = Field(
-        description="The network interface. Only a routed link may share its interface with a "
-        "segment or another link."
+        description="The network interface. It may be the interface of a segment, if "
+        "`address` is one of the node's addresses there."
     )
     address: LinkInterface = Field(description="The node's address on the link.")
 
@@ -158,6 +158,11 @@ class NodeConfig(Model):
         max_length=8,
         description="The links to the other nodes. A link has the same name on every node.",
     )
+
+    def segment_of(self, link: str) -> str | None:
+        """Return the segment whose interface a link of this node uses, or None."""
+        device = self.links[link].device
+        return next((name for name, port in self.segments.items() if port.device == device), None)
 
 
 class UpstreamConfig(Model):
@@ -865,6 +870,25 @@ class ClusterSections(Model):
     def proxied_hosts(self) -> dict[Address, str]:
         """The segment of each host in the groups' `proxy_arp`, by address."""
         return {host.address: host.segment for g in self.groups.values() for host in g.proxy_arp}
+
+    @property
+    def segment_links(self) -> dict[str, str]:
+        """The links that use the interface of an Ethernet segment, each with that segment."""
+        found = {}
+        for node in self.nodes.values():
+            for link in node.links:
+                segment = None if link in self.routed.links else node.segment_of(link)
+                if segment is not None and segment not in self.routed.segments:
+                    found[link] = segment
+        return found
+
+    @property
+    def links_without_handoff(self) -> frozenset[str]:
+        """The links that carry no dispatched frames.
+
+        Such frames cannot cross a router, and any host on a segment could forge them.
+        """
+        return frozenset({*self.routed.links, *self.segment_links})
 
     @property
     def silent_segments(self) -> frozenset[str]:

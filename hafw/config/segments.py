@@ -2,7 +2,8 @@
 
 The ruleset and hafw-syncd must agree on the addresses, so both use this module. All gateways on a
 segment use one family: IPv4 if each has such an address there, and otherwise IPv6. Link-local
-addresses are never used, because they need a scope. A witness is on no segment.
+addresses are never used, because they need a scope. A witness is on no segment. A segment that
+carries a link is left out, because that link already uses the path.
 """
 
 from __future__ import annotations
@@ -35,9 +36,10 @@ def segment_paths(cluster: ClusterConfig, node_name: str) -> list[SegmentPath]:
     allowed = cluster.sync.segments
     names = sorted(node.segments) if allowed is None else allowed
     found: list[SegmentPath] = []
+    unused = {*cluster.silent_segments, *cluster.segment_links.values()}
     for name in names:
         ports = {n.id: n.segments[name] for n in cluster.nodes.values() if name in n.segments}
-        if node.id not in ports or name in cluster.silent_segments:
+        if node.id not in ports or name in unused:
             continue
         addresses = _of_one_family(ports)
         own = addresses.pop(node.id, None)

@@ -5,9 +5,17 @@ from __future__ import annotations
 import ctypes
 import socket
 import struct
+from collections.abc import Collection
+from ipaddress import ip_address
 
 _INSTRUCTION = struct.Struct("=HBBI")
+_LOAD_WORD = 0x20
+_IF_EQUAL = 0x15
+_JUMP = 0x05
 _RET = 0x06
+_NETWORK = 0xFFF00000
+"""SKF_NET_OFF, the offset of the IP header. A UDP socket's filter starts at the UDP header."""
+_SOURCE_AT = {4: 12, 6: 8}
 _WHOLE = 0xFFFFFFFF
 _SO_ATTACH_FILTER = 26
 
@@ -35,6 +43,28 @@ def assemble(lines: list[Line | str]) -> bytes:
         yes, no = (places[label] - index - 1 if label else 0 for label in (true, false))
         bytecode += _INSTRUCTION.pack(code, yes, no, operand)
     return bytes(bytecode)
+
+
+def peer_filter(addresses: Collection[str], then: bytes = b"") -> bytes:
+    """Assemble a filter that drops datagrams from all but these addresses, which have one family.
+
+    The program `then`, if given, decides about the rest. This is not authentication, because an
+    address can be forged. But a flood from another address costs the reader nothing.
+    """
+    sources = [ip_address(address) for address in sorted(addresses)]
+    assert len({source.version for source in sources}) <= 1, "a socket has one family"
+    # The checks are built backwards, so that each knows the distance to `then`.
+    checks = [_INSTRUCTION.pack(_RET, 0, 0, 0)]
+    for source in sources:
+        check = [_INSTRUCTION.pack(_JUMP, 0, 0, len(checks))]
+        for offset in range(0, len(source.packed), 4):
+            place = _NETWORK + _SOURCE_AT[source.version] + offset
+            word = int.from_bytes(source.packed[offset : offset + 4])
+            load = _INSTRUCTION.pack(_LOAD_WORD, 0, 0, place)
+            compare = _INSTRUCTION.pack(_IF_EQUAL, 0, len(check), word)
+            check = [load, compare, *check]
+        checks = check + checks
+    return b"".join(checks) + (then or assemble([]))
 
 
 def attach_filter(sock: socket.socket, program: bytes) -> None:

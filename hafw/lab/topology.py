@@ -239,7 +239,10 @@ def _ethernet_cables(
             if segment not in config.routed.segments:
                 yield _Cable(name, port.device, segment, tuple(port.addresses))
         for link_name, link in node.links.items():
-            if link_name not in node.segments and link_name not in config.routed.links:
+            if carrier := config.segment_links.get(link_name):
+                if node.role == "witness":
+                    yield _Cable(name, link.device, carrier, (link.address,))
+            elif link_name not in node.segments and link_name not in config.routed.links:
                 yield _Cable(name, link.device, link_name, (link.address,), is_link=True)
     for name, segment, addresses in ((CLIENT, LAN, clients), (SERVER, WAN, servers)):
         if segment not in config.routed.segments:

@@ -224,7 +224,9 @@ def _cluster_names(config: ClusterConfig, node: str) -> dict[str, str]:
     """Map the node's interface names to their segment, link or device names in cluster.yaml."""
     own = config.nodes[node]
     places = {port.device: name for name, port in own.segments.items()}
-    places |= {link.device: name for name, link in own.links.items()}
+    places |= {
+        own.links[name].device: name for name in own.links if name not in config.segment_links
+    }
     return places | {device.on(node): name for name, device in config.devices.items()}
 
 

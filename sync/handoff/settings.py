@@ -58,10 +58,10 @@ class HandoffSettings:
         self.beat_s = config.lease.heartbeat_ms / 1e3
         self.patience_s = max(PATIENCE_S_MIN, PATIENCE_BEATS * self.beat_s)
         """How long the director trusts an owner after sending an order that was answered."""
-        routed = config.routed.links  # Dispatched frames cannot cross a router.
-        self.links = {name: node.links[name].device for name in sorted(node.links.keys() - routed)}
+        unused = config.links_without_handoff
+        self.links = {name: node.links[name].device for name in sorted(node.links.keys() - unused)}
         self.peers = {
-            config.nodes[name].id: sorted(config.nodes[name].links.keys() - routed)
+            config.nodes[name].id: sorted(config.nodes[name].links.keys() - unused)
             for name in group.order
             if name != node_name
         }

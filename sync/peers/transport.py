@@ -6,8 +6,8 @@ sends everything and receives unicast. The other is bound to the multicast group
 If a link's device or address is missing, or returns with another interface index, the link is
 reopened once a second while the others keep working.
 
-Routed links and IPv6 links carry only unicast. So do all links of a cluster with routed segments,
-because its deltas are only for some peers (`sync.peers.audience`).
+Routed links, IPv6 links and links on a segment carry only unicast. So do all links of a cluster
+with routed segments, because its deltas are only for some peers (`sync.peers.audience`).
 
 A datagram for all peers goes to the multicast group of each link, and by unicast to each peer that
 multicast does not reach (`sync.peers.link_state`).
@@ -33,10 +33,9 @@ import msgspec
 from hafw.conditions import Condition, syncd
 from hafw.config.model import ClusterConfig
 from hafw.config.segments import segment_paths
-from hafw.kernel.socket_filter import attach_filter
+from hafw.kernel.socket_filter import attach_filter, peer_filter
 from sync.peers.detour import is_segment, segment_name
 from sync.peers.link_state import ArrivalPath
-from sync.peers.peer_filter import peer_filter
 
 DATAGRAM_BYTES_MAX = 2048
 RCVBUF_BYTES = 16 << 20
@@ -97,7 +96,7 @@ class Transport:
                 name, link.device, str(link.address.ip),
                 peers=tuple(k[name] for k in self._peers.values() if name in k),
                 multicasts=not self.unicast_only and link.address.version == 4
-                and name not in config.routed.links,
+                and name not in config.routed.links and name not in config.segment_links,
             )
             for name, link in sorted(node.links.items())
         ]  # fmt: skip

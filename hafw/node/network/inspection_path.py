@@ -79,8 +79,9 @@ class InspectionPath:
         page.queue_ifindex = index
         page.tag[:] = hashlib.sha256(f"{self._config.name} inspection".encode()).digest()[:3]
         self._attach("accepted", DEVICE, bpf.TCX_EGRESS)
-        for link in node.links.values():
-            self._attach("receive", link.device, bpf.TCX_INGRESS)
+        for name, link in node.links.items():
+            if node.segment_of(name) is None:  # A host on a segment could forge such frames.
+                self._attach("receive", link.device, bpf.TCX_INGRESS)
         ready = set()
         for interface in group_interfaces(self._config, self._paths.node):
             # A gate must run first. But a frame must get the virtual MAC only when it leaves.

@@ -15,7 +15,7 @@ therefore admitted: heartbeats, and replication from the fallback address used w
 down (`hafw.config.segments`; the snapshot port is open only then). A packet from the snapshot port
 must not open a connection, or that source port would reach every local service.
 
-A routed link may share its interface and address with routed segments. Only the addresses of its
+A link may share its interface and address with segments (ADR 0071). Only the addresses of its
 peers then tell its packets from those of the segments.
 """
 
@@ -221,6 +221,15 @@ def protect_cluster_ports(table: TableWriter, site: GatewayView) -> None:
             for port in ports:
                 own = payload("tcp", "dport", port)
                 table.rule("input", to_us, own, *refuse, comment="hafw's ports are for gateways")
+    cluster = site.cluster
+    udp_ports = {cluster.lease.port, cluster.sync.port, cluster.raft.port}
+    if cluster.self_test.enabled:
+        udp_ports.add(cluster.self_test.port)
+    for name in sorted(site.node.links.keys() & cluster.segment_links):
+        address = site.node.links[name].address.ip
+        to_link = address_in("daddr", [address], address.version)
+        own = payload("udp", "dport", one_of(sorted(udp_ports)))
+        table.rule("input", to_link, own, *refuse, comment="hafw's ports are for nodes")
 
 
 def _own_addresses(found: Sequence[InterfacePeers]) -> list[Ip]:

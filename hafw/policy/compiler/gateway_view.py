@@ -306,8 +306,9 @@ class GatewayView:
     def peers(self) -> list[InterfacePeers]:
         """Return the heartbeat peers on each interface: links first, then segments."""
         found = self._link_peers(frozenset({"gateway", "witness"}))
+        unused = {*self.cluster.silent_segments, *self.cluster.segment_links.values()}
         for segment, port in self.node.segments.items():
-            if segment in self.cluster.silent_segments:
+            if segment in unused:
                 continue
             own = [address.ip for address in port.addresses]
             others_on = [

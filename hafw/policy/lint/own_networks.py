@@ -61,7 +61,11 @@ def own_networks(cluster: ClusterConfig) -> list[OwnNetwork]:
             for address in port.addresses
             for home in [segment_on_interface(cluster, node, segment, address.network)]
         ]
-        interfaces += [(link.address, f"link {key}", "") for key, link in node.links.items()]
+        for key, link in node.links.items():
+            if carrier := cluster.segment_links.get(key):
+                interfaces.append((link.address, f"segment {carrier}", carrier))
+            else:
+                interfaces.append((link.address, f"link {key}", ""))
         for address, what, segment in interfaces:
             networks.append(OwnNetwork(address.network, what, segment))
             nodes.append(own_host(address.ip, f"node {name}", segment))

@@ -4,8 +4,7 @@ import socket
 
 import pytest
 
-from hafw.kernel.socket_filter import attach_filter
-from sync.peers.peer_filter import peer_filter
+from hafw.kernel.socket_filter import attach_filter, peer_filter
 
 
 @pytest.mark.parametrize(
