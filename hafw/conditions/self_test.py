@@ -15,6 +15,23 @@ PORT_DEAD = Kind(
     "self-test: hosts on {segment} answer another gateway, but not this one",
     "check the cable, switch port and VLAN of {node} on {segment}",
 )
+MAC_REFUSED = Kind(
+    "self_test_mac_refused",
+    FAILURE,
+    "self-test: its port on {segment} refuses other MAC addresses than its own",
+    "allow {mac} for {node} in the hypervisor's MAC filter or the switch's port security, or "
+    "list {segment} under the group's own_mac[; a BACKUP is tested again by "
+    "`hafwctl group move {group} {node} --force`]",
+)
+"""`group` is empty if the spare MAC has shown the fault."""
+_BEHIND_MAC_FILTER = Follows("self_test_mac_refused", node="node", segment="segment")
+UNRESOLVED = Kind(
+    "self_test_unresolved",
+    FAILURE,
+    "self-test of {group}: {peer} gets no MAC address for the [IPv{family} ]VIP on {segment}",
+    "allow the VIP on the port of {node}: look for ARP or ND inspection, an IP filter in the "
+    "hypervisor, and MLD snooping without a querier",
+)
 SEGMENT_LOSES = Kind(
     "self_test_segment",
     FAILURE,
@@ -34,6 +51,7 @@ GROUP_MAC_LOSES = Kind(
     _PROBES + " from {peer} reach this node's own MAC on {segment}, but not the virtual MAC",
     "look up the virtual MAC in the switch: another router may use the VRID, or port security "
     "may refuse it",
+    follows=[_BEHIND_MAC_FILTER],
 )
 FORWARDING_LOSES = Kind(
     "self_test_forwarding",
@@ -64,6 +82,7 @@ DELIVERY_LOSES = Kind(
     FAILURE,
     _PROBES + " are forwarded to {segment}, but only this node's own packets reach {peer} there",
     "look for a source guard or an ACL on the switch of {segment}",
+    follows=[_BEHIND_MAC_FILTER],
 )
 SIZE_LOSES = Kind(
     "self_test_size",

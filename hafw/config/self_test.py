@@ -23,10 +23,17 @@ class SelfTestConfig(Model):
         "other's addresses, and the routers must pass `probe_port`.",
         exclude_if=operator.not_,
     )
+    spare_mac: bool = Field(
+        False,
+        description="Test with one more MAC address on each segment whether a BACKUP's port "
+        "would pass the virtual MAC. A switch with port security may shut the port down for it.",
+        exclude_if=operator.not_,
+    )
     failover: bool = Field(
         True,
         description="Hand a group over if its ACTIVE node drops probes that a BACKUP forwards, "
-        "or if hosts answer only a BACKUP. With `false`, a failure only raises an alarm.",
+        "if hosts answer only a BACKUP, or if its port refuses the virtual MAC. With `false`, no "
+        "failure moves a group.",
     )
     port: Port = Field(
         7415,
