@@ -25,7 +25,7 @@ from hafw.attraction.conflicts import ConflictDetector, Probe
 from hafw.conditions import Condition, syncd
 from hafw.config.model import ClusterConfig
 from hafw.kernel import netlink, uapi
-from hafw.kernel.device_list import index_of
+from hafw.kernel.device_list import index_of, mac_of
 from hafw.kernel.rtnetlink import lookup_route
 from hafw.kernel.socket_filter import attach_filter
 from hafw.kernel.tap import bind_tap, open_tap
@@ -45,7 +45,7 @@ class ConflictListener:
     """A tap on each segment with VIPs, and the detector that judges what the taps receive."""
 
     def __init__(self, config: ClusterConfig, node_name: str) -> None:
-        self._detector = ConflictDetector(config, node_name, is_local)
+        self._detector = ConflictDetector(config, node_name, is_local, mac_of)
         self._filters = self._detector.filters()
         self._taps: dict[str, socket.socket] = {}
         self._devices: dict[int, str] = {}
@@ -60,7 +60,7 @@ class ConflictListener:
 
         Closing a tap takes tens of milliseconds, so taps are kept, or closed in a thread.
         """
-        self._detector = ConflictDetector(config, node_name, is_local)
+        self._detector = ConflictDetector(config, node_name, is_local, mac_of)
         before = self._filters
         self._filters = self._detector.filters()
         for device, tap in list(self._taps.items()):
@@ -98,6 +98,8 @@ class ConflictListener:
         `held` maps the index of each group that is ACTIVE on this node to its epoch.
         """
         probes = self._detector.tick(held, now=now)
+        for device in self._detector.taps_to_empty() & self._taps.keys():
+            self._read(device, now)
         for descriptor, _ in self._readable.poll(0, TAPS_MAX):
             self._read(self._devices[descriptor], now)
         self._unbound = {device for device in self._unbound if not self._bind(device)}

@@ -13,16 +13,14 @@ change.
 
 from __future__ import annotations
 
-import errno
 import hashlib
 import struct
 from collections.abc import Mapping
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 
-from hafw.errors import KernelError
 from hafw.kernel import bpf
-from hafw.kernel.bpf_loader import load_compiled
+from hafw.kernel.bpf_loader import NO_BTF, load_compiled
 from hafw.paths import NodePaths
 
 Address = IPv4Address | IPv6Address
@@ -42,10 +40,7 @@ Defragmentation has -400, and -399 is left for earlier releases, which know no o
 
 def why_no_own_gate() -> str:
     """Return why this kernel cannot run the gate for own packets, or "" if it can."""
-    if _BTF.exists():
-        return ""
-    hint = "the kernel needs CONFIG_DEBUG_INFO_BTF"
-    return str(KernelError(errno.ENOENT, "its own description", str(_BTF), hint))
+    return "" if _BTF.exists() else NO_BTF
 
 
 def load_own_packets_program(family: int, gate_fd: int, vips: Vips) -> int:

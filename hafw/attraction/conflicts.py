@@ -67,13 +67,19 @@ class _Conflict(NamedTuple):
 class ConflictDetector:
     """The conflicts on one gateway's segments. Call `tick` about once a second.
 
-    `is_local` tells whether this machine has an address now, for example from DHCP.
+    `is_local` tells whether this machine has an address now, for example from DHCP. `mac_of`
+    returns the current MAC of an interface.
     """
 
     def __init__(
-        self, config: ClusterConfig, node_name: str, is_local: Callable[[Address], bool]
+        self,
+        config: ClusterConfig,
+        node_name: str,
+        is_local: Callable[[Address], bool],
+        mac_of: Callable[[str], str | None] = lambda _: None,
     ) -> None:
         self._is_local = is_local
+        self._mac_of = mac_of
         interfaces = group_interfaces(config, node_name)
         self._own_macs = {interface.mac for interface in interfaces}
         self._own_addresses = _cluster_addresses(config, node_name)
@@ -130,6 +136,18 @@ class ConflictDetector:
             for interface, vip in self._due_probes(now)
         ]
 
+    def taps_to_empty(self) -> set[str]:
+        """Return the interfaces whose frames must be read now, before their group is judged.
+
+        With `own_mac`, the previous holder's announcements look like those of another host.
+        """
+        settling = {group for group, _ in self._held_since} - self.judged
+        return {
+            interface.parent
+            for interface in self._interfaces.values()
+            if interface.own_mac and interface.group_index in settling
+        }
+
     def _due_probes(self, now: float) -> list[tuple[GroupInterface, Address]]:
         """Return the next VIPs to probe: those in conflict first, then all in turn.
 
@@ -170,6 +188,8 @@ class ConflictDetector:
                 continue
             if isinstance(claim, VridClaim):
                 self._on_advertisement(interface, claim, now)
+            elif interface.own_mac and claim.mac == self._mac_of(parent):
+                continue  # A switch has sent this node's own frame back.
             elif claim.address in self._vips[interface.name] and claim.mac not in self._own_macs:
                 key = _Key(syncd.VIP_CONFLICT, interface.name, claim.address)
                 self._record(key, claim, now + HOLD_S)

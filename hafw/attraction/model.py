@@ -73,6 +73,8 @@ class GroupInterface:
     mode: str
     routed: bool = False
     """Whether it is on a routed segment, where it uses no ARP, ND or link-local address."""
+    own_mac: bool = False
+    """Whether the MAC of `parent` stands for `mac` on the wire (`cluster.gate.own_mac`)."""
 
     @property
     def addresses(self) -> frozenset[str]:

@@ -3,6 +3,8 @@
 On each segment with VIPs, every candidate has a macvlan in private mode with the MAC
 00:00:5e:00:01:VRID. It receives the group's frames and handles ARP and ND. Forwarded packets leave
 by the parent interface, with the node's own MAC unless `cluster.gate.source_mac` replaces it.
+On the segments in `own_mac`, the virtual MAC exists only inside the gateway, and
+`cluster.gate.own_mac` translates it to the card's own.
 
 The holder announces itself with gratuitous ARP, unsolicited neighbour advertisements and multicast
 listener (MLD) reports. They tell switches which port has the virtual MAC, and hosts which MAC each
@@ -68,8 +70,12 @@ class VirtualMac:
         )
 
     def summary(self) -> str:
-        """Return the virtual MAC."""
-        return self._group.virtual_mac
+        """Return the virtual MAC if it is in use, and the segments on which it is not."""
+        group = self._group
+        if not group.own_mac:
+            return group.virtual_mac
+        own = f"own MAC on {' and '.join(group.own_mac)}"
+        return f"{group.virtual_mac}, {own}" if group.vips.keys() - set(group.own_mac) else own
 
     def ingress(self, node: NodeConfig) -> dict[str, Ingress]:
         """Return where packets arrive: on the macvlans, and on the `own_next_hop` segments."""
@@ -99,6 +105,7 @@ class VirtualMac:
                 vips=tuple(vips),
                 kind=_KIND,
                 mode=_MODE,
+                own_mac=segment in self._group.own_mac,
             )
             for segment, vips in self._group.vips.items()
         ]

@@ -83,6 +83,13 @@ STILL_RELAYING = Kind(
         for code in ("nothing_announced", "prefix_not_announced", "no_bgp_neighbour")
     ],
 )
+HOSTS_KEEP_OLD_MAC = Kind(
+    "hosts_keep_old_mac",
+    WARNING,
+    "segment {segment}: hosts send traffic of {group} to this gateway, although {peer} is ACTIVE",
+    "make them use the VIP and accept gratuitous ARP, or they are cut off if this gateway fails",
+)
+"""On a segment in `own_mac`, this gateway has been relaying packets to the holder for a while."""
 ROLE_COMMAND_FAILED = Kind("role_command_failed", FAILURE, "{text}")
 """An `on_role` command or a systemd target has failed."""
 ROLE_COMMAND_FAILED_EARLIER = Kind("role_command_failed_earlier", NOTE, "{text}")

@@ -96,6 +96,7 @@ RULES: dict[str, Rule] = {
     "groups.*.health_port": _LIVE,
     "groups.*.aws": _LIVE,
     "groups.*.own_next_hop": _LIVE,
+    "groups.*.own_mac": _LIVE,
     "groups.*.send_from_virtual_mac": _LIVE,
     "groups.*.proxy_arp": _LIVE,
     "groups.*.ignore_conflicts": _LIVE,

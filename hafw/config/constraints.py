@@ -12,6 +12,7 @@ from hafw.config.group_constraints import (
     group_problems,
     ignored_segment_problems,
     next_hop_problems,
+    own_mac_problems,
     provider_problems,
     proxy_problems,
     role_problems,
@@ -73,7 +74,7 @@ CONSTRAINTS = (
     "of two groups.",
     "A group must have a `vrid` if it has VIPs on a segment that is not routed. A group with only "
     "routed segments must not have a `vrid`.",
-    "Keys that need shared Ethernet, such as `own_next_hop`, `proxy_arp` and "
+    "Keys that need shared Ethernet, such as `own_mac`, `own_next_hop`, `proxy_arp` and "
     "`send_from_virtual_mac`, must not name a routed segment. A group with a routed segment "
     "cannot use `balance`.",
     "The groups in `shards` must have the same segments, all of them routed.",
@@ -100,6 +101,9 @@ CONSTRAINTS = (
     "addresses. The group needs a VIP of the host's address family on `segment` and on "
     "`answer_on`.",
     "`send_from_virtual_mac` may list only segments on which the group has VIPs.",
+    "`own_mac` may list only segments on which the group has VIPs, which no other group uses, "
+    "and which are in neither `own_next_hop` nor `send_from_virtual_mac`. The group cannot use "
+    "`balance`. If a link shares the interface of such a segment, no group can.",
     "A segment cannot be in both `quiet_segments` and `sync.segments`. With `quorum: two-node`, "
     "`quiet_segments` must not list all segments.",
     "An `active_only` device needs a `group`, and an exact interface name instead of a prefix "
@@ -141,6 +145,7 @@ def cluster_problems(cluster: ClusterSections) -> list[Violation]:
         *vip_problems(cluster),
         *proxy_problems(cluster),
         *provider_problems(cluster),
+        *own_mac_problems(cluster),
         *device_problems(cluster),
         *next_hop_problems(cluster),
         *ignored_segment_problems(cluster),

@@ -224,6 +224,49 @@ def provider_problems(cluster: ClusterSections) -> Iterator[Violation]:
         )
 
 
+def own_mac_problems(cluster: ClusterSections) -> Iterator[Violation]:
+    """Yield errors for `own_mac` segments that are unknown, or used in an unsupported way."""
+    for name, group in cluster.groups.items():
+        for place, segment in enumerate(group.own_mac):
+            path = f"groups.{name}.own_mac.{place}"
+            if segment in group.own_mac[:place]:
+                yield Violation(path, f"{segment} is listed twice")
+            elif problem := _own_mac_problem(cluster, name, segment):
+                yield Violation(path, problem)
+
+
+def _own_mac_problem(cluster: ClusterSections, name: str, segment: str) -> str:
+    """Return why a group cannot use the cards' own MACs on a segment, or "" if it can."""
+    group = cluster.groups[name]
+    if segment not in group.vips:
+        return f"the group has no VIP on segment {segment}; it has VIPs on {', '.join(group.vips)}"
+    if segment in group.send_from_virtual_mac:
+        return f"{segment} is in send_from_virtual_mac too; choose one MAC for the segment"
+    if segment in group.own_next_hop:
+        return (
+            f"remove {segment} from own_next_hop; with own_mac, a router may use a gateway's own "
+            "address anyway"
+        )
+    if group.is_balanced:
+        return "a group with balance needs the virtual MAC; remove own_mac or balance"
+    carries_link = False
+    for node in cluster.nodes.values():
+        if port := node.segments.get(segment):
+            carries_link |= any(link.device == port.device for link in node.links.values())
+    for other_name, other in cluster.groups.items():
+        if other_name != name and segment in other.segments:
+            return (
+                f"group {other_name} uses {segment} too, and frames to a card's own MAC can "
+                "belong to one group only; put the segment's VIPs into one group"
+            )
+        if other.is_balanced and carries_link:
+            return (
+                f"a link shares the interface of {segment}, and group {other_name} would send "
+                "from other MACs there; remove that group's balance"
+            )
+    return ""
+
+
 def device_problems(cluster: ClusterSections) -> Iterator[Violation]:
     """Yield errors in `devices`. A conflict on several gateways is reported once."""
     gateways = {name: node for name, node in cluster.nodes.items() if node.role == "gateway"}

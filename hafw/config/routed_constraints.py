@@ -98,6 +98,7 @@ def routed_group_problems(cluster: ClusterSections) -> Iterator[Violation]:
                 yield Violation(f"{path}.vips.{segment}", "a link-local VIP cannot be routed")
         for key, named in (
             ("own_next_hop", group.own_next_hop),
+            ("own_mac", group.own_mac),
             ("send_from_virtual_mac", group.send_from_virtual_mac),
             (
                 "proxy_arp",

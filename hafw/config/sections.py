@@ -289,6 +289,13 @@ class GroupConfig(Model):
         "hop, instead of a VIP. On shared Ethernet, a gateway otherwise forwards only frames that "
         "are sent to the virtual MAC.",
     )
+    own_mac: list[SegmentName] = Field(
+        default=[],
+        description="Segments on which the VIPs have the ACTIVE node's own MAC instead of the "
+        "virtual MAC, for ports that pass no other. After a failover, the hosts there must accept "
+        "gratuitous ARP and unsolicited neighbour advertisements.",
+        exclude_if=operator.not_,
+    )
     send_from_virtual_mac: list[SegmentName] = Field(
         default=[],
         description="Segments on which the gateway sends from the virtual MAC instead of its own "

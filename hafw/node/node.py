@@ -29,7 +29,9 @@ from pathlib import Path
 
 import structlog
 
+from cluster.gate.own_mac import MacTranslation
 from cluster.health.upstream import plan_checks
+from cluster.leased.placement_file import read_placement
 from hafw.config.cpus import CpuPlan
 from hafw.config.load import read_cluster_text
 from hafw.config.model import ClusterConfig
@@ -60,14 +62,16 @@ from hafw.node.network.bridge_netfilter import BridgeNetfilter
 from hafw.node.network.devices import DeviceReconciler, DeviceSetup, Faults, devices_used
 from hafw.node.network.flow_cleanup import FlowCleanup
 from hafw.node.network.foreign_chains import ForeignChainMonitor
+from hafw.node.network.forwarded_links import ForwardedLinkMonitor
 from hafw.node.network.forwarding import ForwardingSwitch
 from hafw.node.network.group_devices import GroupDevices
 from hafw.node.network.inside_routes import InsideRouteMonitor
 from hafw.node.network.packet_relay import PacketRelay
-from hafw.node.network.relayed_traffic import RelayedTraffic
+from hafw.node.network.relayed_traffic import RelayedTraffic, StaleHosts
 from hafw.node.network.routing_rules import RoutingRuleMonitor
 from hafw.node.network.scheduling import LeaseLoopScheduling
 from hafw.node.network.segment_options import SegmentOptions
+from hafw.node.network.sightings import SightingMonitor
 from hafw.node.network.strict_routers import ArpResolver
 from hafw.node.network.tunnels import TunnelTakeover
 from hafw.node.network.uplinks import UplinkRouting
@@ -262,11 +266,15 @@ class Node:
         add(SegmentOptions(config, paths, log))
         relay = add(PacketRelay(config, paths, faults.source("relay"), log, reporter.relay_peers))
         add(RelayedTraffic(config, self._name, relay.sent, relay.is_blocked))
+        relayed = MacTranslation(config, paths).relayed
+        add(StaleHosts(config, self._name, relayed, lambda: read_placement(paths.standing)))
         add(RoutingDaemonMonitor(config, paths, faults.source("routing"), relay.is_blocked))
         add(InsideRouteMonitor(config, self._name, faults.source("routes")))
         add(ArpResolver(config, self._name))
         add(BridgeNetfilter(config.nodes[self._name], paths.run, repairs, log))
         add(RoutingRuleMonitor(config, self._name))
+        add(SightingMonitor(config, self._name))
+        add(ForwardedLinkMonitor(config, self._name, reporter.peer_reports))
 
     def _add_role_followers(self, faults: FaultReporter) -> None:
         """Add the components that show this node's roles to services, routers and balancers."""

@@ -92,7 +92,10 @@ def _services(n):
         "start_from": ["revision", "file"][n - 1],
         "repair_policy": n == 2,
         "notify": {
-            "hook": {"webhook": f"http://127.0.0.1:{7500 + n}/"},
+            "hook": {
+                "webhook": f"http://127.0.0.1:{7500 + n}/",
+                "format": ["slack", "ntfy"][n - 1],
+            },
             f"command{n}": {"command": f"true {n}", "user": ["root", "daemon"][n - 1]},
         },
         "acknowledged": [
@@ -254,6 +257,8 @@ LIVE_SERIES = {
     "roles": [_roles(1), _roles(2), _roles(1), {}],
     "services": [_services(1), _services(2), _services(1), {}],
     "details": [_details(1), _details(2), _details(1), {}],
+    "own-mac": [{"groups.main.own_mac": names} for names in (["lan"], ["lan", "wan"], ["wan"])]
+    + [{}],
     "replication": [UNREPLICATED, {}, UNREPLICATED, {}],
 }
 RESTART_SERIES = {

@@ -1,13 +1,16 @@
-"""Notice from the relay's counters that routers have not followed a group (ADR 0066)."""
+"""Notice from the relay's counters that traffic has not followed a group (ADR 0066)."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from hafw.attraction.observed import Observation
 from hafw.conditions import Condition, hafwd
+from hafw.conditions.model import Kind
 from hafw.config.model import ClusterConfig
+from hafw.config.sections import GroupConfig
+from hafw.ipc.messages import Placement
 from hafw.node.runtime.component import Component, LeasedPolled, NodeEvent
 
 ARRIVED_POLLS = 2
@@ -28,41 +31,26 @@ class _Relaying:
     polls: int = 0
 
 
-class RelayedTraffic(Component):
-    """The component that reports traffic which should go to the holder, but still arrives here.
-
-    Relaying is normal with shards and with routes that hafw does not announce. It then counts
-    only if the relay to the holder is blocked.
-    """
+class _RelayWatch(Component):
+    """A component that follows a relay's counters, on the segments that `segments_of` returns."""
 
     def __init__(
         self,
         config: ClusterConfig,
         node: str,
         sent: Callable[[], Mapping[tuple[int, str], int]],
-        is_blocked: Callable[[str], bool],
+        segments_of: Callable[[GroupConfig], Iterable[str]],
     ) -> None:
         self._config = config
         self._node = node
         self._sent = sent
-        self._is_blocked = is_blocked
         groups = {name: group for name, group in config.groups.items() if node in group.order}
         self._names = {group.index: name for name, group in groups.items()}
         self._relaying = {
             (group.index, segment): _Relaying()
             for group in groups.values()
-            for segment in config.routed_segments_of(group)
+            for segment in segments_of(group)
         }
-        self._announced = {
-            (group.index, segment)
-            for name, group in groups.items()
-            for segment in group.announce
-            if not (config.shards and name in config.shards.groups)
-        }
-        self._is_accepted = any(
-            entry.warning == hafwd.STILL_RELAYING.code and node in (entry.nodes or [node])
-            for entry in config.acknowledged
-        )
 
     def on_event(self, event: NodeEvent) -> None:
         """Read the counters on every tick."""
@@ -85,6 +73,48 @@ class RelayedTraffic(Component):
             relaying.holder = holder
             relaying.packets = packets
 
+    def _busy(self) -> dict[tuple[int, str], _Relaying]:
+        """Return where packets are still being relayed. A move may be newer than the poll."""
+        sent = self._sent()
+        return {
+            place: relaying
+            for place, relaying in self._relaying.items()
+            if relaying.idle_polls < ARRIVED_POLLS or sent.get(place, 0) != relaying.packets
+        }
+
+    def _is_acknowledged(self, warning: Kind) -> bool:
+        """Return True if cluster.yaml accepts a warning on this node."""
+        return any(
+            entry.warning == warning.code and self._node in (entry.nodes or [self._node])
+            for entry in self._config.acknowledged
+        )
+
+
+class RelayedTraffic(_RelayWatch):
+    """The component that reports traffic which should go to the holder, but still arrives here.
+
+    Relaying is normal with shards and with routes that hafw does not announce. It then counts
+    only if the relay to the holder is blocked.
+    """
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        node: str,
+        sent: Callable[[], Mapping[tuple[int, str], int]],
+        is_blocked: Callable[[str], bool],
+    ) -> None:
+        super().__init__(config, node, sent, config.routed_segments_of)
+        self._is_blocked = is_blocked
+        groups = {name: group for name, group in config.groups.items() if node in group.order}
+        self._announced = {
+            (group.index, segment)
+            for name, group in groups.items()
+            for segment in group.announce
+            if not (config.shards and name in config.shards.groups)
+        }
+        self._is_accepted = self._is_acknowledged(hafwd.STILL_RELAYING)
+
     def conditions(self) -> list[Condition]:
         """Return a warning for each segment whose routers ignore the holder's announcement."""
         return [
@@ -94,12 +124,9 @@ class RelayedTraffic(Component):
         ]
 
     def observations(self) -> list[Observation]:
-        """Return the groups whose traffic has gone astray. A move may be newer than the poll."""
-        sent = self._sent()
+        """Return the groups whose traffic has gone astray."""
         found = []
-        for place, relaying in self._relaying.items():
-            if relaying.idle_polls >= ARRIVED_POLLS and sent.get(place, 0) == relaying.packets:
-                continue
+        for place, relaying in self._busy().items():
             index, segment = place
             astray = f"the routers on {segment} still send packets here"
             if self._is_blocked(relaying.holder):
@@ -111,3 +138,50 @@ class RelayedTraffic(Component):
                 astray += " in cluster.yaml"
             found.append(Observation(self._names[index], astray=astray))
         return found
+
+
+class StaleHosts(_RelayWatch):
+    """The component that reports hosts which keep this gateway's MAC on a segment in `own_mac`.
+
+    The relay serves them, so they hold up no move. They hold up a drain, after which the gateway
+    may be switched off.
+    """
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        node: str,
+        sent: Callable[[], Mapping[tuple[int, str], int]],
+        placement: Callable[[], Placement],
+    ) -> None:
+        super().__init__(config, node, sent, lambda group: group.own_mac)
+        self._placement = placement
+
+    def conditions(self) -> list[Condition]:
+        """Return a warning for each segment whose hosts ignore the holder's announcements."""
+        return [
+            hafwd.HOSTS_KEEP_OLD_MAC(
+                group=self._names[index], segment=segment, peer=relaying.holder
+            )
+            for (index, segment), relaying in self._relaying.items()
+            if relaying.polls >= WARNING_POLLS
+        ]
+
+    def observations(self) -> list[Observation]:
+        """Return an observation of each segment, so that a drain waits for this node's report."""
+        busy = self._busy()
+        holds_up = (
+            busy and self._is_drained() and not self._is_acknowledged(hafwd.HOSTS_KEEP_OLD_MAC)
+        )
+        found = []
+        for index, segment in self._relaying:
+            astray = ""
+            if holds_up and (index, segment) in busy:
+                astray = f"hosts on {segment} still send to its MAC; clear their ARP and ND caches"
+            found.append(Observation(self._names[index], astray=astray))
+        return found
+
+    def _is_drained(self) -> bool:
+        """Return True if this gateway is drained or in maintenance."""
+        placement = self._placement()
+        return self._config.nodes[self._node].id in (*placement.last, *placement.out)

@@ -1,8 +1,9 @@
-"""Keep up what `proxy_arp` and `send_from_virtual_mac` need on a gateway's segments. Shell.
+"""Keep up what `proxy_arp`, `send_from_virtual_mac` and `own_mac` need on the segments. Shell.
 
 This is not left to the set-up worker, because these things are lost in normal operation and must
 be back at once, without a warning. The kernel deletes an interface's proxy entries when it loses
-its carrier, and a bond may change its MAC with its active port.
+its carrier, and a bond may change its MAC with its active port. The programs of `own_mac` must
+also know each address that the node gets. Only the worker removes them.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import asyncio
 
 import structlog
 
+from cluster.gate.own_mac import MacTranslation
 from cluster.gate.source_mac import source_mac_repairs, wanted_source_macs
 from hafw.conditions import Condition, hafwd
 from hafw.config.model import ClusterConfig
@@ -33,7 +35,7 @@ REST_S = 0.05
 
 
 class SegmentOptions(Reconciler):
-    """The component that maintains host routes, proxy entries and the source MAC programs.
+    """The component that maintains host routes, proxy entries and the programs that change MACs.
 
     If the configuration has none, one pass removes those of an earlier configuration.
     """
@@ -46,6 +48,7 @@ class SegmentOptions(Reconciler):
         super().__init__()
         self._proxies = wanted_proxies(config, paths.node)
         self._source_macs = wanted_source_macs(config, paths.node)
+        self._translation = MacTranslation(config, paths)
         self._paths = paths
         self._log = log
         self._error = ""
@@ -71,7 +74,7 @@ class SegmentOptions(Reconciler):
         if error and error != self._error:
             self._log.error("segment_options_failed", error=error)
         self._error = error
-        self._done = not (error or self._proxies or self._source_macs)
+        self._done = not (error or self._proxies or self._source_macs or self._translation.wanted)
         return WHEN_WOKEN if self._done else NextPass(rest_s=REST_S, poll_s=POLL_S)
 
     def repair(self) -> str:
@@ -89,6 +92,16 @@ class SegmentOptions(Reconciler):
             try:
                 carry_out()
                 repaired.append(fault)
+            except HafwError as error:
+                errors.append(f"{fault}: {error}")
+        by_name = {device.name: device for device in devices}
+        for parent, interface in self._translation.wanted.items():
+            if parent not in by_name or interface.name not in by_name:
+                continue  # The worker sets the segment up, after it has removed an earlier group.
+            fault = f"own_mac is out of date on {parent}"
+            try:
+                if self._translation.update(by_name[parent], devices):
+                    repaired.append(fault)
             except HafwError as error:
                 errors.append(f"{fault}: {error}")
         if repaired:

@@ -41,6 +41,7 @@ from cluster.gate.device_plan import (
     plan,
 )
 from cluster.gate.open_mark import mark_open
+from cluster.gate.own_mac import MacTranslation
 from cluster.gate.own_packets import (
     Vips,
     attach_own_gate,
@@ -59,7 +60,7 @@ from hafw.config.sections import NodeConfig
 from hafw.errors import HafwError, KernelError, StateError
 from hafw.kernel import sysctl
 from hafw.kernel.bpf import ADMIT_NAME, closing, tcx_remove_named
-from hafw.kernel.device_list import DeviceState, index_of
+from hafw.kernel.device_list import DeviceState, index_of, is_up
 from hafw.kernel.features import missing_features
 from hafw.kernel.links import LinkEditor
 from hafw.node.network.inspection_path import remove_inspection_path
@@ -117,7 +118,13 @@ def prepare_node(
         changes += _block_renamed(config, node_name, paths, devices)
         found = _observe(paths, wanted, devices, always_pass=gate_always_pass)
         steps, deferred = _defer_gate_writes(paths, plan(wanted, found))
-        changes += segments.carry_out(steps)
+        # In this order, no interface is up that could send a forbidden virtual MAC.
+        removals: list[DeviceStep] = [
+            step for step in steps if isinstance(step, SetDown | DeleteDevice)
+        ]
+        changes += segments.carry_out(removals)
+        changes += segments.translate_macs(MacTranslation(config, paths))
+        changes += segments.carry_out([step for step in steps if step not in removals])
         after = links.devices()
         changes += segments.apply_sysctls(after)
         found = _observe(paths, wanted, after, always_pass=gate_always_pass)
@@ -175,6 +182,9 @@ def teardown_node(config: ClusterConfig, node_name: str) -> list[str]:
         left = links.devices()
         for _, remove in (*proxy_repairs([], left), *source_mac_repairs(paths, {}, left)):
             remove()
+        translation = MacTranslation(config, paths)
+        for device in left:
+            translation.detach(device)
         for link in config.nodes[node_name].links.values():
             if paths.bpf.is_dir() and (index := index_of(link.device)):
                 tcx_remove_named(ADMIT_NAME, index, link.device)
@@ -240,6 +250,7 @@ def inspect_node(
     steps, _ = _defer_gate_writes(paths, plan(wanted, found))
     missing = {step.device.name for step in steps if isinstance(step, CreateDevice)}
     problems += [text for text in map(_describe_fault, steps) if text]
+    problems += MacTranslation(config, paths).faults(devices)
     if not blocks_exactly(paths, _indexes_to_block(config, node_name, devices)):
         problems.append("an interface was renamed")
     if lacking := why_no_own_gate():
@@ -320,6 +331,21 @@ class _SegmentSetup:
                 if interface is None:
                     raise
                 self.refused.setdefault(interface, error)
+        return changes
+
+    def translate_macs(self, translation: MacTranslation) -> list[str]:
+        """Bring the programs of `own_mac` up to date. A group interface without them goes down."""
+        changes = []
+        devices = self._links.devices()
+        for device in devices:
+            try:
+                if translation.update(device, devices):
+                    changes.append(f"set which MAC the VIPs have on {device.name}")
+            except KernelError as error:
+                self.refused.setdefault(device.name, error)
+                interface = translation.wanted.get(device.name)
+                if interface and is_up(interface.name):
+                    changes += self.carry_out([SetDown(interface.name, "own_mac has failed")])
         return changes
 
     def interface_of(self, step: DeviceStep) -> str | None:

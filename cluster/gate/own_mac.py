@@ -1,0 +1,238 @@
+"""Attach the programs of ``bpf/own_mac.bpf.c`` to the segments in `own_mac` (ADR 0069). Shell.
+
+The programs are attached without a link, so they outlive every daemon, and a gateway whose hafwd
+has stopped still relays. Their name contains a hash of their settings, and other programs replace
+them atomically when those change. What they have learnt is kept in a pinned map. All functions
+work in the caller's network namespace and may raise KernelError or StateError.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import hashlib
+import os
+import socket
+import struct
+from collections.abc import Iterator
+from contextlib import suppress
+from enum import IntEnum
+from ipaddress import ip_interface
+from typing import NamedTuple
+
+from cluster.gate.deadlines import pinned_map_id
+from cluster.gate.own_packets import address_key
+from hafw.attraction import attraction_method, group_interfaces
+from hafw.attraction.model import GroupInterface
+from hafw.config.fields import Address, needs_scope
+from hafw.config.gated_devices import name_matches
+from hafw.config.model import ClusterConfig
+from hafw.errors import KernelError
+from hafw.kernel import bpf
+from hafw.kernel.bpf_loader import load_compiled
+from hafw.kernel.device_list import DeviceState, is_up
+from hafw.paths import NodePaths
+from hafw.version import RELEASE
+
+_PIN = "own-mac-relays"
+_PREFIX = "hafw_om_"
+_FUNCTIONS = {bpf.TCX_INGRESS: "hafw_own_mac_ingress", bpf.TCX_EGRESS: "hafw_own_mac_egress"}
+"""The program of each hook. Ingress comes first, so that a MAC works before hosts learn it."""
+_SETTINGS = struct.Struct("=8s8s8sQ")
+_SEGMENT = struct.Struct("8s")
+_RELAY = struct.Struct("=8sQ")
+_SEGMENTS_MAX = 4096
+
+
+class AddressOwner(IntEnum):
+    """Whose address it is, as the programs' ``enum owner``."""
+
+    NODE = 1
+    GROUP = 2
+    PEER = 3
+
+
+class _Settings(NamedTuple):
+    """What both programs on one interface are loaded with."""
+
+    name: str
+    constants: bytes
+    owners: dict[bytes, bytes]
+
+
+class MacTranslation:
+    """The programs that one gateway's segments need for `own_mac`."""
+
+    def __init__(self, config: ClusterConfig, paths: NodePaths) -> None:
+        self._config = config
+        self._paths = paths
+        self._pin = paths.bpf / _PIN
+        self._interfaces = group_interfaces(config, paths.node)
+        self.wanted = {
+            interface.parent: interface for interface in self._interfaces if interface.own_mac
+        }
+        """The group's interface on top of each interface that needs the programs."""
+
+    def faults(self, devices: list[DeviceState]) -> Iterator[str]:
+        """Describe each interface that lacks a program, or has one although it should not."""
+        for device in devices:
+            if device.name not in self.wanted:
+                if self._has_leftovers(device):
+                    yield f"{device.name} still uses its own MAC for a group"
+            elif not all(_attached(device, hook) for hook in _FUNCTIONS):
+                yield f"{device.name} does not use its own MAC for the group"
+
+    def update(self, device: DeviceState, devices: list[DeviceState]) -> bool:
+        """Attach, replace or detach the programs of one of `devices`. Return True on a change."""
+        if device.name in self.wanted:
+            # hafwd and its set-up worker may both be here.
+            with bpf.closing(os.open(self._paths.bpf, os.O_RDONLY | os.O_CLOEXEC)) as directory:
+                fcntl.flock(directory, fcntl.LOCK_EX)
+                return self._attach(device, devices)
+        return self.detach(device)
+
+    def detach(self, device: DeviceState) -> bool:
+        """Return an interface to the virtual MAC. Return True if it had a program."""
+        if not self._has_leftovers(device):
+            return False
+        bpf.tcx_remove_named(_PREFIX, device.ifindex, device.name, bpf.TCX_EGRESS)
+        self._announce(device)
+        bpf.tcx_remove_named(_PREFIX, device.ifindex, device.name, bpf.TCX_INGRESS)
+        return True
+
+    def relayed(self) -> dict[tuple[int, str], int]:
+        """Return how many packets were relayed to a holder, by group index and segment."""
+        if not (self.wanted and self._pin.exists()):
+            return {}
+        found = {}
+        with suppress(KernelError):  # `update` fails too, and that is reported.
+            relays = self._open_relays()
+            with bpf.closing(relays.fd):
+                for interface in self.wanted.values():
+                    if entry := relays.get(_SEGMENT.pack(interface.segment.encode())):
+                        found[interface.group_index, interface.segment] = _RELAY.unpack(entry)[1]
+        return found
+
+    def _has_leftovers(self, device: DeviceState) -> bool:
+        """Return True if an interface has a program. A node without the pin never had any."""
+        return self._pin.exists() and any(_attached(device, hook) for hook in _FUNCTIONS)
+
+    def _open_relays(self) -> bpf.Map:
+        """Open the pinned map of relays, which is created if necessary."""
+        return bpf.Map("hafw_relays", "hash", _SEGMENT.size, _RELAY.size, _SEGMENTS_MAX, self._pin)
+
+    def _attach(self, device: DeviceState, devices: list[DeviceState]) -> bool:
+        """Bring both hooks of an interface up to date. Return True on a change."""
+        changed = False
+        relays = self._open_relays()
+        with bpf.closing(relays.fd):
+            segment = _SEGMENT.pack(self.wanted[device.name].segment.encode())
+            if relays.get(segment) is None:
+                relays.put(segment, bytes(_RELAY.size))
+            settings = self._settings(device, devices, bpf.map_id(relays.fd))
+            for hook in _FUNCTIONS:
+                if not _attached(device, hook, settings.name):
+                    self._set_program(device, hook, settings, relays.fd)
+                    changed = True
+        if changed:
+            self._announce(device)
+        return changed
+
+    def _settings(
+        self, device: DeviceState, devices: list[DeviceState], relays_id: int
+    ) -> _Settings:
+        """Return the settings for an interface with its current MAC and the node's addresses."""
+        interface = self.wanted[device.name]
+        constants = _SETTINGS.pack(
+            bytes.fromhex(device.mac.replace(":", "")),
+            bytes.fromhex(interface.mac.replace(":", "")),
+            interface.segment.encode(),
+            interface.group_index,
+        )
+        owners = address_owners(self._config, self._paths.node, interface, devices)
+        entries = {address_key(address): bytes([owner]) for address, owner in owners.items()}
+        parts = RELEASE, pinned_map_id(self._paths), relays_id, constants, sorted(entries.items())
+        digest = hashlib.sha256(str(parts).encode()).hexdigest()
+        return _Settings(_PREFIX + digest[:7], constants, entries)
+
+    def _set_program(
+        self, device: DeviceState, hook: int, settings: _Settings, relays_fd: int
+    ) -> None:
+        """Attach a program before all others, or in the place of its predecessor."""
+        with (
+            bpf.closing(bpf.open_pin(self._paths.bpf / "gate")) as gate_fd,
+            bpf.closing(bpf.create_hash("hafw_owners", settings.owners)) as owners_fd,
+        ):
+            fd = load_compiled(
+                "own_mac",
+                _FUNCTIONS[hook],
+                settings.name,
+                page=gate_fd,
+                maps={"owners": owners_fd, "relays": relays_fd},
+                constants=settings.constants,
+            )
+        with bpf.closing(fd):
+            if earlier := _attached(device, hook):
+                with bpf.closing(bpf.open_program(earlier[0])) as old_fd:
+                    bpf.tcx_replace(old_fd, fd, device.ifindex, hook, device.name)
+            else:
+                bpf.tcx_add(fd, device.ifindex, hook, device.name, first=True)
+
+    def _announce(self, device: DeviceState) -> None:
+        """Tell the hosts at once which MAC the VIPs have now. A closed gate drops the frames."""
+        node = self._config.nodes[self._paths.node]
+        for interface in self._interfaces:
+            if interface.parent != device.name or not is_up(interface.name):
+                continue
+            frames = attraction_method(self._config, interface.group).announcements(node)
+            with suppress(OSError), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as sender:
+                for frame in frames.get(interface.name, ()):
+                    sender.sendto(frame, socket.MSG_DONTWAIT, (interface.name, 0))
+
+
+def address_owners(
+    config: ClusterConfig, node_name: str, interface: GroupInterface, devices: list[DeviceState]
+) -> dict[Address, AddressOwner]:
+    """Return the owner of each address that the programs below `interface` must know. Pure.
+
+    Packets to all other addresses go to the group, as if they had been sent to its virtual MAC.
+    """
+    owners: dict[Address, AddressOwner] = {}
+    for node in config.nodes.values():
+        if port := node.segments.get(interface.segment):
+            owners |= {address.ip: AddressOwner.PEER for address in port.addresses}
+    for address in _node_addresses(config, node_name, interface, devices):
+        owners[address] = AddressOwner.NODE
+    announced = [ip_interface(text).ip for text in interface.addresses]
+    announced += config.groups[interface.group].proxied_on(interface.segment)
+    return owners | dict.fromkeys(announced, AddressOwner.GROUP)
+
+
+def _node_addresses(
+    config: ClusterConfig, node_name: str, interface: GroupInterface, devices: list[DeviceState]
+) -> set[Address]:
+    """Return the addresses at which a segment reaches the node itself, whatever its role. Pure."""
+    vrf_index = next(device.vrf_index for device in devices if device.name == interface.parent)
+    of_groups = [entry.on(node_name) for entry in config.devices.values() if entry.group]
+    of_groups += [created.name for created in group_interfaces(config, node_name)]
+    port = config.nodes[node_name].segments[interface.segment]
+    found = {address.ip for address in port.addresses}
+    for device in devices:
+        is_of_group = any(name_matches(pattern, device.name) for pattern in of_groups)
+        if vrf_index in (device.vrf_index, device.ifindex) and not is_of_group:
+            assigned = (ip_interface(address.text).ip for address in device.addresses)
+            found.update(address for address in assigned if not needs_scope(address))
+    for group in config.groups.values():
+        found.difference_update(entry.address.ip for entry in group.addresses)
+        found.difference_update(*group.routable_vips.values())
+    return found
+
+
+def _attached(device: DeviceState, hook: int, name: str = _PREFIX) -> list[int]:
+    """Return the ids of a hook's programs with such a name. A deleted interface has none."""
+    try:
+        return bpf.tcx_named(name, device.ifindex, hook, device.name)
+    except KernelError as error:
+        if error.errno != errno.ENODEV:
+            raise
+        return []
