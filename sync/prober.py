@@ -118,7 +118,7 @@ class PathProber:
             for peer, link in self._paths.unheard(now=now)
         ]
         for peer, path in self._detour.away.items():
-            if path:
+            if path and self._detour.is_proven(peer):
                 half_dead = peer in self._detour.multicast_alone
                 kind = syncd.SYNC_UNICAST_LOST if half_dead else syncd.SYNC_LINKS_CUT
                 found.append(

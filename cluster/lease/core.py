@@ -68,8 +68,9 @@ from cluster.lease.group import GroupCore
 from cluster.lease.move_requests import MoveRouter
 from cluster.lease.pledges import Pledges
 from cluster.lease.session import SessionTable, SessionVerdict
+from cluster.lease.stalls import StallWatch
 from cluster.lease.steady import SteadyState
-from cluster.lease.view import NodeView
+from cluster.lease.view import NodeView, PeerView
 from cluster.lease.voters import VoterChange
 from cluster.lease.wire import (
     Beat,
@@ -84,6 +85,7 @@ from cluster.lease.wire import (
     Promise,
     Propose,
     advertised_files,
+    advertised_stall,
 )
 from hafw.human import epoch_era
 from hafw.ipc.messages import NearlySynced, NewEpochRequest, Placement, PositionReply, SyncBeacon
@@ -93,6 +95,8 @@ ERA_STALL_MS = 2000
 """A write of the era file that takes longer counts as failed until it ends."""
 BEATS_SENT_MAX = 64
 SESSION_ID_BITS = 63
+SILENCE_ECHOES = 3
+"""How many heartbeats tell a peer that has returned for how long it was silent."""
 
 
 class LeaseCore:
@@ -161,6 +165,7 @@ class LeaseCore:
         self._awaiting_era: dict[tuple[int, int], LeasePrepare | Propose] = {}
         self._asks = MoveRouter(self.view, self.groups)
         self.steady = SteadyState(self.view, self.groups, self.voters, self._asks)
+        self.stalls = StallWatch(self.view, self.groups)
 
     # ---- the machine --------------------------------------------------------------------------
 
@@ -170,6 +175,7 @@ class LeaseCore:
         `now_ns` must be read after the event happened and before any effect is carried out.
         """
         effects: list[Effect] = []
+        self.notice_stall(now_ns)
         self.steady.catch_up()
         self.view.turn(now_ns)
         for group in self.groups.values():
@@ -225,8 +231,13 @@ class LeaseCore:
 
     def tick(self, *, now_ns: int) -> list[Effect]:
         """Advance the timers and return the effects. This is cheap, and safe at any time."""
+        self.notice_stall(now_ns)
         self.steady.catch_up()
         return self._tick(now_ns)
+
+    def notice_stall(self, now_ns: int) -> None:
+        """Record that the loop runs, and a stall if it has not run for too long."""
+        self.stalls.on_turn(now_ns, self.steady.pulsed_ns())
 
     def _tick(self, now_ns: int) -> list[Effect]:
         """Advance the timers, once the native renewals have been applied."""
@@ -415,7 +426,7 @@ class LeaseCore:
             votes=view.may_vote(now_ns),
             able=view.able(),
             groups=[group.beat(now_ns) for group in self.groups.values()],
-            echoes=view.echoes(now_ns, self.steady.digest),
+            echoes=view.echoes(now_ns, self.steady.digest, self.stalls.report(now_ns)),
         )
         messages: list[Message] = [beat, *riding]
         for group in self.groups.values():
@@ -449,11 +460,33 @@ class LeaseCore:
         if peer.pledge != known_pledge:
             self._wake_pledges()
             view.beat_soon = True  # A stopping peer waits for the acknowledgement.
+        if stall := advertised_stall(beat, sender=sender):
+            self.stalls.on_report(sender, stall, now_ns)
         for node, echoed_seq, held_ns in beat.echoes:
-            if node == self.params.node_id and echoed_seq in self._beats_sent:
-                sent_ns = self._beats_sent[echoed_seq]
-                peer.echoed_ns = max(peer.echoed_ns or 0, sent_ns)
-                peer.saw_round_trip(now_ns - sent_ns - held_ns, now_ns)
+            if node == self.params.node_id:
+                self._on_echo(peer, echoed_seq, held_ns, now_ns)
+
+    def _on_echo(self, peer: PeerView, seq: int, held_ns: int, now_ns: int) -> None:
+        """Learn the round trip, or that our clock had stopped, from the echo of a heartbeat."""
+        sent_ns = self._beats_sent.get(seq)
+        if sent_ns is None:
+            self._on_forgotten_echo(peer, seq, held_ns, now_ns)
+            return
+        peer.echoed_ns = max(peer.echoed_ns or 0, sent_ns)
+        took_ns = now_ns - sent_ns - held_ns
+        if took_ns < -self.params.heartbeat_ns:
+            if peer.round_trips_ns:  # Until then, the echo may be for our previous process.
+                self.stalls.on_echo(sent_ns, held_ns, now_ns)
+        elif not self.stalls.has_stalled_since(sent_ns):
+            peer.saw_round_trip(took_ns, now_ns)
+
+    def _on_forgotten_echo(self, peer: PeerView, seq: int, held_ns: int, now_ns: int) -> None:
+        """Take a lower bound as the round trip if it spans more than `BEATS_SENT_MAX`."""
+        oldest_seq, sent_ns = next(iter(self._beats_sent.items()), (0, 0))
+        least_ns = now_ns - sent_ns - held_ns
+        is_long = seq < oldest_seq and least_ns > self.params.lease_ns
+        if is_long and not self.stalls.has_stalled_since(sent_ns):
+            peer.saw_round_trip(least_ns, now_ns)
 
     # ---- envelopes ----------------------------------------------------------------------------
 
@@ -478,18 +511,33 @@ class LeaseCore:
         if peer.session != envelope.session:
             view.flaps.on_restart(sender, now_ns)
             peer.forget(envelope.session)
+            self.stalls.forget(sender)
             for group in self.groups.values():
                 group.answered.pop(sender, None)  # A new process restarts its request numbers.
             for key in [key for key in self._awaiting_era if key[0] == sender]:
                 del self._awaiting_era[key]
             effects.append(LogEvent("peer_proven", (("peer_id", sender),)))
+        if peer.beat is not None and now_ns - peer.heard_ns > 2 * self.params.heartbeat_ns:
+            peer.before_silence = peer.beat_seq, peer.beat_ns
+            peer.silence_echoes = SILENCE_ECHOES
         peer.heard_ns = now_ns
+        self._announce_after_rival(peer, now_ns)
         messages = envelope.messages
         if not self._same_voters(envelope):
             messages = self._hold_in_any_set(envelope, now_ns)
         for message in messages:
             effects += self._on_message(sender, message, envelope.seq, now_ns)
         return effects
+
+    def _announce_after_rival(self, peer: PeerView, now_ns: int) -> None:
+        """Announce our groups again if the peer was ACTIVE for them until this envelope.
+
+        Switches and hosts may have learnt from its frames. The last burst starts with the
+        envelope which shows that the peer's gate has closed.
+        """
+        for index, beat in peer.groups.items():
+            if beat.active and index in self.groups:
+                self.groups[index].announce_again(now_ns)
 
     def _on_unknown_sender(self, sender: int, session: int, now_ns: int) -> None:
         """Count an authenticated envelope whose sender is not a peer.
@@ -569,7 +617,12 @@ class LeaseCore:
                     peer = view.peers[sender]
                     peer.beat_seq = max(peer.beat_seq, seq)
                     peer.groups.pop(message.group, None)
-                return group.on_message(sender, message, now_ns)
+                effects = group.on_message(sender, message, now_ns)
+                is_taken = isinstance(message, LeaseNack) and message.leased_to
+                if is_taken and self.stalls.is_overdrawn(now_ns):
+                    # The successor itself may be out of reach.
+                    effects += group.yield_lease(message.epoch, now_ns)
+                return effects
             case _:
                 assert_never(message)
 

@@ -154,6 +154,8 @@ class GroupCore:
         self.role = Role(params.index, view, self.acceptor, self.proposer)
         self.moves = 0
         self.renewals = 0
+        self.lost_ns = 0
+        """When a lease of this node last expired or yielded to a successor, or 0."""
         self._candidacy = Candidacy(params, view, self.acceptor)
         self._takeover = HandOverTarget(view.params, self.role)
         self._lost: _Lost | None = None
@@ -203,6 +205,8 @@ class GroupCore:
             case LeaseNack():
                 return self.proposer.on_nack(message, now_ns)
             case LeaseRelease():
+                if message.to or self.acceptor.running_for(now_ns) == sender:
+                    self.role.released(message.epoch)
                 return self._on_release(sender, message)
 
     def _vote(self, sender: int, ask: LeasePrepare | Propose, now_ns: int) -> list[Effect]:
@@ -262,6 +266,7 @@ class GroupCore:
         if promise.last_opened:
             self.role.opened(promise.last_epoch)
         if promise.given is not None:
+            self.role.released(promise.given.epoch)
             self._takeover.take(promise.given)
 
     def force(self, until_ns: int) -> None:
@@ -500,21 +505,30 @@ class GroupCore:
         )
 
     def expire(self, now_ns: int) -> list[Effect]:
-        """Close the gate if the lease has expired, or if a two-node peer has a higher epoch."""
+        """Close the gate if the lease has expired, or if a peer has a higher epoch."""
         held = self.proposer.held
         if held is None:
             return []
         if self._view.outranked(self.params.index, held.epoch, now_ns):
-            effects = self._close_gate("lease_yielded", now_ns)
-            return [*effects, *self.proposer.give_up(held.epoch)]
+            return self.yield_lease(held.epoch, now_ns)
         if now_ns < held.deadline_ns:
             return []
         view = self._view
         view.counters["leases_lost"] += 1
+        self.lost_ns = now_ns
         # Voters may have granted our unanswered renewals, including long ones.
         longest_ns = max(view.params.lease_ns, held.longest_ask_ns)
         self._lost = _Lost(held.epoch, now_ns + view.params.longer(longest_ns))
         return self._close_gate("lease_lost", now_ns)
+
+    def yield_lease(self, epoch: int, now_ns: int) -> list[Effect]:
+        """Close the gate and release the lease `epoch`, if it is held, for a successor."""
+        held = self.proposer.held
+        if held is None or held.epoch != epoch:
+            return []
+        self.lost_ns = now_ns
+        effects = self._close_gate("lease_yielded", now_ns)
+        return [*effects, *self.proposer.give_up(epoch)]
 
     def _advance_claim(self, now_ns: int) -> list[Effect]:
         """Abandon the pending claim if it is blocked, outbid or too old. Else repeat it."""
@@ -529,7 +543,7 @@ class GroupCore:
             view.counters["claims_outbid"] += 1
             pause_ns = view.rng.randrange(view.params.heartbeat_ns)
             return self.proposer.drop(retry_ns=now_ns + pause_ns)
-        if now_ns - claim.started_ns > view.params.step_ns:
+        if now_ns - claim.started_ns > view.claim_timeout_ns(now_ns):
             view.counters["claims_timed_out"] += 1
             pause_ns = view.rng.randrange(view.params.heartbeat_ns)
             return self.proposer.drop(retry_ns=now_ns + pause_ns)

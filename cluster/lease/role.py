@@ -21,6 +21,13 @@ class Role:
     def __init__(self, group: int, view: NodeView, acceptor: Acceptor, proposer: Proposer) -> None:
         self.epoch = 0
         self.holder = 0
+        self.previous_epoch = 0
+        """The epoch before `epoch`, or 0 if this process knows of none."""
+        self.previous_since_ns = 0
+        """When this node learnt of `previous_epoch`."""
+        self.released_epoch = 0
+        """The newest epoch that a peer is known to have given up before it expired."""
+        self._since_ns = 0
         self._group = group
         self._view = view
         self._acceptor = acceptor
@@ -41,8 +48,10 @@ class Role:
             epoch = held.epoch
         elif node == self._view.params.node_id:
             node = 0  # Our acceptor granted it, but the lease is already lost or released.
-        if epoch >= self.epoch:
-            self.epoch = epoch
+        if epoch > self.epoch:
+            self.opened(epoch)
+            self._since_ns = now_ns
+        if epoch == self.epoch:
             self.holder = node
         else:
             self.holder = 0
@@ -50,8 +59,15 @@ class Role:
     def opened(self, epoch: int) -> None:
         """Record that a gate has opened under `epoch`, as a release or a promise proves."""
         if epoch > self.epoch:
+            self.previous_epoch = self.epoch
+            self.previous_since_ns = self._since_ns
             self.epoch = epoch
             self.holder = 0
+
+    def released(self, epoch: int) -> None:
+        """Record that a peer has given up `epoch`. An abandoned claim does not count."""
+        if self.released_epoch < epoch <= self.epoch:
+            self.released_epoch = epoch
 
     def due(self, now_ns: int) -> bool:
         """Return True if the role has changed, or its periodic report to hafw-syncd is due."""

@@ -124,6 +124,12 @@ class SteadyState:
         view.counters["pulses_ignored"] += renewer.ignored
         renewer.renewals = renewer.ignored = 0
 
+    def pulsed_ns(self) -> int:
+        """Return when a resting node last sent its request, or else an answer. Otherwise 0."""
+        if self.renewer is None or not self.rests:
+            return 0
+        return self.renewer.progress(self._view.params.node_id)[2] or self.renewer.sent_ns
+
     def review(self, now_ns: int) -> None:
         """Cancel the order if anything has changed. Before a heartbeat, take the next step."""
         beat_is_due = now_ns >= self._view.pace.next_ns
@@ -235,8 +241,11 @@ class SteadyState:
         settings = self.settings
         if settings is None or not view.peers:
             return False
+        # The end of a rest discards the grants in flight, which costs up to one more heartbeat.
+        trip_ns_max = view.params.shorter(view.params.lease_ns) - 2 * view.params.heartbeat_ns
         return all(
             settings.links.get(node)
+            and peer.typical_rtt_ns < trip_ns_max
             and view.in_set(peer)
             and not peer.burdens
             and now_ns - peer.heard_ns < 2 * view.params.heartbeat_ns

@@ -35,6 +35,7 @@ from cluster.lease.wire import (
     Message,
     PledgeReport,
     Propose,
+    StallReport,
     advertised_burdens,
     advertised_files,
     advertised_limits,
@@ -46,6 +47,7 @@ from cluster.lease.wire import (
     pledge_echo,
     receives_multicast_of,
     routes_echo,
+    stall_echo,
 )
 from hafw.config.sections import VoterSet
 from hafw.human import epoch_counter, epoch_era, make_epoch
@@ -85,11 +87,28 @@ class PeerView(msgspec.Struct):
     """The number of this session's last pulse. Lower ones are replays."""
     pledge: PledgeReport = NO_PLEDGE
     """The peer's part in pledges, from its last heartbeat."""
+    forced_ns: int | None = None
+    """When the peer last reported that an operator had told it to run alone."""
+    round_trips_ns: list[int] = msgspec.field(default_factory=list)
+    """The latest round trips to this session of the peer."""
+    before_silence: tuple[int, int] = (0, 0)
+    """The number and the arrival of the peer's last heartbeat before its latest silence."""
+    silence_echoes: int = 0
+    """How many more of our heartbeats echo that one, to show the peer how long it was away."""
+
+    @property
+    def typical_rtt_ns(self) -> int:
+        """The median of the latest round trips, where missing ones count as 0."""
+        longest_first = sorted(self.round_trips_ns, reverse=True)
+        middle = ROUND_TRIPS_KEPT // 2
+        return longest_first[middle] if len(longest_first) > middle else 0
 
     def saw_round_trip(self, took_ns: int, now_ns: int) -> None:
         """Record the latest round-trip time to this peer."""
         self.rtt_ns = max(0, took_ns)
         self.rtt_at_ns = now_ns
+        self.round_trips_ns.append(self.rtt_ns)
+        del self.round_trips_ns[:-ROUND_TRIPS_KEPT]
 
     def forget(self, session: int) -> None:
         """Switch to the peer's new session, and discard what its old one reported."""
@@ -98,6 +117,8 @@ class PeerView(msgspec.Struct):
         self.beat_seq = -1
         self.echoed_ns = None
         self.pulse_number = 0
+        self.round_trips_ns = []
+        self.silence_echoes = 0
         self.pledge = NO_PLEDGE
         self.groups = {}
         self.burdens = {}
@@ -114,12 +135,15 @@ class PeerView(msgspec.Struct):
         self.groups = {group.group: group for group in beat.groups}
         self.routes = advertised_routes(beat)
         self.pledge = advertised_pledge(beat, sender=self.node_id)
+        if self.pledge.forced:
+            self.forced_ns = now_ns
         # Most heartbeats have only one entry for node 0, and so no burdens to decode.
         if self.burdens or (len(beat.echoes) > 1 and not beat.echoes[-2][0]):
             self.burdens = advertised_burdens(beat)
         return True
 
 
+ROUND_TRIPS_KEPT = 15
 REACHABLE_BEATS = 3
 """A peer that is silent for this many heartbeats counts as neither a candidate nor a voter."""
 UNACKED_BEATS = 3
@@ -248,10 +272,17 @@ class NodeView:
         )
 
     def outranked(self, group: int, epoch: int, now_ns: int) -> bool:
-        """Return True, and count it, if in two-node mode the peer is ACTIVE with a higher
-        epoch.
+        """Return True, and count it, if a peer is ACTIVE with a higher epoch.
+
+        With a majority, that happens only if this node's clock has stopped. If an operator has
+        told a gateway to run alone, `cluster.lease.pledges` decides instead of the epochs.
         """
-        if self.pair is None or self.active_peer(group, now_ns)[1] <= epoch:
+        node, peer_epoch = self.active_peer(group, now_ns)
+        if peer_epoch <= epoch:
+            return False
+        forced_ns = self.peers[node].forced_ns
+        was_forced = forced_ns is not None and now_ns - forced_ns < 2 * self.params.longest_ns
+        if self.pair is None and was_forced:
             return False
         self.counters["leases_yielded"] += 1
         return True
@@ -368,6 +399,13 @@ class NodeView:
         if self.may_vote_for_itself(now_ns):
             ready.append(own)
         return self.votes(ready) >= self.needed(group, now_ns, holding=False)
+
+    def claim_timeout_ns(self, now_ns: int) -> int:
+        """Return how long a claim may take: two round trips, and a third after a refusal."""
+        params = self.params
+        trips_ns = [peer.typical_rtt_ns for peer in self._voting_peers(now_ns)]
+        trip_ns = min(max(trips_ns, default=0), params.lease_ns)
+        return max(params.step_ns, 3 * trip_ns + 2 * params.heartbeat_ns)
 
     def _voting_peers(self, now_ns: int) -> list[PeerView]:
         """Return the reachable peers that vote in this node's voter set."""
@@ -793,7 +831,9 @@ class NodeView:
             )
         self.everywhere = rests or self.pledge.paired or now_ns < self._search_until_ns
 
-    def echoes(self, now_ns: int, terms: int = 0) -> list[tuple[int, int, int]]:
+    def echoes(
+        self, now_ns: int, terms: int = 0, stall: StallReport | None = None
+    ) -> list[tuple[int, int, int]]:
         """Return the round trips, multicast reception, routes and burdens for a heartbeat."""
         echoes = [
             (peer.node_id, peer.beat_seq, now_ns - peer.beat_ns)
@@ -803,8 +843,8 @@ class NodeView:
         heard = [peer.node_id for peer in self.peers.values() if peer.multicast_arrives]
         wait_ns = self.own_wait_ns(now_ns)
         has_long_leases = wait_ns > self.params.restart_wait_ns
-        has_room = len(self.peers) + 4 + len(self.params.groups) <= ECHOES_MAX
-        has_pledge = has_room and self.pledge != NO_PLEDGE
+        room = ECHOES_MAX - len(self.peers) - 4 - len(self.params.groups)
+        has_pledge = room >= 0 and (self.pledge != NO_PLEDGE or stall is not None)
         if heard or terms or has_long_leases or has_pledge:
             echoes.append(multicast_echo(self.params.node_id, heard, terms))
         if has_long_leases:
@@ -813,6 +853,8 @@ class NodeView:
             echoes.append(limits_echo(self.params.node_id, 0, 0))
         if has_pledge:
             echoes.append(pledge_echo(self.params.node_id, self.pledge))
+        if stall is not None and room > 0:
+            echoes.append(stall_echo(self.params.node_id, stall))
         if self.params.gateway:
             echoes.append(routes_echo(self.fitness.routes, self.params.files_digest))
             if self.fitness.burdens and self._has_room_for_burdens():
@@ -820,6 +862,11 @@ class NodeView:
                     burden_echo(group, burden, synced=self._own_synced(group, now_ns))
                     for group, burden in self.fitness.burdens.items()
                 ]
+        for peer in self.peers.values():
+            if peer.silence_echoes and len(echoes) < ECHOES_MAX:
+                peer.silence_echoes -= 1
+                seq, arrived_ns = peer.before_silence
+                echoes.insert(0, (peer.node_id, seq, now_ns - arrived_ns))
         return echoes
 
     def send_heartbeat(self, messages: list[Message]) -> tuple[int, list[SendEnvelope]]:

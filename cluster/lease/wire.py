@@ -107,8 +107,8 @@ class Beat(LeaseMessageBase, frozen=True, tag="b"):
     acceptor may vote, and `able` if it may hold groups. `echoes` measures round trips: each entry
     is (node, seq of that node's last heartbeat, nanoseconds since it arrived). An entry for the
     sender itself names the peers whose multicast it receives (`multicast_echo`), and a second one
-    its limits for long leases (`limits_echo`). A third has its part in pledges (`pledge_echo`).
-    The entries for node 0 come last.
+    its limits for long leases (`limits_echo`). A third has its part in pledges (`pledge_echo`),
+    and a fourth its latest stall (`stall_echo`). The entries for node 0 come last.
     The first of them carries the sender's default routes (`routes_echo`), and each further one
     its faults in one group (`burden_echo`).
     """
@@ -231,6 +231,29 @@ def _decode_pledge(first: int, second: int) -> PledgeReport:
     """Return the report in the two numbers of a `pledge_echo`."""
     flags = {name: bool(first >> bit & 1) for bit, name in enumerate(_PLEDGE_FLAGS)}
     return PledgeReport(first >> 8 & TERM_MAX, second & 0xFF, second >> 8 & TERM_MAX, **flags)
+
+
+class StallReport(msgspec.Struct, frozen=True, gc=False):
+    """A node's latest stall (`cluster.lease.stalls.Stall`), which ended `age_ms` ago."""
+
+    number: int
+    age_ms: int
+    length_ms: int
+    lost_groups: int
+
+
+def stall_echo(sender: int, report: StallReport) -> tuple[int, int, int]:
+    """Encode a stall as a `Beat.echoes` entry after `pledge_echo`. Older releases ignore it."""
+    return sender, report.number << 16 | report.age_ms, report.length_ms << 16 | report.lost_groups
+
+
+def advertised_stall(beat: Beat, *, sender: int) -> StallReport | None:
+    """Return the report in a heartbeat's `stall_echo`, or None if there is none."""
+    own = [echo for echo in beat.echoes if echo[0] == sender]
+    if len(own) < 4:
+        return None
+    _, first, second = own[3]
+    return StallReport(first >> 16, first & 0xFFFF, second >> 16, second & 0xFFFF)
 
 
 def routes_echo(families: Collection[int], files_digest: int = 0) -> tuple[int, int, int]:

@@ -135,6 +135,7 @@ from hafw.ipc.messages import (
     decode_leased,
     encode,
     without_conditions,
+    without_incidents,
 )
 from hafw.kernel.device_list import is_up
 from hafw.paths import NodePaths
@@ -171,6 +172,13 @@ def _own_faults(health: _Health) -> OwnFaults:
     """Combine the findings about this node into one event for the core."""
     faults, ungated, unanswered = health
     return replace(faults, unanswered=unanswered, unfit=(*faults.unfit, *ungated))
+
+
+def _as_requested(status: LeasedStatus, request: StatusRequest) -> LeasedStatus:
+    """Leave out the parts of the status that the client may be too old to read."""
+    if not request.incidents:
+        status = without_incidents(status)
+    return status if request.conditions else without_conditions(status)
 
 
 def now_boottime_ns() -> int:
@@ -642,23 +650,24 @@ class Leased:
 
     def _handle_local(self, messages: Iterable[tuple[LeasedMessage, str]]) -> None:
         """Handle messages from this node's other daemons and from hafwctl."""
-        clients: list[tuple[str, bool]] = []
+        clients: list[tuple[str, StatusRequest]] = []
         for message, sender in messages:
             now_ns = now_boottime_ns()
             event = local_event(message, sender, now_ns)
             if event is not None:
                 self._execute(self._core.handle(event, now_ns=now_ns))
             elif isinstance(message, StatusRequest):
-                clients.append((sender, message.conditions))
+                clients.append((sender, message))
             elif isinstance(message, ConfigureRequest):
                 self._local.send(encode(self._loader.on_request(message.digest)), sender)
             else:
                 self._core.view.counters["local_unexpected"] += 1
         if clients:  # Build the status once, so that a flood of requests cannot stall the loop.
             status = replace(self._status(now_boottime_ns()), config=self._loader.digest)
-            replies = {True: encode(status), False: encode(without_conditions(status))}
-            for client, with_conditions in clients:
-                self._local.send(replies[with_conditions], client)
+            requests = {request for _, request in clients}
+            replies = {request: encode(_as_requested(status, request)) for request in requests}
+            for client, request in clients:
+                self._local.send(replies[request], client)
 
     def _wake(self) -> None:
         """End the loop's wait. Any thread may call this."""
@@ -798,6 +807,7 @@ class Leased:
 
     def _status(self, now_ns: int) -> LeasedStatus:
         """Build the reply to a status request."""
+        self._core.notice_stall(now_ns)
         gate = self._gate
 
         def facts(group: int) -> GateFacts:

@@ -49,6 +49,7 @@ class PulseWaiter:
     ) -> None:
         self._steady = core.steady
         self._view = core.view
+        self._stalls = core.stalls
         self._links = links
         self._local = local
         self._gate = gate
@@ -88,6 +89,8 @@ class PulseWaiter:
             gates.clear()  # The gate cannot be unmapped while a traceback refers to its memory.
         for delay_ns in loop.delays_ns:
             self._delay.add(delay_ns, now_ns)
+        if steady.rests and loop.delays_ns:  # A voter's late answers would hide its stall.
+            self._stalls.on_gap(max(loop.delays_ns) + self._view.params.heartbeat_ns, now_ns)
         if loop.send_errors:
             self._view.counters["send_errors"] += loop.send_errors
         return ready, messages

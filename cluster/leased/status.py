@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from cluster.lease.core import LeaseCore
 from cluster.lease.events import NEWCOMER, NS_PER_MS
+from cluster.lease.fitting import fitting_lease_ms, is_too_distant
 from cluster.lease.voters import founders_missing
 from cluster.lease.wire import advertised_files
 from cluster.leased.meters import LinkMeter
@@ -13,7 +14,7 @@ from hafw.conditions import Condition, leased
 from hafw.conditions.model import as_condition, sentences
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import VoterSet
-from hafw.human import format_epoch
+from hafw.human import epoch_node, format_epoch
 from hafw.ipc.messages import (
     CandidateStatus,
     DampedStatus,
@@ -21,6 +22,8 @@ from hafw.ipc.messages import (
     LeasedStatus,
     LoopDelay,
     PeerStatus,
+    StallStatus,
+    TakeoverStatus,
     VoterSetStatus,
 )
 
@@ -77,7 +80,39 @@ def leased_status(
         candidates=[
             candidate for index in core.groups for candidate in _candidates(core, index, now_ns)
         ],
+        stalls=[*_stalls(core, now_ns)],
+        takeovers=[*_takeovers(core)],
     )
+
+
+def _stalls(core: LeaseCore, now_ns: int) -> Iterator[StallStatus]:
+    """Yield the worst recent stall of each node that had one."""
+    for node in sorted((core.params.node_id, *core.view.peers)):
+        if stall := core.stalls.worst(node, now_ns):
+            yield StallStatus(
+                node,
+                length_ms=stall.length_ns // NS_PER_MS,
+                age_s=max(0, now_ns - stall.ended_ns) / 1e9,
+                lost=bool(stall.lost_groups),
+                count=core.stalls.count(node),
+            )
+
+
+def _takeovers(core: LeaseCore) -> Iterator[TakeoverStatus]:
+    """Yield how the previous lease of each group ended."""
+    for index, group in core.groups.items():
+        role = group.role
+        if not role.epoch:
+            continue
+        from_id = epoch_node(role.previous_epoch)
+        stall = core.stalls.cause_of_loss(from_id, index, role.previous_since_ns)
+        yield TakeoverStatus(
+            index,
+            role.epoch,
+            from_id,
+            released=0 < role.previous_epoch == role.released_epoch,
+            stall_ms=stall.length_ns // NS_PER_MS if stall else 0,
+        )
 
 
 def _candidates(core: LeaseCore, index: int, now_ns: int) -> list[CandidateStatus]:
@@ -157,7 +192,8 @@ def _peer_status(core: LeaseCore, node: int, now_ns: int, links: LinkMeter) -> P
     """Build the status of one peer as this node's lease core sees it."""
     view = core.view
     peer = core.view.peers[node]
-    lease_ns = core.params.step_ns
+    # What the peers sent during a stall of this node may still be unread.
+    lease_ns = core.params.step_ns + now_ns - core.stalls.listened_until_ns(now_ns)
     age_ns = now_ns - peer.heard_ns if peer.heard_ns else None
     ready = {
         index: view.readiness(node, core.groups[index].role.holder, index, now_ns)
@@ -217,10 +253,31 @@ def _conditions(core: LeaseCore, now_ns: int, delay: LoopDelay) -> Iterator[Cond
             yield leased.ERA_IMPLAUSIBLE(peer=name, era=peer.beat.era, own_era=view.era)
     for index in core.groups:
         yield from _group_conditions(core, index, now_ns)
-    round_trip_ms = max((p.rtt_ns or 0 for p in view.peers.values()), default=0) / NS_PER_MS
+    if params.gateway:
+        yield from _distant_voters(core, now_ns)
+    trips_ns = [peer.typical_rtt_ns for peer in view.alive_peers(now_ns)]
+    round_trip_ms = max(trips_ns, default=0) / NS_PER_MS
     needed_ms = params.heartbeat_ns / NS_PER_MS + 2 * round_trip_ms + delay.p99_ms
     if needed_ms > params.lease_ns / NS_PER_MS:
         yield leased.LEASE_TOO_SHORT(lease_ms=params.lease_ns // NS_PER_MS, needed_ms=needed_ms)
+
+
+def _distant_voters(core: LeaseCore, now_ns: int) -> Iterator[Condition]:
+    """Yield the reachable voters with whose grants this gateway could not keep a lease."""
+    params = core.params
+    heartbeat_ms = params.heartbeat_ns / NS_PER_MS
+    lease_ms = params.lease_ns // NS_PER_MS
+    for node, peer in core.view.peers.items():
+        if not core.view.counts(node) or now_ns - peer.heard_ns > params.lease_ns:
+            continue
+        trip_ms = peer.typical_rtt_ns / NS_PER_MS
+        if is_too_distant(trip_ms, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms):
+            yield leased.VOTER_TOO_DISTANT(
+                peer=params.label(node),
+                round_trip_ms=round(trip_ms, 1),
+                lease_ms=lease_ms,
+                fitting_ms=fitting_lease_ms(heartbeat_ms + 2 * trip_ms),
+            )
 
 
 def _voter_conditions(core: LeaseCore, now_ns: int) -> Iterator[Condition]:

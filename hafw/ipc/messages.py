@@ -157,6 +157,33 @@ class CandidateStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     synced: bool
 
 
+class StallStatus(msgspec.Struct, frozen=True):
+    """A node's worst stall of the last week, and whether it has `lost` a lease by it.
+
+    `count` is the number of its stalls since its hafw-leased started.
+    """
+
+    node_id: int
+    length_ms: int
+    age_s: float
+    lost: bool
+    count: int
+
+
+class TakeoverStatus(msgspec.Struct, frozen=True):
+    """How the lease before a group's newest `epoch` ended.
+
+    `from_id` held that lease, and is 0 if the daemon knows of none. `stall_ms` is the length of
+    the stall that cost the lease, or 0 if none is known yet.
+    """
+
+    group: int
+    epoch: int
+    from_id: int
+    released: bool = False
+    stall_ms: int = 0
+
+
 class SyncPassStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The progress of the holder's pass over its own conntrack entries.
 
@@ -441,10 +468,12 @@ class StatusRequest(Message, frozen=True, omit_defaults=True):
 
     The reply has `conditions` only if they are asked for, because an older hafwd, which adopts
     this daemon in a downgrade, refuses unknown fields. An older daemon drops such a request, so a
-    client asks only after a reply that `has_conditions`.
+    client asks only after a reply that `has_conditions`. The same holds for hafw-leased's
+    `incidents`, which are its stalls and takeovers, and `has_incidents`.
     """
 
     conditions: bool = False
+    incidents: bool = False
 
 
 class Placement(Message, frozen=True, tag="Standing"):
@@ -664,6 +693,9 @@ class LeasedStatus(Message, frozen=True, omit_defaults=True):
     """The candidates of the groups in which any of them has a fault. Sent with `conditions`."""
     config: str = ""
     """The digest of the configuration that the daemon runs. Sent with `conditions`."""
+    stalls: list[StallStatus] = []
+    takeovers: list[TakeoverStatus] = []
+    """`stalls` and `takeovers` are sent only if `StatusRequest.incidents` asks for them."""
 
     @property
     def has_fallen_back(self) -> bool:
@@ -847,6 +879,22 @@ def without_conditions(status: Status) -> Status:
         return status
     counters = status.counters | {"conditions": len(status.conditions)}
     return msgspec.structs.replace(status, conditions=[], counters=counters)
+
+
+def without_incidents(status: LeasedStatus) -> LeasedStatus:
+    """Return a status with a counter instead of its stalls and takeovers, for older releases."""
+    count = len(status.stalls) + len(status.takeovers)
+    if not count:
+        return status
+    counters = status.counters | {"incidents": count}
+    return msgspec.structs.replace(status, stalls=[], takeovers=[], counters=counters)
+
+
+def has_incidents(answer: object) -> bool:
+    """Return True if the answer is a status with stalls or takeovers, even if left out."""
+    if not isinstance(answer, LeasedStatus):
+        return False
+    return bool(answer.stalls or answer.takeovers or "incidents" in answer.counters)
 
 
 def has_conditions(answer: object) -> bool:

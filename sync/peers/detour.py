@@ -88,6 +88,8 @@ class _Peer(msgspec.Struct):
     """The number of extra probes sent during this silence."""
     good_s: float = 0.0
     away: bool = False
+    proven: bool = False
+    """True if a segment worked while the links did not, which no stall can explain."""
     over: str = ""
     heard: frozenset[str] = frozenset()
     segments: dict[str, _Segment] = msgspec.field(default_factory=dict)
@@ -103,6 +105,8 @@ class Detour:
         self._beacon_s = beacon_s
         self._cut_s = max(CUT_S, CUT_BEACONS * beacon_s)
         self._worked_at: float | None = None
+        self._stale_until = 0.0
+        """Until when a peer's report of a cut may stem from a stall of this node."""
         self.interval_s = beacon_s
         """The interval at which `work` is called now. It is longer while the node is at rest."""
         self.pressing = False
@@ -175,6 +179,8 @@ class Detour:
         since_s = 0.0 if self._worked_at is None else now - self._worked_at
         passed_s = min(since_s, 2 * self._beacon_s)
         self._worked_at = now
+        if since_s > max(self._cut_s, 2 * self.interval_s):
+            self._stale_until = now + BACK_S
         self.doubted = []
         for peer_id, peer in self._peers.items():
             peer.silent_s += passed_s
@@ -197,6 +203,8 @@ class Detour:
                 peer.asked += 1
                 self.doubted.append(peer_id)
             peer.over = self._choose(peer_id, peer, now) if peer.away else ""
+            is_cut = deaf or (peer.reports_cut and now >= self._stale_until)
+            peer.proven = bool(peer.over) and (peer.proven or is_cut)
             peer.heard = frozenset(
                 name
                 for name, way in peer.segments.items()
@@ -245,6 +253,10 @@ class Detour:
     def away(self) -> dict[int, str]:
         """The segment for each peer that the links do not reach; an empty string if none works."""
         return {n: peer.over for n, peer in self._peers.items() if peer.away}
+
+    def is_proven(self, peer_id: int) -> bool:
+        """Return True if the links are to blame for a peer's detour, and not a stall."""
+        return self._peers[peer_id].proven
 
     @property
     def asked_over(self) -> set[str]:
