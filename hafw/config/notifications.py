@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import operator
 import re
 from contextlib import suppress
-from typing import Self
+from typing import Literal, Self
 from urllib.parse import urlsplit
 
 from hafw.config.fields import Model, Name, raise_problems
@@ -13,13 +14,21 @@ from hafw.errors import Violation
 
 RECEIVERS_MAX = 4
 
+ChatService = Literal["slack", "discord", "teams", "ntfy"]
+
 
 class ReceiverConfig(Model):
     """A receiver of notifications: either a webhook or a command."""
 
     webhook: str | None = Field(
         None,
-        description="The `https://` or `http://` URL to which each message is posted as JSON.",
+        description="The `https://` or `http://` URL to which each message is posted.",
+    )
+    format: ChatService | None = Field(
+        None,
+        description="The service whose format the webhook expects. Without this key, hafw posts "
+        "its own JSON object.",
+        exclude_if=operator.not_,
     )
     command: str | None = Field(
         None,
@@ -36,6 +45,8 @@ class ReceiverConfig(Model):
         """Check that there is exactly one way to deliver, and that a URL can be used."""
         if bool(self.webhook) == bool(self.command):
             raise_problems([Violation("", "needs exactly one of webhook and command")])
+        if self.format and not self.webhook:
+            raise_problems([Violation("format", "applies only to a webhook")])
         if self.webhook and not _is_http_url(self.webhook):
             message = (
                 "must look like https://HOST/PATH; write spaces and special characters as %XX"

@@ -20,7 +20,7 @@ from hafw.node.reporter import ReportExchange
 from hafw.node.runtime.component import TICK_S, Component, until_tick_s
 from hafw.notifications.delivery import deliver
 from hafw.notifications.episodes import ASSESS_S, Episodes
-from hafw.notifications.message import Notice, compose
+from hafw.notifications.message import Notice, NoticeKind, compose
 from hafw.notifications.outbox import ReceiverOutbox
 from hafw.paths import NodePaths
 from hafw.status.log_events import ROUTINE_S, MoveLog
@@ -100,7 +100,8 @@ class NotificationSender(Component):
         notice = Notice("test", "test", _wall_time(), self._node, "this is a test message")
         message = compose(self._config.name, self._node, [notice])
         attempts = [deliver(receivers[name], message, self._cpus) for name in names]
-        return dict(zip(names, await asyncio.gather(*attempts), strict=True))
+        errors = [outcome.error for outcome in await asyncio.gather(*attempts)]
+        return dict(zip(names, errors, strict=True))
 
     def conditions(self) -> list[Condition]:
         """Return a warning for each receiver that keeps failing."""
@@ -111,24 +112,24 @@ class NotificationSender(Component):
         ]
 
     def counters(self) -> dict[str, int]:
-        """Return how many events were dropped from full queues, if any."""
+        """Return how many events were dropped from full queues or after refusals, if any."""
         dropped = sum(outbox.dropped for outbox in self._outboxes)
         return {"notifications_dropped": dropped} if dropped else {}
 
     def _failovers(self, now: float) -> list[Notice]:
-        """Return the unplanned moves since the last call."""
+        """Return the new unplanned moves, and the new stalls that have cost a lease."""
         answers = self._daemons.recent()
         if answers is None or not isinstance(answers.leased, LeasedStatus):
             return []
         raft = answers.raft if isinstance(answers.raft, RaftStatus) else None
         notices = []
         for _, event, facts in self._moves.update(answers.leased, raft, now=now):
-            if event == "group_moved" and not facts["planned"]:
+            is_failover = event == "group_moved" and not facts["planned"]
+            if is_failover or event == "stall_learnt":
+                kind: NoticeKind = "failover" if is_failover else "stall"
                 group = str(facts["group"])
-                topic = f"{group}/failover/{facts['epoch']}"
-                notices.append(
-                    Notice("failover", topic, _wall_time(), group, str(facts["message"]))
-                )
+                topic = f"{group}/{kind}/{facts['epoch']}"
+                notices.append(Notice(kind, topic, _wall_time(), group, str(facts["message"])))
         return notices
 
     async def _condition_events(self, now: float) -> list[Notice]:
@@ -168,12 +169,12 @@ class NotificationSender(Component):
     async def _send(self, outbox: ReceiverOutbox, notices: list[Notice]) -> None:
         """Make one attempt to deliver events, and record its outcome."""
         message = compose(self._config.name, self._node, notices)
-        error = await deliver(self._config.notify[outbox.receiver], message, self._cpus)
-        outbox.on_attempt(notices, error, now=time.monotonic())
+        outcome = await deliver(self._config.notify[outbox.receiver], message, self._cpus)
+        outbox.on_attempt(notices, outcome, now=time.monotonic())
         self._sending.remove(outbox.receiver)
         self._save()
-        if error:
-            self._log.warning("notification_failed", receiver=outbox.receiver, error=error)
+        if outcome.error:
+            self._log.warning("notification_failed", receiver=outbox.receiver, error=outcome.error)
         else:
             self._log.info("notification_sent", receiver=outbox.receiver, events=len(notices))
 
@@ -188,6 +189,7 @@ class NotificationSender(Component):
             if outbox.waiting:
                 # Retry soon, as the settings may be new, but first get the peers' receipts.
                 outbox.retry_at = time.monotonic() + ROUTINE_S
+                outbox.is_refusing = False
             if name not in known:
                 for notice in self._episodes.standing():
                     outbox.add(notice, now=time.monotonic())

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import re
 import sys
+from contextlib import suppress
 
 import msgspec
 
-from hafw.config.notifications import ReceiverConfig
+from hafw.config.notifications import ChatService, ReceiverConfig
 from hafw.ipc.untrusted import one_line
 from hafw.notifications.message import Notification
+from hafw.notifications.outbox import DeliveryOutcome
 from hafw.process.runner import ProcessSpec, run_process_async
 
 DELIVERY_S = 15
@@ -23,13 +25,22 @@ class DeliveryTask(msgspec.Struct, frozen=True):
     webhook: str
     command: str
     user: str
+    format: ChatService | None = None
 
 
-async def deliver(receiver: ReceiverConfig, message: Notification, cpus: frozenset[int]) -> str:
-    """Make one attempt, and return why it has failed or an empty string."""
-    task = DeliveryTask(message, receiver.webhook or "", receiver.command or "", receiver.user)
+async def deliver(
+    receiver: ReceiverConfig, message: Notification, cpus: frozenset[int]
+) -> DeliveryOutcome:
+    """Make one attempt, and return its outcome."""
+    task = DeliveryTask(
+        message, receiver.webhook or "", receiver.command or "", receiver.user, receiver.format
+    )
     command = [sys.executable, "-m", "hafw.notifications.worker"]
     spec = ProcessSpec(command, DELIVERY_S, msgspec.msgpack.encode(task), directory="/", cpus=cpus)
     result = await run_process_async(spec)
+    outcome = DeliveryOutcome()
+    with suppress(msgspec.DecodeError):  # A worker that was killed has printed nothing.
+        outcome = msgspec.json.decode(result.stdout, type=DeliveryOutcome)
     # A command such as curl may quote its URL.
-    return one_line(re.sub(r"\w+://\S+", "(URL)", result.error), 200)
+    error = one_line(re.sub(r"\w+://\S+", "(URL)", result.error), 200)
+    return msgspec.structs.replace(outcome, error=error)

@@ -10,7 +10,9 @@ from msgspec.structs import replace
 
 from hafw.conditions.fields import FIELD_TYPES, FieldType
 from hafw.conditions.model import FAILURE, UNCLASSIFIED
+from hafw.conditions.status import LINK_UNREACHABLE
 from hafw.notifications.message import Notice
+from hafw.status.causes import find_causes
 from hafw.status.condition_rows import condition_of, headline
 from hafw.status.model import ProblemRow
 
@@ -47,13 +49,17 @@ class Episodes(msgspec.Struct):
     ) -> list[Notice]:
         """Return the events that are due, failures first. `time` is `now` for people.
 
+        Only causes are raised. A raised condition whose cause shows later stands until it ends.
         The conditions of a `silent` node are unknown, so they do not count as cleared.
         """
         if problems and not self.standing():
             self.remind_at = now + REMIND_S
-        present = {_topic(row): row for row in problems}
+        causes = {_topic(row): row for row in find_causes(problems)}
+        # A cut link is raised as one summary, which is not among the problems themselves.
+        cuts = find_causes([row for row in problems if row.get("code") == LINK_UNREACHABLE.code])
+        present = {*causes, *map(_topic, problems), *map(_topic, cuts)}
         events = []
-        for topic, row in present.items():
+        for topic, row in causes.items():
             condition = condition_of(row)
             notice = Notice(
                 "raised", topic, time, row["scope"], headline(condition), condition.code,
@@ -63,11 +69,12 @@ class Episodes(msgspec.Struct):
             was_raised = episode.is_raised
             episode.notice = notice
             episode.present_s = min(episode.present_s, RAISE_S) + ASSESS_S
-            episode.absent_s = 0.0
             if episode.is_raised and not was_raised:
                 events.append(notice)
         for topic, episode in list(self.current.items()):
-            if topic not in present and episode.notice.scope not in silent:
+            if topic in present:
+                episode.absent_s = 0.0
+            elif episode.notice.scope not in silent:
                 episode.absent_s += ASSESS_S
             if episode.absent_s > CLEAR_S:
                 del self.current[topic]

@@ -16,8 +16,12 @@ EVENTS_MAX = 20
 TEXT_CHARS_MAX = 320
 """With these two limits, a message fits into one environment variable (128 KiB, execve(2))."""
 SUBJECT_CHARS_MAX = 160
+MESSAGE_CHARS_MAX = 1950
+"""Discord takes 2,000 characters, which is the lowest limit of the common chat services."""
+EVENTS_BYTES_MAX = 1750
+"""The room for the events' lines, after the heading with two names."""
 
-NoticeKind = Literal["failover", "raised", "cleared", "reminder", "test"]
+NoticeKind = Literal["failover", "stall", "raised", "cleared", "reminder", "test"]
 
 
 class Notice(msgspec.Struct, frozen=True):
@@ -35,7 +39,7 @@ class Notice(msgspec.Struct, frozen=True):
     @property
     def line(self) -> str:
         """The event as one line for people."""
-        if self.event in ("failover", "test"):
+        if self.event in ("failover", "stall", "test"):
             return self.text
         label: str = self.event
         if self.event == "raised":
@@ -53,24 +57,42 @@ class Notification(msgspec.Struct, frozen=True):
     json: str
 
 
+def first_message(notices: Sequence[Notice]) -> list[Notice]:
+    """Return as many of the first events as fit into one message. The very first always does."""
+    fitting: list[Notice] = []
+    size = 0
+    for notice in notices[:EVENTS_MAX]:
+        size += len(escaped(_paragraph(sanitized(notice, TEXT_CHARS_MAX))).encode()) + 1
+        if fitting and size > EVENTS_BYTES_MAX:
+            break
+        fitting.append(notice)
+    return fitting
+
+
+def escaped(text: str) -> str:
+    """Return a text for Slack and similar services, which take <...> for a link or a mention."""
+    return text.translate(_ESCAPES)[:MESSAGE_CHARS_MAX]
+
+
+def _paragraph(event: Notice) -> str:
+    """Return an event's line with its time and code, and a second line with the remedy."""
+    code = f" [{event.code}]" if event.code else ""
+    remedy = f"\n  what to do: {event.do}" if event.do else ""
+    return f"{event.time} {event.line}{code}{remedy}"
+
+
 def compose(cluster: str, sender: str, notices: Sequence[Notice]) -> Notification:
     """Return the message for one or more events."""
     events = sanitized(list(notices), TEXT_CHARS_MAX)
     subject = one_line(f"hafw {cluster}: {events[0].line}", SUBJECT_CHARS_MAX)
     if len(events) > 1:
         subject += f" (and {len(events) - 1} more)"
-    lines = [f"Cluster {cluster}, reported by {sender}:"]
-    for event in events:
-        lines.append(f"{event.time} {event.line}" + (f" [{event.code}]" if event.code else ""))
-        if event.do:
-            lines.append(f"  what to do: {event.do}")
-    text = "\n".join(lines)
+    text = "\n".join([f"Cluster {cluster}, reported by {sender}:", *map(_paragraph, events)])
     document = {
         "cluster": cluster,
         "sender": sender,
         "subject": subject,
-        # Chat services show this key, and take <...> in it for a link or a mention.
-        "text": text.translate(_ESCAPES)[: 2 * EVENTS_MAX * TEXT_CHARS_MAX],
+        "text": escaped(text),
         "events": events,
     }
     return Notification(subject, text, msgspec.json.encode(document).decode())

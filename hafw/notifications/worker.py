@@ -8,6 +8,7 @@ import os
 import signal
 import ssl
 import sys
+import time
 from contextlib import closing
 from urllib.parse import urlsplit
 
@@ -15,8 +16,10 @@ import msgspec
 
 from hafw.checks.command import CommandProber
 from hafw.config.health_checks import CommandCheck
-from hafw.errors import HafwError, RefusedError
+from hafw.errors import HafwError
 from hafw.notifications.delivery import DELIVERY_S, DeliveryTask
+from hafw.notifications.outbox import DeliveryOutcome
+from hafw.notifications.webhook import outcome_of, request_for
 from hafw.policy.fetch.download import authorization, connection_to, explained_errors, target_of
 from hafw.process.privileges import drop_privileges, user_of
 
@@ -24,44 +27,44 @@ ANSWER_S = 10
 NICENESS = 5
 
 
-def _post(task: DeliveryTask) -> None:
+def _post(task: DeliveryTask) -> DeliveryOutcome:
     """Give up root, and post the message without following redirects. Raises HafwError."""
     tls = ssl.create_default_context()
     drop_privileges(user_of("lists"))
     url = urlsplit(task.webhook)
-    headers = {"User-Agent": "hafw", "Content-Type": "application/json", **authorization(url)}
+    headers, body = request_for(task.format, task.message)
+    headers |= {"User-Agent": "hafw", **authorization(url)}
     with explained_errors(), closing(connection_to(url, tls)) as connection:
         connection.timeout = ANSWER_S
-        connection.request("POST", target_of(url), task.message.json.encode(), headers)
-        status = connection.getresponse().status
-    if not 200 <= status < 300:
-        raise RefusedError(f"HTTP status {status}")
+        connection.request("POST", target_of(url), body, headers)
+        response = connection.getresponse()
+    return outcome_of(response.status, response.getheader("Retry-After", ""), now_s=time.time())
 
 
-def _run_command(task: DeliveryTask) -> None:
-    """Run the command as its user, with the message in its environment. Raises RefusedError."""
+def _run_command(task: DeliveryTask) -> DeliveryOutcome:
+    """Run the command as its user, with the message in its environment."""
     environment = {
         "HAFW_SUBJECT": task.message.subject,
         "HAFW_TEXT": task.message.text,
         "HAFW_JSON": task.message.json,
     }
     command = CommandCheck(run=task.command, user=task.user)
-    if error := asyncio.run(CommandProber(command, ANSWER_S * 1000, environment).attempt()):
-        raise RefusedError(error)
+    error = asyncio.run(CommandProber(command, ANSWER_S * 1000, environment).attempt())
+    return DeliveryOutcome(error, is_refused=bool(error))
 
 
 def main() -> None:
-    """Carry out the task on standard input. Print a failure, and exit with status 1."""
+    """Carry out the task on standard input, and print its outcome. A failure exits with 1."""
     signal.alarm(DELIVERY_S + 1)  # The process ends even if hafwd is gone.
     os.nice(NICENESS)
     task = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=DeliveryTask)
     try:
-        if task.webhook:
-            _post(task)
-        else:
-            _run_command(task)
+        outcome = _post(task) if task.webhook else _run_command(task)
     except HafwError as error:
-        sys.exit(f"hafw-notify: error: {error}")
+        outcome = DeliveryOutcome(str(error))
+    sys.stdout.buffer.write(msgspec.json.encode(outcome))
+    if outcome.error:
+        sys.exit(f"hafw-notify: error: {outcome.error}")
 
 
 if __name__ == "__main__":

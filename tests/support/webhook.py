@@ -10,7 +10,9 @@ from socketserver import ThreadingTCPServer
 
 class Handler(BaseHTTPRequestHandler):
     def do_POST(self):
-        message = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        is_json = self.headers["Content-Type"] == "application/json"
+        message = json.loads(body) if is_json else (self.headers["X-Title"], body.decode())
         if self.path == "/hang":
             self.server.closing.wait()
             return
@@ -19,6 +21,8 @@ class Handler(BaseHTTPRequestHandler):
             self.server.messages.append(message)
             self.server.requests.append((self.path, self.headers["Authorization"]))
         self.send_response(status)
+        if self.server.retry_after:
+            self.send_header("Retry-After", self.server.retry_after)
         self.end_headers()
 
     def log_message(self, *arguments):
@@ -37,6 +41,7 @@ def webhook(address, port=0, tls=None):
             server.socket = tls.wrap_socket(server.socket, server_side=True)
         server.messages = []
         server.requests = []
+        server.retry_after = ""
         server.status_for = lambda message: 200
         server.closing = threading.Event()
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()

@@ -1,4 +1,4 @@
-"""Test the worker against real servers, a real shell and the manual's recipe for mail."""
+"""Test the worker against real servers, a real shell and the manual's recipes."""
 
 import asyncio
 import email
@@ -8,12 +8,14 @@ import socket
 import ssl
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import urlsplit
 
 import pytest
 
 from hafw.config.notifications import ReceiverConfig
 from hafw.notifications.delivery import deliver
 from hafw.notifications.message import Notice, compose
+from hafw.notifications.outbox import DeliveryOutcome
 from tests.support.webhook import webhook
 from tests.unit.hafw.test_docs_examples import examples
 
@@ -23,9 +25,13 @@ AWKWARD = "$(echo a) `echo b` '\" %s <!channel>\r\nBcc: c\0"
 MESSAGE = compose("lab", "gw1", [Notice("raised", "topic", "now", "gw2", AWKWARD)])
 
 
-def send(**receiver):
+def attempt(**receiver):
     cpus = frozenset(os.sched_getaffinity(0))
     return asyncio.run(deliver(ReceiverConfig(**receiver), MESSAGE, cpus))
+
+
+def send(**receiver):
+    return attempt(**receiver).error
 
 
 def test_a_webhook_gets_json_and_a_redirect_is_a_failure():
@@ -37,6 +43,32 @@ def test_a_webhook_gets_json_and_a_redirect_is_a_failure():
     assert server.messages == [json.loads(MESSAGE.json)]
     assert server.requests == [("/hook?key=1", "Basic dXNlcjpwdw==")]
     assert "<" not in server.messages[0]["text"]
+
+
+def test_a_busy_server_names_its_pause():
+    with webhook("127.0.0.1") as server:
+        server.status_for = lambda message: 429
+        server.retry_after = "120"
+        outcome = attempt(webhook=f"http://127.0.0.1:{server.server_address[1]}/")
+    assert outcome == DeliveryOutcome("HTTP status 429", is_refused=False, retry_after_s=120)
+
+
+def test_the_recipes_post_what_each_service_documents():
+    with webhook("127.0.0.1") as server:
+        for recipe in examples("notifications.md")[1]["notify"].values():
+            mock = f"127.0.0.1:{server.server_address[1]}"
+            url = urlsplit(recipe["webhook"])._replace(scheme="http", netloc=mock).geturl()
+            assert send(webhook=url, format=recipe["format"]) == ""
+    slack, discord, teams, ntfy = server.messages
+    assert "&lt;!channel&gt;" in slack["text"]
+    assert discord["allowed_mentions"] == {"parse": []}
+    assert discord["content"].strip("`\n") == MESSAGE.text.replace("`", "'")
+    [attachment] = teams["attachments"]
+    assert teams["type"] == "message"
+    assert attachment["contentType"] == "application/vnd.microsoft.card.adaptive"
+    lines = [block["inlines"][0]["text"] for block in attachment["content"]["body"]]
+    assert lines == MESSAGE.text.splitlines()
+    assert ntfy == (MESSAGE.subject, MESSAGE.text)
 
 
 def test_a_certificate_is_verified(tmp_path, monkeypatch):
@@ -56,8 +88,8 @@ def test_a_certificate_is_verified(tmp_path, monkeypatch):
 
 
 def test_a_command_runs_as_nobody_and_its_error_hides_urls():
-    error = send(command="echo $(id -un) https://example.org/secret; exit 3")
-    assert error == "exit code 3: nobody (URL)"
+    outcome = attempt(command="echo $(id -un) https://example.org/secret; exit 3")
+    assert outcome == DeliveryOutcome("exit code 3: nobody (URL)", is_refused=True)
 
 
 def receive_mail(listener):
@@ -76,7 +108,7 @@ def receive_mail(listener):
 
 
 def test_the_mail_recipe_sends_the_text_as_it_is():
-    recipe = examples("notifications.md")[1]["notify"]["mail"]["command"]
+    recipe = examples("notifications.md")[-1]["notify"]["mail"]["command"]
     assert recipe.endswith("smtp://mail.example.org")
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
         listener.settimeout(20)

@@ -6,10 +6,10 @@ import random
 import msgspec
 import pytest
 
-from hafw.conditions import capacity
+from hafw.conditions import capacity, self_test, status
 from hafw.notifications.episodes import ASSESS_S, REMIND_S, Episodes
-from hafw.notifications.message import EVENTS_MAX, Notice, compose
-from hafw.notifications.outbox import RECEIPTS_MAX, WAITING_MAX, ReceiverOutbox
+from hafw.notifications.message import Notice, compose
+from hafw.notifications.outbox import RECEIPTS_MAX, WAITING_MAX, DeliveryOutcome, ReceiverOutbox
 from hafw.status.condition_rows import problem_row
 
 
@@ -32,7 +32,9 @@ class Pair:
                     outbox.on_receipts(self.gateways[1 - turn][1].receipts(now=now), now=now)
                 if due := outbox.due(turn, now=now):
                     self.attempts += 1
-                    outbox.on_attempt(due, "down" if turn in offline else "", now=now)
+                    outbox.on_attempt(
+                        due, DeliveryOutcome("down" if turn in offline else ""), now=now
+                    )
                     self.sent += [(turn, event.event) for event in due if turn not in offline]
 
 
@@ -114,9 +116,9 @@ def test_queue_message_and_receipts_are_bounded():
     assert (len(outbox.waiting), outbox.dropped) == (WAITING_MAX, 7)
     while due := outbox.due(0, now=0):
         document = compose("lab", "gw1", due).json
-        assert len(json.loads(document)["events"]) == EVENTS_MAX
+        assert len(json.loads(document)["text"]) <= 2000
         assert len(document.encode()) < 120 << 10
-        outbox.on_attempt(due, "", now=0)
+        outbox.on_attempt(due, DeliveryOutcome(), now=0)
     assert len(outbox.receipts(now=0)) == RECEIPTS_MAX
 
 
@@ -129,3 +131,24 @@ def test_queue_message_and_receipts_are_bounded():
 )
 def test_a_line_does_not_repeat_the_name_of_its_node(text, line):
     assert Notice("raised", "topic", "now", "gw2", text).line == line
+
+
+def test_only_causes_are_raised_and_a_symptom_is_not_cleared_while_it_lasts():
+    cut = [
+        problem_row("gw1", status.LINK_UNREACHABLE(peer="gw2", link="lan")),
+        problem_row("gw2", status.LINK_UNREACHABLE(peer="gw1", link="lan")),
+    ]
+    dead = [*cut, problem_row("gw2", self_test.PORT_DEAD(segment="lan"))]
+    episodes = Episodes()
+
+    def events(problems):
+        found = []
+        for _ in range(30):
+            found += episodes.update(problems, (), now=0, time="now")
+        return [f"{notice.event} {notice.code}" for notice in found]
+
+    assert events(dead) == ["raised self_test_port"]
+    assert events([]) == ["cleared self_test_port"]
+    assert events(cut) == ["raised link_cut"]
+    assert events(dead) == ["raised self_test_port"]
+    assert events([]) == ["cleared link_cut", "cleared self_test_port"]

@@ -20,6 +20,8 @@ def text_with(receiver):
     "receiver",
     [
         "{}",
+        "{command: s3cret, format: slack}",
+        "{webhook: 'https://example.org/s3cret', format: irc}",
         "https://example.org/s3cret",
         "{webhook: example.org/s3cret}",
         "{webhook: 'https://example.org/s3cret x'}",
