@@ -21,6 +21,7 @@ from hafw.kernel import bpf
 _OBJECTS = Path(__file__).with_name("bpf_objects")
 _LIBRARY = "libbpf.so.1"
 INSTALL_LIBBPF = "apt-get install libbpf1"
+NO_BTF = "this kernel has no BTF; boot one with CONFIG_DEBUG_INFO_BTF"
 _PROG_TYPE_SCHED_CLS = 3
 _PROG_TYPE_NETFILTER = 32
 _LOG_BYTES = 65536
@@ -41,6 +42,17 @@ _PROTOTYPES: dict[str, tuple[type | None, list[type]]] = {
     "bpf_program__fd": (c_int, [c_void_p]),
 }
 """The result type and the argument types of each function of bpf/libbpf.h that is used here."""
+
+
+class MissingBtfError(KernelError):
+    """A program that cannot be loaded, because the kernel does not describe its types."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(errno.ESRCH, "a BPF program", name)
+
+    def __str__(self) -> str:
+        """Return the cause, because the errno says nothing about it."""
+        return NO_BTF
 
 
 def load_compiled(
@@ -79,6 +91,8 @@ def load_compiled(
         if code := -libbpf.bpf_object__load(handle):
             lines = log.value.decode(errors="replace").strip().splitlines()[-4:]
             hint = f"verifier: {' | '.join(lines)}" if lines else bpf.HINTS.get(code)
+            if code == errno.ESRCH and not lines:  # See btf__load_vmlinux_btf in libbpf.
+                raise MissingBtfError(name)
             raise KernelError(code, "a BPF program", name, hint)
         return os.dup(libbpf.bpf_program__fd(program))
     finally:
