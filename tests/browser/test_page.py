@@ -334,13 +334,13 @@ def test_rates_come_from_counters_and_a_reset_gives_none(page, backend):
 
 def test_the_timeline_starts_with_the_newest_move_and_stays_unfolded(page, backend):
     [failover] = backend.answers["history"]["moves"]
-    moves = [{"from": "-"}, {}, {}, {}, {"to": "-"}, {"planned": True}, {}]
+    moves = [{"from": "-"}, {}, {}, {"from": failover["to"]}, {"to": "-"}, {"planned": True}, {}]
     backend.answers["history"]["moves"] = [
         failover | move | {"when": (datetime.now(UTC) - timedelta(hours=9 - index)).isoformat()}
         for index, move in enumerate(moves)
     ]
     page.wait("#timeline summary")
-    assert page.texts("#timeline b")[:3] == ["Failover", "Switchover", "Damped"]
+    assert page.texts("#timeline b")[:4] == ["Failover", "Switchover", "Damped", "New lease"]
     page.wait("#timeline li:first-child", "3 h ago")
     page.run("document.querySelector('#timeline summary').focus()")
     page.press("Enter")

@@ -9,6 +9,7 @@ const UNFOLDED = 5;
 function describe({ group, from, to, planned }) {
   if (to === "-") return ["warning", "Damped", `${group}: ${from}`];
   if (from === "-") return ["good", "First holder", `${group}: ${to}`];
+  if (from === to) return ["good", "New lease", `${group}: ${to}, which held it before`];
   const route = `${group}: ${from} → ${to}`;
   return planned ? ["good", "Switchover", route] : ["failure", "Failover", route];
 }
