@@ -41,6 +41,13 @@ class Observation(msgspec.Struct, frozen=True):
     """
     settle_ms: int = 5000
     """How much later another gateway may notice that the same inability began or ended."""
+    is_weighed: bool = False
+    """True if the component itself reports `unable` as a fault, where it should be one."""
+    reach: str = ""
+    """On the holder, the self-test's result since the takeover: "confirmed", "pending", "failed"
+    or "untested". While it is pending or has failed, `astray` says why."""
+    foreign_mac: dict[str, str] = {}
+    """By segment, whether a foreign MAC is "proven" to pass the port or is "refused"."""
 
 
 class AttractionState(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -50,6 +57,8 @@ class AttractionState(msgspec.Struct, frozen=True, omit_defaults=True):
     reason: str = ""
     arrived: bool | None = None
     astray: str = ""
+    reach: str = ""
+    foreign_mac: dict[str, str] = {}
 
     @property
     def is_cut_off(self) -> bool:
@@ -77,7 +86,9 @@ def combine(observations: Sequence[Observation]) -> AttractionState:
         arrived = True
     astray = next((seen.astray for seen in observations if seen.astray), "")
     reason = reasons[0] if reasons else ""
-    return AttractionState(able, reason[:REASON_CHARS_MAX], arrived, astray[:REASON_CHARS_MAX])
+    reach = next((seen.reach for seen in observations if seen.reach), "")
+    foreign_mac = next((seen.foreign_mac for seen in observations if seen.foreign_mac), {})
+    return AttractionState(able, reason[:REASON_CHARS_MAX], arrived, astray[:REASON_CHARS_MAX], reach, foreign_mac)
 
 
 def why_not_followed(name: str, target: AttractionState, holder: AttractionState = UNKNOWN) -> str:

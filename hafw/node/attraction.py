@@ -101,7 +101,7 @@ class AttractionMonitor(Component):
     def _faults_of(self, seen: Observation) -> Iterator[Fault]:
         """Yield the faults for an inability. The likelier the traffic is here, the lighter."""
         group = self._config.groups[seen.group]
-        if seen.unable is None or (seen.arrived and group.index in self._held):
+        if seen.unable is None or seen.is_weighed or (seen.arrived and group.index in self._held):
             return
         name = "attraction" if seen.is_total else seen.unable.code
         fault = Fault(group.index, name, seen.unable, settle_ms=seen.settle_ms, soft=True)

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import msgspec
 
+from hafw.attraction import group_interfaces
 from hafw.attraction.observed import UNKNOWN, AttractionState, why_not_followed
+from hafw.config.model import ClusterConfig
 from hafw.status.model import ReportRow, StatusTables
 from hafw.status.verdict import newest_reports
 
@@ -57,12 +59,30 @@ def why_not_arrived(tables: StatusTables, group: str, target: str = "") -> str:
         return f"not all gateways have reported the move of group {group}"
     missing = f"the traffic of group {group} has not arrived at {holder}"
     state = states.get(holder, UNKNOWN)
-    if state.arrived is False or (state == UNKNOWN and holder in states):
+    is_unchecked = holder in states and state.able is None and state.arrived is None
+    if state.arrived is False or is_unchecked:
         return f"{missing} ({state.reason})" if state.reason else missing
     for name, other in states.items():
         if other.astray:
             return f"{missing} ({name}: {other.astray})"
     return ""
+
+
+def foreign_macs(config: ClusterConfig, tables: StatusTables, node: str) -> dict[str, str]:
+    """Return "proven", "refused" or "untested" for each of a node's ports with a virtual MAC."""
+    results: dict[str, set[str | None]] = {}
+    for interface in group_interfaces(config, node):
+        if not (interface.routed or interface.own_mac):
+            state = attraction_states(tables, interface.group).get(node, UNKNOWN)
+            result = state.foreign_mac.get(interface.segment)
+            results.setdefault(interface.segment, set()).add(result)
+    found = dict.fromkeys(results, "untested")
+    for segment, seen in results.items():
+        if "refused" in seen:
+            found[segment] = "refused"
+        elif "proven" in seen:
+            found[segment] = "proven"
+    return found
 
 
 def _candidates(tables: StatusTables, group: str) -> dict[str, ReportRow]:

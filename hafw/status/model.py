@@ -524,7 +524,7 @@ class FastPathColumns(TypedDict):
 
 
 class AttractionColumns(TypedDict):
-    """Whether routers or a cloud would send a group's traffic to a gateway, and if they do."""
+    """Whether hosts, routers or a cloud would send a group's traffic to a gateway, and if they do."""
 
     able: bool | None
     """True if the gateway could attract the traffic."""
@@ -534,6 +534,10 @@ class AttractionColumns(TypedDict):
     """True if the traffic is sent to this gateway now."""
     astray: str
     """Why this gateway thinks that the traffic has not reached the holder."""
+    reach: NotRequired[str]
+    """On the holder, the self-test's result: confirmed, pending, failed or untested."""
+    foreign_mac: NotRequired[dict[str, str]]
+    """By segment, whether a foreign MAC address is proven to pass the port, or is refused."""
 
 
 class ReportRow(TypedDict):
