@@ -270,7 +270,8 @@ int hafw_own_mac_ingress(struct __sk_buff *skb)
 		return learn_holder(skb);
 	if (owner_of(skb, DESTINATION) == NODE)
 		return VERDICT_NEXT;
-	// The holder's answer to a relayed solicitation would confirm the host's outdated entry.
+	// ARP and ND are not relayed. They contain the host's MAC, which the port may refuse, and the
+	// holder's answer would confirm the host's outdated entry.
 	if (is_active() || is_arp_or_discovery(skb))
 		return pass_to_gate(skb);
 	// This is a probe of the self-test through a BACKUP. The ruleset requires its ticket.

@@ -11,8 +11,8 @@ from __future__ import annotations
 import errno
 import fcntl
 import hashlib
-import os
-import socket
+import os  # noqa: TID251 a shell
+import socket  # noqa: TID251 a shell
 import struct
 from collections.abc import Iterator
 from contextlib import suppress
@@ -75,9 +75,11 @@ class MacTranslation:
 
     def faults(self, devices: list[DeviceState]) -> Iterator[str]:
         """Describe each interface that lacks a program, or has one although it should not."""
+        if not (self.wanted or self._pin.exists()):
+            return  # The node has never used the mode.
         for device in devices:
             if device.name not in self.wanted:
-                if self._has_leftovers(device):
+                if _has_program(device):
                     yield f"{device.name} still uses its own MAC for a group"
             elif not all(_attached(device, hook) for hook in _FUNCTIONS):
                 yield f"{device.name} does not use its own MAC for the group"
@@ -89,11 +91,7 @@ class MacTranslation:
             with bpf.closing(os.open(self._paths.bpf, os.O_RDONLY | os.O_CLOEXEC)) as directory:
                 fcntl.flock(directory, fcntl.LOCK_EX)
                 return self._attach(device, devices)
-        return self.detach(device)
-
-    def detach(self, device: DeviceState) -> bool:
-        """Return an interface to the virtual MAC. Return True if it had a program."""
-        if not self._has_leftovers(device):
+        if not _has_program(device):
             return False
         bpf.tcx_remove_named(_PREFIX, device.ifindex, device.name, bpf.TCX_EGRESS)
         self._announce(device)
@@ -112,10 +110,6 @@ class MacTranslation:
                     if entry := relays.get(_SEGMENT.pack(interface.segment.encode())):
                         found[interface.group_index, interface.segment] = _RELAY.unpack(entry)[1]
         return found
-
-    def _has_leftovers(self, device: DeviceState) -> bool:
-        """Return True if an interface has a program. A node without the pin never had any."""
-        return self._pin.exists() and any(_attached(device, hook) for hook in _FUNCTIONS)
 
     def _open_relays(self) -> bpf.Map:
         """Open the pinned map of relays, which is created if necessary."""
@@ -190,6 +184,13 @@ class MacTranslation:
                     sender.sendto(frame, socket.MSG_DONTWAIT, (interface.name, 0))
 
 
+def remove_mac_translation(devices: list[DeviceState]) -> None:
+    """Detach all programs. The groups' interfaces must be gone."""
+    for device in filter(_has_program, devices):
+        for hook in _FUNCTIONS:
+            bpf.tcx_remove_named(_PREFIX, device.ifindex, device.name, hook)
+
+
 def address_owners(
     config: ClusterConfig, node_name: str, interface: GroupInterface, devices: list[DeviceState]
 ) -> dict[Address, AddressOwner]:
@@ -226,6 +227,11 @@ def _node_addresses(
         found.difference_update(entry.address.ip for entry in group.addresses)
         found.difference_update(*group.routable_vips.values())
     return found
+
+
+def _has_program(device: DeviceState) -> bool:
+    """Return True if either hook of an interface has one of the programs."""
+    return any(_attached(device, hook) for hook in _FUNCTIONS)
 
 
 def _attached(device: DeviceState, hook: int, name: str = _PREFIX) -> list[int]:

@@ -6,6 +6,7 @@ import time
 
 import click
 
+from hafw.attraction import group_interfaces
 from hafw.cli.scope import Scope
 from hafw.cli.show.outcome import changing, confirm
 from hafw.cli.voters import ask_leased
@@ -66,19 +67,29 @@ def _request(name: str, *, dry_run: bool) -> None:
 
 
 def _listen(config: ClusterConfig, name: str, seconds: float) -> None:
-    """Raise RefusedError if another machine announces the virtual MAC of one of the groups."""
+    """Raise RefusedError if another machine announces the virtual MAC of one of the groups.
+
+    On a segment in `own_mac`, only the VIPs show a holder.
+    """
+    vips = {
+        (interface.parent, vip): config.groups[interface.group].vrid or 0
+        for interface in group_interfaces(config, name)
+        if interface.own_mac
+        for vip in interface.vips
+    }
     devices = [port.device for port in config.nodes[name].segments.values()]
     try:
         with node_namespace(name, NodePaths(name)):
-            vrids = listen_for_vrids(devices, seconds)
+            vrids = listen_for_vrids(devices, seconds, vips)
     except OSError as error:
         raise StateError(
             f"cannot listen on the segments: {error.strerror}; --listen 0 skips this check"
         ) from None
     for group_name, group in config.groups.items():
         if name in group.order and group.vrid in vrids:
+            used = f"a VIP or VRID {group.vrid}" if group.own_mac else f"VRID {group.vrid}"
             raise RefusedError(
-                f"another machine uses VRID {group.vrid} of group {group_name}, so a gateway is "
+                f"another machine uses {used} of group {group_name}, so a gateway is "
                 "probably ACTIVE; nothing was changed. If that machine is an unrelated router, "
                 "--listen 0 skips this check"
             )

@@ -13,8 +13,10 @@ import socket
 
 from pyroute2 import IPRoute, NetlinkError
 
+from cluster.gate.own_mac import remove_mac_translation
 from hafw.errors import KernelError, StateError
 from hafw.kernel import netlink, uapi
+from hafw.kernel.device_list import read_devices
 from hafw.lab.namespaces import call_in, namespace_path
 from hafw.lab.timeouts import run_with_idle_timeout
 from hafw.paths import NodePaths
@@ -64,6 +66,7 @@ def clear_kernel_state(namespace: str) -> None:
     entries.
     """
     remove_vmac_devices(namespace)
+    call_in(namespace, lambda: remove_mac_translation(read_devices()))
     _delete_tables(namespace)
     call_in(namespace, lambda: place_routes({}))
     call_in(namespace, _flush_conntrack)

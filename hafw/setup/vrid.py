@@ -7,7 +7,7 @@ import os
 import select
 import socket
 import time
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Mapping
 from contextlib import ExitStack, suppress
 from itertools import chain
 from typing import NoReturn
@@ -46,22 +46,29 @@ def propose_vrid(vips: Iterable[Address], used: Container[int]) -> int:
     raise RefusedError("every VRID is in use on these segments: choose one with --vrid")
 
 
-def listen_for_vrids(devices: Iterable[str], seconds: float = LISTEN_S) -> frozenset[int]:
+def listen_for_vrids(
+    devices: Iterable[str],
+    seconds: float = LISTEN_S,
+    vips: Mapping[tuple[str, Address], int] | None = None,
+) -> frozenset[int]:
     """Return the VRIDs in the advertisements and virtual MACs that arrive on these interfaces.
 
+    `vips` maps pairs of an interface and an address to the VRID that a claim to them stands for.
     A child process parses the frames as the user nobody. Raises OSError or StateError.
     """
+    vips = vips or {}
+    program = claim_filter(VRIDS, (address for _, address in vips))
     with ExitStack() as stack:
         taps = []
         for device in devices:
-            tap = stack.enter_context(open_tap(claim_filter(VRIDS, ())))
+            tap = stack.enter_context(open_tap(program))
             if bind_tap(tap, device, ADVERTISEMENT_MACS):
                 taps.append(tap)
         if not taps:
             return frozenset()
         own_end, child_end = (stack.enter_context(end) for end in socket.socketpair())
         if not (pid := os.fork()):
-            _listen_without_root(taps, child_end, seconds)
+            _listen_without_root(taps, child_end, seconds, vips)
         child_end.close()
         found = own_end.recv(len(VRIDS), socket.MSG_WAITALL)
         if os.waitpid(pid, 0)[1]:
@@ -70,7 +77,10 @@ def listen_for_vrids(devices: Iterable[str], seconds: float = LISTEN_S) -> froze
 
 
 def _listen_without_root(
-    taps: list[socket.socket], parent: socket.socket, seconds: float
+    taps: list[socket.socket],
+    parent: socket.socket,
+    seconds: float,
+    vips: Mapping[tuple[str, Address], int],
 ) -> NoReturn:
     """Give up root, listen, send the parent one byte for each VRID, and end the process."""
     code = 1
@@ -81,7 +91,9 @@ def _listen_without_root(
         while (left_s := until - time.monotonic()) > 0:
             for tap in select.select(taps, [], [], left_s)[0]:
                 with suppress(OSError):  # The interface has gone down.
-                    if claim := parse_claim(tap.recv(FRAME_BYTES)):
+                    frame, (device, *_) = tap.recvfrom(FRAME_BYTES)
+                    if claim := parse_claim(frame):
+                        found.add(vips.get((device, claim.address), 0))
                         found.add(
                             claim.vrid if isinstance(claim, VridClaim) else vrid_of(claim.mac)
                         )

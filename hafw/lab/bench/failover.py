@@ -216,6 +216,7 @@ def render_failover(report: FailoverReport) -> str:
         "heartbeats, so an outage can be up to one interval shorter.",
         "dual: split brain. Two gateways answered ARP for the VIP, or two gates were open.",
         "return max: the longest gap after the cut node was reconnected.",
+        *_own_mac_ratios(report),
     ]
     for series in report.parts:
         lines += ["", f"{series.system}, {series.load}:", *_histogram_lines(series.outages)]
@@ -229,6 +230,20 @@ def render_failover(report: FailoverReport) -> str:
         )
     ]
     return "\n".join([*lines, *([""] if problems else []), *problems]) + "\n"
+
+
+def _own_mac_ratios(report: FailoverReport) -> Iterator[str]:
+    """Compare the small office's outages in both modes, for each load that has both series."""
+    outages = {(series.system, series.load): series.outages for series in report.parts}
+    for load in LOADS:
+        own = outages.get(("hafw-office-own-mac", load))
+        virtual = outages.get(("hafw-office", load))
+        if own and virtual and percentile(virtual, 50):
+            median = percentile(own, 50) / percentile(virtual, 50)
+            yield (
+                f"own_mac behind MAC filters, as a ratio to the virtual MAC ({load}): "
+                f"p50 {median:.2f}, max {max(own) / max(virtual):.2f}"
+            )
 
 
 def _series_row(series: SeriesResult) -> tuple[str, ...]:

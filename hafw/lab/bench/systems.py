@@ -27,13 +27,16 @@ from hafw.lab.bench.harness import Progress, load_nft, nsenter, scratch_director
 from hafw.lab.bench.sync_testbed import SyncTestbed
 from hafw.lab.checkers.overlap import open_spans
 from hafw.lab.checkers.processes import GateChecker
+from hafw.lab.config_files import default_config_file
 from hafw.lab.drills.faults import DRILL_GROUP, STRICT_SYSCTLS, ClusterObserver
 from hafw.lab.drills.run import lab_for_drills
 from hafw.lab.lab import Lab
+from hafw.lab.mac_filter import filter_macs
 from hafw.lab.namespaces import call_in, namespace_of
 from hafw.lab.probes.loop import now_ns
 from hafw.lab.readiness import not_ready
 from hafw.lab.timeouts import run_with_idle_timeout, wait_until
+from hafw.lab.topology import Host, set_routes
 
 CONNTRACKD_MODES = ("FTFW", "NOTRACK")
 START_S = 10.0
@@ -78,6 +81,7 @@ General {{
 READY_BOUND_S = 30.0
 LAN_VIP = "192.0.2.254"
 WAN_VIP = "198.51.100.254"
+OFFICE_FILE = default_config_file().with_name("small-office.yaml")
 STOP_S = 5.0
 HEALTHY_BOUND_S = 30.0
 PRIORITIES = (254, 253)
@@ -364,6 +368,10 @@ class SystemSpec:
     name: str
     timers: tuple[int, int] | None = None
     advert_ms: float | None = None
+    is_office: bool = False
+    """Whether hafw runs in the lab of `OFFICE_FILE`."""
+    own_mac: bool = False
+    """Whether the office uses `own_mac`, behind ports that pass no other MAC."""
 
     @property
     def timers_text(self) -> str:
@@ -394,6 +402,8 @@ SYSTEMS = {
         SystemSpec("hafw-default", timers=(20, 100)),
         SystemSpec("hafw-fast", timers=(10, 40)),
         SystemSpec("hafw-experimental", timers=(5, 20)),
+        SystemSpec("hafw-office", timers=(20, 100), is_office=True),
+        SystemSpec("hafw-office-own-mac", timers=(20, 100), is_office=True, own_mac=True),
         SystemSpec("keepalived-1s", advert_ms=1000),
         SystemSpec("keepalived-100ms", advert_ms=100),
         SystemSpec("keepalived-10ms", advert_ms=10),
@@ -620,6 +630,10 @@ def running_cluster(
 
     `keepalived` is the setup to use if `spec` is not hafw. Raise RefusedError if a lab is up."""
     require_no_lab()
+    if spec.is_office:
+        with _running_office(spec, say) as office, closing(HafwCluster(office)) as cluster:
+            yield cluster
+        return
     lab = Lab()
     if spec.timers is not None:
         heartbeat_ms, lease_ms = spec.timers
@@ -644,6 +658,29 @@ def running_cluster(
         lab.heal_all()
         lab.down()
         lab.close()
+
+
+@contextmanager
+def _running_office(spec: SystemSpec, say: Progress) -> Iterator[Lab]:
+    """Build the small office's lab, yield it when it is ready, and remove it afterwards."""
+    assert spec.timers is not None
+    heartbeat_ms, lease_ms = spec.timers
+    mode = "    own_mac: [lan, wan]\n" if spec.own_mac else ""
+    with scratch_directory() as directory:
+        file = directory / "cluster.yaml"
+        file.write_text(OFFICE_FILE.read_text() + mode)
+        shutil.copy(OFFICE_FILE.with_name("policy.yaml"), directory)
+        with lab_for_drills(Lab(file), say, heartbeat_ms=heartbeat_ms, lease_ms=lease_ms) as lab:
+            route_to_provider(lab)
+            filter_macs(lab.topology, lab.gateways if spec.own_mac else ())
+            yield lab
+
+
+def route_to_provider(lab: Lab) -> None:
+    """Give the small office's gateways their route to the provider's network."""
+    commands = ("-4 route replace 198.51.100.0/24 dev wan0",)
+    for gateway in lab.gateways:
+        set_routes(Host(gateway, (), commands=commands))
 
 
 def keepalived_config(node: str, priority: int, advert_s: float, notify: str = "") -> str:

@@ -10,7 +10,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator
 
-from hafw.config.fields import DEVICE_PATTERN
+from hafw.config.fields import DEVICE_PATTERN, Address
 from hafw.config.new_cluster import recommended_lines
 from hafw.migrate.keepalived.names import escape_unprintable
 from hafw.migrate.keepalived.plan import (
@@ -54,6 +54,7 @@ def render_cluster_yaml(plan: PlannedCluster, files: Iterable[str]) -> str:
     lines.append("groups:")
     for number, group in enumerate(plan.groups, 1):
         lines += _group_lines(group, number)
+        lines += _own_mac_lines(plan, group)
     if plan.checks:
         lines.append("checks:")
     for name, check in plan.checks.items():
@@ -157,6 +158,21 @@ def _group_lines(group: PlannedGroup, number: int) -> Iterator[str]:
     if group.on_role:
         yield _commented_line("    on_role:", _REVIEW)
     yield from (f"      - {_flow_value(command)}" for command in group.on_role)
+
+
+def _own_mac_lines(plan: PlannedCluster, group: PlannedGroup) -> Iterator[str]:
+    """Yield a commented-out `own_mac` for the segments where keepalived used the cards' MACs."""
+    on_cards: set[Address] = set()
+    for _, instance in group.instances:
+        if not instance.keeps_mac:
+            on_cards.update(vip.address for vip in instance.vips)
+    segments = [name for name, vips in group.vips.items() if on_cards.intersection(vips)]
+    if not segments:
+        return
+    yield "    # keepalived used the cards' own MACs. If the ports refuse a virtual MAC, set:"
+    yield f"    # own_mac: [{', '.join(segments)}]"
+    if any(other.vips.keys() & segments for other in plan.groups if other is not group):
+        yield "    # In that case, put all VIPs of each of these segments into one group."
 
 
 def _flow_value(value: object) -> str:

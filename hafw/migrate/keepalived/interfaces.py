@@ -139,8 +139,8 @@ def report_unused_channels(members: list[OldClusterMember]) -> Iterator[LeftOutS
         dedicated = dedicated_links(member)
         for link in member.sync.links if member.sync else []:
             if link not in dedicated:
-                why = f"{link.device} has a VIP, and a link needs a dedicated interface"
-                instead = "nodes.NAME.links on another device; a VLAN will do"
+                why = f"{link.device} has a VIP, and only dedicated interfaces become links"
+                instead = "nodes.NAME.links, with the segment's device and address or on a VLAN"
             elif link.own is None:
                 why = "it gives no IPv4 address for the node"
                 instead = "nodes.NAME.links.NAME.address"

@@ -114,7 +114,7 @@ _KEEPALIVED = {
     "promote_secondaries": ("VIPs are on a separate interface", ""),
     "use_ipvlan": (
         "VIPs have the virtual MAC, not the device's own",
-        "let the switch or hypervisor accept a second MAC address on that port",
+        "list the segment in the group's `own_mac`",
     ),
     "accept": _TO_VIPS,
     "no_accept": _TO_VIPS,

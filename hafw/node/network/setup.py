@@ -41,7 +41,7 @@ from cluster.gate.device_plan import (
     plan,
 )
 from cluster.gate.open_mark import mark_open
-from cluster.gate.own_mac import MacTranslation
+from cluster.gate.own_mac import MacTranslation, remove_mac_translation
 from cluster.gate.own_packets import (
     Vips,
     attach_own_gate,
@@ -182,9 +182,7 @@ def teardown_node(config: ClusterConfig, node_name: str) -> list[str]:
         left = links.devices()
         for _, remove in (*proxy_repairs([], left), *source_mac_repairs(paths, {}, left)):
             remove()
-        translation = MacTranslation(config, paths)
-        for device in left:
-            translation.detach(device)
+        remove_mac_translation(left)
         for link in config.nodes[node_name].links.values():
             if paths.bpf.is_dir() and (index := index_of(link.device)):
                 tcx_remove_named(ADMIT_NAME, index, link.device)

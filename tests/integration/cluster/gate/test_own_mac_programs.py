@@ -5,18 +5,21 @@ import socket
 import struct
 from contextlib import closing
 from ipaddress import IPv4Address
+from types import SimpleNamespace
 
 import pytest
 import structlog
 
 from cluster.gate import own_mac
 from hafw.attraction.virtual_mac import arp_frames
+from hafw.cli import run_alone
 from hafw.config.load import parse_cluster
-from hafw.errors import KernelError
+from hafw.errors import KernelError, RefusedError
 from hafw.kernel import bpf
 from hafw.kernel.device_list import index_of, is_up, mac_of
 from hafw.node.network.segment_options import SegmentOptions
 from hafw.node.network.setup import SegmentSetupError, check_node, prepare_node, teardown_node
+from hafw.setup import vrid
 from sync.conflict_listener import ConflictListener
 from tests.support.gate_env import (
     CONFIG_TEXT,
@@ -173,14 +176,15 @@ def test_only_the_gate_decides_what_is_forwarded(net, far, vip):
 
 
 def test_a_backup_relays_packets_but_confirms_no_outdated_entry(net):
-    point_at(net, "gw1", "permanent")
+    point_at(net, "gw1", "permanent", [VIP4, VIP6])
     with holding(net, "gw2"):
         net.announce("gw2")
-        assert all(answers(net, vip) for vip in VIPS)
-        assert relayed(net, "gw1") == len(VIPS)
+        assert answers(net, VIP4)
+        assert answers(net, VIP6)
+        assert relayed(net, "gw1") == 2
         point_at(net, "gw1", "probe")
         assert answers(net, "192.0.2.1")
-        assert relayed(net, "gw1") == len(VIPS)
+        assert relayed(net, "gw1") == 2
 
 
 def test_two_backups_do_not_pass_a_packet_back_and_forth(net):
@@ -251,6 +255,22 @@ def test_the_groups_interface_is_down_while_the_programs_are_refused(net, monkey
         assert is_up("hv7-lan")
 
 
+def test_a_gateway_may_not_run_alone_beside_a_holder(net, monkeypatch):
+    bind_tap = vrid.bind_tap
+
+    def bind_and_announce(*arguments):
+        is_bound = bind_tap(*arguments)
+        with holding(net, "gw2"):
+            net.announce("gw2")
+        return is_bound
+
+    monkeypatch.setattr(run_alone, "node_namespace", lambda name, _paths: net.inside(name))
+    run_alone._listen(net.config, "gw1", 0.1)
+    monkeypatch.setattr(vrid, "bind_tap", bind_and_announce)
+    with pytest.raises(RefusedError):
+        run_alone._listen(net.config, "gw1", 0.5)
+
+
 def test_only_a_stranger_with_a_vip_is_a_conflict(net, monkeypatch):
     with net.inside("gw1"), closing(ConflictListener(net.config, "gw1")) as listener:
         listener.poll({}, now=0)
@@ -258,7 +278,7 @@ def test_only_a_stranger_with_a_vip_is_a_conflict(net, monkeypatch):
             net.announce("gw2")
         with holding(net, "gw1"):
             with monkeypatch.context() as patch:  # Other segments' taps use up these turns.
-                patch.setattr(listener, "_readable", type("Idle", (), {"poll": lambda *_: []})())
+                patch.setattr(listener, "_readable", SimpleNamespace(poll=lambda *_: []))
                 listener.poll({GROUP: 1}, now=1)
             net.ip("sw", "link set gw1 type bridge_slave hairpin on")
             net.announce("gw1")

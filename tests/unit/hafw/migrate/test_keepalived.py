@@ -300,6 +300,14 @@ def test_the_virtual_mac_that_hosts_know_stays(imported, vmac, device):
     assert {s["device"] for s in found["nodes"]["gw1"]["segments"].values()} == {"eth0", "eth1"}
 
 
+def test_own_mac_is_suggested_where_keepalived_had_no_virtual_mac(imported):
+    text = imported({"gw1.conf": GW1, "gw2.conf": GW2, "c": SYNC1}).text
+    assert parse_document("x", text).value["groups"]["main"].get("own_mac") is None
+    accepted = parse_document("x", text.replace("# own_mac:", "own_mac:"))
+    assert sorted(validate(accepted, ClusterConfig).groups["main"].own_mac) == ["lan", "wan"]
+    assert "own_mac" not in imported({"keepalived.conf": instance(more=" use_vmac")}).text
+
+
 def test_devices_may_have_other_names_on_the_other_node(imported):
     other = GW2.replace("eth0", "ens3").replace("eth1", "ens4")
     found = cluster(imported({"gw1.conf": GW1, "gw2.conf": other, "c": SYNC1}))

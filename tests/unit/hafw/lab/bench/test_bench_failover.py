@@ -130,10 +130,18 @@ def test_newer_parts_replace_older_ones_in_the_order_of_systems():
     assert [p.outages for p in merged] == [[3], [4], [1]]
 
 
+def test_the_two_modes_of_the_office_are_compared():
+    virtual = part(90, 100, 110, system="hafw-office")
+    own = part(100, 120, 220, system="hafw-office-own-mac")
+    assert "(idle): p50 1.20, max 2.00" in render_failover(report(virtual, own))
+    assert "ratio" not in render_failover(report(own))
+
+
 def test_floors():
     floors = {name: round(spec.floor_ms, 2) for name, spec in SYSTEMS.items()}
     assert floors == {
         "hafw-default": 100, "hafw-fast": 40, "hafw-experimental": 20,
+        "hafw-office": 100, "hafw-office-own-mac": 100,
         # RFC 9568, 6.1: three adverts and (256 - priority) / 256 of one.
         "keepalived-1s": 3011.72, "keepalived-100ms": 301.17, "keepalived-10ms": 30.12,
     }  # fmt: skip
