@@ -88,7 +88,9 @@ def combine(observations: Sequence[Observation]) -> AttractionState:
     reason = reasons[0] if reasons else ""
     reach = next((seen.reach for seen in observations if seen.reach), "")
     foreign_mac = next((seen.foreign_mac for seen in observations if seen.foreign_mac), {})
-    return AttractionState(able, reason[:REASON_CHARS_MAX], arrived, astray[:REASON_CHARS_MAX], reach, foreign_mac)
+    return AttractionState(
+        able, reason[:REASON_CHARS_MAX], arrived, astray[:REASON_CHARS_MAX], reach, foreign_mac
+    )
 
 
 def why_not_followed(name: str, target: AttractionState, holder: AttractionState = UNKNOWN) -> str:

@@ -19,8 +19,11 @@ RCVBUF_BYTES = 16 << 10
 _ETH_P_ALL = 3
 _SOL_PACKET = 263
 _PACKET_ADD_MEMBERSHIP = 1
+_PACKET_DROP_MEMBERSHIP = 2
+_PACKET_STATISTICS = 6
 _PACKET_IGNORE_OUTGOING = 23
 _PACKET_MR_MULTICAST = 0
+_PACKET_MR_UNICAST = 3
 
 
 def open_tap(program: bytes) -> socket.socket:
@@ -53,3 +56,35 @@ def bind_tap(tap: socket.socket, device: str, multicast_macs: Iterable[bytes]) -
         request = struct.pack("=iHH8s", index, _PACKET_MR_MULTICAST, len(mac), mac)
         tap.setsockopt(_SOL_PACKET, _PACKET_ADD_MEMBERSHIP, request)
     return True
+
+
+def open_global_tap(program: bytes) -> socket.socket:
+    """Open a non-blocking tap on all interfaces. Raises OSError.
+
+    Its first frames may have come before the filter.
+    """
+    kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
+    tap = socket.socket(socket.AF_PACKET, kind, socket.htons(_ETH_P_ALL))
+    try:
+        attach_filter(tap, program)
+        tap.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
+    except OSError:
+        tap.close()
+        raise
+    return tap
+
+
+def accept_unicast(sock: socket.socket, index: int, mac: bytes, *, accepted: bool) -> None:
+    """Add an address to a card's filter while a packet socket is open, or remove it again.
+
+    Raises OSError.
+    """
+    option = _PACKET_ADD_MEMBERSHIP if accepted else _PACKET_DROP_MEMBERSHIP
+    request = struct.pack("=iHH8s", index, _PACKET_MR_UNICAST, len(mac), mac)
+    sock.setsockopt(_SOL_PACKET, option, request)
+
+
+def count_drops(tap: socket.socket) -> int:
+    """Return how many frames a packet socket's full queue has lost since the last call."""
+    statistics = tap.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8)
+    return int(struct.unpack("=II", statistics)[1])

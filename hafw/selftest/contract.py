@@ -11,9 +11,11 @@ from hafw.conditions import Condition
 from hafw.config.inherited import encode_cluster
 from hafw.config.model import ClusterConfig
 from hafw.paths import NodePaths
+from hafw.selftest.paths import ReachTarget
 
 DAEMON = "probed"
 REPORT_FILE = "probed.report"
+REACH_FILE = "probed.reach"
 TICKET_S = 5
 """How long the ruleset keeps a ticket that no probe has used."""
 BACKUP_BIT = 1 << 31
@@ -44,3 +46,26 @@ def read_report(paths: NodePaths) -> ProbedReport:
     with suppress(OSError, msgspec.MsgspecError):
         return msgspec.json.decode((paths.run / REPORT_FILE).read_bytes(), type=ProbedReport)
     return ProbedReport()
+
+
+class ReachReport(msgspec.Struct, frozen=True):
+    """The results of `hafw.selftest.reach`.
+
+    The file outlasts hafw-probed, because a BACKUP could not find a refused virtual MAC again.
+    """
+
+    reached: frozenset[tuple[ReachTarget, int]] = frozenset()
+    """The targets that have passed, each with the last term in which it did; 0 for a spare MAC."""
+    refused: frozenset[ReachTarget] = frozenset()
+    terms: dict[str, int] = {}
+    """The terms of the groups to which the following fields apply."""
+    suspected: frozenset[str] = frozenset()
+    """The groups whose latest round has failed, unless the whole segment is cut."""
+    alarms: list[tuple[ReachTarget, Condition]] = []
+
+
+def read_reach(paths: NodePaths) -> ReachReport:
+    """Return the last `ReachReport`, or an empty one if it cannot be read."""
+    with suppress(OSError, msgspec.MsgspecError):
+        return msgspec.json.decode((paths.run / REACH_FILE).read_bytes(), type=ReachReport)
+    return ReachReport()

@@ -1,7 +1,7 @@
 """The main loop of hafw-probed, which runs the data-path self-test. Shell.
 
 The daemon starts as root and then keeps only `CAP_NET_RAW`. Its root helper reads the gate and
-writes the report for hafwd. `hafw.selftest.core` makes all decisions.
+writes the reports for hafwd. `hafw.selftest.core` and `hafw.selftest.reach` make all decisions.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import signal
 import time
 from contextlib import suppress
 from pathlib import Path
-from secrets import randbelow
+from secrets import randbelow, token_bytes
 from typing import assert_never
 
 import msgspec
@@ -21,6 +21,7 @@ from cluster.gate.deadlines import GateReader
 from hafw.conditions.model import NOTE, sentences
 from hafw.config.daemon_main import daemon_main
 from hafw.config.model import ClusterConfig
+from hafw.crypto.cipher import cipher_factory
 from hafw.crypto.keyring import read_key
 from hafw.durable import write_atomically
 from hafw.errors import HafwError, KernelError, StateError
@@ -31,7 +32,16 @@ from hafw.process.instance import Instance, claim_instance
 from hafw.process.logs import configure_logs
 from hafw.process.privileges import Capability, drop_privileges, user_of
 from hafw.process.root_helper import AsRoot, start_helper
-from hafw.selftest.contract import BACKUP_BIT, DAEMON, REPORT_FILE, ProbedReport, probed_config_id
+from hafw.selftest.contract import (
+    BACKUP_BIT,
+    DAEMON,
+    REACH_FILE,
+    REPORT_FILE,
+    ProbedReport,
+    ReachReport,
+    probed_config_id,
+    read_reach,
+)
 from hafw.selftest.core import (
     AdmitTickets,
     Effect,
@@ -46,10 +56,18 @@ from hafw.selftest.core import (
     SendProbe,
     TermsRead,
 )
+from hafw.selftest.frames import FrameSockets
 from hafw.selftest.hosts import SegmentHosts
 from hafw.selftest.ports import SolicitHosts
+from hafw.selftest.reach import (
+    ReachEffect,
+    ReachEvent,
+    ReachMessageReceived,
+    ReachTest,
+    SendReachMessage,
+)
 from hafw.selftest.sockets import ProbeSockets
-from hafw.selftest.wire import TICKET, MessageCodec
+from hafw.selftest.wire import TICKET, EncryptingCodec, MessageCodec, ReachMessage
 
 TICK_S = 1.0
 CONNTRACK_FULL_SHARE = 0.95
@@ -58,6 +76,19 @@ CONNTRACK_FULL_SHARE = 0.95
 def _draw_ticket() -> int:
     """Return an unpredictable ticket."""
     return 1 + randbelow(BACKUP_BIT - 1)
+
+
+def _make_codec(cluster: ClusterConfig, node: str, key: bytes) -> MessageCodec:
+    """Return the codec for messages, which encrypts them if they cross a segment."""
+    if not cluster.segment_links:
+        return MessageCodec(key, cluster_id=cluster.cluster_id, node=node)
+    return EncryptingCodec(
+        key,
+        cluster_id=cluster.cluster_id,
+        node=node,
+        make_cipher=cipher_factory(),
+        draw_bytes=token_bytes,
+    )
 
 
 class Probed:
@@ -69,10 +100,13 @@ class Probed:
         node = paths.node
         self._log = configure_logs(DAEMON, node)
         key = read_key(paths.lease_key)
-        self._codec = MessageCodec(key, cluster_id=cluster.cluster_id, node=node)
+        self._codec = _make_codec(cluster, node, key)
         self._hosts = SegmentHosts(cluster, node)
         self._core = SelfTest(cluster, node, _draw_ticket, self._hosts.draw)
         self._sockets = ProbeSockets(cluster, node)
+        self._reach_report = read_reach(paths)
+        self._reach = ReachTest(cluster, node, _draw_ticket, self._hosts.draw, self._reach_report)
+        self._frames = FrameSockets(cluster.self_test.probe_port)
         self._report = ProbedReport(os.getpid(), probed_config_id(cluster))
         self._refused = 0
         self._logged: tuple[list[str], list[str]] = [], []
@@ -81,6 +115,7 @@ class Probed:
         self._read_terms = AsRoot(self._gate_terms)
         self._open_gate = AsRoot(self._reopen_gate)
         self._store_report = AsRoot(self._write_report)
+        self._store_reach = AsRoot(self._write_reach)
         self._stopping = False
 
     def run(self, own: Instance) -> None:
@@ -96,11 +131,15 @@ class Probed:
                 self._read_host(own)
             self._receive()
             self._carry_out(self._core.tick(now=time.monotonic()))
+            self._carry_out_reach(self._reach.tick(now=time.monotonic()))
+            self._publish_reach()
             verdict = (self._core.unfit(), self._core.dead_segments())
             if ticks or verdict != (self._report.unfit, self._report.dead_segments):
                 self._sockets.close_idle_tap()
                 self._publish()
-            wait_s = min(tick_at, self._core.deadline()) - time.monotonic()
+            if not self._reach.needs_tap():
+                self._frames.close_tap()
+            wait_s = min(tick_at, self._core.deadline(), self._reach.deadline()) - time.monotonic()
             select.select([signals, self._sockets.messages.fileno()], [], [], max(0.0, wait_s))
 
     def _stop(self, *_: object) -> None:
@@ -120,11 +159,21 @@ class Probed:
             self._submit(answer)
         if self._sockets.tap_has_overflowed():
             self._submit(EffectFailed())
+        for frame in self._frames.read():
+            self._submit_reach(frame)
+        if self._frames.has_missed_frames():
+            self._submit_reach(EffectFailed())
         with suppress(OSError):  # The root helper has ended, and the daemon is stopping.
-            self._submit(TermsRead(msgspec.json.decode(self._read_terms(), type=dict[str, int])))
+            terms = TermsRead(msgspec.json.decode(self._read_terms(), type=dict[str, int]))
+            self._submit(terms)
+            self._submit_reach(terms)
         for datagram in datagrams:
             if decoded := self._codec.decode(datagram):
-                self._submit(MessageReceived(*decoded))
+                peer, message = decoded
+                if isinstance(message, ReachMessage):
+                    self._submit_reach(ReachMessageReceived(peer, message))
+                else:
+                    self._submit(MessageReceived(peer, message))
             elif len(datagram) != TICKET.size:  # Without the ruleset, own tickets come back.
                 self._refused += 1
 
@@ -161,6 +210,28 @@ class Probed:
         for ticket in failed:
             self._submit(EffectFailed(ticket))
 
+    def _submit_reach(self, event: ReachEvent) -> None:
+        """Pass an event to the test of VIPs and foreign MACs, and carry out its effects."""
+        self._carry_out_reach(self._reach.handle(event, now=time.monotonic()))
+
+    def _carry_out_reach(self, effects: list[ReachEffect]) -> None:
+        """Listen for frames, and then send. A round ends if this node cannot do its part."""
+        if not effects:
+            return
+        if not self._frames.listen(self._reach.extra_macs()):
+            self._submit_reach(EffectFailed())
+            return
+        failed = set[int]()
+        for effect in effects:
+            if not isinstance(effect, SendReachMessage):
+                if not self._frames.send(effect):
+                    failed.add(effect.ticket)
+            elif effect.message.ticket not in failed:
+                datagram = self._codec.encode(effect.peer, effect.message)
+                self._sockets.send_message(effect.peer, datagram)
+        for ticket in failed:
+            self._submit_reach(EffectFailed(ticket))
+
     def _solicit(self, effect: SolicitHosts) -> None:
         """Ask hosts, and tell the peers. A node that cannot listen must not collect evidence."""
         if self._hosts.solicit(effect):
@@ -182,11 +253,13 @@ class Probed:
         entries = conntrack_size("count") or 0
         limit = conntrack_size("max") or 0
         self._submit(HostRead(ports, 0 < CONNTRACK_FULL_SHARE * limit <= entries))
+        self._submit_reach(HostRead(ports))
         with suppress(HafwError, OSError):
             self._open_gate()
         with suppress(StateError, OSError):
             if not own.in_place():
                 own.renew()
+                self._store_reach(self._reach_report)  # It may have been deleted with the lock.
 
     def _publish(self) -> None:
         """Write the report for hafwd, and log a change of its failures."""
@@ -208,6 +281,14 @@ class Probed:
         with suppress(StateError, OSError):
             self._store_report(report)
 
+    def _publish_reach(self) -> None:
+        """Write the results for VIPs and foreign MACs if they have changed."""
+        report = self._reach.report()
+        if report != self._reach_report:
+            with suppress(StateError, OSError):
+                self._store_reach(report)
+                self._reach_report = report
+
     # ---- in the root helper --------------------------------------------------------------------
 
     def _gate_terms(self) -> bytes:
@@ -227,6 +308,10 @@ class Probed:
     def _write_report(self, report: ProbedReport) -> None:
         """Write the status report that hafwd reads."""
         write_atomically(self._paths.run / REPORT_FILE, msgspec.json.encode(report), mode=0o600)
+
+    def _write_reach(self, report: ReachReport) -> None:
+        """Write the results that hafwd and the next hafw-probed read."""
+        write_atomically(self._paths.run / REACH_FILE, msgspec.json.encode(report), mode=0o600)
 
 
 def _run(config: ClusterConfig, name: str, _: Path) -> None:

@@ -67,7 +67,7 @@ _ANSWERS = assemble(
 """A filter for answers to the interface's own MAC, without those for a VLAN on top of it."""
 
 
-def _solicitation(mac: bytes, own: Ip, host: Ip) -> tuple[int, bytes, bytes]:
+def solicitation(mac: bytes, own: Ip, host: Ip) -> tuple[int, bytes, bytes]:
     """Return the ethertype, destination and content of a request (RFC 826; RFC 4861, 4.3)."""
     if not isinstance(host, IPv6Address):
         header = struct.pack("!HHBBH", 1, _IPV4, 6, 4, _ARP_REQUEST)
@@ -116,7 +116,7 @@ class SegmentHosts:
         mac = bytes.fromhex((mac_of(device) or "").replace(":", ""))
         for host in effect.hosts:
             if own := probe_address(self._cluster, self._node, effect.segment, host.version):
-                ethertype, destination, packet = _solicitation(mac, own, host)
+                ethertype, destination, packet = solicitation(mac, own, host)
                 with suppress(OSError):  # An interface that cannot send gets no answer.
                     sock.sendto(packet, (device, ethertype, 0, 0, destination))
         return True

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
 from ipaddress import IPv4Address, IPv6Address
 from typing import NamedTuple
 
-from hafw.attraction import node_methods
+from hafw.attraction import group_interfaces, node_methods
 from hafw.config.model import ClusterConfig
+from hafw.config.segments import SegmentPath, segment_paths
 
 Ip = IPv4Address | IPv6Address
 FAMILIES = (4, 6)
@@ -27,6 +29,28 @@ class Entrance(NamedTuple):
 
     interface: str
     mac: str
+
+
+class ReachTarget(NamedTuple):
+    """A group's VIPs on a segment or, if `group` is empty, the gateway's spare MAC there.
+
+    An empty `mac` stands for the card's own.
+    """
+
+    segment: str
+    group: str
+    mac: str
+
+
+class ReachPlan(NamedTuple):
+    """How a `ReachTarget` is tested."""
+
+    interface: str
+    """The interface from which frames with the target's MAC are sent."""
+    vips: dict[int, Ip]
+    """The first VIP of each family."""
+    families: dict[str, list[int]]
+    """The families in which each peer can take part."""
 
 
 def skipped_segments(cluster: ClusterConfig) -> set[str]:
@@ -83,10 +107,60 @@ def entrances(cluster: ClusterConfig, node: str) -> dict[tuple[str, str, bool], 
     own = cluster.nodes[node]
     found = {}
     for group, method in node_methods(cluster, node).items():
-        macs = {interface.name: interface.mac for interface in method.interfaces(own)}
+        macs = {
+            interface.name: interface.mac
+            for interface in method.interfaces(own)
+            if not interface.own_mac
+        }
         for segment, ingress in method.ingress(own).items():
             found[group, segment, True] = Entrance(
                 ingress.interface, macs.get(ingress.interface, "")
             )
             found[group, segment, False] = Entrance(ingress.own_interface, "")
     return found
+
+
+def spare_mac(cluster: ClusterConfig, node: str, segment: str) -> str:
+    """Return a gateway's spare MAC on a segment. It is constant, so that a switch can allow it."""
+    digest = hashlib.sha256(f"{cluster.cluster_id} {node} {segment}".encode()).digest()
+    return "0a:" + digest[:5].hex(":")
+
+
+def reach_targets(cluster: ClusterConfig, node: str) -> dict[ReachTarget, ReachPlan]:
+    """Return the targets of a gateway that some peer can test, sorted by segment.
+
+    Routed and optional segments have none. A spare MAC exists only beside a virtual one.
+    """
+    found = {}
+    for interface in group_interfaces(cluster, node):
+        segment = interface.segment
+        if interface.routed or segment in cluster.groups[interface.group].optional_segments:
+            continue
+        vips: dict[int, Ip] = {}
+        for vip in interface.vips:
+            if probe_address(cluster, node, segment, vip.version):
+                vips.setdefault(vip.version, vip)
+        families = {}
+        for peer in sorted(cluster.nodes.keys() - {node}):
+            shared = [family for family in vips if probe_address(cluster, peer, segment, family)]
+            if shared:
+                families[peer] = shared
+        if not families:
+            continue
+        target = ReachTarget(segment, interface.group, "" if interface.own_mac else interface.mac)
+        found[target] = ReachPlan(interface.name, vips, families)
+        if target.mac and cluster.self_test.spare_mac:
+            spare = ReachTarget(segment, "", spare_mac(cluster, node, segment))
+            found[spare] = ReachPlan(interface.parent, {}, families)
+    return dict(sorted(found.items()))
+
+
+def message_detour(cluster: ClusterConfig, node: str) -> SegmentPath | None:
+    """Return a segment that carries the self-test's messages too, if no link has its own port.
+
+    A dead port would otherwise stop the very messages that are needed to find it.
+    """
+    if cluster.nodes[node].links.keys() - cluster.segment_links.keys():
+        return None
+    unusable = {*skipped_segments(cluster), *cluster.segment_links.values()}
+    return next((way for way in segment_paths(cluster, node) if way.segment not in unusable), None)

@@ -18,14 +18,14 @@ from hafw.kernel import uapi
 from hafw.kernel.device_list import index_of
 from hafw.kernel.socket_filter import Line, assemble, attach_filter
 from hafw.kernel.sysctl import has_ipv6
+from hafw.kernel.tap import count_drops
 from hafw.selftest.core import PacketTapped, SendDatagram, SendProbe, TicketReceived
+from hafw.selftest.paths import message_detour
 from hafw.selftest.wire import HOP_LIMIT, MESSAGE_BYTES_MAX, SMALL_BYTES, TICKET, TICKET_OFFSETS
 
 READS_MAX = 512
 """The most packets that are read from one socket at a time."""
 _ETH_P_ALL = 3
-_SOL_PACKET = 263
-_PACKET_STATISTICS = 6
 _ETHERTYPES = {4: 0x0800, 6: 0x86DD}
 _UDP_HEADER_BYTES = 8
 _IP_PKTINFO = 8
@@ -78,7 +78,12 @@ class ProbeSockets:
             ]
             for name, peer in cluster.nodes.items()
         }
-        if any(link.address.version == 6 for link in own.links.values()):
+        families = {link.address.version for link in own.links.values()}
+        if detour := message_detour(cluster, node):
+            families.add(detour.own.version)
+            for peer_id, address in detour.peers.items():
+                self._link_addresses[cluster.node_name(peer_id)].append((detour.own, address))
+        if 6 in families:
             self.messages = _open(socket.AF_INET6)
             self.messages.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         else:
@@ -158,7 +163,7 @@ class ProbeSockets:
         return False
 
     def send_message(self, peer: str, datagram: bytes) -> None:
-        """Send a datagram to a peer over every link that works."""
+        """Send a datagram to a peer over every link that works, and over the detour if any."""
         for own, address in self._link_addresses[peer]:
             destination = self._message_port(str(address))
             with suppress(OSError):
@@ -218,7 +223,4 @@ class ProbeSockets:
 
     def tap_has_overflowed(self) -> bool:
         """Return True if the tap has lost packets since the last call."""
-        if self._tap is None:
-            return False
-        statistics = self._tap.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8)
-        return bool(struct.unpack("=II", statistics)[1])
+        return self._tap is not None and count_drops(self._tap) > 0

@@ -1,8 +1,9 @@
 """The messages with which two gateways arrange a probe, and the probe itself. Pure.
 
-Messages cross the links only. Each is an HMAC-SHA256 followed by msgpack, and is decoded only
+Messages cross the links. Each is an HMAC-SHA256 followed by msgpack, and is decoded only
 after the HMAC is verified. Unknown fields are skipped, so that a later release may add some. An
 answer counts only for the round whose random number it repeats, so a replay is no evidence.
+Where a link shares a segment, messages are also encrypted, because hosts must not learn tickets.
 
 A probe is a UDP datagram that begins with a random 32-bit *ticket*, followed by zeros.
 Routers would not bring it to the tested node, so on a routed segment it is *wrapped*: it goes to
@@ -14,11 +15,14 @@ from __future__ import annotations
 import hashlib
 import hmac
 import struct
+from collections.abc import Callable
+from enum import IntEnum
 from typing import Annotated, Literal
 
 import msgspec
 
 from cluster.checksum import checksum
+from hafw.crypto.cipher import Cipher
 from hafw.selftest.paths import Ip
 
 TICKET = struct.Struct("!I")
@@ -33,12 +37,28 @@ ROUTED_HOP_LIMIT_MIN = 224
 HOSTS_MAX = 8
 """The most hosts in one message."""
 _TAG_BYTES = 32
+_NONCE_BYTES = 12
 _UDP = 17
 _DONT_FRAGMENT = 0x4000
 _PORT_MIN = 1024
 
 Ticket = Annotated[int, msgspec.Meta(ge=1, le=0xFFFFFFFF)]
 Hosts = Annotated[tuple[bytes, ...], msgspec.Meta(max_length=HOSTS_MAX)]
+Mac = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{2}(:[0-9a-f]{2}){5}\Z")]
+
+
+class Marker(IntEnum):
+    """A small probe that only crosses one segment, named after a MAC of the tested node.
+
+    The value is its source port. A tap sees the marker, and the ruleset then drops it.
+    """
+
+    TO_FOREIGN = 1
+    FROM_FOREIGN = 2
+    TO_OWN = 3
+    FROM_OWN = 4
+    TO_DECOY = 5
+    """To a secret address that never sends, so that switches flood the frame to all ports."""
 
 
 class Diagnosis(msgspec.Struct, frozen=True):
@@ -65,7 +85,7 @@ class Invite(_Message, frozen=True, tag="invite"):
     ingress: str
     egress: str
     family: Literal[4, 6]
-    mac: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{2}(:[0-9a-f]{2}){5}\Z")]
+    mac: Mac
     diagnosis: Diagnosis | None = None
 
 
@@ -102,7 +122,37 @@ class HostsHeard(_Message, frozen=True, tag="hosts_heard"):
     hosts: Hosts
 
 
+class ReachInvite(_Message, frozen=True, tag="reach_invite"):
+    """The tested node's request to send markers to `mac`, and to resolve `vips` to that MAC."""
+
+    segment: str
+    family: Literal[4, 6]
+    own_mac: Mac
+    mac: Mac
+    vips: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=2)]
+    decoy: Mac | None = None
+    """Set in a diagnosis, in which the peer also tries the tested node's own MAC and addresses."""
+
+
+class ReachSent(_Message, frozen=True, tag="reach_sent"):
+    """The peer's confirmation that its frames have left, and that it listens at `mac`."""
+
+    mac: Mac
+
+
+class ReachQuery(_Message, frozen=True, tag="reach_query"):
+    """The tested node's question which markers and answers have arrived."""
+
+
+class ReachOutcome(_Message, frozen=True, tag="reach_outcome"):
+    """The peer's answer to a `ReachQuery`, given after it has emptied its tap."""
+
+    markers: frozenset[int]
+    resolved: Hosts
+
+
 ProbeMessage = Invite | Sent | Query | Outcome | AskHosts | HostsHeard
+ReachMessage = ReachInvite | ReachSent | ReachQuery | ReachOutcome
 
 
 class MessageCodec:
@@ -112,14 +162,14 @@ class MessageCodec:
         label = b"hafw self-test v1\0" + cluster_id.to_bytes(4, "big")
         self._key = hashlib.sha256(label + lease_key).digest()
         self._node = node
-        self._decoder = msgspec.msgpack.Decoder(tuple[str, str, ProbeMessage])
+        self._decoder = msgspec.msgpack.Decoder(tuple[str, str, ProbeMessage | ReachMessage])
 
-    def encode(self, peer: str, message: ProbeMessage) -> bytes:
+    def encode(self, peer: str, message: ProbeMessage | ReachMessage) -> bytes:
         """Encode a message to a peer."""
         body = msgspec.msgpack.encode((self._node, peer, message))
         return hmac.digest(self._key, body, "sha256") + body
 
-    def decode(self, datagram: bytes) -> tuple[str, ProbeMessage] | None:
+    def decode(self, datagram: bytes) -> tuple[str, ProbeMessage | ReachMessage] | None:
         """Return the sender and the message, or None unless it is valid and for this node."""
         tag = datagram[:_TAG_BYTES]
         body = datagram[_TAG_BYTES:]
@@ -132,6 +182,44 @@ class MessageCodec:
         return (sender, message) if receiver == self._node else None
 
 
+class EncryptingCodec(MessageCodec):
+    """A codec that also encrypts each message, under a key of its own and a random nonce."""
+
+    def __init__(
+        self,
+        lease_key: bytes,
+        *,
+        cluster_id: int,
+        node: str,
+        make_cipher: Callable[[bytes], Cipher],
+        draw_bytes: Callable[[int], bytes],
+    ) -> None:
+        super().__init__(lease_key, cluster_id=cluster_id, node=node)
+        self._cipher = make_cipher(hmac.digest(self._key, b"encryption", "sha256"))
+        self._draw_bytes = draw_bytes
+
+    def encode(self, peer: str, message: ProbeMessage | ReachMessage) -> bytes:
+        """Encode and encrypt a message to a peer."""
+        nonce = self._draw_bytes(_NONCE_BYTES)
+        return nonce + self._cipher.seal_bytes(nonce, super().encode(peer, message), b"")
+
+    def decode(self, datagram: bytes) -> tuple[str, ProbeMessage | ReachMessage] | None:
+        """Return the sender and the message, or None unless it is valid and for this node."""
+        if len(datagram) < _NONCE_BYTES + _TAG_BYTES:
+            return None
+        plain = self._cipher.open_bytes(datagram[:_NONCE_BYTES], datagram[_NONCE_BYTES:], b"")
+        return None if plain is None else super().decode(plain)
+
+
+def parse_marker(packet: bytes) -> tuple[int, int] | None:
+    """Return the ticket and the source port of a marker, or None if it is too short or not IP."""
+    offset = TICKET_OFFSETS.get(packet[0] >> 4) if len(packet) >= SMALL_BYTES else None
+    if offset is None:
+        return None
+    source_port, ticket = struct.unpack_from("!H6xI", packet, offset - 8)
+    return ticket, source_port
+
+
 def probe_packet(
     source: Ip,
     destination: Ip,
@@ -141,6 +229,7 @@ def probe_packet(
     *,
     via: tuple[Ip, int] | None = None,
     hop_limit: int = HOP_LIMIT,
+    marker: Marker | None = None,
 ) -> bytes:
     """Build a probe as an IP packet of `size` bytes that may not be fragmented.
 
@@ -150,7 +239,8 @@ def probe_packet(
     """
     ends = source.packed + destination.packed
     length = size - TICKET_OFFSETS[source.version] + 8
-    ports = struct.pack("!HHH", _PORT_MIN + ticket % (0x10000 - _PORT_MIN), port, length)
+    source_port = marker or _PORT_MIN + ticket % (0x10000 - _PORT_MIN)
+    ports = struct.pack("!HHH", source_port, port, length)
     # The padding is zeros, which add nothing to the checksum (RFC 768; RFC 8200, section 8.1).
     total = checksum(ends + struct.pack("!HH", _UDP, length) + ports + TICKET.pack(ticket))
     udp = ports + struct.pack("!H", total or 0xFFFF) + TICKET.pack(ticket)

@@ -6,7 +6,7 @@ first packet with that ticket removes it. Other packets that look like probes ar
 conntrack.
 
 ================== ===========================================================================
-self_test_raw      Admits messages from peers and probes for this node, both untracked.
+self_test_raw      Drops markers, and admits messages and probes for this node untracked.
 self_test_ticket   Checks the ticket of a probe to be forwarded, and assigns `PROBE_ZONE`.
 self_test_forward  Accepts it, and keeps its entry from being replicated or accounted.
 self_test_nat      Gives it the source address that the hosts of its segment would get.
@@ -52,8 +52,8 @@ from hafw.policy.compiler.expressions import (
 from hafw.policy.compiler.gateway_view import GatewayView, Ip
 from hafw.policy.compiler.nat import source_parts
 from hafw.selftest.contract import TICKET_S
-from hafw.selftest.paths import probe_address, probe_paths, skipped_segments
-from hafw.selftest.wire import HOP_LIMIT, ROUTED_HOP_LIMIT_MIN
+from hafw.selftest.paths import message_detour, probe_address, probe_paths, skipped_segments
+from hafw.selftest.wire import HOP_LIMIT, ROUTED_HOP_LIMIT_MIN, Marker
 
 COUNTERS = {"self_test_forged": "packets that look like probes of the self-test and lack a ticket"}
 TICKETS = "self_test_tickets"
@@ -95,9 +95,10 @@ def add_probe_raw_rules(table: TableWriter, site: GatewayView) -> None:
     table.chain(_TICKET)
     ports = one_of(sorted((config.port, config.probe_port)))
     table.rule("raw_prerouting", payload("udp", "dport", ports), jump(_RAW))
+    probe = payload("udp", "dport", config.probe_port)
+    table.rule(_RAW, probe, payload("udp", "sport", max(Marker).value, "<="), DROP)
     for matches, new_source in _incoming_matches(site):
         table.rule(_RAW, *matches, _NOTRACK, new_source, ACCEPT)
-    probe = payload("udp", "dport", config.probe_port)
     for source, destination in _between_gateways():
         table.rule(_RAW, probe, source, destination, goto(_TICKET))
         table.rule("raw_output", probe, destination, _NOTRACK)
@@ -119,6 +120,8 @@ def add_probe_raw_rules(table: TableWriter, site: GatewayView) -> None:
     table.rule("raw_output", *from_probed, _LOAD_TICKET, admit, DROP)
     for family in site.link_families:
         table.rule("raw_output", *own, peer(family, "out", "links"), _NOTRACK)
+    if detour := message_detour(site.cluster, site.name):
+        table.rule("raw_output", *own, peer(detour.own.version, "out", "segments"), _NOTRACK)
 
 
 def _between_gateways() -> list[list[Expression]]:
@@ -138,6 +141,10 @@ def _incoming_matches(site: GatewayView) -> Iterator[tuple[list[Expression], Exp
     config = site.cluster.self_test
     for way in link_matches(site).values():
         yield [payload("udp", "dport", config.port), *way], None
+    if detour := message_detour(site.cluster, site.name):
+        from_peer = peer(detour.own.version, "in", "segments")
+        to_us = payload(_PROTOCOLS[detour.own.version], "daddr", str(detour.own))
+        yield [payload("udp", "dport", config.port), from_peer, to_us], None
     skipped = skipped_segments(site.cluster)
     hop_limit = ROUTED_HOP_LIMIT_MIN if config.routed else HOP_LIMIT - 1
     devices = sorted(site.device(segment) for segment in site.segments if segment not in skipped)

@@ -7,6 +7,7 @@ import pytest
 
 from hafw.lab.drills.faults import ClusterObserver
 from hafw.lab.drills.machine_faults import MachineFaults
+from hafw.selftest.contract import read_reach
 from tests.support.own_lab import own_lab
 from tests.support.probed_lab import ProbedLab
 
@@ -19,7 +20,7 @@ pytestmark = [pytest.mark.long, pytest.mark.alone, pytest.mark.timeout(HOUR_S + 
 @pytest.mark.usefixtures("lab_alone")
 @pytest.mark.parametrize("overload_s", [300, HOUR_S])
 def test_overload_raises_no_alarm(tmp_path, overload_s):
-    with own_lab(tmp_path, "self_test: {enabled: true}") as lab:
+    with own_lab(tmp_path, "self_test: {enabled: true, spare_mac: true}") as lab:
         cluster, observer, machine = ProbedLab(lab), ClusterObserver(lab), MachineFaults(lab)
         cluster.settle()
         first = {node: cluster.report(node) for node in lab.gateways}
@@ -28,6 +29,10 @@ def test_overload_raises_no_alarm(tmp_path, overload_s):
         try:
             while time.monotonic() < ends_at:
                 assert not [alarm for node in first for alarm in cluster.failures(node)]
+                for node in first:
+                    reach = read_reach(lab.paths(node))
+                    assert not reach.alarms
+                    assert not reach.refused
                 time.sleep(POLL_S)
             assert machine.is_overloaded()
         finally:

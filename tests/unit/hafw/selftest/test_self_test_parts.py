@@ -5,11 +5,13 @@ import json
 import random
 import socket
 from ipaddress import ip_address
+from typing import Any
 
 import pytest
 
 from cluster.checksum import checksum
 from hafw.config.load import load_cluster
+from hafw.crypto.cipher import cipher_factory
 from hafw.errors import ConfigError
 from hafw.kernel.socket_filter import attach_filter
 from hafw.policy.compiler.compile import compile_policy
@@ -23,11 +25,16 @@ from hafw.selftest.wire import (
     TICKET,
     TICKET_OFFSETS,
     Diagnosis,
+    EncryptingCodec,
     Invite,
+    Marker,
     MessageCodec,
     Outcome,
     Query,
+    ReachInvite,
+    ReachOutcome,
     Sent,
+    parse_marker,
     probe_packet,
 )
 from tests.support.own_lab import FOLDER
@@ -39,6 +46,8 @@ MESSAGES = [
     Sent(7, 1500),
     Query(7),
     Outcome(7, frozenset((7, 8)), forwards=True),
+    ReachInvite(7, "lan", 4, "02:00:00:00:00:01", "00:00:5e:00:01:01", (bytes(4), bytes(16))),
+    ReachOutcome(7, frozenset((2, 4)), (bytes(4),)),
 ]
 
 
@@ -60,6 +69,7 @@ def test_without_the_key_nothing_changes(load):
     assert "self_test" not in ruleset(load(""))
     assert ruleset(load("self_test: {enabled: false, skip: [wan]}")) == ruleset(load(""))
     assert "self_test" in ruleset(load(ENABLED))
+    assert "spare_mac" not in load(ENABLED).model_dump_json()
     load("lease: {port: 7415}")
 
 
@@ -168,3 +178,26 @@ def test_the_filter_passes_only_the_tickets_of_the_most_rounds_that_can_run():
         for ticket in (999, tickets[0], 0, tickets[-1]):
             sender.send(TICKET.pack(ticket))
         assert [int.from_bytes(receiver.recv(4)) for _ in range(2)] == [tickets[0], tickets[-1]]
+
+
+def test_an_encrypted_message_hides_its_ticket_and_is_refused_if_cut():
+    options: dict[str, Any] = {
+        "make_cipher": cipher_factory(),
+        "draw_bytes": random.Random(1).randbytes,
+    }
+    sender = EncryptingCodec(bytes(32), cluster_id=1, node="gw1", **options)
+    receiver = EncryptingCodec(bytes(32), cluster_id=1, node="gw2", **options)
+    query = Query(0x12345678)
+    datagram = sender.encode("gw2", query)
+    assert TICKET.pack(query.ticket) in codec("gw1").encode("gw2", query)
+    assert TICKET.pack(query.ticket) not in datagram
+    assert receiver.decode(datagram) == ("gw1", query)
+    assert not any(receiver.decode(datagram[:length]) for length in range(len(datagram)))
+
+
+@pytest.mark.parametrize("address", [ip_address("192.0.2.2"), ip_address("2001:db8::2")])
+def test_only_a_whole_marker_is_parsed(address):
+    packet = probe_packet(address, address, 7416, 99, 128, marker=Marker.TO_DECOY)
+    assert parse_marker(packet) == (99, Marker.TO_DECOY)
+    assert not any(parse_marker(packet[:length]) for length in range(128))
+    assert parse_marker(bytes(128)) is None
