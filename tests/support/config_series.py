@@ -182,6 +182,7 @@ def _service_details(n):
         "self_test.skip": [["wan"], []][n - 1],
         "self_test.failover": n == 2,
         "self_test.routed": n == 1,
+        "self_test.spare_mac": n == 1,
         "self_test.port": 7420 + n,
         "self_test.probe_port": 7430 + n,
         "may_differ.sysctls": [f"net.ipv{2 + 2 * n}.neigh.default.gc_thresh3"],
