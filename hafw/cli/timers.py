@@ -17,6 +17,7 @@ from hafw.status.layout import paragraph
 
 if TYPE_CHECKING:
     from hafw.config.model import ClusterConfig
+    from hafw.config.sections import LeaseConfig
     from hafw.status.model import LinkRow, PeerRow, StatusTables
     from hafw.status.worst_case import Fault, MeasuredDelays, Votes
 
@@ -48,8 +49,8 @@ def timers(
 
     The calculation uses the round-trip times and the delays of the lease loop that the nodes
     currently measure. If you give a cluster.yaml as FILE, the command assumes a round-trip time
-    and contacts no daemon. The exit code is 1 if the timers are too short for each other or for
-    the network, and 0 otherwise.
+    and contacts no daemon. The exit code is 1 if the timers are too short for each other, for
+    the network or for a stall that has recently cost a lease, and 0 otherwise.
     """
     from hafw.config.load import load_installed_cluster
     from hafw.status.document import empty_tables
@@ -64,9 +65,10 @@ def timers(
         scope = find_scope(node, config_file)
         config = scope.config()
         status = collect(scope)
-        if rtt_ms is None and all(row["role"] == "witness" for row in status["nodes"]):
-            click.echo("warning: to use measured round trips, run this on a gateway", err=True)
     document = timers_document(config, status, rtt_ms)
+    on_witness = {row["role"] for row in status["nodes"]} == {"witness"}
+    if on_witness and rtt_ms is None and document["round_trip_source"] == "assumed":
+        click.echo("warning: to use measured round trips, run this on a gateway", err=True)
     if fmt == "json":
         click.echo(json.dumps(document, indent=2))
     elif fmt == "tsv":
@@ -89,9 +91,14 @@ def timers_document(
 
     `status` is the document of `hafwctl status`, or one without rows if nothing was measured.
     """
+    from cluster.lease.fitting import fitting_lease_ms
+    from hafw.status.verdict import newest_reports
     from hafw.status.worst_case import (
         ASSUMED_MS,
         MeasuredDelays,
+        move_round_trip,
+        needed_ms,
+        needs_distant_voter,
         profile_of,
         relations,
         round_trip_needed,
@@ -101,11 +108,25 @@ def timers_document(
     )
 
     votes = votes_of(config, status["lease"], status["peers"])
-    found = round_trip_needed(config, votes, worst_round_trips(status["peers"]))
+    reports = newest_reports(status) if status.get("reports") else []
+    trips = {row["of"]: row.get("round_trips_ms", {}) for row in reports}
+    trips |= worst_round_trips(status["peers"])
+    found = round_trip_needed(config, votes, trips)
     source = "measured" if found is not None and rtt_ms is None else "assumed"
     trip_ms = rtt_ms if rtt_ms is not None else ASSUMED_MS if found is None else found
     loop_ms = max((row["loop_p99_ms"] for row in status["lease"]), default=0.0)
-    measured = MeasuredDelays(trip_ms, loop_ms)
+    stalls = _stalls(status)
+    stall_ms = max((row["stall_ms"] for row in stalls if row["lost_lease"]), default=0)
+    move_ms = None
+    farthest = None
+    is_distant = _is_too_distant(config.lease, trip_ms)
+    if source == "measured":
+        move_ms = move_round_trip(config, votes, trips)
+        farthest = _voter_at(trip_ms, trips, config)
+        is_distant = needs_distant_voter(votes, reports)
+    measured = MeasuredDelays(trip_ms, loop_ms, move_ms, is_distant, stall_ms)
+    need_ms = max(needed_ms(config.lease, measured), config.lease.heartbeat_ms + stall_ms)
+    fits = need_ms <= config.lease.lease_ms
     return {
         "cluster": config.name,
         "profile": profile_of(config.lease),
@@ -113,7 +134,10 @@ def timers_document(
         "lease_ms": config.lease.lease_ms,
         "round_trip_ms": trip_ms,
         "round_trip_source": source,
+        "farthest_voter": farthest,
         "loop_ms": loop_ms,
+        "fitting_lease_ms": config.lease.lease_ms if fits else fitting_lease_ms(need_ms) or None,
+        "stalls": stalls,
         "relations": [
             {
                 "relation": relation.relation, "left_ms": _rounded(relation.left_ms),
@@ -121,7 +145,7 @@ def timers_document(
             }
             for relation in relations(config, measured)
         ],
-        "profiles": _profiles(config, measured, votes),
+        "profiles": _profiles(config, measured, votes, stalls),
         "round_trips": _round_trips(status),
         "voters_from": votes.source,
         "voters": [{"voter": name, "votes": name in votes.voting} for name in votes.members],
@@ -129,16 +153,59 @@ def timers_document(
     }  # fmt: skip
 
 
-def _profiles(config: ClusterConfig, measured: MeasuredDelays, votes: Votes) -> Rows:
+def _is_too_distant(lease: LeaseConfig, trip_ms: float) -> bool:
+    """Return True if these timers cannot keep a lease over this round trip."""
+    from cluster.lease.fitting import is_too_distant
+
+    return is_too_distant(trip_ms, heartbeat_ms=lease.heartbeat_ms, lease_ms=lease.lease_ms)
+
+
+def _voter_at(
+    trip_ms: float, trips: dict[str, dict[str, float]], config: ClusterConfig
+) -> str | None:
+    """Return the peer to which a gateway has measured this round trip."""
+    for name, node in config.nodes.items():
+        for peer, measured_ms in trips.get(name, {}).items():
+            if node.role == "gateway" and measured_ms == trip_ms:
+                return peer
+    return None
+
+
+def _stalls(status: StatusTables) -> Rows:
+    """Return a row for the worst recent stall of each node that had one."""
+    from hafw.status.condition_rows import stall_note_rows
+
+    rows = []
+    for note in stall_note_rows(status.get("notes", [])):
+        fields = note["fields"]
+        rows.append(
+            {
+                "node": fields["peer"], "stall_ms": fields["stall_ms"],
+                "lost_lease": fields["lost"], "age_s": fields["age_s"],
+                "fitting_lease_ms": fields["fitting_ms"] or None,
+            }
+        )  # fmt: skip
+    return rows
+
+
+def _profiles(config: ClusterConfig, measured: MeasuredDelays, votes: Votes, stalls: Rows) -> Rows:
     """Return a row for each timer profile: whether it fits, and its outage after a power cut."""
+    from msgspec.structs import replace
+
     from hafw.status.worst_case import PROFILES, needed_ms, profile_of, worst_cases
 
     own = profile_of(config.lease)
     every = {**PROFILES, **({} if own in PROFILES else {own: config.lease})}
     rows = []
+    gateways = [name for name, node in config.nodes.items() if node.role == "gateway"]
+    stall_ms = max((row["stall_ms"] for row in stalls if row["node"] in gateways), default=0)
     for name, lease in every.items():
-        power_cut = worst_cases(config.model_copy(update={"lease": lease}), measured, votes)[0]
-        need_ms = needed_ms(lease, measured)
+        delays = measured
+        if name != own:
+            is_distant = _is_too_distant(lease, measured.round_trip_ms)
+            delays = replace(measured, is_too_distant=is_distant)
+        power_cut = worst_cases(config.model_copy(update={"lease": lease}), delays, votes)[0]
+        need_ms = max(needed_ms(lease, measured), lease.heartbeat_ms + stall_ms)
         rows.append(
             {
                 "profile": name, "in_force": name == own, "heartbeat_ms": lease.heartbeat_ms,
@@ -178,18 +245,25 @@ def _fault_row(fault: Fault) -> dict[str, Any]:
 
 def _pretty(document: Document) -> str:
     """Format the timers document for a terminal."""
+    source = document["round_trip_source"]
+    if document["farthest_voter"]:
+        source += f", to {document['farthest_voter']}"
     parts = [
         _line(
             "",
             f"cluster {document['cluster']}: profile {document['profile']}, heartbeat "
             f"{document['heartbeat_ms']} ms, lease {document['lease_ms']} ms; round trip "
-            f"{_format_ms(document['round_trip_ms'])} ({document['round_trip_source']}), loop "
+            f"{_format_ms(document['round_trip_ms'])} ({source}), loop "
             f"delay {_format_ms(document['loop_ms'])}",
         )
         + _line("", f"voters ({document['voters_from']}): {_voters(document['voters'])}"),
         render(document["relations"], "pretty", title="relations"),
         render(document["profiles"], "pretty", title="profiles"),
     ]
+    if document["stalls"]:
+        parts.append(render(document["stalls"], "pretty", title="worst stalls, last week"))
+    if (fitting_ms := document["fitting_lease_ms"]) not in (None, document["lease_ms"]):
+        parts.append(_line("", f"The lease is too short: set lease.lease_ms to {fitting_ms}."))
     if document["round_trips"]:
         parts.append(render(document["round_trips"], "pretty", title="round trips, last minute"))
     lines = ["NOBODY FORWARDS FOR AT MOST\n"]

@@ -53,6 +53,7 @@ from hafw.ipc.messages import (
     decode_syncd,
     encode,
     has_conditions,
+    has_incidents,
 )
 from hafw.ipc.untrusted import sanitized
 from hafw.paths import NodePaths
@@ -161,6 +162,8 @@ class LocalClient:
         self._paths = paths
         self._keeps = keeps
         self._kept: _RequestSocket | None = None
+        self._knows_incidents = False
+        """True if hafw-leased's last answer showed that it may be asked for incidents."""
 
     def close(self) -> None:
         """Close the socket that is kept for reuse, if there is one."""
@@ -267,8 +270,15 @@ class LocalClient:
         return await self._ask_async(self._resync_question(), ASK_S)
 
     async def ask_leased_async(self, timeout_s: float = ASK_S) -> LeasedStatus | Unavailable:
-        """Return the status of hafw-leased, in asyncio."""
-        return await self._ask_status_async(self._leased_question(), timeout_s)
+        """Return the status of hafw-leased with its stalls and takeovers, in asyncio."""
+        question = self._leased_question()
+        if not self._knows_incidents:
+            answer = await self._ask_status_async(question, timeout_s)
+            if not has_incidents(answer):
+                return answer
+        answer = await self._ask_async(question.with_incidents(), timeout_s)
+        self._knows_incidents = has_incidents(answer)
+        return answer
 
     async def ask_syncd_async(self, timeout_s: float = ASK_S) -> SyncdStatus | Unavailable:
         """Return the status of hafw-syncd, in asyncio."""
@@ -425,6 +435,11 @@ class _Question(msgspec.Struct, Generic[Answer], frozen=True):
     def with_conditions(self) -> _Question[Answer]:
         """Return this request for a status as one that asks for the conditions as well."""
         return msgspec.structs.replace(self, datagram=encode(StatusRequest(conditions=True)))
+
+    def with_incidents(self) -> _Question[Answer]:
+        """Return this request for a status as one that asks for conditions and incidents."""
+        request = StatusRequest(conditions=True, incidents=True)
+        return msgspec.structs.replace(self, datagram=encode(request))
 
     def decode(self, datagram: bytes) -> Answer | None:
         """Decode a datagram; return None if it is not an answer of the expected type."""

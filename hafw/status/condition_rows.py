@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from hafw.conditions import Condition
 from hafw.conditions.catalogue import FROM_LEASED, UNFIT
+from hafw.conditions.leased import NODE_STALLED
 from hafw.conditions.model import UNCLASSIFIED, accept, received
 from hafw.ipc.messages import LeasedStatus
 from hafw.status.model import AlarmRow, ConditionColumns, NoteRow, ProblemRow, ReportRow
@@ -34,6 +35,17 @@ def alarm_row(node: str, source: str, alarm: Condition) -> AlarmRow:
 def note_row(node: str, source: str, note: Condition) -> NoteRow:
     """Return a row of the table ``notes``."""
     return {"node": node, "source": source, "note": str(note), **condition_columns(note)}
+
+
+def stall_note_rows(notes: list[NoteRow]) -> list[NoteRow]:
+    """Return one note for each node that has stalled, preferring the node's own."""
+    found: dict[str, NoteRow] = {}
+    for row in notes:
+        if row.get("code") == NODE_STALLED.code:
+            stalled = str(row["fields"]["peer"])
+            if stalled not in found or row["node"] == stalled:
+                found[stalled] = row
+    return list(found.values())
 
 
 def problem_row(scope: str, condition: Condition, source: str = "") -> ProblemRow:

@@ -15,7 +15,7 @@ from hafw.human import format_epoch
 from hafw.ipc.messages import GroupLeaseStatus, LeasedStatus, RaftStatus
 from hafw.status.condition_rows import condition_of, headline
 from hafw.status.model import ProblemRow
-from hafw.status.takeovers import takeover_reason, with_fault
+from hafw.status.takeovers import find_takeover, stall_reason, takeover_reason, with_fault
 
 REASON_WAIT_S = 2.5
 """How long a move waits for Raft's history to say that it was planned."""
@@ -187,6 +187,8 @@ class MoveLog:
         self._own_id = config.nodes[node].id
         self._names = {group.index: name for name, group in config.groups.items()}
         self._logged: dict[int, _Logged] = {}
+        self._explained: dict[int, int] = {}
+        """For each group, the last epoch whose stall needs no line of its own."""
 
     def update(
         self, leased: LeasedStatus, raft: RaftStatus | None, *, now: float
@@ -198,10 +200,23 @@ class MoveLog:
                 continue
             if logged := self._logged.get(group.group):
                 events += self._follow(logged, group, leased, raft, now)
+                events += self._late_stall(group.group, logged.epoch, leased)
             elif group.holder_id:
                 self._logged[group.group] = _Logged(group.holder_id, group.epoch)
+                self._explained[group.group] = group.epoch
                 events.append(self._holder(group))
         return events
+
+    def _late_stall(self, group: int, epoch: int, leased: LeasedStatus) -> Iterator[LogEvent]:
+        """Yield a line for the stall that led to an epoch, unless a failover has named it."""
+        takeover = find_takeover(leased, group, epoch)
+        if takeover is None or not takeover.stall_ms or self._explained[group] == epoch:
+            return
+        self._explained[group] = epoch
+        name = self._names[group]
+        message = f"group {name}: the lease ended because {stall_reason(self._config, takeover)}"
+        facts: dict[str, object] = {"group": name, "epoch": format_epoch(epoch)}
+        yield LogEvent("warning", "stall_learnt", facts | {"message": message})
 
     def _follow(
         self,
@@ -286,13 +301,17 @@ class MoveLog:
         old = self._config.node_name(from_id)
         new = self._config.node_name(to_id)
         planned = record is not None and record.planned
-        if record is not None and (planned or record.from_id == from_id):
+        takeover = find_takeover(leased, group.group, epoch)
+        if takeover and takeover.stall_ms and not planned:
+            self._explained[group.group] = epoch
+            why = stall_reason(self._config, takeover)
+        elif record is not None and (planned or record.from_id == from_id):
             why = record.why
         else:
             if from_id == self._own_id:
                 why = f"{old} has released or lost its lease"
             else:
-                why = takeover_reason(self._config, leased, from_id)
+                why = takeover_reason(self._config, leased, from_id, takeover)
             why = with_fault(why, self._config, group, leased, from_id)
         kind = "switchover" if planned else "failover"
         message = f"group {name}: {kind} from {old} to {new}: {why}"

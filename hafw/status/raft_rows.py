@@ -12,6 +12,7 @@ from hafw.human import format_epoch
 from hafw.ipc.messages import LeasedStatus, RaftStatus
 from hafw.membership.voters import describe_change
 from hafw.status.model import MoveRow, RaftRow
+from hafw.status.takeovers import with_corrections
 
 
 class MemberRow(TypedDict):
@@ -184,6 +185,7 @@ def history_rows(config: ClusterConfig, state: State) -> list[MoveRow]:
 
     The row of a damping has the damped node in ``from``, and no epoch.
     """
+    state = with_corrections(state)
     moves: list[MoveRow] = [
         {
             "when": _iso_time(move.at_s),
@@ -216,7 +218,8 @@ def last_move_rows(config: ClusterConfig, node: str, raft: RaftStatus) -> list[M
 
     Moves are ordered by epoch, because two quick takeovers may be recorded out of order.
     """
-    history = sorted(decode_state(raft.state).history, key=lambda move: move.epoch)
+    state = with_corrections(decode_state(raft.state))
+    history = sorted(state.history, key=lambda move: move.epoch)
     moves = {move.group: move for move in history}
     return [
         {

@@ -1,26 +1,122 @@
-"""Explain why a group was taken over, for the log and the history. Pure."""
+"""Explain takeovers and stalls, for the log, the history and the status. Pure."""
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from cluster.lease.damping import NO_UPSTREAM
+from cluster.lease.fitting import fitting_lease_ms
+from cluster.raft.state import DampedNode, MoveRecord, RecordDamped, State
+from hafw.conditions import Condition
+from hafw.conditions.leased import NODE_STALLED
 from hafw.config.model import ClusterConfig
-from hafw.ipc.messages import (
-    GroupLeaseStatus,
-    LeasedStatus,
-)
+from hafw.human import epoch_node, format_ago_s
+from hafw.ipc.messages import GroupLeaseStatus, LeasedStatus, TakeoverStatus
+
+CORRECTION = 1_000_000
+"""A `DampedNode` with at least this many losses is no damping, but a new reason for a move.
+
+Older members could not apply a new Raft command (ADR 0070).
+"""
 
 
-def takeover_reason(config: ClusterConfig, leased: LeasedStatus, from_id: int) -> str:
-    """Guess why this node took a group over from `from_id`, by whether that node is reachable."""
+def find_takeover(leased: LeasedStatus, group: int, epoch: int) -> TakeoverStatus | None:
+    """Return what hafw-leased knows about the beginning of a group's epoch."""
+    for takeover in leased.takeovers:
+        if (takeover.group, takeover.epoch) == (group, epoch):
+            return takeover
+    return None
+
+
+def takeover_reason(
+    config: ClusterConfig,
+    leased: LeasedStatus,
+    from_id: int,
+    takeover: TakeoverStatus | None = None,
+) -> str:
+    """Say why a group was taken over from `from_id`, as far as there is evidence."""
     if from_id == 0:
         return "no previous holder is known"
+    if takeover and takeover.stall_ms and takeover.from_id == from_id:
+        return stall_reason(config, takeover)
     if from_id == leased.node_id:
         return "claimed again by its holder"
     peer = next((peer for peer in leased.peers if peer.node_id == from_id), None)
     name = config.node_name(from_id)
     if peer is None or not peer.alive:
         return f"{name} is silent on every link and segment"
-    return f"{name} released it and is reachable"
+    if takeover and takeover.from_id == from_id:
+        if takeover.released:
+            return f"{name} released it and is reachable"
+        return f"{name} did not renew its lease in time"
+    if takeover and not takeover.from_id and epoch_node(takeover.epoch) == leased.node_id:
+        return f"the nodes have restarted since {name} held it"
+    return f"{name} has released or lost its lease"
+
+
+def stall_reason(config: ClusterConfig, takeover: TakeoverStatus) -> str:
+    """Name the stall that caused a takeover, and the lease that would have outlasted it."""
+    fitting_ms = fitting_lease_ms(takeover.stall_ms + config.lease.heartbeat_ms)
+    lease = f"a lease_ms of {fitting_ms}" if fitting_ms else "no lease"
+    name = config.node_name(takeover.from_id)
+    return f"{name} stalled for {takeover.stall_ms} ms; {lease} outlasts that"
+
+
+def stall_notes(config: ClusterConfig, leased: LeasedStatus) -> list[Condition]:
+    """Return a note for each node that has stalled recently."""
+    return [
+        NODE_STALLED(
+            peer=config.node_name(stall.node_id),
+            stall_ms=stall.length_ms,
+            lost=stall.lost,
+            age_s=round(stall.age_s),
+            text=format_ago_s(stall.age_s),
+            count=stall.count if stall.count > 1 else 0,
+            fitting_ms=fitting_lease_ms(stall.length_ms + config.lease.heartbeat_ms),
+        )
+        for stall in leased.stalls
+    ]
+
+
+def stall_corrections(
+    config: ClusterConfig, leased: LeasedStatus, state: State
+) -> list[RecordDamped]:
+    """Return Raft commands for our takeovers whose record does not name their stall yet.
+
+    A long stall is known only when the node resumes, after the takeover has been recorded.
+    """
+    commands = []
+    for move in with_corrections(state).history:
+        group = config.groups.get(move.group)
+        if group is None or move.planned or move.to_id != leased.node_id:
+            continue
+        takeover = find_takeover(leased, group.index, move.epoch)
+        if takeover is None or not takeover.stall_ms or takeover.from_id != move.from_id:
+            continue
+        why = stall_reason(config, takeover)
+        if replace(move, why=why) != move:
+            losses = CORRECTION + takeover.stall_ms  # Raft refuses a repeat of the same number.
+            record = DampedNode(move.group, move.from_id, losses, move.at_s, why)
+            commands.append(RecordDamped(record))
+    return commands
+
+
+def with_corrections(state: State) -> State:
+    """Return the state with each correction applied to its move, and with only real dampings."""
+    reasons = {}
+    dampings = []
+    for record in state.damped:
+        if record.losses >= CORRECTION:
+            reasons[record.group, record.node_id, record.at_s] = record.why
+        else:
+            dampings.append(record)
+    if not reasons:
+        return state
+    history: list[MoveRecord] = []
+    for move in state.history:
+        why = reasons.get((move.group, move.from_id, move.at_s), move.why)
+        history.append(replace(move, why=why))
+    return replace(state, history=tuple(history), damped=tuple(dampings))
 
 
 def with_fault(

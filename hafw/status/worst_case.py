@@ -15,7 +15,7 @@ from cluster.lease.candidacy import UNSYNCED_LEASES
 from cluster.lease.handover import POSITION_BEATS, SYNCD_SILENT_MS
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import DRIFT, LEASE_MS_MAX, LONG_LEASE_MS_MAX, LeaseConfig
-from hafw.status.model import LeaseRow, PeerRow
+from hafw.status.model import LeaseRow, PeerRow, ReportRow
 
 PROFILES = {
     "default": LeaseConfig(),
@@ -35,6 +35,18 @@ class MeasuredDelays(msgspec.Struct, frozen=True):
 
     round_trip_ms: float
     loop_ms: float = 0.0
+    move_trip_ms: float | None = None
+    """The round trip that a hand-over needs, in which the old holder votes too, if known."""
+    is_too_distant: bool = False
+    """True if a gateway that loses one voter could not keep a lease with the others."""
+    stall_ms: float = 0.0
+    """The longest recent stall that has cost a gateway its lease."""
+
+    def for_moves(self) -> MeasuredDelays:
+        """Return the delays that apply while all voters are present."""
+        if self.move_trip_ms is None:
+            return self
+        return MeasuredDelays(self.move_trip_ms, self.loop_ms)
 
 
 class OutageTerm(msgspec.Struct, frozen=True):
@@ -152,6 +164,29 @@ def round_trip_needed(
     return worst
 
 
+def move_round_trip(
+    config: ClusterConfig, votes: Votes, measured: Mapping[str, Mapping[str, float]]
+) -> float | None:
+    """Return the worst round trip from a gateway to another, or to its nearest majority."""
+    gateways = {name for name, node in config.nodes.items() if node.role == "gateway"}
+    trips_ms: list[float] = []
+    for node in gateways & measured.keys():
+        heard = measured[node]
+        nearest_ms = sorted(heard[peer] for peer in votes.voting & heard.keys())
+        trips_ms += nearest_ms[: votes.majority - 1]
+        trips_ms += [heard[peer] for peer in gateways & heard.keys()]
+    return max(trips_ms, default=None)
+
+
+def needs_distant_voter(votes: Votes, reports: Iterable[ReportRow]) -> bool:
+    """Return True if the loss of one voter would leave a gateway too few timely votes."""
+    for report in reports:
+        distant = votes.voting.intersection(report.get("distant_voters", ()))
+        if distant and len(distant) >= votes.spare:
+            return True
+    return False
+
+
 def needed_ms(lease: LeaseConfig, measured: MeasuredDelays) -> float:
     """Return the shortest lease that a holder can renew in time if one round trip is lost."""
     return lease.heartbeat_ms + 2 * measured.round_trip_ms + measured.loop_ms
@@ -161,7 +196,8 @@ def relations(config: ClusterConfig, measured: MeasuredDelays) -> list[Relation]
     """Return the inequalities that the lease timers must satisfy, with their values."""
     lease = config.lease
     beats = 4 if config.quorum == "two-node" else 3
-    return [
+    moving = measured.for_moves()
+    found = [
         Relation(
             f"heartbeat_ms * {beats} <= lease_ms", lease.heartbeat_ms * beats, lease.lease_ms
         ),
@@ -172,14 +208,18 @@ def relations(config: ClusterConfig, measured: MeasuredDelays) -> list[Relation]
         ),
         Relation(
             "worst planned move <= lease left to the old node (else packets may be lost)",
-            sum(term.ms for term in _hand_over(config, measured)),
-            _accept_left_ms(config, measured),
+            sum(term.ms for term in _hand_over(config, moving)),
+            _accept_left_ms(config, moving),
         ),
         Relation("lease_ms <= longest lease of this release", lease.lease_ms, LONG_LEASE_MS_MAX),
         Relation(
             "longest lease <= restart wait of a voter", lease.longest_ms, lease.restart_wait_ms
         ),
     ]
+    if measured.stall_ms:
+        stalled_ms = lease.heartbeat_ms + measured.stall_ms
+        found.append(Relation("heartbeat_ms + stall <= lease_ms", stalled_ms, lease.lease_ms))
+    return found
 
 
 def _claim(measured: MeasuredDelays) -> tuple[OutageTerm, ...]:
@@ -305,15 +345,22 @@ def _needed_to_recover(config: ClusterConfig, votes: Votes) -> str:
     )
 
 
-def _other_voter_lost(until: str) -> Fault:
-    """Return the outage if a BACKUP or the witness fails."""
+def _other_voter_lost(lease: LeaseConfig, measured: MeasuredDelays, until: str) -> Fault:
+    """Return the outage if a BACKUP or the witness fails (`Proposer.needs_epoch`)."""
     note = "the ACTIVE node cannot renew its lease" if until else "nothing moves"
-    return Fault("a BACKUP or the witness lost", (), 0.0, note, until)
+    trip_ms = measured.round_trip_ms
+    begins_ms = lease.heartbeat_ms + max(lease.lease_ms / 2, trip_ms)
+    gap_ms = begins_ms + 2 * trip_ms + measured.loop_ms - lease.lease_ms * (1 - DRIFT)
+    why = "a new claim outlasts the lease, if the remaining voter has restarted since the last one"
+    terms = (OutageTerm(gap_ms, why),) if gap_ms > 0 else ()
+    return Fault("a BACKUP or the witness lost", terms, 0.0, note, until)
 
 
 def worst_cases(config: ClusterConfig, measured: MeasuredDelays, votes: Votes) -> list[Fault]:
     """Return the worst-case outage for each kind of fault, the common faults first."""
     until = _needed_to_recover(config, votes)
+    if not until and measured.is_too_distant and config.quorum != "two-node":
+        until = "the lost node is back: the other votes come too late for this lease"
     lease = config.lease
     trip = measured.round_trip_ms
     voters_hold = OutageTerm(
@@ -323,10 +370,12 @@ def worst_cases(config: ClusterConfig, measured: MeasuredDelays, votes: Votes) -
         trip, "the last renewal in flight, and the refusal of the voter that received it last"
     )
     claim = _claim(measured)
-    hand_over = _hand_over(config, measured)
+    moving = measured.for_moves()
+    hand_over = _hand_over(config, moving)
+    fastest_move = 2.5 * moving.round_trip_ms
     fastest = 2 * trip
     loads_lengthen = config.quorum != "two-node" and lease.lease_ms <= LEASE_MS_MAX
-    accept_ms = max(0.0, _accept_left_ms(config, measured))
+    accept_ms = max(0.0, _accept_left_ms(config, moving))
     return [
         Fault(
             "power cut or freeze of the ACTIVE node",
@@ -354,13 +403,13 @@ def worst_cases(config: ClusterConfig, measured: MeasuredDelays, votes: Votes) -
         Fault(
             "a segment of the ACTIVE node loses its carrier",
             (OutageTerm(measured.loop_ms, "loop delay of the ACTIVE node"), *hand_over),
-            trip / 2 + fastest,
+            fastest_move,
             "if another node is synced and has carrier there; otherwise the group stays",
         ),
         Fault(
             "planned move, drain",
             hand_over,
-            trip / 2 + fastest,
+            fastest_move,
             f"no packet is lost as long as this is below {accept_ms:.0f} ms, during which the "
             "old node still accepts packets in flight; later packets may be lost. The move is "
             "cancelled if syncd does not report its position in time",
@@ -368,12 +417,12 @@ def worst_cases(config: ClusterConfig, measured: MeasuredDelays, votes: Votes) -
         Fault(
             "hafw-syncd of the ACTIVE node stays silent",
             hand_over[1:-1],
-            trip / 2 + fastest,
+            fastest_move,
             f"after {SYNCD_SILENT_MS / 1000:.0f} s in which it forwards as before",
         ),
         *((_during_a_load(late, claim, fastest, until),) if loads_lengthen else ()),
         _PATH_LOST,
-        _other_voter_lost(until),
+        _other_voter_lost(lease, measured, until),
         *_partition(config),
         _cold_start(config, claim, fastest),
     ]

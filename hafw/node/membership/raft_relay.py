@@ -50,7 +50,7 @@ from hafw.node.runtime.component import (
     Component,
 )
 from hafw.paths import NodePaths
-from hafw.status.takeovers import takeover_reason, with_fault
+from hafw.status.takeovers import find_takeover, stall_corrections, takeover_reason, with_fault
 
 _state_of = lru_cache(maxsize=1)(decode_state)
 
@@ -77,7 +77,8 @@ def unrecorded_takeovers(
             default=None,
         )
         from_id = 0 if before is None else before.to_id
-        why = takeover_reason(config, leased, from_id)
+        takeover = find_takeover(leased, group.group, group.epoch)
+        why = takeover_reason(config, leased, from_id, takeover)
         if from_id != leased.node_id:
             why = with_fault(why, config, group, leased, from_id)[:120]
         found.append(
@@ -158,6 +159,7 @@ class RaftRelay(Component):
         self._file_error = ""
         self._sent: object = None
         self._recorded: object = None
+        self._corrected: object = None
         self.mover = MovePlanner(config, node)
         self._damped: list[DampedStatus] | None = None
         self._unrecorded_dampings: list[RecordDamped] = []
@@ -177,6 +179,7 @@ class RaftRelay(Component):
         self._recorded = None if takes else inputs
         for taken in takes:
             await self._raft.propose_async(taken)  # If this fails, the next poll retries.
+        await self._record_stalls(leased, raft)
         if self._unrecorded_dampings or leased.damped != self._damped:
             await self._record_dampings(leased, raft)
         state = _state_of(raft.state)
@@ -206,6 +209,17 @@ class RaftRelay(Component):
     def counters(self) -> dict[str, int]:
         """Return how many automatic moves were made, and how many refused."""
         return {"moves_made": self.moved, "moves_refused": self.refused}
+
+    async def _record_stalls(self, leased: LeasedStatus, raft: RaftStatus) -> None:
+        """Propose stalls as the reasons of recorded takeovers, until Raft has decided on them."""
+        inputs = raft.state, leased.takeovers
+        if raft.read_only or inputs == self._corrected:
+            return
+        for correction in stall_corrections(self._config, leased, _state_of(raft.state)):
+            reply = await self._raft.propose_async(correction)
+            if not isinstance(reply, ProposeReply) or not reply.known or reply.again:
+                return
+        self._corrected = inputs
 
     async def _record_dampings(self, leased: LeasedStatus, raft: RaftStatus) -> None:
         """Propose the dampings in the groups held here, until Raft has decided on them.

@@ -357,7 +357,10 @@ def test_sync_status_on_the_active_machine_fails_if_its_peer_cannot_take_over(cl
 
 
 def test_timers_on_the_witness_warn_that_they_use_no_measurements(cluster):
-    assert "run this on a gateway" in hafwctl("timers", machine="wit").stderr
+    wait_for(
+        "the witness uses the gateways' round trips",
+        lambda: "(measured, to " in hafwctl("timers", machine="wit").stdout,
+    )
     assert not hafwctl("timers", machine=cluster.active()).stderr
 
 

@@ -98,7 +98,7 @@ def test_the_history_names_the_fault_of_the_old_holder():
 
 def test_why_is_what_this_node_hears():
     (alive,) = unrecorded_takeovers(CONFIG, took("gw2", NEXT), raft("gw2"))
-    assert alive.move.why == "gw1 released it and is reachable"
+    assert alive.move.why == "gw1 has released or lost its lease"
     (anew,) = unrecorded_takeovers(CONFIG, took("gw1", NEXT), raft("gw1"))
     assert anew.move.why == "claimed again by its holder"
     empty = with_state("gw1", structs.replace(ASSIGNMENT, history=()))

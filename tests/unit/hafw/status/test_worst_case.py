@@ -130,6 +130,7 @@ def test_of_a_file_it_needs_no_daemon_and_no_root(tmp_path):
     assert set(told) == {
         "cluster", "profile", "heartbeat_ms", "lease_ms", "round_trip_ms", "round_trip_source",
         "loop_ms", "relations", "profiles", "round_trips", "voters_from", "voters", "worst_cases",
+        "farthest_voter", "fitting_lease_ms", "stalls",
     }  # fmt: skip
     assert [row["profile"] for row in told["profiles"] if row["in_force"]] == ["default"]
     own = tmp_path / "cluster.yaml"

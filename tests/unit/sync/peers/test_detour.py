@@ -343,3 +343,18 @@ def test_a_detour_outlasts_a_change_of_the_segments_unless_its_own_goes():
     assert LAN not in (two.over(), *two[1].asked_over)
     two.run(1, no_links)
     assert two.over() == WAN
+
+
+def test_the_links_are_blamed_for_a_cut_but_not_for_a_stall():
+    two = Two()
+    two.run(10)
+    two.stopped = {1}
+    two.run(0.75)
+    two.stopped = set()
+    for _ in range(100):
+        two.run(BEACON_S)
+        assert not two[1].is_proven(2)
+        assert not two[2].is_proven(1)
+    two.run(1, no_links)
+    assert two[1].is_proven(2)
+    assert two[2].is_proven(1)
