@@ -11,7 +11,7 @@ from hafw.attraction.observed import AttractionState
 from hafw.conditions import Condition
 from hafw.ipc.messages import LeasedStatus, PolicyFacts, RaftStatus, SyncdStatus
 from hafw.status.model import DaemonState
-from hafw.status.report import NodeReport, TrafficReport
+from hafw.status.report import LinkEnds, NodeReport, TrafficReport
 
 
 class DaemonFacts(msgspec.Struct, frozen=True):
@@ -67,6 +67,9 @@ class HostFacts(msgspec.Struct, frozen=True):
     mtus: dict[str, int] = msgspec.field(default_factory=dict)
     witness_hash: str = ""
     """`cluster_hash` without `on_role`; empty if the file has no such commands."""
+    underlay: dict[str, str] = msgspec.field(default_factory=dict)
+    tunnels: list[LinkEnds] = msgspec.field(default_factory=list)
+    """`underlay` and `tunnels` come from `hafw.status.underlay`."""
 
 
 class PeerReportFacts(msgspec.Struct, frozen=True):

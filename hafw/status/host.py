@@ -21,6 +21,7 @@ from hafw.kernel.device_list import index_of, mac_of, mtu_of, read_devices
 from hafw.kernel.routes import MAIN_TABLE, KernelRoute, read_routes
 from hafw.kernel.rules import RoutingRule, read_rules
 from hafw.status.facts import HostFacts
+from hafw.status.underlay import read_underlay
 from hafw.version import running_version
 
 TABLES_MAX = 8
@@ -76,9 +77,10 @@ class HostReader:
             for name, device in devices.items()
             if device not in routed and (mac := mac_of(device))
         }
+        underlay, tunnels = read_underlay(node) if node.role == "gateway" else ({}, [])
         return HostFacts(
             self._release, self._cluster_hash, self._cluster_file, words, defaults, sizes, macs,
-            mtus, witness_hash=self._witness_hash,
+            mtus, witness_hash=self._witness_hash, underlay=underlay, tunnels=tunnels,
         )  # fmt: skip
 
     def _tables_of_segments(self) -> set[int]:

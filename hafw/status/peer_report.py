@@ -14,22 +14,25 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from datetime import datetime
-from ipaddress import IPv4Address, IPv6Address
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import get_args
 
 from msgspec.structs import replace
 
 from hafw.conditions import Condition
 from hafw.conditions.catalogue import FROM_PEER, UNFIT
+from hafw.conditions.fields import is_valid
 from hafw.conditions.model import FAILURE, UNCLASSIFIED, WARNING, Subject, accept, received
 from hafw.config.fields import NAME_PATTERN
 from hafw.config.model import ClusterConfig
-from hafw.config.sections import Comparable
+from hafw.config.sections import Comparable, NodeConfig
 from hafw.ipc.untrusted import sanitized
 from hafw.status.report import (
+    TUNNELS_MAX,
     BalanceReport,
     FastPathReport,
     GroupReport,
+    LinkEnds,
     NodeReport,
     PeerEndpoint,
     ProblemReport,
@@ -93,6 +96,8 @@ def accept_report(config: ClusterConfig, sender_id: int, packed: bytes) -> NodeR
         mtus={name: mtu for name, mtu in report.mtus.items() if _NAME.fullmatch(name) and mtu > 0},
         problems=[_problem(report.node, problem) for problem in report.problems],
         unfit_conditions=received(report.unfit, report.unfit_conditions, UNFIT),
+        acknowledged=[accept(warning, "", FROM_PEER) for warning in report.acknowledged],
+        tunnels=[ends for ends in report.tunnels[:TUNNELS_MAX] if _is_tunnel(sender, ends)],
         problem_count=max(report.problem_count, 0),
         endpoints=[peer for peer in report.endpoints if _is_endpoint(config, peer)],
         drills=[drill for drill in report.drills if _is_drill(drill)],
@@ -155,6 +160,15 @@ def _is_endpoint(config: ClusterConfig, peer: PeerEndpoint) -> bool:
     return False
 
 
+def _is_tunnel(sender: NodeConfig, ends: LinkEnds) -> bool:
+    """Return True if a reported tunnel is a link of its sender, with valid addresses and ports."""
+    has_ports = all(0 <= port < 1 << 16 for port in (ends.local_port, ends.remote_port))
+    if ends.link in sender.links and has_ports and is_valid("address", ends.remote):
+        with suppress(ValueError):
+            return ip_address(ends.local).version == ip_address(ends.remote).version
+    return False
+
+
 def _is_drill(drill: dict[str, str]) -> bool:
     """Return True if a reported drill has all keys and a valid time."""
     if not drill.keys() >= _DRILL_KEYS:
@@ -182,8 +196,8 @@ def _fraction(number: float) -> float:
 
 def _fast_path(figures: FastPathReport | None) -> FastPathReport | None:
     """Return a peer's figures of the fast path, or None if they are out of range."""
-    is_valid = figures is not None and figures.flows >= 0 and 0 <= (figures.percent or 0) <= 100
-    return figures if is_valid else None
+    in_range = figures is not None and figures.flows >= 0 and 0 <= (figures.percent or 0) <= 100
+    return figures if in_range else None
 
 
 def _traffic(traffic: TrafficReport) -> TrafficReport | None:

@@ -20,6 +20,17 @@ from hafw.ipc.messages import EngineStatus
 
 REPORT_BYTES = 8192
 """The largest size of an encoded report. `encode_report` says what is left out to fit."""
+TUNNELS_MAX = 8
+
+
+class LinkEnds(msgspec.Struct, frozen=True, array_like=True):
+    """The addresses and UDP ports that a link's packets have on the wire."""
+
+    link: str
+    local: str
+    local_port: int
+    remote: str
+    remote_port: int
 
 
 class PeerEndpoint(msgspec.Struct, frozen=True, array_like=True):
@@ -172,6 +183,12 @@ class NodeReport(_Part, frozen=True):
     """The notifications that have been delivered (`hafw.notifications.outbox`)."""
     answers_relay_probes: bool = False
     """True if the node has routed segments, and its release returns the probes of tunnels."""
+    underlay: dict[str, str] = {}
+    """The interface that carries each VLAN or tunnel among the node's links and segments."""
+    tunnels: list[LinkEnds] = []
+    """The ends of the tunnels that are links."""
+    acknowledged: list[Condition] = []
+    """The warnings that cluster.yaml hides. They still count for the table ``survival``."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -182,7 +199,8 @@ def encode_report(report: NodeReport) -> bytes:
     """Encode a report in at most `REPORT_BYTES`.
 
     A report that is too long loses the text of its routes first, then the owners of balanced
-    groups, then the reasons in `attraction`, then problems. Hashes and counts stay.
+    groups, then the reasons in `attraction`, then `underlay`, then problems. Hashes and counts
+    stay.
     """
     packed = _encoder.encode(report)
     if len(packed) > REPORT_BYTES and report.routes is not None:
@@ -196,6 +214,9 @@ def encode_report(report: NodeReport) -> bytes:
             packed = _encoder.encode(report)
     if len(packed) > REPORT_BYTES:
         report = msgspec.structs.replace(report, groups=[*map(_without_texts, report.groups)])
+        packed = _encoder.encode(report)
+    if len(packed) > REPORT_BYTES:
+        report = msgspec.structs.replace(report, underlay={})
         packed = _encoder.encode(report)
     while len(packed) > REPORT_BYTES and report.problems:
         report = msgspec.structs.replace(report, problems=report.problems[:-1])
@@ -236,7 +257,7 @@ def _without_unreadable_fields(packed: bytes) -> bytes:
     `accept` then shows the sentence of a condition that needs the field. Raises MsgspecError.
     """
     report = msgspec.msgpack.decode(packed, type=dict[str, msgspec.Raw])
-    for key in report.keys() & {"problems", "unfit_conditions"}:
+    for key in report.keys() & {"problems", "unfit_conditions", "acknowledged"}:
         conditions = msgspec.msgpack.decode(report[key], type=list[dict[str, msgspec.Raw]])
         for condition in conditions:
             if "fields" in condition:
@@ -269,6 +290,7 @@ def change_checksum(report: NodeReport) -> int:
         unfit=[],
         unfit_conditions=[],
         problems=[],
+        acknowledged=[Condition(warning.code) for warning in report.acknowledged],
         balance={name: _zero_or_nonzero(group) for name, group in report.balance.items()},
     )
     unfit = [reason.identity for reason in received(report.unfit, report.unfit_conditions)]

@@ -47,6 +47,8 @@ def own_report(
         sizes=facts.host.sizes,
         macs=facts.host.macs,
         mtus=facts.host.mtus,
+        underlay=facts.host.underlay,
+        tunnels=facts.host.tunnels,
         drills=facts.drills,
         problems=[_problem(facts.node, row) for row in problems[:PROBLEMS_MAX]],
         traffic=facts.traffic,

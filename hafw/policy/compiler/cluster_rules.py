@@ -6,7 +6,8 @@ first_packets   Drops new flows during a handover, and writes group and node int
 forward         Before the policy's rules: selects conntrack events
                 (`hafw.policy.compiler.event_masks`), accepts established flows, and drops packets
                 that are untracked, invalid, or new and not sent to a group.
-to_own_mac      Drops packets of another gateway's flows, even established ones.
+to_own_mac      Drops packets of another gateway's flows, even established ones. The senders
+                of other packets are recorded (`hafw.policy.compiler.sightings`).
 input           Drops new flows that reach a VIP on the wrong interface. Invalid packets to a
                 VIP go to `hafw.policy.compiler.vip_rules`. A flow that ends here is local: its
                 mark is cleared, so it is never replicated.
@@ -141,9 +142,9 @@ def _drop_other_gateways_flows(table: TableWriter, site: GatewayView) -> None:
     """
     table.chain(TO_OWN_MAC)
     not_ours = ct_mark_is(OWNER_MASK, site.node.id << OWNER_SHIFT, "!=")
-    table.rule("forward", not_ours, iifname("@unforwarded"), jump(TO_OWN_MAC))
+    table.rule("forward", iifname("@unforwarded"), jump(TO_OWN_MAC))
     for group in sorted(site.cluster.groups.values(), key=lambda group: group.index):
-        matches = [ct_mark_is(GROUP_MASK, group.index << GROUP_SHIFT)]
+        matches = [not_ours, ct_mark_is(GROUP_MASK, group.index << GROUP_SHIFT)]
         if group.is_balanced:
             tag = int.from_bytes(dispatch_tag(site.cluster, group))
             matches.append(payload_bits("ll", *DISPATCH_TAG_BITS, tag, "!="))

@@ -55,6 +55,7 @@ from hafw.policy.compiler.peer_access import add_peer_access_rules
 from hafw.policy.compiler.route_checks import add_route_checks
 from hafw.policy.compiler.rule import add_synproxy_ack_rules, log_statements
 from hafw.policy.compiler.self_test import accept_probes
+from hafw.policy.compiler.sightings import record_own_mac_senders, record_tunnel_ends
 from hafw.policy.compiler.sync_classes import add_sync_class_chains
 from hafw.policy.compiler.untracked import add_notrack_rules
 from hafw.policy.compiler.verdict_maps import write_rules
@@ -104,6 +105,7 @@ def add_filter_rules(table: TableWriter, site: GatewayView, *, merged: bool = Tr
     add_cluster_rules(table, site)
     add_helper_rules(table, site)
     add_early_forward_rules(table, site)
+    record_own_mac_senders(table, site)
     if site.policy.clamp_mss:
         add_mss_rules(table, site)
     add_sync_class_chains(table, site)
@@ -159,6 +161,7 @@ def _add_builtin_rules(table: TableWriter, site: GatewayView) -> None:
     _drop_refusals_from_vips(table)
     accept_established(table, site, "forward")
     accept_probes(table, site)
+    record_tunnel_ends(table)
     add_notrack_rules(table, site)
     add_synproxy_ack_rules(table, site)
     add_unknown_flow_rules(table, site)

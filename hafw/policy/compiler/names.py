@@ -26,5 +26,11 @@ UPLINK_MTU_SET = "uplink_mtus"
 UPLINK_MTU_SHIFT = 16
 UPLINK_MTUS = (576, 1000, 1200, 1280, 1340, 1380, 1400, 1420, 1440, 1460, 1480, 1492, 1500)
 """The values to which the MTUs in that set are rounded down."""
+OWN_MAC_SENDERS_SET = "own_mac_senders"
+"""The set with the interface and MAC of each host that sends a group's packets to our own MAC."""
+TUNNEL_ENDS_SET = "tunnel_ends{}"
+"""The sets, by IP version, with the addresses and destination port of forwarded tunnels."""
+SIGHTING_S = 3
+"""How long a packet's record stays in those sets."""
 LIMIT_PREFIX = "limit_"
 """The name prefix of the sets and objects that hold the state of a rule's limits."""

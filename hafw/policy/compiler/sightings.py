@@ -1,0 +1,76 @@
+"""The rules of table hafw_policy that record packets whose path a failover would break. Pure.
+
+They change no verdict. Each puts a packet's addresses into a set for a few seconds, where hafwd
+finds them (`hafw.node.network.sightings` and `hafw.node.network.forwarded_links`). The fast path
+hides neither kind: it takes only frames for a virtual MAC, and only flows that have had replies.
+"""
+
+from __future__ import annotations
+
+from hafw.config.balance import dispatch_tag
+from hafw.flow import GROUP_MASK
+from hafw.policy.compiler.cluster_rules import DISPATCH_TAG_BITS, TO_OWN_MAC
+from hafw.policy.compiler.expressions import (
+    RETURN,
+    Expression,
+    TableWriter,
+    ct_mark_is,
+    ct_state,
+    jump,
+    meta,
+    payload,
+    payload_bits,
+)
+from hafw.policy.compiler.gateway_view import GatewayView
+from hafw.policy.compiler.names import OWN_MAC_SENDERS_SET, SIGHTING_S, TUNNEL_ENDS_SET
+
+ELEMENTS_MAX = 256
+"""A full set keeps the elements that packets renew, and takes no others."""
+_VXLAN_PORTS = (4789, 8472)
+"""The port of RFC 7348, and the default of Linux."""
+_TUNNELS = "record_tunnels"
+
+
+def record_own_mac_senders(table: TableWriter, site: GatewayView) -> None:
+    """Record who sends packets of a group's established flows to this node's own MAC.
+
+    Call it after `add_early_forward_rules`, whose drops must come first.
+    """
+    key_types = ["ifname", "ether_addr"]
+    table.set(OWN_MAC_SENDERS_SET, key_types, [], flags=["timeout"], size=ELEMENTS_MAX)
+    for group in sorted(site.cluster.groups.values(), key=lambda group: group.index):
+        if group.is_balanced:
+            tag = int.from_bytes(dispatch_tag(site.cluster, group))
+            table.rule(TO_OWN_MAC, payload_bits("ll", *DISPATCH_TAG_BITS, tag), RETURN)
+    record = _record(OWN_MAC_SENDERS_SET, {"meta": {"key": "iifname"}}, _field("ether", "saddr"))
+    table.rule(TO_OWN_MAC, ct_state("established"), ct_mark_is(GROUP_MASK, 0, "!="), record)
+
+
+def record_tunnel_ends(table: TableWriter) -> None:
+    """Record the datagrams that may carry another gateway's VXLAN link.
+
+    VXLAN has no fixed source port, so hafwd cannot look its flows up in conntrack. They never
+    become established, so this rule can follow the one that accepts established flows.
+    """
+    table.chain(_TUNNELS)
+    table.rule("forward", meta("l4proto", "udp"), jump(_TUNNELS))
+    for family, protocol in ((4, "ip"), (6, "ip6")):
+        name = TUNNEL_ENDS_SET.format(family)
+        key_types = [f"ipv{family}_addr", f"ipv{family}_addr", "inet_service"]
+        table.set(name, key_types, [], flags=["timeout"], size=ELEMENTS_MAX)
+        addresses = _field(protocol, "saddr"), _field(protocol, "daddr")
+        record = _record(name, *addresses, _field("udp", "dport"))
+        table.rule(_TUNNELS, payload(protocol, "daddr", f"@gateways{family}"), record)
+        for port in _VXLAN_PORTS:
+            table.rule(_TUNNELS, payload("udp", "dport", port), record)
+
+
+def _field(protocol: str, field: str) -> Expression:
+    """Return the expression for a header field."""
+    return {"payload": {"protocol": protocol, "field": field}}
+
+
+def _record(name: str, *key: Expression) -> Expression:
+    """Return the statement that adds a key to a set, or renews its timeout."""
+    element = {"elem": {"val": {"concat": list(key)}, "timeout": SIGHTING_S}}
+    return {"set": {"op": "update", "elem": element, "set": f"@{name}"}}

@@ -1,0 +1,145 @@
+"""Test that a gateway notices the packets whose path a failover would break."""
+
+import asyncio
+import socket
+import subprocess
+from contextlib import closing
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from hafw.conditions import paths
+from hafw.kernel.device_list import mac_of
+from hafw.kernel.netns import entered
+from hafw.node.network import sightings
+from hafw.node.network.forwarded_links import ForwardedLinkMonitor
+from hafw.node.runtime.component import LeasedPolled
+from hafw.policy.compiler.names import SIGHTING_S
+from hafw.status.facts import PeerReportFacts
+from hafw.status.report import LinkEnds, NodeReport
+from hafw.status.underlay import read_underlay
+from tests.support.node_facts import CONFIG, leased
+from tests.support.policy_namespaces import CLIENT, SERVER, VIRTUAL_MAC, datagram, run, send_frame
+from tests.support.waiting import wait_for
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.usefixtures("afresh"),
+    pytest.mark.parametrize("family", [4, 6]),
+]
+OWN_WAN = {4: "198.51.100.1", 6: "2001:db8:2::1"}
+BACKUP_LAN = {4: "192.0.2.2", 6: "2001:db8:1::2"}
+POLICY = """
+zones: {lan: [lan], wan: [wan]}
+nat: {masquerade: [{from: lan, to: wan}]}
+rules: [{from: lan, to: wan, action: accept}]
+"""
+
+
+@pytest.fixture
+def warnings(site, monkeypatch):
+    """Yield a function that calls `send` before each of three polls, and returns the warnings."""
+    assert site.apply(POLICY).ok
+    clock = count(step=SIGHTING_S)
+    monkeypatch.setattr(sightings, "time", SimpleNamespace(monotonic=lambda: next(clock)))
+
+    def poll(send):
+        for _ in range(sightings.SIGHTINGS_MIN):
+            send()
+            with entered(site.gateway):
+                monitor.on_event(LeasedPolled(None))
+        return monitor.conditions()
+
+    with closing(sightings.SightingMonitor(CONFIG, "gw1")) as monitor:
+        yield poll
+
+
+def send(space, family, ends, ports, to=VIRTUAL_MAC):
+    send_frame(
+        space, family, *ends, socket.IPPROTO_UDP, datagram(family, *ends, *ports, b"hi"), to
+    )
+
+
+def exchange(site, family, ports):
+    """Establish a masqueraded UDP flow from the client to the server."""
+    client = site.socket(site.client, family, socket.SOCK_DGRAM, CLIENT[family], ports[0])
+    server = site.socket(site.server, family, socket.SOCK_DGRAM, SERVER[family], ports[1])
+    client.sendto(b"hi", (SERVER[family], ports[1]))
+    server.sendto(*server.recvfrom(9))
+    assert client.recv(9) == b"hi"
+
+
+def test_only_established_flows_to_the_own_mac_are_reported(site, family, warnings):
+    ends = CLIENT[family], SERVER[family]
+    with entered(site.gateway):
+        own = bytes.fromhex(str(mac_of("lan0")).replace(":", ""))
+    site.nft("flush set inet hafw_policy own_mac_senders")
+    exchange(site, family, (4000, 4001))
+    assert warnings(lambda: send(site.client, family, ends, (4000, 4001))) == []
+    assert warnings(lambda: send(site.client, family, ends, (4002, 4003), own)) == []
+    found = warnings(lambda: send(site.client, family, ends, (4000, 4001), own))
+    assert found == [paths.SENT_TO_OWN_MAC(segment="lan", mac="02:00:00:00:00:01")]
+    site.nft("flush set inet hafw_policy own_mac_senders")
+
+
+def test_a_more_specific_route_through_another_interface_is_reported(site, family, warnings):
+    def connect():
+        send(site.client, family, (CLIENT[family], SERVER[family]), (4004, 4005))
+
+    assert warnings(connect) == []
+    site.ip(site.gateway, "link add other0 up type veth peer name other1")
+    try:
+        site.ip(site.gateway, f"route add {SERVER[family]} dev other0")
+        assert warnings(connect) == [paths.MISROUTED()]
+    finally:
+        site.ip(site.gateway, "link del other0")
+
+
+def forwarded_links(site, *tunnels, active=True):
+    reports = [PeerReportFacts(NodeReport("gw2", "gateway", tunnels=[*tunnels]), 0.0)]
+    monitor = ForwardedLinkMonitor(CONFIG, "gw1", lambda: reports)
+    monitor.on_event(LeasedPolled(leased("gw1", active=active)))
+    with entered(site.gateway):
+        asyncio.run(monitor.reconcile())
+    return [found.fields["link"] for found in monitor.conditions()]
+
+
+def test_the_active_gateway_finds_its_peers_tunnels(site, family):
+    assert site.apply(POLICY).ok
+    vxlan = LinkEnds("sync0", BACKUP_LAN[family], 4790, SERVER[family], 4790)
+    wireguard = LinkEnds("sync1", CLIENT[family], 51820, SERVER[family], 51821)
+    inbound = SERVER[family], BACKUP_LAN[family]
+    send(site.server, family, inbound, (50123, 161))
+    exchange(site, family, (4006, 123))
+    assert forwarded_links(site, vxlan, wireguard) == []
+    exchange(site, family, (51820, 51821))
+    send(site.server, family, inbound, (50123, 4790))
+    assert forwarded_links(site, vxlan, wireguard) == ["sync0", "sync1"]
+    assert forwarded_links(site, vxlan, wireguard, active=False) == []
+
+
+def test_tunnels_and_stacked_interfaces_are_followed_to_their_port(site, family):
+    site.ip(site.gateway, f"link add sync0 type vxlan id 1 remote {SERVER[family]} dstport 4789")
+    site.ip(site.gateway, "link add sync1 link lan0 type macvlan")
+    with entered(site.gateway):
+        underlay, tunnels = read_underlay(CONFIG.nodes["gw1"])
+    site.ip(site.gateway, "link del sync0")
+    site.ip(site.gateway, "link del sync1")
+    assert underlay == {"sync0": "wan0", "sync1": "lan0"}
+    assert tunnels == [LinkEnds("sync0", OWN_WAN[family], 4789, SERVER[family], 4789)]
+
+
+def test_the_ends_of_a_wireguard_link_are_read(site, family):
+    endpoint = f"{SERVER[4]}:51821" if family == 4 else f"[{SERVER[6]}]:51821"
+    with entered(site.gateway), subprocess.Popen(["wireguard-go", "-f", "sync0"]) as tunnel:
+        try:
+            wait_for("the tunnel listens", Path("/run/wireguard/sync0.sock").exists)
+            run("wg", "set", "sync0", "listen-port", "51820", "peer", "C" * 42 + "A=")
+            run("wg", "set", "sync0", "peer", "B" * 42 + "A=", "endpoint", endpoint)
+            underlay, tunnels = read_underlay(CONFIG.nodes["gw1"])
+        finally:
+            tunnel.terminate()
+    assert underlay == {"sync0": "wan0"}
+    assert tunnels == [LinkEnds("sync0", OWN_WAN[family], 51820, SERVER[family], 51821)]
