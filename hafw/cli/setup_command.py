@@ -87,7 +87,7 @@ _NO_START = click.option(
     "links",
     multiple=True,
     metavar="DEVICE",
-    help="A network between the nodes.  [default: proposed]",
+    help="A network between the nodes. It may be the device of a --segment.  [default: proposed]",
 )
 @click.option(
     "--gateway",
@@ -98,7 +98,11 @@ _NO_START = click.option(
     "when it joins. With --routed all addresses are required, as in "
     "gw2=lan=10.1.2.10,wan=10.2.2.10.",
 )
-@click.option("--witness", metavar="NAME[=ADDRESS,...]", help="The witness.")
+@click.option(
+    "--witness",
+    metavar="NAME[=ADDRESS,...]",
+    help="The witness. Its address may be on a segment, such as the LAN.",
+)
 @click.option(
     "--no-witness", is_flag=True, help="Use two gateways without a witness: `quorum: two-node`."
 )
@@ -133,6 +137,31 @@ _NO_START = click.option(
     help="A network from which ssh to the gateways is allowed.  [default: the clients that are "
     "logged in now, or else the inner segments]",
 )
+@click.option(
+    "--lease-ms",
+    type=int,
+    metavar="MS",
+    help="The length of the lease. On a virtual machine, setup recommends 1000, and asks at a "
+    "terminal.  [default: 100]",
+)
+@click.option(
+    "--spare-mac/--no-spare-mac",
+    default=None,
+    help="Let the self-test probe the ports with a spare MAC address, which can trip a switch's "
+    "port security. --yes does not agree to this.  [default: asked at a terminal]",
+)
+@click.option(
+    "--own-mac",
+    multiple=True,
+    metavar="SEGMENT",
+    help="Use the cards' own MAC addresses on this segment, instead of the virtual MAC.",
+)
+@click.option(
+    "--own-mac-if-needed",
+    is_flag=True,
+    help="Use the cards' own MAC addresses where the self-test finds that a port refuses the "
+    "virtual MAC.  [default: asked at a terminal]",
+)
 @click.option("--yes", is_flag=True, help="Accept the proposals without asking.")
 @click.option("--force", is_flag=True, help="Replace existing files.")
 @_NO_START
@@ -140,7 +169,7 @@ _NO_START = click.option(
 @click.pass_context
 def setup(
     ctx: click.Context, /, yes: bool, force: bool, no_start: bool, by_hand: bool, minutes: int,
-    **flags: Any,
+    own_mac_if_needed: bool = False, **flags: Any,
 ) -> None:  # fmt: skip
     """Configure, start and test a new cluster of this machine and others.
 
@@ -152,10 +181,17 @@ def setup(
         return
     require_root()
     _require_python()
-    from hafw.cli.setup_questions import Prompter, SetupFlags, plan_from_flags
+    from hafw.cli.setup_questions import (
+        Prompter,
+        SetupFlags,
+        ask_about_surroundings,
+        plan_from_flags,
+    )
     from hafw.setup.discovery import read_machine
     from hafw.setup.node_files import CLUSTER, config_directory
 
+    if own_mac_if_needed and no_start:
+        raise click.UsageError("--own-mac-if-needed tests a running cluster: leave out --no-start")
     given = SetupFlags(**flags)
     if (config_directory() / CLUSTER).exists() and not given.any and not force:
         files = existing_files(given.node, yes=yes)
@@ -164,7 +200,11 @@ def setup(
         check_ssh(files.policy, read_machine(), refuse=False)
     else:
         _require_gateway_machine()
-        plan = plan_from_flags(read_machine(), given, Prompter(by_terminal=not yes))
+        machine = read_machine()
+        plan = plan_from_flags(machine, given, Prompter(by_terminal=not yes))
+        # Piped answers must meet the same questions on every machine.
+        person = Prompter(by_terminal=not yes and sys.stdin.isatty())
+        plan = ask_about_surroundings(plan, given, machine.hypervisor, person)
         if not plan.routed:
             plan = replace(plan, vrid=_choose_vrid(plan, given.vrid, force=force))
         files = _write(plan, yes=yes, force=force)
@@ -174,7 +214,7 @@ def setup(
     if no_start:
         say("If you edit a node's files before its start, run there: hafwctl config apply --local")
     else:
-        _start(ctx, files.node, ask=not yes)
+        _start(ctx, files.node, ask=not yes, own_mac_if_needed=own_mac_if_needed)
     if files.policy:
         _warn_if_nothing_is_forwarded(files.cluster, files.policy)
     if given.routed:
@@ -396,16 +436,27 @@ def distribute(files: NodeFiles, *, by_hand: bool, minutes: int) -> NodeFiles:
     return files
 
 
-def _start(ctx: click.Context, node: str, *, ask: bool) -> None:
+def _start(ctx: click.Context, node: str, *, ask: bool, own_mac_if_needed: bool = False) -> None:
     """Start hafwd, wait for a healthy cluster, and try a move unless hafwd was running already."""
+    from hafw.cli.setup_macs import offer_own_mac, refused_segments
     from hafw.cli.setup_start import print_warnings, start_hafwd, try_move, wait_until_healthy
     from hafw.process.instance import running_pid
 
     runs = running_pid(NodePaths(node), "hafwd") is not None
     start_hafwd(node, say)
-    wait_until_healthy(node, HEALTHY_S, say)
-    if not runs:
-        try_move(ctx, node, ask=ask)
+    while True:  # Each further round has fewer segments with a virtual MAC.
+        try:
+            wait_until_healthy(node, HEALTHY_S, say)
+            refused = refused_segments(node)
+            if not refused and not runs:
+                try_move(ctx, node, ask=ask)
+        except RefusedError:
+            refused = refused_segments(node)
+            if not refused:
+                raise
+        if not refused:
+            break
+        offer_own_mac(node, refused, stored_files(), agreed=own_mac_if_needed, ask=ask)
     print_warnings(node, say)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import shlex
 import socket
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TypeVar
@@ -17,7 +18,9 @@ import click
 
 from hafw.config.fields import parse_network
 from hafw.config.model import ClusterConfig
+from hafw.config.sections import LONG_LEASE_MS_MAX
 from hafw.errors import RefusedError
+from hafw.kernel.hypervisor import VIRTUAL_LEASE_MS, Hypervisor
 from hafw.setup.plan import (
     Address,
     ClusterPlan,
@@ -26,19 +29,23 @@ from hafw.setup.plan import (
     MachineInventory,
     Network,
     NodePlan,
+    ProviderNetwork,
     assign_vips,
     clean_name,
     cluster_name_of,
     first_node,
     known_outside,
     likely_outside,
+    link_to_witness,
     name_of_host,
     next_name,
     node_with_addresses,
     propose_node,
     propose_roles,
+    propose_shared_roles,
     propose_ssh,
     propose_vips,
+    provider_network,
 )
 from hafw.setup.routed import (
     address_form,
@@ -50,6 +57,9 @@ from hafw.setup.routed import (
 from hafw.setup.vrid import propose_vrid
 
 T = TypeVar("T")
+
+LEASE_MS_MIN = 40
+"""The lease of the fast profile. Shorter ones are experimental."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,13 +78,17 @@ class SetupFlags:
     ssh_from: tuple[str, ...] = ()
     routed: bool = False
     inside: tuple[str, ...] = ()
+    lease_ms: int | None = None
+    spare_mac: bool | None = None
+    own_mac: tuple[str, ...] = ()
 
     @property
     def any(self) -> bool:
         """Whether any flag describes a new cluster, as opposed to resuming an earlier setup."""
         return any((self.name, self.segments, self.links, self.gateways, self.witness,
                     self.no_witness, self.vips, self.ssh_from, self.vrid, self.routed,
-                    self.inside))  # fmt: skip
+                    self.inside, self.lease_ms is not None, self.spare_mac,
+                    self.own_mac))  # fmt: skip
 
 
 @dataclass(slots=True)
@@ -120,6 +134,8 @@ def plan_from_flags(
     """
     if flags.routed and flags.vrid:
         raise click.UsageError("a routed cluster has no VRID: leave out --vrid")
+    if flags.routed and (flags.spare_mac or flags.own_mac):
+        raise click.UsageError("a routed cluster has no virtual MAC: leave out the MAC options")
     if flags.inside and not flags.routed:
         raise click.UsageError("--inside needs --routed")
     if flags.routed:
@@ -133,14 +149,15 @@ def plan_from_flags(
     }
     taken |= machine.routers
     nodes = [first, *_plan_gateways(first, flags, answers, taken)]
-    if not flags.no_witness and (witness := _plan_witness(nodes, flags, answers, taken)):
-        nodes.append(witness)
-    vips = _plan_vips(first, outside, flags, answers, taken)
+    if not flags.no_witness:
+        nodes = _add_witness(nodes, flags, answers, taken)
+    provider = None if flags.routed else provider_network(machine, first)
+    vips = _plan_vips(first, outside, flags, answers, taken, provider)
     inside = _plan_inside(first, outside, flags, answers) if flags.routed else {}
     ssh_from = (
         _parse_networks(" ".join(flags.ssh_from))
         if flags.ssh_from
-        else _ask_ssh_from(machine, first, inner, answers, inside)
+        else _ask_ssh_from(machine, first, inner, answers, inside, routed=flags.routed)
     )
     if answers.missing:
         proposed = " ".join(answers.missing)
@@ -156,7 +173,65 @@ def plan_from_flags(
         machine.more_ssh_ports,
         flags.routed,
         inside,
+        provider,
+        lease_ms=None if flags.lease_ms is None else _parse_lease_ms(str(flags.lease_ms)),
+        spare_mac=bool(flags.spare_mac),
+        own_mac=_parse_own_mac(flags.own_mac, list(vips)),
     )
+
+
+def ask_about_surroundings(
+    plan: ClusterPlan, flags: SetupFlags, hypervisor: Hypervisor | None, answers: Prompter
+) -> ClusterPlan:
+    """Name the hypervisor's settings, and ask for a lease and for agreement to the spare MAC.
+
+    Without a terminal only the flags count, so a script writes the same files on any machine.
+    """
+    has_virtual_mac = not plan.routed and bool(plan.vips.keys() - plan.own_mac)
+    if hypervisor:
+        click.echo(f"This is a virtual machine on {hypervisor.name}.", err=True)
+    if hypervisor and has_virtual_mac:
+        click.echo(f"For the virtual MAC, {hypervisor.setting}.", err=True)
+    if hypervisor and flags.lease_ms is None:
+        click.echo(
+            "A pause that outlasts the lease, as during a migration, causes a failover. A "
+            "failover takes about as long as the lease.",
+            err=True,
+        )
+        if answers.by_terminal:
+            lease_ms = answers.ask("Lease in ms", str(VIRTUAL_LEASE_MS), _parse_lease_ms)
+            plan = replace(plan, lease_ms=lease_ms)
+        else:
+            click.echo(f"Recommended: --lease-ms {VIRTUAL_LEASE_MS}", err=True)
+    if has_virtual_mac and flags.spare_mac is None and answers.by_terminal:
+        click.echo(
+            "The self-test can show before any failover that each gateway's ports pass the "
+            "virtual MAC. It then keeps sending from a spare MAC address, so a switch with port "
+            "security may shut those ports down.",
+            err=True,
+        )
+        plan = replace(plan, spare_mac=click.confirm("Probe with a spare MAC?", err=True))
+    return plan
+
+
+def _parse_lease_ms(text: str) -> int:
+    """Parse the length of a lease. Raises RefusedError."""
+    with suppress(ValueError):
+        lease_ms = int(text.strip().removesuffix("ms"))
+        if LEASE_MS_MIN <= lease_ms <= LONG_LEASE_MS_MAX:
+            return lease_ms
+    raise RefusedError(f"the lease must be from {LEASE_MS_MIN} to {LONG_LEASE_MS_MAX} ms")
+
+
+def _parse_own_mac(given: Sequence[str], segments: Sequence[str]) -> tuple[str, ...]:
+    """Return the segments that the --own-mac flags name. Raises RefusedError."""
+    names = " ".join(given).replace(",", " ").split()
+    for name in names:
+        if name not in segments:
+            raise RefusedError(
+                f"--own-mac {name}: the segments with a VIP are {', '.join(segments)}"
+            )
+    return tuple(dict.fromkeys(names))
 
 
 def plan_from_config(
@@ -175,7 +250,7 @@ def plan_from_config(
             vips[name] = (*vips.get(name, ()), *found)
     outside, inner = _ask_outside(machine, first, answers)
     inside = {name: tuple(segment.networks) for name, segment in config.routed.segments.items()}
-    ssh_from = _ask_ssh_from(machine, first, inner, answers, inside)
+    ssh_from = _ask_ssh_from(machine, first, inner, answers, inside, routed=bool(inside))
     return ClusterPlan(
         config.name,
         (first,),
@@ -215,6 +290,8 @@ def _ask_ssh_from(
     inner: Sequence[str],
     answers: Prompter,
     inside: dict[str, tuple[Network, ...]],
+    *,
+    routed: bool,
 ) -> tuple[Network, ...]:
     """Ask from which networks ssh to the gateways is allowed."""
     who = (
@@ -223,7 +300,7 @@ def _ask_ssh_from(
         else "no client is logged in, so the inner networks"
     )
     behind = [network for name in inner for network in inside.get(name, ())]
-    proposed = " ".join(map(str, propose_ssh(machine, first, inner, behind)))
+    proposed = " ".join(map(str, propose_ssh(machine, first, inner, behind, routed=routed)))
     return answers.ask(f"ssh to the gateways from ({who})", proposed, _parse_networks)
 
 
@@ -251,7 +328,12 @@ def _plan_first_node(
 ) -> NodePlan:
     """Plan this machine's node, and have the operator confirm or correct each device's role."""
     named = _roles_from_flags(flags)
-    roles = (propose_routed_roles if flags.routed else propose_roles)(machine, named)
+    if flags.routed:
+        roles = propose_routed_roles(machine, named)
+    elif flags.no_witness and len(flags.gateways) < 2:
+        roles = propose_roles(machine, named)  # Two-node mode needs a link of its own.
+    else:
+        roles = propose_shared_roles(machine, named)
     if not answers.by_terminal or (named.segments and named.links):
         return first_node(machine, name, roles)
     while True:
@@ -276,7 +358,7 @@ def _ask_roles(machine: MachineInventory, proposed: dict[str, str]) -> DeviceRol
     """Ask for each device which segment or link it is."""
     click.echo(
         "For each device: lan, wan or another name for a network of users; sync0, sync1 for one "
-        "between the nodes; - if hafw is not to use it",
+        "between the nodes; lan,sync0 for both; - if hafw is not to use it",
         err=True,
     )
     roles = DeviceRoles()
@@ -297,7 +379,7 @@ def _plan_gateways(
     planned = [first]
 
     def read(text: str) -> NodePlan:
-        return _plan_node(planned, text, answers, taken, routed=flags.routed)
+        return _add_node(planned, text, answers, taken, routed=flags.routed)[-1]
 
     for text in flags.gateways:
         node = read(text)
@@ -309,15 +391,15 @@ def _plan_gateways(
     return planned[1:]
 
 
-def _plan_witness(
+def _add_witness(
     nodes: Sequence[NodePlan], flags: SetupFlags, answers: Prompter, taken: set[Address]
-) -> NodePlan | None:
-    """Plan the witness from the --witness flag, or ask for one. Return None for no witness."""
+) -> list[NodePlan]:
+    """Plan the witness from the --witness flag, or ask for one. Return all nodes."""
 
-    def read(text: str) -> NodePlan | None:
+    def read(text: str) -> list[NodePlan]:
         if text == "-":
-            return None
-        return _plan_node(nodes, text, answers, taken, routed=flags.routed, witness=True)
+            return list(nodes)
+        return _add_node(nodes, text, answers, taken, routed=flags.routed, witness=True)
 
     if flags.witness:
         return read(flags.witness)
@@ -325,13 +407,14 @@ def _plan_witness(
     return answers.ask(question, "wit", read, "" if flags.routed else "--witness")
 
 
-def _plan_node(
+def _add_node(
     nodes: Sequence[NodePlan], text: str, answers: Prompter, taken: set[Address], *,
     routed: bool, witness: bool = False,
-) -> NodePlan:  # fmt: skip
+) -> list[NodePlan]:  # fmt: skip
     """Plan another node from ``name[=addresses]``, and ask for the addresses if none are given.
 
-    The addresses are provisional: the node reports its real ones when it joins.
+    The addresses are provisional: the node reports its real ones when it joins. All nodes are
+    returned, because a witness on a segment gives the gateways another link.
     """
     first = nodes[0]
     number = len(nodes) + 1
@@ -340,28 +423,35 @@ def _plan_node(
     if name in [node.name for node in nodes]:
         raise RefusedError(f"there is a node {name} already: each needs a name of its own")
 
-    plan = partial(
-        routed_node if routed else node_with_addresses, first, name, number, witness=witness
-    )
+    def plan(addresses: Sequence[str]) -> list[NodePlan]:
+        if routed:
+            return [*nodes, routed_node(first, name, number, addresses, witness=witness)]
+        linked = link_to_witness(nodes, name, addresses) if witness else nodes
+        return [*linked, node_with_addresses(linked[0], name, number, addresses, witness=witness)]
 
-    def read(addresses: str) -> NodePlan:
+    def read(addresses: str) -> list[NodePlan]:
         return plan(addresses.replace(",", " ").split())
 
     if equals:
-        node = read(given)
+        planned = read(given)
     elif routed:
         form = address_form(first, witness=witness)
         flag = "--witness" if witness else "--gateway"
         asked = answers.demand(f"Addresses of {name}, as {form}", plan, f"{flag} {name}={form}")
-        node = asked or NodePlan(name, number, {}, {})
+        planned = asked or [*nodes, NodePlan(name, number, {}, {})]
     else:
         node = propose_node(first, name, number, set(taken), witness=witness)
-        proposed = " ".join(
-            str(address.ip) for f in node.places.values() for address in f.addresses
-        )
-        node = answers.ask(f"Addresses of {name}", proposed, read)
-    taken |= {address.ip for found in node.places.values() for address in found.addresses}
-    return node
+        proposed = " ".join(map(str, _addresses_of(node)))
+        where = ", on the links or on the LAN" if witness else ""
+        planned = answers.ask(f"Addresses of {name}{where}", proposed, read)
+    taken.update(_addresses_of(planned[-1]))
+    return planned
+
+
+def _addresses_of(node: NodePlan) -> list[Address]:
+    """Return each address of a planned node once."""
+    addresses = [address.ip for found in node.places.values() for address in found.addresses]
+    return list(dict.fromkeys(addresses))
 
 
 def _plan_vips(
@@ -370,6 +460,7 @@ def _plan_vips(
     flags: SetupFlags,
     answers: Prompter,
     taken: set[Address],
+    provider: ProviderNetwork | None,
 ) -> dict[str, tuple[Address, ...]]:
     """Return the VIPs by segment, from the --vip flags or by asking."""
     if flags.routed:
@@ -383,9 +474,19 @@ def _plan_vips(
             else answers.demand(question, read, "--vip ADDRESS") or {}
         )
     if flags.vips:
-        return assign_vips(first, flags.vips)
+        return assign_vips(first, flags.vips, provider)
     vips: dict[str, tuple[Address, ...]] = {}
-    for segment, proposed in propose_vips(first, outside, taken).items():
+    proposals = propose_vips(first, outside, taken)
+    if provider:  # The gateways may fill their private network there.
+        proposals.setdefault(provider.segment, ())
+    for segment, proposed in proposals.items():
+        if provider and segment == provider.segment:
+            question = f"VIP on {segment}: your address in {provider.network}"
+            if any(vip.version == 6 for vip in proposed):
+                question += ", and a free IPv6 address"
+            assign = partial(assign_vips, first, provider=provider)
+            vips |= answers.demand(question, assign, "--vip PUBLIC_ADDRESS") or {}
+            continue
         what = "a free address for outgoing traffic" if segment == outside else "the hosts' router"
         vips |= answers.ask(
             f"VIP on {segment}: {what}",

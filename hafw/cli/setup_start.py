@@ -19,7 +19,7 @@ import click
 from hafw.cli.group import find_holder, move
 from hafw.cli.scope import find_scope
 from hafw.cli.status import collect
-from hafw.conditions import status
+from hafw.conditions import self_test, status
 from hafw.conditions.model import FAILURE
 from hafw.durable import write_output
 from hafw.errors import HafwError, RefusedError, StateError
@@ -80,7 +80,8 @@ def _set_unit_node_name(node: str) -> None:
 def wait_until_healthy(node: str, within_s: float, say: Callable[[str], None]) -> None:
     """Wait until the cluster has no failure, and print those that persist.
 
-    Raises RefusedError after `within_s`, or earlier if the policy does not load.
+    Raises RefusedError after `within_s`, or earlier if the policy does not load or a port
+    refuses the virtual MAC.
     """
     begun = since = time.monotonic()
     problem = ""
@@ -103,17 +104,28 @@ def wait_until_healthy(node: str, within_s: float, say: Callable[[str], None]) -
 
 
 def _problem(node: str) -> tuple[str, bool]:
-    """Return the first failure, or "" if there is none, and whether it is an error in a policy."""
+    """Return the first failure, or "" if there is none, and whether it is an error in a policy.
+
+    Raises RefusedError if a port refuses the virtual MAC, because waiting would not help.
+    """
     if running_pid(NodePaths(node), "hafwd") is None:
         return f"hafwd does not run on {node}", False
     try:
-        document = collect(find_scope(node, config_directory() / CLUSTER))
+        scope = find_scope(node, config_directory() / CLUSTER)
+        document = collect(scope)
     except HafwError as error:
         return str(error).splitlines()[0], False
     # Without a policy everything else fails too, and would hide the cause.
     for row in document["problems"]:
         if row["code"] in _POLICY_CODES and (cause := row["fields"]["error"]):
             return f"{row['scope']}: the policy does not load: {cause}", True
+    for row in document["problems"]:
+        if row["code"] == self_test.MAC_REFUSED.code:
+            groups = scope.config().groups.values()
+            is_outdated = any(row["fields"]["segment"] in group.own_mac for group in groups)
+            # The remedy is a revision, which needs all nodes.
+            if not is_outdated and all(peer["alive"] for peer in document["peers"]):
+                raise RefusedError(f"{row['scope']}: {row['problem']}")
     broken = [row for row in find_causes(document["problems"]) if row["severity"] == FAILURE]
     return f"{broken[0]['scope']}: {broken[0]['problem']}" if broken else "", False
 
@@ -134,7 +146,7 @@ def try_move(ctx: click.Context, node: str, *, ask: bool) -> None:
     def current_holder() -> str:
         return find_holder(name, [row for row in collect(scope)["groups"] if row["group"] == name])
 
-    holder = _retry_refusals(current_holder)
+    holder = retry_refusals(current_holder)
     others = [other for other in group.order if other != holder]
     if not others:
         return
@@ -147,7 +159,7 @@ def try_move(ctx: click.Context, node: str, *, ask: bool) -> None:
         ctx.invoke, move, name=name, target=others[0], yes=True, wait_s=SYNCED_S, node=node,
         config_file=scope.config_file,
     )  # fmt: skip
-    _retry_refusals(request)
+    retry_refusals(request)
     click.echo(
         f"the move took {time.monotonic() - begun:.1f} s, including checks and waiting", err=True
     )
@@ -155,7 +167,7 @@ def try_move(ctx: click.Context, node: str, *, ask: bool) -> None:
         wait_until_healthy(node, SYNCED_S, lambda text: click.echo(text, err=True))
 
 
-def _retry_refusals(action: Callable[[], T]) -> T:
+def retry_refusals(action: Callable[[], T]) -> T:
     """Repeat a refused action for up to `SYNCED_S`, because a daemon may still be starting."""
     deadline = time.monotonic() + SYNCED_S
     while True:

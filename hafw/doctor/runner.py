@@ -145,6 +145,8 @@ def _examine(examined: CheckedNode, checks: set[str]) -> NodeCheckResult:
                     result.findings.append(_for_guest(item) if result.guest else item)
         except (HafwError, OSError, ValueError) as error:
             result.unknown[subject] = str(error)
+    if "kernel" in result.seen and not result.guest:
+        result.seen["kernel"] += system.hypervisor_advice(examined)
     return result
 
 

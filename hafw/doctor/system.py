@@ -10,6 +10,7 @@ from shlex import quote
 from cluster.gate.own_packets import why_no_own_gate
 from hafw.attraction import group_interfaces
 from hafw.conditions.model import FAILURE
+from hafw.config.new_cluster import lease_line
 from hafw.config.sections import DRIFT
 from hafw.doctor.findings import (
     CheckedNode,
@@ -23,6 +24,7 @@ from hafw.kernel import sysctl
 from hafw.kernel.bpf_loader import INSTALL_LIBBPF, require_libbpf
 from hafw.kernel.device_list import index_of
 from hafw.kernel.features import MissingModule, missing_features
+from hafw.kernel.hypervisor import VIRTUAL_LEASE_MS, detect_hypervisor
 from hafw.node.network.interfaces import uses_ipv6
 from hafw.node.network.sysctls import node_sysctls, virtual_sysctls
 
@@ -64,6 +66,26 @@ def kernel(examined: CheckedNode) -> CheckOutput:
         problem = "the BPF JIT compiler is off: the gate is interpreted for each packet"
         advice = "It applies only to programs that are loaded afterwards."
         yield Finding("jit", problem, persistent_sysctl_commands(key, 1), advice, machine=True)
+
+
+def hypervisor_advice(examined: CheckedNode) -> list[str]:
+    """Name the hypervisor, if there is one, and recommend its settings and a lease.
+
+    These are no findings: a guest cannot read the settings, and a short lease may be intended.
+    """
+    hypervisor = detect_hypervisor()
+    if hypervisor is None:
+        return []
+    advice = [f"a virtual machine on {hypervisor.name}"]
+    interfaces = group_interfaces(examined.config, examined.name)
+    if any(not (interface.routed or interface.own_mac) for interface in interfaces):
+        advice.append(f"for the virtual MAC, {hypervisor.setting}")
+    if examined.is_gateway and examined.config.lease.lease_ms < VIRTUAL_LEASE_MS:
+        advice.append(
+            f"recommended: `{lease_line(VIRTUAL_LEASE_MS)}` in cluster.yaml, so that a short "
+            "pause of this machine causes no failover"
+        )
+    return advice
 
 
 def sysctls(examined: CheckedNode) -> CheckOutput:

@@ -1,4 +1,4 @@
-"""Adapt the texts of cluster.yaml and policy.yaml to a joining node. Pure.
+"""Adapt the texts of cluster.yaml and policy.yaml to what setup learns later. Pure.
 
 The first node only guessed the other nodes' devices and addresses, so what a node reports takes
 precedence. A line is replaced only if it is exactly as `templates` writes it. For a line that was
@@ -22,7 +22,7 @@ from hafw.errors import ConfigError, RefusedError
 from hafw.kernel.logins import SSH_PORT
 from hafw.policy.schema.model import Policy
 from hafw.setup.plan import Address, FoundDevice, Interface, Network
-from hafw.setup.templates import link_line, rules_head, segment_line, ssh_line
+from hafw.setup.templates import link_line, own_mac_line, rules_head, segment_line, ssh_line
 
 
 def read_cluster(text: str) -> ClusterConfig:
@@ -127,6 +127,24 @@ def _replace(text: str, node: str, old: str, new: str, path: str) -> str:
 def _listed(addresses: Iterable[Interface]) -> str:
     """Join addresses with commas."""
     return ", ".join(map(str, addresses))
+
+
+def with_own_mac(text: str, segments: Sequence[str]) -> str | None:
+    """Return cluster.yaml with more segments in `own_mac`, or None if it needs an edit by hand."""
+    group, *others = read_cluster(text).groups.values()
+    new = own_mac_line(dict.fromkeys([*group.own_mac, *segments]))
+    if group.own_mac:
+        pattern = re.escape(own_mac_line(group.own_mac))
+        changed, count = re.subn(rf"(?m)^{pattern}", new, text)
+    else:
+        changed, count = re.subn(r"(?m)^    vips:(\r?\n)", rf"{new}\1\g<0>", text)
+    if others or count != 1 or changed == text:
+        return None
+    try:
+        read_cluster(changed)
+    except ConfigError:
+        return None
+    return changed
 
 
 def allow_ssh(text: str, clients: Iterable[Address], ports: Iterable[int] = ()) -> str:

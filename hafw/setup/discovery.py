@@ -5,10 +5,11 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from ipaddress import IPv4Address, ip_interface
+from ipaddress import IPv4Address, IPv4Network, ip_interface
 from pathlib import Path
 
 from hafw.kernel.device_list import DeviceState, read_devices
+from hafw.kernel.hypervisor import detect_hypervisor
 from hafw.kernel.logins import read_logins, ssh_clients
 from hafw.kernel.sshd import ssh_connection, sshd_ports
 from hafw.setup.plan import Address, FoundDevice, Interface, MachineInventory
@@ -28,14 +29,24 @@ def read_machine() -> MachineInventory:
         FoundDevice(state.name, tuple(ip_interface(address.text) for address in state.addresses))
         for state in states
     )
-    wan, routers = default_route(_lines("/proc/net/route"))
+    routes = _lines("/proc/net/route")
+    wan, routers = default_route(routes)
     connection = ssh_connection()
     ports = sshd_ports(connection)
     ssh = ssh_clients(connection, read_logins(*ports))
     routable = usable_devices(states, routed=True)
     known = wan if any(found.device == wan for found in routable) else None
     return MachineInventory(
-        devices, known, frozenset(routers), ssh, ports[0], ports[1:], configured, routable
+        devices,
+        known,
+        frozenset(routers),
+        ssh,
+        ports[0],
+        ports[1:],
+        configured,
+        routable,
+        on_link_networks(routes, known),
+        detect_hypervisor(),
     )
 
 
@@ -98,5 +109,20 @@ def default_route(lines: Iterable[str]) -> tuple[str | None, list[Address]]:
         if (destination, mask) == ("00000000", "00000000"):
             found.append((int(metric), device))
             if int(gateway, 16):
-                routers.append(IPv4Address(struct.pack("=I", int(gateway, 16))))
+                routers.append(_route_address(gateway))
     return (min(found)[1] if found else None), routers
+
+
+def on_link_networks(lines: Iterable[str], wanted: str | None) -> tuple[IPv4Network, ...]:
+    """Parse /proc/net/route, and return the networks that a device reaches without a router."""
+    found = []
+    for line in lines:
+        device, destination, gateway, _, _, _, _, mask = line.split()[:8]
+        if device == wanted and int(mask, 16) and not int(gateway, 16):
+            found.append(IPv4Network(f"{_route_address(destination)}/{_route_address(mask)}"))
+    return tuple(found)
+
+
+def _route_address(text: str) -> IPv4Address:
+    """Parse an address of /proc/net/route, which is a number in the machine's byte order."""
+    return IPv4Address(struct.pack("=I", int(text, 16)))

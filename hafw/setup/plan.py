@@ -1,15 +1,16 @@
 """Propose the layout of a new cluster from the devices of its first machine. Pure.
 
 The device with the default route is the wan. Of the others, the last two (or those with names such
-as sync0) are links between the nodes, and the first is the lan. The other nodes are assumed to be
-on the same networks, with the next free addresses.
+as sync0) are links between the nodes, and the first is the lan. If no device is left, the lan also
+carries the link. The other nodes are assumed to be on the same
+networks, with the next free addresses.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 from ipaddress import (
     IPv4Address,
@@ -25,6 +26,7 @@ from ipaddress import (
 
 from hafw.config.fields import NAME_PATTERN, PATTERN_DESCRIPTIONS, SEGMENT_PATTERN
 from hafw.errors import RefusedError
+from hafw.kernel.hypervisor import Hypervisor
 
 Address = IPv4Address | IPv6Address
 Interface = IPv4Interface | IPv6Interface
@@ -35,6 +37,9 @@ LINKS_MAX = 2
 _LINK_NAME = re.compile(r"sync|link|heart|^(ha|hb|cluster)\d*$")
 _OUTSIDE_NAME = re.compile(r"^(wan|inet|ext|out|uplink)")
 _IF_ROUTED = "If routers connect the nodes, use hafwctl setup --routed"
+_IF_ONE_ADDRESS = (
+    "If the provider gives you only one address, see /usr/share/doc/hafw/operating/provider.md"
+)
 _SEARCH_MAX = 4096
 """The most addresses of a network that are tried in the search for a free one."""
 
@@ -55,6 +60,7 @@ class MachineInventory:
     the addresses of the logged-in clients. sshd listens on `ssh_port` and on `more_ssh_ports`.
     `configured` has all devices with all their addresses, including tunnels, which setup does not
     propose but a cluster.yaml may name. `routable` replaces `devices` in a routed cluster.
+    `wan_networks` are the networks that the routing table reaches on `wan` without a router.
     """
 
     devices: tuple[FoundDevice, ...]
@@ -65,6 +71,8 @@ class MachineInventory:
     more_ssh_ports: tuple[int, ...] = ()
     configured: tuple[FoundDevice, ...] = ()
     routable: tuple[FoundDevice, ...] = ()
+    wan_networks: tuple[Network, ...] = ()
+    hypervisor: Hypervisor | None = None
 
     @property
     def ssh_ports(self) -> tuple[int, ...]:
@@ -91,6 +99,25 @@ class NodePlan:
         """The node's segments and links together, by name."""
         return {**self.segments, **self.links}
 
+    @property
+    def segment_links(self) -> dict[str, str]:
+        """The links that use the device of a segment, each with that segment."""
+        by_device = {found.device: name for name, found in self.segments.items()}
+        return {
+            name: by_device[found.device]
+            for name, found in self.links.items()
+            if found.device in by_device
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class ProviderNetwork:
+    """A provider's network in which only the VIP has an address, and the gateways have none."""
+
+    segment: str
+    network: Network
+    router: Address
+
 
 @dataclass(frozen=True, slots=True)
 class ClusterPlan:
@@ -110,6 +137,10 @@ class ClusterPlan:
     more_ssh_ports: tuple[int, ...] = ()
     routed: bool = False
     inside: dict[str, tuple[Network, ...]] = field(default_factory=dict)
+    provider: ProviderNetwork | None = None
+    lease_ms: int | None = None
+    spare_mac: bool = False
+    own_mac: tuple[str, ...] = ()
 
 
 @dataclass(slots=True)
@@ -184,6 +215,15 @@ def propose_roles(machine: MachineInventory, named: DeviceRoles) -> DeviceRoles:
             name = "lan" if "lan" not in roles.segments else _segment_name(device, roles.segments)
             roles.segments[name] = device
         roles.segments |= dict.fromkeys(["wan"] if outside else [], *outside)
+    return roles
+
+
+def propose_shared_roles(machine: MachineInventory, named: DeviceRoles) -> DeviceRoles:
+    """Propose the devices' roles. If there are too few, the link uses the first inner segment."""
+    roles = propose_roles(machine, named)
+    for name, device in roles.segments.items():
+        if not roles.links and name != "wan" and device != machine.wan:
+            roles.links = {"sync0": device}
     return roles
 
 
@@ -292,18 +332,21 @@ def propose_node(
                     taken.add(free)
                     proposed.append(ip_interface(f"{free}/{address.network.prefixlen}"))
                 elif not witness:
+                    hint = f". {_IF_ONE_ADDRESS}" if place == "wan" else ""
                     raise RefusedError(
-                        f"{address.network} ({place}) has no free address for {name}"
+                        f"{address.network} ({place}) has no free address for {name}{hint}"
                     )
             if proposed:
                 yield place, FoundDevice(found.device, tuple(proposed))
 
     segments = {} if witness else dict(next_addresses(first.segments))
-    links = dict(next_addresses(first.links))
+    links = _links_on_segments(first, segments)
+    remaining = {place: found for place, found in first.links.items() if place not in links}
+    links = dict(next_addresses(remaining)) | links
     if not links:
         raise RefusedError(
             f"no link has an address left for {name} ({_networks(first.links)}): make its network "
-            "larger, or have no witness"
+            f"larger, give the witness's address on the LAN as {name}=ADDRESS, or have no witness"
         )
     return NodePlan(name, number, segments, links)
 
@@ -323,16 +366,57 @@ def node_with_addresses(
     missing = [place for place in first.segments if place not in found and not witness]
     if missing:
         raise RefusedError(f"{name} needs an address on {_listed(missing)} as well")
-    if not any(place in found for place in first.links):
-        raise RefusedError(f"{name} needs an address on a link: {_networks(first.links)}")
 
     def assigned(devices: dict[str, FoundDevice]) -> dict[str, FoundDevice]:
         """Return those of the first node's networks on which the new node has addresses."""
         return {p: FoundDevice(devices[p].device, tuple(found[p])) for p in devices if p in found}
 
-    return NodePlan(
-        name, number, {} if witness else assigned(first.segments), assigned(first.links)
-    )
+    segments = {} if witness else assigned(first.segments)
+    links = assigned(first.links) | _links_on_segments(first, segments)
+    if not links:
+        raise RefusedError(f"{name} needs an address on a link: {_networks(first.links)}")
+    return NodePlan(name, number, segments, links)
+
+
+def _links_on_segments(
+    first: NodePlan, segments: dict[str, FoundDevice]
+) -> dict[str, FoundDevice]:
+    """Return the links that a node has by being on these segments."""
+    links: dict[str, FoundDevice] = {}
+    for link, segment in first.segment_links.items():
+        network = first.links[link].addresses[0].network
+        for address in segments[segment].addresses if segment in segments else ():
+            if address.network == network:
+                links.setdefault(link, FoundDevice(segments[segment].device, (address,)))
+    return links
+
+
+def link_to_witness(
+    gateways: Sequence[NodePlan], name: str, given: Sequence[str]
+) -> list[NodePlan]:
+    """Return the gateways with a link on each segment on which the witness has an address.
+
+    Raises RefusedError if an address is in none of the first gateway's networks.
+    """
+    first = gateways[0]
+    used = set()
+    for text in given:
+        place, address = _locate_address(text, first.places, name)
+        if place not in first.segments:
+            continue
+        if place in used:
+            raise RefusedError(f"{name} has two addresses on {place}: give only one of them")
+        used.add(place)
+        segment = first.segments[place]
+        own = next(own for own in segment.addresses if own.network == address.network)
+        existing = {carrier: link for link, carrier in first.segment_links.items()}
+        link = existing.get(place) or next_name("sync0", first.places)
+        first = replace(first, links=first.links | {link: FoundDevice(segment.device, (own,))})
+    linked = [first]
+    for node in gateways[1:]:
+        links = node.links | _links_on_segments(first, node.segments)
+        linked.append(replace(node, links=links))
+    return linked
 
 
 def _locate_address(text: str, places: dict[str, FoundDevice], name: str) -> tuple[str, Interface]:
@@ -399,6 +483,18 @@ def likely_outside(first: NodePlan) -> str | None:
     return likely[0] if len(likely) == 1 else None
 
 
+def provider_network(machine: MachineInventory, first: NodePlan) -> ProviderNetwork | None:
+    """Return the network of the default router, if the node has no address in that network."""
+    for segment, found in first.segments.items():
+        for router in sorted(machine.routers, key=int) if found.device == machine.wan else ():
+            if any(router in address.network for address in found.addresses):
+                return None
+            if networks := [network for network in machine.wan_networks if router in network]:
+                widest = min(networks, key=lambda network: network.prefixlen)
+                return ProviderNetwork(segment, widest, router)
+    return None
+
+
 def propose_vips(
     first: NodePlan, outside: str | None, taken: Collection[Address]
 ) -> dict[str, tuple[Address, ...]]:
@@ -429,20 +525,26 @@ def _last_address(network: Network, taken: Collection[Address]) -> Address | Non
     return next((network[place] for place in places if network[place] not in taken), None)
 
 
-def assign_vips(first: NodePlan, given: Sequence[str]) -> dict[str, tuple[Address, ...]]:
+def assign_vips(
+    first: NodePlan, given: Sequence[str], provider: ProviderNetwork | None = None
+) -> dict[str, tuple[Address, ...]]:
     """Assign each given VIP to the segment whose network contains it. Raises RefusedError."""
     vips: dict[str, tuple[Address, ...]] = {}
     for text in given:
         if "/" in text:
             raise RefusedError(f"VIP {text}: write it without a prefix length")
         vip = parse_address(text)
+        if provider and vip == provider.router:
+            raise RefusedError(f"VIP {vip} is the provider's router")
         for segment, found in first.segments.items():
-            if any(vip in address.network for address in found.addresses):
+            is_public = provider and segment == provider.segment and vip in provider.network
+            if is_public or any(vip in address.network for address in found.addresses):
                 vips[segment] = (*vips.get(segment, ()), vip)
                 break
         else:
+            hint = f"The provider's network is {provider.network}" if provider else _IF_ONE_ADDRESS
             raise RefusedError(
-                f"VIP {vip} is in no network of a segment: {_networks(first.segments)}"
+                f"VIP {vip} is in no network of a segment: {_networks(first.segments)}. {hint}"
             )
     return vips
 
@@ -452,6 +554,8 @@ def propose_ssh(
     first: NodePlan,
     inner: Collection[str],
     inside: Sequence[Network] = (),
+    *,
+    routed: bool = False,
 ) -> tuple[Network, ...]:
     """Propose the networks from which ssh to the gateways is allowed.
 
@@ -465,7 +569,10 @@ def propose_ssh(
         for address in first.segments[name].addresses
         if not any(router in address.network for router in machine.routers)
     ]
-    links = [address.network for found in first.links.values() for address in found.addresses]
+    links = []
+    for name, link in first.links.items():
+        if routed or name not in first.segment_links:  # A link opens nothing to a segment's hosts.
+            links += [address.network for address in link.addresses]
     if not machine.ssh:
         return tuple(users or links)
     found = [

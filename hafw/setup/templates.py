@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from hafw.config.new_cluster import recommended_lines
+from hafw.config.new_cluster import lease_line, recommended_lines
 from hafw.kernel.logins import SSH_PORT
 from hafw.setup.plan import ClusterPlan, FoundDevice, NodePlan
 
@@ -14,7 +14,8 @@ def cluster_text(plan: ClusterPlan) -> str:
     lines = [
         "# The same file on every node. All keys: /usr/share/doc/hafw/reference/cluster.md",
         f"name: {plan.name}",
-        *recommended_lines(routed=plan.routed),
+        *recommended_lines(routed=plan.routed, spare_mac=plan.spare_mac),
+        *([lease_line(plan.lease_ms)] if plan.lease_ms else ()),
         "nodes:",
     ]
     for number, node in enumerate(plan.nodes):
@@ -28,18 +29,34 @@ def cluster_text(plan: ClusterPlan) -> str:
         "    index: 1",
         *(() if plan.routed else (vrid,)),
         f"    order: [{', '.join(gateways)}]",
+        *([own_mac_line(plan.own_mac)] if plan.own_mac else ()),
         "    vips:",
     ]
     for segment, vips in plan.vips.items():
         line = f"      {segment}: [{_yaml_list(vips)}]"
         is_router = segment != plan.outside and not plan.routed
         lines.append(f"{line:<35} # the hosts' router" if is_router else line)
+    lines += _provider_route(plan)
     if len(plan.nodes) == 2 and len(gateways) == 2:
         paths = "links" if plan.routed else "links and segments"
         lines.append(
             f"quorum: two-node              # no witness: split brain if all {paths} are cut"
         )
     return "\n".join(lines) + "\n"
+
+
+def own_mac_line(segments: Iterable[str]) -> str:
+    """Return the cluster.yaml line with which a group uses the cards' own MACs on segments."""
+    return f"    own_mac: [{', '.join(segments)}]"
+
+
+def _provider_route(plan: ClusterPlan) -> Iterator[str]:
+    """Yield the group's default route, if only its VIP can reach the Internet."""
+    if (provider := plan.provider) is None:
+        return
+    if public := [vip for vip in plan.vips.get(provider.segment, ()) if vip in provider.network]:
+        yield "    routes:                     # the ACTIVE gateway itself sends from the VIP"
+        yield f"      - {{to: 0.0.0.0/0, via: {provider.router}, source: {public[0]}}}"
 
 
 def _routed(plan: ClusterPlan) -> Iterator[str]:

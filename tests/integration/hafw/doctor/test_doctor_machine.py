@@ -129,6 +129,16 @@ def test_a_mistake_is_found_and_cured(mistake):
 
 
 @on_a_made_machine
+def test_a_hypervisor_gets_advice_but_no_finding():
+    assert "lease_ms" not in str(look()["subjects"])
+    shell("mkdir -p /sys/class/dmi/id; echo 'VMware, Inc.' >/sys/class/dmi/id/sys_vendor")
+    document = look()
+    assert document["healthy"]
+    for advice in ("VMware", "Forged transmits", "lease_ms: 1000"):
+        assert advice in str(document["subjects"])
+
+
+@on_a_made_machine
 def test_fixes_are_there_again_after_a_boot():
     mistakes = (FULL, ONE_CPU, "ethtool -K eth0 gro off")
     for mistake in mistakes:

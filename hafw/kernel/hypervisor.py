@@ -1,0 +1,58 @@
+"""Detect the hypervisor of a virtual machine, and name the settings that hafw needs there."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+VIRTUAL_LEASE_MS = 1000
+"""A lease that outlasts ordinary pauses. qemu allows a live migration 300 ms by default."""
+
+
+class Hypervisor(NamedTuple):
+    """A hypervisor, and the setting with which a guest can use a second MAC address."""
+
+    name: str
+    setting: str
+
+
+_KVM = Hypervisor(
+    "KVM",
+    "in Proxmox, turn off the firewall option MAC filter; with libvirt, use a bridge without "
+    "the filters clean-traffic and no-mac-spoofing",
+)
+_ANY_SETTING = "allow additional MAC addresses on the gateways' ports"
+_BY_FIRMWARE = {
+    "OpenStack": Hypervisor("OpenStack", "turn off port security on the gateways' ports"),
+    "VMware": Hypervisor(
+        "VMware",
+        "accept Forged transmits and MAC address changes, and either Promiscuous mode or MAC "
+        "learning",
+    ),
+    "VirtualBox": Hypervisor("VirtualBox", "set the promiscuous mode to Allow All"),
+    "Microsoft Corporation Virtual Machine": Hypervisor("Hyper-V", "enable MAC address spoofing"),
+    "Xen": Hypervisor("Xen", _ANY_SETTING),
+    "QEMU": _KVM,
+    "KVM": _KVM,
+}
+"""The hypervisors by a part of the firmware's vendor and product. The first match counts."""
+
+
+def detect_hypervisor(root: Path = Path("/")) -> Hypervisor | None:
+    """Return this machine's hypervisor, or None on hardware."""
+    vendor = _read(root / "sys/class/dmi/id/sys_vendor")
+    product = _read(root / "sys/class/dmi/id/product_name")
+    for mark, hypervisor in _BY_FIRMWARE.items():
+        if mark in f"{vendor} {product}":
+            return hypervisor
+    if "hypervisor" in _read(root / "proc/cpuinfo").split():
+        return Hypervisor("an unknown hypervisor", _ANY_SETTING)
+    return None
+
+
+def _read(file: Path) -> str:
+    """Return a file's text, or "" if this machine does not have the file."""
+    try:
+        return file.read_text(errors="replace").strip()
+    except OSError:
+        return ""

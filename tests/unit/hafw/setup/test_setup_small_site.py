@@ -1,0 +1,152 @@
+"""Test what `hafwctl setup` writes for a small office and on a virtual machine."""
+
+from dataclasses import replace
+from ipaddress import ip_network
+
+import click
+import pytest
+from click.testing import CliRunner
+
+from hafw.cli import setup_macs
+from hafw.cli.setup_questions import Prompter, SetupFlags, ask_about_surroundings
+from hafw.errors import RefusedError
+from hafw.kernel.hypervisor import Hypervisor, detect_hypervisor
+from hafw.setup.adapt import adapt_cluster, read_cluster, with_own_mac
+from hafw.setup.discovery import on_link_networks
+from hafw.setup.node_files import check_texts, install_files, own_files
+from hafw.setup.templates import cluster_text, policy_text
+from tests.unit.hafw.setup.test_setup_plan import BOTH, at_terminal, machine, planned
+
+TWO_PORTS = {"eth0": BOTH["eth0"], "eth1": BOTH["eth1"]}
+ONE_ADDRESS = replace(
+    machine({"eth0": "10.0.255.1/30", "eth1": "192.0.2.1/24"}),
+    wan_networks=(ip_network("10.0.255.0/30"), ip_network("198.51.100.0/24")),
+)
+HYPERVISOR = Hypervisor("KVM", "turn off the MAC filter")
+
+
+def written(plan):
+    check_texts(cluster_text(plan), policy_text(plan))
+    return read_cluster(cluster_text(plan))
+
+
+@pytest.mark.parametrize("prefix", ["192.0.2.", "2001:db8:1::"])
+@pytest.mark.parametrize(("cable", "link"), [({}, "sync0"), ({"eth2": "10.99.0.1/30"}, "sync1")])
+def test_a_witness_on_the_lan_gets_a_link_there(prefix, cable, link):
+    config = written(planned(TWO_PORTS | cable, witness=f"nas={prefix}5"))
+    assert config.segment_links == {link: "lan"}
+    assert list(config.nodes["nas"].links) == [link]
+    addresses = [str(node.links[link].address.ip) for node in config.nodes.values()]
+    assert addresses == [f"{prefix}1", f"{prefix}2", f"{prefix}5"]
+
+
+def test_the_link_follows_the_segment_of_a_joining_gateway():
+    real = machine({"ens1": "10.0.255.2/30", "ens2": "192.0.2.7/24"})
+    text, _ = adapt_cluster(cluster_text(planned(of=ONE_ADDRESS)), "gw2", real.devices)
+    link = read_cluster(text).nodes["gw2"].links["sync0"]
+    assert (link.device, str(link.address)) == ("ens2", "192.0.2.7/24")
+
+
+def test_a_link_does_not_open_ssh_to_its_segment():
+    here = machine(TWO_PORTS, ssh=["198.51.100.99"])
+    plan = planned(of=here, segments=("lan=eth1", "wan=eth0"), links=("eth0",))
+    assert plan.ssh_from == (ip_network("198.51.100.99/32"),)
+
+
+def test_the_only_public_address_is_asked_for_and_gets_a_route():
+    plan, _ = at_terminal([""] * 7 + ["198.51.100.10"], ONE_ADDRESS, node="gw1")
+    (route,) = written(plan).groups["main"].routes
+    assert route.is_default
+    assert (str(route.via), str(route.source)) == ("198.51.100.1", "198.51.100.10")
+    assert not written(planned()).groups["main"].routes
+
+
+def test_networks_behind_a_router_or_another_device_are_not_the_providers():
+    lines = [
+        "eth0 006433C6 00000000 0001 0 0 0 00FFFFFF",
+        "eth0 007100CB 016433C6 0003 0 0 0 00FFFFFF",
+        "eth1 000200C0 00000000 0001 0 0 0 00FFFFFF",
+    ]
+    assert on_link_networks(lines, "eth0") == (ip_network("198.51.100.0/24"),)
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ({"vips": ("198.51.101.10",)}, "network is 198.51.100.0/24"),
+        ({"vips": ("198.51.100.1",)}, "the provider's router"),
+        ({"witness": "wit=192.0.3.5"}, "in no network"),
+        ({"witness": "wit=192.0.2.5,192.0.2.6"}, "two addresses on lan"),
+        ({"witness": None, "no_witness": True}, "need a network between them"),
+        ({"lease_ms": 1}, "from 40 to 60000 ms"),
+        ({"own_mac": ("eth1",)}, "are lan, wan"),
+    ],
+)
+def test_a_wrong_flag_is_explained(flags, message):
+    with pytest.raises(RefusedError, match=message):
+        planned(of=ONE_ADDRESS, **flags)
+
+
+@pytest.mark.parametrize(
+    ("vendor", "product", "flags", "name"),
+    [
+        ("QEMU", "Standard PC (Q35 + ICH9, 2009)", "fpu hypervisor", "KVM"),
+        ("VMware, Inc.", "VMware7,1", "", "VMware"),
+        ("Microsoft Corporation", "Virtual Machine", "", "Hyper-V"),
+        ("Microsoft Corporation", "Surface Pro", "fpu", None),
+        ("", "", "fpu hypervisor", "an unknown hypervisor"),
+    ],
+)
+def test_the_hypervisor_is_detected(tmp_path, vendor, product, flags, name):
+    for file, text in (
+        ("sys/class/dmi/id/sys_vendor", vendor),
+        ("sys/class/dmi/id/product_name", product),
+        ("proc/cpuinfo", f"flags: {flags}"),
+    ):
+        (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / file).write_text(f"{text}\n")
+    found = detect_hypervisor(tmp_path)
+    assert (found and found.name) == name
+
+
+@pytest.mark.parametrize(
+    ("hypervisor", "typed", "lease_ms", "spare_mac"),
+    [
+        (HYPERVISOR, "\n\n", 1000, False),
+        (HYPERVISOR, "1s\n2000 ms\ny\n", 2000, True),
+        (HYPERVISOR, "", 100, False),
+        (None, "y\n", 100, True),
+    ],
+)
+def test_the_lease_and_the_spare_mac_need_an_answer(hypervisor, typed, lease_ms, spare_mac):
+    @click.command()
+    def command():
+        return ask_about_surroundings(planned(), SetupFlags(), hypervisor, Prompter(bool(typed)))
+
+    result = CliRunner().invoke(command, input=typed, standalone_mode=False)
+    config = read_cluster(cluster_text(result.return_value))
+    assert (config.lease.lease_ms, config.self_test.spare_mac) == (lease_ms, spare_mac)
+    assert (HYPERVISOR.setting in result.output) == bool(hypervisor)
+
+
+def test_own_mac_is_added_as_the_flag_writes_it():
+    text = with_own_mac(with_own_mac(cluster_text(planned()), ["lan"]), ["wan"])
+    assert text == cluster_text(planned(own_mac=("lan,wan",)))
+    assert with_own_mac(text, ["wan"]) is None
+
+
+@pytest.mark.parametrize(
+    ("agreed", "draft", "message"),
+    [(False, "", "--own-mac-if-needed"), (True, "# A draft.\n", "hafwctl config apply")],
+)
+def test_own_mac_needs_agreement_and_applies_no_draft(
+    tmp_path, monkeypatch, agreed, draft, message
+):
+    for root in ("RUN", "LIB", "ETC"):
+        monkeypatch.setenv(f"HAFW_{root}_ROOT", str(tmp_path / root.lower()))
+    files = own_files("gw1", cluster_text(planned()), policy_text(planned()), "gateway")
+    install_files(files)
+    (tmp_path / "etc/policy.yaml").write_text(files.policy + draft)
+    with pytest.raises(RefusedError, match=message):
+        setup_macs.offer_own_mac("gw1", ["lan"], files, agreed=agreed, ask=False)
+    assert (tmp_path / "etc/cluster.yaml").read_text() == files.cluster
