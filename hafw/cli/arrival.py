@@ -1,25 +1,32 @@
-"""Wait for routers and clouds, in the commands that move groups."""
+"""Wait until the status shows the effect of a move, a drain or a revision."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
 
 from hafw.cli.scope import Scope
+from hafw.errors import HafwError
 
 if TYPE_CHECKING:
     from hafw.status.model import StatusDocument
 
 POLL_S = 0.5
+REPORTS_S = 3.0
+"""How late a peer's report may show a change: one tick of hafwd, one pause, and a margin."""
+REVISION_S = 15.0
+"""How long a busy node may take to report a revision that it is known to have taken."""
+REPORTS_POLL_S = 0.2
 
 force_option = click.option(
     "--force",
     is_flag=True,
-    help="Move even to a gateway that could not attract the traffic, and do not wait for the "
-    "traffic. This can cause an outage.",
+    help="Go on even if the other gateway is known to be worse, and do not wait until it is "
+    "reachable. This can cause an outage.",
 )
 
 
@@ -37,3 +44,21 @@ def lasting_problem(scope: Scope, find: Callable[[StatusDocument], str], wait_s:
     if is_announced and not problem:
         click.echo("done waiting: this is resolved", err=True)
     return problem
+
+
+def wait_for_reports(scope: Scope) -> None:
+    """Wait until the status is healthy, or has no problem that may date from before a revision.
+
+    Call this once all nodes have taken the revision. It never fails, because the change is made.
+    """
+    from hafw.conditions import comparison, status
+    from hafw.operations.status import collect
+
+    outdated = (comparison.POLICIES_DIFFER, comparison.CLUSTER_FILE_DIFFERS, status.POLICY_LOADING)
+    begun = time.monotonic()
+    with suppress(HafwError):
+        while codes := {row.get("code") for row in collect(scope)["problems"]}:
+            is_outdated = any(kind.code in codes for kind in outdated)
+            if time.monotonic() - begun >= (REVISION_S if is_outdated else REPORTS_S):
+                return
+            time.sleep(REPORTS_POLL_S)

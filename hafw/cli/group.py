@@ -68,13 +68,15 @@ def move(
     The command shows what will move and how NODE differs from the current holder (routes, policy,
     files, table sizes), and asks for confirmation. It refuses, and changes nothing, if NODE is not
     synced, has worse faults than the holder, or could not attract the traffic. The first packets
-    of new flows wait a few milliseconds until NODE has taken over.
+    of new flows wait a few milliseconds until NODE has taken over. With the self-test, the command
+    then waits until the probes have reached NODE, and fails if they cannot.
     """
     require_root()
     from hafw.cli.show.differences import print_differences
     from hafw.cli.status import collect
     from hafw.clients import api
-    from hafw.status.attraction import attraction_states, move_obstacle, why_not_arrived
+    from hafw.status.attraction import attraction_states
+    from hafw.status.departure import is_probed, move_refusal
 
     scope = find_scope(node, config_file)
     document = collect(scope)
@@ -86,9 +88,8 @@ def move(
     if holder == target:
         click.echo(f"group {name} is already ACTIVE on {target}; nothing to move", err=True)
         return
-    is_observed = bool(attraction_states(document, name)) and not force
-    obstacle = partial(move_obstacle, group=name, target=target)
-    if is_observed and (problem := lasting_problem(scope, obstacle, wait_s)):
+    refusal = partial(move_refusal, group=name, target=target)
+    if not force and refusal(document) and (problem := lasting_problem(scope, refusal, wait_s)):
         raise RefusedError(f"{problem}; nothing was changed. To accept an outage, add --force")
     # Ask the holder if it is on this machine. Any other leased forwards the request to the holder.
     asked = holder if NodePaths(holder).run.is_dir() else scope.nodes[0]
@@ -98,9 +99,32 @@ def move(
     confirm("Move it?", yes=yes)
     with changing():
         request_move(scope, asked, api.Move(name, target, wait_s))
-    awaited = partial(why_not_arrived, group=name, target=target)
-    if is_observed and wait_s and (problem := lasting_problem(scope, awaited, wait_s)):
-        raise RefusedError(f"{wait_s:g} s after the move, {problem}; see hafwctl status")
+    if not force and (is_probed(document, name) or (wait_s and attraction_states(document, name))):
+        _wait_for_arrival(scope, name, target, wait_s, probed=is_probed(document, name))
+
+
+def _wait_for_arrival(
+    scope: Scope, name: str, target: str, wait_s: float, *, probed: bool
+) -> None:
+    """Wait until the self-test reaches a moved group and, with `wait_s`, until routers follow.
+
+    Raises RefusedError if that does not happen.
+    """
+    from hafw.status.attraction import why_not_arrived
+    from hafw.status.departure import REACH_S, reach_of, why_given_back, why_not_reached
+
+    def awaited(document: StatusDocument) -> str:
+        """Return what the move still waits for. Raises RefusedError if it has failed."""
+        if failure := why_given_back(document, name, target):
+            raise RefusedError(f"{failure}; see hafwctl status")
+        missing = (why_not_arrived if wait_s else why_not_reached)(document, name, target)
+        if not missing and reach_of(document, name) == "untested":
+            click.echo(f"warning: the self-test could not check {target}", err=True)
+        return missing
+
+    limit_s = max(wait_s, REACH_S) if probed else wait_s
+    if problem := lasting_problem(scope, awaited, limit_s):
+        raise RefusedError(f"{limit_s:g} s after the move, {problem}; see hafwctl status")
 
 
 @group.command("force-active")

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from hafw.cli.arrival import force_option, lasting_problem
+from hafw.cli.arrival import REPORTS_S, force_option, lasting_problem
 from hafw.cli.raft import ProposalRefusedError, ask_raft, own_node, propose
 from hafw.cli.scope import (
     Scope,
@@ -30,6 +30,7 @@ from hafw.paths import NodePaths
 if TYPE_CHECKING:
     from cluster.raft.state import ClusterMember, State
     from hafw.ipc.messages import LeasedStatus
+    from hafw.status.model import StatusDocument
 
 
 POLL_S = 0.1
@@ -38,6 +39,10 @@ PROGRESS_INTERVAL_S = 5.0
 WHY_CHARS_MAX = 100
 OUT_OF_SERVICE_S = 5.0
 """How long a node may take to learn that it is in maintenance. Its hafwd polls once a second."""
+DRAIN_KNOWN_S = 2.0
+"""How long a forced move waits. A gateway that does not know of the drain gives the group back."""
+SYNCED_S = 10.0
+"""How long the target of a forced move may take to be synced."""
 NEWCOMER_S = 180.0
 """How long a new gateway may take to fetch the policy and all flows."""
 
@@ -86,18 +91,20 @@ def drain(
 
     NODE still votes and replicates, and takes a group only if no other synced node is available.
     Flows that were handed off to it move away too. The state survives restarts, until `hafwctl
-    node online`. If NODE still holds a group or carries a flow after --wait, the exit code is 1
-    and the drain continues. The command also waits for routers or AWS to follow, and refuses if no
-    other gateway could attract the traffic.
+    node online`.
+
+    Exit code 0 means that NODE can be switched off: the new holders are reachable, and enough
+    votes remain. If that is not so after --wait, the exit code is 1 and the drain continues. The
+    command refuses, and changes nothing, if the other gateways are known to be worse than NODE.
     """
     require_root()
     scope = find_scope(node, config_file)
     member, state = _member(scope, name)
     _require_transition(state, member, "draining")
-    routed = _routed_groups(scope, member, force=force)
+    held = _groups_to_hand_over(scope, member, force=force)
     _confirm(scope, member, state, yes, "will be drained: it hands over")
     _set_state(scope, member, "draining", why)
-    _complete_drain(scope, member, state, routed, wait_s, force=force)
+    _complete_drain(scope, member, state, held, wait_s, force=force)
 
 
 @node.command()
@@ -111,19 +118,19 @@ def maintenance(
 ) -> None:  # fmt: skip
     """Drain NODE, and then let it take no group even if all other gateways fail.
 
-    If a group or a handed-off flow cannot leave NODE within --wait, the command fails. NODE is
-    then only drained, and keeps forwarding that traffic. NODE still votes. The state survives
+    If the drain is not complete within --wait, the command fails. NODE is then only drained, and
+    keeps forwarding the traffic that cannot leave it. NODE still votes. The state survives
     restarts, until `hafwctl node online`.
     """
     require_root()
     scope = find_scope(node, config_file)
     member, state = _member(scope, name)
     _require_transition(state, member, "maintenance")
-    routed = _routed_groups(scope, member, force=force)
+    held = _groups_to_hand_over(scope, member, force=force)
     _confirm(scope, member, state, yes, "goes into maintenance: it hands over")
     at_once = member.state == "maintenance" or outcome().dry_run
     _set_state(scope, member, "maintenance" if at_once else "draining", why)
-    _complete_drain(scope, member, state, routed, wait_s, force=force)
+    _complete_drain(scope, member, state, held, wait_s, force=force)
     try:
         _set_state(scope, member, "maintenance", why)
     except (RefusedError, StateError) as error:
@@ -473,56 +480,73 @@ def _confirm(scope: Scope, member: ClusterMember, state: State, yes: bool, what:
         confirm("Continue?", yes=yes)
 
 
-def _routed_groups(scope: Scope, member: ClusterMember, *, force: bool) -> list[str]:
-    """Return the member's groups that routers or a cloud must follow to another gateway.
+def _groups_to_hand_over(scope: Scope, member: ClusterMember, *, force: bool) -> list[str]:
+    """Return the groups that the member holds.
 
-    Raises RefusedError if they would not follow, except with `force`.
+    Raises RefusedError if no other gateway could replace the member, except with `force`.
     """
-    from hafw.cli.status import collect
-    from hafw.status.attraction import drain_obstacle
+    from hafw.status.departure import drain_refusal
 
-    if not scope.config().routed.segments:
-        return []
-    if not force and (problem := drain_obstacle(collect(scope), member.name)):
+    refusal = partial(drain_refusal, scope.config(), node=member.name)
+    if not force and (problem := lasting_problem(scope, refusal, REPORTS_S)):
         raise RefusedError(f"{problem}; nothing was changed. To accept an outage, add --force")
     return sorted(group for group, holder in _holders(scope).items() if holder == member.name)
 
 
 def _complete_drain(
-    scope: Scope, member: ClusterMember, state: State, routed: list[str], wait_s: float,
+    scope: Scope, member: ClusterMember, state: State, held: list[str], wait_s: float,
     *, force: bool,
 ) -> None:  # fmt: skip
-    """Wait until a drained member's groups, and the traffic of the `routed` ones, have left."""
-    from hafw.status.attraction import why_not_arrived
-
+    """Wait until a drained member has handed over the `held` groups, and can be switched off."""
     if force:
-        _force_away(scope, member, state, routed)
+        _force_away(scope, member, state, held)
     _wait_drained(scope, member, state, wait_s)
-    for group in routed if wait_s and not force else ():
-        problem = lasting_problem(scope, partial(why_not_arrived, group=group), wait_s)
-        if _holders(scope).get(group) == member.name:
-            problem = f"group {group} has come back"
-        if problem:
-            raise RefusedError(
-                f"{problem}, so keep {member.name} running and see hafwctl status; the drain "
-                f"continues until you run: hafwctl node online {member.name}"
-            )
+    if not force:
+        _wait_until_spare(scope, member.name, held, wait_s)
+    flows = " and carries no flow" if _may_carry(scope, member) else ""
+    click.echo(f"{member.name} is drained: it holds no group{flows}", err=True)
 
 
-def _force_away(scope: Scope, member: ClusterMember, state: State, routed: list[str]) -> None:
-    """Move the groups that the member's hafwd keeps because their traffic would not follow."""
+def _wait_until_spare(scope: Scope, name: str, held: list[str], wait_s: float) -> None:
+    """Wait until the cluster does not need a node that holds no group. Raises RefusedError."""
+    from hafw.status.departure import drain_refusal, held_by, why_not_drained, why_still_needed
+
+    config = scope.config()
+    advice = (
+        f"so keep {name} running and see hafwctl status; the drain continues until you run: "
+        f"hafwctl node online {name}"
+    )
+
+    def awaited(document: StatusDocument) -> str:
+        """Return what the drain still waits for. Raises RefusedError if it has failed."""
+        if not held_by(document, name):
+            return why_still_needed(config, document, name, held)
+        if refusal := drain_refusal(config, document, name):
+            raise RefusedError(f"{refusal}. The group has come back, {advice}")
+        return why_not_drained(config, document, name)
+
+    if problem := lasting_problem(scope, awaited, wait_s):
+        raise RefusedError(f"{problem}, {advice}")
+
+
+def _force_away(scope: Scope, member: ClusterMember, state: State, held: list[str]) -> None:
+    """Move the groups that the member's hafwd keeps because the other gateways are worse."""
     from hafw.cli.group import request_move
     from hafw.cli.status import collect
     from hafw.clients import api
-    from hafw.status.attraction import move_obstacle
+    from hafw.status.departure import held_by, move_refusal
 
-    for group in (group for group in state.groups if group.name in routed):
+    if held:
+        time.sleep(DRAIN_KNOWN_S)
+    for group in (group for group in state.groups if group.name in held):
         document = collect(scope)
+        if group.name not in held_by(document, member.name):
+            continue
         usable = {row["peer"] for row in document["peers"] if row["alive"]} | set(scope.nodes)
         usable &= {other.name for other in state.members if other.state == "online"}
         targets = [name for name in group.ranked if name in usable and name != member.name]
-        if targets and all(move_obstacle(document, group.name, name) for name in targets):
-            request_move(scope, ask_raft(scope)[0], api.Move(group.name, targets[0], 0.0))
+        if targets and all(move_refusal(document, group.name, name) for name in targets):
+            request_move(scope, ask_raft(scope)[0], api.Move(group.name, targets[0], SYNCED_S))
 
 
 def _wait_drained(scope: Scope, member: ClusterMember, state: State, wait_s: float) -> None:
@@ -536,11 +560,8 @@ def _wait_drained(scope: Scope, member: ClusterMember, state: State, wait_s: flo
         held = [g for g, holder in sorted(holders.items()) if holder == member.name]
         lost = [g for g, holder in sorted(holders.items()) if holder is None]
         if not held and not lost and holders:
-            text = f"{member.name} is drained: it holds no group"
             if _may_carry(scope, member):
                 _wait_for_flows(scope, member.name, deadline, wait_s)
-                text += " and carries no flow"
-            click.echo(text, err=True)
             return
         if time.monotonic() >= deadline:
             break

@@ -15,6 +15,7 @@ from typing import Any
 import click
 import msgspec
 
+from hafw.cli.arrival import wait_for_reports
 from hafw.cli.restart import follow_roll, read_roll
 from hafw.cli.scope import Scope, require_root, running_gateway
 from hafw.cli.show.outcome import UnknownOutcomeError, attempting, confirm, give_result, outcome
@@ -88,6 +89,13 @@ def change_revision(scope: Scope, verb: Any, *, yes: bool, **how: Any) -> Revisi
         words += f" It is undone in {taken.confirm_left_s:.0f} s, unless: hafwctl config confirm"
     click.echo(words, err=True)
     return msgspec.structs.replace(taken, changed=True, decided=True)
+
+
+def wait_until_reported(scope: Scope, result: RevisionResult) -> None:
+    """Wait until the status shows a revision, unless a trial or an absent node makes it warn."""
+    taken = {name for name, node in result.nodes.items() if node.state == "taken"}
+    if result.decided and not result.head.on_trial and taken.issuperset(result.members):
+        wait_for_reports(scope)
 
 
 def print_changes(changes: Iterable[Mapping[str, str]]) -> None:

@@ -41,9 +41,9 @@ from hafw.policy.store.kernel_sets import BLOCKED, live_sets, now_ms
 from hafw.policy.store.list_names import Sets, entries_with_timeouts, sets_by_list
 from hafw.policy.store.spans import active_spans
 from hafw.process.logs import LogRateLimiter
-from hafw.status.attraction import drain_obstacle, move_obstacle
+from hafw.status import departure
 from hafw.status.document import merge
-from hafw.status.model import StatusTables
+from hafw.status.model import StatusDocument, StatusTables
 from hafw.status.raft_rows import history_rows
 from hafw.status.rows import build_tables
 from hafw.web import audit, contract, model
@@ -56,6 +56,7 @@ FRESH_S, PROBE_FRESH_S = 0.9, 0.2
 WAITING_MAX = 4
 """The most changes, and the most searches, that may be open. Each kind runs one at a time."""
 AUDITED_ENTRIES_MAX = 100
+ARRIVAL_POLL_S = 0.5
 
 
 class Operations(Protocol):
@@ -453,7 +454,7 @@ class WebOperations:
         rows = tables["groups"]
         if any(row["group"] == group and row["holder"] == switchover.to for row in rows):
             return False
-        if problem := move_obstacle(tables, group, switchover.to):
+        if problem := departure.move_refusal(tables, group, switchover.to):
             override = f"hafwctl group move {group} {switchover.to} --force"
             raise RefusedError(f"{problem}; nothing was changed. To accept an outage: {override}")
         move = api.Move(group, switchover.to, 0.0, dry_run=switchover.dry_run)
@@ -463,7 +464,21 @@ class WebOperations:
             if result["released"]:
                 raise StateError(f"{why}; the best-ranked node will claim the released lease")
             raise RefusedError(f"{why}; nothing was changed")
+        if not switchover.dry_run and departure.is_probed(tables, group):
+            await self._wait_until_reached(group, switchover.to)
         return True
+
+    async def _wait_until_reached(self, group: str, target: str) -> None:
+        """Wait until the self-test has reached a group's new holder. Raises StateError."""
+
+        def awaited(status: StatusDocument) -> str:
+            """Return what the move still waits for. Raises StateError if it has failed."""
+            if failure := departure.why_given_back(status, group, target):
+                raise StateError(failure)
+            return departure.why_not_reached(status, group, target)
+
+        if problem := await self._lasting_problem(awaited, departure.REACH_S):
+            raise StateError(f"{departure.REACH_S:g} s after the move, {problem}")
 
     async def _set_state(self, request: contract.DrainNode | contract.SetNodeOnline) -> bool:
         """Commit a member's state and its reason. Return whether that changes anything."""
@@ -474,18 +489,42 @@ class WebOperations:
             answer, request.name, "draining" if is_drain else "online", request.body.why
         )
         changed = would_change(answer, command)
-        if is_drain and changed:
-            tables = build_tables(self._config, await self._status.full_facts())
-            if problem := drain_obstacle(tables, request.name):
-                raise RefusedError(
-                    f"{problem}; nothing was changed. To accept an outage: hafwctl node drain "
-                    f"{request.name} --force"
-                )
-        if not request.body.dry_run:
-            await asyncio.to_thread(commit, self._node, command)
+        tables = build_tables(self._config, await self._status.full_facts())
+        if is_drain and (problem := departure.drain_refusal(self._config, tables, request.name)):
+            raise RefusedError(
+                f"{problem}; nothing was changed. To accept an outage: hafwctl node drain "
+                f"{request.name} --force"
+            )
+        if request.body.dry_run:
+            return changed
+        await asyncio.to_thread(commit, self._node, command)
+        if isinstance(request, contract.DrainNode) and request.body.wait_s:
+            held = departure.held_by(tables, request.name)
+            await self._wait_until_spare(request.name, held, request.body.wait_s)
         return changed
 
+    async def _wait_until_spare(self, node: str, held: list[str], wait_s: float) -> None:
+        """Wait until a node that `held` these groups can be switched off. Raises StateError."""
+
+        def awaited(status: StatusDocument) -> str:
+            """Return what the drain still waits for."""
+            busy = departure.why_not_drained(self._config, status, node)
+            return busy or departure.why_still_needed(self._config, status, node, held)
+
+        if problem := await self._lasting_problem(awaited, wait_s):
+            raise StateError(f"{problem}, so keep {node} running; the drain continues")
+
     # ---- parts ---------------------------------------------------------------------------------
+
+    async def _lasting_problem(self, find: Callable[[StatusDocument], str], wait_s: float) -> str:
+        """Poll the status until `find` returns "". Return what it still finds after `wait_s`."""
+        deadline = time.monotonic() + wait_s
+        while True:
+            tables = build_tables(self._config, await self._status.full_facts())
+            problem = find(merge(self._config.name, [tables]))
+            if not problem or time.monotonic() >= deadline:
+                return problem
+            await asyncio.sleep(ARRIVAL_POLL_S)
 
     def _require_gateway(self, what: str) -> None:
         """Raise RefusedError if this node is a witness."""

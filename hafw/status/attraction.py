@@ -26,7 +26,7 @@ def attraction_states(tables: StatusTables, group: str) -> dict[str, AttractionS
 def move_obstacle(tables: StatusTables, group: str, target: str) -> str:
     """Return why the traffic would not follow a group from its holder to `target`, or ""."""
     states = attraction_states(tables, group)
-    holder = states.get(_holder(tables, group), UNKNOWN)
+    holder = states.get(holder_of(tables, group), UNKNOWN)
     return why_not_followed(target, states.get(target, UNKNOWN), holder)
 
 
@@ -37,7 +37,7 @@ def drain_obstacle(tables: StatusTables, node: str) -> str:
     for group in dict.fromkeys(row["group"] for row in tables["groups"]):
         states = attraction_states(tables, group)
         own = states.get(node, UNKNOWN)
-        if _holder(tables, group) != node and not own.arrived:
+        if holder_of(tables, group) != node and not own.arrived:
             continue
         others = sorted(_candidates(tables, group).keys() - away - {node})
         reasons = [why_not_followed(name, states.get(name, UNKNOWN), own) for name in others]
@@ -51,7 +51,7 @@ def why_not_arrived(tables: StatusTables, group: str, target: str = "") -> str:
     states = attraction_states(tables, group)
     if not states:
         return ""
-    holder = _holder(tables, group)
+    holder = holder_of(tables, group)
     if not holder or target not in ("", holder):
         return f"group {group} is on {holder or 'no gateway'}"
     reports = _candidates(tables, group)
@@ -93,7 +93,7 @@ def _candidates(tables: StatusTables, group: str) -> dict[str, ReportRow]:
     return {row["of"]: row for row in reports if group in row["roles"] and row["of"] not in gone}
 
 
-def _holder(tables: StatusTables, group: str) -> str:
+def holder_of(tables: StatusTables, group: str) -> str:
     """Return the holder of a group's newest known lease, or ""."""
     leases = [
         (row["epoch_number"] or 0, row["holder"])

@@ -104,6 +104,20 @@ class StateChange(_Strict, frozen=True):
     dry_run: DryRun = False
 
 
+class DrainChange(StateChange, frozen=True):
+    """The drain of a node."""
+
+    wait_s: Annotated[
+        float,
+        Meta(
+            ge=0,
+            le=60,
+            description="How long to wait until the node can be switched off. 0 only requests the "
+            "drain.",
+        ),
+    ] = 30.0
+
+
 # ---- requests ----------------------------------------------------------------------------------
 
 
@@ -220,7 +234,7 @@ class DrainNode(_Request, frozen=True):
     """A request to drain a node."""
 
     name: Name
-    body: StateChange
+    body: DrainChange
 
 
 class SetNodeOnline(_Request, frozen=True):

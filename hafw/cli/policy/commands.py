@@ -15,6 +15,7 @@ from typing import Any
 import click
 import msgspec
 
+from hafw.cli.arrival import wait_for_reports
 from hafw.cli.policy.common import ask_gateway, gateways_of, local_gateway, warn
 from hafw.cli.policy.precautions import (
     flush_option,
@@ -423,6 +424,8 @@ def _report_change(
     if fmt == "json":  # It comes last, because flows that were ended are a change too.
         changed = result["done"] if ended else result["changed"]
         print_rows([row | {"changed": row["node"] in changed} for row in rows], fmt)
+    if result["changed"] and not (dry_run or head.on_trial or result["away"]):
+        wait_for_reports(scope)
 
 
 def _policy_texts(paths: NodePaths, which: str | None) -> dict[str, str]:

@@ -19,7 +19,7 @@ from hafw.cli.policy.precautions import (
     warn_of_lockout,
     warn_of_second_rollback,
 )
-from hafw.cli.revision import apply_revision, change_revision
+from hafw.cli.revision import apply_revision, change_revision, wait_until_reported
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options
 from hafw.cli.show.outcome import (
     change_options,
@@ -122,7 +122,7 @@ def apply(
         apply_locally(scope, path)
         return
     flush = how.pop("flush")
-    _end_flows(scope, apply_revision(scope, path, **how), flush=flush)
+    _finish(scope, apply_revision(scope, path, **how), flush=flush)
 
 
 @config.command()
@@ -156,7 +156,7 @@ def confirm_(
     scope = find_scope(node, config_file)
     if _has_logins(scope) and warn_of_lockout(scope):
         ask_after_warning(yes=yes)
-    _end_flows(scope, change_revision(scope, "confirm", yes=True, **how), flush=flush)
+    _finish(scope, change_revision(scope, "confirm", yes=True, **how), flush=flush)
 
 
 @config.command()
@@ -205,7 +205,7 @@ def rollback(
         roll_back_locally(paths, revision)
         return
     flush = how.pop("flush")
-    _end_flows(scope, change_revision(scope, "rollback", number=revision, **how), flush=flush)
+    _finish(scope, change_revision(scope, "rollback", number=revision, **how), flush=flush)
 
 
 @config.command()
@@ -281,7 +281,8 @@ def _has_logins(scope: Scope) -> bool:
     )
 
 
-def _end_flows(scope: Scope, result: RevisionResult, *, flush: bool) -> None:
-    """Carry out --flush-changed after a change."""
+def _finish(scope: Scope, result: RevisionResult, *, flush: bool) -> None:
+    """Carry out --flush-changed after a change, and then wait for the nodes' reports."""
     if flush:
         give_result(flows_ended=flush_replaced(scope, result.head))
+    wait_until_reported(scope, result)

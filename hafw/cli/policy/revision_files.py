@@ -22,7 +22,7 @@ from hafw.cli.policy.common import local_gateway, warn
 from hafw.cli.policy.precautions import (
     warn_of_lockout,
 )
-from hafw.cli.revision import apply_revision, ask_about_config, print_changes
+from hafw.cli.revision import apply_revision, ask_about_config, print_changes, wait_until_reported
 from hafw.cli.scope import Scope, require_root, running_gateway
 from hafw.cli.show.outcome import (
     changing,
@@ -127,6 +127,7 @@ def edit_and_apply(scope: Scope, *, yes: bool, **how: Any) -> None:
             confirm("Apply?", yes=yes)
             result = apply_revision(scope, copy, yes=True, **how)
             is_kept = not result.decided and result.changed
+            wait_until_reported(scope, result)
         else:
             is_kept = False
             click.echo("No difference.", err=True)

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 _CHECKS = (
     checks.CHECK_FAILS.code,
     leased.UPSTREAM_CHECK_FAILS.code,
+    leased.OPTIONAL_SEGMENT_FAULT.code,
     inspection.INSPECTION_BYPASSED.code,
     fitness.INSPECTION_FAILS.code,
 )
@@ -27,7 +28,7 @@ _CHECKS = (
 def print_differences(document: StatusDocument, holder: str, targets: Iterable[str]) -> None:
     """Print a line to stderr for each setting in which a target differs from the holder.
 
-    Also warn of a target's failing checks and of a blocked relay to it, which stop no move.
+    Also warn of a target's failing checks and optional segments, and of a blocked relay to it.
     """
     reports = newest_reports(document)
     for target in targets:

@@ -203,9 +203,11 @@ class MovePlanner:
                 problems[name] = problems[name] or f"{name} has a fault that this gateway lacks"
         own = self._config.groups[group.name]
         required = set(own.segments) - set(own.optional_segments)
-        worse |= {m.name for m in others if _is_silent_on(leased, m, required)}
+        links = {link for link, name in self._config.segment_links.items() if name in required}
+        silent = {m.name for m in others if _is_silent_on(leased, m, required | links)}
+        worse |= silent
         fit = [member for member in others if not problems[member.name]]
-        fit.sort(key=lambda m: (faults[m.name][0], m.id in damped))
+        fit.sort(key=lambda m: (faults[m.name][0], m.name in silent, m.id in damped))
         self._note_fit(
             group.name, {n: not why and n not in worse for n, why in problems.items()}, now
         )

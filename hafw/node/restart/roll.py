@@ -48,7 +48,7 @@ class NodeState(msgspec.Struct, frozen=True, omit_defaults=True):
     failures: dict[str, str] = {}
     """The text of each failure in the node's status, by a key that outlasts a restart."""
     keeps_traffic: str = ""
-    """Why no other gateway could attract this node's traffic."""
+    """Why no other gateway could take over this node's traffic."""
     not_arrived: str = ""
     """Why the traffic of a group is not known to reach the other gateway that holds it."""
 

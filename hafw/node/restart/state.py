@@ -8,7 +8,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from hafw.conditions import comparison, raftd
+from hafw.conditions import comparison, hafwd, raftd
 from hafw.conditions.model import FAILURE
 from hafw.conditions.status import PEER_UNREACHABLE
 from hafw.config.changes import Effect, compare_configs
@@ -25,8 +25,9 @@ from hafw.policy.store.cluster_text import (
     text_or_nothing,
     waiting_revision,
 )
-from hafw.status.attraction import attraction_states, drain_obstacle, why_not_arrived
+from hafw.status.attraction import attraction_states, why_not_arrived
 from hafw.status.condition_rows import condition_of
+from hafw.status.departure import drain_refusal
 from hafw.status.document import merge
 from hafw.status.facts import NodeFacts
 from hafw.status.model import StatusDocument
@@ -96,7 +97,7 @@ def node_state(config: ClusterConfig, node: str, status: StatusDocument) -> Node
         status = _without_differences(status)
     followed = [row["group"] for row in status["groups"] if row["role"] == "BACKUP"]
     return NodeState(
-        keeps_traffic=drain_obstacle(status, node),
+        keeps_traffic=drain_refusal(config, status, node),
         not_arrived=next(filter(None, (why_not_arrived(status, name) for name in followed)), ""),
         groups=len(held),
         needed=_why_needed(config, node, status),
@@ -177,12 +178,13 @@ def _failures(status: StatusDocument) -> dict[str, str]:
     """Return the node's failures, except those that a change of cluster.yaml brings with it.
 
     The nodes' files differ until the last one has restarted, and a new node starts only then.
+    A kernel without BTF is no result of the restart either, although releases word it differently.
     """
     outsiders = {row["peer"] for row in status["peers"]}.difference(_voters(status))
     found = {}
     for row in status["problems"]:
         condition = condition_of(row)
-        expected = condition.kind is raftd.CONFIG_DIFFERS or (
+        expected = condition.kind in (raftd.CONFIG_DIFFERS, hafwd.OWN_PACKETS_NOT_GATED) or (
             str(condition.fields.get("peer")) in outsiders
         )
         if row["severity"] == FAILURE and not expected:

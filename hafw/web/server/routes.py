@@ -237,8 +237,8 @@ ROUTES = (
     ),
     Route(
         "POST", "/api/v1/nodes/{name}/drain", "drain",
-        "Begin to move all groups away from a node. The response does not wait for the moves.",
-        "write", model.Changed, contract.DrainNode, body=contract.StateChange,
+        "Move all groups away from a node, and wait until it can be switched off.",
+        "write", model.Changed, contract.DrainNode, body=contract.DrainChange,
     ),
     Route(
         "POST", "/api/v1/nodes/{name}/online", "online", "Allow a node to carry groups again.",

@@ -10,8 +10,12 @@ from hafw.kernel.bpf_loader import NO_BTF
 pytestmark = pytest.mark.integration
 
 LOAD = """
-from hafw.kernel.bpf_loader import load_compiled
-load_compiled("own_packets", "hafw_own_packets", "test", netfilter=True)
+from ipaddress import ip_address
+from cluster.gate.own_packets import load_own_packets_program
+from hafw.kernel.bpf import create_hash
+
+unused_gate = create_hash("test", {b"key0": b"none"})
+load_own_packets_program(2, unused_gate, {ip_address("192.0.2.254"): 1})
 """
 
 

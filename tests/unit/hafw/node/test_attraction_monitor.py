@@ -160,7 +160,7 @@ def test_the_http_api_refuses_a_switchover_and_a_drain():
     web._raft_status.return_value = facts.raft
     with pytest.raises(RefusedError, match="group move main gw2 --force"):
         asyncio.run(WebOperations._move(web, "main", contract.Switchover("gw2", dry_run=True), ""))
-    drain = contract.DrainNode("gw1", contract.StateChange(dry_run=True))
+    drain = contract.DrainNode("gw1", contract.DrainChange(dry_run=True))
     with pytest.raises(RefusedError, match="node drain gw1 --force"):
         asyncio.run(WebOperations._set_state(web, drain))
 

@@ -52,7 +52,7 @@ def drop_privileges(user, real=daemon.drop_privileges):
 daemon.drop_privileges = drop_privileges
 daemon.main()
 """
-DRAIN = contract.DrainNode("gw2", contract.StateChange("a\nb"))
+DRAIN = contract.DrainNode("gw2", contract.DrainChange("a\nb"))
 
 
 class Operations:

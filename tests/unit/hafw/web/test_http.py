@@ -25,6 +25,7 @@ BODIES = {
     contract.ListChange: {"action": "add", "entries": ["203.0.113.7", "::9"], "timeout_s": 60.0},
     contract.Switchover: {"to": "gw2"},
     contract.StateChange: {},
+    contract.DrainChange: {},
     None: None,
 }
 PLAIN_ROUTES = [route for route in ROUTES if route.operation != "events"]
@@ -148,6 +149,7 @@ def test_the_page_needs_no_token_and_only_its_own_files_are_served(backend, tmp_
         ("nodes/gw1/drain", b"[" * 5000, 400),
         ("nodes/gw1/drain", b'{"why": "\xff"}', 400),
         ("nodes/gw1/drain", b" " * listener.BODY_BYTES_MAX + b"{}", 413),
+        ("nodes/gw1/drain", {"wait_s": 61}, 400),
         ("nodes/gw1/drain", None, 405),
     ],
     ids=lambda value: str(value)[:40],

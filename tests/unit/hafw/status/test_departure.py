@@ -1,0 +1,207 @@
+"""Test when moves and drains are refused or complete, in hafwctl, the HTTP API and a restart."""
+
+import asyncio
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from hafw.attraction.observed import AttractionState
+from hafw.cli import arrival, group, node
+from hafw.cli.main import cli
+from hafw.clients.raft import RaftClient
+from hafw.conditions import capacity, checks, fitness, hafwd, leased
+from hafw.errors import RefusedError, StateError
+from hafw.ipc.messages import PolicyFacts, ProposeReply
+from hafw.node import web_requests
+from hafw.node.restart.state import node_state
+from hafw.paths import NodePaths
+from hafw.status.attraction import holder_of
+from hafw.status.departure import drain_refusal, move_refusal
+from hafw.status.document import merge
+from hafw.status.facts import PeerReportFacts
+from hafw.status.rows import build_report, build_tables
+from hafw.web import contract
+from tests.support.node_facts import CONFIG, OPEN, ROOT, SHUT, raft
+from tests.support.status_faults import Cluster
+
+UPSTREAM = leased.UPSTREAM_CHECK_FAILS(group="main", segment="wan")
+NO_CARRIER = fitness.NO_CARRIER(segment="lan", interface="lan0")
+ROUTES = {"routes": ("2001:db8:9::/48 via 2001:db8:1::9",)}
+
+
+def facts_on(asked, cluster):
+    others = [facts for name, facts in cluster.nodes.items() if name != asked]
+    heard = [PeerReportFacts(build_report(CONFIG, facts), 5.0) for facts in others]
+    return replace(cluster.nodes[asked], heard=heard)
+
+
+def status_on(asked, cluster):
+    return merge("lab", [build_tables(CONFIG, facts_on(asked, cluster))])
+
+
+def probed():
+    return Cluster().set("gw1", attraction={"main": AttractionState(True, reach="confirmed")})
+
+
+def dead_port():
+    return probed().set("gw2", attraction={"main": AttractionState(False, "dead port")})
+
+
+def moved(reach=""):
+    """Return the cluster after a move to gw2, with the self-test's result if it has one."""
+    cluster = Cluster().set("gw1", gates={1: SHUT}).set("gw2", gates={1: OPEN})
+    for name in cluster.nodes:
+        cluster.group(name, active=name == "gw2", holder_id=2, synced=True)
+    if reach:
+        astray = "no probe yet" if reach == "pending" else ""
+        cluster.set("gw2", attraction={"main": AttractionState(True, astray=astray, reach=reach)})
+    return cluster
+
+
+@pytest.mark.parametrize(
+    ("cluster", "may_move", "may_drain"),
+    [
+        (Cluster(), True, True),
+        (dead_port(), False, False),
+        (Cluster().alarm("gw2", "leased", UPSTREAM), False, False),
+        (Cluster().alarm("gw2", "leased", UPSTREAM).alarm("gw1", "leased", UPSTREAM), True, True),
+        (Cluster().cut("gw1", "gw2", "lan"), True, False),
+        (Cluster().cut("gw1", "gw2", "lan").unfit("gw1", NO_CARRIER), True, True),
+        (Cluster().cut("gw1", "gw2", "sync0"), True, True),
+        (Cluster().hosts(ROUTES, {"routes": ()}), True, False),
+        (Cluster().hosts({"routes": ()}, ROUTES), True, True),
+        (Cluster().alarm("gw2", "hafwd", checks.CHECK_FAILS(check="dns", reason="")), True, True),
+    ],
+)
+def test_a_move_is_refused_on_evidence_and_a_drain_also_in_doubt(cluster, may_move, may_drain):
+    for asked in cluster.nodes:
+        status = status_on(asked, cluster)
+        assert bool(move_refusal(status, "main", "gw2")) != may_move
+        assert bool(drain_refusal(CONFIG, status, "gw1")) != may_drain
+        assert not drain_refusal(CONFIG, status, "gw2")
+    assert bool(node_state(CONFIG, "gw1", status_on("gw1", cluster)).keeps_traffic) != may_drain
+
+
+def test_a_restart_does_not_take_a_kernel_without_btf_for_its_own_failure():
+    cluster = Cluster().alarm("gw1", "hafwd", hafwd.OWN_PACKETS_NOT_GATED(reason="no BTF"))
+    assert node_state(CONFIG, "gw1", status_on("gw1", cluster)).failures == {}
+
+
+class Story:
+    """The states of a cluster as gw1 sees them: one before a change, then one for each poll."""
+
+    def __init__(self, monkeypatch, *states):
+        self.states = list(states)
+        self.is_changed = False
+        self.now = 0.0
+        clock = SimpleNamespace(monotonic=lambda: self.now, sleep=self.sleep)
+        for module in (arrival, node, web_requests):
+            monkeypatch.setattr(module, "time", clock)
+        monkeypatch.setattr("asyncio.sleep", AsyncMock(side_effect=self.sleep))
+        monkeypatch.setattr("os.geteuid", lambda: 0)
+        monkeypatch.setattr("hafw.cli.status.collect", self.status)
+        monkeypatch.setattr("hafw.operations.status.collect", self.status)
+        monkeypatch.setattr(node, "_holders", lambda _: {"main": holder_of(self.status(), "main")})
+        monkeypatch.setattr(node, "_leased_statuses", lambda _: {})
+        monkeypatch.setattr(RaftClient, "status", lambda _: raft("gw1"))
+        monkeypatch.setattr(RaftClient, "status_async", AsyncMock(return_value=raft("gw1")))
+        monkeypatch.setattr(RaftClient, "propose", self.change)
+        monkeypatch.setattr(group, "request_move", self.move)
+        monkeypatch.setattr(web_requests, "move_group", AsyncMock(side_effect=self.move))
+
+    def status(self, _scope=None):
+        return status_on("gw1", self.states[0])
+
+    def sleep(self, seconds):
+        self.now += 10 * seconds
+        if self.is_changed:
+            self.states = self.states[1:] or self.states
+
+    def change(self, *_):
+        self.is_changed = True
+        self.sleep(0)
+        return ProposeReply(True, "")
+
+    def move(self, _scope, _node, request, *_):
+        if not request.dry_run:
+            self.change()
+        return {"moved": True, "reason": ""}
+
+    def run(self, command):
+        """Run a command of hafwctl or a request of the API, and return its error or ""."""
+        try:
+            if isinstance(command, str):
+                where = ["--node", "gw1", "--config", str(ROOT / "hafw/lab/cluster.yaml")]
+                done = CliRunner().invoke(cli, [*command.split(), "--yes", *where])
+                if done.exception:
+                    assert "gw1 is drained" not in done.output
+                    raise done.exception
+            else:
+                status = AsyncMock()
+                status.full_facts.side_effect = lambda: facts_on("gw1", self.states[0])
+                web = web_requests.WebOperations(
+                    CONFIG, NodePaths("gw1"), status, Mock(), Mock(), Mock()
+                )
+                asyncio.run(web.change(command, "token", "::1"))
+        except (RefusedError, StateError) as error:
+            return str(error)
+        return ""
+
+
+MOVES = ["group move main gw2", contract.MoveGroup("main", contract.Switchover("gw2"))]
+DRAINS = [
+    "node drain gw1",
+    "node maintenance gw1",
+    contract.DrainNode("gw1", contract.DrainChange()),
+]
+
+
+@pytest.mark.parametrize("command", MOVES + DRAINS)
+class TestEveryWayToMove:
+    def test_a_worse_target_changes_nothing(self, monkeypatch, command):
+        story = Story(monkeypatch, dead_port(), moved())
+        assert "dead port" in story.run(command)
+        assert not story.is_changed
+
+    def test_success_waits_for_the_probes(self, monkeypatch, command):
+        story = Story(monkeypatch, probed(), moved("pending"), moved("confirmed"))
+        assert story.run(command) == ""
+        assert story.now > 0
+
+    def test_a_holder_that_is_not_reached_is_a_failure(self, monkeypatch, command):
+        assert "no probe yet" in Story(monkeypatch, probed(), moved("pending")).run(command)
+
+    def test_a_group_that_comes_back_is_a_failure(self, monkeypatch, command):
+        story = Story(monkeypatch, probed(), moved("pending"), dead_port())
+        assert "dead port" in story.run(command)
+
+    def test_nothing_waits_without_the_self_test(self, monkeypatch, command):
+        story = Story(monkeypatch, Cluster(), moved())
+        assert (story.run(command), story.now) == ("", 0)
+
+
+@pytest.mark.parametrize("command", DRAINS)
+def test_a_drain_fails_while_the_vote_is_needed(monkeypatch, command):
+    story = Story(monkeypatch, Cluster().isolate("wit"), moved().isolate("wit"))
+    assert "would not survive the loss of gw1" in story.run(command)
+
+
+@pytest.mark.parametrize("command", ["group move main gw2", "node drain gw1"])
+def test_force_overrides_all_of_it(monkeypatch, command):
+    story = Story(monkeypatch, dead_port(), moved("pending").isolate("wit"))
+    assert story.run(f"{command} --force") == ""
+
+
+def test_an_apply_outwaits_an_old_report_but_not_another_problem(monkeypatch):
+    old = Cluster().set("gw2", policy=PolicyFacts("in force", "01d" * 16))
+    story = Story(monkeypatch, old, old, old, old, old, Cluster())
+    story.change()
+    arrival.wait_for_reports(Mock())
+    assert story.status()["healthy"]
+
+    story = Story(monkeypatch, Cluster().alarm("gw2", "hafwd", capacity.MEMORY_LOW(count=1)))
+    arrival.wait_for_reports(Mock())
+    assert story.now < 2 * arrival.REPORTS_S
