@@ -137,7 +137,7 @@ def _find_outliers(
     found = []
     for row in rows:
         if key(row) != key(usual) and not same(row, usual):
-            loses = what == "routes" and not set(usual["route_names"]) <= set(row["route_names"])
+            loses = what == "routes" and _lacks_routes(row, usual)
             found.append(_difference(row["of"], others, what, describe(row, usual), loses=loses))
     return found
 
@@ -202,6 +202,13 @@ def _policy_condition(row: ReportRow, usual: ReportRow) -> Condition:
 def _routes_key(row: ReportRow) -> object:
     """Return the value by which the nodes' routes are compared."""
     return row["routes_hash"]
+
+
+def _lacks_routes(row: ReportRow, usual: ReportRow) -> bool:
+    """Return True if a node lacks a route of `usual`. A long report has only their number."""
+    if not usual["route_names"]:
+        return (row["routes"] or 0) < (usual["routes"] or 0)
+    return not set(usual["route_names"]) <= set(row["route_names"])
 
 
 def _routes_condition(row: ReportRow, usual: ReportRow) -> Condition:

@@ -14,6 +14,7 @@ from hafw.errors import StateError
 from hafw.status.condition_rows import alarm_row, note_row
 from hafw.status.differences import different_releases
 from hafw.status.model import COLUMNS, StatusDocument, StatusTables
+from hafw.status.promise import survives_any_loss
 from hafw.status.verdict import find_problems, newest_reports
 
 
@@ -49,7 +50,13 @@ def merge(cluster: str, parts: Iterable[StatusTables], *, alone: bool = False) -
     problems = find_problems(tables, alone=alone)
     if different := different_releases(newest_reports(tables)):
         tables["notes"].append(note_row("-", "reports", different))
-    return {"cluster": cluster, "healthy": not problems, "problems": problems, **tables}
+    return {
+        "cluster": cluster,
+        "healthy": not problems,
+        "survives_any_loss": survives_any_loss(tables, problems),
+        "problems": problems,
+        **tables,
+    }
 
 
 def reported_by(node: str, local: StatusDocument) -> StatusDocument:

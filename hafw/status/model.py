@@ -287,7 +287,11 @@ class SurvivalRow(TypedDict):
     differs: NotRequired[bool]
     """True if the successor's settings differ from the holder's."""
     unconfirmed: NotRequired[bool]
-    """True if `survives` is false only because a peer's report is missing."""
+    """True if `survives` is false because the outcome is unknown, as without a peer's report."""
+    do: NotRequired[str]
+    """What would let the group survive the loss; empty if a problem's remedy covers it."""
+    assumes: NotRequired[str]
+    """What `survives` relies on without a test."""
 
 
 # ---- hafw-raftd --------------------------------------------------------------------------------
@@ -643,6 +647,8 @@ class StatusDocument(StatusTables):
     """The cluster's name."""
     healthy: bool
     """True if there are no problems."""
+    survives_any_loss: NotRequired[bool]
+    """True if the loss of any one node, link or segment would be survived."""
     problems: list[ProblemRow]
 
 

@@ -17,7 +17,8 @@ from hafw.report.text import drill_lines
 from hafw.status.causes import find_causes
 from hafw.status.condition_rows import condition_of, headline
 from hafw.status.layout import columns, paragraph
-from hafw.status.model import ProblemRow, ReportRow, StatusDocument
+from hafw.status.model import ProblemRow, ReportRow, StatusDocument, SurvivalRow
+from hafw.status.promise import deciding_rows, survives_any_loss, unsynced_successors
 from hafw.status.shares import engine_lines, flows_left, newest_shares, share_lines
 from hafw.status.verdict import HOLDER_MISSING, SAID_ABOVE, newest_reports
 
@@ -47,6 +48,8 @@ def render_overview(
         lines += ["", *paragraph(_source_sentence(document), width)]
     elif not any(row.get("code") in HOLDER_MISSING for row in document["problems"]):
         lines += ["", *paragraph(survival_sentence(document), width)]
+        for advice in survival_advice(document):
+            lines += paragraph(advice, width, first="  -> ", rest="     ")
     lines += [
         f"When {node} may carry groups again: hafwctl node online {node}"
         for node, state in _offline_nodes(document)
@@ -362,68 +365,51 @@ def _source_sentence(document: StatusDocument) -> str:
     )
 
 
-def _silent_segments(document: StatusDocument) -> list[str]:
-    """Return the segments that lose heartbeats although no gateway reports a fault there.
-
-    The ACTIVE node may be on the dead side of such a segment.
-    """
-    code = status.LINK_UNREACHABLE.code
-    problems = document["problems"]
-    paths = {str(row["fields"]["link"]) for row in problems if row.get("code") == code}
-    paths -= {str(row["fields"].get("segment")) for row in problems if row.get("code") in UNFIT}
-    segments = {row["losing"] for row in document["survival"] if row["kind"] == "segment"}
-    return sorted(paths & segments)
-
-
 def survival_sentence(document: StatusDocument) -> str:
     """Return the sentence that says which single losses the cluster would not survive.
 
     The view of each group's ACTIVE node is used if that node was asked.
     """
-    active = {(row["node"], row["group"]) for row in document["groups"] if row["role"] == "ACTIVE"}
-    groups = {group for _, group in active}
-    rows = [
-        row
-        for row in document["survival"]
-        if row["group"] not in groups or (row["node"], row["group"]) in active
-    ]
+    rows = deciding_rows(document)
     if not rows:
         return "Whether one more loss would be survived is not known: no hafw-leased answered."
-    lost: dict[str, dict[str, None]] = {}
-    for row in rows:
-        if not row["survives"]:
-            what = f"{row['kind']} {row['losing']}"
-            lost.setdefault(row.get("cause", row["why"]), {})[what] = None
+    lost = [row for row in rows if not row["survives"]]
     if not lost:
         differs = {row["why"] for row in rows if row.get("differs")}
         more = f" ({'; '.join(sorted(differs))})" if differs else ""
         if _outage(document):
             return f"Losing one node, link or segment would not worsen the outage{more}."
-        if silent := _silent_segments(document):
-            return (
-                f"Heartbeats do not cross {_join_some(silent)}, which causes no failover. If "
-                "traffic does not pass there either, switch over with `hafwctl group move`."
-            )
-        if behind := _unsynced_successors(document):
+        if behind := unsynced_successors(document):
             return f"A failover may lose connections until {' or '.join(behind)} is synced."
+        if not survives_any_loss(document, document["problems"]):
+            return "The effect of one more loss cannot be predicted while these problems last."
         return f"The loss of any one node, link or segment would be survived{more}."
-    text = "; ".join(f"{' or '.join(what)} ({why})" for why, what in lost.items())
-    if all(row["survives"] or row.get("unconfirmed") for row in rows):
-        return f"May not survive the loss of {text}"
-    return f"Would NOT survive the loss of {text}"
+    sentences = []
+    if certain := [row for row in lost if not row.get("unconfirmed")]:
+        sentences.append(f"Would NOT survive the loss of {_losses_by_cause(certain)}")
+    if doubtful := [row for row in lost if row.get("unconfirmed")]:
+        sentences.append(f"May not survive the loss of {_losses_by_cause(doubtful)}")
+    return ". ".join(sentences)
 
 
-def _unsynced_successors(document: StatusDocument) -> list[str]:
-    """Return the BACKUPs of a group if all of them report that they are not synced.
+def _losses_by_cause(rows: list[SurvivalRow]) -> str:
+    """List the losses of these rows, with each cause named once."""
+    losses: dict[str, list[str]] = {}
+    for row in rows:
+        of_cause = losses.setdefault(row.get("cause", row["why"]), [])
+        _add_once(of_cause, f"{row['kind']} {row['losing']}")
+    return "; ".join(f"{' or '.join(what)} ({why})" for why, what in losses.items())
 
-    Survival is predicted from heartbeats, which can be older or newer than the reports.
-    """
-    backups: dict[str, list[ReportRow]] = {}
-    for report in newest_reports(document):
-        for group, role in report["roles"].items():
-            if role == "BACKUP":
-                backups.setdefault(group, []).append(report)
-    for group, reports in backups.items():
-        if all(group in report["not_synced"] for report in reports):
-            return [report["of"] for report in reports]
+
+def survival_advice(document: StatusDocument) -> list[str]:
+    """Return the remedies that no problem has named, or else what the promise assumes."""
+    rows = deciding_rows(document)
+    if not survives_any_loss(document, document["problems"]):
+        named = {"", *(row["do"] for row in document["problems"])}
+        return [do for do in dict.fromkeys(row.get("do", "") for row in rows) if do not in named]
+    if assumed := sorted({row.get("assumes", "") for row in rows} - {""}):
+        return [
+            f"This assumes that {' and '.join(assumed)}. To test it, switch over once with "
+            "hafwctl group move, or set self_test.spare_mac."
+        ]
     return []

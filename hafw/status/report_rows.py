@@ -8,6 +8,7 @@ from hafw.conditions import Condition
 from hafw.config.model import ClusterConfig
 from hafw.ipc.messages import SyncdStatus
 from hafw.status.condition_rows import condition_columns, condition_of, unfit_of_leased
+from hafw.status.evidence import EVIDENCE
 from hafw.status.facts import HostFacts, NodeFacts
 from hafw.status.model import GroupRow, ProblemRow, ReportRow, StatusTables
 from hafw.status.report import (
@@ -18,6 +19,7 @@ from hafw.status.report import (
     ProblemReport,
     RouteReport,
 )
+from hafw.status.verdict import acknowledged_warnings
 
 TEXT_CHARS = 300
 UNFIT_MAX = 8
@@ -58,6 +60,12 @@ def own_report(
             name in config.routed.segments for name in config.nodes[facts.node].segments
         ),
     )
+
+
+def acknowledged_report(tables: StatusTables) -> list[Condition]:
+    """Return the acknowledged warnings that count as evidence, for the node's report."""
+    warnings = [warning for warning in acknowledged_warnings(tables) if warning.kind in EVIDENCE]
+    return [_shortened(warning) for warning in warnings[:PROBLEMS_MAX]]
 
 
 def fast_path_report(answer: object) -> FastPathReport | None:

@@ -40,10 +40,11 @@ from hafw.ipc.messages import (
 )
 from hafw.ipc.untrusted import one_line
 from hafw.membership.rotation import conflicts, peers_of, step_of
-from hafw.status.attraction import attraction_states
+from hafw.status.attraction import attraction_states, foreign_macs
 from hafw.status.condition_rows import alarm_row, note_row
 from hafw.status.differences import differences_of
 from hafw.status.document import empty_tables
+from hafw.status.evidence import gather_evidence
 from hafw.status.facts import NodeFacts, PeerReportFacts
 from hafw.status.model import (
     BalanceRow,
@@ -59,7 +60,7 @@ from hafw.status.model import (
 )
 from hafw.status.raft_rows import assigned_node, last_move_rows, member_state, raft_row
 from hafw.status.report import BalanceReport, NodeReport, OwnerReport
-from hafw.status.report_rows import own_report, report_row
+from hafw.status.report_rows import acknowledged_report, own_report, report_row
 from hafw.status.survival import Hearing, survival_rows
 from hafw.status.verdict import REPORT_MS_MAX, find_problems, newest_reports
 from hafw.status.weights import weights_in_force, why_not_online
@@ -83,6 +84,7 @@ def build_tables(config: ClusterConfig, facts: NodeFacts) -> StatusTables:
             for peer in heard
         }
         reports = newest_reports(tables)
+        current = [peer.report for peer in heard if peer.age_ms <= REPORT_MS_MAX]
         tables["survival"] = survival_rows(
             config,
             facts.node,
@@ -95,8 +97,23 @@ def build_tables(config: ClusterConfig, facts: NodeFacts) -> StatusTables:
                 for name, group in config.groups.items()
                 for gateway, state in attraction_states(tables, name).items()
             },
+            gather_evidence([own, *current], _untested_ports(config, facts, tables)),
         )
     return tables
+
+
+def _untested_ports(
+    config: ClusterConfig, facts: NodeFacts, tables: StatusTables
+) -> dict[str, list[str]]:
+    """Return where the virtual MAC is untested, for the gateways that were never ACTIVE."""
+    history = decode_state(facts.raft.state).history if facts.raft else ()
+    tried = {move.from_id for move in history} | {move.to_id for move in history}
+    untested = {}
+    for name, node in config.nodes.items():
+        if node.role == "gateway" and node.id not in tried:
+            results = foreign_macs(config, tables, name)
+            untested[name] = [segment for segment in results if results[segment] == "untested"]
+    return untested
 
 
 def _hearing(config: ClusterConfig, facts: NodeFacts) -> Hearing:
@@ -113,7 +130,9 @@ def _hearing(config: ClusterConfig, facts: NodeFacts) -> Hearing:
     known = {config.node_name(peer.node_id) for peer in raft_peers if peer.connected}
     known -= {heard.report.node for heard in facts.heard}
     known |= {report.node for report in current}
-    return Hearing(cuts, config.nodes.keys() - known - {facts.node})
+    if facts.assembled_by == "hafwd":  # Without hafwd, its findings are missing here too.
+        known.add(facts.node)
+    return Hearing(cuts, config.nodes.keys() - known)
 
 
 def build_report(config: ClusterConfig, facts: NodeFacts) -> NodeReport:
@@ -138,6 +157,8 @@ def _add_own_report(
     tables["reports"] = [report_row(facts.node, bare, 0.0)]
     problems = find_problems(tables, alone=True)
     report = own_report(config, facts, tables, problems)
+    if config.acknowledged:
+        report = replace(report, acknowledged=acknowledged_report(tables))
     return replace(report, balance=balance_reports(config, facts)), problems
 
 

@@ -1,37 +1,52 @@
 """Predict whether the cluster would survive losing one node, link or segment now. Pure.
 
-The prediction uses one node's view: which peers its hafw-leased reaches, which of them vote, and
-which could carry each group without losing flows. The peers' reports add whom they hear, why they
-are unfit and how they differ from the holder. A loss is survived if no published flow is lost, and
-some node that is no worse than the holder forwards the group afterwards. Simultaneous losses are
-not considered.
+The local hafw-leased says which peers vote, and which could carry each group without losing flows.
+The reports add whom each node hears (`hafw.status.connectivity`), and what would spoil a takeover
+(`hafw.status.evidence`). The losses of all nodes are considered, whichever node is asked.
+
+A segment is lost at one gateway's port, with everything else that uses the port. A link is lost in
+that way too, or for all nodes at once. A loss is survived if no published flow is lost, and some
+node that is no worse than the holder forwards the group afterwards (ADR 0072).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import cache
 from typing import NamedTuple
 
 from cluster.lease.burden import EXTENT_BITS
 from cluster.lease.damping import NO_UPSTREAM
 from cluster.lease.events import LeaseParams
 from cluster.lease.two_node import would_hear_peer
-from hafw.conditions import Condition, fitness
-from hafw.conditions.model import as_condition
+from hafw.conditions import Condition, fitness, hafwd
+from hafw.conditions.leased import ERA_FILE_UNWRITABLE, OPTIONAL_SEGMENT_FAULT, VOTER_TOO_DISTANT
+from hafw.conditions.model import Kind, as_condition
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import GroupConfig
 from hafw.ipc.messages import SEGMENT_WEIGHT, GroupLeaseStatus, LeasedStatus, PeerStatus
 from hafw.status.condition_rows import unfit_of_leased
+from hafw.status.connectivity import NO_LOSS, Connectivity, Loss
 from hafw.status.differences import Difference
+from hafw.status.evidence import (
+    DOUBTS,
+    NEEDED_AS_BACKUP,
+    ON_EITHER,
+    ON_SUCCESSOR,
+    Evidence,
+    concerns,
+)
 from hafw.status.model import SurvivalRow
+
+_ADD_LINK = "repair or add a link that uses another interface of each gateway"
 
 
 class SurvivalVerdict(NamedTuple):
     """Whether a loss would be survived, and why.
 
     `differs` is True if the successor differs from the holder. `dead` is True if the holder would
-    keep the group on a segment without carrier. `unconfirmed` is True if the outcome depends on a
-    peer whose report is missing.
+    keep the group on a segment without carrier. `unconfirmed` is True if the outcome is unknown,
+    as when a peer's report is missing. `do` is the remedy, and `assumes` is what remains untested.
     """
 
     survives: bool
@@ -39,6 +54,8 @@ class SurvivalVerdict(NamedTuple):
     differs: bool = False
     dead: bool = False
     unconfirmed: bool = False
+    do: str = ""
+    assumes: str = ""
 
     @property
     def why(self) -> str:
@@ -66,6 +83,7 @@ def survival_rows(
     differ: Callable[[str, str], Sequence[Difference]] = lambda _successor, _holder: (),
     hearing: Hearing | None = None,
     unable: Mapping[tuple[int, str], str] | None = None,
+    evidence: Evidence | None = None,
 ) -> list[SurvivalRow]:
     """Return a row of the table ``survival`` for each group and each possible single loss.
 
@@ -77,9 +95,10 @@ def survival_rows(
         node,
         leased,
         {**(unfit or {}), node: unfit_of_leased(leased)},
-        differ,
+        cache(differ),
         hearing or Hearing(),
         unable or {},
+        evidence or Evidence(),
     )
     rows: list[SurvivalRow] = []
     for status in leased.groups:
@@ -90,6 +109,7 @@ def survival_rows(
                     "node": node, "group": name, "kind": kind, "losing": losing,
                     "survives": verdict.survives, "why": verdict.why, "cause": verdict.cause,
                     "differs": verdict.differs, "unconfirmed": verdict.unconfirmed,
+                    "do": verdict.do, "assumes": verdict.assumes,
                 }
                 for kind, losing, verdict in view.losses(config.groups[name], status)
             ]  # fmt: skip
@@ -99,6 +119,17 @@ def survival_rows(
 def _kind_of(reason: Condition) -> tuple[str, ...]:
     """Return what identifies a reason on any node, whatever its interface is called there."""
     return (reason.replace(interface="") if "segment" in reason.fields else reason).identity
+
+
+def _worst(verdicts: Iterable[SurvivalVerdict]) -> SurvivalVerdict:
+    """Return the first certain failure, or else the first doubt, or else the first verdict."""
+    return min(verdicts, key=lambda verdict: (verdict.survives, verdict.unconfirmed))
+
+
+def _caused_by(node: str, condition: Condition) -> SurvivalVerdict:
+    """Return the verdict for a loss that a node's condition would make harmful."""
+    do = condition.remedy(node) if condition.kind.has_safe_remedy else ""
+    return SurvivalVerdict(False, f"on {node}, {condition.text}", do=do)
 
 
 class _ClusterView:
@@ -113,7 +144,11 @@ class _ClusterView:
         differ: Callable[[str, str], Sequence[Difference]],
         hearing: Hearing,
         unable: Mapping[tuple[int, str], str],
+        evidence: Evidence,
     ) -> None:
+        self._evidence = evidence
+        self._network = Connectivity(config, node, leased, evidence)
+        self._group_names = {group.index: name for name, group in config.groups.items()}
         self._unable = unable
         self._differ = differ
         self._hearing = hearing
@@ -137,96 +172,216 @@ class _ClusterView:
             }
         self._sole_voter = leased.sole_voter
         self._majority = 1 if self._two_node else len(voters) // 2 + 1
+        self._alive = [node, *(name for name, peer in self._peers.items() if peer.alive)]
 
     def losses(
         self, group: GroupConfig, status: GroupLeaseStatus
     ) -> Iterable[tuple[str, str, SurvivalVerdict]]:
         """Yield the kind, name and verdict of each node, link and segment that could be lost."""
-        own = self._config.nodes[self._node]
+        nodes = self._config.nodes
         holder = self._config.node_name(status.holder_id) if status.holder_id else ""
-        for name in self._config.nodes:
-            yield "node", name, self._without_nodes({name}, group, status.group, holder)
-        for link in own.links:
-            yield "link", link, self._without_path(link, group, status.group, holder)
-        for segment in own.segments:
-            yield "segment", segment, self._without_segment(segment, group, status.group, holder)
+        for name in nodes:
+            yield "node", name, self._after(Loss(nodes=frozenset([name])), group, holder)
+
+        @cache  # The VLANs of a trunk are one loss.
+        def without(name: str, loss: Loss) -> SurvivalVerdict:
+            return self._without_ports(name, loss, group, holder)
+
+        owners: dict[tuple[str, str], list[str]] = {}
+        for name in sorted(nodes, key=lambda name: name != holder):
+            for link in nodes[name].links:
+                owners.setdefault(("link", link), []).append(name)
+            for segment in nodes[name].segments:
+                owners.setdefault(("segment", segment), []).append(name)
+        for kind, path in sorted(owners, key=lambda place: place[0]):
+            ways = self._ways_to_lose(kind, path, owners[kind, path])
+            yield kind, path, _worst(without(name, loss) for name, loss in ways)
 
     # ---- nodes --------------------------------------------------------------------------------
 
-    def _without_nodes(
-        self, lost: set[str], group: GroupConfig, index: int, holder: str
-    ) -> SurvivalVerdict:
-        """Return whether the group would survive the loss of these nodes."""
+    def _after(self, loss: Loss, group: GroupConfig, holder: str) -> SurvivalVerdict:
+        """Return whether the group would survive a loss."""
+        if verdict := self._too_few_voters(loss.nodes, group):
+            return verdict
+        for name in group.order:
+            is_hit = name in loss.nodes or self._network.lost_segments(name, loss)
+            if is_hit and (verdict := self._reported(group, NEEDED_AS_BACKUP, name)):
+                return verdict
+        if not holder or holder in loss.nodes:
+            return self._successor(group, holder, loss)
+        lost = self._newly_dead(holder, group, loss)
+        if outvoted := self._lacks_votes(holder, loss):
+            if outvoted.unconfirmed:
+                return outvoted
+            moved = self._successor(group, holder, loss)
+            return moved if moved.survives or lost else outvoted
+        if lost:
+            return self._hand_over(group, holder, loss, lost)
+        return SurvivalVerdict(True, f"{holder} stays ACTIVE")
+
+    def _too_few_voters(self, lost: Collection[str], group: GroupConfig) -> SurvivalVerdict | None:
+        """Return a verdict if no node could get a lease without these nodes."""
         left = [name for name in self._members if name not in lost and self._can_vote(name)]
         if self._sole_voter in lost:
             return SurvivalVerdict(False, f"no quorum without {self._sole_voter}, the sole voter")
         if len(left) < self._majority and self._sole_voter not in left:
             remaining = ", ".join(left) or "nobody"
-            return SurvivalVerdict(
-                False, f"no quorum: {remaining} of {len(self._members)} voters would vote"
-            )
+            cause = f"no quorum: {remaining} of {len(self._members)} voters would vote"
+            do = "add a third voter, such as a witness" if len(self._members) == 2 else ""
+            return SurvivalVerdict(False, cause, do=do)
         if len(left) == 1 and self._two_node and (dead := self._hiding_peer(left[0], group)):
             return SurvivalVerdict(
                 False,
                 f"{left[0]} may not decide alone while segment {dead[0]} is dead there: the "
                 "other segments carry too few heartbeats",
             )
-        if holder and holder not in lost:
-            return self._lacks_votes(holder, lost) or SurvivalVerdict(
-                True, f"{holder} stays ACTIVE"
-            )
-        return self._successor(group, index, holder, lambda name: name not in lost, lost)
+        return None
 
-    def _lacks_votes(self, name: str, lost: Collection[str]) -> SurvivalVerdict | None:
+    def _lacks_votes(
+        self, name: str, loss: Loss, *, claims: bool = False
+    ) -> SurvivalVerdict | None:
         """Return a verdict unless a node and a majority have shown that they hear each other."""
         if self._majority == 1 or name == self._sole_voter:
             return None
-        voters = {voter for voter in self._members if voter not in lost and self._can_vote(voter)}
-        involved = voters | {name}
-        cuts = sorted(cut for cut in self._hearing.cuts if name in cut and involved >= set(cut))
-        voters -= {node for cut in cuts for node in cut if node != name}
-        if cuts and len(voters) < self._majority:
-            deaf, unheard = cuts[0]
-            return SurvivalVerdict(
-                False, f"no quorum: {deaf} receives no heartbeats from {unheard}"
-            )
-        unknown = involved.intersection(self._hearing.unknown)
+        voters = set()
+        obstacles = []
+        for voter in self._members:
+            if voter in loss.nodes or not self._can_vote(voter):
+                continue
+            if voter != name and (obstacle := self._lost_vote(name, voter, loss, claims=claims)):
+                obstacles.append(obstacle)
+            else:
+                voters.add(voter)
+        if obstacles and len(voters) < self._majority:
+            return obstacles[0]._replace(cause=f"no quorum: {obstacles[0].cause}")
+        unknown = {name, *voters}.intersection(self._hearing.unknown)
         if name in unknown or (unknown and len(voters - unknown) < self._majority):
             cause = f"no current report from {' or '.join(sorted(unknown))}"
             return SurvivalVerdict(False, cause, unconfirmed=True)
         return None
 
+    def _lost_vote(
+        self, name: str, voter: str, loss: Loss, *, claims: bool
+    ) -> SurvivalVerdict | None:
+        """Return why a node would not get a voter's vote for a renewal or claim, if so."""
+        for deaf, unheard in sorted(self._hearing.cuts):
+            if {deaf, unheard} == {name, voter}:
+                return SurvivalVerdict(False, f"{deaf} receives no heartbeats from {unheard}")
+        if not self._network.between(name, voter, loss):
+            if links := self._network.not_forwarded(name, voter, loss):
+                return SurvivalVerdict(False, links[0].text, do=links[0].remedy(name))
+            return SurvivalVerdict(False, f"{name} would not reach {voter}", do=_ADD_LINK)
+        for distant in self._evidence.of(name, VOTER_TOO_DISTANT):
+            if distant.fields["peer"] == voter:
+                return _caused_by(name, distant)
+        if claims and (unwritable := self._evidence.of(voter, ERA_FILE_UNWRITABLE)):
+            return _caused_by(voter, unwritable[0])
+        return None
+
+    # ---- successors ---------------------------------------------------------------------------
+
     def _successor(
-        self,
-        group: GroupConfig,
-        index: int,
-        holder: str,
-        stays: Callable[[str], bool],
-        gone: Collection[str] = (),
+        self, group: GroupConfig, holder: str, loss: Loss, *, is_handed: bool = False
     ) -> SurvivalVerdict:
-        """Return whether a candidate for which `stays` is true could take the group over."""
-        candidates = [name for name in group.order if stays(name)]
-        costs = {
-            name: candidate.cost
-            for (group_index, name), candidate in self._compared.items()
-            if group_index == index
-        }
+        """Return whether another candidate could take the group over, or be handed it."""
+        index = group.index
+        candidates = [name for name in group.order if name != holder and name not in loss.nodes]
         hindered: list[SurvivalVerdict] = []
-        for name in sorted(candidates, key=lambda name: costs.get(name, 0)):
+        by_cost: dict[int, list[SurvivalVerdict]] = {}
+        for name in candidates:
             if self._synced(name, index) and (why := self._unable.get((index, name))):
                 hindered.append(SurvivalVerdict(False, why))
             elif self._synced(name, index) and not self._why_worse(name, index, holder):
-                if verdict := self._lacks_votes(name, gone):
-                    hindered.append(verdict)
+                obstacle = self._out_of_reach(holder, name, loss) if is_handed else None
+                if obstacle := obstacle or self._lacks_votes(name, loss, claims=True):
+                    hindered.append(obstacle)
                     continue
-                found = self._differ(name, holder)
-                if lost := [difference.text for difference in found if difference.loses]:
-                    return SurvivalVerdict(False, lost[0])
-                what = " and ".join(difference.what for difference in found)
-                but = f", which differs from the ACTIVE node in {what}" if what else ""
-                return SurvivalVerdict(True, f"{name} takes over{but}", differs=bool(what))
-        if hindered:
-            return hindered[0]
+                compared = self._compared.get((index, name))
+                cost = compared.cost if compared else 0
+                by_cost.setdefault(cost, []).append(self._takeover(group, holder, name))
+        if by_cost:
+            # The order can change at run time, so any of the best candidates may get the group.
+            verdicts = by_cost[min(by_cost)]
+            worst = _worst(verdicts)
+            if not worst.survives and any(verdict.survives for verdict in verdicts):
+                return worst._replace(unconfirmed=True)
+            return worst
+        return hindered[0] if hindered else self._no_successor(candidates, index, holder)
+
+    def _out_of_reach(self, holder: str, name: str, loss: Loss) -> SurvivalVerdict | None:
+        """Return a verdict if the holder would keep its lease, but lose touch with a successor."""
+        if not self._network.between(holder, name, loss):
+            cause = f"{holder} would keep its lease, and could not hand over to {name}"
+            return SurvivalVerdict(False, cause, do=_ADD_LINK)
+        if not self._network.replicates(holder, name, loss):
+            cause = f"replication to {name} would stop, so {holder} could not hand over"
+            return SurvivalVerdict(
+                False, cause, do=f"{_ADD_LINK}, or add a segment to sync.segments"
+            )
+        return None
+
+    def _takeover(self, group: GroupConfig, holder: str, name: str) -> SurvivalVerdict:
+        """Return whether the traffic would go on after the gateway `name` has got the lease."""
+        if not self._config.sync.enabled:
+            return SurvivalVerdict(False, "flows are not replicated", do="set sync.enabled: true")
+        found = self._differ(name, holder)
+        if lost := [difference for difference in found if difference.loses]:
+            return SurvivalVerdict(False, lost[0].text, do=lost[0].do)
+        if verdict := (
+            self._reported(group, ON_SUCCESSOR, name)
+            or self._reported(group, ON_EITHER, holder, name)
+            or self._doubtful_segment(group, holder, name)
+        ):
+            return verdict
+        if verdict := self._reported(group, DOUBTS, holder, name):
+            return verdict._replace(unconfirmed=True)
+        for node in (name, holder):
+            if node in self._hearing.unknown:
+                return SurvivalVerdict(False, f"no current report from {node}", unconfirmed=True)
+            if node in self._evidence.incomplete:
+                cause = f"{node} has more problems than its report lists"
+                return SurvivalVerdict(False, cause, unconfirmed=True)
+        what = " and ".join(difference.what for difference in found)
+        but = f", which differs from the ACTIVE node in {what}" if what else ""
+        is_untested = any(
+            segment in group.vips for segment in self._evidence.untested.get(name, ())
+        )
+        assumes = f"the ports of {name} pass the virtual MAC" if is_untested else ""
+        return SurvivalVerdict(
+            True, f"{name} takes over{but}", differs=bool(what), assumes=assumes
+        )
+
+    def _reported(
+        self, group: GroupConfig, kinds: Sequence[Kind], *nodes: str
+    ) -> SurvivalVerdict | None:
+        """Return a verdict for the nodes' first such condition that concerns a group."""
+        for node in nodes:
+            for condition in self._evidence.of(node, *kinds):
+                if concerns(self._config, self._group_names[group.index], condition):
+                    return _caused_by(node, condition)
+        return None
+
+    def _doubtful_segment(
+        self, group: GroupConfig, holder: str, name: str
+    ) -> SurvivalVerdict | None:
+        """Return a verdict if a segment that seems to work on the holder may not on `name`."""
+        faults = [*self._unfit.get(holder, []), *self._evidence.of(holder, OPTIONAL_SEGMENT_FAULT)]
+        working = set(group.segments) - {str(fault.fields.get("segment")) for fault in faults}
+        for fault in self._evidence.of(name, OPTIONAL_SEGMENT_FAULT):
+            if (segment := fault.fields["segment"]) in working:
+                cause = f"the optional segment {segment} does not work on {name}"
+                return SurvivalVerdict(False, cause, do=fault.remedy(name))
+        if silent := sorted(working & self._network.silent_segments(holder, name)):
+            cause = f"heartbeats do not cross {silent[0]} between {holder} and {name}"
+            do = (
+                f"check both ports on {silent[0]}. This causes no failover: if traffic does not "
+                "pass there either, switch over with hafwctl group move"
+            )
+            return SurvivalVerdict(False, cause, unconfirmed=True, do=do)
+        return None
+
+    def _no_successor(self, candidates: list[str], index: int, holder: str) -> SurvivalVerdict:
+        """Return why none of the candidates is ready to take a group over."""
         for name in candidates:
             if self._is_available(name, index) and (why := self._why_worse(name, index, holder)):
                 if why == NO_UPSTREAM:
@@ -238,7 +393,8 @@ class _ClusterView:
                     False, f"no synced successor: {name} is {self._why_not_synced(name, index)}"
                 )
         if not candidates:
-            return SurvivalVerdict(False, "no successor: the group has no other candidate")
+            cause = "no successor: the group has no other candidate"
+            return SurvivalVerdict(False, cause, do="add another gateway to the group's order")
         reasons = (
             f"{name} is in maintenance, not yet a voter, or otherwise out of service"
             if name == self._node or self._peer(name)
@@ -249,74 +405,95 @@ class _ClusterView:
 
     # ---- links and segments -------------------------------------------------------------------
 
-    def _without_path(
-        self, path: str, group: GroupConfig, index: int, holder: str
+    def _ways_to_lose(self, kind: str, path: str, owners: list[str]) -> Iterator[tuple[str, Loss]]:
+        """Yield each way to lose a link or segment, with the node that it is described from."""
+        stands_alone = kind == "link" and path not in self._config.segment_links
+        if stands_alone:
+            yield owners[0], Loss(ports=frozenset((name, path) for name in owners))
+        for name in owners:
+            loss = self._network.port_loss(name, path)
+            # The port under a tunnel or VLAN is judged in the row of its segment.
+            if not (stands_alone and self._network.lost_segments(name, loss)):
+                yield name, loss
+
+    def _without_ports(
+        self, name: str, loss: Loss, group: GroupConfig, holder: str
     ) -> SurvivalVerdict:
-        """Return whether the group would survive the loss of one of this node's heartbeat
-        paths.
-        """
-        lost = self._on_same_interface(path)
-        cut = {
-            name
-            for name, peer in self._peers.items()
-            if peer.alive and not any(link.alive and link.name not in lost for link in peer.links)
-        }
-        if cut and self._two_node and self._node in self._members:
-            return SurvivalVerdict(
-                False,
-                f"the only path to {', '.join(sorted(cut))}: both nodes would forward (split "
-                "brain)",
-            )
+        """Return whether the group would survive a loss of ports, of which `name` has one."""
+        peers = [peer for peer in self._alive if self._network.between(name, peer)]
+        cut = self._network.cut_off(name, peers, loss) if name in self._alive else []
+        only_path = f"the only path {'' if name == holder else f'from {name} '}to {', '.join(cut)}"
+        segments = self._network.lost_segments(name, loss)
+        if self._two_node and name in self._members and set(cut) & set(self._members):
+            ethernet = segments.difference(self._config.routed.segments)
+            if not self._hiding_peer(name, group, ethernet):
+                cause = f"{only_path}: both nodes would forward (split brain)"
+                return SurvivalVerdict(False, cause, do=f"{_ADD_LINK}, or add a witness")
+            loss = Loss(nodes=frozenset([name]))  # It may not decide alone, and stands back.
+        verdict = self._after(loss, group, holder)
+        if verdict.survives and not segments and (doubt := self._relay_cut(group, holder, loss)):
+            return doubt
+        if segments:
+            return verdict
         if cut:
-            # A link may fail for all nodes. A segment takes only this node's links with it.
-            is_alone = self._config.nodes[self._node].role == "witness" or (
-                path in self._config.routed.segments
-                and all(name in cut for name, peer in self._peers.items() if peer.alive)
-            )
-            worst = self._without_nodes({self._node} if is_alone else cut, group, index, holder)
-            return worst._replace(
-                cause=f"the only path to {', '.join(sorted(cut))}: {worst.cause}"
-            )
-        if not any(peer.alive for peer in self._peers.values()):
-            return self._without_nodes(set(), group, index, holder)
-        spare = min(
-            sum(link.alive and link.name not in lost for link in peer.links)
-            for peer in self._peers.values()
-            if peer.alive
-        )
+            return verdict._replace(cause=f"{only_path}: {verdict.cause}")
+        if not (verdict.survives and peers):
+            return verdict
+        for peer in peers:
+            if (
+                name == holder
+                and peer in group.order
+                and not self._network.replicates(name, peer, loss)
+            ):
+                return SurvivalVerdict(True, f"{verdict.cause}, but replication to {peer} stops")
+        spare = min(len(self._network.between(name, peer, loss)) for peer in peers)
         return SurvivalVerdict(True, f"every peer is reachable over {spare} or more other paths")
 
-    def _on_same_interface(self, path: str) -> set[str]:
-        """Return a link or segment of this node, with the links that share its interface."""
-        own = self._config.nodes[self._node]
-        device = (own.links.get(path) or own.segments[path]).device
-        return {path, *(name for name, link in own.links.items() if link.device == device)}
+    def _relay_cut(self, group: GroupConfig, holder: str, loss: Loss) -> SurvivalVerdict | None:
+        """Return a verdict if routers may send to a BACKUP that could no longer relay."""
+        routed = set(self._config.routed_segments_of(group))
+        if not routed or holder not in group.order:
+            return None
+        shards = self._config.shards
+        is_shard = shards is not None and self._group_names[group.index] in shards.groups
+        is_followed = not is_shard and (
+            group.aws or group.health_port or routed <= {*group.announce}
+        )
+        for name in group.order:
+            if is_followed and not self._evidence.of(name, hafwd.STILL_RELAYING):
+                continue
+            relays = name in self._alive and self._network.relays(holder, name, NO_LOSS)
+            if relays and not self._network.relays(holder, name, loss):
+                cause = f"{name} could no longer relay packets to {holder}"
+                return SurvivalVerdict(False, cause, unconfirmed=True, do=_ADD_LINK)
+        return None
 
-    def _without_segment(
-        self, segment: str, group: GroupConfig, index: int, holder: str
+    def _hand_over(
+        self, group: GroupConfig, holder: str, loss: Loss, lost: set[str]
     ) -> SurvivalVerdict:
-        """Return whether the group would survive this node losing carrier on a segment."""
-        heard = self._without_path(segment, group, index, holder)
-        if not heard.survives or segment not in group.segments or holder != self._node:
-            return heard
-        if segment in group.optional_segments:
-            return SurvivalVerdict(True, f"{holder} stays ACTIVE: the segment is optional")
-        if segment in self._dead_segments(holder, group):
-            return SurvivalVerdict(True, "nothing changes: the segment is dead already")
-        moved = self._successor(group, index, holder, lambda name: name != self._node)
+        """Return whether the group would leave a holder that has lost these segments."""
+        moved = self._successor(group, holder, loss, is_handed=True)
         # A successor with other faults still gets the group, if they are lighter.
         others = {
             name: candidate
             for (group_index, name), candidate in self._compared.items()
-            if group_index == index
+            if group_index == group.index
         }
         own = others.pop(holder, None)
-        cost = group.segment_weights.get(segment, SEGMENT_WEIGHT) << EXTENT_BITS
+        weight = sum(group.segment_weights.get(segment, SEGMENT_WEIGHT) for segment in lost)
+        cost = weight << EXTENT_BITS
         leaves = own and any(
             other.worse and other.synced and other.cost <= own.cost + cost
             for other in others.values()
         )
-        return moved._replace(dead=not (moved.survives or moved.unconfirmed or leaves))
+        has_successor = any(
+            self._synced(name, group.index)
+            and not self._why_worse(name, group.index, holder)
+            and not self._out_of_reach(holder, name, loss)
+            for name in group.order
+            if name != holder
+        )
+        return moved._replace(dead=not (has_successor or leaves))
 
     # ---- facts --------------------------------------------------------------------------------
 
@@ -336,9 +513,15 @@ class _ClusterView:
         reason = self._own[index].reason if peer is None else peer.reasons.get(index, "")
         return reason or NO_UPSTREAM
 
-    def _hiding_peer(self, name: str, group: GroupConfig) -> list[str]:
+    def _newly_dead(self, name: str, group: GroupConfig, loss: Loss) -> set[str]:
+        """Return the group's required segments that work on a node, but not after a loss."""
+        lost = self._network.lost_segments(name, loss).intersection(group.segments)
+        return lost.difference(group.optional_segments, self._dead_segments(name, group))
+
+    def _hiding_peer(self, name: str, group: GroupConfig, lost: Collection[str] = ()) -> list[str]:
         """Return a node's dead required segments, if they could explain its peer's silence."""
         dead = self._dead_segments(name, group)
+        dead += sorted({*lost}.intersection(group.segments).difference(group.optional_segments))
         if not dead:
             return []
         groups = LeaseParams.from_config(self._config, name).groups

@@ -80,6 +80,17 @@ def find_problems(tables: StatusTables, *, alone: bool = False) -> list[ProblemR
 
     With `alone`, only the problems of the nodes that were asked count.
     """
+    return [row for row in _all_problems(tables, alone=alone) if not _is_acknowledged(row, tables)]
+
+
+def acknowledged_warnings(tables: StatusTables) -> list[Condition]:
+    """Return the asked nodes' own warnings that `find_problems` leaves out."""
+    problems = _all_problems(tables, alone=True)
+    return [condition_of(row) for row in problems if _is_acknowledged(row, tables)]
+
+
+def _all_problems(tables: StatusTables, *, alone: bool) -> list[ProblemRow]:
+    """Return the problems, including the acknowledged warnings."""
     found = [
         _Found(row["node"], _daemon_condition(row))
         for row in tables["daemons"]
@@ -104,7 +115,7 @@ def find_problems(tables: StatusTables, *, alone: bool = False) -> list[ProblemR
     problems = [problem_row(*finding) for finding in found]
     if not alone:
         problems += _reported_problems(tables, problems)
-    return [row for row in problems if not _is_acknowledged(row, tables)]
+    return problems
 
 
 def _is_acknowledged(problem: ProblemRow, tables: StatusTables) -> bool:

@@ -10,6 +10,7 @@ from hafw.status.overview import (
     node_rows,
     root_causes,
     summary,
+    survival_advice,
     survival_sentence,
 )
 from hafw.status.verdict import HOLDER_MISSING
@@ -21,6 +22,7 @@ def build_overview(document: StatusDocument, topology: Topology, now: datetime) 
     """Return the verdict, the root causes and the nodes of one node's status document."""
     held = {name: row["holder"] for name, row in holders(document).items() if row["holder"] != "-"}
     is_held = not any(row.get("code") in HOLDER_MISSING for row in document["problems"])
+    survival = [survival_sentence(document), *survival_advice(document)]
     return {
         "cluster": document["cluster"],
         "node": document["nodes"][0]["node"],
@@ -29,7 +31,7 @@ def build_overview(document: StatusDocument, topology: Topology, now: datetime) 
         "problems": _causes(document, failures=True),
         "warnings": _causes(document, failures=False),
         "nodes": [_cells(*row) for row in node_rows(document, now)],
-        "survival": survival_sentence(document) if is_held else "",
+        "survival": " \N{EM DASH} ".join(survival) if is_held else "",
         "topology": {
             "nodes": topology["nodes"],
             "groups": [

@@ -104,7 +104,14 @@ def test_a_shared_fault_blocks_nothing_and_an_optional_one_moves_nothing(tmp_pat
                 lambda at=node: has(cluster, at, "segment_no_carrier", "spare"),
                 BOUND_S,
             )  # type: ignore[misc]
-        wait_until_any_loss_is_survived()
+        wait_for(
+            "a failover would hurt only the guests",
+            lambda: (
+                {row["cause"] for row in status()["survival"] if not row["survives"]}
+                == {f"the optional segment guest does not work on {first}"}
+            ),
+            BOUND_S,
+        )
         drain = hafwctl("node", "drain", second, "--yes")
         assert drain.returncode == 0, drain.stderr
         wait_until_held_by(cluster, first)

@@ -66,7 +66,7 @@ def test_no_survival_is_promised_while_a_segment_may_be_dead(path, reassures):
     own = replace(own, leased=structs.replace(own.leased, peers=peers))
     screen = " ".join(shown(merge("lab", [build_tables(CONFIG, own)])).split())
     assert ("would be survived" in screen) == reassures
-    assert (f"Heartbeats do not cross {path}" in screen) != reassures
+    assert (f"heartbeats do not cross {path}" in screen) != reassures
 
 
 @pytest.mark.parametrize("has_spare", [False, True])

@@ -4,8 +4,10 @@ from msgspec import structs
 
 from hafw.conditions.fitness import NO_CARRIER
 from hafw.conditions.leased import SOLE_VOTER, TWO_NODE_FALLBACK
+from hafw.conditions.status import LINK_UNREACHABLE
 from hafw.ipc.messages import LinkStatus
 from hafw.status.differences import Difference
+from hafw.status.evidence import Evidence
 from hafw.status.survival import survival_rows
 from tests.support.node_facts import CONFIG, leased
 
@@ -56,9 +58,7 @@ def test_a_healthy_cluster_survives_every_single_loss():
     }
     assert all(survives for survives, _ in ask("gw2", view("gw2")).values())
     assert all(survives for survives, _ in ask("wit", view("wit")).values())
-    assert set(ask("wit", view("wit"))) == {
-        "node gw1", "node gw2", "node wit", "link sync0", "link sync1"
-    }  # fmt: skip
+    assert set(ask("wit", view("wit"))) == set(told)
 
 
 def test_without_the_witness_nothing_more_may_be_lost():
@@ -151,10 +151,10 @@ def test_the_last_path_to_a_peer_is_as_good_as_the_peer():
     assert told["link sync0"] == (True, "the only path to wit: gw1 stays ACTIVE")
     both = changed("gw1", "wit", links=one) | changed("gw1", "gw2", links=one)
     told = ask("gw1", view("gw1", both))
-    assert told["link sync0"] == (
-        False, "the only path to gw2, wit: no quorum: gw1 of 3 voters would vote"
-    )  # fmt: skip
-    assert told["link sync1"][0]
+    assert told["link sync0"] == (True, "the only path to gw2, wit: gw2 takes over")
+    evidence = Evidence({"gw2": [LINK_UNREACHABLE(peer="wit", link="sync1")]})
+    rows = survival_rows(CONFIG, "gw1", view("gw1", both), evidence=evidence)
+    assert [row["losing"] for row in rows if not row["survives"]] == ["sync0"]
 
 
 def test_the_only_link_of_a_witness_takes_only_the_witness_with_it():
