@@ -88,7 +88,6 @@ class StallWatch:
         """Record a stall that began after `after_ns`. It may be the last one, seen again."""
         if not self._own or after_ns >= self._own[-1].ended_ns:
             self._view.counters["stalls"] += 1
-            self._view.beat_soon = True
             _append(self._own, Stall(self._view.counters["stalls"], now_ns))
         stall = self._own[-1]
         stall.length_ns = max(stall.length_ns, length_ns)

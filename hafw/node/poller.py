@@ -37,7 +37,7 @@ from hafw.status.gather import read_traffic
 from hafw.status.log_events import ConditionLog, MoveLog
 from hafw.status.model import ProblemRow
 from hafw.status.report import NodeReport
-from hafw.status.report_rows import fast_path_report
+from hafw.status.report_rows import fast_path_report, round_trips_report
 from hafw.status.rows import assess_node
 from hafw.status.weights import WeightTracker
 
@@ -151,7 +151,10 @@ class DaemonPoller(Reconciler):
         elif begun >= self._send_at:
             traffic = read_traffic(self._config, self._node)
             fast_path = fast_path_report(answers.syncd)
-            report = replace(self._report, traffic=traffic, fast_path=fast_path)
+            trips_ms = round_trips_report(self._config, answers.leased)
+            report = replace(
+                self._report, traffic=traffic, fast_path=fast_path, round_trips_ms=trips_ms
+            )
             await self._send(report, answers.raft)
         self._log_changes(answers)
         return ON_TICK

@@ -598,6 +598,10 @@ class ReportRow(TypedDict):
     """The MAC address on each segment and link."""
     mtus: NotRequired[dict[str, int]]
     """The MTU on each segment and link."""
+    round_trips_ms: NotRequired[dict[str, float]]
+    """The 99th percentile of the last minute's round trips to each reachable peer."""
+    distant_voters: NotRequired[list[str]]
+    """The voters whose votes reach this gateway too late for a lease."""
     balanced: NotRequired[list[str]]
     """The groups that the node's cluster.yaml balances."""
     problems: int

@@ -15,7 +15,7 @@ from hafw.conditions.notifications import ACKNOWLEDGED
 from hafw.human import format_ago_s
 from hafw.report.text import drill_lines
 from hafw.status.causes import find_causes
-from hafw.status.condition_rows import condition_of, headline
+from hafw.status.condition_rows import condition_of, headline, stall_note_rows
 from hafw.status.layout import columns, paragraph
 from hafw.status.model import ProblemRow, ReportRow, StatusDocument, SurvivalRow
 from hafw.status.promise import deciding_rows, survives_any_loss, unsynced_successors
@@ -60,6 +60,9 @@ def render_overview(
     for row in document["notes"]:
         if row.get("code") in (syncd.SLOW_CODEC.code, aws.POINTS_HERE.code, aws.POINTS_AWAY.code):
             lines += paragraph(f"{row['node']}: {row['note']}", width)
+    for row in stall_note_rows(document["notes"]):
+        if row["fields"]["lost"]:
+            lines += paragraph(f"Note: {row['note']}", width)
     accepted = [row["note"] for row in document["notes"] if row.get("code") == ACKNOWLEDGED.code]
     for note in dict.fromkeys(accepted):
         lines += paragraph(f"Note: {note}", width)

@@ -43,6 +43,7 @@ from hafw.status.report import (
 
 TEXT_CHARS_MAX = 400
 _UPTIME_S_MAX = 1e10
+_ROUND_TRIP_MS_MAX = 1e9
 _YEARS = range(1970, 9000)
 _GROUP_ROLES = ("ACTIVE", "BACKUP", "-", "")
 _DRILL_KEYS = frozenset(("at", "what", "state", "why", "report"))
@@ -98,6 +99,12 @@ def accept_report(config: ClusterConfig, sender_id: int, packed: bytes) -> NodeR
         unfit_conditions=received(report.unfit, report.unfit_conditions, UNFIT),
         acknowledged=[accept(warning, "", FROM_PEER) for warning in report.acknowledged],
         tunnels=[ends for ends in report.tunnels[:TUNNELS_MAX] if _is_tunnel(sender, ends)],
+        round_trips_ms={
+            peer: trip_ms
+            for peer, trip_ms in report.round_trips_ms.items()
+            if peer in config.nodes and 0 <= trip_ms < _ROUND_TRIP_MS_MAX
+        },
+        distant_voters=[peer for peer in report.distant_voters if peer in config.nodes],
         problem_count=max(report.problem_count, 0),
         endpoints=[peer for peer in report.endpoints if _is_endpoint(config, peer)],
         drills=[drill for drill in report.drills if _is_drill(drill)],

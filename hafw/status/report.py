@@ -189,6 +189,8 @@ class NodeReport(_Part, frozen=True):
     """The ends of the tunnels that are links."""
     acknowledged: list[Condition] = []
     """The warnings that cluster.yaml hides. They still count for the table ``survival``."""
+    round_trips_ms: dict[str, float] = {}
+    distant_voters: list[str] = []
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -285,6 +287,7 @@ def change_checksum(report: NodeReport) -> int:
     steady = msgspec.structs.replace(
         report,
         traffic=None,
+        round_trips_ms={},
         fast_path=None,
         groups=[msgspec.structs.replace(group, lag=None, reason="") for group in report.groups],
         unfit=[],

@@ -5,8 +5,9 @@ from __future__ import annotations
 import hashlib
 
 from hafw.conditions import Condition
+from hafw.conditions.leased import VOTER_TOO_DISTANT
 from hafw.config.model import ClusterConfig
-from hafw.ipc.messages import SyncdStatus
+from hafw.ipc.messages import LeasedStatus, SyncdStatus
 from hafw.status.condition_rows import condition_columns, condition_of, unfit_of_leased
 from hafw.status.evidence import EVIDENCE
 from hafw.status.facts import HostFacts, NodeFacts
@@ -55,6 +56,12 @@ def own_report(
         problems=[_problem(facts.node, row) for row in problems[:PROBLEMS_MAX]],
         traffic=facts.traffic,
         fast_path=fast_path_report(facts.syncd),
+        round_trips_ms=round_trips_report(config, facts.leased),
+        distant_voters=[
+            str(row["fields"]["peer"])
+            for row in tables["alarms"]
+            if row.get("code") == VOTER_TOO_DISTANT.code
+        ],
         problem_count=len(problems),
         answers_relay_probes=any(
             name in config.routed.segments for name in config.nodes[facts.node].segments
@@ -66,6 +73,16 @@ def acknowledged_report(tables: StatusTables) -> list[Condition]:
     """Return the acknowledged warnings that count as evidence, for the node's report."""
     warnings = [warning for warning in acknowledged_warnings(tables) if warning.kind in EVIDENCE]
     return [_shortened(warning) for warning in warnings[:PROBLEMS_MAX]]
+
+
+def round_trips_report(config: ClusterConfig, answer: object) -> dict[str, float]:
+    """Return the p99 round trip to each reachable peer in hafw-leased's answer."""
+    peers = answer.peers if isinstance(answer, LeasedStatus) else []
+    return {
+        config.node_name(peer.node_id): round(peer.round_trip.p99_ms, 3)
+        for peer in peers
+        if peer.alive and peer.round_trip is not None
+    }
 
 
 def fast_path_report(answer: object) -> FastPathReport | None:
@@ -168,6 +185,8 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> ReportRow:
         "sizes": report.sizes,
         "macs": report.macs,
         "mtus": report.mtus,
+        "round_trips_ms": report.round_trips_ms,
+        "distant_voters": report.distant_voters,
         "balanced": list(report.balance),
         "problems": report.problem_count,
         "problem_texts": [

@@ -62,6 +62,7 @@ from hafw.status.raft_rows import assigned_node, last_move_rows, member_state, r
 from hafw.status.report import BalanceReport, NodeReport, OwnerReport
 from hafw.status.report_rows import acknowledged_report, own_report, report_row
 from hafw.status.survival import Hearing, survival_rows
+from hafw.status.takeovers import stall_notes
 from hafw.status.verdict import REPORT_MS_MAX, find_problems, newest_reports
 from hafw.status.weights import weights_in_force, why_not_online
 
@@ -332,6 +333,7 @@ def add_leased(
     tables["notes"] += [
         note_row(node, "voters", note) for note in voter_conditions(config, leased)
     ]
+    tables["notes"] += [note_row(node, "leased", note) for note in stall_notes(config, leased)]
     names = {group.index: name for name, group in config.groups.items()}
     tables["damped"] = [
         {

@@ -1,0 +1,102 @@
+"""Test how stalls and distant voters appear in the history, the log, the status and `timers`."""
+
+from datetime import UTC, datetime
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.lease.fitting import fitting_lease_ms
+from cluster.raft.state_machine import apply
+from hafw.cli.timers import timers_document
+from hafw.conditions.leased import VOTER_TOO_DISTANT
+from hafw.ipc.messages import (
+    DurationStats,
+    StallStatus,
+    TakeoverStatus,
+    encode,
+    has_incidents,
+    without_incidents,
+)
+from hafw.node.membership.raft_relay import unrecorded_takeovers
+from hafw.status.document import merge
+from hafw.status.facts import PeerReportFacts
+from hafw.status.log_events import MoveLog
+from hafw.status.overview import render_overview
+from hafw.status.peer_report import accept_report
+from hafw.status.raft_rows import history_rows
+from hafw.status.report import encode_report
+from hafw.status.rows import build_report, build_tables
+from hafw.status.takeovers import stall_corrections
+from tests.support.node_facts import ASSIGNMENT, CONFIG, healthy, leased, raft
+from tests.unit.hafw.status.test_raft_rows import NEXT, took
+
+SILENT = took("gw2", NEXT, silent=1)
+RESUMED = replace(took("gw2", NEXT), takeovers=[TakeoverStatus(1, NEXT, 1, stall_ms=6000)])
+REASON = "gw1 stalled for 6000 ms; a lease_ms of 10000 outlasts that"
+
+
+def test_the_history_learns_of_a_long_stall_afterwards():
+    [record] = unrecorded_takeovers(CONFIG, SILENT, raft("gw2"))
+    state, _ = apply(ASSIGNMENT, record)
+    assert not stall_corrections(CONFIG, SILENT, state)
+    [correction] = stall_corrections(CONFIG, RESUMED, state)
+    state, _ = apply(state, correction)
+    assert [row["why"] for row in history_rows(CONFIG, state)][1:] == [REASON]
+    assert not stall_corrections(CONFIG, RESUMED, state)
+
+
+@pytest.mark.parametrize(
+    ("first", "expected"), [(SILENT, ["group_moved", "stall_learnt"]), (RESUMED, ["group_moved"])]
+)
+def test_the_log_names_a_stall_once(first, expected):
+    log = MoveLog(CONFIG, "gw2")
+    log.update(leased("gw2"), None, now=0)
+    events = []
+    for now, status in enumerate([first, *[RESUMED] * 6], 1):
+        events += log.update(status, None, now=now)
+    assert [event.event for event in events] == expected
+    assert events[-1].facts["message"].endswith(REASON)
+
+
+def test_an_older_hafwd_gets_no_unknown_field():
+    plain = without_incidents(RESUMED)
+    assert has_incidents(plain)
+    assert b"stall" not in encode(plain)
+
+
+@pytest.mark.parametrize(("stall_ms", "lost"), [(60, False), (721, True)])
+def test_a_stall_is_a_note_and_rules_out_shorter_leases(stall_ms, lost):
+    facts = healthy()["gw2"]
+    stalled = replace(facts.leased, stalls=[StallStatus(1, stall_ms, 9000.0, lost, 1)])
+    status = merge("lab", [build_tables(CONFIG, replace(facts, leased=stalled))])
+    assert status["healthy"]
+    text = render_overview(status, width=200, now=datetime.now(UTC))
+    assert (f"gw1 stalled for {stall_ms} ms" in text) == lost
+    timers = timers_document(CONFIG, status)
+    assert [row["fits"] for row in timers["profiles"]] == [not lost, False, False]
+    assert all(row["holds"] for row in timers["relations"]) != lost
+    assert timers["fitting_lease_ms"] == (1000 if lost else 100)
+
+
+@pytest.mark.parametrize("asked", ["gw1", "wit"])
+@pytest.mark.parametrize("trip_ms", [60.0, 150.0])
+def test_timers_know_the_backups_round_trip_on_any_node(asked, trip_ms):
+    nodes = healthy()
+    peers = []
+    for peer in nodes["gw2"].leased.peers:
+        ms = trip_ms if peer.node_id == 9 else 1.0
+        peers.append(replace(peer, round_trip=DurationStats(ms, ms, ms, ms, 100)))
+    far = replace(nodes["gw2"].leased, peers=peers)
+    if trip_ms > 100:
+        late = VOTER_TOO_DISTANT(peer="wit", round_trip_ms=trip_ms, lease_ms=100, fitting_ms=500)
+        far = replace(far, alarms=[str(late)], conditions=[late])
+    packed = encode_report(build_report(CONFIG, replace(nodes["gw2"], leased=far)))
+    heard = [PeerReportFacts(accept_report(CONFIG, 2, packed), 100.0)]
+    timers = timers_document(CONFIG, build_tables(CONFIG, replace(nodes[asked], heard=heard)))
+    assert (timers["farthest_voter"], timers["round_trip_ms"]) == ("wit", trip_ms)
+    expected_ms = None if trip_ms > 100 else pytest.approx(281 + timers["loop_ms"])
+    assert timers["worst_cases"][0]["worst_ms"] == expected_ms
+
+
+def test_no_lease_is_recommended_that_cluster_yaml_would_refuse():
+    assert [*map(fitting_lease_ms, (170, 59_000, 61_000))] == [300, 60_000, 0]
