@@ -229,12 +229,12 @@ def encode_report(report: NodeReport) -> bytes:
 
 
 def _without_texts(group: GroupReport) -> GroupReport:
-    """Return a group's report with a short hint in place of each reason in `attraction`."""
+    """Return a group's report with short hints as reasons, and without `foreign_mac`."""
     if (state := group.attraction) is None:
         return group
     hint = "see its status"
     state = AttractionState(
-        state.able, state.reason and hint, state.arrived, state.astray and hint
+        state.able, state.reason and hint, state.arrived, state.astray and hint, state.reach
     )
     return msgspec.structs.replace(group, attraction=state)
 

@@ -216,6 +216,8 @@ def report_row(node: str, report: NodeReport, age_ms: float) -> ReportRow:
                 "reason": state.reason,
                 "arrived": state.arrived,
                 "astray": state.astray,
+                "reach": state.reach,
+                "foreign_mac": state.foreign_mac,
             }
             for group in report.groups
             if (state := group.attraction)
