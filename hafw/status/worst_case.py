@@ -24,6 +24,10 @@ PROFILES = {
 }
 ASSUMED_MS = 1.0
 """The round trip that is assumed if none was measured."""
+HAND_OFF_BEATS = 4
+"""A director gives a link up with the probe after three lost ones (`sync.handoff.links`)."""
+RELAY_MS = 2000.0
+"""A link counts as silent within a second, and hafwd polls for that once a second."""
 
 
 class MeasuredDelays(msgspec.Struct, frozen=True):
@@ -253,12 +257,21 @@ def _accept_left_ms(config: ClusterConfig, measured: MeasuredDelays) -> float:
     return min(left_ms, LEASE_MS_MAX * (1 - DRIFT))
 
 
-_PATH_LOST = Fault(
-    "one of several links, or a segment's heartbeats, cut",
-    (),
-    0.0,
-    "nothing moves: heartbeats use all their paths at once",
-)
+def _handed_off(config: ClusterConfig) -> tuple[OutageTerm, ...]:
+    """Return the pause of a balanced group's flows whose owner or link is lost, if any."""
+    if not any(group.is_balanced for group in config.groups.values()):
+        return ()
+    why = f"only handed-off flows: {HAND_OFF_BEATS} heartbeats until the director notices"
+    return (OutageTerm(float(HAND_OFF_BEATS * config.lease.heartbeat_ms), why),)
+
+
+def _path_lost(config: ClusterConfig) -> Fault:
+    """Return the outage if one heartbeat path fails. Links may carry users' packets too."""
+    terms = _handed_off(config)
+    if config.routed.segments:
+        terms += (OutageTerm(RELAY_MS, "only relayed packets: hafwd chooses another link"),)
+    note = "nothing moves: heartbeats use all their paths at once"
+    return Fault("one of several links, or a segment's heartbeats, cut", terms, 0.0, note)
 
 
 def _partition(config: ClusterConfig) -> list[Fault]:
@@ -345,15 +358,16 @@ def _needed_to_recover(config: ClusterConfig, votes: Votes) -> str:
     )
 
 
-def _other_voter_lost(lease: LeaseConfig, measured: MeasuredDelays, until: str) -> Fault:
+def _other_voter_lost(config: ClusterConfig, measured: MeasuredDelays, until: str) -> Fault:
     """Return the outage if a BACKUP or the witness fails (`Proposer.needs_epoch`)."""
     note = "the ACTIVE node cannot renew its lease" if until else "nothing moves"
+    lease = config.lease
     trip_ms = measured.round_trip_ms
     begins_ms = lease.heartbeat_ms + max(lease.lease_ms / 2, trip_ms)
     gap_ms = begins_ms + 2 * trip_ms + measured.loop_ms - lease.lease_ms * (1 - DRIFT)
     why = "a new claim outlasts the lease, if the remaining voter has restarted since the last one"
     terms = (OutageTerm(gap_ms, why),) if gap_ms > 0 else ()
-    return Fault("a BACKUP or the witness lost", terms, 0.0, note, until)
+    return Fault("a BACKUP or the witness lost", terms + _handed_off(config), 0.0, note, until)
 
 
 def worst_cases(config: ClusterConfig, measured: MeasuredDelays, votes: Votes) -> list[Fault]:
@@ -421,8 +435,8 @@ def worst_cases(config: ClusterConfig, measured: MeasuredDelays, votes: Votes) -
             f"after {SYNCD_SILENT_MS / 1000:.0f} s in which it forwards as before",
         ),
         *((_during_a_load(late, claim, fastest, until),) if loads_lengthen else ()),
-        _PATH_LOST,
-        _other_voter_lost(lease, measured, until),
+        _path_lost(config),
+        _other_voter_lost(config, measured, until),
         *_partition(config),
         _cold_start(config, claim, fastest),
     ]

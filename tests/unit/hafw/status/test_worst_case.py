@@ -201,3 +201,15 @@ def test_without_a_vote_to_spare_nothing_ends_a_loss():
     }
     status["lease"] = [lease_row("gw1", "gw2", "wit")]
     assert not any(row["until"] for row in timers_document(CONFIG, status)["worst_cases"])
+
+
+@pytest.mark.parametrize(
+    ("file", "link_ms", "backup_ms"),
+    [("cluster.yaml", 0, 0), ("balanced-2.yaml", 80, 80), ("routed.yaml", 2000, 0)],
+)
+def test_packets_that_cross_a_link_pause_although_no_group_moves(file, link_ms, backup_ms):
+    config = load_cluster(LAB.with_name(file)).model_copy(update={"lease": PROFILES["default"]})
+    cases = worst_cases(config, MeasuredDelays(1.0), votes_of(config))
+    outages = {case.fault: case.worst_ms for case in cases}
+    assert outages["one of several links, or a segment's heartbeats, cut"] == link_ms
+    assert outages["a BACKUP or the witness lost"] == backup_ms
