@@ -190,8 +190,8 @@ STATE_FILES_LOST = Kind(
 LEASE_TOO_SHORT = Kind(
     "lease_too_short",
     WARNING,
-    "the lease of {lease_ms} ms is too short for this machine: heartbeat + 2 round trips + loop "
-    "delay need {needed_ms:.0f} ms",
+    "the lease of {lease_ms} ms is too short for this machine or its network: heartbeat + 2 "
+    "round trips + loop delay need {needed_ms:.0f} ms",
     "`hafwctl timers`",
     follows=[Follows("voter_too_distant", node="node")],
 )
