@@ -95,7 +95,7 @@ def test_a_new_holder_gives_the_group_back_only_for_its_own_port(tmp_path):
             site.rounds("gw2", "passed", 6)
             site.wait_macs("gw2", lan="refused", wan="refused")
             assert site.observer.holder().has_held_since(holder)
-        well("node", "undrain", "gw1")
+        well("node", "online", "gw1")
         site.move("gw2")
         site.wait_reach("gw2", "confirmed")
         assert REFUSED not in site.problems("gw2")
