@@ -21,6 +21,7 @@ class VirtualDevice(GroupInterface):
     kind: str = field(default="macvlan", init=False)
     mode: str = field(default="private", init=False)
     routed: bool = field(default=False, init=False)
+    own_mac: bool = field(default=False, init=False)
 
     @property
     def link_local(self) -> IPv6Address:
@@ -32,7 +33,7 @@ def virtual_devices(config: ClusterConfig, node_name: str) -> list[VirtualDevice
     """Return a node's macvlan devices: one per segment of each group it is a candidate for."""
     wanted = group_interfaces(config, node_name)
     return [
-        VirtualDevice(*astuple(interface)[:-3])
+        VirtualDevice(*astuple(interface)[:-4])
         for interface in wanted
         if interface.kind == "macvlan"
     ]

@@ -157,6 +157,7 @@ MAY_KNOW = {
     "hafw.config.balance": "keeps flows that need the virtual MAC on the director",
     "cluster.leased.plan": "notices that a VRID has changed",
     "cluster.gate.source_mac": "sends from the virtual MAC",
+    "hafw.status.underlay": "knows which kinds of interface have a parent",
     "hafw.cli.run_alone": "listens for another user of the VRID",
     "hafw.selftest.hosts": "sends neighbour solicitations to the same multicast groups",
     "hafw.cli.setup_command": "takes the option --vrid",
