@@ -16,8 +16,6 @@ if TYPE_CHECKING:
     from hafw.status.model import StatusDocument
 
 POLL_S = 0.5
-REPORTS_S = 3.0
-"""How late a peer's report may show a change: one tick of hafwd, one pause, and a margin."""
 REVISION_S = 15.0
 """How long a busy node may take to report a revision that it is known to have taken."""
 REPORTS_POLL_S = 0.2
@@ -53,6 +51,7 @@ def wait_for_reports(scope: Scope) -> None:
     """
     from hafw.conditions import comparison, status
     from hafw.operations.status import collect
+    from hafw.status.verdict import REPORTS_S
 
     outdated = (comparison.POLICIES_DIFFER, comparison.CLUSTER_FILE_DIFFERS, status.POLICY_LOADING)
     begun = time.monotonic()

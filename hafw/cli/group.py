@@ -110,21 +110,22 @@ def _wait_for_arrival(
 
     Raises RefusedError if that does not happen.
     """
-    from hafw.status.attraction import why_not_arrived
-    from hafw.status.departure import REACH_S, reach_of, why_given_back, why_not_reached
+    from hafw.status.departure import REACH_S, MoveWatch
+
+    watch = MoveWatch(name, target, routers=wait_s > 0)
 
     def awaited(document: StatusDocument) -> str:
         """Return what the move still waits for. Raises RefusedError if it has failed."""
-        if failure := why_given_back(document, name, target):
-            raise RefusedError(f"{failure}; see hafwctl status")
-        missing = (why_not_arrived if wait_s else why_not_reached)(document, name, target)
-        if not missing and reach_of(document, name) == "untested":
-            click.echo(f"warning: the self-test could not check {target}", err=True)
+        missing = watch.awaited(document, now=time.monotonic())
+        if watch.failure:
+            raise RefusedError(f"{watch.failure}; see hafwctl status")
         return missing
 
     limit_s = max(wait_s, REACH_S) if probed else wait_s
     if problem := lasting_problem(scope, awaited, limit_s):
         raise RefusedError(f"{limit_s:g} s after the move, {problem}; see hafwctl status")
+    if watch.warning:
+        click.echo(f"warning: {watch.warning}", err=True)
 
 
 @group.command("force-active")

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from hafw.cli.arrival import REPORTS_S, force_option, lasting_problem
+from hafw.cli.arrival import force_option, lasting_problem
 from hafw.cli.raft import ProposalRefusedError, ask_raft, own_node, propose
 from hafw.cli.scope import (
     Scope,
@@ -486,6 +486,7 @@ def _groups_to_hand_over(scope: Scope, member: ClusterMember, *, force: bool) ->
     Raises RefusedError if no other gateway could replace the member, except with `force`.
     """
     from hafw.status.departure import drain_refusal
+    from hafw.status.verdict import REPORTS_S
 
     refusal = partial(drain_refusal, scope.config(), node=member.name)
     if not force and (problem := lasting_problem(scope, refusal, REPORTS_S)):

@@ -244,7 +244,7 @@ class WebOperations:
                 case contract.ChangeList(name, change):
                     return await self._change_list(name, change, client)
                 case contract.MoveGroup(name, switchover):
-                    changed = await self._move(name, switchover, token)
+                    return await self._move(name, switchover, token)
                 case contract.DrainNode() | contract.SetNodeOnline():
                     changed = await self._set_state(request)
                 case _:
@@ -446,14 +446,16 @@ class WebOperations:
 
     # ---- groups and nodes ----------------------------------------------------------------------
 
-    async def _move(self, group: str, switchover: contract.Switchover, token: str) -> bool:
-        """Move a group, unless the target holds it already. Return whether it moves."""
+    async def _move(
+        self, group: str, switchover: contract.Switchover, token: str
+    ) -> model.Changed:
+        """Move a group, unless the target holds it already."""
         _require_known("group", group, self._config.groups)
         _require_known("node", switchover.to, self._config.nodes)
         tables = build_tables(self._config, await self._status.full_facts())
         rows = tables["groups"]
         if any(row["group"] == group and row["holder"] == switchover.to for row in rows):
-            return False
+            return {"changed": False, "dry_run": switchover.dry_run, "warnings": []}
         if problem := departure.move_refusal(tables, group, switchover.to):
             override = f"hafwctl group move {group} {switchover.to} --force"
             raise RefusedError(f"{problem}; nothing was changed. To accept an outage: {override}")
@@ -464,21 +466,22 @@ class WebOperations:
             if result["released"]:
                 raise StateError(f"{why}; the best-ranked node will claim the released lease")
             raise RefusedError(f"{why}; nothing was changed")
+        warnings = []
         if not switchover.dry_run and departure.is_probed(tables, group):
-            await self._wait_until_reached(group, switchover.to)
-        return True
+            warnings = await self._wait_until_reached(group, switchover.to)
+        return {"changed": True, "dry_run": switchover.dry_run, "warnings": warnings}
 
-    async def _wait_until_reached(self, group: str, target: str) -> None:
-        """Wait until the self-test has reached a group's new holder. Raises StateError."""
-
-        def awaited(status: StatusDocument) -> str:
-            """Return what the move still waits for. Raises StateError if it has failed."""
-            if failure := departure.why_given_back(status, group, target):
-                raise StateError(failure)
-            return departure.why_not_reached(status, group, target)
-
-        if problem := await self._lasting_problem(awaited, departure.REACH_S):
+    async def _wait_until_reached(self, group: str, target: str) -> list[str]:
+        """Wait until the self-test reaches a new holder; return warnings. Raises StateError."""
+        watch = departure.MoveWatch(group, target)
+        problem = await self._lasting_problem(
+            lambda status: watch.awaited(status, now=time.monotonic()), departure.REACH_S
+        )
+        if problem:
             raise StateError(f"{departure.REACH_S:g} s after the move, {problem}")
+        if watch.failure:
+            raise StateError(watch.failure)
+        return [watch.warning] if watch.warning else []
 
     async def _set_state(self, request: contract.DrainNode | contract.SetNodeOnline) -> bool:
         """Commit a member's state and its reason. Return whether that changes anything."""

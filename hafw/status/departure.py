@@ -11,6 +11,7 @@ from collections.abc import Collection
 
 from hafw.attraction.observed import UNKNOWN
 from hafw.conditions import Condition
+from hafw.conditions.hafwd import GROUP_DEVICE_UNUSABLE
 from hafw.conditions.leased import UPSTREAM_CHECK_FAILS
 from hafw.conditions.model import FAILURE
 from hafw.conditions.status import LINK_UNREACHABLE
@@ -26,7 +27,7 @@ from hafw.status.condition_rows import condition_of
 from hafw.status.differences import differences_of
 from hafw.status.model import StatusDocument, StatusTables
 from hafw.status.shares import flows_left
-from hafw.status.verdict import find_problems, newest_reports
+from hafw.status.verdict import REPORTS_S, find_problems, newest_reports
 
 REACH_S = 20.0
 """How long a move waits for the self-test to reach the new holder. That usually takes 3 s."""
@@ -71,7 +72,20 @@ def successor_problem(
         # A duplicate MAC address does no harm once one of its owners is off.
         if difference.loses and difference.what != "MAC address":
             return difference.text
+    unusable = _unusable_devices(tables, successor)
+    for name in sorted(unusable.keys() - _unusable_devices(tables, node).keys()):
+        if name in config.devices and config.devices[name].group == group:
+            return f"{successor} cannot use the device {name}: {unusable[name]}"
     return _cut_segment(config, tables, group, node, successor)
+
+
+def _unusable_devices(tables: StatusTables, node: str) -> dict[str, str]:
+    """Return why a node cannot use a tunnel or another device of a group, by the device's name."""
+    return {
+        str(row["fields"]["device"]): str(row["fields"]["reason"])
+        for row in find_problems(tables)
+        if (row["scope"], row.get("code")) == (node, GROUP_DEVICE_UNUSABLE.code)
+    }
 
 
 def _failing_upstream(tables: StatusTables, group: str, node: str, successor: str) -> str:
@@ -141,20 +155,52 @@ def is_probed(tables: StatusTables, group: str) -> bool:
     return any(state.reach for state in attraction_states(tables, group).values())
 
 
-def why_not_reached(tables: StatusTables, group: str, target: str) -> str:
-    """Return why the self-test has not reached a group on `target`, or "". Routers may lag."""
-    has_ended = reach_of(tables, group) in ("confirmed", "untested")
-    if has_ended and holder_of(tables, group) == target:
+class MoveWatch:
+    """The observer of a group that was just moved to `target`.
+
+    It waits for the self-test and, with `routers`, until routers or a cloud have followed.
+    """
+
+    def __init__(self, group: str, target: str, *, routers: bool = False) -> None:
+        self._group = group
+        self._target = target
+        self._routers = routers
+        self._left_at: float | None = None
+        self.failure = ""
+        """Why the target could not keep the group."""
+        self.warning = ""
+        """Why the move has ended without proof that the target is reachable."""
+
+    def awaited(self, tables: StatusTables, *, now: float) -> str:
+        """Return what the move still waits for, or "" once it has succeeded or failed."""
+        holder = holder_of(tables, self._group)
+        if holder not in ("", self._target):
+            return self._explain_departure(tables, holder, now)
+        self._left_at = None
+        reach = reach_of(tables, self._group)
+        self.warning = f"the self-test could not check {holder}" if reach == "untested" else ""
+        if reach in ("confirmed", "untested") and not self._routers:
+            return ""
+        return why_not_arrived(tables, self._group, self._target)
+
+    def _explain_departure(self, tables: StatusTables, holder: str, now: float) -> str:
+        """Wait for reports that blame the target. A failback or a check is no failed move."""
+        target = self._target
+        gone = f"group {self._group} has gone on to {holder}"
+        unfit = {row["of"]: row["unfit"] for row in newest_reports(tables)}
+        if self._left_at is None:
+            self._left_at = now
+        if refusal := move_refusal(tables, self._group, target):
+            self.failure = f"{gone}, because {refusal}"
+        elif now - self._left_at < REPORTS_S:
+            return gone
+        elif target not in _successors(tables, self._group, holder):
+            self.failure = f"{gone}, because {target} is unreachable or out of service"
+        elif len(unfit[target]) > len(unfit.get(holder, ())):
+            self.failure = f"{gone}, because {target} cannot forward: {'; '.join(unfit[target])}"
+        else:
+            self.warning = f"{gone}; for the reason: hafwctl cluster history"
         return ""
-    return why_not_arrived(tables, group, target)
-
-
-def why_given_back(tables: StatusTables, group: str, target: str) -> str:
-    """Return why a group that was moved to `target` has left it for good, or ""."""
-    holder = holder_of(tables, group)
-    if holder not in ("", target) and (refusal := move_refusal(tables, group, target)):
-        return f"group {group} has gone back to {holder}, because {refusal}"
-    return ""
 
 
 def why_not_drained(config: ClusterConfig, status: StatusDocument, node: str) -> str:

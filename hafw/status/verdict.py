@@ -31,6 +31,8 @@ CAUSE_CHARS_LONG = 60
 SAID_ABOVE = "as said above"
 REPORT_MS_MAX = 15_000.0
 """Three times as long as a node waits between two reports (`cluster.raft.reports.REPEAT_S`)."""
+REPORTS_S = 3.0
+"""How late a peer's report may show a change: one tick of hafwd, one pause, and a margin."""
 RETURNS_MIN = 3
 """How often a link must come back within five minutes to count as flapping. A cable that is moved
 by hand does so once or twice."""

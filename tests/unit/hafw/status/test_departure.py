@@ -23,6 +23,7 @@ from hafw.status.departure import drain_refusal, move_refusal
 from hafw.status.document import merge
 from hafw.status.facts import PeerReportFacts
 from hafw.status.rows import build_report, build_tables
+from hafw.status.verdict import REPORTS_S
 from hafw.web import contract
 from tests.support.node_facts import CONFIG, OPEN, ROOT, SHUT, raft
 from tests.support.status_faults import Cluster
@@ -85,6 +86,15 @@ def test_a_move_is_refused_on_evidence_and_a_drain_also_in_doubt(cluster, may_mo
     assert bool(node_state(CONFIG, "gw1", status_on("gw1", cluster)).keeps_traffic) != may_drain
 
 
+def test_a_drain_is_refused_if_only_the_successor_lacks_a_tunnel():
+    config = CONFIG.model_copy(update={"devices": {"vpn": SimpleNamespace(group="main")}})
+    missing = hafwd.GROUP_DEVICE_UNUSABLE(device="vpn", reason="wg0 is missing")
+    cluster = Cluster().alarm("gw2", "hafwd", missing)
+    assert "wg0" in drain_refusal(config, status_on("gw1", cluster), "gw1")
+    cluster.alarm("gw1", "hafwd", missing)
+    assert not drain_refusal(config, status_on("gw1", cluster), "gw1")
+
+
 def test_a_restart_does_not_take_a_kernel_without_btf_for_its_own_failure():
     cluster = Cluster().alarm("gw1", "hafwd", hafwd.OWN_PACKETS_NOT_GATED(reason="no BTF"))
     assert node_state(CONFIG, "gw1", status_on("gw1", cluster)).failures == {}
@@ -98,7 +108,7 @@ class Story:
         self.is_changed = False
         self.now = 0.0
         clock = SimpleNamespace(monotonic=lambda: self.now, sleep=self.sleep)
-        for module in (arrival, node, web_requests):
+        for module in (arrival, group, node, web_requests):
             monkeypatch.setattr(module, "time", clock)
         monkeypatch.setattr("asyncio.sleep", AsyncMock(side_effect=self.sleep))
         monkeypatch.setattr("os.geteuid", lambda: 0)
@@ -183,6 +193,19 @@ class TestEveryWayToMove:
         assert (story.run(command), story.now) == ("", 0)
 
 
+@pytest.mark.parametrize("command", MOVES)
+@pytest.mark.parametrize(
+    ("after", "fails"),
+    [
+        (probed(), False),
+        (probed().isolate("gw2"), True),
+        (probed().unfit("gw2", NO_CARRIER), True),
+    ],
+)
+def test_a_failback_is_no_failed_move_but_a_failover_is(monkeypatch, command, after, fails):
+    assert bool(Story(monkeypatch, probed(), moved("pending"), after).run(command)) == fails
+
+
 @pytest.mark.parametrize("command", DRAINS)
 def test_a_drain_fails_while_the_vote_is_needed(monkeypatch, command):
     story = Story(monkeypatch, Cluster().isolate("wit"), moved().isolate("wit"))
@@ -204,4 +227,4 @@ def test_an_apply_outwaits_an_old_report_but_not_another_problem(monkeypatch):
 
     story = Story(monkeypatch, Cluster().alarm("gw2", "hafwd", capacity.MEMORY_LOW(count=1)))
     arrival.wait_for_reports(Mock())
-    assert story.now < 2 * arrival.REPORTS_S
+    assert story.now < 2 * REPORTS_S
