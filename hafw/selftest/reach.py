@@ -306,7 +306,7 @@ class ReachTest:
                 self._due[target] = 0.0
 
     def _on_terms(self, terms: Mapping[str, int]) -> None:
-        """Begin anew with the groups whose role or term has changed. Refusals remain."""
+        """Restart the tests of the groups whose role or term has changed. Refusals remain."""
         if terms == self._terms:
             return
         changed = set()

@@ -160,7 +160,7 @@ class Switch:
         return not (device == "lan0" and drops & self.faults) and self.rng.random() >= self.loss
 
 
-def test_each_term_is_confirmed_anew_and_no_spare_mac_appears_unasked():
+def test_each_term_is_confirmed_again_and_no_spare_mac_appears_unasked():
     switch = Switch()
     for name in ("gw2", "gw1"):
         switch.move(name)
