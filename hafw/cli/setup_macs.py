@@ -12,6 +12,7 @@ from hafw.cli.revision import apply_revision
 from hafw.cli.scope import find_scope
 from hafw.cli.setup_start import POLL_S, retry_refusals
 from hafw.cli.status import collect
+from hafw.conditions import self_test
 from hafw.durable import write_output
 from hafw.errors import HafwError, RefusedError
 from hafw.kernel.hypervisor import detect_hypervisor
@@ -45,6 +46,9 @@ def refused_segments(node: str) -> list[str]:
             results += foreign_macs(config, document, name).items()
         refused = {segment for segment, result in results if result == "refused"}
         untested = {segment for segment, result in results if result == "untested"}
+        for row in document["problems"]:  # A report that is too long keeps only the problems.
+            if row["code"] == self_test.MAC_REFUSED.code:
+                refused |= untested & {str(row["fields"]["segment"])}
         is_pending = config.self_test.spare_mac and untested - refused
         if not is_pending or time.monotonic() > deadline:
             return sorted(refused)
