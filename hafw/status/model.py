@@ -528,7 +528,7 @@ class FastPathColumns(TypedDict):
 
 
 class AttractionColumns(TypedDict):
-    """Whether hosts, routers or a cloud would send a group's traffic to a gateway, and if they do."""
+    """Whether the network would send a group's traffic to a gateway, and whether it does."""
 
     able: bool | None
     """True if the gateway could attract the traffic."""

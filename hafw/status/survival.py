@@ -309,14 +309,20 @@ class _ClusterView:
         return hindered[0] if hindered else self._no_successor(candidates, index, holder)
 
     def _out_of_reach(self, holder: str, name: str, loss: Loss) -> SurvivalVerdict | None:
-        """Return a verdict if the holder would keep its lease, but lose touch with a successor."""
+        """Return a verdict if the holder would keep its lease, but lose touch with a successor.
+
+        The handover then works only if it ends before the successor counts as unready.
+        """
         if not self._network.between(holder, name, loss):
-            cause = f"{holder} would keep its lease, and could not hand over to {name}"
-            return SurvivalVerdict(False, cause, do=_ADD_LINK)
+            cause = f"{holder} would keep its lease, but lose contact with {name}"
+            return SurvivalVerdict(False, cause, unconfirmed=True, do=_ADD_LINK)
         if not self._network.replicates(holder, name, loss):
-            cause = f"replication to {name} would stop, so {holder} could not hand over"
+            cause = f"replication to {name} would stop before {holder} has handed over"
             return SurvivalVerdict(
-                False, cause, do=f"{_ADD_LINK}, or add a segment to sync.segments"
+                False,
+                cause,
+                unconfirmed=True,
+                do=f"{_ADD_LINK}, or add a segment to sync.segments",
             )
         return None
 
@@ -487,9 +493,7 @@ class _ClusterView:
             for other in others.values()
         )
         has_successor = any(
-            self._synced(name, group.index)
-            and not self._why_worse(name, group.index, holder)
-            and not self._out_of_reach(holder, name, loss)
+            self._synced(name, group.index) and not self._why_worse(name, group.index, holder)
             for name in group.order
             if name != holder
         )
