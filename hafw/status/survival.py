@@ -270,7 +270,9 @@ class _ClusterView:
         if not self._network.between(name, voter, loss):
             if links := self._network.not_forwarded(name, voter, loss):
                 return SurvivalVerdict(False, links[0].text, do=links[0].remedy(name))
-            return SurvivalVerdict(False, f"{name} would not reach {voter}", do=_ADD_LINK)
+            # A peer that is heard here has a path, even if no path has counted a heartbeat yet.
+            if loss.ports or self._node not in (name, voter) or name not in self._alive:
+                return SurvivalVerdict(False, f"{name} would not reach {voter}", do=_ADD_LINK)
         for distant in self._evidence.of(name, VOTER_TOO_DISTANT):
             if distant.fields["peer"] == voter:
                 return _caused_by(name, distant)
@@ -462,9 +464,7 @@ class _ClusterView:
             return None
         shards = self._config.shards
         is_shard = shards is not None and self._group_names[group.index] in shards.groups
-        is_followed = not is_shard and (
-            group.aws or group.health_port or routed <= {*group.announce}
-        )
+        is_followed = not is_shard and (group.aws or routed <= {*group.announce})
         for name in group.order:
             if is_followed and not self._evidence.of(name, hafwd.STILL_RELAYING):
                 continue

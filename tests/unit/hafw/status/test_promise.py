@@ -165,7 +165,7 @@ def test_an_optional_segment_counts_if_it_works_on_the_holder_only():
 
 
 def test_the_last_link_of_a_needed_relay_is_a_doubt():
-    config = site(routed={"segments": {"wan": {}}})
+    config = site(routed={"segments": {"wan": {}}}, group={"health_port": 7420})
     assert not harmful(config)
     blocked = hafwd.RELAY_LINK_BLOCKED(peer="gw1", link="sync0", port=7417)
     assert harmful(config, {"gw2": [blocked]}) == {"sync1"}
