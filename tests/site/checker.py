@@ -25,6 +25,8 @@ BOUNDS_S = {
     "redundancy": 20,
     "true-cause": 20,
     "healthy": 30,
+    "promise": 0,
+    "no-promise": 30,
 }
 """The rules, and how long after a step each may be broken."""
 _OPTIONAL = {"optional_segment_fault"}
@@ -50,6 +52,8 @@ HEADLINES = {"no_active_node", "no_majority"}
 """These state the outage itself, and stand above its cause."""
 LINGERING = {"link_flapping", "lease_too_short"}
 """Warnings about earlier faults or about the test machine, which stay for minutes."""
+STRAY_HOSTS = "sent_to_own_mac"
+"""The warning that stays for minutes once the step `stray` has been repeated."""
 REPAIRED_STEPS = {"flush", "remove"}
 """The steps that damage something of hafw's. Only they explain the warning `repaired`."""
 
@@ -131,12 +135,13 @@ def check_status(state, seen, statuses: Mapping[str, Any]):
     """Return the findings about `hafwctl status --json` of each present gateway."""
     found = check_redundancy(state, seen, statuses)
     if not state.failures:
-        return found + [
+        found += [
             Finding("healthy", f"{node} reports {row['code']}: {row['scope']}: {row['problem']}")
             for node, status in statuses.items()
             for row in status["problems"]
             if row["code"] not in _lingering(state)
         ]
+        return found + _check_promise_is_made(state, statuses)
     for node, status in statuses.items():
         codes = {row["code"] for row in status["problems"]}
         if state.has("fill", node, DISK) and "disk_full" not in codes:
@@ -149,6 +154,25 @@ def check_status(state, seen, statuses: Mapping[str, Any]):
     return found
 
 
+def _check_promise_is_made(state, statuses):
+    """Require that a sound site gets the promise, so that caution cannot pass the test."""
+    found = []
+    for node, status in statuses.items():
+        codes = {row["code"] for row in status["problems"]}
+        is_sound = not state.faults and STRAY_HOSTS not in codes
+        # Before the step `upgrade`, the site runs a release without this key.
+        if is_sound and not status.get("survives_any_loss", True):
+            reasons = sorted({row["why"] for row in status["survival"] if not row["survives"]})
+            found.append(Finding("no-promise", f"{node} makes no promise: {reasons}"))
+    return found
+
+
+def names_all_faults(state, status):
+    """Return True if `status` has noticed each of the site's faults."""
+    rows = [*status["problems"], *causes(status["problems"])]
+    return all(any(_names(state, row, fault) for row in rows) for fault in state.failures)
+
+
 def _has_a_blocked_tunnel(state, node):
     return any(
         state.has("block", "", link) and state.passes(node, link) and state.passes(peer, link)
@@ -159,7 +183,12 @@ def _has_a_blocked_tunnel(state, node):
 
 
 def _lingering(state):
-    return LINGERING | {"repaired"} if state.past & REPAIRED_STEPS else LINGERING
+    codes = set(LINGERING)
+    if state.past & REPAIRED_STEPS:
+        codes.add("repaired")
+    if "stray" in state.past:
+        codes.add(STRAY_HOSTS)
+    return codes
 
 
 def check_redundancy(state, seen, statuses):
@@ -219,10 +248,13 @@ def _check_cause(state, seen, failed, node, problems):
     if not roots:
         yield Finding("true-cause", f"{min(map(str, failed))} fails, and {node} names no cause")
         return
-    if not any(_names(roots[0], fault) for fault in state.failures):
+    if not any(_names(state, roots[0], fault) for fault in state.failures):
         first = f"{roots[0]['code']}: {roots[0]['scope']}: {roots[0]['problem']}"
         yield Finding("true-cause", f"{node} first reports {first}")
-    named = {fault.network for fault in state.failures if any(_names(r, fault) for r in roots)}
+    named = set()
+    for fault in state.failures:
+        if any(_names(state, root, fault) for root in roots):
+            named.add(fault.network)
     for probe in failed:
         holder = seen.active.get(state.group_of(probe))
         if not holder:
@@ -232,16 +264,27 @@ def _check_cause(state, seen, failed, node, problems):
             yield Finding("true-cause", f"{probe} fails, and {node} names none of its segments")
 
 
-def _names(problem, fault):
+def _names(state, problem, fault):
     """Return True if a problem has a code for this fault, and mentions its node and network."""
     words = {problem["scope"], "", PROVIDER, DISK, ALL_LINKS}
     for value in problem["fields"].values():
         words.update(value if isinstance(value, list | tuple) else [value])
+    words.update([state.carriers[link] for link in state.carriers.keys() & words])
+    if problem["code"] == "peer_unreachable" and "wit" in words and _cuts_witness(state, fault):
+        return True  # A witness without its last link looks like a dead one.
     if (
         fault.kind in ("cut", "mute", "dead", "deaf", "lossy")
         and problem["code"] in _NO_HEARTBEATS
     ):
         words.add(fault.node)  # Missing heartbeats do not show at which end the fault is.
-    if (fault.kind, fault.node, problem["code"]) == ("cut", "wit", "peer_unreachable"):
-        return fault.node in words  # A witness without its last link looks like a dead one.
-    return problem["code"] in SIGNS[fault.kind] and {fault.node, fault.network} <= words
+    signs = SIGNS[fault.kind]
+    if fault.network in state.carriers.values():
+        signs = signs | _NO_HEARTBEATS
+    return problem["code"] in signs and {fault.node, fault.network} <= words
+
+
+def _cuts_witness(state, fault):
+    """Return True if a fault is on one of the witness's paths, and a gateway has none left."""
+    networks = {state.carriers.get(link, link) for link in state.links_of("wit")}
+    is_linked = all(state.linked(gateway, "wit") for gateway in state.gateways)
+    return fault.network in networks and not is_linked

@@ -45,6 +45,11 @@ def has_no_evidence(state, gateway, group, segment):
     return segment not in state.known_dead(gateway, group) | state.exposed_ports(gateway, group)
 
 
+def is_optional(state, group, segment):
+    """The operator has ruled that the segment's faults do not decide where the group runs."""
+    return segment in state.groups[group].get("optional_segments", ())
+
+
 def has_no_way_back(state, probe):
     """The operator routes all replies to the first provider, which drops foreign sources."""
     return "one-uplink" in state.features and probe.path.target.network == UPLINKS[1]
@@ -66,6 +71,8 @@ def cannot_renew(step):
     Its peer cannot tell this from a power cut and takes over, so the node must not forward.
     Meanwhile, only the paths that the peer has can work.
     """
+    if step[0] == "pause":
+        return step[1]
     fault = step[2:5] if step[0] == "strike" else step
     return fault[1] if fault[0] in ("kill", "freeze") and fault[2] == "leased" else None
 

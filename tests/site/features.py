@@ -52,6 +52,12 @@ BIRD_SOCKET = "/run/bird.ctl"
 MAPPED = Path(INTERNET, Place("mapped", 11), 7009, Place("dmz", 11), stream=True)
 PROXIED = Path(INTERNET, Place("wan", 60), 7010, Place("public", 60), stream=True)
 SYNPROXIED = Path(LAN, DMZ, 7008, stream=True)
+TROUBLED_SEGMENT = "dmz"
+"""The segment whose surroundings some steps change. The group `main` always requires it."""
+REMOTE_WITNESS = Place("wan", 9)
+TUNNELS = {"gw1": "wit1", "gw2": "wit2"}
+"""Each gateway's link to a remote witness."""
+VXLAN_PORT = 4789
 SERVICE, SERVICE_DOWN = "service", "/run/service-down"
 """The name of a check, and the file that makes it fail on a gateway."""
 
@@ -217,6 +223,35 @@ def public_server(files):
     files.add_rule("fibre", "dmz", "accept", destination=PROXIED.server.addresses)
 
 
+@feature(None, chance=0.3, excludes=("vrf", "sync.segments"), unreleased=True)
+def lan_link(files):
+    """Put the second link onto the LAN's interface."""
+    for node in files.cluster["nodes"].values():
+        address = Place("lan", node["id"]).prefixed[0]
+        node["links"][LINKS[1]] = {"device": "lan0", "address": address}
+
+
+_WITHOUT_WITNESS = ("three-gateways", "two-node")
+
+
+@feature(None, chance=0.5, needs=("lan-link",), excludes=_WITHOUT_WITNESS, unreleased=True)
+def lan_witness(files):
+    """Connect the witness only to the LAN."""
+    del files.cluster["nodes"]["wit"]["links"][LINKS[0]]
+
+
+@feature(None, chance=0.2, excludes=(*_WITHOUT_WITNESS, "lan-link", "vrf"))
+def remote_witness(files):
+    """Put the witness behind the first uplink, at the end of a tunnel from each gateway."""
+    nodes = files.cluster["nodes"]
+    nodes["wit"]["links"] = {}
+    for gateway, link in TUNNELS.items():
+        subnet = f"10.98.{nodes[gateway]['id']}"
+        nodes[gateway]["links"][link] = {"device": link, "address": f"{subnet}.1/30"}
+        nodes["wit"]["links"][link] = {"device": link, "address": f"{subnet}.2/30"}
+    files.add_rule("fibre", ["fibre", "self"], "accept", services=files.service(VXLAN_PORT))
+
+
 # A node cannot talk to a peer that uses other ports or addresses, so these are never edited.
 key(None, "name", "branch-office")
 key(None, "lease.port", 7420)
@@ -248,7 +283,7 @@ def routes(files):
     files.main["routes"] = [{"to": prefix, "via": router} for prefix, router in pairs]
 
 
-@feature("edit", weight=8, opens=(port_forward("wan", 200),))
+@feature("edit", weight=12, opens=(port_forward("wan", 200),))
 def second_vip(files):
     files.main["vips"]["wan"] += Place("wan", 200).addresses
 
@@ -291,6 +326,30 @@ def optional_segments(files):
 @feature("edit", chance=0.6)
 def self_test(files):
     files.cluster["self_test"] = {"enabled": True}
+
+
+@feature("edit", chance=0.6, needs=("self-test",), unreleased=True)
+def spare_mac(files):
+    files.cluster["self_test"]["spare_mac"] = True
+
+
+_WITHOUT_OWN_MAC = ("balance", "own-next-hop")
+
+
+@feature("edit", chance=0.4, excludes=_WITHOUT_OWN_MAC, unreleased=True)
+def own_mac(files):
+    files.main["own_mac"] = ["lan", "dmz"]
+
+
+@feature(
+    None,
+    chance=0.5,
+    excludes=(*_WITHOUT_OWN_MAC, "two-groups", "send-from-virtual-mac"),
+    unreleased=True,
+)
+def mac_filters(files):
+    """All ports of the gateways pass only the card's own MAC, so every segment uses that."""
+    files.main["own_mac"] = list(files.main["vips"])
 
 
 @feature("edit", chance=0.35)
@@ -484,7 +543,7 @@ key("apply", "ssh_from", ["10.0.3.0/24"])
 
 _ON_ETHERNET = (
     "balance", "own-next-hop", "link-local-vip", "public-server", "vrf", "sync.segments",
-    "quiet-uplinks", "routes",
+    "quiet-uplinks", "routes", "lan-link", "remote-witness", "own-mac", "mac-filters",
 )  # fmt: skip
 
 

@@ -23,34 +23,40 @@ PLANS = {
     "drain gw1; dead lan; mute gw1 wan; undo dead lan",
     # Operations.
     "upgrade": "balance classifier routes self-test start_from: upgrade; reboot gw1",
-    "edit": "groups.main.addresses sync.transport: edit second-vip vlan; apply gw1 vlan-zone",
+    "edit": "groups.main.addresses sync.transport: "
+    "edit own-mac second-vip vlan; apply gw1 vlan-zone",
     "trials": "start_from two-node: draft gw1 on-trial blackout; draft gw2 expired reboot",
-    "replace": "name raft.port start_from: replace gw2; rotate",
+    "replace": "lan-link name raft.port start_from: replace gw2; rotate",
     "restart": "api.enabled groups.main.on_role lease.port notify: restart gw1; kill gw1 hafwd",
     "revision": "public-server start_from: configure gw1 proxy-arp; "
     "strike 7 kill gw2 raftd during configure gw2 reverse-order synproxy",
     # Routed sites.
-    "routed-bgp": "bgp routed routed-uplinks: misexport gw1 ::/0; off gw2",
+    "routed-bgp": "bgp routed routed-uplinks: misexport gw1 ::/0; lose gw2",
     "routed-relay": "routed routed-links: sever; block sync0; move main gw2",
     "routed-ecmp": "ecmp routed routed-uplinks three-gateways: deploy gw2 no-smtp; reboot gw1",
     "routed-late": "late-routers routed two-groups: stray; cut gw1 lan",
     # Each of these repeats the situation of a fault that has been fixed.
-    "reboot-beside-maintenance": "sync.hold_s sync.snapshot_port: maintenance gw2; reboot gw1",
+    "reboot-beside-maintenance": "sync.hold_s sync.snapshot_port: "
+    "mirror; maintenance gw2; reboot gw1",
     "peer-returns": "lease.multicast: stop gw2; stop wit; cut gw1 guest; undo off gw2",
     "synproxy-removed": "clamp_mss synproxy: apply gw1 synproxy; reboot gw2; move main gw2",
     "deaf-backup": "groups.main.segment_weights sync.multicast: deaf gw2; cut gw1 guest",
     "drained-takes-over": "damping.losses groups.main.vrid: drain gw2; mute gw1 wan",
     "bad-links": "metrics.listen sync.ring_datagrams: deaf gw2 sync0; undo deaf gw2 sync0; "
     "lossy gw1 links; deploy gw2 no-smtp",
-    "new-classifier": "helpers log_refused: apply gw1 classifier; rollback gw2; trial gw2 netmap",
+    "new-classifier": "helpers log_refused remote-witness: "
+    "apply gw1 classifier; rollback gw2; trial gw2 netmap; detour",
     "full-disk": "acknowledged may_differ.routes: fill gw2 disk; fill wit disk; off gw1",
-    "missing-interface": "devices.mgmt link-local-vip: remove gw1 dmz",
+    "missing-interface": "devices.mgmt link-local-vip self-test spare-mac: "
+    "filter backups; compete backups; remove gw1 dmz; retire gw2",
     # Other faults.
     "last-gateway": "lease.alone_after_s lease.announce_interval_s: off wit; off gw2",
-    "snapshot": "sync.beacon_ms sync.refresh_s: resync; strike 1 kill gw1 hafwd during resync",
-    "blackout": "groups.main.index nft-file repair_policy: set gw1 banned blocked; blackout",
-    "partition": "lease.heartbeat_ms one-uplink vrf: isolate gw1",
-    "daemons": "cpus.lease sync.segments: freeze gw1 leased; kill gw2 syncd",
+    "snapshot": "sync.beacon_ms sync.refresh_s: "
+    "resync; strike 1 kill gw1 hafwd during resync; retire gw1",
+    "blackout": "groups.main.index lan-link lan-witness mac-filters nft-file repair_policy: "
+    "set gw1 banned blocked; blackout; replug gw1 lan",
+    "partition": "lease.heartbeat_ms one-uplink vrf: isolate gw1; undo isolate gw1; delay 60",
+    "daemons": "cpus.lease sync.segments: freeze gw1 leased; kill gw2 syncd; pause gw2",
     "ruleset": "fast_path.flows_max may_differ.sysctls own-next-hop: stray; flush gw1; "
     "strike 1 kill wit raftd during deploy gw1 netmap",
     "checks": "checks groups.main.ignore_conflicts metrics.rules_max sync.delay_s: "

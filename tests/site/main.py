@@ -9,10 +9,11 @@ from contextlib import nullcontext
 
 from tests.site.gate import PLANS
 from tests.site.plan import draw, parse, shrink
-from tests.site.reverts import REVERTS, reverted
+from tests.site.reverts import REVERTS, SHORT_PLANS, reverted
 from tests.site.runner import BUILD, run
 
 FINDINGS_SHOWN_MAX = 8
+NAMED_PLANS = PLANS | SHORT_PLANS
 
 
 def say(text):
@@ -49,7 +50,9 @@ def main():
     parser.add_argument("--steps", type=int, default=10, help="the steps of each seed")
     parser.add_argument("--routed", action="store_true", help="draw only routed sites")
     parser.add_argument("--plan", help="run this printed plan instead of a seed")
-    parser.add_argument("--name", choices=PLANS, help="run this plan of the release gate")
+    parser.add_argument(
+        "--name", choices=NAMED_PLANS, help="run this plan of the release gate or of a revert"
+    )
     parser.add_argument(
         "--shrink", type=int, default=20, help="the most runs to shorten a failure"
     )
@@ -57,7 +60,7 @@ def main():
     options = parser.parse_args()
     seeds = range(options.seed, options.seed + options.seeds)
     plans = ((f"seed-{seed}", draw(seed, options.steps, routed=options.routed)) for seed in seeds)
-    text = PLANS[options.name] if options.name else options.plan
+    text = NAMED_PLANS[options.name] if options.name else options.plan
     try:
         chosen = [(options.name or "plan", parse(text))] if text else plans
     except ValueError as error:

@@ -5,11 +5,11 @@ Pure, and independent of the product. The exceptions are in `tests.site.excuses`
 
 from dataclasses import dataclass, replace
 from functools import cache, cached_property
-from itertools import combinations
+from itertools import combinations, product
 from typing import NamedTuple
 
 from tests.site import excuses
-from tests.site.features import FEATURES, SERVICE, files_of
+from tests.site.features import FEATURES, REMOTE_WITNESS, SERVICE, TUNNELS, files_of
 from tests.site.paths import (
     ALLOWED,
     DHCP_PORT,
@@ -80,6 +80,31 @@ class State:
     @property
     def segments(self):
         return list(_cluster(self.features)["nodes"]["gw1"]["segments"])
+
+    @property
+    def lease_ms(self):
+        return _cluster(self.features)["lease"]["lease_ms"]
+
+    @property
+    def carriers(self):
+        """The segment that carries each link without a network of its own."""
+        if "remote-witness" in self.features:
+            return dict.fromkeys(TUNNELS.values(), REMOTE_WITNESS.network)
+        return {LINKS[1]: "lan"} if "lan-link" in self.features else {}
+
+    @property
+    def links(self):
+        """The links that have their own switch."""
+        return [link for link in LINKS if link not in self.carriers]
+
+    def links_of(self, node):
+        return _cluster(self.features)["nodes"][node]["links"].keys()
+
+    @property
+    def link_ports(self):
+        """The node and the link of each port on a link's own switch."""
+        ports = product(self.nodes, self.links)
+        return [(node, link) for node, link in ports if link in self.links_of(node)]
 
     @property
     def routed_segments(self):
@@ -167,6 +192,9 @@ class State:
             or (segment in checked and not self.works(gateway, segment))
         }
 
+    def failing_upstreams(self, gateway, group):
+        return self.known_dead(gateway, group).intersection(self.groups[group].get("upstream", ()))
+
     def unnoticed(self, gateway, group):
         """Return the segments whose failure neither a check nor a peer's heartbeats can show."""
         is_alone = self.present_gateways == [gateway]
@@ -227,7 +255,11 @@ class State:
 
     def linked(self, one, other):
         """Return True if two present nodes share a working link."""
-        return one == other or any(self.passes(one, at) and self.passes(other, at) for at in LINKS)
+        for link in self.links_of(one) & self.links_of(other):
+            network = self.carriers.get(link, link)
+            if self.passes(one, network) and self.passes(other, network):
+                return True
+        return one == other
 
     def relays(self, gateway, other):
         """Return True if two present gateways share a working link that passes the relay."""

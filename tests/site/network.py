@@ -9,7 +9,8 @@ import shutil
 import signal
 import subprocess
 import sys
-from contextlib import ExitStack, suppress
+import time
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
@@ -20,13 +21,17 @@ from hafw.lab.namespaces import create_namespace, kill_all_in, namespace_path
 from hafw.lab.timeouts import run_with_idle_timeout
 from hafw.lab.topology import HOST_SYSCTLS, SWITCH_SYSCTLS, remove_namespaces
 from tests.site import bgp
+from tests.site.delay import DelayLine
 from tests.site.features import (
     BGP_SEGMENT,
     BIRD_SOCKET,
     EXAMPLE,
     OTHER_VRID,
+    REMOTE_WITNESS,
     SERVICE,
     SERVICE_DOWN,
+    TUNNELS,
+    VXLAN_PORT,
     files_of,
 )
 from tests.site.model import ALL_LINKS, DISK, PROBES, PROVIDER
@@ -79,12 +84,12 @@ while :; do sleep 1000 & wait; done
 STATUS_LOOP = """
 import contextlib, sys
 from hafw.cli.main import main
-for _ in sys.stdin:
+for line in sys.stdin:
     with contextlib.suppress(SystemExit):
-        main(["status", "--json"])
+        main([line.strip(), "--json"])
     print("END", flush=True)
 """
-"""`hafwctl status --json` for each line of input. Starting Python would cost ten times as much."""
+"""`hafwctl LINE --json` for each line of input. Starting Python would cost ten times as much."""
 NO_REDIRECTS = """
 add table inet core
 add chain inet core output { type filter hook output priority 0; }
@@ -144,6 +149,12 @@ def _child_of(process):
     return int(wait_for(f"{process.args} forks", children.read_text))
 
 
+def _signal_all(pids, number):
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(int(pid), number)
+
+
 class Machine:
     """A node's machine. hafwd is started and stopped as systemd would."""
 
@@ -201,16 +212,16 @@ class Machine:
             *self.enter, "env", f"HAFW_NODE={self.name}", *command, stdin=stdin, check=check
         )
 
-    def status(self):
-        """Return the output of `hafwctl status --json`."""
+    def ask(self, command):
+        """Return the output of `hafwctl COMMAND --json`."""
         if self.programs != PROGRAMS:
-            return self.run(self.programs / "hafwctl", "status", "--json", check=False).stdout
+            return self.run(self.programs / "hafwctl", command, "--json", check=False).stdout
         if self._status_loop is None:
             self._status_loop = subprocess.Popen(
                 [*self.enter, "env", f"HAFW_NODE={self.name}", sys.executable, "-c", STATUS_LOOP],
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
             )  # fmt: skip
-        print(file=self._status_loop.stdin, flush=True)
+        print(command, file=self._status_loop.stdin, flush=True)
         return "".join(takewhile(lambda line: line != "END\n", self._status_loop.stdout))
 
     def _end_status_loop(self):
@@ -258,6 +269,16 @@ class Machine:
             lambda: not self.run("sh", "-c", script, check=False).returncode,
         )
 
+    def pause(self, duration_s):
+        """Stop the machine's processes for a while. Its kernel and its clock go on."""
+        pids = _run("pgrep", "--ns", self.pid, "--nslist", "pid").stdout.split()
+        pids.remove(str(self.pid))
+        _signal_all(pids, signal.SIGSTOP)
+        time.sleep(duration_s)
+        _signal_all(pids, signal.SIGCONT)
+        for process in filter(None, [*self._processes, self._status_loop]):
+            process.send_signal(signal.SIGCONT)  # nsenter has stopped along with its child.
+
     def spawn(self, *command, name=""):
         with (self.folder / f"{name or Path(command[0]).name}.log").open("a") as log:
             process = subprocess.Popen(
@@ -289,6 +310,8 @@ class Network:
         self._nodes = files_of(state.features | {"vlan"}).cluster["nodes"]
         self._bridged = {"lan"} if "bridge" in state.features else set()
         self._has_two_groups = "two-groups" in state.features
+        self._has_mac_filters = "mac-filters" in state.features
+        self._carriers = state.carriers
         self._routed = {*state.routed_segments, *LINKS * ("routed-links" in state.features)}
         self.machines = {name: Machine(name, folder / name, programs) for name in self._nodes}
         self._namespaces = [namespace_of(host) for host in (SWITCH, *HOSTS)]
@@ -329,6 +352,8 @@ class Network:
         self._add_branch()
         if self._bird_files:
             self._add_bgp_router()
+        if self._has_mac_filters:
+            self._add_mac_filters()
 
     def close(self):
         for machine in self.machines.values():
@@ -365,6 +390,7 @@ class Network:
                 commands.append(f"link set {host}-{network} {master} {'up' if now[0] else 'down'}")
         _ip(_enter(SWITCH), commands)
         for machine in booted:
+            self._add_tunnels(machine.name)
             if machine.name != "wit":
                 self._start_services(machine)
         return booted
@@ -378,18 +404,97 @@ class Network:
         listed = _run(*_enter(SWITCH), "nft", "list", "table", "bridge", "snapshots")
         return "counter packets 0 " not in listed.stdout
 
-    def _drop(self, table, matches):
+    def _drop(self, table, matches, hook="forward"):
         """Let the switches drop the frames that fit one of these nftables matches."""
         if matches == self._drops.get(table, []):
             return
         self._drops[table] = matches
         commands = [
             f"add table bridge {table}",
-            f"add chain bridge {table} frames {{ type filter hook forward priority 0; }}",
+            f"add chain bridge {table} frames {{ type filter hook {hook} priority 0; }}",
             f"flush table bridge {table}",
             *(f"add rule bridge {table} frames {match} counter drop" for match in matches),
         ]
         _run(*_enter(SWITCH), "nft", "-f", "-", stdin="\n".join(commands) + "\n")
+
+    def _add_mac_filters(self):
+        """Let the gateways' ports on the segments pass only the card's own MAC, both ways."""
+        sent = []
+        delivered = []
+        for name, node in self._nodes.items():
+            for segment in node.get("segments", ()):
+                port = f'"{name}-{segment}"'
+                mac = self._mac(name, segment)
+                sent.append(f"iifname {port} ether saddr != {mac}")
+                sent.append(f"iifname {port} arp saddr ether != {mac}")
+                delivered.append(f"oifname {port} meta pkttype other ether daddr != {mac}")
+        self._drop("sent", sent, "prerouting")
+        self._drop("delivered", delivered)
+
+    def filter_sources(self, gateways, segment):
+        """Drop foreign source MACs from these gateways only, and let the host resolve anew."""
+        matches = [
+            f'iifname "{name}-{segment}" ether saddr != {self._mac(name, segment)}'
+            for name in gateways
+        ]
+        self._drop("sources", matches, "prerouting")  # The switch must not learn the address.
+        _ip(_enter(segment), [f"neighbour flush dev {segment}"])
+
+    @contextmanager
+    def undeclared_interfaces(self, gateways, segment):
+        """Give gateways a management port whose route to a segment's IPv4 network comes first."""
+        commands = [
+            "link add eno1 up type veth peer name eno2",
+            "link set eno2 up",
+            f"route prepend {prefixes(segment)[0]} dev eno1",
+        ]
+        for name in gateways:
+            _ip(self.machines[name].enter, commands)
+        yield
+        for name in gateways:
+            _ip(self.machines[name].enter, ["link del eno1"])
+
+    @contextmanager
+    def distant_witness(self, round_trip_s):
+        """Move each port of the witness to a switch at the far end of a delay line."""
+        networks = [network for host, network in self._ports if host == "wit"]
+        taps = [(f"near-{network}", f"far-{network}") for network in networks]
+        away = []
+        back = []
+        for network in networks:
+            away += [
+                f"link add site-{network} up type bridge mcast_snooping 0",
+                f"link set near-{network} up mtu {LINK_MTU} master {network}",
+                f"link set far-{network} up mtu {LINK_MTU} master site-{network}",
+                f"link set wit-{network} master site-{network}",
+            ]
+            back += [f"link set wit-{network} master {network}", f"link del site-{network}"]
+        with closing(DelayLine(namespace_of(SWITCH), taps, round_trip_s)) as line:
+            line.start()
+            _ip(_enter(SWITCH), away)
+            yield
+        _ip(_enter(SWITCH), back)
+
+    @contextmanager
+    def dependent_witness(self):
+        """Let the remote witness reach the gateways' ends of its tunnels through the VIP."""
+        vip = Place(REMOTE_WITNESS.network, VIP["main"]).address(4)
+        routes = [f"{self._tunnel_end(gateway)} via {vip}" for gateway in TUNNELS]
+        _ip(self.machines["wit"].enter, [f"route add {route}" for route in routes])
+        yield
+        _ip(self.machines["wit"].enter, [f"route del {route}" for route in routes])
+
+    @contextmanager
+    def replies_to(self, gateway, host):
+        """Let a host send the replies of its ssh connections to a gateway's own MAC."""
+        routes = _default_routes(Place(host, self._nodes[gateway]["id"]))
+        _ip(_enter(host), [f"{route} table 7" for route in routes])
+        rule = ["ipproto", "6", "sport", "22", "table", "7"]
+        for family in ("-4", "-6"):
+            _run(*_enter(host), "ip", family, "rule", "add", *rule)
+        yield
+        for family in ("-4", "-6"):
+            _run(*_enter(host), "ip", family, "rule", "del", *rule)
 
     def route(self, host, number):
         """Give a host the default router with this host number."""
@@ -457,7 +562,7 @@ class Network:
         """Create and delete a node's interfaces, as its system's network configuration would."""
         machine, switch, own = self.machines[name], [], ["link set lo up"]
         node = self._nodes[name]
-        for network, interface in (node.get("segments", {}) | node["links"]).items():
+        for network, interface in self._cards(node).items():
             device = interface["device"]
             is_wanted = machine.pid is not None and not state.has("remove", name, network)
             if is_wanted and (name, network) not in self._ports:
@@ -481,6 +586,40 @@ class Network:
         if switch and machine.pid is not None:
             _ip(machine.enter, own)
 
+    def _cards(self, node):
+        """Return a node's interfaces that have a cable, by the network that it leads to."""
+        cards = dict(node.get("segments", {}))
+        for link, interface in node["links"].items():
+            if link in TUNNELS.values():
+                uplink = {"device": "wan0", "addresses": REMOTE_WITNESS.prefixed}
+                cards.setdefault(REMOTE_WITNESS.network, uplink)
+            else:
+                cards.setdefault(self._carriers.get(link, link), interface)
+        return cards
+
+    def _tunnel_end(self, name):
+        return Place(REMOTE_WITNESS.network, self._nodes[name]["id"]).address(4)
+
+    def _add_tunnels(self, name):
+        """Create a node's ends of the tunnels between the gateways and a remote witness."""
+        links = self._nodes[name]["links"]
+        commands = []
+        for number, (gateway, link) in enumerate(TUNNELS.items(), 1):
+            if link in links:
+                remote = self._tunnel_end(gateway if name == "wit" else "wit")
+                commands.append(
+                    f"link add {link} address {self._mac(name, link)} mtu 1450 type vxlan "
+                    f"id {number} local {self._tunnel_end(name)} remote {remote} "
+                    f"dstport {VXLAN_PORT}"
+                )
+                commands += _interface(link, [links[link]["address"]])
+        _ip(self.machines[name].enter, commands)
+
+    def _mac(self, host, network):
+        host_number = [*self.machines, *HOSTS].index(host)
+        network_number = [*NETWORKS, *LINKS, *TUNNELS.values()].index(network)
+        return f"02:68:61:66:{host_number:02x}:{network_number:02x}"
+
     def _cable(self, host, network, device, namespace):
         """Return the command that connects a new interface to a switch.
 
@@ -489,8 +628,7 @@ class Network:
         """
         self._ports[host, network] = True, True
         self._created += 1
-        host_number = [*self.machines, *HOSTS].index(host)
-        mac = f"02:68:61:66:{host_number:02x}:{[*NETWORKS, *LINKS].index(network):02x}"
+        mac = self._mac(host, network)
         mtu = LINK_MTU if self._routed and network in LINKS else 1500
         return (
             f"link add {host}-{network} index {1000 + self._created} up master {network} "

@@ -44,10 +44,14 @@ def check_outages(bound_s, states, earlier, seen, lapsed=None):
 def _allowed_s(bound_s, state, probe, seen):
     if excuses.needs_a_new_session(probe) and "main" in seen.interrupted:
         return inf  # The rule `tunnel` still applies.
-    if bound_s > PLANNED_S and state.routed_segments:
-        # The routers send to the failed gateway until they have changed their routes.
-        return bound_s + ROUTERS_S + LATE_ROUTERS_S * ("late-routers" in state.features)
-    return bound_s
+    return bound_s + routers_s(state) if bound_s > PLANNED_S else bound_s
+
+
+def routers_s(state):
+    """Return how long the site's routers may go on sending to a gateway that has failed."""
+    if not state.routed_segments:
+        return 0
+    return ROUTERS_S + LATE_ROUTERS_S * ("late-routers" in state.features)
 
 
 def _is_possible(state, probe):

@@ -13,6 +13,8 @@ RELEASED_CHANCE = 0.2
 """The probability that a seed starts with only released features, as the step `upgrade` needs."""
 DRAFT_SHARE = 0.12
 """The weight of the step `draft` against all others together, so that most seeds have one."""
+LOSE_SHARE = 0.1
+"""The same for the step `lose`."""
 TRIES_MAX = 1000
 _ROUTED = {name for name, each in FEATURES.items() if "routed" in (name, *each.needs)}
 
@@ -66,6 +68,7 @@ def draw(seed, count, *, routed=False):
         for name, kind in KINDS.items()
     }
     weights["undo"] = KINDS["undo"].weight
+    weights["lose"] = sum(weights.values()) * LOSE_SHARE
     weights["draft"] = sum(weights.values()) * DRAFT_SHARE
     weights["move"] = weights["move"] or 0.5
     weights["reboot"] = weights["reboot"] or 0.1  # A step that is possible in most states.

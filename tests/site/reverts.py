@@ -20,7 +20,7 @@ REVERTS = {
     },
     "stray-packets": {
         "hafw/policy/compiler/cluster_rules.py": {
-            'table.rule("forward", not_ours, iifname("@unforwarded"), jump(TO_OWN_MAC))': "pass"
+            'table.rule("forward", iifname("@unforwarded"), jump(TO_OWN_MAC))': "pass"
         },
     },
     "hand-off-without-routes": {
@@ -46,8 +46,36 @@ REVERTS = {
             "return is_needed and self.may_renew(": "return False and self.may_renew("
         },
     },
+    "mac-filters": {
+        "hafw/node/self_test.py": {"reach_targets(config, paths.node) if wanted else {}": "{}"},
+    },
+    "distant-witness": {
+        "cluster/lease/view.py": {
+            "max(params.step_ns, 3 * trip_ns + 2 * params.heartbeat_ns)": "params.step_ns"
+        },
+    },
+    "dependent-witness": {
+        "hafw/node/network/forwarded_links.py": {"return self._found": "return []"},
+    },
+    "reply-to-sender": {
+        "hafw/node/network/sightings.py": {"self._senders.update(senders, now=now)": "pass"},
+    },
+    "drain-to-a-dead-port": {
+        "hafw/cli/node.py": {
+            "if not force and (problem := lasting_problem(": "if False and (lasting_problem(",
+            "_wait_until_spare(scope, member.name, held, wait_s)": "pass",
+        },
+    },
 }
 """The source files of each fix, and the replacements that undo it."""
+SHORT_PLANS = {
+    "mac-filters": "self-test: filter all",
+    "distant-witness": ": delay 60",
+    "dependent-witness": "remote-witness: detour",
+    "reply-to-sender": ": mirror",
+    "drain-to-a-dead-port": ": mute gw2 lan; retire gw1",
+}
+"""A plan that passes with each of these fixes, and breaks the rule `promise` without it."""
 
 
 def source_without(name, file):

@@ -10,21 +10,23 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from hafw.lab.machine import CONNTRACK_MAX, require_machine
 from hafw.lab.timeouts import IdleTimeout, wait_until
-from tests.site import bgp, checker, excuses
+from tests.site import bgp, checker, excuses, promise
 from tests.site.checker import BOUNDS_S, Finding
 from tests.site.features import changed_by, cluster_text, features_in, files_of, policy_texts
 from tests.site.model import State
 from tests.site.network import COMMAND_S, PROGRAMS, Network
-from tests.site.outages import FAILOVER_S, SELF_TEST_S, check_outages
+from tests.site.outages import FAILOVER_S, SELF_TEST_S, check_outages, routers_s
 from tests.site.paths import VIP, prefixes
 from tests.site.plan import Plan, states_of
 from tests.site.routers import Routers
 from tests.site.steps import KINDS
+from tests.site.surroundings import Surroundings
 from tests.site.traffic import Traffic
 from tests.support import earlier_release
 from tests.support.paths import ROOT
@@ -51,6 +53,10 @@ DROPS_SHOWN_S = 30
 """How long `status` remembers that a full table has dropped packets."""
 NEVER_SYNCED_MARK = 0x3F0000
 CROWD_ADDRESS = "198.18.0.9"
+NOTICE_S_MAX = 40
+"""How long a busy machine may take to withdraw the promise."""
+DRAIN_S = 10
+"""How long a drain may wait if it is allowed to fail."""
 HOLD_S = 3
 """How long the site must keep working after the last step."""
 
@@ -119,6 +125,7 @@ class Site:
 
     def __init__(self, network, stack, say):
         self.network = network
+        self.surroundings = Surroundings(self)
         self._stack, self._say = stack, say
         self._machines = network.machines
         self._traffic = self._seen = self._routers = None
@@ -224,7 +231,7 @@ class Site:
             return [Finding("redundancy", f"the BGP sessions of {unsettled} have not settled")]
         with ThreadPoolExecutor() as pool:
             gateways = state.present_gateways
-            statuses = dict(zip(gateways, pool.map(self._status, gateways), strict=True))
+            statuses = dict(zip(gateways, pool.map(self.status, gateways), strict=True))
         if silent := [name for name, status in statuses.items() if status is None]:
             return [Finding("redundancy", f"{name} has no status") for name in silent]
         for status in statuses.values():
@@ -232,9 +239,12 @@ class Site:
             status["problems"] = [row for row in rows if row["code"] not in self._expected_codes]
         return check(state, seen, statuses)
 
-    def _status(self, node):
-        status = json.loads(self._machines[node].status() or "null")
+    def status(self, node):
+        status = json.loads(self._machines[node].ask("status") or "null")
         return None if status is None or "error" in status else status
+
+    def timers(self, node):
+        return json.loads(self._machines[node].ask("timers"))
 
     def describe(self):
         active = ", ".join(f"{group} on {node}" for group, node in self._seen.active.items())
@@ -255,6 +265,77 @@ class Site:
                 )
                 state = machine.run("sh", "-c", script, check=False).stdout
                 _write(logs / name, {"state.txt": state})
+
+    # ---- promises -------------------------------------------------------------------------------
+
+    def promisers(self, state):
+        """Return the status of each gateway which says that any one loss would be survived."""
+        statuses = {name: self.status(name) for name in state.present_gateways}
+        return {name: status for name, status in statuses.items() if status["survives_any_loss"]}
+
+    def lose(self, state, loss, is_informed=None):
+        """Remove a part of the site for a moment, if a gateway promises that this is survived.
+
+        A promise counts once `is_informed` accepts the status, or has had its time to do so.
+        """
+        is_informed = is_informed or partial(checker.names_all_faults, state)
+        timeout = IdleTimeout(BOUNDS_S["true-cause"], NOTICE_S_MAX)
+        while promisers := self.promisers(state):
+            if timeout.is_over or all(map(is_informed, promisers.values())):
+                break
+            time.sleep(1)
+        else:
+            self._say("         status makes no promise")
+            return
+        timers = self.timers(min(promisers))
+        bound_s = promise.promised_s(timers, state, self._traffic.holders(), loss)
+        if bound_s is None:
+            raise BrokenRuleError(Finding("promise", "status promises what timers denies"))
+        working = promise.working_traffic(state, self._seen, [loss.network])
+        self._traffic.forget_outages()
+        self.follow(state.with_fault(*loss))
+        self._require_survival(working, bound_s)
+        self.follow(state)
+
+    def retire(self, state, gateway, *, must_succeed):
+        """Do what `hafwctl node drain && reboot` does, and bring the gateway back into service."""
+        self._await_notice(state, gateway)
+        options = [] if must_succeed else ["--wait", DRAIN_S]
+        done = self.hafwctl(
+            gateway, "node", "drain", gateway, "--yes", *options, check=must_succeed
+        )
+        if done.returncode:
+            self._say(f"         refused: {done.stderr.strip()}")
+        else:
+            broken = [fault.network for fault in state.failures]
+            working = promise.working_traffic(state, self._seen, broken)
+            drained = state.with_fault("drain", gateway)
+            self.follow(drained.with_fault("off", gateway))
+            self._require_survival(working, routers_s(state))
+            self.follow(drained)
+            self.settle(drained, state.allowed, time.monotonic(), START_S)
+        self.hafwctl(gateway, "node", "online", gateway, "--wait", "0")
+
+    def _await_notice(self, state, gateway):
+        """Give a gateway the time to notice the faults that stop no traffic yet."""
+        wait_until(
+            BOUNDS_S["true-cause"],
+            lambda: checker.names_all_faults(state, self.status(gateway)),
+            poll_s=1,
+            most_s=NOTICE_S_MAX,
+        )
+
+    def _require_survival(self, working, bound_s):
+        """Watch the traffic until it works, even after the leases from before the loss ended."""
+        lapsed_at = time.monotonic() + LEASE_END_S
+        while True:
+            seen = self._traffic.observe(max(lapsed_at, time.monotonic()))
+            seen = replace(seen, outages_s=self._traffic.outages_s())
+            if findings := promise.check_survival(working, seen, bound_s):
+                raise BrokenRuleError(*findings)
+            if promise.has_resumed(working, seen):
+                self._say(f"         survived within {bound_s:.2f} s")
+                return
 
     # ---- procedures -----------------------------------------------------------------------------
 
@@ -310,7 +391,7 @@ class Site:
         )
 
     def _codes(self, node):
-        return {row["code"] for row in self._status(node)["problems"]}
+        return {row["code"] for row in self.status(node)["problems"]}
 
     def run_alone(self, gateway):
         """Give the emergency command, unless the gateway turns out not to need it."""
@@ -414,44 +495,58 @@ class Site:
                 self.network.route(host, number)
             time.sleep(STRAY_S)
 
-    def _await_code(self, node, code, *, is_shown=True):
+    def await_code(self, node, code, *, is_shown=True):
         if not wait_until(
             BOUNDS_S["true-cause"], lambda: (code in self._codes(node)) == is_shown, poll_s=1
         ):
             verb = "does not report" if is_shown else "still reports"
             raise BrokenRuleError(Finding("true-cause", f"{node} {verb} {code}"))
 
+    def await_claim(self, text, is_true):
+        if not wait_until(BOUNDS_S["true-cause"], is_true, poll_s=1):
+            raise BrokenRuleError(Finding("true-cause", f"it is not true that {text}"))
+
+    def await_holder(self, gateways, bound_s):
+        """Require that the main group comes to one of these gateways."""
+        holders = self._traffic.holders
+        if not wait_until(bound_s, lambda: holders().get("main") in gateways, poll_s=0.1):
+            raise BrokenRuleError(Finding("holder", f"main does not move to one of {gateways}"))
+
+    def refuse_move(self, gateway):
+        """Require that the main group cannot be moved to a gateway."""
+        moved = self.hafwctl(gateway, "group", "move", "main", gateway, "--yes", check=False)
+        if not moved.returncode:
+            raise BrokenRuleError(Finding("command", f"main moves to the worse gateway {gateway}"))
+
     def misexport(self, state, gateway, prefix):
         """Keep a prefix from the router, and require that the group avoids the gateway."""
         self.network.export_all_but(gateway, prefix)
         for node in state.present_gateways:
-            self._await_code(node, "prefix_not_announced")
-        if not wait_until(
-            BOUNDS_S["holder"],
-            lambda: self._traffic.holders().get("main", gateway) != gateway,
-            poll_s=0.1,
-        ):
-            raise BrokenRuleError(Finding("holder", f"{gateway} keeps main without {prefix}"))
-        moved = self.hafwctl(gateway, "group", "move", "main", gateway, "--yes", check=False)
-        if not moved.returncode:
-            raise BrokenRuleError(Finding("command", f"main moves to {gateway} without {prefix}"))
+            self.await_code(node, "prefix_not_announced")
+        self.await_holder([name for name in state.gateways if name != gateway], BOUNDS_S["holder"])
+        self.refuse_move(gateway)
         self.network.export_all_but(gateway)
         for node in state.present_gateways:
-            self._await_code(node, "prefix_not_announced", is_shown=False)
+            self.await_code(node, "prefix_not_announced", is_shown=False)
 
     def sever(self, state):
         for is_blocked in (True, False):
             self.network.block_relay(is_blocked=is_blocked)
             for node in state.gateways:
-                self._await_code(node, "relay_blocked", is_shown=is_blocked)
+                self.await_code(node, "relay_blocked", is_shown=is_blocked)
 
-    def fail_back(self, preferred):
-        """Bring the main group to its preferred gateway. A failback may be under way already."""
+    def await_failback(self, state):
+        """Complete a failback that is due, so that the main group stays where it is."""
+        main = state.groups["main"]
+        preferred = main["order"][0]
+        if state.faults or "preempt_after_s" not in main or self.active["main"] == preferred:
+            return
         self.hafwctl(preferred, "group", "move", "main", preferred, "--yes", check=False)
         wait_for(
             f"{preferred} holds main",
             lambda: self._traffic.observe(0).active.get("main") == preferred,
         )
+        self.settle(state, state.allowed, time.monotonic())
 
     def swallow(self):
         """Plant a fault that no check of the gateway's own state sees, and await the failover."""
@@ -505,7 +600,7 @@ class Site:
         """Apply a policy on trial, and wait until these gateways have the earlier one again."""
 
         def policies():
-            rows = (row for name in gateways for row in self._status(name)["policy"])
+            rows = (row for name in gateways for row in self.status(name)["policy"])
             return {(row["hash"], row["confirm_left_s"]) for row in rows}
 
         before = policies()
@@ -591,7 +686,7 @@ class Site:
         self._restart_in_turn()
 
     def _answers(self, node):
-        status = self._status(node)
+        status = self.status(node)
         return status is not None and all(row["up"] for row in status["nodes"])
 
     def _restart_in_turn(self, *, applies_files=False):

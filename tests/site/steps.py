@@ -8,7 +8,7 @@ from dataclasses import replace
 from math import inf
 
 from tests.site import excuses
-from tests.site.features import FEATURES, LISTED, SERVICE, changed_by, compatible
+from tests.site.features import FEATURES, LISTED, SERVICE, TROUBLED_SEGMENT, changed_by, compatible
 from tests.site.model import ALL_LINKS, DISK, ORDERS, PROVIDER, Fault
 from tests.site.outages import DIAGNOSIS_S, FAILOVER_S, PLANNED_S, SELF_TEST_S
 from tests.site.paths import LINKS, UPLINKS
@@ -122,12 +122,26 @@ def _fittest(state, group):
         gateway
         for gateway in state.candidates
         if not state.has("drain", gateway)
+        and not state.muted_ports(gateway, group)
         and all(
             state.handicap(gateway, group) <= state.handicap(other, group)
             and state.unplugged(gateway, group) <= state.unplugged(other, group)
+            and state.failing_upstreams(gateway, group) <= state.failing_upstreams(other, group)
             for other in state.candidates
         )
     ]
+
+
+def _can_be_spared(state, gateway):
+    """Return True if the cluster can see that it would do as well without a gateway.
+
+    A muted port and the routes of a removed interface leave doubt until the site is healthy.
+    """
+    has_doubt = state.failures and state.past & {"mute", "remove"}
+    if has_doubt or state.present != state.nodes:
+        return False
+    without = state.with_fault("off", gateway)
+    return all(set(_fittest(state, group)) & set(without.holders(group)) for group in state.groups)
 
 
 # ---- faults that last ---------------------------------------------------------------------------
@@ -172,7 +186,7 @@ class Cut(_Lasting):
     weight = 2
 
     def faults(self, state):
-        return _segment_ports(state) + [(node, link) for node in state.nodes for link in LINKS]
+        return _segment_ports(state) + state.link_ports
 
     def outage_s(self, state, active, node, network):
         return self.port_outage_s(state, active, node, network, FAILOVER_S)
@@ -182,7 +196,7 @@ class Dead(_Lasting):
     """Switch off the switch of a segment or link."""
 
     def faults(self, state):
-        return [("", network) for network in (*state.segments, *LINKS)]
+        return [("", network) for network in (*state.segments, *state.links)]
 
     def outage_s(self, state, active, network):
         return FAILOVER_S if network in LINKS and _forwards_over_links(state) else PLANNED_S
@@ -207,8 +221,8 @@ class Deaf(_Lasting):
     """Cut one direction: a node still sends, but receives nothing on one link or on any port."""
 
     def faults(self, state):
-        networks = LINKS if excuses.has_no_third_vote(state) else (*LINKS, "")
-        return [(node, network) for node in state.nodes for network in networks]
+        nodes = [] if excuses.has_no_third_vote(state) else state.nodes
+        return state.link_ports + [(node, "") for node in nodes]
 
     def outage_s(self, state, active, node, link=""):
         if link:
@@ -220,7 +234,8 @@ class Lossy(_Lasting):
     """Drop a part of the frames on all links of a node, in both directions."""
 
     def faults(self, state):
-        return [(node, ALL_LINKS) for node in state.nodes if not _forwards_over_links(state)]
+        nodes = sorted({node for node, _ in state.link_ports})
+        return [(node, ALL_LINKS) for node in nodes if not _forwards_over_links(state)]
 
 
 class Block(_Lasting):
@@ -312,7 +327,7 @@ class Isolate(_Lasting):
 
 
 class Drain(_Lasting):
-    """Drain a gateway, if another can take its groups."""
+    """Drain a gateway, if another can take its groups. In doubt, the operator insists."""
 
     weight = 0.7
 
@@ -325,7 +340,8 @@ class Drain(_Lasting):
         ]
 
     def perform(self, site, state, gateway):
-        site.hafwctl(gateway, "node", type(self).__name__.lower(), gateway, "--yes")
+        options = [] if _can_be_spared(state, gateway) else ["--force"]
+        site.hafwctl(gateway, "node", type(self).__name__.lower(), gateway, "--yes", *options)
 
 
 class Maintenance(Drain):
@@ -502,9 +518,210 @@ class Swallow(Kind):
         return SELF_TEST_S
 
     def perform(self, site, state):
-        if "preempt_after_s" in state.groups["main"]:  # A failback would pass for the failover.
-            site.fail_back(state.groups["main"]["order"][0])
+        site.await_failback(state)  # A failback would pass for the failover.
         site.swallow()
+
+
+# ---- taking the product at its word -------------------------------------------------------------
+
+
+def _is_predictable(state):
+    """Return False if chance could prolong an outage, or a gateway lacks the newest policy."""
+    return not state.behind and not any(fault.kind == "lossy" for fault in state.faults)
+
+
+class Lose(Kind):
+    """If `status` promises to survive it, remove a node, a link or a port for a moment."""
+
+    weight = 0
+    """Every seed has this kind, with `tests.site.plan.LOSE_SHARE`."""
+
+    def choices(self, state):
+        return list(self._losses(state))
+
+    def draw(self, rng, state):
+        if state.present != state.nodes:
+            return None  # Few other steps are possible then, and this one would fill the plan.
+        losses = self._losses(state)
+        kind = rng.choice(("off", "off", "off", "cut", "cut", "dead"))
+        chosen = [arguments for arguments, loss in losses.items() if loss.kind == kind]
+        return rng.choice(chosen) if chosen else None
+
+    def outage_s(self, state, active, *arguments):
+        return inf  # The rule `promise` applies instead.
+
+    def perform(self, site, state, *arguments):
+        site.await_failback(state)
+        site.lose(state, self._losses(state)[arguments])
+
+    def _losses(self, state):
+        """Return the possible losses by their arguments."""
+        losses = {}
+        for kind in ("off", "dead", "cut") if _is_predictable(state) else ():
+            for node, network in KINDS[kind].faults(state):
+                is_there = node in state.present if node else network in state.links
+                if is_there and state.has_carrier(node, network):
+                    losses[tuple(filter(None, (node, network)))] = Fault(kind, node, network)
+        return losses
+
+
+class Retire(Kind):
+    """Drain a gateway whatever the faults are, and switch it off for a moment if that succeeds."""
+
+    weight = 2
+
+    def choices(self, state):
+        has_orders = any(fault.kind in ORDERS for fault in state.faults)
+        is_possible = state.is_manageable and _is_predictable(state) and not has_orders
+        return _each(state.present_gateways if is_possible else ())
+
+    def outage_s(self, state, active, gateway):
+        if not _can_be_spared(state, gateway):
+            return DIAGNOSIS_S  # The successor's fault may show only once it has the group.
+        return FAILOVER_S if state.routed_segments else PLANNED_S
+
+    def during(self, state, gateway):
+        return state.with_fault("off", gateway) if len(state.present_gateways) > 1 else state
+
+    def carry_out(self, site, state, gateway):
+        site.retire(state, gateway, must_succeed=_can_be_spared(state, gateway))
+
+
+# ---- surroundings -------------------------------------------------------------------------------
+
+
+class Pause(Kind):
+    """Stop all processes of a machine for longer than a lease, as a hypervisor may."""
+
+    def choices(self, state):
+        return _each(state.present)
+
+    def outage_s(self, state, active, node):
+        return _voter_loss_s(state, active, node)
+
+    def perform(self, site, state, node):
+        site.surroundings.pause(node)
+
+
+class _Surrounding(Kind):
+    """A step that changes the surroundings of a site without faults, at most once in a plan."""
+
+    def variants(self, state):
+        """Return the possible arguments."""
+        raise NotImplementedError
+
+    def choices(self, state):
+        is_due = not state.faults and type(self).__name__.lower() not in state.past
+        return self.variants(state) if is_due else []
+
+    def carry_out(self, site, state, *arguments):
+        site.await_failback(state)
+        self.perform(site, state, *arguments)
+
+
+def _has_a_virtual_mac(state):
+    """Return True if the hosts of `TROUBLED_SEGMENT` send to a virtual MAC."""
+    return TROUBLED_SEGMENT not in (
+        *state.routed_segments,
+        *state.groups["main"].get("own_mac", ()),
+    )
+
+
+class Filter(_Surrounding):
+    """Filter source MACs at the port of the `active` gateway, of the `backups`, or of `all`."""
+
+    weight = 6
+
+    def variants(self, state):
+        if "self-test" not in state.features or not _has_a_virtual_mac(state):
+            return []
+        if "spare-mac" in state.features:
+            return _each(("active", "backups", "all"))
+        # A failback would pass for the return of the group from an untested port.
+        return _each(("all",) if "preempt_after_s" in state.groups["main"] else ("backups", "all"))
+
+    def outage_s(self, state, active, whom):
+        if whom == "all":
+            return inf
+        return PLANNED_S if whom == "backups" and "spare-mac" in state.features else SELF_TEST_S
+
+    def perform(self, site, state, whom):
+        site.surroundings.filter(state, whom)
+
+
+class Compete(_Surrounding):
+    """Route a segment through an undeclared interface of the `active` gateway or the `backups`."""
+
+    def variants(self, state):
+        return [] if state.routed_segments else _each(("active", "backups"))
+
+    def outage_s(self, state, active, whom):
+        return FAILOVER_S if whom == "active" or "balance" in state.features else PLANNED_S
+
+    def perform(self, site, state, whom):
+        site.surroundings.compete(state, whom)
+
+
+class Delay(_Surrounding):
+    """Give the witness a round trip of so many percent of the lease."""
+
+    weight = 2
+
+    def variants(self, state):
+        return _each(("60", "150") if "wit" in state.nodes else ())
+
+    def outage_s(self, state, active, percent):
+        return PLANNED_S if int(percent) > 100 else inf  # There the rule `promise` applies.
+
+    def perform(self, site, state, percent):
+        site.surroundings.delay(state, int(percent))
+
+
+class Detour(_Surrounding):
+    """Route the tunnels of a remote witness through the ACTIVE gateway."""
+
+    weight = 20
+
+    def variants(self, state):
+        return [()] if "remote-witness" in state.features else []
+
+    def perform(self, site, state):
+        site.surroundings.detour(state)
+
+
+class Mirror(_Surrounding):
+    """Let a server reply to the sender's MAC, as some load balancers do."""
+
+    weight = 3
+
+    def variants(self, state):
+        has_one_way = state.features.isdisjoint({"balance", "own-next-hop"})
+        return [()] if has_one_way and _has_a_virtual_mac(state) else []
+
+    def perform(self, site, state):
+        site.surroundings.mirror(state)
+
+
+class Replug(_Surrounding):
+    """Replug a cable or reboot a node, behind a switch that blocks new ports for a while."""
+
+    weight = 1.5
+
+    def variants(self, state):
+        ports = [
+            (node, segment)
+            for node, segment in KINDS["mute"].choices(state)
+            if node != PROVIDER and not excuses.is_optional(state, "main", segment)
+        ]
+        return ports + KINDS["isolate"].choices(state)
+
+    def outage_s(self, state, active, node, segment=""):
+        if "preempt_after_s" in state.groups["main"]:
+            active = {**active, "main": state.groups["main"]["order"][0]}
+        return _loss_s(state, active, node)
+
+    def perform(self, site, state, node, segment=""):
+        site.surroundings.replug(state, node, segment)
 
 
 # ---- operations ---------------------------------------------------------------------------------
@@ -718,7 +935,7 @@ class Replace(Reboot):
 class Upgrade(Kind):
     """Upgrade from the last release. The site starts with that release if this step is first."""
 
-    weight = 4
+    weight = 8
 
     def choices(self, state):
         is_released = not any(FEATURES[name].unreleased for name in state.features)

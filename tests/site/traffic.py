@@ -24,9 +24,10 @@ from tests.site.checker import Connection, Seen
 from tests.site.model import PROBES
 from tests.site.network import namespace_of
 from tests.site.paths import DHCP_PORT
+from tests.site.promise import ROUND_S
 
 TICK_S = 0.04
-ROUND_TICKS = 8
+ROUND_TICKS = round(ROUND_S / TICK_S)
 """Rounds are counted in ticks, so that replies are read even if this thread gets little CPU."""
 ROUNDS_KEPT = 4
 FEED_TICKS = 2
@@ -116,10 +117,16 @@ class Traffic(threading.Thread):
         with self._lock:
             self._ever_arrived.clear()
             self._interrupted.clear()
-            self._answers.clear()
             self._wanted = frozenset(probe for probe in wanted if probe.path.stream)
             for probe, stream in self._streams.items():
                 stream.must_survive &= probe in kept
+        self.forget_outages()
+
+    def forget_outages(self):
+        """Count only the outages from now on."""
+        with self._lock:
+            self._answers.clear()
+            for stream in self._streams.values():
                 stream.silent_ticks_max = 0
 
     def end_step(self):
@@ -135,7 +142,7 @@ class Traffic(threading.Thread):
             for probe in PROBES:
                 runs = itertools.groupby(probe in answered for answered in self._answers[:-1])
                 lost = [len(list(run)) for is_answered, run in runs if not is_answered]
-                outages_s[probe, False] = max(lost, default=0) * ROUND_TICKS * TICK_S
+                outages_s[probe, False] = max(lost, default=0) * ROUND_S
             for probe, stream in self._streams.items():
                 if stream.must_survive:
                     outages_s[probe, True] = stream.silent_ticks_max * TICK_S

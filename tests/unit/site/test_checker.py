@@ -5,10 +5,14 @@ from math import inf
 
 import pytest
 
-from tests.site import excuses
+from hafw.cli.timers import timers_document
+from hafw.config.load import load_cluster
+from hafw.status.document import empty_tables
+from tests.site import excuses, promise
 from tests.site.checker import BOUNDS_S, Connection, Seen, check_packets, check_status
 from tests.site.excuses import cannot_renew
-from tests.site.model import State
+from tests.site.features import EXAMPLE
+from tests.site.model import Fault, State
 from tests.site.outages import FAILOVER_S, PLANNED_S, check_outages
 from tests.site.paths import DMZ, GUEST, INTERNET, LAN, Path, Probe
 from tests.site.plan import parse, states_of
@@ -95,6 +99,10 @@ def status(*problems, **tables):
         ("checks: drain gw2; fail gw2 service; cut gw1 lan", ["gw2"]),
         ("optional-segments: cut gw1 guest", ["gw1", "gw2"]),
         ("optional-segments: cut gw1 guest; cut gw2 lan", ["gw1"]),
+        ("lan-link lease.strict_majority: off gw2; dead lan", ["gw1"]),
+        ("lan-link lan-witness lease.strict_majority: off gw2; dead lan", []),
+        ("lease.strict_majority remote-witness: off gw2; dead sync0; dead sync1", ["gw1"]),
+        ("lease.strict_majority remote-witness: off gw2; mute gw1 wan", []),
     ],
 )
 def test_who_may_hold_the_group(plan, holders):
@@ -277,6 +285,9 @@ def test_only_a_fault_that_nothing_shows_may_go_unnamed(plan, broken):
         (status(), set()),
         (status(problem("link_flapping", "gw1", "look")), set()),
         (status(NO_WITNESS), {"healthy"}),
+        (status(survives_any_loss=True), set()),
+        (status(survives_any_loss=False, survival=[]), {"no-promise"}),
+        (status(problem("sent_to_own_mac", "gw1", "look")), {"healthy"}),
         (status(problem("repaired", "gw1", "look")), {"healthy"}),
         (status(problem("taken_unsynced", "gw1", "look")), {"healthy"}),
         (status(problem("routes_differ", "gw2", "look")), {"healthy"}),
@@ -287,3 +298,51 @@ def test_only_a_fault_that_nothing_shows_may_go_unnamed(plan, broken):
 )
 def test_a_site_without_faults_must_be_healthy(statuses, broken):
     assert rules(check_status(State(), correct(State()), statuses)) == broken
+
+
+@pytest.mark.parametrize(
+    ("plan", "loss", "bound_s"),
+    [
+        (":", Fault("off", "gw1"), 0.104),
+        (":", Fault("off", "gw2"), 0),
+        (":", Fault("dead", "", "sync0"), 0),
+        (":", Fault("cut", "gw1", "sync0"), 0),
+        (":", Fault("cut", "gw2", "lan"), 0),
+        ("routed:", Fault("off", "gw1"), 2.104),
+        ("routed:", Fault("off", "wit"), 0),
+    ],
+)
+def test_a_loss_gets_its_time_from_hafwctl_timers(plan, loss, bound_s):
+    timers = timers_document(load_cluster(EXAMPLE / "cluster.yaml"), empty_tables())
+    assert promise.NO_CARRIER in {row["fault"] for row in timers["worst_cases"]}
+    promised_s = promise.promised_s(timers, state_after(plan), {"main": "gw1"}, loss)
+    assert promised_s == pytest.approx(bound_s)
+
+
+@pytest.mark.parametrize(
+    ("bound_s", "is_connection", "kept_s", "broken_s"),
+    [(0, False, 0.32, 0.64), (0, True, 0.48, 0.56), (1, False, 1.28, 1.6), (1, True, 2.24, 2.4)],
+)
+def test_an_outage_beyond_the_promised_time_is_caught(bound_s, is_connection, kept_s, broken_s):
+    earlier = correct(State())
+    working = promise.working_traffic(State(), earlier)
+    for outage_s, broken in ((kept_s, set()), (broken_s, {"promise"})):
+        seen = replace(earlier, outages_s={(SSH, is_connection): outage_s})
+        assert rules(promise.check_survival(working, seen, bound_s)) == broken
+    assert promise.has_resumed(working, earlier)
+    assert not promise.has_resumed(working, without(earlier, SSH))
+
+
+@pytest.mark.parametrize(
+    ("plan", "lost", "is_covered"),
+    [
+        (":", "guest", True),
+        (": dead guest", "lan", False),
+        ("optional-segments:", "lan", True),
+        ("optional-segments:", "guest", False),
+    ],
+)
+def test_the_promise_covers_what_worked_except_on_a_lost_optional_port(plan, lost, is_covered):
+    state = state_after(plan)
+    working = promise.working_traffic(state, correct(state), [lost])
+    assert any(probe.path.client == GUEST for probe, _ in working) == is_covered

@@ -40,6 +40,11 @@ def test_most_seeds_cut_the_power_beside_a_draft(plans):
     assert set().union(*edits) == {"unapplied", "half-typed", "on-trial", "expired"}
 
 
+def test_most_seeds_take_the_product_at_its_word(plans):
+    kinds = [{step[0] for step in plan.steps} for plan in plans]
+    assert sum(bool(used & {"lose", "retire"}) for used in kinds) > 120
+
+
 def test_faults_overlap_and_are_all_undone_at_the_end(plans):
     courses = [[after for *_, after in states_of(plan)] for plan in plans]
     assert sum(any(len(state.failures) > 1 for state in course) for course in courses) > 50
@@ -80,6 +85,15 @@ def test_a_change_is_repeated_within_a_plan(plans):
         "balance routed:",
         "routed: dead sync0; cut gw1 sync1",
         "no-upstream routed: mute gw1 lan",
+        "self-test: mute gw1 lan; mute gw2 lan; move main gw2",
+        "optional-segments: mute gw2 wan2; move main gw2",
+        "lan-link: dead sync1",
+        "remote-witness: cut wit sync0",
+        ": lose lan",
+        ": off gw1; lose gw1",
+        ": filter all",
+        "own-mac self-test: filter all",
+        "two-node: delay 60",
     ],
 )
 def test_a_plan_that_cannot_be_run_is_refused(text):
