@@ -55,8 +55,9 @@ mv /run/gw1 /mnt/var/lib/hafw
 for name in proc sys dev; do mount --bind /$name /mnt/$name; done
 mount -t bpf guest /mnt/sys/fs/bpf
 # hafw requires the same view of the mounts as process 1.
-exec chroot /mnt env -C {checkout} HAFW_CLUSTER_GIVEN=stdin {python} -m tests.vm.lease_guest \
-  --node gw1 --config inherited </mnt{config}
+# With unshare, the kernel keeps its own root directory, from which it loads modules.
+exec unshare --mount chroot /mnt env -C {checkout} HAFW_CLUSTER_GIVEN=stdin \
+  {python} -m tests.vm.lease_guest --node gw1 --config inherited </mnt{config}
 """
 
 
