@@ -80,6 +80,9 @@ class Holder:
         self._hold_s = config.sync.hold_s
         self._lease_s = config.lease.lease_ms / 1000
         self._node_id = node_id
+        self._own_addresses: set[bytes] = set()
+        for port in config.nodes[config.node_name(node_id)].segments.values():
+            self._own_addresses.update(address.ip.packed for address in port.addresses)
         self._registry = registry
         self._groups = groups
         self._publisher = publisher
@@ -472,7 +475,12 @@ class Holder:
         self._mark_ready(group, held, now)
 
     def _is_stray(self, entry: FlowEntry, group: int) -> bool:
-        """Return True if the registry has this flow in the group but its ct mark does not."""
+        """Return True if the registry has this flow in the group but its ct mark does not.
+
+        A flow that the old holder forwarded to this node ends here, and rightly has no mark.
+        """
+        if entry.reply.src in self._own_addresses:
+            return False
         known = None if mark_group(entry.mark) == group else self._registry.get(entry.key)
         return known is not None and known.group == group and bool(known.flags & Flag.UNPASSED)
 

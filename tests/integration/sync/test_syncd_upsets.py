@@ -3,10 +3,12 @@ flush.
 """
 
 import signal
+from dataclasses import replace
 
 import pytest
 
-from hafw.flow import MARK_MASK, mark_group
+from hafw.config.load import load_cluster
+from hafw.flow import MARK_MASK, FlowKey, inverse, mark_group
 from sync.conntrack.requests import build_update
 from sync.groups.roles import LEASED_SILENT_S
 from tests.support.syncd_fixture import syncd_world
@@ -84,6 +86,22 @@ def test_a_replica_whose_mark_is_cleared_has_it_again_and_it_is_said(pair):
     assert len(gw2.table()) == 8
     gw2.delete([flow(0)])
     wait_for("its end is heard", lambda: len(gw1.table()) == 7)
+
+
+def test_a_flow_that_ends_at_the_new_holder_has_not_lost_its_mark(pair):
+    gw1, gw2 = pair[1], pair[2]
+    own = load_cluster(pair.config).nodes["gw2"].segments["lan"].addresses[0].ip
+    orig = replace(flow(0).key.orig, dst=own.packed)
+    forwarded = replace(flow(0), key=FlowKey(0, orig), reply=inverse(orig))
+    gw1.put([forwarded])
+    pair.wait_equal(1, 2)
+    gw2.signal(signal.SIGSTOP)
+    # The ruleset takes the mark from a flow that is delivered locally.
+    assert not any(gw2.kernel.execute([build_update(forwarded.key, mark=(0, MARK_MASK))]))
+    pair.lead(2, 2)
+    gw2.signal(signal.SIGCONT)
+    wait_for("the takeover drops the flow", lambda: gw2.counter("vanished") == 1)
+    assert not alarmed(pair, 2, "flow_marks_restored")
 
 
 def test_a_mark_that_was_cleared_unheard_is_set_again_by_the_takeover(pair):
