@@ -23,7 +23,7 @@ def promised_s(timers, state, active, loss):
     if loss.kind == "off":
         names = [OTHER_NODE, POWER_CUT] if is_active else [OTHER_NODE]
     elif loss.network in state.segments:
-        names = [ONE_PATH, NO_CARRIER if is_active else OTHER_NODE]
+        names = [OTHER_NODE, NO_CARRIER] if is_active else [OTHER_NODE]
     else:
         names = [ONE_PATH]
     worst_ms = {row["fault"]: row["worst_ms"] for row in timers["worst_cases"]}
