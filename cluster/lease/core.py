@@ -469,7 +469,8 @@ class LeaseCore:
         verdict, soon = view.sessions.receive(sender, envelope, now_ns=now_ns)
         view.counters["sessions_redrawn"] = view.sessions.redrawn
         view.beat_soon = view.beat_soon or soon
-        view.on_peer_envelope(verdict, envelope, now_ns)
+        if view.on_peer_envelope(verdict, envelope, now_ns):
+            view.pace.immediately(now_ns)
         if verdict is not SessionVerdict.ACT:
             view.counters["unproven" if verdict is SessionVerdict.HELLO else verdict.value] += 1
             return []

@@ -51,6 +51,10 @@ class HeartbeatTimer:
         """Bring the next heartbeat forward like `soon`, however long the interval is."""
         self.next_ns = min(self.next_ns, max(now_ns, self._last_ns + URGENT_GAP_NS))
 
+    def immediately(self, now_ns: int) -> None:
+        """Make a heartbeat due now. The caller limits how often this happens."""
+        self.next_ns = min(self.next_ns, now_ns)
+
     def grant(self, node: int, grant: LeaseAccepted) -> None:
         """Queue the grant of a renewal for `node`, to be sent in this loop iteration."""
         self.unsent.append((node, grant))

@@ -353,14 +353,16 @@ class Proposer:
         """Return True if renewals are being refused and half the lease is gone.
 
         The holder then needs a new epoch. The voters have promised a higher one to a claim that
-        failed, or have restarted and can only grant a later era.
+        failed, or have restarted and can only grant a later era. One of two nodes does not wait
+        for a restarted peer, because it needs half a lease in hand to continue alone.
         """
+        view = self._view
         held = self.held
-        return (
-            held is not None
-            and held.refused
-            and held.deadline_ns - now_ns <= self._view.params.lease_ns // 2
-        )
+        if held is None or not held.refused:
+            return False
+        if view.pair is not None and epoch_era(held.epoch) < view.era:
+            return True
+        return held.deadline_ns - now_ns <= view.params.lease_ns // 2
 
     def voters_changed(self, now_ns: int) -> list[Effect]:
         """Discard pending requests and claims, because grants of two voter sets do not add up."""

@@ -19,7 +19,8 @@ Silence is evidence only if the peer causes it. The silence timer restarts:
    ago, and can neither win nor keep a lease.
 2. When our own loop woke or worked more than `late_ns` too long, or one of our carriers changed. A
    node that was frozen has a socket full of unread datagrams, and one without cables receives
-   nothing.
+   nothing. After a delay, a claim also waits for the late heartbeat to be sent, delivered and
+   read, because a holder may renew alone until then.
 3. For a claim, when this node began to vote. The wait is then two leases and two heartbeats, after
    which a peer that holds on alone has either learned that this node votes or cannot receive from
    it.
@@ -29,6 +30,9 @@ silence. That gap is at most a heartbeat, plus `late_ns` for waking up and `late
 and the holder may read the datagram `late_ns` late. So ``heartbeat + 3 late_ns + heartbeat / 4 = T
 / 2``, where the quarter is for the network. This is why the configuration requires ``lease >= 4
 heartbeats``.
+
+When the peer is heard again after a gap, the holder asks it for a renewal at once. Less than T/2
+of the lease may remain, so a second cut would otherwise end it.
 """
 
 from __future__ import annotations
@@ -62,12 +66,16 @@ class PeerSilenceTimer:
 
     def __init__(self, params: LeaseParams, now_ns: int) -> None:
         heartbeat_ns = params.heartbeat_ns
+        self._gap_ns = heartbeat_ns + heartbeat_ns // 2
         self._hold_ns = params.lease_ns // 2
         self._claim_ns = params.longer(params.lease_ns)
         self._voting_ns = 2 * params.longer(params.lease_ns + heartbeat_ns)
         self.late_ns = (self._hold_ns - heartbeat_ns - heartbeat_ns // 4) // 3
         assert self.late_ns > 0, "lease >= 4 heartbeats"
         self._silent_since_ns = now_ns
+        self._transit_ns = heartbeat_ns // 4 + 2 * self.late_ns
+        self._heard_by_ns = now_ns
+        """When the peer has read the heartbeat that followed our latest delay, if it can."""
         self._voting_since_ns: int | None = None
         self._due_ns = now_ns
         self._ticked_ns = now_ns
@@ -76,10 +84,16 @@ class PeerSilenceTimer:
 
     # ---- evidence -----------------------------------------------------------------------------
 
-    def on_envelope(self, envelope: Envelope, now_ns: int) -> None:
-        """Restart the silence timer for a fresh envelope, unless the peer is only a bystander."""
-        if not _is_bystander(envelope):
-            self._silent_since_ns = now_ns
+    def on_envelope(self, envelope: Envelope, now_ns: int) -> bool:
+        """Restart the silence timer for a fresh envelope, unless the peer is only a bystander.
+
+        Return True if that ends a gap in which a heartbeat was missed.
+        """
+        if _is_bystander(envelope):
+            return False
+        ends_gap = now_ns - self._silent_since_ns > self._gap_ns
+        self._silent_since_ns = now_ns
+        return ends_gap
 
     def doubt(self, now_ns: int) -> None:
         """Restart the silence timer: our carriers changed, or a datagram may be the peer's."""
@@ -89,7 +103,7 @@ class PeerSilenceTimer:
         """Start a loop iteration. If it is late, restart the silence timer and return True."""
         late = now_ns - self._due_ns > self.late_ns or self._iteration_overran(now_ns)
         if late:
-            self._silent_since_ns = now_ns
+            self._on_late(now_ns)
         self._turned_ns = now_ns
         if not votes:
             self._voting_since_ns = None
@@ -105,9 +119,14 @@ class PeerSilenceTimer:
     def wait(self, now_ns: int) -> int | None:
         """End a loop iteration. Return when the result of `alone` may next change, or None."""
         if self._iteration_overran(now_ns):
-            self._silent_since_ns = now_ns
+            self._on_late(now_ns)
         self._turned_ns = None
         return self._next_ns()
+
+    def _on_late(self, now_ns: int) -> None:
+        """Restart the silence timer, because the peer may have taken our delay for silence."""
+        self._silent_since_ns = now_ns
+        self._heard_by_ns = now_ns + self._transit_ns
 
     # ---- answers ------------------------------------------------------------------------------
 
@@ -136,7 +155,7 @@ class PeerSilenceTimer:
         """Return when the silence will be long enough to claim alone. None if we do not vote."""
         if self._voting_since_ns is None:
             return None
-        silent_ns = self._silent_since_ns + self._claim_ns
+        silent_ns = max(self._silent_since_ns, self._heard_by_ns) + self._claim_ns
         return max(silent_ns, self._voting_since_ns + self._voting_ns)
 
 

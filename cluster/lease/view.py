@@ -219,12 +219,16 @@ class NodeView:
         at_ns = None if self.pair is None else self.pair.wait(now_ns)
         return beat_ns if at_ns is None else min(at_ns, beat_ns)
 
-    def on_peer_envelope(self, verdict: SessionVerdict, envelope: Envelope, now_ns: int) -> None:
-        """Record in two-node mode that the peer is alive, even if its session is unverified."""
+    def on_peer_envelope(self, verdict: SessionVerdict, envelope: Envelope, now_ns: int) -> bool:
+        """Record in two-node mode that the peer is alive, even if its session is unverified.
+
+        Return True if this is the peer's first envelope after a gap.
+        """
         if self.pair is None or verdict not in (SessionVerdict.ACT, SessionVerdict.HELLO):
-            return
-        if not self.pledge.paired or self.sessions.belongs_to(envelope.session, self.pledge.to):
-            self.pair.on_envelope(envelope, now_ns)
+            return False
+        if self.pledge.paired and not self.sessions.belongs_to(envelope.session, self.pledge.to):
+            return False
+        return self.pair.on_envelope(envelope, now_ns)
 
     def doubt(self, now_ns: int) -> None:
         """Restart the two-node silence timer, because the peer may be alive after all."""

@@ -192,8 +192,10 @@ class PairSchedule(Schedule):
 
 def _never_late(self, now_ns, *, votes):
     since_ns = self._silent_since_ns
+    heard_by_ns = self._heard_by_ns
     _TURN(self, now_ns, votes=votes)
     self._silent_since_ns = since_ns
+    self._heard_by_ns = heard_by_ns
     return False
 
 

@@ -21,7 +21,7 @@ CAUGHT_AT = {
     "no_restart_wait": 92,
     "nobody_yields": 4,
     "one_way_is_death": 3,
-    "slow_work_ignored": 6,
+    "slow_work_ignored": 90,
     "voting_not_awaited": 21,
 }
 """The seed that catches each mistake, where it is not 0: one less than `--table` prints."""
@@ -124,6 +124,31 @@ def test_both_forward_while_all_is_cut_and_one_stays_without_a_break(seed):
         assert not world.announces(lower)
     assert lower.core is not None
     assert lower.core.view.counters["leases_yielded"] == 1
+
+
+@pytest.mark.parametrize(
+    ("seed", "peer_restarts", "cut_ms", "contact_ms"),
+    [(3, False, 30, 8), (0, False, 170, 26), (3, True, 90, 36), (5, True, 90, 46)],
+)
+def test_a_short_contact_between_two_cuts_ends_no_lease(seed, peer_restarts, cut_ms, contact_ms):
+    world = PairWorld(Random(seed))
+    for node in world.nodes.values():
+        world.start(node)
+    phase_ns = seed * 7 * MS % HEARTBEAT_NS
+    world.run(RESTART_WAIT_NS + 4 * LEASE_NS + phase_ns)
+    (backup,) = (node for node in world.nodes.values() if not world.announces(node))
+    if peer_restarts:
+        world.kill(backup)
+        world.start(backup)
+        world.run(world.now + 50 * MS)
+    world.cut(set(PAIR))
+    world.run(world.now + cut_ms * MS)
+    world.heal(set(PAIR))
+    world.run(world.now + contact_ms * MS)
+    world.cut(set(PAIR))
+    world.run(world.now + LEASE_NS)
+    for node in world.nodes.values():
+        assert node.core.view.counters["leases_lost"] == 0
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -127,6 +127,17 @@ def test_work_that_takes_long_begins_the_silence_anew():
     assert watched.alone() == (False, False)
 
 
+def test_a_late_node_outwaits_a_renewal_that_crossed_its_heartbeat():
+    watched = Watched()
+    watched.now += T
+    sent_ns = watched.pair.late_ns
+    read_ns = sent_ns + HEARTBEAT // 4 + watched.pair.late_ns
+    watched.pass_time(read_ns + KEPT - 1)
+    assert watched.alone() == (True, False)
+    watched.pass_time(1)
+    assert watched.alone() == (True, True)
+
+
 def test_a_new_voter_claims_alone_two_leases_later():
     watched = Watched()
     watched.pair.turn(watched.now, votes=False)
