@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from tests.simulation.lease_node import LEASE_NS, MS, RESTART_WAIT_NS
+from tests.simulation.lease_node import BEACON_NS, GROUP, LEASE_NS, MS, RESTART_WAIT_NS
 from tests.simulation.pair_schedule import FOCUS, MISTAKES, PAIR_ALONE
 from tests.simulation.pair_world import APART_NS, HEARTBEAT_NS, PAIR, PairWorld
 
@@ -199,7 +199,9 @@ def test_the_group_moves_to_a_returning_node_only_when_that_votes(is_planned):
         world.run(world.now + RESTART_WAIT_NS // 3)
         world.move(holder, other.id, 600)
     until(world, "silent", holder, 3 * RESTART_WAIT_NS)
-    until(world, "active", other, LEASE_NS // 2)
+    world.run(world.now + LEASE_NS // 2)
+    assert other.core.groups[GROUP].proposer.held is not None
+    until(world, "active", other, BEACON_NS)  # The gate waits for the simulated replication.
 
 
 @pytest.mark.long
