@@ -12,6 +12,7 @@ from collections import defaultdict
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
+from statistics import median
 from typing import NamedTuple
 
 import pytest
@@ -28,7 +29,9 @@ STORED = {CI: ROOT / "tests/durations.tsv", GATE: ROOT / "tests/durations-gate.t
 STORED_S_MIN = 0.7
 """Quicker functions are not stored. Every file is, so that the files add up to the whole."""
 BUDGET_CPU_S = 2400
-"""The CPU time of all tests of CI together: 20 minutes of two cores."""
+"""The CPU time of all tests of CI together: 20 minutes of two fast cores, or 40 of slow."""
+COMPARED_FILES_MIN = 20
+"""Fewer files do not show how fast a machine is."""
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 IN_WORLD = Path("/run/world").exists()
 """True under `tests/world`, where /proc shows only the processes of this worker's tests."""
@@ -42,6 +45,9 @@ class Duration(NamedTuple):
 
     def plus(self, other):
         return Duration(self.seconds + other.seconds, self.cpu_s + other.cpu_s)
+
+    def divided_by(self, factor):
+        return Duration(self.seconds / factor, self.cpu_s / factor)
 
 
 def read(file):
@@ -110,7 +116,20 @@ def show_slowest(measured, count):
         sys.stdout.write("\n")
 
 
+def slowdown(measured, stored):
+    """Return by what factor the median file needed more CPU time than is stored for it."""
+    ratios = []
+    for name, duration in summed(measured, "::").items():
+        if name in stored and stored[name].cpu_s > STORED_S_MIN:
+            ratios.append(duration.cpu_s / stored[name].cpu_s)
+    return median(ratios) if len(ratios) >= COMPARED_FILES_MIN else 1.0
+
+
 def store(measured, file):
+    """Store a run at the speed of the stored one, so that the budget fits any machine."""
+    factor = slowdown(measured, read(file))
+    sys.stdout.write(f"dividing the times by {factor:.2f}, for this machine's speed\n")
+    measured = {name: duration.divided_by(factor) for name, duration in measured.items()}
     totals = summed(measured, "::")
     for name, duration in summed(measured, "[").items():
         if duration.seconds > STORED_S_MIN:

@@ -27,6 +27,15 @@ def test_the_budget_counts_each_test_once_however_quick_it_is(tmp_path):
     assert durations.main([f"--checkout={tmp_path / 'fresh'}"]) == 1
 
 
+def test_a_slower_machine_fits_the_budget_and_a_slower_test_does_not(tmp_path):
+    names = [f"{number}.py::test" for number in range(durations.COMPARED_FILES_MIN)]
+    share_s = durations.BUDGET_CPU_S / len(names)
+    assert store(tmp_path, CI, dict.fromkeys(names, share_s)) == 0
+    slower = dict.fromkeys(names, 2 * share_s)
+    assert store(tmp_path, CI, slower) == 0
+    assert store(tmp_path, CI, slower | {names[0]: 3 * share_s}) == 1
+
+
 def test_the_gate_is_stored_apart_from_the_budget(tmp_path):
     assert store(tmp_path, GATE, {"a.py::test": 2 * durations.BUDGET_CPU_S}) == 0
     assert set(durations.read(tmp_path / GATE)) == {"a.py", "a.py::test"}
