@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from tests.simulation.lease_node import LEASE_NS, MS, RESTART_WAIT_NS
+from tests.simulation.lease_node import BEACON_NS, GROUP, LEASE_NS, MS, RESTART_WAIT_NS
 from tests.simulation.pair_schedule import FOCUS, MISTAKES, PAIR_ALONE
 from tests.simulation.pair_world import APART_NS, HEARTBEAT_NS, PAIR, PairWorld
 
@@ -21,7 +21,7 @@ CAUGHT_AT = {
     "no_restart_wait": 92,
     "nobody_yields": 4,
     "one_way_is_death": 3,
-    "slow_work_ignored": 6,
+    "slow_work_ignored": 90,
     "voting_not_awaited": 21,
 }
 """The seed that catches each mistake, where it is not 0: one less than `--table` prints."""
@@ -126,6 +126,31 @@ def test_both_forward_while_all_is_cut_and_one_stays_without_a_break(seed):
     assert lower.core.view.counters["leases_yielded"] == 1
 
 
+@pytest.mark.parametrize(
+    ("seed", "peer_restarts", "cut_ms", "contact_ms"),
+    [(3, False, 30, 8), (0, False, 170, 26), (3, True, 90, 36), (5, True, 90, 46)],
+)
+def test_a_short_contact_between_two_cuts_ends_no_lease(seed, peer_restarts, cut_ms, contact_ms):
+    world = PairWorld(Random(seed))
+    for node in world.nodes.values():
+        world.start(node)
+    phase_ns = seed * 7 * MS % HEARTBEAT_NS
+    world.run(RESTART_WAIT_NS + 4 * LEASE_NS + phase_ns)
+    (backup,) = (node for node in world.nodes.values() if not world.announces(node))
+    if peer_restarts:
+        world.kill(backup)
+        world.start(backup)
+        world.run(world.now + 50 * MS)
+    world.cut(set(PAIR))
+    world.run(world.now + cut_ms * MS)
+    world.heal(set(PAIR))
+    world.run(world.now + contact_ms * MS)
+    world.cut(set(PAIR))
+    world.run(world.now + LEASE_NS)
+    for node in world.nodes.values():
+        assert node.core.view.counters["leases_lost"] == 0
+
+
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("deaf", ["holder", "other"])
 def test_cut_in_one_direction_never_makes_two(seed, deaf):
@@ -174,7 +199,9 @@ def test_the_group_moves_to_a_returning_node_only_when_that_votes(is_planned):
         world.run(world.now + RESTART_WAIT_NS // 3)
         world.move(holder, other.id, 600)
     until(world, "silent", holder, 3 * RESTART_WAIT_NS)
-    until(world, "active", other, LEASE_NS // 2)
+    world.run(world.now + LEASE_NS // 2)
+    assert other.core.groups[GROUP].proposer.held is not None
+    until(world, "active", other, BEACON_NS)  # The gate waits for the simulated replication.
 
 
 @pytest.mark.long
