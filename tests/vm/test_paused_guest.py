@@ -32,7 +32,6 @@ lease:
   lease_ms: {LEASE_S * 1000}
   announce_interval_s: 60  # No periodic frame can stand in for the announcement under test.
   strict_majority: true
-sync: {{beacon_ms: 500}}
 """
 BIN = Path(sys.executable).parent
 VIRTUAL_MAC = bytes.fromhex("00005e000101")
