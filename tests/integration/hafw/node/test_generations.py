@@ -421,8 +421,14 @@ class TestWithAWitness:
             wait_for(
                 "a failure", lambda: "cannot be loaded" in cluster.type(node, "policy show", None)
             )
-            [row] = cluster.type(node, "policy show --json", 1)
-            assert (row["state"], row["cluster_generation"]) == ("failed", None)
+
+            def has_failed():
+                """hafwd tries again now and then, and the state is `loading` meanwhile."""
+                [row] = cluster.type(node, "policy show --json", 1)
+                assert row["cluster_generation"] is None
+                return row["state"] == "failed"
+
+            wait_for("the state `failed`", has_failed)
             assert cluster.has(node) == "", "no older policy, which may be more open"
             cluster.configured.write_text(policy("mended"))
             wait_for("hafw-leased", lambda: "leased" in cluster.lab.pids(node))
