@@ -118,6 +118,8 @@ def _problem(node: str) -> tuple[str, bool]:
     # Without a policy everything else fails too, and would hide the cause.
     for row in document["problems"]:
         if row["code"] in _POLICY_CODES and (cause := row["fields"]["error"]):
+            if document["nodes"][0]["assembled_by"] != "hafwd":
+                return f"hafwd on {node} does not answer yet", False
             return f"{row['scope']}: the policy does not load: {cause}", True
     for row in document["problems"]:
         if row["code"] == self_test.MAC_REFUSED.code:

@@ -231,6 +231,7 @@ def test_idle_connections_are_counted_before_tls_and_leave_room_for_a_node():
 @pytest.mark.parametrize("node", ["gw1", "gw2"])
 def test_a_policy_that_does_not_load_ends_the_waiting_with_its_error(monkeypatch, node):
     document = {
+        "nodes": [{"assembled_by": "hafwd"}],
         "problems": [
             problem_row("main", status.GATES_UNKNOWN()),
             problem_row(node, status.POLICY_LOADING(error="no tcp")),
@@ -243,3 +244,6 @@ def test_a_policy_that_does_not_load_ends_the_waiting_with_its_error(monkeypatch
         monkeypatch.setattr(setup_start, name, 0.0)
     with pytest.raises(RefusedError, match=f"{node}: the policy does not load: no tcp"):
         setup_start.wait_until_healthy("gw1", 5.0, lambda _: None)
+
+    document["nodes"] = [{"assembled_by": "hafwctl"}]  # A slow start is no error in the policy.
+    assert setup_start._problem("gw1") == ("hafwd on gw1 does not answer yet", False)
