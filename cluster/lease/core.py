@@ -521,6 +521,8 @@ class LeaseCore:
         if peer.beat is not None and now_ns - peer.heard_ns > 2 * self.params.heartbeat_ns:
             peer.before_silence = peer.beat_seq, peer.beat_ns
             peer.silence_echoes = SILENCE_ECHOES
+            if now_ns - peer.heard_ns > self.params.lease_ns // 2:
+                peer.returned_ns = now_ns
         peer.heard_ns = now_ns
         self._announce_after_rival(peer, now_ns)
         messages = envelope.messages

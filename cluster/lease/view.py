@@ -95,6 +95,8 @@ class PeerView(msgspec.Struct):
     """The number and the arrival of the peer's last heartbeat before its latest silence."""
     silence_echoes: int = 0
     """How many more of our heartbeats echo that one, to show the peer how long it was away."""
+    returned_ns: int = 0
+    """When the peer was last heard again after a silence of more than half a lease."""
 
     @property
     def typical_rtt_ns(self) -> int:
@@ -561,9 +563,14 @@ class NodeView:
         return peer.beat is not None and now_ns - peer.heard_ns <= heard_for_ns
 
     def round_trip_at(self, node: int, now_ns: int) -> int | None:
-        """Return the round trip to the peer if it was measured at exactly `now_ns`, else None."""
+        """Return the round trip to the peer if it was measured at exactly `now_ns`, else None.
+
+        A trip that reaches back into the peer's silence has measured a stall, not the network.
+        """
         peer = self.peers.get(node)
-        return peer.rtt_ns if peer is not None and peer.rtt_at_ns == now_ns else None
+        if peer is None or peer.rtt_ns is None or peer.rtt_at_ns != now_ns:
+            return None
+        return peer.rtt_ns if now_ns - peer.rtt_ns >= peer.returned_ns else None
 
     def alive_peers(self, now_ns: int) -> list[PeerView]:
         """Return the peers that are reachable now."""
