@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from cluster.lease.core import LeaseCore
+from cluster.lease.damping import NO_UPSTREAM
 from cluster.lease.events import NEWCOMER, NS_PER_MS
 from cluster.lease.fitting import fitting_lease_ms, is_too_distant
 from cluster.lease.voters import founders_missing
@@ -81,7 +82,7 @@ def leased_status(
             candidate for index in core.groups for candidate in _candidates(core, index, now_ns)
         ],
         stalls=[*_stalls(core, now_ns)],
-        takeovers=[*_takeovers(core)],
+        takeovers=[*_takeovers(core, now_ns)],
     )
 
 
@@ -98,7 +99,7 @@ def _stalls(core: LeaseCore, now_ns: int) -> Iterator[StallStatus]:
             )
 
 
-def _takeovers(core: LeaseCore) -> Iterator[TakeoverStatus]:
+def _takeovers(core: LeaseCore, now_ns: int) -> Iterator[TakeoverStatus]:
     """Yield how the previous lease of each group ended."""
     for index, group in core.groups.items():
         role = group.role
@@ -112,7 +113,22 @@ def _takeovers(core: LeaseCore) -> Iterator[TakeoverStatus]:
             from_id,
             released=0 < role.previous_epoch == role.released_epoch,
             stall_ms=stall.length_ns // NS_PER_MS if stall else 0,
+            fault=_fault_of(core, from_id, index, now_ns),
         )
+
+
+def _fault_of(core: LeaseCore, node: int, index: int, now_ns: int) -> str:
+    """Describe a node's main fault in a group, or return "". Being unsynced is no fault."""
+    view = core.view
+    if node == core.params.node_id:
+        return view.fitness.why_not(index) or view.fitness.upstream(index)
+    is_alive = node in view.peers and view.alive(node, now_ns)
+    beat = view.peers[node].groups.get(index) if is_alive else None
+    if beat is None:
+        return ""
+    if not beat.carrier:
+        return beat.reason
+    return "" if beat.upstream else NO_UPSTREAM
 
 
 def _candidates(core: LeaseCore, index: int, now_ns: int) -> list[CandidateStatus]:

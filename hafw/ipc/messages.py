@@ -174,7 +174,8 @@ class TakeoverStatus(msgspec.Struct, frozen=True):
     """How the lease before a group's newest `epoch` ended.
 
     `from_id` held that lease, and is 0 if the daemon knows of none. `stall_ms` is the length of
-    the stall that cost the lease, or 0 if none is known yet.
+    the stall that cost the lease, or 0 if none is known yet. `fault` is the main fault that the
+    node has now, if it is reachable.
     """
 
     group: int
@@ -182,6 +183,7 @@ class TakeoverStatus(msgspec.Struct, frozen=True):
     from_id: int
     released: bool = False
     stall_ms: int = 0
+    fault: str = ""
 
 
 class SyncPassStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

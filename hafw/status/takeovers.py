@@ -120,15 +120,29 @@ def with_corrections(state: State) -> State:
 
 
 def with_fault(
-    why: str, config: ClusterConfig, group: GroupLeaseStatus, leased: LeasedStatus, from_id: int
+    why: str,
+    config: ClusterConfig,
+    group: GroupLeaseStatus,
+    leased: LeasedStatus,
+    from_id: int,
+    obstacle: str = "",
 ) -> str:
-    """Add the old holder's fault to the reason for a failover, if it is reachable and has one."""
+    """Add the old holder's fault to the reason for a failover, if it is reachable and has one.
+
+    Heartbeats do not name a soft fault. `obstacle` does, if it keeps traffic from that node.
+    """
     intro = f"; {config.node_name(from_id)} reports: "
     costs = {
         (candidate.group, candidate.node_id): candidate.cost for candidate in leased.candidates
     }
     if not costs.get((group.group, from_id)):
         return why
+    takeover = find_takeover(leased, group.group, group.epoch)
+    if takeover and takeover.from_id == from_id:
+        if obstacle and takeover.released and takeover.fault == NO_UPSTREAM:
+            return obstacle
+        return why + intro + takeover.fault if takeover.fault else why
+    # An older hafw-leased reports no takeovers.
     fault = group.reason if from_id == leased.node_id else ""
     for peer in leased.peers:
         if peer.node_id == from_id and peer.alive:

@@ -7,8 +7,10 @@ from functools import partial
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from cluster.lease.core import LeaseCore
+from cluster.lease.damping import NO_UPSTREAM
 from cluster.lease.events import Announce
 from cluster.lease.stalls import REMEMBERED_NS, STALLS_MAX, StallWatch
 from cluster.lease.view import NodeView
@@ -181,6 +183,25 @@ def test_a_harmless_stall_raises_no_alarm(seed, stall):
     assert_all_know(site, site.holder, 65, lost=False)
 
 
+@pytest.mark.parametrize("stall", [Site.pause, Site.stop_clock])
+@pytest.mark.parametrize("seed", SEEDS[:2])
+def test_a_peers_stall_is_no_round_trip(seed, stall):
+    site = Site(seed)
+    on_beat = LeaseCore._on_beat
+    trips_ns = []
+
+    def measure(core, sender, beat, seq, now_ns):
+        on_beat(core, sender, beat, seq, now_ns)
+        if sender == site.backup.id:
+            trips_ns.append(core.view.round_trip_at(sender, now_ns) or 0)
+
+    resumes_at = site.now + 700 * MS
+    with patched(LeaseCore, "_on_beat", measure):
+        stall(site, site.backup, 700 * MS)
+        site.run(resumes_at + 2 * LEASE_NS)
+    assert 0 < max(trips_ns) < 2 * HEARTBEAT_NS
+
+
 def test_the_worst_stall_outlasts_many_mild_ones_for_a_week():
     site = Site(0)
     for length_ms in [300, *[60] * 2 * STALLS_MAX]:
@@ -204,6 +225,21 @@ def test_a_cut_is_neither_a_stall_nor_a_release(seed):
     site.wait(LEASE_NS)
     assert "did not renew" in site.reason()
     assert not any(site.status(node).stalls for node in site.nodes.values())
+
+
+def test_an_old_holders_missing_flows_are_not_its_fault():
+    site = Site(0)
+    site.move(site.holder, site.backup.id, 1)
+    site.wait(3 * LEASE_NS)
+    beats = site.backup.core.view.peers[site.holder.id].groups
+
+    def fault(**told):
+        beats[1] = replace(beats[1], synced=False, **told)
+        return site.status(site.backup).takeovers[0].fault
+
+    assert fault(reason="no snapshot") == ""
+    assert fault(upstream=False) == NO_UPSTREAM
+    assert fault(carrier=False, reason="no carrier") == "no carrier"
 
 
 def test_a_blackout_is_no_release():

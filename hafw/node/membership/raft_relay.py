@@ -56,9 +56,17 @@ _state_of = lru_cache(maxsize=1)(decode_state)
 
 
 def unrecorded_takeovers(
-    config: ClusterConfig, leased: LeasedStatus, raft: RaftStatus, *, now_s: float | None = None
+    config: ClusterConfig,
+    leased: LeasedStatus,
+    raft: RaftStatus,
+    *,
+    now_s: float | None = None,
+    obstacles: dict[tuple[str, str], str] | None = None,
 ) -> list[RecordMove]:
-    """Return Raft commands for this node's takeovers that the history lacks; none if read-only."""
+    """Return Raft commands for this node's takeovers that the history lacks; none if read-only.
+
+    `obstacles` says why traffic would not reach a gateway, by group and gateway.
+    """
     if raft.read_only:
         return []
     state = _state_of(raft.state)
@@ -80,7 +88,8 @@ def unrecorded_takeovers(
         takeover = find_takeover(leased, group.group, group.epoch)
         why = takeover_reason(config, leased, from_id, takeover)
         if from_id != leased.node_id:
-            why = with_fault(why, config, group, leased, from_id)[:120]
+            obstacle = (obstacles or {}).get((name, config.node_name(from_id)), "")
+            why = with_fault(why, config, group, leased, from_id, obstacle)[:120]
         found.append(
             RecordMove(MoveRecord(name, group.epoch, from_id, leased.node_id, round(at_s, 3), why))
         )
@@ -174,7 +183,9 @@ class RaftRelay(Component):
             [(group.active, group.epoch) for group in leased.groups],
         )
         takes = (
-            [] if inputs == self._recorded else unrecorded_takeovers(self._config, leased, raft)
+            []
+            if inputs == self._recorded
+            else unrecorded_takeovers(self._config, leased, raft, obstacles=self.mover.obstacles)
         )
         self._recorded = None if takes else inputs
         for taken in takes:

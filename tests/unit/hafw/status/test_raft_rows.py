@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from msgspec import structs
 
+from cluster.lease.damping import NO_UPSTREAM
 from cluster.leased.placement_file import read_placement
 from cluster.raft.state import (
     DampedNode,
@@ -20,7 +21,13 @@ from cluster.raft.state import (
 )
 from cluster.raft.state_machine import apply
 from hafw.human import make_epoch
-from hafw.ipc.messages import CandidateStatus, DampedStatus, MoveReply, ProposeReply
+from hafw.ipc.messages import (
+    CandidateStatus,
+    DampedStatus,
+    MoveReply,
+    ProposeReply,
+    TakeoverStatus,
+)
 from hafw.node.membership.raft_relay import (
     RaftRelay,
     newly_damped,
@@ -94,6 +101,23 @@ def test_the_history_names_the_fault_of_the_old_holder():
     assert why(reasons={1: "no carrier"}).endswith("; gw1 reports: no carrier")
     assert why(reasons={}, upstream={1: False}).endswith("; gw1 reports: one of its checks fails")
     assert len(why(reasons={1: "x" * 80})) == 120
+
+
+def test_the_history_does_not_blame_the_old_holders_snapshot():
+    def why(fault, obstacle=""):
+        status = took("gw2", NEXT)
+        status = structs.replace(
+            status,
+            peers=[structs.replace(peer, reasons={1: "no snapshot"}) for peer in status.peers],
+            candidates=[CandidateStatus(1, 1, 100, True, False)],
+            takeovers=[TakeoverStatus(1, NEXT, 1, released=True, fault=fault)],
+        )
+        obstacles = {("main", "gw1"): obstacle}
+        return unrecorded_takeovers(CONFIG, status, raft("gw2"), obstacles=obstacles)[0].move.why
+
+    assert why(NO_UPSTREAM, "gw1 refuses the MAC") == "gw1 refuses the MAC"
+    assert why(NO_UPSTREAM).endswith(f"; gw1 reports: {NO_UPSTREAM}")
+    assert why("no carrier", "gw1 refuses the MAC").endswith("; gw1 reports: no carrier")
 
 
 def test_why_is_what_this_node_hears():
