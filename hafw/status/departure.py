@@ -71,7 +71,7 @@ def successor_problem(
     for difference in differences:
         # A duplicate MAC address does no harm once one of its owners is off.
         if difference.loses and difference.what != "MAC address":
-            return difference.text
+            return f"{difference.text} ({difference.do})"
     unusable = _unusable_devices(tables, successor)
     for name in sorted(unusable.keys() - _unusable_devices(tables, node).keys()):
         if name in config.devices and config.devices[name].group == group:
