@@ -169,11 +169,9 @@ class LeaseCore:
 
         `now_ns` must be read after the event happened and before any effect is carried out.
         """
-        effects: list[Effect] = []
         self.steady.catch_up()
         self.view.turn(now_ns)
-        for group in self.groups.values():
-            effects += group.expire(now_ns)
+        effects = self._expire(now_ns)
         match event:
             # This is the common case. A pattern with fields is four times slower.
             case EnvelopeReceived():
@@ -314,6 +312,13 @@ class LeaseCore:
         """Have the pledges reviewed in this tick."""
         if self._pledges is not None:
             self._pledges.wake()
+
+    def _expire(self, now_ns: int) -> list[Effect]:
+        """Close the gates whose leases have expired or are outranked."""
+        effects: list[Effect] = []
+        for group in self.groups.values():
+            effects += group.expire(now_ns)
+        return effects
 
     def _change_voters(self, now_ns: int) -> list[Effect]:
         """Advance a change of the voter set, and restart pending claims if the set switched."""
@@ -539,7 +544,8 @@ class LeaseCore:
         match message:
             case Beat():
                 self._on_beat(sender, message, seq, now_ns)
-                return []
+                # After a split brain, yield before answering the winner's renewal.
+                return [] if view.pair is None else self._expire(now_ns)
             case ForwardedMove():
                 return self._asks.on_ask(sender, message, now_ns)
             case MoveAnswer():

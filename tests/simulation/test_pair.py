@@ -117,6 +117,7 @@ def test_both_forward_while_all_is_cut_and_one_stays_without_a_break(seed):
     higher = world.nodes[max((epoch, node) for _, node, epoch in world.takeovers)[1]]
     world.heal(set(PAIR))
     lower = world.nodes[3 - higher.id]
+    refused = lower.core.view.counters["votes_refused"]
     assert until(world, "silent", lower, APART_NS) <= 2 * HEARTBEAT_NS
     for _ in range(400):
         world.run(world.now + MS)
@@ -124,6 +125,7 @@ def test_both_forward_while_all_is_cut_and_one_stays_without_a_break(seed):
         assert not world.announces(lower)
     assert lower.core is not None
     assert lower.core.view.counters["leases_yielded"] == 1
+    assert lower.core.view.counters["votes_refused"] == refused
 
 
 @pytest.mark.parametrize(
