@@ -172,6 +172,7 @@ def test_tables_are_equal_after_churn_under_loss_and_a_restart():
 
 
 @pytest.mark.long
+@pytest.mark.alone  # Only the machine's own network namespace can raise nf_conntrack_max.
 @pytest.mark.timeout(3600)
 def test_tables_are_equal_after_a_million_flows():
     report = run_churn(ChurnPlan(), lambda _text: None)
