@@ -187,8 +187,6 @@ class Judged:
                 and message.position is not None
                 # A queued release might be read after the event that opens the gate.
                 and not peer.inbox
-                # That event may also be over, with only its write to the gate delayed.
-                and not any(message.group in won for _, _, won in peer.todo)
                 and max(peer.started_at, self.nodes[sender].started_at) < settled
             ):
                 known = peer.owed.get(message.group)
@@ -431,7 +429,6 @@ class Judged:
             and other.disturbed_at < calm_from
             and other.id not in cut
             and not (other.disk_hangs or other.core.era_error)
-            and other.era_mended_at < self.now - LEASE_NS  # Its heartbeats have told the others.
         ]
         better = [
             n for n in calm if n in self.gateways and self.nodes[n].synced and self.in_all_sets(n)

@@ -133,7 +133,6 @@ class Engine(Judged):
                 if node.late and not node.held_up and self.rng.random() < node.late:
                     node.held_up = True  # This effect will be done late, once.
                     node.busy_until = now + self.rng.randrange(1, node.late_ns)
-                    node.held_up_until = node.busy_until
                     self.disturb(node.id)
                     self._resume_later(node, node.process)
                     return
@@ -277,8 +276,6 @@ class Engine(Judged):
         if node.disk_fails:
             self._event(node, process, EraFailed(era, "disk full"))
             return
-        if node.core is not None and node.core.era_error:
-            node.era_mended_at = self.now
         if not self.forget_era:
             node.disk_era = max(node.disk_era, era)
         if not self.era_told_early:

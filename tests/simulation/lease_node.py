@@ -132,13 +132,11 @@ class Node:
         "disk_slow_until",
         "disturbed_at",
         "due",
-        "era_mended_at",
         "file",
         "gates",
         "gateway",
         "given",
         "held_up",
-        "held_up_until",
         "id",
         "inbox",
         "late",
@@ -198,10 +196,6 @@ class Node:
         self.late = 0.0
         self.late_ns = 0
         self.held_up = False
-        self.held_up_until = -LEASE_NS
-        """When the latest delayed effect is carried out."""
-        self.era_mended_at = -LEASE_NS
-        """When the era file was last written after a failure."""
         self.syncd_up = True
         self.synced = True
         self.syncd_session = 1

@@ -149,8 +149,6 @@ class PairWorld(World):
             node.disk_ns > 20 * MS or node.disk_fails or node.disk_hangs or node.late
             for node in self.nodes.values()
         )
-        if any(node.held_up_until > self.now - LEASE_NS for node in self.nodes.values()):
-            return  # The fault has ended, but its delayed effects have not.
         holder = self.nodes.get(self.lanes[GROUP].holder)
         if holder is None or slow_disk or not self._calm(holder) or holder.segments_down:
             return
