@@ -147,7 +147,8 @@ class Candidacy:
             self._cold_start_timer.observe(False, now_ns)
             self._last_resort_timer.observe(False, now_ns)
             return False
-        nobody_synced = self._nobody_synced(now_ns)
+        # Machines on one storage get their disks back together, so the head start begins then.
+        nobody_synced = self._view.has_usable_era and self._nobody_synced(now_ns)
         self._unsynced_timer.observe(nobody_synced, now_ns)
         claimable = self._claimable(now_ns)
         is_cold_start = nobody_synced and claimable and self._is_cold_start(now_ns)

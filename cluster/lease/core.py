@@ -250,7 +250,9 @@ class LeaseCore:
             view.beat_soon = False
             if not self.steady.rests:  # Any news ends the rest, and is then sent at once.
                 pace.soon(now_ns)
-        if pace.unsent:
+        if pace.unsent and view.pair is not None and now_ns < view.pair.caught_up_ns:
+            pace.immediately(view.pair.caught_up_ns)
+        elif pace.unsent:
             for node, grant in pace.owed(now_ns, follows=self._follows()):
                 effects.append(view.send(node, grant))
         self.steady.review(now_ns)

@@ -11,8 +11,8 @@ wake-ups::
     holder    beat + ask            beat + ask            beat + ask
     voter          \-> beat + grant      \-> beat + grant      \-> beat + grant
 
-No grant is ever delayed. One that cannot be piggybacked is sent alone in the same loop iteration,
-as is every answer to a claim, because a gate is closed meanwhile.
+A grant that cannot be piggybacked is sent alone in the same loop iteration, as is every answer to a
+claim, because a gate is closed meanwhile. Only a late node of two waits (`cluster.lease.two_node`).
 
 An aligned node schedules its next heartbeat a sixteenth of the interval late, or its timer would
 often fire just before the holder's next request. When the holder dies, one interval is that much
@@ -56,7 +56,12 @@ class HeartbeatTimer:
         self.next_ns = min(self.next_ns, now_ns)
 
     def grant(self, node: int, grant: LeaseAccepted) -> None:
-        """Queue the grant of a renewal for `node`, to be sent in this loop iteration."""
+        """Queue the grant of a renewal for `node`, in place of an earlier one of that lease."""
+        for place, (_, queued) in enumerate(self.unsent):
+            if (queued.group, queued.epoch) == (grant.group, grant.epoch):
+                if queued.request < grant.request:
+                    self.unsent[place] = (node, grant)
+                return
         self.unsent.append((node, grant))
 
     def forget(self) -> None:

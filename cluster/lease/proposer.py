@@ -223,10 +223,16 @@ class Proposer:
         """Grant our latest request if our own vote is enough. Return the claim if it extends."""
         if not self._own_vote_suffices(now_ns):
             return None
+        pair = self._view.pair
         for claim in (self.claim, self.held):
             if claim is not None and claim.requests:
                 number = next(reversed(claim.requests))
-                granted = self._count_grants(claim, number, claim.requests[number], now_ns)
+                request = claim.requests[number]
+                if pair is not None and self.held is None and request.sent_ns == now_ns:
+                    # Sending may take long, so the gate opens only if the silence has outlasted it.
+                    pair.tick_again(now_ns)
+                    return None
+                granted = self._count_grants(claim, number, request, now_ns)
                 if granted is not None:
                     return granted
         return None

@@ -32,7 +32,9 @@ and the holder may read the datagram `late_ns` late. So ``heartbeat + 3 late_ns 
 heartbeats``.
 
 When the peer is heard again after a gap, the holder asks it for a renewal at once. Less than T/2
-of the lease may remain, so a second cut would otherwise end it.
+of the lease may remain, so a second cut would otherwise end it. A node that was late first reads
+its backlog and then grants only the newest request, because each outdated grant would end the
+holder's silence without extending its lease.
 """
 
 from __future__ import annotations
@@ -45,6 +47,9 @@ if TYPE_CHECKING:
     from collections.abc import Set
 
     from cluster.lease.events import GroupParams, LeaseParams
+
+BACKLOG_NS = 500_000
+"""How long a node that was late reads requests before it answers."""
 
 
 def would_hear_peer(group: GroupParams, dead: Set[str]) -> bool:
@@ -76,6 +81,9 @@ class PeerSilenceTimer:
         self._transit_ns = heartbeat_ns // 4 + 2 * self.late_ns
         self._heard_by_ns = now_ns
         """When the peer has read the heartbeat that followed our latest delay, if it can."""
+        self.caught_up_ns = now_ns
+        """Until when this node reads the requests that arrived during its latest delay."""
+        self._again_ns = now_ns
         self._voting_since_ns: int | None = None
         self._due_ns = now_ns
         self._ticked_ns = now_ns
@@ -116,6 +124,10 @@ class PeerSilenceTimer:
         self._ticked_ns = now_ns
         self._due_ns = min(beat_ns, self._next_ns() or beat_ns)
 
+    def tick_again(self, now_ns: int) -> None:
+        """Ask for another tick as soon as the effects of this one have been carried out."""
+        self._again_ns = now_ns + 1
+
     def wait(self, now_ns: int) -> int | None:
         """End a loop iteration. Return when the result of `alone` may next change, or None."""
         if self._iteration_overran(now_ns):
@@ -127,6 +139,7 @@ class PeerSilenceTimer:
         """Restart the silence timer, because the peer may have taken our delay for silence."""
         self._silent_since_ns = now_ns
         self._heard_by_ns = now_ns + self._transit_ns
+        self.caught_up_ns = now_ns + BACKLOG_NS
 
     # ---- answers ------------------------------------------------------------------------------
 
@@ -141,6 +154,8 @@ class PeerSilenceTimer:
 
     def _next_ns(self) -> int | None:
         """Return the first time after the last tick at which `alone` changes. It may be past."""
+        if self._again_ns > self._ticked_ns:
+            return self._again_ns
         hold_ns = self._hold_at_ns()
         if hold_ns > self._ticked_ns:
             return hold_ns  # A claimant waits longer than a holder.

@@ -4,6 +4,8 @@ from random import Random
 
 import pytest
 
+from cluster.lease.core import ERA_RETRY_MS
+from cluster.lease.wire import LeaseAccepted, LeasePrepare
 from tests.simulation.lease_node import BEACON_NS, GROUP, LEASE_NS, MS, RESTART_WAIT_NS
 from tests.simulation.pair_schedule import FOCUS, MISTAKES, PAIR_ALONE
 from tests.simulation.pair_world import APART_NS, HEARTBEAT_NS, PAIR, PairWorld
@@ -151,6 +153,55 @@ def test_a_short_contact_between_two_cuts_ends_no_lease(seed, peer_restarts, cut
     world.run(world.now + LEASE_NS)
     for node in world.nodes.values():
         assert node.core.view.counters["leases_lost"] == 0
+
+
+def test_a_late_voter_answers_its_backlog_with_one_grant(monkeypatch):
+    world, holder, other = settled(0)
+    world.pause(other, 3 * LEASE_NS)
+    world.run(world.now + 3 * LEASE_NS - 1)
+    grants = []
+
+    def record(node, envelope):
+        for message in envelope.messages:
+            if node is other and isinstance(message, LeaseAccepted):
+                grants.append(message)
+
+    monkeypatch.setattr(world, "note_release", record)
+    world.run(world.now + MS)
+    assert 1 <= len(grants) <= 2  # The overdue heartbeat may carry one as well.
+    world.run(world.now + 2 * LEASE_NS)
+    assert holder.core.view.counters["leases_lost"] == 0
+
+
+def test_a_node_that_is_delayed_while_it_sends_its_claim_does_not_open_alone(monkeypatch):
+    world, holder, other = settled(0)
+    delayed_at = []
+
+    def delay_the_claim(node, envelope):
+        if isinstance(envelope.messages[0], LeasePrepare) and not delayed_at:
+            delayed_at.append(world.now)
+            world.pause(node, HEARTBEAT_NS)
+        return False
+
+    monkeypatch.setattr(world, "note_release", delay_the_claim)
+    world.power_cut(holder)
+    until(world, "active", other, 4 * LEASE_NS)
+    assert world.now > delayed_at[0] + LEASE_NS
+
+
+def test_when_both_disks_recover_the_synced_node_keeps_its_head_start():
+    world = PairWorld(Random(0))
+    unsynced, synced = world.nodes.values()
+    unsynced.synced = False
+    for node in (unsynced, synced):
+        node.disk_fails = True
+        world.start(node)
+        world.run(world.now + LEASE_NS)  # The synced node retries its disk that much later.
+    world.run(ERA_RETRY_MS * MS - LEASE_NS)
+    unsynced.disk_fails = False
+    synced.disk_fails = False
+    until(world, "active", synced, 5 * LEASE_NS)
+    assert len(world.takeovers) == 1
 
 
 @pytest.mark.parametrize("seed", range(10))
