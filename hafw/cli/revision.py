@@ -91,6 +91,20 @@ def change_revision(scope: Scope, verb: Any, *, yes: bool, **how: Any) -> Revisi
     return msgspec.structs.replace(taken, changed=True, decided=True)
 
 
+def acknowledge_revision(scope: Scope, number: int) -> None:
+    """End the warning about an overruled revision on all gateways. Raises HafwError."""
+    require_root()
+    now = outcome()
+    user = environ.get("SUDO_USER", "root")
+    request = ConfigRequest("acknowledge", user, number=number, dry_run=bool(now.dry_run))
+    result = _request(running_gateway(scope), request)
+    now.note(result.changed)
+    give_result(revision=number)
+    if not now.dry_run:
+        click.echo(f"Revision {number} is acknowledged, and stays in the history.", err=True)
+        wait_for_reports(scope)
+
+
 def wait_until_reported(scope: Scope, result: RevisionResult) -> None:
     """Wait until the status shows a revision, unless a trial or an absent node makes it warn."""
     taken = {name for name, node in result.nodes.items() if node.state == "taken"}

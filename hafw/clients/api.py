@@ -70,7 +70,7 @@ class ConfigRequest(_Request, frozen=True, omit_defaults=True):
     other verbs return a `hafw.node.revision.result.RevisionResult`, and do not wait for the nodes.
     """
 
-    verb: Literal["apply", "confirm", "rollback", "progress", "show"]
+    verb: Literal["apply", "confirm", "rollback", "progress", "show", "acknowledge"]
     user: str = "root"
     file: str = ""
     number: int | None = None

@@ -241,6 +241,14 @@ REVISION_ON_TRIAL = Kind(
     "revision {generation} of cluster.yaml and the policy is on trial: undone in {left_s:.0f} s",
     "`hafwctl config confirm`, or `hafwctl config rollback`",
 )
+REVISION_OVERRULED = Kind(
+    "revision_overruled",
+    WARNING,
+    "revision {generation} by {text} was overruled by one that was applied without it"
+    "[ ({count} more in the history)]",
+    "`hafwctl config diff {generation}`; to restore it: `hafwctl config rollback {generation}`; "
+    "to end this warning: `hafwctl config acknowledge {generation}`",
+)
 REVISION_NEEDS_RESTART = Kind(
     "revision_needs_restart",
     WARNING,

@@ -27,6 +27,7 @@ READS = {
 """The commands that change nothing. They take `format_option` or `json_option`."""
 CHANGES = {
     "config apply", "config confirm", "config edit", "config rollback", "config show",
+    "config acknowledge",
     "api token add", "api token revoke",
     "cluster token", "cluster voters", "conntrack delete", "conntrack flush", "doctor",
     "drill schedule add", "drill schedule cancel", "group force-active", "group move",

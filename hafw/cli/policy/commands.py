@@ -442,7 +442,8 @@ def _policy_texts(paths: NodePaths, which: str | None) -> dict[str, str]:
 
         return unpack(pack(Path(which)))
     store = PolicyStore(paths)
-    content = store.pack(store.ledger().head.numbered(int(which)).pack)
+    number = int(which)
+    content = store.pack(store.ledger().decision_with(number).numbered(number).pack)
     if content is None:
         raise StateError(f"{paths.node} lacks the files of revision {which}: ask another gateway")
     return unpack(content)

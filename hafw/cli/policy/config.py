@@ -19,7 +19,12 @@ from hafw.cli.policy.precautions import (
     warn_of_lockout,
     warn_of_second_rollback,
 )
-from hafw.cli.revision import apply_revision, change_revision, wait_until_reported
+from hafw.cli.revision import (
+    acknowledge_revision,
+    apply_revision,
+    change_revision,
+    wait_until_reported,
+)
 from hafw.cli.scope import Scope, find_scope, require_root, scope_options
 from hafw.cli.show.outcome import (
     change_options,
@@ -209,6 +214,19 @@ def rollback(
 
 
 @config.command()
+@click.argument("revision", type=click.IntRange(0, 1 << 32))
+@scope_options
+@change_options
+def acknowledge(revision: int, node: str | None, config_file: Path | None) -> None:
+    """End the warning about an overruled revision.
+
+    If separated gateways have each applied a revision, the later one overrules the other. The
+    overruled revision stays in the history under a new number, which `hafwctl status` shows.
+    """
+    acknowledge_revision(find_scope(node, config_file), revision)
+
+
+@config.command()
 @scope_options
 @format_option
 def history(node: str | None, config_file: Path | None, fmt: str) -> None:
@@ -216,15 +234,19 @@ def history(node: str | None, config_file: Path | None, fmt: str) -> None:
     from hafw.cli.policy.revision_files import revision_summary
 
     store = PolicyStore(local_gateway(find_scope(node, config_file)))
-    head = store.ledger().head
+    ledger = store.ledger()
+    entries = [(lost.generation.alias, lost.state, lost.generation) for lost in ledger.overruled]
+    for generation in ledger.head.history:
+        if generation.pack:
+            entries.append((generation.number, ledger.head.state_of(generation), generation))
     rows = []
-    for generation in (generation for generation in head.history if generation.pack):
+    for number, state, generation in entries:
         changed = generation.changed_files()
         summary = revision_summary(store, generation)
         rows.append(
             {
-                "revision": generation.number,
-                "state": head.state_of(generation),
+                "revision": number,
+                "state": state,
                 "when": datetime.fromtimestamp(generation.at_s, UTC).isoformat(timespec="seconds"),
                 "by": generation.by,
                 "changes": changed if fmt == "json" else ", ".join(changed),

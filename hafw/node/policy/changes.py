@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from hafw.errors import RefusedError, StateError
 from hafw.node.policy.gateway import GenerationFollower
 from hafw.policy.store.generations import (
-    HISTORY_MAX,
     CompileSummary,
     Decision,
     Generation,
@@ -82,6 +81,8 @@ class GenerationChange:
     """True if the operator has left nodes out, which `names` therefore lacks."""
     _raft_step: int = 0
     """The step that is proposed. Concurrent changes propose the same, so that only one wins."""
+    _base: Decision = field(default_factory=Decision)
+    """The head that this change continues."""
 
     async def check(self, pack: str) -> dict[str, CompileSummary]:
         """Have every reachable gateway compile and test a pack, without loading it."""
@@ -187,6 +188,22 @@ class GenerationChange:
             return self._plan(undone)
         return await self._wait_until_loaded(undone, may_undo=False)
 
+    async def acknowledge(self, alias: int | None, author: str) -> bool:
+        """End the warning about an overruled revision, and return False if it has ended before.
+
+        This needs no quorum. An absent gateway learns of it when it returns.
+        """
+        gateway = self.gateway
+        await gateway.exchange(self.names)
+        for revision in gateway.ledger.overruled:
+            if revision.generation.alias != alias:
+                continue
+            if not (revision.acknowledged_by or self.dry_run):
+                await gateway.learn(gateway.head, [replace(revision, acknowledged_by=author)])
+                await gateway.exchange(self.names)
+            return not revision.acknowledged_by
+        raise RefusedError(f"there is no overruled revision {alias}: hafwctl config history")
+
     def _plan(self, decision: Decision) -> dict[str, CompileSummary]:
         """End a dry run that compiles nothing, and return the facts from the history."""
         self.planned = decision
@@ -224,6 +241,7 @@ class GenerationChange:
         if not agreed or self.skips_nodes or len(self._present) < len(self.names):
             # An absent gateway may have decided without Raft, and the later decision must win.
             self._step = max(self._step, 1 + int(self.at_s))
+        self._base = gateway.head
         return gateway.head
 
     async def _ask_all(self, request: TryPack | OfferDecision) -> dict[str, CompileSummary]:
@@ -244,7 +262,7 @@ class GenerationChange:
         """Offer a new history to the gateways and have Raft choose it; return the decision."""
         gateway = self.gateway
         machine = self.gateway.machine
-        decision = Decision(self._step, self.id, history[-HISTORY_MAX:])
+        decision = self._base.successor(self._step, self.id, history)
         await self._ask_all(OfferDecision(decision))
         if self._alone:
             await gateway.learn(decision)
@@ -292,7 +310,7 @@ class GenerationChange:
                 raise _overtaken(gateway.head)
             done = {name: answer.facts for name, answer in answers.items() if answer.followed}
             errors = _errors(answers)
-            if errors and may_undo and gateway.head == decision:
+            if errors and may_undo and gateway.head.rank == decision.rank:
                 await self.undo(errors[:300])
                 raise RefusedError(f"{errors} (the previous policy is in force again)")
             if len(done) == len(answers):

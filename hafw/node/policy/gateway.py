@@ -9,7 +9,7 @@ is the newest decision that a gateway knows, and the *ledger* is its state on di
 The head only rises in rank, and gateways exchange their heads. So all gateways that can reach each
 other end with the same head, with or without Raft. Raft only decides which offer becomes a head.
 It cannot invent one, because offers come from gateways alone. Undoing a trial needs nobody's
-consent.
+consent. Revisions that only the lower of two heads has are kept beside the head, as *overruled*.
 
 Each gateway times a trial on its own clock. The gateway that applies the policy restarts those
 clocks until all have loaded it. If that gateway disappears, the clocks simply run out.
@@ -17,7 +17,7 @@ clocks until all have loaded it. If that gateway disappears, the clocks simply r
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Protocol
 
@@ -29,11 +29,13 @@ from hafw.policy.store.generations import (
     CompileSummary,
     Decision,
     OfferDecision,
+    OverruledRevision,
     PolicyAnswer,
     PolicyLedger,
     Request,
     TryPack,
 )
+from hafw.policy.store.overruled import find_overruled, merge_overruled
 
 OFFERS_MAX = 8
 """How many of the newest offers are kept. If Raft names one that nobody has, nothing changes."""
@@ -115,8 +117,9 @@ class GenerationFollower:
 
     @property
     def packs(self) -> set[str]:
-        """The names of all stored files that the history and the offers refer to."""
-        known = (*self.head.history, *(offer.last for offer in self.ledger.offers))
+        """The names of all stored files that the ledger refers to."""
+        known = [*self.head.history, *(offer.last for offer in self.ledger.offers)]
+        known += [revision.generation for revision in self.ledger.overruled]
         return {pack for revision in known for pack in revision.packs}
 
     @property
@@ -139,11 +142,16 @@ class GenerationFollower:
     async def answer(self, request: AnnounceDecision | TryPack | OfferDecision) -> PolicyAnswer:
         """Handle a request from a gateway and return the answer. Raises HafwError to refuse it."""
         match request:
-            case AnnounceDecision(head, restart_trial):
-                await self.learn(head)
+            case AnnounceDecision(head, restart_trial, overruled):
+                await self.learn(head, overruled)
                 if restart_trial and head.rank == self.head.rank:
                     await self._restart_trial()
-                return PolicyAnswer(self.error, self.head, followed=not self.behind)
+                return PolicyAnswer(
+                    self.error,
+                    self.head,
+                    followed=not self.behind,
+                    overruled=self.ledger.overruled,
+                )
             case TryPack(pack):
                 await self.machine.fetch(pack)
                 return PolicyAnswer(facts=await self.machine.try_pack(pack))
@@ -155,8 +163,15 @@ class GenerationFollower:
                 await self.machine.keep()
                 return PolicyAnswer()
 
-    async def learn(self, head: Decision) -> None:
-        """Adopt a decision as the new head if it outranks the current one."""
+    async def learn(self, head: Decision, overruled: Sequence[OverruledRevision] = ()) -> None:
+        """Adopt a decision as the new head if it outranks the current one.
+
+        The revisions that only the loser has are kept, together with those in `overruled`.
+        """
+        loser, winner = sorted((head, self.head), key=lambda decision: decision.rank)
+        kept = merge_overruled(
+            winner, [*self.ledger.overruled, *overruled, *find_overruled(loser, winner)]
+        )
         if head.rank > self.head.rank:
             if (head.step, head.id) == (self.head.step, self.head.id):
                 # An earlier release that undoes a trial has dropped the fields of cluster.yaml.
@@ -168,7 +183,10 @@ class GenerationFollower:
                 head=head,
                 offers=tuple(offer for offer in self.ledger.offers if offer.step > head.step),
                 trial_ends=self.machine.now() + head.last.restart_s + head.last.confirm_s,
+                overruled=kept,
             )
+        elif kept != self.ledger.overruled:
+            await self.note(overruled=kept)
 
     async def learn_agreed(self, step: int, id_: str) -> None:
         """Adopt the stored offer that Raft has chosen, if this gateway has it."""
@@ -188,9 +206,10 @@ class GenerationFollower:
         """Send this gateway's head to the named gateways, adopt a newer one, and return the
         answers.
         """
-        answers = await self.machine.ask(names, AnnounceDecision(self.head, restart_trial))
+        request = AnnounceDecision(self.head, restart_trial, self.ledger.overruled)
+        answers = await self.machine.ask(names, request)
         for answer in answers.values():
-            await self.learn(answer.head)
+            await self.learn(answer.head, answer.overruled)
         return answers
 
     async def end_trial_if_due(self) -> None:

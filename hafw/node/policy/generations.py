@@ -556,6 +556,7 @@ class GenerationManager(Component):
         elif self.own and self._peers.paths.node in self._peers.names:
             found += self.own.conditions()
         found += self._exchange.conditions()
+        found += self._overruled_warning()
         if self._refused_reload == head.rank:
             found.append(hafwd.POLICY_RELOAD_REFUSED(file=str(self._policy.configured)))
         if self.store.error:
@@ -564,6 +565,16 @@ class GenerationManager(Component):
             hafwd.POLICY_STORE_DAMAGED(file=str(self.store.path(name)))
             for name in sorted(self.store.damaged)
         ]
+
+    def _overruled_warning(self) -> list[Condition]:
+        """Return a warning about the newest overruled revision that nobody has acknowledged."""
+        overruled = self.gateway.ledger.overruled
+        pending = [revision.generation for revision in overruled if not revision.acknowledged_by]
+        if not pending:
+            return []
+        newest = pending[-1]
+        more = len(pending) - 1
+        return [hafwd.REVISION_OVERRULED(generation=newest.alias, text=newest.by, count=more)]
 
     def counters(self) -> dict[str, int]:
         """Return how many connections to the policy channel failed or were refused."""

@@ -162,7 +162,9 @@ class RevisionOperations:
         is_rollback = request.verb == "rollback"
         if is_rollback:
             former = _rollback_target(
-                self._gateway.head, request.number, has_local_policy=manager.has_local_policy
+                self._gateway.ledger.decision_with(request.number),
+                request.number,
+                has_local_policy=manager.has_local_policy,
             )
             pack = former.pack
             file = former.file

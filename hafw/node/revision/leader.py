@@ -41,7 +41,7 @@ from hafw.node.revision.edits import check_base, is_applied_again
 from hafw.node.revision.result import NodeProgress, RevisionResult
 from hafw.node.revision.witness import WitnessAnswer, WitnessClient
 from hafw.node.runtime.component import ON_TICK, NextPass, Reconciler
-from hafw.policy.store.generations import Decision, Generation, PolicyAnswer, TryRevision
+from hafw.policy.store.generations import ALIASES, Decision, Generation, PolicyAnswer, TryRevision
 
 POLL_S = 0.2
 RESTART_S = 180.0
@@ -134,6 +134,10 @@ class RevisionLeader(Reconciler):
             return await self._show(request.number)
         elif request.verb == "progress":
             result = await self._progress(request.nodes)
+        elif request.verb == "acknowledge":
+            change = self._operations.begin(request)
+            changed = await change.acknowledge(request.number, self._operations.author(request))
+            result = RevisionResult(self._gateway.head, changed=changed)
         else:
             if self._busy.locked():
                 raise RefusedError(f"another revision is being checked right now {UNCHANGED}")
@@ -150,7 +154,7 @@ class RevisionLeader(Reconciler):
     async def _show(self, number: int | None) -> dict[str, Any]:
         """Return the cluster.yaml and the policy pack of a revision, or of the one in force."""
         self._cluster.update_file()
-        head = self._gateway.head
+        head = self._gateway.ledger.decision_with(number)
         if not (head.step or number):
             return {"number": 0, "text": await self._text_of(head, None), "pack": ""}
         if number is None:
@@ -292,8 +296,9 @@ class RevisionLeader(Reconciler):
         `unchanged` is its cluster.yaml if no revision has changed that file since.
         """
         if number is not None:
+            head = self._gateway.ledger.decision_with(number)
             pack = head.numbered(number).pack
-            cluster = head.cluster_during(number)
+            cluster = head.cluster if number in ALIASES else head.cluster_during(number)
         else:
             last = [generation for generation in head.history if not generation.undone][-1:]
             if not (last and last[0].back):

@@ -16,6 +16,8 @@ from hafw.errors import RefusedError
 from hafw.policy.store.refreshes import RefreshRecord
 
 HISTORY_MAX = 20
+ANCESTORS_MAX = 1000
+ALIASES = range(10_000_000, 100_000_000)
 UNDONE = " undone"
 """The ending of a `Decision.cluster_id` that stands for the text before an undone revision."""
 PackName = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{64})?\Z")]
@@ -64,6 +66,17 @@ class Generation(msgspec.Struct, frozen=True):
         """The names of all stored files that are needed to load this generation or to undo it."""
         return [name for name in (self.pack, self.back, self.cluster, self.cluster_back) if name]
 
+    @property
+    def alias(self) -> int:
+        """A second number, which differs between revisions that separated gateways numbered alike.
+
+        It depends only on fields that every release passes on. A confirmation changes it, because
+        a confirmation can be overruled too.
+        """
+        identity = self.number, self.pack, self.by, float(self.at_s), bool(self.confirm_s)
+        digest = content_hash(msgspec.msgpack.encode(identity))
+        return ALIASES[int(digest, 16) % len(ALIASES)]
+
     def changed_files(self) -> list[str]:
         """Return which of "cluster" and "policy" differ from what was in force before."""
         parts = {"cluster": self.cluster_back, "policy": self.back not in ("", self.pack)}
@@ -80,6 +93,8 @@ class Decision(msgspec.Struct, frozen=True):
     step: int = 0
     id: str = ""
     history: Annotated[tuple[Generation, ...], msgspec.Meta(min_length=1)] = (Generation(0, ""),)
+    ancestors: tuple[int, ...] = ()
+    """The aliases of the generations that have left the history through age, newest last."""
 
     @property
     def last(self) -> Generation:
@@ -161,12 +176,33 @@ class Decision(msgspec.Struct, frozen=True):
                 return generation
         raise RefusedError(f"there is no revision {number}: hafwctl config history")
 
+    def successor(self, step: int, id_: str, history: tuple[Generation, ...]) -> Decision:
+        """Return the decision for a history that continues this one, within the size limits."""
+        expired = [generation.alias for generation in history[:-HISTORY_MAX]]
+        ancestors = (*self.ancestors, *expired)
+        return Decision(step, id_, history[-HISTORY_MAX:], ancestors[-ANCESTORS_MAX:])
+
     def undo(self, why: str, *, keep_flows: bool = False) -> Decision:
         """Return a copy in which the newest generation is marked as undone for the reason
         `why`.
         """
         undone = replace(self.last, undone=why, keeps_flows=keep_flows)
         return replace(self, history=(*self.history[:-1], undone))
+
+
+class OverruledRevision(msgspec.Struct, frozen=True):
+    """A revision that was applied, and that the winning decision does not know (ADR 0077)."""
+
+    generation: Generation
+    acknowledged_by: str = ""
+
+    @property
+    def state(self) -> str:
+        """The revision's state for the history."""
+        state = f"overruled: was revision {self.generation.number}"
+        if self.acknowledged_by:
+            state += f", acknowledged by {self.acknowledged_by}"
+        return state
 
 
 class PolicyLedger(msgspec.Struct, frozen=True):
@@ -198,6 +234,19 @@ class PolicyLedger(msgspec.Struct, frozen=True):
     """The nodes that have checked that revision."""
     extends_until: float = 0.0
     """Until when, in seconds of CLOCK_BOOTTIME, this gateway may restart that revision's trial."""
+    overruled: tuple[OverruledRevision, ...] = ()
+    """The revisions that have lost against another decision, oldest first."""
+
+    def decision_with(self, number: int | None) -> Decision:
+        """Return the decision in which to look up a revision's number and its files.
+
+        That is the head, unless the number is the alias of an overruled revision.
+        """
+        for revision in self.overruled:
+            if revision.generation.alias == number:
+                generation = replace(revision.generation, number=number)
+                return Decision(self.head.step, self.head.id, (generation,))
+        return self.head
 
 
 class _Request(msgspec.Struct, frozen=True, tag=True):
@@ -212,6 +261,7 @@ class AnnounceDecision(_Request, frozen=True, tag="Tell"):
     head: Decision
     restart_trial: bool = False
     """The apply is still waiting for gateways to load `head`, so its trial period starts again."""
+    overruled: tuple[OverruledRevision, ...] = ()
 
 
 class TryPack(_Request, frozen=True, tag="Try"):
@@ -311,3 +361,4 @@ class PolicyAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     lists: str = ""
     content: bytes = b""
     cluster: ClusterState = ClusterState()
+    overruled: tuple[OverruledRevision, ...] = ()

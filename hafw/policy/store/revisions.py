@@ -52,6 +52,7 @@ def read_revision(paths: NodePaths, number: int | None = None) -> StoredRevision
         return StoredRevision(0, record.agreed or record.text, policy)
     if number is None:
         return _read_files(paths, head.in_force, head.cluster, head.pack)
+    head = PolicyStore(paths).ledger().decision_with(number)
     cluster = head.cluster_during(number) or head.cluster
     return _read_files(paths, number, cluster, head.numbered(number).pack)
 
