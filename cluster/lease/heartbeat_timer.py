@@ -11,8 +11,9 @@ wake-ups::
     holder    beat + ask            beat + ask            beat + ask
     voter          \-> beat + grant      \-> beat + grant      \-> beat + grant
 
-A grant that cannot be piggybacked is sent alone in the same loop iteration, as is every answer to a
-claim, because a gate is closed meanwhile. Only a late node of two waits (`cluster.lease.two_node`).
+A grant that cannot be piggybacked is sent alone in the same loop iteration, as is every answer to
+a claim, because a gate is closed meanwhile. Grants wait only in two-node mode, while a node that
+was late reads its backlog.
 
 An aligned node schedules its next heartbeat a sixteenth of the interval late, or its timer would
 often fire just before the holder's next request. When the holder dies, one interval is that much

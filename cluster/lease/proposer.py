@@ -229,7 +229,7 @@ class Proposer:
                 number = next(reversed(claim.requests))
                 request = claim.requests[number]
                 if pair is not None and self.held is None and request.sent_ns == now_ns:
-                    # Sending may take long, so the gate opens only if the silence has outlasted it.
+                    # Sending may take long, and the peer may be heard meanwhile.
                     pair.tick_again(now_ns)
                     return None
                 granted = self._count_grants(claim, number, request, now_ns)

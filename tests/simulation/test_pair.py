@@ -162,9 +162,8 @@ def test_a_late_voter_answers_its_backlog_with_one_grant(monkeypatch):
     grants = []
 
     def record(node, envelope):
-        for message in envelope.messages:
-            if node is other and isinstance(message, LeaseAccepted):
-                grants.append(message)
+        if node is other:
+            grants.extend(sent for sent in envelope.messages if isinstance(sent, LeaseAccepted))
 
     monkeypatch.setattr(world, "note_release", record)
     world.run(world.now + MS)
