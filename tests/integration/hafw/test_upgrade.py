@@ -155,7 +155,8 @@ def make_and_end_a_pledge(lab):
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_an_upgrade_and_a_downgrade_keep_traffic_and_terms(lab_alone, tmp_path):
+@pytest.mark.parametrize("commit", ["0ea2237b", PREVIOUS])
+def test_an_upgrade_and_a_downgrade_keep_traffic_and_terms(lab_alone, tmp_path, commit):
     def check_voters_files(release):
         for node, pledge in stored_pledges(lab).items():
             assert pledge.term >= terms[node]
@@ -163,12 +164,13 @@ def test_an_upgrade_and_a_downgrade_keep_traffic_and_terms(lab_alone, tmp_path):
             if release == "today":
                 assert json.loads(voters_line(node))["pledge"]["term"] >= pledge.term
 
-    with first_release_lab(tmp_path / "lab", PREVIOUS) as lab:
+    with first_release_lab(tmp_path / "lab", commit) as lab:
         make_and_end_a_pledge(lab)
         terms = {node: pledge.term for node, pledge in stored_pledges(lab).items()}
         assert terms["gw1"] > 1
-        assert "\t" in voters_line("gw1")  # 0ea2237b stores the term as white space.
-        releases = ["today", "first"]
+        is_white_space = "\t" in voters_line("gw1")
+        assert is_white_space == (commit == "0ea2237b")
+        releases = ["today", "first"] if commit == PREVIOUS else ["today"]
         result = change_under_traffic(lab, releases, families=(4, 6), check=check_voters_files)
     assert_drill_passed(result)
 

@@ -16,7 +16,7 @@ from cluster.leased.era_file import read_era
 from cluster.leased.voters_file import read_voters, write_voters
 from hafw.config.sections import VoterSet
 from hafw.paths import NodePaths
-from tests.support.earlier_release import PREVIOUS, RELEASES, ROOT
+from tests.support.earlier_release import PREVIOUS, ROOT
 
 DIRECTORY = Path(__file__).with_name("voters_samples")
 FOUNDERS = VoterSet(id=1, members=(1, 2, 9))
@@ -27,7 +27,7 @@ PLEDGED = VoterRecord(
     CURRENT, pledge=PledgeRecord(term=5, to=1, to_term=3, voters_id=7, agreed=True)
 )
 SAMPLES = {
-    **dict.fromkeys(RELEASES, CHANGING),
+    **dict.fromkeys(("17b8730", "52ede1a", "406c472b", "0ea2237b"), CHANGING),
     "0ea2237b-pledge-ended": ENDED,
     "0ea2237b-pledged": PLEDGED,
     "0.9.0": CHANGING,
