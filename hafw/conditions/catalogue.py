@@ -22,6 +22,7 @@ from hafw.conditions import (
     services,
     status,
     syncd,
+    units,
 )
 from hafw.conditions.model import KINDS, NOTE, WARNING, Kind
 
@@ -34,6 +35,7 @@ MODULES = {
     capacity: "Disks, memory and kernel tables",
     notifications: "Notifications and acknowledgements",
     checks: "Checks",
+    units: "Services",
     inspection: "Inspection",
     lists: "Refreshed address lists",
     leased: "hafw-leased",

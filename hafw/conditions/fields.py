@@ -14,6 +14,8 @@ class FieldType(Enum):
     NAME = auto()
     """One word, such as the name of a node, a group or a daemon."""
     INTERFACE = auto()
+    UNIT = auto()
+    """The name of a systemd service."""
     ADDRESS = auto()
     """A MAC address, or an IP address with or without a prefix length."""
     FOREIGN_CHAIN = auto()
@@ -30,14 +32,16 @@ class FieldType(Enum):
 _WORD = r"\w[\w.-]{0,63}"
 _PATTERNS = {
     FieldType.INTERFACE: r"\w[\w.@+-]{0,14}",
+    FieldType.UNIT: r"\w[\w.@-]{0,135}",
     FieldType.ADDRESS: r"[0-9a-f]*[.:][0-9a-f.:]+(?:/\d{1,3})?",
     FieldType.FOREIGN_CHAIN: rf"(?:ip6?|inet|bridge) (?!hafw){_WORD} {_WORD}",
 }
 _NAMES = {
     FieldType.NAME: "check classifier counter daemon device digest group link links list mode "
     "node observer other other_digest peer peers program protocol role segment state stored_by "
-    "action eni receiver region sysctl warning",
+    "action eni groups receiver region service sysctl warning",
     FieldType.INTERFACE: "interface interfaces other_interface",
+    FieldType.UNIT: "unit",
     FieldType.ADDRESS: "address mac network router",
     FieldType.FOREIGN_CHAIN: "chain",
     FieldType.NUMBER: "cpu era family generation key lease_ms log_group mtu next_voter_set "
@@ -49,7 +53,7 @@ _NAMES = {
     FieldType.TEXT: "command directory error file reason route text what",
 }
 FIELD_TYPES = {name: kind for kind, names in _NAMES.items() for name in names.split()}
-LISTS = frozenset(("interfaces", "links", "peers", "ports", "stored_by"))
+LISTS = frozenset(("groups", "interfaces", "links", "peers", "ports", "stored_by"))
 """The fields that hold a list of their type."""
 
 

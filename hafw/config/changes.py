@@ -112,6 +112,7 @@ RULES: dict[str, Rule] = {
     "groups.*.on_role": _LIVE,
     "devices": _LIVE,
     "checks": _LIVE,
+    "services": _LIVE,
     "quiet_segments": _LIVE,
     "routed.segments.*": _LIVE,
     "routed.segments.*.networks": _LIVE,
@@ -276,6 +277,8 @@ def _describe(path: tuple[str, ...], old: Any, new: Any) -> str:
     lists = [value for value in values if isinstance(value, list | tuple)]
     values += [item for items in lists for item in items]
     if path[-1] in _UNQUOTED or path[-2:-1] in [(unquoted,) for unquoted in _UNQUOTED]:
+        return f"{key} changes"
+    if path[0] == "services" and path[2:] in (("check",), ("reload",), ("status",)):
         return f"{key} changes"
     if any(isinstance(value, Model) for value in values):
         return f"{key} {'is added' if not old else 'is removed' if not new else 'changes'}"

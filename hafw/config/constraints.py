@@ -17,6 +17,7 @@ from hafw.config.group_constraints import (
     proxy_problems,
     role_problems,
     segment_weight_problems,
+    service_problems,
     upstream_problems,
     vip_problems,
 )
@@ -123,6 +124,7 @@ CONSTRAINTS = (
     "`routes` may appear only once in the file.",
     "The `groups` and `nodes` of a check must exist. If the check names a `segment`, every "
     "gateway that runs the check must have that segment.",
+    "The `group` of a service must exist. A unit or a file may belong to only one service.",
 )
 """The constraints that `cluster_problems` and the models check, for the reference page."""
 
@@ -153,6 +155,7 @@ def cluster_problems(cluster: ClusterSections) -> list[Violation]:
         *segment_weight_problems(cluster),
         *role_problems(cluster),
         *check_problems(cluster),
+        *service_problems(cluster),
         *acknowledgement_problems(cluster),
         *routed_problems(cluster),
         *routed_group_problems(cluster),

@@ -425,6 +425,26 @@ def upstream_problems(cluster: ClusterSections) -> Iterator[Violation]:
                     )
 
 
+def service_problems(cluster: ClusterSections) -> Iterator[Violation]:
+    """Yield errors for services without a definite group, and for shared units and files."""
+    groups = ", ".join(cluster.groups)
+    owners: dict[str, str] = {}
+    for name, service in cluster.services.items():
+        path = f"services.{name}"
+        if service.group and service.group not in cluster.groups:
+            message = f"no group is named {service.group}; there are {groups}"
+            yield Violation(f"{path}.group", message)
+        elif service.is_active_only and len(cluster.service_groups(service)) > 1:
+            yield Violation(path, f"runs on the ACTIVE gateway, and needs a `group`: {groups}")
+        claims = {f"files.{index}": file for index, file in enumerate(service.files)}
+        if service.unit:
+            claims["unit"] = service.unit_name
+        for key, claim in claims.items():
+            if claim in owners:
+                yield Violation(f"{path}.{key}", f"{claim} is already in {owners[claim]}")
+            owners.setdefault(claim, path)
+
+
 def check_problems(cluster: ClusterSections) -> Iterator[Violation]:
     """Yield errors for checks that name unknown groups, gateways or segments, or probe a VIP."""
     gateways = [name for name, node in cluster.nodes.items() if node.role == "gateway"]

@@ -1,4 +1,4 @@
-"""Protect a cluster.yaml that has `on_role`, `checks` or `notify`.
+"""Protect a cluster.yaml that has `on_role`, `checks`, `notify` or `services`.
 
 Their commands can run as root, and they often hold a secret, such as the URL of a webhook.
 """
@@ -12,24 +12,26 @@ from hafw.config.model import ClusterConfig
 
 
 def has_commands(config: ClusterConfig) -> bool:
-    """Return True if `on_role`, a check or a receiver has a command or a URL."""
+    """Return True if there is a service, or if any other key has a command or a URL."""
     has_urls = bool(config.notify) or any(check.http for check in config.checks.values())
     return has_urls or _runs_commands(config)
 
 
 def _runs_commands(config: ClusterConfig) -> bool:
-    """Return True if `on_role`, a check or a receiver has a command."""
+    """Return True if there is a service, or if `on_role`, a check or a receiver has a command."""
+    if config.services:
+        return True
     in_checks = any(check.command for check in config.checks.values())
     in_notify = any(receiver.command for receiver in config.notify.values())
     return in_checks or in_notify or any(group.on_role for group in config.groups.values())
 
 
 def without_commands(config: ClusterConfig) -> ClusterConfig:
-    """Return the configuration without `on_role`, `checks` and `notify`, for a witness."""
+    """Return a witness's configuration: without `on_role`, `checks`, `notify` and `services`."""
     groups = {
         name: group.model_copy(update={"on_role": []}) for name, group in config.groups.items()
     }
-    return config.model_copy(update={"groups": groups, "checks": {}, "notify": {}})
+    return config.model_copy(update={"groups": groups, "checks": {}, "notify": {}, "services": {}})
 
 
 def write_access_problem(file: Path, config: ClusterConfig) -> str:
@@ -48,6 +50,12 @@ def write_access_problem(file: Path, config: ClusterConfig) -> str:
 
 def read_access_note(file: Path, config: ClusterConfig) -> str:
     """Return a warning if every user can read the file's commands or URLs, or ""."""
+    with_commands = {
+        name: service
+        for name, service in config.services.items()
+        if service.check or service.reload or service.status
+    }
+    config = config.model_copy(update={"services": with_commands})
     if not (has_commands(config) and file.is_file() and file.stat().st_mode & stat.S_IROTH):
         return ""
     return f"every user can read its commands or URLs; if they hold a secret: chmod 600 {file}"

@@ -51,6 +51,7 @@ from hafw.config.routed import (
     ShardsConfig,
 )
 from hafw.config.self_test import SelfTestConfig
+from hafw.config.services import SERVICES_MAX, ServiceConfig
 from hafw.errors import ConstraintError, Violation
 from hafw.ipc.messages import SEGMENT_WEIGHT
 from hafw.ipc.messages import WEIGHT_MAX as FAULT_WEIGHT_MAX
@@ -742,6 +743,12 @@ class ClusterSections(Model):
         description="Health checks that can cause a failover, by name.",
         exclude_if=operator.not_,
     )
+    services: dict[Name, ServiceConfig] = Field(
+        default={},
+        max_length=SERVICES_MAX,
+        description="Programs such as DHCP, DNS and VPN servers, and their files, by name.",
+        exclude_if=operator.not_,
+    )
     quiet_segments: list[SegmentName] = Field(
         default=[],
         description="Segments that carry no heartbeats, self-test or replication, such as a "
@@ -943,6 +950,7 @@ class ClusterSections(Model):
                 group.addresses
                 or group.routes
                 or group.systemd_target
+                or self.active_units(name)
                 or group.on_role
                 or self.announced_by(name)
             )
@@ -956,6 +964,26 @@ class ClusterSections(Model):
     def checks_of(self, node: str) -> dict[str, CheckConfig]:
         """Return the checks that a node runs, by name."""
         return {name: check for name, check in self.checks.items() if self.runs_check(node, check)}
+
+    def service_groups(self, service: ServiceConfig) -> list[str]:
+        """Return the groups that depend on a service. An active-only service has exactly one."""
+        return [service.group] if service.group else list(self.groups)
+
+    def services_of(self, node: str) -> dict[str, ServiceConfig]:
+        """Return the services that a node runs, or would run as the ACTIVE gateway, by name."""
+        found = {}
+        for name, service in self.services.items():
+            if any(node in self.groups[group].order for group in self.service_groups(service)):
+                found[name] = service
+        return found
+
+    def active_units(self, group: str) -> list[str]:
+        """Return the units of the services that run only on a group's ACTIVE gateway."""
+        return [
+            service.unit_name
+            for service in self.services.values()
+            if service.unit and service.is_active_only and group in self.service_groups(service)
+        ]
 
     def node_name(self, node_id: int) -> str:
         """Return the name of a node id: ``-`` for 0, and ``node<id>`` for an unknown one."""

@@ -185,7 +185,7 @@ def closed_ssh_ports(text: str, ports: Iterable[int]) -> list[int]:
 
 
 def for_witness(text: str) -> str:
-    """Return cluster.yaml without `on_role`, `checks` and `notify`, which may hold secrets.
+    """Return cluster.yaml without `on_role`, `checks`, `notify` and `services`.
 
     The file is regenerated from its values, so that no comment or anchor keeps a command.
     """
@@ -194,6 +194,7 @@ def for_witness(text: str) -> str:
     value = json.loads(json.dumps(parse_installed("cluster.yaml", text).value))
     value.pop("checks", None)
     value.pop("notify", None)
+    value.pop("services", None)
     for group in value["groups"].values():
         group.pop("on_role", None)
     writer = YAML(typ="safe", pure=True)

@@ -1,0 +1,15 @@
+"""The conditions of the `services` in cluster.yaml, as they run on a gateway."""
+
+from __future__ import annotations
+
+from hafw.conditions.model import FAILURE, Kind
+
+SERVICE_FAILED = Kind(
+    "service_failed",
+    FAILURE,
+    "service {service} does not work[: {reason}]",
+    "on {node}: [`systemctl status {unit}`; after the repair, `systemctl reset-failed {unit}`"
+    "|repair what services.{service} in cluster.yaml runs]",
+    extra=["groups"],
+)
+"""The service has failed on this gateway, or could not start if the gateway took over."""

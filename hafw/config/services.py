@@ -1,0 +1,140 @@
+"""The schema of `services` in cluster.yaml."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from typing import Annotated, Literal, Self
+
+from hafw.config.fields import Model, Name, raise_problems
+from hafw.config.health_checks import CHECK_WEIGHT
+from hafw.config.pydantic_shim import Field, model_validator
+from hafw.errors import Violation
+
+SERVICES_MAX = 32
+FILES_MAX = 32
+"""The most files of one service."""
+_UNIT = r"[A-Za-z0-9][A-Za-z0-9_.-]*(@[A-Za-z0-9_.-]+)?\.service"
+_OTHER_UNIT_TYPES = (".mount", ".path", ".socket", ".target", ".timer")
+_RESERVED_DIRECTORIES = ("/dev/", "/proc/", "/sys/", "/var/lib/hafw/")
+
+ServiceCommand = Annotated[str, Field(min_length=1, max_length=4096)]
+
+
+class ServiceConfig(Model):
+    """A program on the gateways, with the files that each revision carries for it
+    ([manual](services.md)).
+    """
+
+    unit: str | None = Field(
+        None,
+        max_length=128,
+        description="The systemd service that hafw starts and monitors. For `dnsmasq`, `radvd` "
+        "and `wg-quick@INTERFACE`, hafw also knows how to check and reload the files.",
+    )
+    files: list[Annotated[str, Field(max_length=255)]] = Field(
+        [], max_length=FILES_MAX, description="The absolute paths of the service's files."
+    )
+    run_on: Literal["all", "active"] | None = Field(
+        None,
+        description="Whether the service runs on all gateways, or only on the ACTIVE one. The "
+        "default is `active` for dnsmasq and radvd, and `all` otherwise.",
+    )
+    group: Name | None = Field(
+        None,
+        description="The group whose gateways run the service. The default is all groups. A "
+        "service that runs on the ACTIVE gateway needs this key if there are several groups.",
+    )
+    check: ServiceCommand | None = Field(
+        None,
+        description="A command that tests new files before they are installed. The files are "
+        "under `$HAFW_ROOT`, and `$HAFW_FILE` is the first of them.",
+    )
+    reload: ServiceCommand | None = Field(
+        None,
+        description="A command that makes the service use its new files. The default is to reload "
+        "the unit, or to restart a unit that cannot reload.",
+    )
+    status: ServiceCommand | None = Field(
+        None, description="A command that exits with 0 while the service works."
+    )
+    timeout_s: float = Field(
+        20.0, ge=0.1, le=30, description="The time limit of a command, a start or a reload."
+    )
+    weight: int = Field(
+        CHECK_WEIGHT,
+        ge=0,
+        le=1000,
+        description="How serious a failure of this service is, when hafw compares the gateways' "
+        "faults. With 0, a failure is reported but moves no group.",
+    )
+
+    @property
+    def unit_name(self) -> str:
+        """The unit's full name, or "" without a unit."""
+        return "" if self.unit is None else self.unit.removesuffix(".service") + ".service"
+
+    @property
+    def tunnel(self) -> str:
+        """The interface of a wg-quick unit, or ""."""
+        template, _, instance = self.unit_name.removesuffix(".service").partition("@")
+        return instance if template == "wg-quick" else ""
+
+    @property
+    def tunnel_file(self) -> str:
+        """The file that a wg-quick unit reads."""
+        return f"/etc/wireguard/{self.tunnel}.conf"
+
+    @property
+    def program(self) -> str:
+        """The program if hafw knows it: "dnsmasq", "radvd" or "wireguard". Otherwise ""."""
+        if self.tunnel:
+            return "wireguard"
+        name = self.unit_name.removesuffix(".service")
+        return name if name in ("dnsmasq", "radvd") else ""
+
+    @property
+    def is_active_only(self) -> bool:
+        """True if the service runs only on its group's ACTIVE gateway."""
+        if self.run_on is None:
+            return self.program in ("dnsmasq", "radvd")
+        return self.run_on == "active"
+
+    @model_validator(mode="after")
+    def _check_constraints(self) -> Self:
+        """Check the unit's name, the paths and the commands."""
+        problems = []
+        if self.unit is None:
+            if not self.files:
+                problems.append(Violation("", "a service needs a `unit`, `files` or both"))
+        elif not re.fullmatch(_UNIT, self.unit_name) or self.unit.endswith(_OTHER_UNIT_TYPES):
+            message = "must be the name of a systemd service, such as dnsmasq or wg-quick@wg0"
+            problems.append(Violation("unit", message))
+        elif re.match(r"hafwd\.|hafw-(boot\.|lease@)", self.unit_name):
+            problems.append(Violation("unit", "must not be one of hafw's own units"))
+        elif self.tunnel and self.tunnel_file not in self.files:
+            problems.append(Violation("unit", f"needs {self.tunnel_file} in `files`"))
+        for index, path in enumerate(self.files):
+            if message := _path_problem(path):
+                problems.append(Violation(f"files.{index}", message))
+        for key in ("check", "reload", "status"):
+            if "\0" in (getattr(self, key) or ""):
+                problems.append(Violation(key, "must not contain a NUL character"))
+        raise_problems(problems)
+        return self
+
+
+def _path_problem(path: str) -> str:
+    """Return why a service cannot have this path, or ""."""
+    if not (path.startswith("/") and path.isprintable()):
+        return "must be an absolute path"
+    if path.endswith("/") or set(path) & set("*?["):
+        return "must name one file; list each file of a directory"
+    if path != posixpath.normpath(path) or "//" in path:
+        return "must be written without //, /./ and /../"
+    for directory in _RESERVED_DIRECTORIES:
+        if path.startswith(directory):
+            return f"must not be in {directory}"
+    if re.fullmatch(r"/etc/hafw/(cluster\.yaml|policy\.yaml|.*/(lease|raft|sync)\.key)", path):
+        return "must not be one of hafw's own files"
+    return ""

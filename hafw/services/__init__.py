@@ -1,0 +1,1 @@
+"""The `services` of cluster.yaml: their files, and the programs that read them."""
