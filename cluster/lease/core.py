@@ -374,7 +374,10 @@ class LeaseCore:
             groups=event.groups,
             damping=event.damping,
             files_digest=event.files_digest,
+            pledges=event.pledges or self.params.pledges,
         )
+        if self._pledges is not None and event.pledges is not None:
+            self._pledges.configure(event.pledges)
         effects: list[Effect] = []
         for index in sorted(self.groups.keys() - wanted.keys()):
             self._removed[index] = group = self.groups.pop(index)

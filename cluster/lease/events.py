@@ -124,6 +124,8 @@ class PledgeParams(msgspec.Struct, frozen=True):
     """How long a stopping node with a pledged vote waits to see whether its gateway stops too."""
     partner: int = 0
     """The gateway with which this one may fall back to the two-node rules, or 0 (ADR 0059)."""
+    needed_ns_max: int = 30_000 * NS_PER_MS
+    """What replaces `leave_ns_max` while the last gateway would stop without that vote."""
 
 
 class VoterRecord(msgspec.Struct, frozen=True):
@@ -436,6 +438,8 @@ class Reconfigured(msgspec.Struct, frozen=True):
     damping: DampingParams | None
     files_digest: int
     faults: OwnFaults
+    pledges: PledgeParams | None = None
+    """None if the settings for pledged votes stay as they are."""
 
 
 class UnreadableDatagram(msgspec.Struct, frozen=True):

@@ -35,6 +35,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
+from cluster.lease.absence import AbsenceTimers
 from cluster.lease.acceptor import Acceptor
 from cluster.lease.events import Effect, LogEvent, PledgeParams, PledgeRecord
 from cluster.lease.group import GroupCore
@@ -46,6 +47,8 @@ from hafw.human import make_epoch
 
 VOTER_COUNTS = (2, 3)
 """The sizes of the voter sets in which a gateway and one pledge are a majority."""
+REDUNDANT_VOTERS = 3
+"""With fewer voters present, a majority survives no loss, and so a pledge is wanted."""
 
 
 class Pledges:
@@ -79,8 +82,9 @@ class Pledges:
         """When the grants from before this node's pledge end, or 0 once they have ended."""
         self._leases_end_ns = view.votes_from_ns if stored.term > 1 else 0
         """When the leases of earlier terms end, or 0 once they have ended."""
-        self._overdue_ns = dict.fromkeys(view.peers, now_ns + params.absent_ns)
-        """When each peer will have been absent for too long."""
+        self._absences = AbsenceTimers(params.absent_ns, now_ns)
+        self._last_partner = params.partner
+        """The partner, also after the fallback was turned off: a survivor must keep forwarding."""
         self._leaving_ns: int | None = None
         self._review_ns = now_ns
         self._drop_outdated()
@@ -91,6 +95,12 @@ class Pledges:
     def wake(self) -> None:
         """Make the next tick review the pledges. Otherwise that happens once per heartbeat."""
         self._review_ns = 0
+
+    def configure(self, params: PledgeParams) -> None:
+        """Turn the fallback on or off. Pledges are still made and ended only by the rules."""
+        self._params = params
+        self._last_partner = params.partner or self._last_partner
+        self.wake()
 
     def tick(self, now_ns: int) -> list[Effect]:
         """Take the next step, and return the changes to log. `VoterChange` writes the file."""
@@ -153,9 +163,10 @@ class Pledges:
         """Return True if a stopping node has handed over what the others need, or time is up."""
         view = self._view
         since_ns = self._leaving_ns
-        if since_ns is None or now_ns >= since_ns + self._params.leave_ns_max:
+        if since_ns is None or not (self._is_enabled() and view.may_renew(now_ns)):
             return True
-        if not (self._is_enabled() and view.may_vote(now_ns)):
+        staying = [peer for peer in self._contacts(now_ns) if not peer.pledge.leaving]
+        if now_ns >= since_ns + self._longest_stay_ns(staying):
             return True
         is_writing = self._wanted != self._voters.record.pledge
         if is_writing or self._leases_end_ns:
@@ -163,7 +174,6 @@ class Pledges:
         lingers = now_ns < since_ns + self._params.linger_ns
         if self._pledged_to and lingers and view.alive(self._pledged_to, now_ns):
             return False  # If the whole cluster is stopping, the pledge is about to come back.
-        staying = [peer for peer in self._contacts(now_ns) if not peer.pledge.leaving]
         if not any(_is_able(peer) or _is_active(peer) for peer in staying):
             return True
         # Of two nodes that stop at once, at least one learns of the other by waiting for this.
@@ -173,6 +183,17 @@ class Pledges:
             return any(peer.pledge.needs_no_vote for peer in asking)
         free = [peer for peer in staying if _votes(peer) and peer.pledge.to != self._own]
         return len(free) >= view.majority or not any(map(_is_able, staying))
+
+    def _longest_stay_ns(self, staying: list[PeerView]) -> int:
+        """Return how long this stopping node waits: long only if its exit would stop a gateway."""
+        free = [peer for peer in staying if _votes(peer) and peer.pledge.to != self._own]
+        if len(free) >= self._view.majority or any(peer.pledge.sole for peer in staying):
+            return self._params.leave_ns_max
+        for peer in staying:
+            can_help = peer.pledge.to in (0, self._own) and self._pledged_to in (0, peer.node_id)
+            if can_help and (_is_able(peer) or _is_active(peer)):
+                return self._params.needed_ns_max
+        return self._params.leave_ns_max
 
     # ---- facts --------------------------------------------------------------------------------
 
@@ -218,13 +239,18 @@ class Pledges:
     def _observe(self, contacts: list[PeerView], present: list[PeerView], now_ns: int) -> None:
         """Record when the voters were last present, and whether all nodes allow pledges."""
         view = self._view
-        for peer in present:
-            self._overdue_ns[peer.node_id] = now_ns + self._params.absent_ns
+        others = set(view.voters.members) - {self._own} if view.is_voter else set()
+        self._absences.update(others, {peer.node_id for peer in present}, now_ns)
         for peer in contacts:
             orders = (group.order for group in view.params.groups)
             if peer.pledge.leaving and any(peer.node_id in order for order in orders):
-                self._overdue_ns[peer.node_id] = now_ns + self._params.reboot_ns
+                self._absences.allow(peer.node_id, self._params.reboot_ns)
         agreed = self._wanted.agreed or len(contacts) + 1 == len(view.voters.members)
+        for peer in contacts:
+            if _vouches(peer):
+                agreed = True
+                if peer.pledge.sole:
+                    self._absences.stop_waiting()
         agreed = agreed and self._params.enabled and self._peers_are_willing()
         if agreed != self._wanted.agreed and view.is_voter:
             self._voters.store_pledge(replace(self._wanted, agreed=agreed))
@@ -237,7 +263,7 @@ class Pledges:
         """Make this node vote by its present state."""
         view = self._view
         view.pledge = self._report()
-        if not (view.pledge.paired and view.pledge.to == self._params.partner):
+        if not (view.pledge.paired and view.pledge.to == self._last_partner):
             view.pair = None
         elif view.pair is None:
             view.pair = PeerSilenceTimer(view.params, now_ns)
@@ -304,11 +330,11 @@ class Pledges:
                 view.voters_lost = False  # Rule 7.
                 self._store(self._wanted)
         staying = [peer for peer in contacts if _votes(peer) and not peer.pledge.leaving]
-        sees_all = len(staying) + 1 == len(view.voters.members) and not view.stopping
+        sees_all = len(staying) + 1 >= REDUNDANT_VOTERS and not view.stopping
         objects = sees_all or not (self._is_enabled() and self._voters.is_stable)
         self._wants_back = bool(self._pledged_to) and objects and not view.stopping
         if not objects:
-            self._pledge_in_return(contacts, now_ns)
+            self._pledge_in_return(contacts)
         if not self._may_pledge():
             return
         for peer in contacts:
@@ -369,7 +395,7 @@ class Pledges:
             self._end_term(self._term)
         self._enter_stored_term(now_ns)
         is_ending = self._wanted.term > self._term
-        wants = not is_ending and self._wants_pledge(contacts, present, now_ns)
+        wants = not is_ending and self._wants_pledge(contacts, present)
         if wants != self._wanted.asks:
             self._store(replace(self._wanted, asks=wants))
         self._asks = wants and (
@@ -447,25 +473,22 @@ class Pledges:
         holds = any(acceptor.running_for(now_ns) == self._own for acceptor in self._acceptors)
         return now_ns >= self._view.votes_from_ns and not holds
 
-    def _wants_pledge(
-        self, contacts: list[PeerView], present: list[PeerView], now_ns: int
-    ) -> bool:
+    def _wants_pledge(self, contacts: list[PeerView], present: list[PeerView]) -> bool:
         """Return True if this node should be the sole voter."""
         view = self._view
         if self._wanted.forced:
             return True
         if self._wanted.to:
             return self._wants_pair(contacts, present)
-        if self._holds_wrong_pledge(present, now_ns):
+        if self._holds_wrong_pledge(present):
             return False
-        absent = set(view.voters.members) - {self._own} - {peer.node_id for peer in present}
-        if not absent or view.stopping or view.voters_lost:
+        if len(present) + 1 >= REDUNDANT_VOTERS or view.stopping or view.voters_lost:
             return False
         if not (self._is_enabled() and self._voters.is_stable and self._is_preferred(contacts)):
             return False
         if any(peer.pledge.wants_back for peer in present):
             return False
-        is_overdue = any(now_ns >= self._overdue_ns.get(node, 0) for node in absent)
+        is_overdue = len(view.voters.members) < REDUNDANT_VOTERS or self._absences.wait_is_over()
         return self._is_sole() or is_overdue or self._is_urgent(contacts, present)
 
     def _is_preferred(self, contacts: list[PeerView]) -> bool:
@@ -489,10 +512,16 @@ class Pledges:
         """Return True if ending the term costs no lease, and can help another node."""
         view = self._view
         if view.stopping:
-            return any(peer.node_id == self._giver or _is_able(peer) for peer in contacts)
+            is_heard = any(peer.node_id == self._giver or _is_able(peer) for peer in contacts)
+            return is_heard and self._has_other_candidate()
         # A voter that has restarted grants only an epoch of its own era.
         can_claim = view.may_vote(now_ns) and view.era_wanted <= view.era
         return can_claim and len(present) + 1 >= view.majority
+
+    def _has_other_candidate(self) -> bool:
+        """Return True if another voter, present or not, could ever hold a group."""
+        others = set(self._view.voters.members) - {self._own}
+        return any(others.intersection(group.order) for group in self._view.params.groups)
 
     def _is_overruled(self, contacts: list[PeerView], present: list[PeerView]) -> bool:
         """Return True if an emergency is over, or an operator has replaced this sole voter."""
@@ -526,18 +555,18 @@ class Pledges:
                 return peer if self._is_present(peer) else None
         return None
 
-    def _is_witness_overdue(self, now_ns: int) -> bool:
-        """Return True if the voter beside the two gateways has been absent for too long."""
+    def _is_witness_overdue(self) -> bool:
+        """Return True if the witness has been absent for too long, or is no longer a voter."""
         others = set(self._view.voters.members) - {self._own, self._params.partner}
-        return any(now_ns >= self._overdue_ns.get(node, 0) for node in others)
+        return all(map(self._absences.is_overdue, others))
 
-    def _holds_wrong_pledge(self, present: list[PeerView], now_ns: int) -> bool:
+    def _holds_wrong_pledge(self, present: list[PeerView]) -> bool:
         """Return True if the lost witness's pledge must make way for that of the partner."""
         if self._giver in (0, self._params.partner) or self._willing_partner(present) is None:
             return False
-        return self._is_witness_overdue(now_ns)
+        return self._is_witness_overdue()
 
-    def _pledge_in_return(self, contacts: list[PeerView], now_ns: int) -> None:
+    def _pledge_in_return(self, contacts: list[PeerView]) -> None:
         """Pledge this sole voter's vote to the partner whose pledge it counts, if that asks."""
         partner = self._willing_partner(contacts)
         wanted = self._wanted
@@ -546,7 +575,7 @@ class Pledges:
         if wanted != self._voters.record.pledge or self._voters.is_writing or self._view.stopping:
             return
         report = partner.pledge
-        if self._asks and report.asks and report.term and self._is_witness_overdue(now_ns):
+        if self._asks and report.asks and report.term and self._is_witness_overdue():
             self._store(replace(wanted, to=partner.node_id, to_term=report.term))
 
     def _wants_pair(self, contacts: list[PeerView], present: list[PeerView]) -> bool:
@@ -570,6 +599,11 @@ class Pledges:
 def _votes(peer: PeerView) -> bool:
     """Return True if the peer's last heartbeat says that it votes."""
     return peer.beat is not None and peer.beat.votes
+
+
+def _vouches(peer: PeerView) -> bool:
+    """Return True if the peer asks for a pledge, and so knows that all voters allow pledges."""
+    return peer.pledge.asks and not peer.pledge.forced
 
 
 def _is_able(peer: PeerView) -> bool:

@@ -391,7 +391,7 @@ class Leased:
                 self._upstream.turn(begun_ns),
             )
             faults = _own_faults(self._seen)
-        event = Reconfigured(plan.groups, plan.damping, plan.files_digest, faults)
+        event = Reconfigured(plan.groups, plan.damping, plan.files_digest, faults, plan.pledges)
         self._execute(self._core.handle(event, now_ns=now_boottime_ns()))
         self._budget.configure(self._core.params)
         took_ms = round((now_boottime_ns() - begun_ns) / NS_PER_MS, 2)

@@ -16,7 +16,7 @@ import msgspec
 from cluster.blocking_calls import BlockingCallExecutor
 from cluster.health.needs import ConnectedNetwork, ForwardingRequirements, connected_networks
 from cluster.health.upstream import UpstreamPlan, plan_checks
-from cluster.lease.events import DampingParams, GroupParams, LeaseParams
+from cluster.lease.events import DampingParams, GroupParams, LeaseParams, PledgeParams
 from cluster.leased.heartbeat_paths import PathPlan, plan_paths
 from hafw.attraction import group_interfaces, node_methods
 from hafw.config.inherited import decode_cluster
@@ -59,6 +59,7 @@ class LeasedPlan(msgspec.Struct, frozen=True):
     """The groups whose role hafw-roled follows."""
     balanced: dict[int, tuple[list[str], list[int]]]
     """The segments with VIPs and the candidates' ids of each active-active group."""
+    pledges: PledgeParams | None = None
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeasedPlan:
@@ -86,6 +87,7 @@ class LeasedPlan(msgspec.Struct, frozen=True):
             },
             groups=params.groups,
             damping=params.damping,
+            pledges=params.pledges,
             files_digest=params.files_digest,
             paths=plan_paths(config, node_name),
             checks=plan_checks(config, node_name),

@@ -327,17 +327,23 @@ def _pledge_conditions(core: LeaseCore, now_ns: int) -> Iterator[Condition]:
     reports = {peer.node_id: peer.pledge for peer in view.alive_peers(now_ns)}
     reports[core.params.node_id] = view.pledge
     paired = {node for node, report in reports.items() if report.paired and report.falls_back}
+    has_both_voters = len(view.voters.members) == 2 and reports.keys() >= set(view.voters.members)
+    sole_voter = leased.TWO_VOTERS if has_both_voters else leased.SOLE_VOTER
+    if view.pledge.paired and view.pair is not None and core.params.node_id not in paired:
+        # The key is gone, but the rules last until the partner returns or this process ends.
+        pair = sorted((core.params.node_id, view.pledge.to))
+        yield leased.TWO_NODE_FALLBACK(peers=map(label, pair))
     for node, report in reports.items():
         if node in paired:
             if report.to in reports.keys() - paired:
-                yield leased.SOLE_VOTER(peer=label(node))  # Its partner would not take over.
+                yield sole_voter(peer=label(node))  # Its partner would not take over.
             elif node == min(paired):
                 yield leased.TWO_NODE_FALLBACK(peers=map(label, sorted((node, report.to))))
             continue
         # A pledge that is being given back binds its voter for up to one more lease.
         is_returning = not report.term and any(other.to == node for other in reports.values())
         if report.needs_no_vote or (is_returning and not report.to):
-            kind = leased.RUNS_ALONE if report.forced else leased.SOLE_VOTER
+            kind = leased.RUNS_ALONE if report.forced else sole_voter
             yield kind(peer=label(node))
         if report.to and report.to not in reports:
             yield leased.VOTE_PLEDGED(observer=label(node), peer=label(report.to))

@@ -123,6 +123,12 @@ SOLE_VOTER = Kind(
     "if {peer} fails",
     "start or replace the absent node; full voting then returns by itself",
 )
+TWO_VOTERS = Kind(
+    "two_voters",
+    NOTE,
+    "there are only two voters, so {peer} may forward without the other one; no gateway takes "
+    "over by itself if {peer} fails",
+)
 RUNS_ALONE = Kind(
     "runs_alone",
     WARNING,

@@ -129,7 +129,7 @@ RULES: dict[str, Rule] = {
     "lease.announce_interval_s": _AT_START,
     "lease.alone_after_s": _AT_START,
     "lease.strict_majority": _AT_START,
-    "lease.two_node_fallback": _AT_START,
+    "lease.two_node_fallback": _LIVE,
     "sync.port": _APART,
     "sync.snapshot_port": _APART,
     "sync.multicast": _AT_START,

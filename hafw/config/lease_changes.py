@@ -26,7 +26,7 @@ def fixed_settings(config: ClusterConfig) -> dict[str, bytes]:
     parts: dict[str, object] = {
         "name": config.name,
         "quorum": config.quorum,
-        "lease": config.lease,
+        "lease": config.lease.model_copy(update={"two_node_fallback": False}),
         "sync.beacon_ms": config.sync.beacon_ms,
         "cpus": config.cpus,
         "nodes": {name: (node.id, node.role) for name, node in config.nodes.items()},

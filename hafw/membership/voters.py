@@ -76,7 +76,9 @@ def redundancy_warning(members: list[int]) -> str:
         return ""
     if len(members) == 1:
         return "a single voter is left: its loss leaves no node ACTIVE, until one is added"
-    return "two voters are left: the loss of either leaves no node ACTIVE, until one is added"
+    return (
+        "two voters are left: no gateway takes over by majority after a crash, until one is added"
+    )
 
 
 def describe_change(leased: LeasedStatus | None, member: ClusterMember) -> str:

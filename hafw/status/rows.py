@@ -351,7 +351,12 @@ def add_leased(
         name = config.node_name(peer.node_id)
         tables["peers"].append(_peer_row(node, name, peer, member_state(raft, name)))
         tables["links"] += [_link_row(node, name, link) for link in peer.links]
-    alarms = received(leased.alarms, leased.conditions, FROM_LEASED)
+    alarms = []
+    for condition in received(leased.alarms, leased.conditions, FROM_LEASED):
+        if condition.severity is Severity.NOTE:
+            tables["notes"].append(note_row(node, "leased", condition))
+        else:
+            alarms.append(condition)
     add_counters_and_alarms(tables, node, "leased", leased.counters, alarms)
 
 

@@ -142,7 +142,7 @@ def test_a_single_voter_is_left_by_force_alone_and_two_are_said_to_be_few():
     forced = member(agreed(FOUNDED, SetVotes("wit", "no", forced=True)), "wit")
     assert change_problem(status, forced, add=False) == ""
     assert redundancy_warning([1, 2, 9]) == ""
-    assert "the loss of either leaves no node ACTIVE" in redundancy_warning([1, 9])
+    assert "no gateway takes over by majority" in redundancy_warning([1, 9])
 
 
 def test_nothing_is_moved_to_who_rests_or_is_not_to_vote():
