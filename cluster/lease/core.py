@@ -65,6 +65,7 @@ from cluster.lease.events import (
     VotersPersisted,
 )
 from cluster.lease.group import GroupCore
+from cluster.lease.lockout import LockoutWatch
 from cluster.lease.move_requests import MoveRouter
 from cluster.lease.pledges import Pledges
 from cluster.lease.session import SessionTable, SessionVerdict
@@ -166,6 +167,7 @@ class LeaseCore:
         self._asks = MoveRouter(self.view, self.groups)
         self.steady = SteadyState(self.view, self.groups, self.voters, self._asks)
         self.stalls = StallWatch(self.view, self.groups)
+        self.lockout = LockoutWatch(self.view, self.groups)
 
     # ---- the machine --------------------------------------------------------------------------
 
@@ -516,7 +518,10 @@ class LeaseCore:
             view.pace.immediately(now_ns)
         if verdict is not SessionVerdict.ACT:
             view.counters["unproven" if verdict is SessionVerdict.HELLO else verdict.value] += 1
+            if verdict is SessionVerdict.RETIRED:
+                self.lockout.on_retired(sender, now_ns)
             return []
+        self.lockout.on_envelope(sender, envelope, now_ns)
         peer = view.peers[sender]
         effects: list[Effect] = []
         if peer.session != envelope.session:

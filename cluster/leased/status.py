@@ -263,6 +263,10 @@ def _conditions(core: LeaseCore, now_ns: int, delay: LoopDelay) -> Iterator[Cond
     )
     if core.duplicate_id_ns is not None and now_ns - core.duplicate_id_ns < _DUPLICATE_ID_NS:
         yield leased.DUPLICATE_NODE(peer=params.label(params.node_id))
+    for node in core.lockout.locked_out(now_ns):
+        yield leased.LOCKED_OUT(peer=params.label(node))
+    if core.lockout.should_restart(now_ns):
+        yield leased.LOCKOUT_ENDING()
     for peer in view.alive_peers(now_ns):
         if peer.beat is not None and not view.credible(peer.beat.era):
             name = params.label(peer.node_id)

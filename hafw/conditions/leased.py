@@ -54,6 +54,17 @@ DUPLICATE_NODE = Kind(
     FAILURE,
     "another machine runs as {peer}: stop one of the two at once, or there may be a split brain",
 )
+LOCKED_OUT = Kind(
+    "locked_out",
+    FAILURE,
+    "the heartbeats of {peer} are ignored, because another machine has started as {peer}",
+    "switch the other machine off; if this lasts, on {peer}: `systemctl restart hafwd`",
+)
+LOCKOUT_ENDING = Kind(
+    "lockout_ending",
+    NOTE,
+    "the other machine with this node's id is gone, so hafwd restarts its daemons to rejoin",
+)
 HEARTBEAT_VERSION_DIFFERS = Kind(
     "heartbeat_version_differs",
     FAILURE,

@@ -9,15 +9,18 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import assert_never
 
 import structlog
 
+from hafw.clients.client import LocalClient, Unavailable
 from hafw.conditions import Condition
+from hafw.conditions.leased import LOCKOUT_ENDING
 from hafw.config.cpus import CpuPlan
 from hafw.config.model import ClusterConfig
 from hafw.node.processes import Processes
-from hafw.node.runtime.component import NextPass, Reconciler
+from hafw.node.runtime.component import LeasedPolled, NextPass, NodeEvent, Reconciler
 from hafw.node.supervisor import (
     AuxiliaryTimers,
     ChildAnswered,
@@ -36,6 +39,9 @@ from hafw.node.supervisor import (
 )
 from hafw.paths import NodePaths
 from hafw.process.instance import running_pid
+
+STOP_POLL_S = 1.0
+"""How often a hafw-leased that is slow to stop is asked whether it still works."""
 
 
 class Children(Reconciler):
@@ -59,6 +65,7 @@ class Children(Reconciler):
     ) -> None:
         super().__init__()
         self._log = log
+        self._paths = paths
         self._main = tuple(commands)
         self._commands = dict(commands)
         self._supervisor = Supervisor(self._main)
@@ -111,7 +118,24 @@ class Children(Reconciler):
     async def stop_all(self) -> None:
         """Stop all daemons in order, and wait until that is done."""
         self._submit(StopAll())
-        await self._all_stopped.wait()
+        while True:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._all_stopped.wait(), STOP_POLL_S)
+                return
+            if "leased" in self._signalled:
+                status = await LocalClient(self._paths).ask_leased_async()
+                if not isinstance(status, Unavailable):
+                    self.record_answer("leased")
+
+    def on_event(self, event: NodeEvent) -> None:
+        """Restart the main daemons if the peers refuse them (`cluster.lease.lockout`)."""
+        if not isinstance(event, LeasedPolled) or event.status is None:
+            return
+        codes = {condition.code for condition in event.status.conditions}
+        if LOCKOUT_ENDING.code in codes and "leased" not in self._signalled:
+            self._log.warning("restarted_after_lockout")
+            for name in self._main:
+                self.restart(name)
 
     def record_answer(self, name: str) -> None:
         """Note that a daemon has answered a status request, so it does not hang."""

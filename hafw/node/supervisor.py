@@ -15,7 +15,8 @@ afterwards. It raises an alarm once it has not answered for 5 s.
 
 Stopping signals the main children one after the other, in the given order, and kills those that
 are left after `STOP_S`. hafw-leased is first: it hands its leases over, for which hafw-syncd must
-still run. Then the auxiliary children (acctd, classd, roled) are signalled together, each with its
+still run. It may wait for a slow disk, so it gets up to `HANDOVER_S_MAX` while it answers.
+Then the auxiliary children (acctd, classd, roled) are signalled together, each with its
 own `AuxiliaryTimers`.
 
 Invariant: at most one process of a name is believed to run, and `StartChild` is only emitted for a
@@ -39,6 +40,8 @@ WELL_S = 10.0
 SILENT_ALARM_S = 5.0
 STOP_S = 5.0
 """The time from the request to stop until SIGKILL, for all main children together."""
+HANDOVER_S_MAX = 35.0
+"""The longest stop of hafw-leased. It exceeds `PledgeParams.needed_ns_max`."""
 NEXT_STOP_S = 2.5
 """How long a shutdown waits for one main child before it signals the others as well."""
 
@@ -168,6 +171,7 @@ class _Child(msgspec.Struct):
     up_since: float = 0.0
     start_at: float = 0.0
     answered_at: float = 0.0
+    terminated_at: float = 0.0
     kill_at: float | None = None
     give_up_at: float | None = None
     """When a shutdown stops waiting for the child; None once that time has passed."""
@@ -242,7 +246,10 @@ class Supervisor:
 
     def answered(self, name: str, *, now: float) -> None:
         """Note that a child has answered a status request. This never leads to an effect."""
-        self._children[name].answered_at = now
+        child = self._children[name]
+        child.answered_at = now
+        if name == "leased" and child.kill_at is not None:
+            child.kill_at = min(now + STOP_S, child.terminated_at + HANDOVER_S_MAX)
 
     def tick(self, *, now: float) -> list[Effect]:
         """Return the starts and signals that are due by `now`."""
@@ -322,6 +329,7 @@ class Supervisor:
         """Move a running child to STOPPING, set its timers, and return its SIGTERM."""
         assert child.pid is not None
         child.state = ChildState.STOPPING
+        child.terminated_at = now
         if timers := child.auxiliary:
             child.kill_at = None if timers.kill_after_s is None else now + timers.kill_after_s
             child.give_up_at = now + timers.give_up_after_s

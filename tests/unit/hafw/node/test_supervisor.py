@@ -3,9 +3,11 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cluster.lease.events import PledgeParams
 from hafw.node.supervisor import (
     BACKOFF_S_MAX,
     BACKOFF_S_MIN,
+    HANDOVER_S_MAX,
     NEXT_STOP_S,
     SILENT_ALARM_S,
     STOP_S,
@@ -153,6 +155,15 @@ def test_stop_does_not_wait_for_a_leased_that_hangs():
         SignalChild("leased", 10, kill=True),
         SignalChild("syncd", 20, kill=True),
     ]
+
+
+def test_stop_waits_longer_for_a_leased_that_answers():
+    core = running()
+    core.handle(StopAll(), now=0)
+    kill = SignalChild("leased", 10, kill=True)
+    killed = [now for now in range(60) if kill in core.handle(ChildAnswered("leased"), now=now)]
+    assert killed == [HANDOVER_S_MAX]
+    assert PledgeParams(True, 1, 1).needed_ns_max < HANDOVER_S_MAX * 1e9
 
 
 def test_stop_waits_for_a_start_that_is_under_way():
