@@ -535,7 +535,7 @@ def _force_away(scope: Scope, member: ClusterMember, state: State, held: list[st
     from hafw.cli.group import request_move
     from hafw.cli.status import collect
     from hafw.clients import api
-    from hafw.status.departure import held_by, move_refusal
+    from hafw.status.departure import forwarding_refusal, held_by
 
     if held:
         time.sleep(DRAIN_KNOWN_S)
@@ -546,7 +546,7 @@ def _force_away(scope: Scope, member: ClusterMember, state: State, held: list[st
         usable = {row["peer"] for row in document["peers"] if row["alive"]} | set(scope.nodes)
         usable &= {other.name for other in state.members if other.state == "online"}
         targets = [name for name in group.ranked if name in usable and name != member.name]
-        if targets and all(move_refusal(document, group.name, name) for name in targets):
+        if targets and all(forwarding_refusal(document, group.name, name) for name in targets):
             request_move(scope, ask_raft(scope)[0], api.Move(group.name, targets[0], SYNCED_S))
 
 

@@ -113,6 +113,29 @@ MTUS_DIFFER = Kind(
     "set the same MTU on {peer} and {other}, with `ip link set INTERFACE mtu N` and in the "
     "network configuration",
 )
+WIREGUARD_DIFFERS = Kind(
+    "wireguard_differs",
+    WARNING,
+    "the WireGuard tunnel {device} differs between {peer} and {other} in its {what}",
+    "compare `wg show` on both; to keep them equal, list the tunnel's file in cluster.yaml "
+    "(services)",
+    extra=["group"],
+    follows=[Follows("service_failed", node="node")],
+)
+PORTS_NOT_LISTENING = Kind(
+    "ports_not_listening",
+    WARNING,
+    "{peer} does not listen on {what}[ and {count} more], but {other} does",
+    "on {other}: `ss -tulpn`; start that program on {peer}, or name the port in cluster.yaml "
+    "(may_differ)",
+    follows=[Follows("service_failed", node="node")],
+)
+TIME_ZONES_DIFFER = Kind(
+    "time_zones_differ",
+    WARNING,
+    "{peer} has a different time zone ({what}) than {other} ({text})",
+    "set the same zone with `timedatectl set-timezone ZONE`, then run `systemctl reload hafwd`",
+)
 SAME_MAC = Kind(
     "same_mac",
     WARNING,

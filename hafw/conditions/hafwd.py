@@ -8,6 +8,18 @@ from hafw.conditions.model import FAILURE, NOTE, WARNING, Follows, Kind
 
 _WITHOUT_POLICY = Follows("policy_missing", only={"daemon": "leased"}, node="node")
 
+HAFWD_DISABLED = Kind(
+    "hafwd_disabled",
+    WARNING,
+    "hafwd is disabled, so it would not start after a reboot",
+    "on {node}: `systemctl enable hafwd`",
+)
+SCRIPT_MISSING = Kind(
+    "script_missing",
+    FAILURE,
+    "on_role of group {group} needs {file}, which is missing or not executable",
+    "copy the script to {node}, or list it in cluster.yaml (services)",
+)
 CHILD_NOT_ANSWERING = Kind(
     "child_not_answering",
     FAILURE,

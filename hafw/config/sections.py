@@ -696,6 +696,18 @@ class MayDifferConfig(Model):
     sysctls: list[Comparable] = Field(
         [], description="The table sizes and timeouts that may differ."
     )
+    ports: list[Annotated[int, Field(ge=1, le=65535)]] = Field(
+        [],
+        max_length=1024,
+        description="The TCP and UDP ports on which only some gateways need to listen.",
+        exclude_if=operator.not_,
+    )
+    tunnels: list[Name] = Field(
+        [],
+        max_length=1024,
+        description="The entries of `devices` whose WireGuard keys and peers may differ.",
+        exclude_if=operator.not_,
+    )
 
 
 class VoterSet(Model):
@@ -787,7 +799,7 @@ class ClusterSections(Model):
     )
     may_differ: MayDifferConfig = Field(
         MayDifferConfig(),
-        description="Routes and sysctls that may differ between the gateways without a warning.",
+        description="Settings that may differ between the gateways without a warning.",
     )
     notify: dict[Name, ReceiverConfig] = Field(
         default={},

@@ -1,4 +1,4 @@
-"""Find the current ssh logins in the kernel's tables of TCP sockets (/proc/net/tcp)."""
+"""Find ssh logins and listening ports in the kernel's tables of sockets, such as /proc/net/tcp."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import NamedTuple
 SSH_PORT = 22
 _ESTABLISHED = "01"
 _LISTEN = "0A"
+_UNCONNECTED = "07"
 
 
 class Login(NamedTuple):
@@ -47,6 +48,23 @@ def read_tcp_sockets() -> list[TcpSocket]:
         for row in map(str.split, _read_tables())
         if row[3] in (_ESTABLISHED, _LISTEN)
     ]
+
+
+def read_listening_ports(protocol: str) -> set[int]:
+    """Return the ports of "tcp" or "udp" that other machines can reach, in either family."""
+    wanted_state = _LISTEN if protocol == "tcp" else _UNCONNECTED
+    ports = set()
+    for name in (protocol, f"{protocol}6"):
+        with suppress(FileNotFoundError), Path("/proc/thread-self/net", name).open() as table:
+            table.readline()
+            for row in map(str.split, table):
+                if row[3] == wanted_state:
+                    address, port = _parse_endpoint(row[1])
+                    if not address.is_loopback:
+                        ports.add(port)
+                elif protocol == "tcp":
+                    break  # Listeners come first (tcp_get_idx), and a proxy has many connections.
+    return ports
 
 
 def _read_tables() -> list[str]:

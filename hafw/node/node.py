@@ -111,6 +111,7 @@ from hafw.node.runtime.component import (
 )
 from hafw.node.runtime.repair_log import RepairLog
 from hafw.node.self_test import SelfTestDaemon
+from hafw.node.serving import ServingMonitor
 from hafw.node.switch import LEASED_S_MAX, ConfigSwitch, SwitchServices
 from hafw.node.web import WebDaemon
 from hafw.node.web_requests import WebGuard, WebOperations
@@ -208,6 +209,7 @@ class Node:
         add(FlowCleanup(config, switch.old, paths, uplinks.states, log))
         add(GroupDevices(config, name, paths, log, switch.unsettled))
         reporter = add(ReportExchange(config, config_file, name, daemons.raft))
+        add(ServingMonitor(config, paths, policy, reporter, lambda: daemons.leased))
         self._add_segment_upkeep(faults, repairs, reporter)
         relay = add(RaftRelay(config, name, daemons.client, daemons.raft, log))
         generations = self._add_generations(policy, policy_checked, chains)

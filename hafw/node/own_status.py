@@ -197,7 +197,7 @@ class StatusCollector:
             conditions=[*self._components.conditions(), *alarms],
             counters=self._components.counters(),
             drills=self._drills.summary,
-            host=self._reporter.host,
+            host=replace(self._reporter.host, serving=self._reporter.serving),
             heard=self._reporter.peer_reports(),
             traffic=read_traffic(self._config, self._node),
             agreed=self._weights.state,

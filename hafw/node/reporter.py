@@ -23,6 +23,7 @@ from hafw.node.runtime.component import (
 )
 from hafw.status.facts import HostFacts, PeerReportFacts
 from hafw.status.host import HostReader
+from hafw.status.model import Serving
 from hafw.status.peer_report import accept_report
 from hafw.status.report import NodeReport, change_checksum, encode_report
 
@@ -48,6 +49,8 @@ class ReportExchange(Component):
         self._reader = HostReader(config, config_file, node)
         self._host_due = 0.0
         self.host = HostFacts()
+        self.serving: Serving = {}
+        """The latest result of `hafw.node.serving`."""
         self.conntrack_peak = 0
         self.receipts: list[int] = []
         """The receipts of notifications, which go out with the next report."""

@@ -26,6 +26,7 @@ from hafw.status.attraction import (
 from hafw.status.condition_rows import condition_of
 from hafw.status.differences import differences_of
 from hafw.status.model import StatusDocument, StatusTables
+from hafw.status.service_loss import service_loss
 from hafw.status.shares import flows_left
 from hafw.status.verdict import REPORTS_S, find_problems, newest_reports
 
@@ -38,6 +39,14 @@ REACH_S = 20.0
 
 def move_refusal(tables: StatusTables, group: str, target: str) -> str:
     """Return why `target` is known to be a worse gateway for a group than its holder, or ""."""
+    holder = holder_of(tables, group)
+    return forwarding_refusal(tables, group, target) or _lost_service(
+        tables, group, holder, target
+    )
+
+
+def forwarding_refusal(tables: StatusTables, group: str, target: str) -> str:
+    """Return why `target` is known to forward less of a group's traffic than its holder, or ""."""
     if obstacle := move_obstacle(tables, group, target):
         return obstacle
     return _failing_upstream(tables, group, holder_of(tables, group), target)
@@ -60,10 +69,12 @@ def drain_refusal(config: ClusterConfig, tables: StatusTables, node: str) -> str
 def successor_problem(
     config: ClusterConfig, tables: StatusTables, group: str, node: str, successor: str
 ) -> str:
-    """Return why `successor` may not forward all of a group's traffic that `node` can, or ""."""
+    """Return why `successor` may not forward and serve all that `node` does for a group, or ""."""
     if holder_of(tables, group) != successor and (why := move_obstacle(tables, group, successor)):
         return why
     if why := _failing_upstream(tables, group, node, successor):
+        return why
+    if why := _lost_service(tables, group, node, successor):
         return why
     differences = differences_of(newest_reports(tables), successor, node)
     if any(difference.what == "cluster.yaml" for difference in differences):
@@ -77,6 +88,12 @@ def successor_problem(
         if name in config.devices and config.devices[name].group == group:
             return f"{successor} cannot use the device {name}: {unusable[name]}"
     return _cut_segment(config, tables, group, node, successor)
+
+
+def _lost_service(tables: StatusTables, group: str, node: str, successor: str) -> str:
+    """Describe a service that a group would lose by moving from `node` to `successor`."""
+    loss = service_loss(newest_reports(tables), group, successor, node)
+    return f"{loss.cause} ({loss.do})" if loss else ""
 
 
 def _unusable_devices(tables: StatusTables, node: str) -> dict[str, str]:
@@ -190,7 +207,7 @@ class MoveWatch:
         unfit = {row["of"]: row["unfit"] for row in newest_reports(tables)}
         if self._left_at is None:
             self._left_at = now
-        if refusal := move_refusal(tables, self._group, target):
+        if refusal := forwarding_refusal(tables, self._group, target):
             self.failure = f"{gone}, because {refusal}"
         elif now - self._left_at < REPORTS_S:
             return gone

@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from itertools import combinations
 
 import msgspec
@@ -21,6 +22,7 @@ from hafw.status.model import ReportRow
 
 NAMES_MAX = 3
 """The most routes or sysctls that a text names. The rest are only counted."""
+TUNNEL_PARTS = ("key", "port", "peers", "allowed addresses")
 ALIKE = 1.1
 """The ratio up to which two sysctls count as equal. Sizes that the kernel derives from the memory
 differ slightly between equal machines.
@@ -33,8 +35,8 @@ class Difference(msgspec.Struct, frozen=True):
     node: str
     others: tuple[str, ...]
     what: str
-    """``policy``, ``cluster.yaml``, ``routes``, ``sizes``, ``MTU``, or the ``MAC address``, which
-    should differ."""
+    """``policy``, ``cluster.yaml``, ``routes``, ``sizes``, ``MTU``, ``WireGuard``, ``ports``,
+    ``time zone``, or the ``MAC address``, which should differ."""
     text: str
     do: str
     loses: bool = False
@@ -65,6 +67,10 @@ def find_differences(reports: Iterable[ReportRow]) -> list[Difference]:
         *_find_outliers([r for r in gateways if r.get("mtus")], _mtus_key, _same_mtus, "MTU",
               _mtus_condition),
         *_same_macs(rows),
+        *_tunnel_differences(gateways),
+        *_port_differences(gateways),
+        *_find_outliers([row for row in gateways if _time_zone(row)], _time_zone, _never,
+              "time zone", _time_zone_condition),
     ]  # fmt: skip
 
 
@@ -329,3 +335,77 @@ def _mtus_condition(row: ReportRow, usual: ReportRow) -> Condition:
         f"{name} ({row['mtus'][name]}, not {usual['mtus'][name]})" for name in names[:NAMES_MAX]
     )
     return comparison.MTUS_DIFFER(peer=node, other=other, what=pairs, count=len(names[NAMES_MAX:]))
+
+
+# ---- services -----------------------------------------------------------------------------------
+
+
+def _tunnel_differences(gateways: list[ReportRow]) -> Iterator[Difference]:
+    """Yield the differences of each WireGuard tunnel, among the gateways that have it."""
+    owners: dict[str, list[ReportRow]] = {}
+    for row in gateways:
+        for device in row.get("serving", {}).get("wireguard", {}):
+            owners.setdefault(device, []).append(row)
+    for device, rows in owners.items():
+        key = partial(_tunnel_key, device)
+        yield from _find_outliers(
+            rows, key, _never, "WireGuard", partial(_tunnel_condition, device)
+        )
+
+
+def _tunnel_key(device: str, row: ReportRow) -> tuple[str, ...]:
+    """Return the hashes of a node's tunnel, in the order of `TUNNEL_PARTS`."""
+    hashes = row["serving"]["wireguard"][device]["hashes"]
+    return tuple(hashes.get(part, "") for part in TUNNEL_PARTS)
+
+
+def _tunnel_condition(device: str, row: ReportRow, usual: ReportRow) -> Condition:
+    """Return the condition for a node whose tunnel differs from that of `usual`."""
+    hashes = zip(TUNNEL_PARTS, _tunnel_key(device, row), _tunnel_key(device, usual), strict=True)
+    parts = [part for part, own, wanted in hashes if own != wanted]
+    return comparison.WIREGUARD_DIFFERS(
+        peer=row["of"],
+        other=usual["of"],
+        device=device,
+        group=usual["serving"]["wireguard"][device]["group"],
+        what=" and ".join(parts),
+    )
+
+
+def _port_differences(gateways: list[ReportRow]) -> Iterator[Difference]:
+    """Yield a difference for each gateway that lacks a server which another gateway has."""
+    rows = [row for row in gateways if "ports" in row.get("serving", {})]
+    for row in rows:
+        for other in rows:
+            if missing := _missing_ports(row, other):
+                condition = comparison.PORTS_NOT_LISTENING(
+                    peer=row["of"],
+                    other=other["of"],
+                    what=", ".join(missing[:NAMES_MAX]),
+                    count=len(missing[NAMES_MAX:]),
+                )
+                yield _difference(row["of"], (other["of"],), "ports", condition, loses=False)
+                break
+
+
+def _missing_ports(row: ReportRow, other: ReportRow) -> list[str]:
+    """Return the ports of `other` that a node lacks, except those that may follow the role."""
+    if row["policy"] != other["policy"] and not _same_policy(row, other):
+        return []  # A node reports only the ports that its own policy opens.
+    own = row["serving"]
+    theirs = other["serving"]
+    expected = {*own.get("standby_ports", ()), *theirs.get("standby_ports", ())}
+    expected.intersection_update(theirs.get("steady_ports", ()))
+    return sorted(expected.difference(own["ports"]))
+
+
+def _time_zone(row: ReportRow) -> str:
+    """Return a node's offsets from UTC, or "" if it does not report them."""
+    return row.get("serving", {}).get("time_zone", "")
+
+
+def _time_zone_condition(row: ReportRow, usual: ReportRow) -> Condition:
+    """Return the condition for a node whose time zone differs from that of `usual`."""
+    return comparison.TIME_ZONES_DIFFER(
+        peer=row["of"], other=usual["of"], what=_time_zone(row), text=_time_zone(usual)
+    )

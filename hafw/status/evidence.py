@@ -19,9 +19,11 @@ from hafw.conditions import (
     paths,
     self_test,
     status,
+    units,
 )
 from hafw.conditions.model import Kind, accept
 from hafw.config.model import ClusterConfig
+from hafw.status.model import ReportRow
 from hafw.status.report import NodeReport
 
 _PROBES_LOST = (
@@ -40,6 +42,8 @@ ON_SUCCESSOR = (
     hafwd.GROUP_DEVICE_UNUSABLE,
     hafwd.GROUP_DEVICES_CLOSED,
     hafwd.WG_MISSING,
+    hafwd.SCRIPT_MISSING,
+    units.SERVICE_FAILED,
     hafwd.BRIDGE_NETFILTER_ON,
     hafwd.ROUTING_RULE_BYPASSED,
     leased.ERA_FILE_UNWRITABLE,
@@ -80,6 +84,8 @@ class Evidence(msgspec.Struct, frozen=True):
     """The nodes that have more problems than their report has room for."""
     untested: Mapping[str, Sequence[str]] = {}
     """The segments on which nothing shows that a gateway's port passes a virtual MAC."""
+    rows: Sequence[ReportRow] = ()
+    """The same reports as rows, for `hafw.status.service_loss`."""
 
     def of(self, node: str, *kinds: Kind) -> list[Condition]:
         """Return a node's conditions of these kinds."""
@@ -87,7 +93,7 @@ class Evidence(msgspec.Struct, frozen=True):
 
 
 def gather_evidence(
-    reports: Iterable[NodeReport], untested: Mapping[str, Sequence[str]]
+    reports: Iterable[NodeReport], untested: Mapping[str, Sequence[str]], rows: Sequence[ReportRow]
 ) -> Evidence:
     """Collect the evidence from validated reports. An acknowledged warning still counts."""
     conditions = {}
@@ -99,7 +105,7 @@ def gather_evidence(
         underlay[report.node] = report.underlay
         if report.problem_count > len(report.problems):
             incomplete.add(report.node)
-    return Evidence(conditions, underlay, frozenset(incomplete), untested)
+    return Evidence(conditions, underlay, frozenset(incomplete), untested, rows)
 
 
 def concerns(config: ClusterConfig, group: str, condition: Condition) -> bool:
@@ -109,4 +115,12 @@ def concerns(config: ClusterConfig, group: str, condition: Condition) -> bool:
         return device.group == group
     if fields.get("segment") and fields["segment"] not in config.groups[group].segments:
         return False
-    return fields.get("group", "") in ("", group)
+    return counts_for(group, condition)
+
+
+def counts_for(group: str, condition: Condition) -> bool:
+    """Return True unless a condition names only other groups."""
+    groups = condition.fields.get("groups")
+    if isinstance(groups, list):
+        return group in groups
+    return condition.fields.get("group", "") in ("", group)

@@ -10,7 +10,7 @@ from cluster.raft.state import State
 from hafw.attraction.observed import AttractionState
 from hafw.conditions import Condition
 from hafw.ipc.messages import LeasedStatus, PolicyFacts, RaftStatus, SyncdStatus
-from hafw.status.model import DaemonState
+from hafw.status.model import DaemonState, Serving
 from hafw.status.report import LinkEnds, NodeReport, TrafficReport
 
 
@@ -70,6 +70,7 @@ class HostFacts(msgspec.Struct, frozen=True):
     underlay: dict[str, str] = msgspec.field(default_factory=dict)
     tunnels: list[LinkEnds] = msgspec.field(default_factory=list)
     """`underlay` and `tunnels` come from `hafw.status.underlay`."""
+    serving: Serving = {}
 
 
 class PeerReportFacts(msgspec.Struct, frozen=True):

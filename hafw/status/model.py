@@ -544,6 +544,34 @@ class AttractionColumns(TypedDict):
     """By segment, whether a foreign MAC address is proven to pass the port, or is refused."""
 
 
+class TunnelSummary(TypedDict):
+    """The public settings of a group's WireGuard tunnel."""
+
+    group: str
+    """The group that the tunnel follows."""
+    hashes: dict[str, str]
+    """A hash of each of ``key``, ``port``, ``peers`` and ``allowed addresses``."""
+
+
+class Serving(TypedDict, total=False):
+    """What a gateway offers besides forwarding. A key is absent if it is unknown or unused."""
+
+    time_zone: str
+    """The offsets from UTC in winter and in summer."""
+    uses_local_time: bool
+    """True if a rule of the policy depends on the time zone."""
+    ports: list[str]
+    """The ports that the policy opens and that a program listens on, such as ``udp/53``."""
+    steady_ports: list[str]
+    """Those of `ports` that have been in use for several seconds."""
+    standby_ports: list[str]
+    """The ports whose programs are known to run on a BACKUP too."""
+    wireguard: dict[str, TunnelSummary]
+    """The groups' tunnels, by their names under ``devices``."""
+    check_groups: dict[str, list[str]]
+    """The groups of each check that does not count for all groups."""
+
+
 class ReportRow(TypedDict):
     """What one node reports about itself, as received by the node that was asked."""
 
@@ -598,6 +626,8 @@ class ReportRow(TypedDict):
     """The MAC address on each segment and link."""
     mtus: NotRequired[dict[str, int]]
     """The MTU on each segment and link."""
+    serving: NotRequired[Serving]
+    """The listening ports, WireGuard tunnels and time zone, which gateways compare."""
     round_trips_ms: NotRequired[dict[str, float]]
     """The 99th percentile of the last minute's round trips to each reachable peer."""
     distant_voters: NotRequired[list[str]]

@@ -27,6 +27,7 @@ from hafw.config.fields import NAME_PATTERN
 from hafw.config.model import ClusterConfig
 from hafw.config.sections import Comparable, NodeConfig
 from hafw.ipc.untrusted import sanitized
+from hafw.status.model import Serving
 from hafw.status.report import (
     TUNNELS_MAX,
     BalanceReport,
@@ -105,6 +106,7 @@ def accept_report(config: ClusterConfig, sender_id: int, packed: bytes) -> NodeR
             if peer in config.nodes and 0 <= trip_ms < _ROUND_TRIP_MS_MAX
         },
         distant_voters=[peer for peer in report.distant_voters if peer in config.nodes],
+        serving=_serving(config, report.serving) if sender.role == "gateway" else {},
         problem_count=max(report.problem_count, 0),
         endpoints=[peer for peer in report.endpoints if _is_endpoint(config, peer)],
         drills=[drill for drill in report.drills if _is_drill(drill)],
@@ -123,6 +125,18 @@ def _group(group: GroupReport) -> GroupReport:
     """Return a peer's group report with an invalid role or lag cleared."""
     role = group.role if group.role in _GROUP_ROLES else ""
     return replace(group, role=role, lag=_count(group.lag))
+
+
+def _serving(config: ClusterConfig, serving: Serving) -> Serving:
+    """Return what a peer serves, without the tunnels of unknown devices or groups."""
+    if "wireguard" not in serving:
+        return serving
+    known = {
+        name: tunnel
+        for name, tunnel in serving["wireguard"].items()
+        if name in config.devices and tunnel["group"] in config.groups
+    }
+    return {**serving, "wireguard": known}
 
 
 def _count(number: int | None) -> int | None:

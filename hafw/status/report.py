@@ -17,6 +17,7 @@ from hafw.conditions import Condition
 from hafw.conditions.fields import Value
 from hafw.conditions.model import accept, received, without_numbers
 from hafw.ipc.messages import EngineStatus
+from hafw.status.model import Serving
 
 REPORT_BYTES = 8192
 """The largest size of an encoded report. `encode_report` says what is left out to fit."""
@@ -191,6 +192,7 @@ class NodeReport(_Part, frozen=True):
     """The warnings that cluster.yaml hides. They still count for the table ``survival``."""
     round_trips_ms: dict[str, float] = {}
     distant_voters: list[str] = []
+    serving: Serving = {}
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -201,8 +203,8 @@ def encode_report(report: NodeReport) -> bytes:
     """Encode a report in at most `REPORT_BYTES`.
 
     A report that is too long loses the text of its routes first, then the owners of balanced
-    groups, then the reasons in `attraction`, then `underlay`, then problems. Hashes and counts
-    stay.
+    groups, then the reasons in `attraction`, then `underlay`, then `serving`, then problems.
+    Hashes and counts stay.
     """
     packed = _encoder.encode(report)
     if len(packed) > REPORT_BYTES and report.routes is not None:
@@ -219,6 +221,9 @@ def encode_report(report: NodeReport) -> bytes:
         packed = _encoder.encode(report)
     if len(packed) > REPORT_BYTES:
         report = msgspec.structs.replace(report, underlay={})
+        packed = _encoder.encode(report)
+    if len(packed) > REPORT_BYTES:
+        report = msgspec.structs.replace(report, serving={})
         packed = _encoder.encode(report)
     while len(packed) > REPORT_BYTES and report.problems:
         report = msgspec.structs.replace(report, problems=report.problems[:-1])

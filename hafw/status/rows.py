@@ -98,7 +98,7 @@ def build_tables(config: ClusterConfig, facts: NodeFacts) -> StatusTables:
                 for name, group in config.groups.items()
                 for gateway, state in attraction_states(tables, name).items()
             },
-            gather_evidence([own, *current], _untested_ports(config, facts, tables)),
+            gather_evidence([own, *current], _untested_ports(config, facts, tables), reports),
         )
     return tables
 

@@ -12,7 +12,7 @@ node that is no worse than the holder forwards the group afterwards (ADR 0072).
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from typing import NamedTuple
 
 from cluster.lease.burden import EXTENT_BITS
@@ -37,6 +37,7 @@ from hafw.status.evidence import (
     concerns,
 )
 from hafw.status.model import SurvivalRow
+from hafw.status.service_loss import service_loss
 
 _ADD_LINK = "repair or add a link that uses another interface of each gateway"
 
@@ -147,6 +148,7 @@ class _ClusterView:
         evidence: Evidence,
     ) -> None:
         self._evidence = evidence
+        self._service_loss = cache(partial(service_loss, evidence.rows))
         self._network = Connectivity(config, node, leased, evidence)
         self._group_names = {group.index: name for name, group in config.groups.items()}
         self._unable = unable
@@ -341,6 +343,8 @@ class _ClusterView:
             or self._doubtful_segment(group, holder, name)
         ):
             return verdict
+        if service := self._service_loss(self._group_names[group.index], name, holder):
+            return SurvivalVerdict(False, service.cause, do=service.do)
         if verdict := self._reported(group, DOUBTS, holder, name):
             return verdict._replace(unconfirmed=True)
         for node in (name, holder):
@@ -392,6 +396,9 @@ class _ClusterView:
         """Return why none of the candidates is ready to take a group over."""
         for name in candidates:
             if self._is_available(name, index) and (why := self._why_worse(name, index, holder)):
+                service = self._service_loss(self._group_names[index], name, holder)
+                if service and name not in self._unfit:
+                    return SurvivalVerdict(False, service.cause, do=service.do)
                 if why == NO_UPSTREAM:
                     return SurvivalVerdict(False, f"{name} could take over, but {why}")
                 return SurvivalVerdict(False, f"no fit successor: {name} cannot forward ({why})")

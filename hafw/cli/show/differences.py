@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from hafw.conditions import checks, fitness, hafwd, inspection, leased
+from hafw.conditions import checks, fitness, hafwd, inspection, leased, units
 from hafw.status.condition_rows import condition_of
 from hafw.status.differences import differences_of
 from hafw.status.verdict import newest_reports
@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 _CHECKS = (
     checks.CHECK_FAILS.code,
+    units.SERVICE_FAILED.code,
+    hafwd.SCRIPT_MISSING.code,
     leased.UPSTREAM_CHECK_FAILS.code,
     leased.OPTIONAL_SEGMENT_FAULT.code,
     inspection.INSPECTION_BYPASSED.code,

@@ -46,6 +46,15 @@ CALLED_MAX = 200
 """The most peers that one `wg` command contacts."""
 
 
+def wireguard_interfaces() -> list[str]:
+    """Return the names of the machine's WireGuard interfaces. Raises KernelError."""
+    return [
+        device.name
+        for device in read_devices()
+        if device.kind == "wireguard" or (_USERSPACE_SOCKETS / f"{device.name}.sock").exists()
+    ]
+
+
 class TunnelTakeover(Reconciler):
     """The component that takes WireGuard tunnels over together with their group."""
 
@@ -108,16 +117,13 @@ class TunnelTakeover(Reconciler):
     def _wireguard_devices(self) -> list[str]:
         """Return the groups' WireGuard interfaces. Other devices, such as PPP, need no `wg`."""
         try:
-            present = read_devices()
+            present = wireguard_interfaces()
         except HafwError:
             return self._without_wg
         return sorted(
-            device.name
-            for device in present
-            if any(name_matches(names, device.name) for _, names, _ in self._devices)
-            and (
-                device.kind == "wireguard" or (_USERSPACE_SOCKETS / f"{device.name}.sock").exists()
-            )
+            interface
+            for interface in present
+            if any(name_matches(names, interface) for _, names, _ in self._devices)
         )
 
     def _active_groups(self) -> frozenset[int]:

@@ -51,6 +51,7 @@ from hafw.policy.loader.client import (
 )
 from hafw.policy.loader.cut_flows import statements
 from hafw.policy.loader.dry_run import DryRun, policy_queues
+from hafw.policy.loader.host_needs import host_needs
 from hafw.policy.loader.in_place import stateful_names
 from hafw.policy.loader.kernel_state import loaded_marker, send_ruleset
 from hafw.policy.loader.large_sets import restore_large_sets, strip_large_sets, without_large_sets
@@ -152,6 +153,7 @@ def _prepare(
         stateful_names(document, wanted),
         entry_ids(policy),
         refreshed_list_uses(policy),
+        host_needs(policy),
     )
 
 

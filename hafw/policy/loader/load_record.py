@@ -42,6 +42,13 @@ class FlowStatement(msgspec.Struct, frozen=True):
     place: str
 
 
+class HostNeeds(msgspec.Struct, frozen=True):
+    """What a policy expects of the gateway itself. A range is a protocol and two ports."""
+
+    open_ranges: tuple[tuple[str, int, int], ...] = ()
+    uses_local_time: bool = False
+
+
 class LoadedPolicy(msgspec.Struct, frozen=True):
     """The facts about the policy in force that the next load compares itself with.
 
@@ -56,6 +63,7 @@ class LoadedPolicy(msgspec.Struct, frozen=True):
     cut_flows: tuple[str, ...]
     entries: dict[str, str] = {}
     stateful: tuple[str, ...] = ()
+    needs: HostNeeds = HostNeeds()
 
 
 def read_loaded(paths: NodePaths) -> LoadedPolicy | None:

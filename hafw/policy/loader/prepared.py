@@ -39,6 +39,7 @@ from hafw.policy.loader.in_place import keeping_state, read_loaded_table
 from hafw.policy.loader.kernel_state import kernel_contents, loaded_marker, send_ruleset
 from hafw.policy.loader.load_record import (
     FlowStatement,
+    HostNeeds,
     LoadedPolicy,
     cut_flows,
     read_loaded,
@@ -76,6 +77,7 @@ class PreparedPolicy(msgspec.Struct, frozen=True):
     """The id of each rule, NAT rule and mark, by its path."""
     refreshed_lists: dict[str, str] = {}
     """Where the policy first uses each list that has a URL or host names."""
+    needs: HostNeeds = HostNeeds()
 
 
 def take_staged(staged: Path | None) -> PreparedPolicy | None:
@@ -239,7 +241,13 @@ def record_load(paths: NodePaths, before: LoadedPolicy | None, prepared: Prepare
     classifiers = tuple(map(classifier_hash, result.classifiers or ()))
     cut = _cut_flow_warnings(before, prepared)
     loaded = LoadedPolicy(
-        result.ruleset, prepared.statements, classifiers, cut, prepared.entries, prepared.stateful
+        result.ruleset,
+        prepared.statements,
+        classifiers,
+        cut,
+        prepared.entries,
+        prepared.stateful,
+        prepared.needs,
     )
     write_loaded(paths, loaded)
 

@@ -84,7 +84,7 @@ def test_a_command_moves_the_group_but_never_against_an_operator(tmp_path):
         for verb in ("drain", "maintenance"):
             wait_20s("the group moves back", lambda: cluster.holders() == [first])
             lab.wait_ready(30)  # The old holder must be synced before it can take the group again.
-            well("node", verb, first, "--yes")
+            well("node", verb, first, "--yes", "--force")
             assert cluster.holders() == [second], "the operator comes before the failing check"
             epoch = cluster.epoch(second)
             for _ in range(2):  # This takes longer than a move would.

@@ -74,7 +74,11 @@ def moved(reach=""):
         (Cluster().cut("gw1", "gw2", "sync0"), True, True),
         (Cluster().hosts(ROUTES, {"routes": ()}), True, False),
         (Cluster().hosts({"routes": ()}, ROUTES), True, True),
-        (Cluster().alarm("gw2", "hafwd", checks.CHECK_FAILS(check="dns", reason="")), True, True),
+        (
+            Cluster().alarm("gw2", "hafwd", checks.CHECK_FAILS(check="dns", reason="")),
+            False,
+            False,
+        ),
     ],
 )
 def test_a_move_is_refused_on_evidence_and_a_drain_also_in_doubt(cluster, may_move, may_drain):
