@@ -6,7 +6,7 @@ heartbeats, which name the other session and say for how long it has been silent
 
 Once the other machine is gone, hafwd restarts the original's daemons. That is as safe as any
 restart: the node raises its era, and waits until the grants made under its id have ended. No
-retired session is accepted again, and the peers need no new rule, so they may run an older release.
+retired session is accepted again, and the peers need no new rule, so any release will do.
 
 The restart waits until *every* other voter shows that it does not hear the other machine. The two
 machines could otherwise displace each other for ever, or vote on both sides of a partition. It

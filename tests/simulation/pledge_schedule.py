@@ -262,6 +262,8 @@ class Schedule:
         for _ in range(HEAL_LEASES):
             for node in world.nodes.values():
                 world.start(node)  # It may have been stopping.
+            if world.served_by(world.gateways):
+                self._add_third_voter()
             world.run(world.now + LEASE_NS)
             # A reinstalled node that no sole voter has readmitted needs `node replace`.
             is_lost = any(node.record.lost for node in world.nodes.values())
@@ -270,6 +272,15 @@ class Schedule:
             if good == 2:
                 return
         raise ViolationError(f"all nodes are back, but the cluster is not: {world.reports()}")
+
+    def _add_third_voter(self):
+        """Undo a removal, because two voters never vote in full."""
+        world = self.world
+        node = world.nodes[world.lanes[1].holder]
+        current = node.core.view.voters
+        if current.members != world.everybody:
+            wanted = VoterSet(id=current.id + 1, members=world.everybody)
+            world.ask_voters(node, world.asked_sets.setdefault(wanted.id, wanted))
 
     def _node(self):
         return self.rng.choice(list(self.world.nodes.values()))
