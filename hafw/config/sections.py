@@ -985,7 +985,8 @@ class ClusterSections(Model):
         """Return the services that a node runs, or would run as the ACTIVE gateway, by name."""
         found = {}
         for name, service in self.services.items():
-            if any(node in self.groups[group].order for group in self.service_groups(service)):
+            orders = [self.groups[group].order for group in self.service_groups(service)]
+            if any(node in order for order in orders):
                 found[name] = service
         return found
 

@@ -119,7 +119,8 @@ class ServiceConfig(Model):
                 problems.append(Violation(f"files.{index}", message))
         for key in ("check", "reload", "status"):
             if "\0" in (getattr(self, key) or ""):
-                problems.append(Violation(key, "must not contain a NUL character"))
+                message = "must not contain a NUL character"
+                problems.append(Violation(key, message))
         raise_problems(problems)
         return self
 

@@ -111,6 +111,7 @@ from hafw.node.runtime.component import (
 )
 from hafw.node.runtime.repair_log import RepairLog
 from hafw.node.self_test import SelfTestDaemon
+from hafw.node.service_monitor import ServiceMonitor
 from hafw.node.serving import ServingMonitor
 from hafw.node.switch import LEASED_S_MAX, ConfigSwitch, SwitchServices
 from hafw.node.web import WebDaemon
@@ -119,6 +120,7 @@ from hafw.node.web_workers import WebWorkers
 from hafw.paths import NodePaths
 from hafw.policy.store.files import PolicyStore
 from hafw.process.instance import Instance
+from hafw.services.runner import ServiceRunner
 from hafw.status.weights import WeightTracker
 from sync.conntrack.table import delete_group
 
@@ -166,6 +168,7 @@ class Node:
                 revised_text=lambda: self._cluster.record.text,
             )
         )  # fmt: skip
+        self._services = ServiceRunner(config, paths)
         self._add_components(own, notifier or Notifier({}), unsafe_gate=unsafe_gate)
 
     def _add_components(
@@ -216,7 +219,7 @@ class Node:
         add(
             InspectionMonitor(config, paths, faults.source("inspection"), self._peers.channel, log)
         )
-        tunnels = add(TunnelTakeover(config, name, paths, log))
+        tunnels = add(TunnelTakeover(config, name, paths, log, self._services.tunnel_lock))
         forwarding = add(ForwardingSwitch(self._set_forwarding, repairs, log))
         self._loader = loader = add(
             PolicyReconciler(
@@ -286,6 +289,7 @@ class Node:
         add = self.components.add
         arguments = self._arguments
         add(RoleDaemon(config, paths, children, arguments, self.switch.settled))
+        add(ServiceMonitor(config, self._services, faults.source("units"), self._log))
         add(HealthPortDaemon(config, paths, children, faults.source("health"), arguments))
 
     def _add_api(

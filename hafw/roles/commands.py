@@ -10,6 +10,7 @@ import subprocess
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hafw.config.roles import RoleCommand
@@ -41,6 +42,15 @@ TARGET = [
 """The commands that start and stop a group's systemd target. Unlike an operator's commands they
 are repeated: on the ACTIVE node, and after a failure.
 """
+
+
+def has_systemd() -> bool:
+    """Return True if systemd runs this machine. A node of a lab does not own its host's units."""
+    if not Path("/run/systemd/system").is_dir():
+        return False
+    with suppress(OSError):
+        return Path("/proc/1/ns/net").samefile("/proc/self/ns/net")
+    return True
 
 
 class RunningCommand:

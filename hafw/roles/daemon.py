@@ -33,7 +33,7 @@ from hafw.process.instance import Instance, claim_instance
 from hafw.process.logs import configure_logs
 from hafw.roles import routes
 from hafw.roles.announcer import Announcer, relay_marker
-from hafw.roles.commands import TARGET, CommandRunner
+from hafw.roles.commands import TARGET, CommandRunner, has_systemd
 from hafw.roles.fence import Watchdog
 from hafw.roles.record import DAEMON, read_record, record_file
 
@@ -89,11 +89,12 @@ class Roled:
         # Even without a record, a BACKUP must not keep routes that an earlier process left.
         record.placed += [entry for entries in self._routes.values() for entry in entries.values()]
         self._update_routes(repairing=True)
+        with_units = {name for name in groups if config.active_units(name) and has_systemd()}
         lists = {
             f"groups.{name}.{key}": (name, commands)
             for name, group in groups.items()
             for key, commands in (
-                ("systemd_target", TARGET if group.systemd_target else []),
+                ("systemd_target", TARGET if group.systemd_target or name in with_units else []),
                 ("on_role", group.on_role),
             )
             if commands

@@ -8,6 +8,8 @@ from hafw.ipc.untrusted import file_line
 
 SECRET_KEYS = frozenset({"command", "endpoint", "run", "url", "webhook"})
 """The keys of cluster.yaml and policy.yaml whose values may contain a password or a token."""
+_SERVICE_COMMANDS = ("check", "reload", "status")
+"""These keys hold a command only where their value is text."""
 _AFTER_SCHEME = re.compile(r"(?<=://)\S+")
 _STRING_OR_COMMENT = re.compile(r'("[^"\n]*")|#.*')
 
@@ -41,7 +43,7 @@ class Redactor:
         if isinstance(value, dict):
             pairs = (f"{name}: {self.format(name, item)}" for name, item in value.items())
             return f"{{{', '.join(pairs)}}}"
-        if key in SECRET_KEYS:
+        if key in SECRET_KEYS or (key in _SERVICE_COMMANDS and isinstance(value, str)):
             return self.hidden(value)
         if isinstance(value, list):
             return f"[{', '.join(self.format(key, item) for item in value)}]"

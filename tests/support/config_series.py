@@ -191,8 +191,21 @@ def _service_details(n):
     }
 
 
+def _unit_details(n):
+    service = {
+        "unit": f"example{n}",
+        "files": [["/etc/issue"], []][n - 1],
+        "run_on": ["all", "active"][n - 1],
+        "group": ["main", None][n - 1],
+        "timeout_s": 20 + n,
+        "weight": n,
+    }
+    commands = dict.fromkeys(("check", "reload", "status"), f"true {n}")
+    return {"services": {"example": service | commands}}
+
+
 def _details(n):
-    return _role_details(n) | _check_details(n) | _service_details(n)
+    return _role_details(n) | _check_details(n) | _service_details(n) | _unit_details(n)
 
 
 def _timers(n):

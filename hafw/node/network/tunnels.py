@@ -66,8 +66,11 @@ class TunnelTakeover(Reconciler):
         node_name: str,
         paths: NodePaths,
         log: structlog.stdlib.BoundLogger,
+        peers_lock: asyncio.Lock | None = None,
     ) -> None:
         super().__init__()
+        self._peers_lock = peers_lock or asyncio.Lock()
+        """Keeps a takeover from writing back a peer that a reload has just removed."""
         self.memory = EndpointTable()
         self._has_wg = False
         self._without_wg: list[str] = []
@@ -99,7 +102,8 @@ class TunnelTakeover(Reconciler):
             self._peers_read_at = time.monotonic()
             for name, device, group in await self._list_tunnels():
                 if group in taken:
-                    await self._take_over(name, device)
+                    async with self._peers_lock:
+                        await self._take_over(name, device)
                 elif group in active:
                     await self._read_endpoints(name, device)
         return NextPass(poll_s=GATE_POLL_S)

@@ -31,6 +31,7 @@ ROOT = Path(__file__).resolve().parents[3]
 SAMPLES = {
     FieldType.NAME: "a1",
     FieldType.INTERFACE: "eth0.7",
+    FieldType.UNIT: "wg-quick@wg0.service",
     FieldType.ADDRESS: "192.0.2.1",
     FieldType.FOREIGN_CHAIN: "ip filter FORWARD",
     FieldType.NUMBER: 7,

@@ -1,0 +1,352 @@
+"""Start, reload and monitor the services of one gateway (ADR 0079). Shell.
+
+A failover does not wait for this module: hafw-roled starts the group's target, and systemd starts
+the units that the target wants.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import closing, suppress
+
+from cluster.gate.deadlines import GateReader
+from hafw.config.model import ClusterConfig
+from hafw.errors import HafwError
+from hafw.kernel.device_list import index_of
+from hafw.paths import NodePaths
+from hafw.process.instance import running_pid
+from hafw.roles.commands import has_systemd
+from hafw.services.checking import check_files, require_manager
+from hafw.services.commands import ServiceCommands, ServiceError
+from hafw.services.record import (
+    ServiceRecord,
+    read_records,
+    remove_record,
+    save_record,
+    service_digest,
+)
+from hafw.services.systemd import drop_ins, read_unit, systemctl, write_drop_ins
+from hafw.services.wireguard import remove_tunnel, sync_peers
+from hafw.services.wireguard_file import TunnelFile, parse_tunnel
+
+POLLS_TO_FAIL = 2
+RETRY_S = 10.0
+"""The shortest time between two attempts to repair a service."""
+STANDBY_CHECK_S = 30.0
+"""How often a BACKUP tests the installed files of a service that it does not run."""
+HOLD_S = 300.0
+"""How long a BACKUP remembers a failure that has left no failed unit. Without this memory, a
+service that fails on every gateway would move its group back and forth.
+"""
+STEP_S = 0.3
+"""The pause while a service starts. A program that refuses its files usually ends within it."""
+SYSTEMD_S_MAX = 20.0
+NOT_STARTED = "it has not been started yet"
+
+
+class ServiceRunner:
+    """The services of one gateway under one cluster.yaml."""
+
+    def __init__(self, config: ClusterConfig, paths: NodePaths) -> None:
+        self._config = config
+        self._paths = paths
+        self._loading = asyncio.Lock()
+        self.tunnel_lock = asyncio.Lock()
+        """Held by whoever reads the peers of a tunnel in order to write them."""
+        self._earlier = read_records(paths)
+        """The records of the last hafwd, until the units that it alone had are released."""
+        # A new service must not move a group that a running hafw-leased holds.
+        is_booting = running_pid(paths, "leased") is None
+        self.services: dict[str, ManagedService] = {}
+        for name, service in config.services_of(paths.node).items():
+            record = self._earlier.get(name)
+            if record is None or record.unit != service.unit_name:
+                record = ServiceRecord(service.unit_name, service.tunnel)
+                if is_booting and (service.unit or service.reload):
+                    record.failure = NOT_STARTED
+            self.services[name] = ManagedService(config, paths, name, record, self.tunnel_lock)
+
+    async def load(
+        self, contents: Mapping[str, bytes], rewritten: Collection[str] = ()
+    ) -> dict[str, str]:
+        """Start or reload the changed services. Return why any lacks its files, by its name.
+
+        `contents` has the installed files by path. A path in `rewritten` counts as changed. An
+        error that concerns all services has the name "".
+        """
+        async with self._loading:
+            errors = {}
+            try:
+                await self._update_units()
+            except ServiceError as error:
+                errors[""] = str(error)
+            except OSError as error:
+                errors[""] = f"the services' drop-ins cannot be written: {error.strerror}"
+            loads = [service.load(contents, rewritten) for service in self.services.values()]
+            for name, failure in zip(self.services, await asyncio.gather(*loads), strict=True):
+                if failure:
+                    errors[name] = f"service {name}: {failure}"
+            return errors
+
+    async def _update_units(self) -> None:
+        """Write the drop-ins, and release the units that cluster.yaml no longer names."""
+        if has_systemd():
+            commands = ServiceCommands(self._paths, "systemd", SYSTEMD_S_MAX)
+            if await asyncio.to_thread(write_drop_ins, drop_ins(self._config, self._paths.node)):
+                await systemctl(commands, "daemon-reload")
+            units = {service.config.unit_name for service in self.services.values()}
+            for record in self._earlier.values():
+                if record.unit and record.unit not in units:
+                    await _release(commands, record)
+        for name in self._earlier.keys() - self.services.keys():
+            remove_record(self._paths, name)
+        self._earlier = {}
+
+
+async def _release(commands: ServiceCommands, record: ServiceRecord) -> None:
+    """Leave a unit as a boot would: running with the installed files only if it is enabled."""
+    enabled = await commands.attempt(["systemctl", "is-enabled", record.unit])
+    await commands.attempt(["systemctl", "stop", record.unit])
+    if record.tunnel:
+        await remove_tunnel(commands, record.tunnel)
+    if enabled.text.strip() == "enabled":
+        await commands.attempt(["systemctl", "start", "--no-block", record.unit])
+
+
+class ManagedService:
+    """One service on this gateway. Its loads and polls never overlap."""
+
+    def __init__(
+        self,
+        cluster: ClusterConfig,
+        paths: NodePaths,
+        name: str,
+        record: ServiceRecord,
+        tunnel_lock: asyncio.Lock,
+    ) -> None:
+        self.name = name
+        self.config = cluster.services[name]
+        self.groups = cluster.service_groups(self.config)
+        self.on_change: Callable[[], None] = lambda: None
+        """Called when `failure` has changed."""
+        self._group_index = cluster.groups[self.groups[0]].index
+        self._paths = paths
+        self._record = record
+        self._tunnel_lock = tunnel_lock
+        self._unit = self.config.unit_name if has_systemd() else ""
+        self._commands = ServiceCommands(paths, name, self.config.timeout_s)
+        self._lock = asyncio.Lock()
+        self._contents: Mapping[str, bytes] | None = None
+        self._failed_polls = 0
+        self._retry_at = 0.0
+        self._check_at = 0.0
+
+    @property
+    def failure(self) -> str:
+        """Why the service does not work here, or could not start. It is empty if all is well."""
+        return self._record.failure
+
+    async def load(self, contents: Mapping[str, bytes], rewritten: Collection[str]) -> str:
+        """Reload the service if it has changed, and return the error of its last reload or ""."""
+        record = self._record
+        digest = service_digest(self.config, contents)
+        if digest == record.digest and set(rewritten).isdisjoint(self.config.files):
+            self._contents = contents
+            return record.load_error
+        async with self._lock:
+            self._contents = contents
+            record.digest = ""  # If hafwd ends now, the next one reloads.
+            record.active_failure = ""
+            save_record(self._paths, self.name, record)
+            self._check_at = 0.0
+            term = self._term()
+            error = await self._outcome(self._reload if term else self._stand_by)
+            record.digest = digest
+            record.load_error = error if self._term() == term else ""
+            self._conclude(record.load_error, term)
+            return record.load_error
+
+    async def poll(self) -> None:
+        """Find out whether the service works or could start, and repair it if that is due."""
+        async with self._lock:
+            if not self._record.digest:
+                return
+            term = self._term()
+            error = await self._outcome(self._keep_running if term else self._stand_by)
+            if self._term() != term:
+                return
+            self._failed_polls = self._failed_polls + 1 if error else 0
+            if not error or self.failure or self._failed_polls >= POLLS_TO_FAIL:
+                self._conclude(error, term)
+
+    def _term(self) -> int:
+        """Return 0 if the service must not run now, or else a number that each takeover alters."""
+        if not self.config.is_active_only:
+            return 1
+        with suppress(HafwError, OSError), closing(GateReader.open(self._paths)) as gate:
+            return gate.term(self._group_index)
+        return 0
+
+    async def _outcome(self, step: Callable[[], Awaitable[None]]) -> str:
+        """Carry out a step within the service's time limit, and return its error or ""."""
+        try:
+            require_manager(self.config)
+            async with asyncio.timeout(self.config.timeout_s + STEP_S):
+                await step()
+        except TimeoutError:
+            return f"it was not ready within {self.config.timeout_s:g} s"
+        except ServiceError as error:
+            return str(error)
+        return ""
+
+    def _conclude(self, failure: str, term: int) -> None:
+        """Store the result of a load or a poll, and announce a change."""
+        record = self._record
+        if term and self.config.is_active_only:
+            record.active_failure = failure
+            record.held_until = time.monotonic() + HOLD_S if failure else 0.0
+        has_changed = failure != record.failure
+        record.failure = failure
+        save_record(self._paths, self.name, record)
+        if has_changed:
+            self.on_change()
+
+    # ---- where the service runs; all of these raise ServiceError -------------------------------
+
+    async def _keep_running(self) -> None:
+        """Require that the service works. Repair it first if it is down or was not reloaded."""
+        record = self._record
+        error = record.load_error
+        if await self._why_down():
+            await self._wait_for_systemd()
+            error = error or await self._why_down()
+        if not error:
+            await self._ask_status()
+        elif self._contents is None or time.monotonic() < self._retry_at:
+            raise ServiceError(error)
+        else:
+            self._retry_at = time.monotonic() + RETRY_S
+            await self._reload()
+            record.load_error = ""
+
+    async def _reload(self) -> None:
+        """Make the service run with the installed files, and wait until it works."""
+        service = self.config
+        await self._wait_for_lease_unit()
+        if not self._term():
+            return
+        tunnel = await self._wanted_tunnel()
+        if self._unit and await self._needs_restart(tunnel):
+            await self._restart(tunnel)
+        elif service.reload:
+            await self._commands.run("the reload", ["/bin/sh", "-c", service.reload])
+        elif self._unit and not tunnel:
+            await systemctl(self._commands, "reload-or-restart", self._unit)
+        if tunnel:  # Also after a start, at which wg-quick may have read an edited file.
+            async with self._tunnel_lock:
+                await sync_peers(self._commands, service.tunnel, tunnel)
+        while self._term() and (self._unit or service.status):
+            await asyncio.sleep(STEP_S)
+            if error := await self._why_down():
+                raise ServiceError(error)
+            with suppress(ServiceError):
+                await self._ask_status()
+                return
+
+    async def _wanted_tunnel(self) -> TunnelFile | None:
+        """Return the applied file of a tunnel whose peers hafw sets, or else None."""
+        if not self.config.tunnel or self.config.reload:
+            return None
+        path = self.config.tunnel_file
+        if self._contents is None or path not in self._contents:
+            raise ServiceError(f"{path} is missing")
+        text = self._contents[path].decode(errors="replace")
+        try:
+            return await asyncio.to_thread(parse_tunnel, text)
+        except ValueError as error:
+            raise ServiceError(f"{path}: {error}") from None
+
+    async def _needs_restart(self, tunnel: TunnelFile | None) -> bool:
+        """Let systemd read changed unit files, and return True if a reload would not do."""
+        has_unit_file = any(path.startswith("/etc/systemd/system/") for path in self.config.files)
+        commands = self._commands
+        if has_unit_file or (await read_unit(commands, self._unit)).need_daemon_reload == "yes":
+            await systemctl(commands, "daemon-reload")
+        if await self._why_down():
+            return True
+        if tunnel:
+            return tunnel.restart_digest != self._record.tunnel_digest
+        # SIGHUP does not make dnsmasq read its configuration.
+        return not self.config.reload and (has_unit_file or self.config.program == "dnsmasq")
+
+    async def _restart(self, tunnel: TunnelFile | None) -> None:
+        """Start the unit afresh, whatever its state and its start limit."""
+        commands = self._commands
+        if self.config.tunnel:
+            self._record.tunnel_digest = ""
+            save_record(self._paths, self.name, self._record)
+            await systemctl(commands, "stop", self._unit)
+            await remove_tunnel(commands, self.config.tunnel)
+        await commands.attempt(["systemctl", "reset-failed", self._unit])
+        await systemctl(commands, "restart", self._unit)
+        if tunnel:
+            self._record.tunnel_digest = tunnel.restart_digest
+
+    async def _why_down(self) -> str:
+        """Return why the unit or its tunnel is not up, or ""."""
+        if self._unit:
+            state = await read_unit(self._commands, self._unit)
+            if state.active_state == "failed":
+                return f"{self._unit} has failed"
+            if not state.is_running:
+                return f"{self._unit} is not running"
+        if self.config.tunnel and not index_of(self.config.tunnel):
+            return f"there is no interface {self.config.tunnel}"
+        return ""
+
+    async def _ask_status(self) -> None:
+        """Require that the service's `status` command succeeds, if it has one."""
+        if self.config.status:
+            await self._commands.run("the status command", ["/bin/sh", "-c", self.config.status])
+
+    async def _wait_for_systemd(self) -> None:
+        """Wait for the end of a start or stop that somebody else has begun."""
+        await self._wait_for_lease_unit()
+        while self._unit:
+            if not (await read_unit(self._commands, self._unit)).is_changing:
+                return
+            await asyncio.sleep(STEP_S)
+
+    async def _wait_for_lease_unit(self) -> None:
+        """Wait until systemd knows that this gateway is ACTIVE, or until it no longer is."""
+        lease_unit = f"hafw-lease@{self.groups[0]}.service"
+        while self._unit and self.config.is_active_only and self._term():
+            if (await read_unit(self._commands, lease_unit)).is_running:
+                return
+            await asyncio.sleep(STEP_S)
+
+    # ---- on a BACKUP ---------------------------------------------------------------------------
+
+    async def _stand_by(self) -> None:
+        """Keep the unit stopped, and raise ServiceError if a takeover could not start it."""
+        record = self._record
+        record.load_error = ""  # The next start reads the installed files.
+        has_failed = False
+        if self._unit:
+            state = await read_unit(self._commands, self._unit)
+            if state.need_daemon_reload == "yes" and not record.digest:
+                await systemctl(self._commands, "daemon-reload")
+            has_failed = state.active_state == "failed"
+            if has_failed:
+                record.held_until = 0.0  # `systemctl reset-failed` now ends the failure.
+            elif state.active_state != "inactive" and not self._term():
+                await systemctl(self._commands, "stop", self._unit)
+        # A failed unit alone proves nothing: a stop that interrupts a start also leaves one.
+        if record.active_failure and (has_failed or time.monotonic() < record.held_until):
+            raise ServiceError(f"when this gateway was ACTIVE, {record.active_failure}")
+        record.active_failure = ""
+        if time.monotonic() >= self._check_at:
+            await check_files(self._commands, self.config)
+            self._check_at = time.monotonic() + STANDBY_CHECK_S
