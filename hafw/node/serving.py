@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import os
+import os  # noqa: TID251 - a shell, which tests files
 import re
-import time
+import time  # noqa: TID251 - a shell, which reads the clock and the time zone
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from datetime import timedelta, timezone

@@ -1,7 +1,7 @@
 """A simulation of gateways that change their policy under random faults.
 
 The cores are real. The clock, network, Raft, disks and kernels are simulated. A core can be killed
-wherever it waits. The checkers see only the kernels and the results reported to operators.
+wherever it waits. The checkers see only the kernels, the histories and what operators are told.
 """
 
 import heapq
@@ -154,6 +154,7 @@ class World:
         self.now, self.tasks, self.numbers = 0.0, [], itertools.count()
         self.raft, self.leaderless = [(0, "")], False
         self.ever, self.never, self.unconfirmed = set(), set(), set()
+        self.applied, self.acknowledged = set(), set()
         self.seen = Counter()
         self.nodes = {}
         for number in range(self.rng.randint(2, 4)):
@@ -257,18 +258,62 @@ class World:
         assert kernels <= {old, *new}, "alike: neither the old nor a new one"
         if len(new) == 1 and self.done and "disk" not in self.faults:
             assert kernels == self.done, "told: what was said to be done is lost"
+        if "disk" not in self.faults:  # A full disk cannot keep a decision through a power cut.
+            self.check_histories()
         self.seen["old" if old in kernels else "new"] += 1
         for node in nodes:  # As `PolicyStore.tidy` does once there is room.
             node.ledger, node.disk = node.gateway.ledger, node.disk | node.memory
 
+    def check_histories(self):
+        """Require that every gateway has each applied change, and reports the overruled ones."""
+        self.applied |= self.done
+        for node in self.nodes.values():
+            ledger = node.gateway.ledger
+            lasting = {revision.pack for revision in ledger.head.history if not revision.undone}
+            overruled = {lost.generation.pack for lost in ledger.overruled}
+            silenced = {lost.generation.pack for lost in ledger.overruled if lost.acknowledged_by}
+            assert self.applied <= lasting | overruled, f"vanished: {node.name} lacks a change"
+            assert self.applied <= node.gateway.packs, f"vanished: {node.name} deletes its files"
+            assert not overruled & (lasting | self.never), "reported: it was not overruled"
+            assert silenced == self.acknowledged, "reported: not until it is acknowledged"
 
-def simulate(seed):
+    async def acknowledge(self, node):
+        for lost in node.gateway.ledger.overruled[-1:]:
+            await self.change(node).acknowledge(lost.generation.alias, "root")
+            self.acknowledged.add(lost.generation.pack)
+            self.seen["acknowledged"] += 1
+
+    def split_round(self):
+        """Let separated gateways decide alone, and rejoin in any order and with power cuts."""
+        rng = self.rng
+        nodes = list(self.nodes.values())
+        self.two_node = True
+        self.done = set()
+        for node in nodes:
+            node.cut = True
+        self.spawn(self.acknowledge(rng.choice(nodes)))
+        for node in rng.choices(nodes, k=3):
+            pack = str(next(self.numbers))
+            self.spawn(self.operate(node, pack, rng.choice((0, 0, TRIAL_S)), confirms=True), node)
+            self.run(25)
+        for node in rng.sample(nodes, len(nodes)):
+            node.cut = False
+            self.run(rng.uniform(0, 4))
+            for victim in rng.sample(nodes, rng.randint(0, len(nodes))):
+                victim.kill(power=True)
+                victim.start()
+        self.run(15)
+        self.check_histories()
+
+
+def simulate(seed, *, splits=False):
     world = World(seed)
+    play = world.split_round if splits else world.round
     try:
         for _ in range(3):
-            world.round()
+            play()
     except AssertionError as error:
-        error.add_note(f"again: tests.simulation.generation_world.simulate({seed})")
+        error.add_note(f"again: tests.simulation.generation_world.simulate({seed}, {splits=})")
         raise
     finally:
         for _, _, task, _, _ in world.tasks:

@@ -5,8 +5,9 @@ policy.
 from collections import Counter
 
 import pytest
+from msgspec.structs import replace
 
-from hafw.node.policy import changes
+from hafw.node.policy import changes, gateway
 from hafw.node.policy.changes import GenerationChange
 from hafw.node.policy.gateway import GenerationFollower
 from hafw.policy.store.generations import AnnounceDecision, Decision, OfferDecision
@@ -132,3 +133,32 @@ def test_one_of_two_concurrent_changes_wins_while_a_third_gateway_is_away():
         task.close()
     assert len({id_ for _, id_ in world.raft[1:]}) == 1
     assert {first.kernel, second.kernel} == world.done
+
+
+@pytest.mark.parametrize("seeds", [30, pytest.param(1000, marks=pytest.mark.long)])
+def test_no_change_of_a_separated_gateway_vanishes(seeds):
+    seen = sum((simulate(seed, splits=True) for seed in range(seeds)), Counter())
+    assert seen["acknowledged"] > seeds / 2
+
+
+async def ignores_the_peers_list(self, head, _overruled=(), learn=GenerationFollower.learn):
+    await learn(self, head)
+
+
+def forgets_at_a_start(self, machine, ledger, *, booted, start=GenerationFollower.__init__):
+    start(self, machine, replace(ledger, overruled=()), booted=booted)
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        (gateway, "find_overruled", lambda *_: []),
+        (GenerationFollower, "learn", ignores_the_peers_list),
+        (GenerationFollower, "__init__", forgets_at_a_start),
+    ],
+    ids=["the history is replaced", "the list is not shared", "a start forgets it"],
+)
+def test_a_planted_loss_of_an_overruled_revision_is_caught(monkeypatch, mistake):
+    monkeypatch.setattr(*mistake)
+    with pytest.raises(AssertionError, match=r"^(vanished|reported):"):
+        [simulate(seed, splits=True) for seed in range(30)]

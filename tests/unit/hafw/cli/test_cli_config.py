@@ -367,3 +367,58 @@ def test_a_rollback_after_an_expired_trial_says_what_it_undoes(world):
 
 def test_flows_cannot_be_ended_on_trial(world):
     config(world.gw1, "apply", "--flush-changed", "--confirm", "60s", code=2)
+
+
+def overruled_on(node):
+    conditions = node.process.context.run(node.process.manager.conditions)
+    return [
+        found.fields["generation"] for found in conditions if found.code == "revision_overruled"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("lost", "won", "asked"),
+    [
+        (AFTER, (OLD, f"{OLD_POLICY}# won\n"), "gw2"),
+        ((OLD, f"{OLD_POLICY}# lost\n"), AFTER, "gw1"),
+    ],
+    ids=["the loser changed cluster.yaml", "the winner changed it"],
+)
+def test_an_overruled_revision_is_reported_and_restored(world, monkeypatch, lost, won, asked):
+    monkeypatch.setattr("hafw.node.policy.peers.GatewayPeers.may_decide_alone", True)
+    monkeypatch.setattr("hafw.node.policy.requests.now_ms", lambda: 1e3 * world.clock.now)
+    gateways = world.gw1, world.gw2
+    node = world.nodes[asked]
+
+    def reboot():
+        for gateway in gateways:
+            gateway.stop(power=True)
+            gateway.is_cut = False
+            world.later(1, gateway.start)
+        world.run(25)
+
+    world.gw1.is_cut = world.gw2.is_cut = True
+    for gateway, files in zip(gateways, (lost, won), strict=True):
+        gateway.edit(*files)
+        config(gateway, "apply", "--without", "wit")
+        world.run(5)
+    reboot()
+    [number] = overruled_on(node)
+    assert world.in_force() == won
+    reboot()
+    assert overruled_on(world.gw1) == overruled_on(world.gw2) == [number]
+    assert config(node, "history")[0]["revision"] == number
+    assert config(node, "show", number)["cluster"] == lost[0]
+    assert config(node, "diff", number)["differs"]
+    config(node, "rollback", number)
+    assert world.in_force() == lost
+
+    config(node, "acknowledge", 1, code=1)
+    assert config(node, "acknowledge", number, "--dry-run")["changed"]
+    assert overruled_on(node) == [number]
+    assert config(node, "acknowledge", number)["changed"]
+    reboot()
+    for gateway in gateways:
+        assert overruled_on(gateway) == []
+        assert not config(gateway, "acknowledge", number)["changed"]
+        assert not config(gateway, "diff", number)["differs"]

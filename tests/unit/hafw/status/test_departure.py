@@ -12,7 +12,7 @@ from hafw.attraction.observed import AttractionState
 from hafw.cli import arrival, group, node
 from hafw.cli.main import cli
 from hafw.clients.raft import RaftClient
-from hafw.conditions import capacity, checks, fitness, hafwd, leased
+from hafw.conditions import capacity, checks, fitness, hafwd, leased, units
 from hafw.errors import RefusedError, StateError
 from hafw.ipc.messages import PolicyFacts, ProposeReply
 from hafw.node import web_requests
@@ -88,6 +88,67 @@ def test_a_move_is_refused_on_evidence_and_a_drain_also_in_doubt(cluster, may_mo
         assert bool(drain_refusal(CONFIG, status, "gw1")) != may_drain
         assert not drain_refusal(CONFIG, status, "gw2")
     assert bool(node_state(CONFIG, "gw1", status_on("gw1", cluster)).keeps_traffic) != may_drain
+
+
+DNS = units.SERVICE_FAILED(service="dns", groups=["main"], unit="dnsmasq.service", reason="")
+CHECK = checks.CHECK_FAILS(check="dns", reason="")
+LISTENS = {key: ["udp/53"] for key in ("ports", "steady_ports", "standby_ports")}
+
+
+def serving(gw1, gw2):
+    return Cluster().hosts({"serving": gw1}, {"serving": gw2})
+
+
+def tunnel(peers, group="main"):
+    return {"wireguard": {"vpn": {"group": group, "hashes": {"peers": peers}}}}
+
+
+def failing(condition):
+    return Cluster().alarm("gw2", "hafwd", condition)
+
+
+@pytest.mark.parametrize(
+    ("cluster", "code", "is_safe"),
+    [
+        (failing(DNS), "service_failed", False),
+        (failing(DNS.replace(groups=["other"])), "service_failed", True),
+        (Cluster().alarm("gw1", "hafwd", DNS), "service_failed", True),
+        (failing(CHECK), "check_fails", False),
+        (failing(CHECK).alarm("gw1", "hafwd", CHECK), "check_fails", True),
+        (
+            failing(CHECK).hosts({}, {"serving": {"check_groups": {"dns": ["other"]}}}),
+            "check_fails",
+            True,
+        ),
+        (failing(hafwd.SCRIPT_MISSING(group="main", file="/hook")), "script_missing", False),
+        (failing(hafwd.HAFWD_DISABLED()), "hafwd_disabled", True),
+        (serving(tunnel("a"), tunnel("a")), None, True),
+        (serving(tunnel("a"), tunnel("b")), "wireguard_differs", False),
+        (serving(tunnel("a", "other"), tunnel("b", "other")), "wireguard_differs", True),
+        (serving(LISTENS, {"ports": []}), "ports_not_listening", False),
+        (serving({"ports": []}, LISTENS), "ports_not_listening", True),
+        (serving({"time_zone": "UTC"}, {"time_zone": "UTC+01:00"}), "time_zones_differ", True),
+        (
+            serving({"time_zone": "UTC"}, {"time_zone": "UTC+01:00", "uses_local_time": True}),
+            "time_zones_differ",
+            False,
+        ),
+        (serving({**LISTENS, **tunnel("a"), "time_zone": "UTC"}, {}), None, True),
+    ],
+)
+def test_the_promise_moves_and_drains_agree_about_services(cluster, code, is_safe):
+    for asked in cluster.nodes:
+        status = status_on(asked, cluster)
+        assert {row["code"] for row in status["problems"]} == {code} - {None}
+        assert status["survives_any_loss"] == is_safe
+        assert bool(move_refusal(status, "main", "gw2")) != is_safe
+        assert bool(drain_refusal(CONFIG, status, "gw1")) != is_safe
+
+
+def test_a_service_that_has_failed_everywhere_does_not_prevent_maintenance():
+    status = status_on("gw1", failing(DNS).alarm("gw1", "hafwd", DNS))
+    assert not status["survives_any_loss"]
+    assert not drain_refusal(CONFIG, status, "gw1")
 
 
 def test_a_drain_is_refused_if_only_the_successor_lacks_a_tunnel():
