@@ -13,6 +13,7 @@ At most one node is ACTIVE for each group (ADR 0005), for these reasons:
    honours its grants and promises (this module).
 7. Native renewals follow rules 1 and 2, and are applied before anything else happens (`steady`).
 8. A gateway's own vote is enough only while every majority must include it (`pledges`).
+   An operator or the fallback can waive that, and the wire is then asked first (`look`).
 
 `handle` applies one event and `tick` the passing of time. Both return effects in the order in
 which they must be carried out, and `deadline` says when to tick next.
@@ -46,6 +47,7 @@ from cluster.lease.events import (
     HeavyWorkUntil,
     LeaseParams,
     LogEvent,
+    LookResult,
     MoveRequested,
     MulticastReceived,
     OwnFaults,
@@ -66,6 +68,7 @@ from cluster.lease.events import (
 )
 from cluster.lease.group import GroupCore
 from cluster.lease.lockout import LockoutWatch
+from cluster.lease.lone_takeover import LoneTakeover
 from cluster.lease.move_requests import MoveRouter
 from cluster.lease.pledges import Pledges
 from cluster.lease.session import SessionTable, SessionVerdict
@@ -167,6 +170,7 @@ class LeaseCore:
         self._asks = MoveRouter(self.view, self.groups)
         self.steady = SteadyState(self.view, self.groups, self.voters, self._asks)
         self.stalls = StallWatch(self.view, self.groups)
+        self._lone_takeover = LoneTakeover(self.view, self.groups, now_ns)
         self.lockout = LockoutWatch(self.view, self.groups)
 
     # ---- the machine --------------------------------------------------------------------------
@@ -208,8 +212,8 @@ class LeaseCore:
                 effects += self._on_faults(event, now_ns)
             case Reconfigured():
                 effects += self._reconfigure(event, now_ns)
-            case UnreadableDatagram():
-                self.view.doubt(now_ns)
+            case UnreadableDatagram() | LookResult():
+                effects += self._on_unauthenticated(event, now_ns)
             case MulticastReceived(peers):
                 self.view.on_multicast_received(peers)
             case PulsesAllowed(settings):
@@ -244,7 +248,11 @@ class LeaseCore:
         view = self.view
         pace = self.view.pace
         view.turn(now_ns)
-        effects = [] if self._pledges is None else self._pledges.tick(now_ns)
+        effects: list[Effect] = []
+        if self._pledges is not None:
+            if view.pledge.falls_back:
+                self._lone_takeover.tick(self._pledges, now_ns)
+            effects += self._pledges.tick(now_ns)
         effects += self._change_voters(now_ns)
         for group in self.groups.values():
             effects += group.tick(now_ns)
@@ -318,10 +326,35 @@ class LeaseCore:
         """Make this node the sole voter. Return why that is refused, or an empty string."""
         if self._pledges is None:
             return "with quorum: two-node, a gateway continues alone without a command"
+        # A claim that has its votes may skip its look even if the permission is refused.
+        held_back = [
+            group
+            for index, group in self.groups.items()
+            if group.look.obstacle is not None and self.view.voters_ready(index, now_ns)
+        ]
         refusal = self._pledges.force_refusal(now_ns)
-        if not (refusal or request.dry_run):
+        if refusal and not held_back:
+            return refusal
+        if request.dry_run:
+            return ""
+        if not refusal:
             self._pledges.force()
-        return refusal
+        for group in held_back if refusal else self.groups.values():
+            group.look.waive()
+        return ""
+
+    def _on_unauthenticated(
+        self, event: UnreadableDatagram | LookResult, now_ns: int
+    ) -> list[Effect]:
+        """Take evidence about another gateway that no shared key vouches for."""
+        if isinstance(event, LookResult):
+            looking = self.groups.get(event.group)
+            return [] if looking is None else looking.look.on_result(event, now_ns)
+        self.view.doubt(now_ns)
+        self._lone_takeover.on_unreadable(now_ns)
+        for group in self.groups.values():
+            group.look.on_unreadable(now_ns)
+        return []
 
     def _wake_pledges(self) -> None:
         """Have the pledges reviewed in this tick."""
@@ -516,6 +549,8 @@ class LeaseCore:
         view.beat_soon = view.beat_soon or soon
         if view.on_peer_envelope(verdict, envelope, now_ns):
             view.pace.immediately(now_ns)
+        if verdict is SessionVerdict.HELLO:
+            self._lone_takeover.on_envelope(sender, now_ns)
         if verdict is not SessionVerdict.ACT:
             view.counters["unproven" if verdict is SessionVerdict.HELLO else verdict.value] += 1
             if verdict is SessionVerdict.RETIRED:

@@ -68,6 +68,8 @@ class GroupParams(msgspec.Struct, frozen=True):
     """What this node watches for the group, to tell what a new file changes."""
     heartbeat_segments: frozenset[str] = frozenset()
     """The group's segments that carry heartbeats between all its candidates."""
+    look_segments: tuple[str, ...] = ()
+    """The Ethernet segments with VIPs, required ones first (`cluster.lease.look`)."""
 
     @property
     def label(self) -> str:
@@ -171,6 +173,13 @@ def _heartbeat_segments(config: ClusterConfig, group_name: str) -> frozenset[str
     return segments
 
 
+def _look_segments(config: ClusterConfig, group_name: str) -> tuple[str, ...]:
+    """Return the segments on which the group's holder answers ARP or neighbour discovery."""
+    group = config.groups[group_name]
+    names = [name for name in group.vips if name not in config.routed.segments]
+    return tuple(sorted(names, key=lambda name: (name in group.optional_segments, name)))
+
+
 def _pledge_params(config: ClusterConfig, node_name: str) -> PledgeParams | None:
     """Return the settings for pledged votes, or None in two-node mode."""
     if config.quorum == "two-node":
@@ -258,6 +267,7 @@ class LeaseParams(msgspec.Struct, frozen=True):
                     ),
                     subjects=group_subjects(config, group_name, node_name),
                     heartbeat_segments=_heartbeat_segments(config, group_name),
+                    look_segments=_look_segments(config, group_name),
                 )
                 for group_name, group in config.groups.items()
             ),
@@ -474,8 +484,28 @@ class PulsesAllowed(msgspec.Struct, frozen=True):
     settings: PulseSettings | None
 
 
+class LookResult(msgspec.Struct, frozen=True):
+    """The event that a group's latest `LookRound` is over. Nothing in it is authenticated.
+
+    - `vip`: a VIP for which another machine has answered, or empty.
+    - `rival`: True if a gateway with a better rank looks too.
+    - `segment`, `mac`: where that machine or gateway is.
+    - `neighbour`: True if a host has answered this node, or has asked for a VIP.
+    - `expects_neighbour`: False if this node knows of no router that should have answered.
+    """
+
+    group: int
+    vip: str = ""
+    rival: bool = False
+    segment: str = ""
+    mac: str = ""
+    neighbour: bool = False
+    expects_neighbour: bool = True
+
+
 Event = (
     EnvelopeReceived
+    | LookResult
     | PulsesAllowed
     | MulticastReceived
     | SyncdMessageReceived
@@ -589,8 +619,22 @@ class LogEvent(msgspec.Struct, frozen=True):
     facts: tuple[tuple[str, int | str | bool], ...] = ()
 
 
+class LookRound(msgspec.Struct, frozen=True):
+    """The effect of asking for a group's VIPs. `LookResult` follows after `length_ns`.
+
+    If the round `competes`, the requests make gateways with a worse rank stand back.
+    """
+
+    group: int
+    segments: tuple[str, ...]
+    length_ns: int
+    competes: bool
+    asks_neighbours: bool
+
+
 Effect = (
     SendEnvelope
+    | LookRound
     | SendPulse
     | SetGate
     | Announce

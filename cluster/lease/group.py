@@ -25,6 +25,7 @@ from cluster.lease.acceptor import Acceptor
 from cluster.lease.candidacy import Candidacy
 from cluster.lease.events import NS_PER_MS, Announce, Effect, GroupParams, LogEvent, SetGate
 from cluster.lease.handover import NODE_STOPS, HandOver, HandOverTarget
+from cluster.lease.look import Look
 from cluster.lease.proposer import Claim, Proposer
 from cluster.lease.role import Role
 from cluster.lease.view import NodeView
@@ -148,6 +149,7 @@ class GroupCore:
         """The session of the peer that the acceptor last granted to."""
         self.proposer = Proposer(params.index, view, self.acceptor)
         self.handover = HandOver(self, view)
+        self.look = Look(params, view)
         self.answered: dict[int, MoveAnswer] = {}
         self.gate_ns = 0
         """The accept deadline last stored in the gate."""
@@ -200,6 +202,7 @@ class GroupCore:
                     *self.grant_alone(now_ns),
                 ]
             case LeaseAccepted():
+                self.look.on_grant(sender, message.epoch)
                 claim = self.proposer.on_accepted(sender, message, now_ns)
                 return [] if claim is None else self._on_grant(claim, now_ns)
             case LeaseNack():
@@ -207,6 +210,7 @@ class GroupCore:
             case LeaseRelease():
                 if message.to or self.acceptor.running_for(now_ns) == sender:
                     self.role.released(message.epoch)
+                    self.look.on_release(now_ns)
                 return self._on_release(sender, message)
 
     def _vote(self, sender: int, ask: LeasePrepare | Propose, now_ns: int) -> list[Effect]:
@@ -309,7 +313,7 @@ class GroupCore:
         self._takeover.apply_release(claim, now_ns)
         if claim.await_position is not None and not self._view.applied(claim.await_position):
             return []
-        return self._open(claim, now_ns)
+        return self._open(claim, now_ns) if self.look.may_open(claim, now_ns) else []
 
     def on_policy_state(self, now_ns: int) -> list[Effect]:
         """Close the gate when the policy is gone, and reopen it when the policy is back.
@@ -344,6 +348,7 @@ class GroupCore:
         view = self._view
         index = self.params.index
         self.proposer.mark_opened(claim)
+        self.look.is_open = True
         self._lost = None
         self._takeover.settle()
         self.moves += 1
@@ -367,6 +372,7 @@ class GroupCore:
     def drop_lease(self) -> None:
         """Drop the held lease and stop announcing, without changing the gate."""
         self.proposer.held = None
+        self.look.is_open = False
         self._announces.stop()
         self._candidacy.reset()
         self._view.beat_soon = True
@@ -387,6 +393,7 @@ class GroupCore:
         effects = [] if self._own in params.order else self.withdraw(now_ns)
         self.params = params
         self._candidacy.configure(params)
+        self.look.group = params
         return effects
 
     def withdraw(self, now_ns: int) -> list[Effect]:
@@ -418,6 +425,11 @@ class GroupCore:
         self.role.update(now_ns)
         if not self._view.params.gateway:
             return effects  # A witness only votes.
+        looks = bool(self.params.look_segments)
+        if looks:
+            self.look.observe(self.role.holder, now_ns)
+            if self.proposer.held is not None and self.look.is_unplugged(now_ns):
+                effects += self.stop(now_ns, "the holder has lost all its ports")
         if self._view.pair is not None or self._view.pledge.sole:
             effects += self.grant_alone(now_ns)
         if self.proposer.claim is not None:
@@ -428,6 +440,8 @@ class GroupCore:
         if self.proposer.held is not None:
             effects += self._reclaim_if_refused(now_ns)
         effects += self._claim_if_due(now_ns)
+        if looks:
+            effects += self.look.tick(now_ns, is_free=not self.role.holder)
         if self._announces.due(now_ns):
             effects.append(Announce(self.params.index))
         if self.role.due(now_ns):
@@ -535,6 +549,7 @@ class GroupCore:
         view = self._view
         claim = self.proposer.claim
         assert claim is not None
+        self.look.on_pending_claim(now_ns)
         outrun = self.acceptor.blocks(self._own, now_ns) > 0
         if outrun or view.active_peer(self.params.index, now_ns)[0]:
             return self.proposer.drop(retry_ns=now_ns)
@@ -564,18 +579,23 @@ class GroupCore:
         busy = self.proposer.held is not None or self.proposer.claim is not None
         if not self._candidacy.due(now_ns, busy=busy, retry_ns=self.proposer.retry_ns):
             return []
+        if not self.look.may_claim(now_ns):
+            return []
         synced = self._view.synced(self._own, self.params.index, now_ns)
         effects = self.proposer.start(now_ns, unsynced=not synced)
         return [*effects, *self.grant_alone(now_ns)]
 
     def _advance_takeover(self, now_ns: int) -> list[Effect]:
-        """Open the gate once the old holder's position is applied, or give up on a timeout."""
+        """Open the gate once the old holder's position and the look allow it, or give up."""
         held = self.proposer.held
-        if held is None or held.opened or held.await_position is None:
+        if held is None or held.opened:
             return []
-        if self._view.applied(held.await_position):
-            return self._open(held, now_ns)
-        if now_ns < held.await_until_ns:
+        if held.await_position is None or self._view.applied(held.await_position):
+            if self.look.may_open(held, now_ns):
+                return self._open(held, now_ns)
+            if not self.look.must_abandon(held, now_ns):
+                return []
+        elif now_ns < held.await_until_ns:
             return []
         self._view.counters["takeovers_abandoned"] += 1
         self._takeover.settle()

@@ -78,6 +78,8 @@ class Pledges:
         self._wants_back = False
         self._commanded = False
         """True if an operator has forced this process, and not only an earlier one."""
+        self._by_wire = False
+        """True if this process has forced itself (ADR 0074). That is never stored."""
         self._grants_end_ns = view.votes_from_ns
         """When the grants from before this node's pledge end, or 0 once they have ended."""
         self._leases_end_ns = view.votes_from_ns if stored.term > 1 else 0
@@ -149,8 +151,17 @@ class Pledges:
         """Make this node the sole voter on an operator's word, without waiting for the disk."""
         self._view.voters_lost = False
         self._commanded = True
+        self._by_wire = False
         self._pledged_to = 0
         self._store(replace(self._wanted, forced=True, to=0, to_term=0))
+        self._forget_history()
+        self.wake()
+
+    def take_over(self) -> None:
+        """Make this process the sole voter, because a look has found that its partner is gone."""
+        self._by_wire = True
+        self._pledged_to = 0
+        self._store(replace(self._wanted, to=0, to_term=0))
         self._forget_history()
         self.wake()
 
@@ -206,9 +217,13 @@ class Pledges:
         """Have the record written to the voters file."""
         self._voters.store_pledge(replace(record, voters_id=self._view.voters.id))
 
+    def _is_forced(self) -> bool:
+        """Return True if an operator or a look lets this node run alone without a pledge."""
+        return self._wanted.forced or self._by_wire
+
     def _is_sole(self) -> bool:
         """Return True if this node counts a pledge, or an operator has forced it."""
-        return bool(self._giver) or self._wanted.forced
+        return bool(self._giver) or self._is_forced()
 
     def _is_diskless(self) -> bool:
         """Return True if this node claims without a stored era.
@@ -278,11 +293,12 @@ class Pledges:
             willing=self._params.enabled,
             asks=self._asks,
             sole=self._is_sole(),
-            forced=self._wanted.forced,
+            forced=self._is_forced(),
             wants_back=self._wants_back,
             leaving=self._leaving_ns is not None,
             falls_back=bool(self._params.partner),
             diskless=self._is_diskless(),
+            by_wire=self._by_wire,
         )
 
     def _drop_outdated(self) -> None:
@@ -450,6 +466,7 @@ class Pledges:
     def _end_term(self, term: int) -> None:
         """Start storing the term after `term`. A pledge still counts until that is done."""
         following = min(max(self._wanted.term, term + 1), TERM_MAX)
+        self._by_wire = False
         self._asks = False
         self._store(replace(self._wanted, term=following, giver=0, forced=False, asks=False))
 
@@ -476,7 +493,7 @@ class Pledges:
     def _wants_pledge(self, contacts: list[PeerView], present: list[PeerView]) -> bool:
         """Return True if this node should be the sole voter."""
         view = self._view
-        if self._wanted.forced:
+        if self._is_forced():
             return True
         if self._wanted.to:
             return self._wants_pair(contacts, present)
@@ -529,7 +546,7 @@ class Pledges:
         electors = len(present) + 1
         if self._is_diskless():
             electors = sum(not peer.pledge.to for peer in present)
-        if self._wanted.forced and (electors >= view.majority or not view.is_voter):
+        if self._is_forced() and (electors >= view.majority or not view.is_voter):
             return True
         held = {index for index, group in self._groups.items() if group.active}
         for peer in contacts:
@@ -570,7 +587,7 @@ class Pledges:
         """Pledge this sole voter's vote to the partner whose pledge it counts, if that asks."""
         partner = self._willing_partner(contacts)
         wanted = self._wanted
-        if partner is None or wanted.giver != partner.node_id or wanted.to or wanted.forced:
+        if partner is None or wanted.giver != partner.node_id or wanted.to or self._is_forced():
             return
         if wanted != self._voters.record.pledge or self._voters.is_writing or self._view.stopping:
             return
@@ -625,6 +642,8 @@ def _changes_to_log(before: PledgeReport, after: PledgeReport) -> list[Effect]:
         events.append(LogEvent("vote_pledged", (("peer_id", after.to),)))
     if after.paired != before.paired:
         events.append(LogEvent("two_node_rules_began" if after.paired else "two_node_rules_ended"))
+    if after.by_wire and not before.by_wire:
+        events.append(LogEvent("took_over_alone"))
     if after.needs_no_vote and not before.needs_no_vote:
         events.append(LogEvent("sole_voting_began", (("forced", after.forced),)))
     if before.needs_no_vote and not after.needs_no_vote:

@@ -175,6 +175,7 @@ class PledgeReport(msgspec.Struct, frozen=True, gc=False):
     - `leaving`: whether it is stopping in an orderly way.
     - `falls_back`: whether its cluster.yaml allows the two-node rules without the witness.
     - `diskless`: whether an operator lets this process claim without a stored era. It is not sent.
+    - `by_wire`: whether it is `forced` by its own look on the wire, and not by an operator.
     """
 
     term: int = 1
@@ -188,6 +189,7 @@ class PledgeReport(msgspec.Struct, frozen=True, gc=False):
     leaving: bool = False
     falls_back: bool = False
     diskless: bool = False
+    by_wire: bool = False
 
     @property
     def paired(self) -> bool:
@@ -206,7 +208,16 @@ class PledgeReport(msgspec.Struct, frozen=True, gc=False):
 
 
 NO_PLEDGE = PledgeReport()
-_PLEDGE_FLAGS = ("willing", "asks", "sole", "forced", "wants_back", "leaving", "falls_back")
+_PLEDGE_FLAGS = (
+    "willing",
+    "asks",
+    "sole",
+    "forced",
+    "wants_back",
+    "leaving",
+    "falls_back",
+    "by_wire",
+)
 
 
 @lru_cache(maxsize=16)

@@ -35,6 +35,7 @@ from cluster.blocking_calls import BlockingCallExecutor
 from cluster.gate.attachment import attached
 from cluster.gate.deadlines import GateWriter
 from cluster.gate.watch import GateWatch
+from cluster.health.look_sockets import LookSockets
 from cluster.health.upstream_sockets import UpstreamSockets
 from cluster.health.watch import HealthMonitor
 from cluster.lease.core import LeaseCore
@@ -48,6 +49,7 @@ from cluster.lease.events import (
     HeavyWorkUntil,
     LeaseParams,
     LogEvent,
+    LookRound,
     MoveRequested,
     MulticastReceived,
     NotifySyncd,
@@ -287,6 +289,7 @@ class Leased:
             errands=self._executor,
         )
         self._upstream = UpstreamSockets(plan.checks, now_boottime_ns())
+        self._looks = LookSockets(node.id, self._executor)
         self._seen: _Health | None = None
         self._local = LocalSocket(
             self._paths.leased_socket, decode_leased, counters, self._paths.syncd_socket
@@ -445,6 +448,7 @@ class Leased:
             self._machine.close()
         self._links.close()
         self._upstream.close()
+        self._looks.close()
         for announcer in self._announcers.values():
             announcer.close()
         if self._gate is not None:
@@ -468,7 +472,7 @@ class Leased:
         polls_local = self._local_waits and local not in self._flooded
         if not polls_local or awaits_syncd(self._core.groups.values()):
             readers.append(local)
-        wait_ns = max(0, self._mac_refresh.deadline(deadline_ns) - now_ns)
+        wait_ns = max(0, self._looks.deadline(self._mac_refresh.deadline(deadline_ns)) - now_ns)
         if announcing := [
             announcer for announcer in self._announcers.values() if announcer.pending
         ]:
@@ -492,6 +496,9 @@ class Leased:
         now_ns = now_boottime_ns()
         self._poll_health(ready, now_ns)
         self._charge_input(ready, counts, rejected, time.thread_time_ns() - cpu_ns)
+        for result in self._looks.finished(now_ns):
+            now_ns = now_boottime_ns()
+            self._execute(self._core.handle(result, now_ns=now_ns))
         if self._has_syncd and now_ns >= self._allow_rest_at_ns:
             self._allow_rest_at_ns = now_ns + ALLOW_REST_NS
             self._local.send(encode(RestAllowed()), self._syncd)
@@ -743,6 +750,8 @@ class Leased:
                 case Announce(group):
                     self._announcers[group].announce()
                     self._mac_refresh.start(now_boottime_ns())
+                case LookRound():
+                    self._looks.begin(effect, self._loader.plan.looks, now_boottime_ns())
                 case PersistEra(era):
                     self._disk.write_era(era)
                 case PersistVoters(record):

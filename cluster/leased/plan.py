@@ -14,6 +14,7 @@ from concurrent.futures import Future
 import msgspec
 
 from cluster.blocking_calls import BlockingCallExecutor
+from cluster.health.look_sockets import LookPlan, plan_looks
 from cluster.health.needs import ConnectedNetwork, ForwardingRequirements, connected_networks
 from cluster.health.upstream import UpstreamPlan, plan_checks
 from cluster.lease.events import DampingParams, GroupParams, LeaseParams, PledgeParams
@@ -60,6 +61,7 @@ class LeasedPlan(msgspec.Struct, frozen=True):
     balanced: dict[int, tuple[list[str], list[int]]]
     """The segments with VIPs and the candidates' ids of each active-active group."""
     pledges: PledgeParams | None = None
+    looks: list[LookPlan] = []
 
     @classmethod
     def from_config(cls, config: ClusterConfig, node_name: str) -> LeasedPlan:
@@ -91,6 +93,7 @@ class LeasedPlan(msgspec.Struct, frozen=True):
             files_digest=params.files_digest,
             paths=plan_paths(config, node_name),
             checks=plan_checks(config, node_name),
+            looks=plan_looks(config, node_name),
             needs=needs,
             networks=connected_networks(needs.ports),
             devices=[(interface.group_index, interface.name) for interface in interfaces],

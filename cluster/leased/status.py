@@ -348,6 +348,8 @@ def _pledge_conditions(core: LeaseCore, now_ns: int) -> Iterator[Condition]:
         is_returning = not report.term and any(other.to == node for other in reports.values())
         if report.needs_no_vote or (is_returning and not report.to):
             kind = leased.RUNS_ALONE if report.forced else sole_voter
+            if report.by_wire:
+                kind = leased.TOOK_OVER_ALONE
             yield kind(peer=label(node))
         if report.to and report.to not in reports:
             yield leased.VOTE_PLEDGED(observer=label(node), peer=label(report.to))
@@ -375,6 +377,11 @@ def _group_conditions(core: LeaseCore, index: int, now_ns: int) -> Iterator[Cond
             )
         else:
             yield leased.DAMPED_BY_PEERS(group=group, peer=peer, peers=map(label, damped.told_by))
+    if (found := core.groups[index].look.obstacle) is not None:
+        if found.vip or found.rival:
+            yield leased.VIP_ANSWERED(group=group, segment=found.segment, mac=found.mac)
+        else:
+            yield leased.NO_NEIGHBOUR_ANSWERS(group=group)
     if held is None or not held.opened:
         return
     if view.alone(index, now_ns, holding=True):

@@ -11,7 +11,12 @@ from hafw.cli.scope import Scope
 from hafw.cli.show.outcome import changing, confirm
 from hafw.cli.voters import ask_leased
 from hafw.clients.client import LocalClient, Unavailable
-from hafw.conditions.leased import ERA_FILE_UNWRITABLE, VOTERS_FILE_UNWRITABLE
+from hafw.conditions.leased import (
+    ERA_FILE_UNWRITABLE,
+    NO_NEIGHBOUR_ANSWERS,
+    VIP_ANSWERED,
+    VOTERS_FILE_UNWRITABLE,
+)
 from hafw.config.model import ClusterConfig
 from hafw.errors import RefusedError, StateError
 from hafw.ipc.messages import LeasedStatus, RunAloneRequest
@@ -28,7 +33,7 @@ def run_alone(scope: Scope, config: ClusterConfig, *, listen_s: float | None, ye
     """Check, ask, and make the scope's only gateway the sole voter. Raises HafwError."""
     (name,) = scope.nodes
     leased = ask_leased(scope)[1]
-    if leased.sole_voter == name and not _is_stopped_by_disk(leased):
+    if leased.sole_voter == name and not (_is_stopped_by_disk(leased) or _is_held_back(leased)):
         click.echo(f"{name} already needs no other node's vote", err=True)
         return
     _request(name, dry_run=True)
@@ -49,6 +54,12 @@ def run_alone(scope: Scope, config: ClusterConfig, *, listen_s: float | None, ye
     with changing():
         _request(name, dry_run=False)
     _wait_until_active(scope, config, name)
+
+
+def _is_held_back(leased: LeasedStatus) -> bool:
+    """Return True if a look on the wire keeps the gateway from taking a group."""
+    kinds = VIP_ANSWERED, NO_NEIGHBOUR_ANSWERS
+    return any(condition.kind in kinds for condition in leased.conditions)
 
 
 def _is_stopped_by_disk(leased: LeasedStatus) -> bool:

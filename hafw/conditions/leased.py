@@ -147,6 +147,28 @@ RUNS_ALONE = Kind(
     "may forward (split brain)",
     "connect the other nodes before you start them; full voting then returns by itself",
 )
+TOOK_OVER_ALONE = Kind(
+    "took_over_alone",
+    WARNING,
+    "{peer} has taken over without a majority, because no other gateway answered: if the network "
+    "is split, each part may have an ACTIVE gateway",
+    "start or replace the absent nodes; full voting then returns by itself",
+)
+VIP_ANSWERED = Kind(
+    "vip_answered",
+    FAILURE,
+    "this gateway does not take group {group}, because {mac} claims its VIP on {segment}",
+    "if that is another gateway, repair the keys or links between the two; if it is not, on "
+    "{node}: `hafwctl node run-alone`",
+)
+NO_NEIGHBOUR_ANSWERS = Kind(
+    "no_neighbour_answers",
+    FAILURE,
+    "this gateway does not take group {group}, because no neighbour answers, so it may be cut off "
+    "from an ACTIVE gateway",
+    "check its cables and switch ports; if no other gateway forwards, on {node}: "
+    "`hafwctl node run-alone`",
+)
 RUN_ALONE_STILL_STORED = Kind(
     "run_alone_still_stored",
     FAILURE,
@@ -166,7 +188,7 @@ TWO_NODE_FALLBACK = Kind(
     "two_node_fallback",
     WARNING,
     "{peers: and } lost their witness and use the two-node rules: if all paths between them are "
-    "cut, both forward (split brain)",
+    "cut, both may forward (split brain)",
     "start or replace the absent nodes; full voting then returns by itself",
 )
 TWO_NODE_QUORUM = Kind(

@@ -708,7 +708,7 @@ class LeasedStatus(Message, frozen=True, omit_defaults=True):
     def sole_voter(self) -> str:
         """The name of the reachable gateway that needs no other node's vote, or empty."""
         for condition in self.conditions:
-            if condition.code in ("sole_voter", "two_voters", "runs_alone"):
+            if condition.code in ("sole_voter", "two_voters", "runs_alone", "took_over_alone"):
                 return str(condition.fields["peer"])
         return ""
 

@@ -1,0 +1,163 @@
+"""The requests of a look on the wire (`cluster.lease.look`), and the filters for answers. Pure.
+
+A gateway's request for a VIP has a six-byte *mark*: `MAGIC` and a rank, of which the lowest is the
+best. The mark is in ARP's unused target MAC, or in a nonce option (RFC 3971, section 5.3.2).
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections.abc import Sequence
+
+from cluster.checksum import checksum
+from hafw.attraction.claims import Address, probe_frame
+from hafw.kernel.socket_filter import Line, assemble
+
+MAGIC = b"hf"
+NO_RANK = 0xFFFFFFFF
+"""The rank of a gateway that does not compete for the VIPs."""
+
+_ARP = 0x0806
+_IPV6 = 0x86DD
+_ARP_REPLY = 2
+_SOLICITATION = 135
+_ADVERTISEMENT = 136
+_NONCE_OPTION = b"\x0e\x01"
+
+# Offsets in an Ethernet frame.
+_ETHERTYPE = 12
+_ARP_OPERATION = 20
+_ARP_SENDER = 28
+_ARP_MARK = 32
+_ARP_TARGET = 38
+_IPV6_LENGTH = 18
+_IPV6_PROTOCOL = 20
+_IPV6_ADDRESSES = 22
+_ND_TYPE = 54
+_ND_CHECKSUM = 56
+_ND_TARGET = 62
+_ND_MARK = 88
+
+_WORD = 0x20
+_HALF = 0x28
+_BYTE = 0x30
+_LENGTH = 0x80
+_AND = 0x54
+_IF_EQUAL = 0x15
+_IF_AT_LEAST = 0x35
+_PACKET_TYPE, _VLAN_TAG, _VLAN_TAG_PRESENT = 0xFFFFF004, 0xFFFFF02C, 0xFFFFF030
+"""SKF_AD_OFF plus SKF_AD_PKTTYPE, SKF_AD_VLAN_TAG and SKF_AD_VLAN_TAG_PRESENT."""
+
+
+def marked_probe(mac: str, vip: Address, rank: int) -> bytes:
+    """Build a request for a VIP that changes no host's cache, and shows the sender's rank."""
+    frame = bytearray(probe_frame(mac, vip))
+    mark = MAGIC + rank.to_bytes(4)
+    if vip.version == 4:
+        frame[_ARP_MARK:_ARP_TARGET] = mark
+        return bytes(frame)
+    frame += _NONCE_OPTION + mark
+    length = len(frame) - _ND_TYPE
+    struct.pack_into("!H", frame, _IPV6_LENGTH, length)
+    struct.pack_into("!H", frame, _ND_CHECKSUM, 0)
+    covered = bytes(frame[_IPV6_ADDRESSES:]) + struct.pack("!II", length, socket.IPPROTO_ICMPV6)
+    struct.pack_into("!H", frame, _ND_CHECKSUM, checksum(covered))
+    return bytes(frame)
+
+
+def obstacle_filter(vips: Sequence[Address], rank: int) -> bytes:
+    """Assemble a filter for claims to the VIPs, and for requests of a better rank than `rank`.
+
+    `vips` has at most one address of each family. The filter is exact, so no amount of other
+    traffic can push an obstacle out of the socket.
+    """
+    return assemble(
+        [
+            *_by_message(),
+            "advertisement",
+            *_if_vip(vips, 6, _ND_TARGET, "pass", "drop"),
+            "arp",
+            *_if_vip(vips, 4, _ARP_SENDER, "pass", ""),
+            *_if_request(vips, marked="rank", unmarked="drop"),
+            "rank 4",
+            (_WORD, "", "", _ARP_MARK + len(MAGIC)),
+            (_IF_AT_LEAST, "drop", "pass", rank),
+            "rank 6",
+            (_WORD, "", "", _ND_MARK + len(MAGIC)),
+            (_IF_AT_LEAST, "drop", "pass", rank),
+        ]
+    )
+
+
+def neighbour_filter(vips: Sequence[Address]) -> bytes:
+    """Assemble a filter for answers to this interface, and for hosts' requests for the VIPs."""
+    return assemble(
+        [
+            *_by_message(),
+            "arp",
+            (_HALF, "", "", _ARP_OPERATION),
+            (_IF_EQUAL, "advertisement", "", _ARP_REPLY),
+            *_if_request(vips, marked="gateway", unmarked="pass"),
+            "gateway 4",
+            "gateway 6",
+            (_IF_EQUAL, "drop", "drop", 0),
+            "advertisement",
+            (_WORD, "", "", _PACKET_TYPE),
+            (_IF_EQUAL, "pass", "drop", socket.PACKET_HOST),
+        ]
+    )
+
+
+def _by_message() -> list[Line | str]:
+    """Return instructions that jump to ``arp``, ``solicitation`` or ``advertisement``.
+
+    They drop all other frames, those that this node sends, and those of a VLAN on top.
+    """
+    return [
+        (_WORD, "", "", _PACKET_TYPE),
+        (_IF_EQUAL, "drop", "", socket.PACKET_OUTGOING),
+        (_WORD, "", "", _VLAN_TAG_PRESENT),
+        (_IF_EQUAL, "untagged", "", 0),
+        (_WORD, "", "", _VLAN_TAG),
+        (_AND, "", "", 0xFFF),
+        (_IF_EQUAL, "", "drop", 0),  # VLAN 0 only carries a priority.
+        "untagged",
+        (_HALF, "", "", _ETHERTYPE),
+        (_IF_EQUAL, "arp", "", _ARP),
+        (_IF_EQUAL, "", "drop", _IPV6),
+        (_BYTE, "", "", _IPV6_PROTOCOL),
+        (_IF_EQUAL, "", "drop", socket.IPPROTO_ICMPV6),
+        (_BYTE, "", "", _ND_TYPE),
+        (_IF_EQUAL, "solicitation", "", _SOLICITATION),
+        (_IF_EQUAL, "advertisement", "drop", _ADVERTISEMENT),
+    ]
+
+
+def _if_request(vips: Sequence[Address], *, marked: str, unmarked: str) -> list[Line | str]:
+    """Return instructions for ARP, and then ``solicitation``, that sort the requests for a VIP.
+
+    The label `marked` is followed by the IP version.
+    """
+    return [
+        *_if_vip(vips, 4, _ARP_TARGET, "", "drop"),
+        (_HALF, "", "", _ARP_MARK),
+        (_IF_EQUAL, f"{marked} 4", unmarked, int.from_bytes(MAGIC)),
+        "solicitation",
+        *_if_vip(vips, 6, _ND_TARGET, "", "drop"),
+        (_LENGTH, "", "", 0),
+        (_IF_AT_LEAST, "", unmarked, _ND_MARK + len(MAGIC)),
+        (_HALF, "", "", _ND_MARK),
+        (_IF_EQUAL, f"{marked} 6", unmarked, int.from_bytes(MAGIC)),
+    ]
+
+
+def _if_vip(vips: Sequence[Address], version: int, offset: int, yes: str, no: str) -> list[Line]:
+    """Return instructions that compare the address at an offset with the VIP of a family."""
+    packed = next((vip.packed for vip in vips if vip.version == version), b"")
+    lines: list[Line] = []
+    for start in range(0, len(packed), 4):
+        is_last = start + 4 == len(packed)
+        word = int.from_bytes(packed[start : start + 4])
+        lines += [(_WORD, "", "", offset + start), (_IF_EQUAL, yes if is_last else "", no, word)]
+    return lines or [(_IF_EQUAL, no, no, 0)]

@@ -1,0 +1,252 @@
+"""Carry out the rounds of a look on the wire (`cluster.lease.look`). Shell.
+
+The packet sockets are on the segments' own interfaces, in front of the gate and the ruleset. They
+exist only during a look, and never wake the lease loop: it reads them at the end of each round.
+"""
+
+from __future__ import annotations
+
+import random
+import socket
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import ExitStack, suppress
+from ipaddress import ip_address
+from itertools import islice
+
+import msgspec
+from msgspec.structs import replace
+
+from cluster.blocking_calls import BlockingCallExecutor
+from cluster.health.look_frames import NO_RANK, marked_probe, neighbour_filter, obstacle_filter
+from cluster.lease.events import LookResult, LookRound
+from hafw.attraction import group_interfaces
+from hafw.attraction.claims import FRAME_BYTES, parse_claim, probe_frame
+from hafw.config.model import ClusterConfig
+from hafw.errors import KernelError
+from hafw.kernel import netlink, rtnetlink, uapi
+from hafw.kernel.device_list import index_of, mac_of
+from hafw.kernel.socket_filter import attach_filter
+
+READS_MAX = 32
+"""More frames than fit into a socket with `_BUFFER_BYTES`."""
+TABLE_ENTRIES_MAX = 256
+"""How much of the neighbour table is read."""
+HOSTS_PER_ROUND = 2
+_BUFFER_BYTES = 4096
+_ALL_PROTOCOLS = 3
+
+
+class LookPlan(msgspec.Struct, frozen=True):
+    """Where one group looks on one segment. Addresses are packed."""
+
+    group: int
+    segment: str
+    device: str
+    vips: tuple[bytes, ...]
+    """The first VIP of each family."""
+    hosts: tuple[bytes, ...]
+    """The neighbours that cluster.yaml names."""
+    gateways: frozenset[bytes]
+    """The gateways' own addresses."""
+
+
+def plan_looks(config: ClusterConfig, node_name: str) -> list[LookPlan]:
+    """Return a plan for each of the node's groups and each Ethernet segment with its VIPs."""
+    plans = []
+    for interface in group_interfaces(config, node_name):
+        if interface.routed:
+            continue
+        segment = interface.segment
+        first_vips = {vip.version: vip.packed for vip in reversed(interface.vips)}
+        check = config.groups[interface.group].upstream.get(segment)
+        gateways: set[bytes] = set()
+        for node in config.nodes.values():
+            if segment in node.segments:
+                gateways.update(address.ip.packed for address in node.segments[segment].addresses)
+        plans.append(
+            LookPlan(
+                interface.group_index,
+                segment,
+                interface.parent,
+                vips=tuple(first_vips.values()),
+                hosts=(check.address.packed,) if check else (),
+                gateways=frozenset(gateways),
+            )
+        )
+    return plans
+
+
+class _Port:
+    """The two sockets of one group's look on one segment."""
+
+    def __init__(self, plan: LookPlan, rank: int) -> None:
+        """Open the sockets. Raises OSError."""
+        self.plan = plan
+        self.vips = [ip_address(vip) for vip in plan.vips]
+        self.index = index_of(plan.device)
+        mac = mac_of(plan.device) if self.index else None
+        if mac is None:
+            raise OSError(f"{plan.device} does not exist")
+        self.mac = mac
+        with ExitStack() as opened:
+            self.obstacles = self._listen(opened, obstacle_filter(self.vips, rank))
+            self.neighbours = self._listen(opened, neighbour_filter(self.vips))
+            self.close = opened.pop_all().close
+
+    def send(self, frame: bytes) -> None:
+        """Send a request. A port that cannot send gets no neighbour's answer either."""
+        with suppress(OSError):
+            self.obstacles.send(frame)
+
+    def _listen(self, opened: ExitStack, program: bytes) -> socket.socket:
+        """Return a packet socket that receives what a filter passes. Raises OSError."""
+        kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
+        sock = opened.enter_context(socket.socket(socket.AF_PACKET, kind, 0))
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
+        attach_filter(sock, program)
+        sock.bind((self.plan.device, _ALL_PROTOCOLS))
+        return sock
+
+
+class _Look(msgspec.Struct):
+    """The sockets of one group's look, and the end of its round if one is running."""
+
+    ports: dict[LookPlan, _Port] = {}
+    ends_ns: int | None = None
+    has_router: bool = True
+    """Whether a default router is on these segments. That is assumed until it is known."""
+    asking: Future[bool] | None = None
+
+
+class LookSockets:
+    """The running looks of one node."""
+
+    def __init__(self, node_id: int, executor: BlockingCallExecutor) -> None:
+        # The random part tells a machine from its clone.
+        self._rank = node_id << 24 | random.SystemRandom().getrandbits(24)
+        self._executor = executor
+        self._looks: dict[int, _Look] = {}
+
+    def begin(self, effect: LookRound, plans: Iterable[LookPlan], now_ns: int) -> None:
+        """Send the requests of a round, which replaces a running one of the same group."""
+        look = self._looks.setdefault(effect.group, _Look())
+        look.ends_ns = now_ns + effect.length_ns
+        unused = look.ports
+        look.ports = {}
+        for plan in plans:
+            if plan.group != effect.group or plan.segment not in effect.segments:
+                continue
+            if plan in unused and unused[plan].index == index_of(plan.device):
+                look.ports[plan] = unused.pop(plan)
+            else:
+                with suppress(OSError):  # The next round tries again.
+                    look.ports[plan] = _Port(plan, self._rank)
+        self._close(unused.values())
+        for port in look.ports.values():
+            for vip in port.vips:
+                port.send(marked_probe(port.mac, vip, self._rank if effect.competes else NO_RANK))
+        if effect.asks_neighbours and look.ports and look.asking is None:
+            look.asking = self._executor.submit(_ask_neighbours, list(look.ports.values()))
+
+    def deadline(self, first_ns: int) -> int:
+        """Return when the next round ends, or `first_ns` if that is earlier."""
+        for look in self._looks.values():
+            first_ns = min(first_ns, look.ends_ns or first_ns)
+        return first_ns
+
+    def finished(self, now_ns: int) -> Iterator[LookResult]:
+        """Yield the result of each round that is over. Its look ends unless another one begins."""
+        for group, look in list(self._looks.items()):
+            if look.ends_ns is not None and now_ns >= look.ends_ns:
+                look.ends_ns = None
+                yield _read_result(group, look)
+            if look.ends_ns is None:
+                self._close(self._looks.pop(group).ports.values())
+
+    def close(self) -> None:
+        """End all looks."""
+        while self._looks:
+            self._close(self._looks.popitem()[1].ports.values())
+
+    def _close(self, ports: Iterable[_Port]) -> None:
+        """Close sockets beside the lease loop, because each waits for an RCU grace period."""
+        for port in ports:
+            self._executor.submit(port.close)
+
+
+def _read_result(group: int, look: _Look) -> LookResult:
+    """Read what has arrived during a round."""
+    if look.asking is not None and look.asking.done():
+        look.has_router = look.asking.result()
+        look.asking = None
+    result = LookResult(group, expects_neighbour=look.has_router)
+    for port in look.ports.values():
+        if _drain(port.neighbours):
+            result = replace(result, neighbour=True)
+        for frame in _drain(port.obstacles):
+            claim = parse_claim(frame)
+            if claim is not None and claim.address in port.vips:
+                vip = str(claim.address)
+                result = replace(result, segment=port.plan.segment, vip=vip, mac=claim.mac)
+            elif not result.vip:
+                mac = frame[6:12].hex(":")
+                result = replace(result, segment=port.plan.segment, rival=True, mac=mac)
+    return result
+
+
+def _drain(sock: socket.socket) -> list[bytes]:
+    """Return the frames that wait in a socket."""
+    frames = []
+    for _ in range(READS_MAX):
+        try:
+            frames.append(sock.recv(FRAME_BYTES))
+        except BlockingIOError:
+            break
+        except OSError:  # The interface has been down, which is reported once.
+            continue
+    return frames
+
+
+def _ask_neighbours(ports: Sequence[_Port]) -> bool:
+    """Ask the default routers and some hosts, and return True if there is such a router.
+
+    This runs beside the lease loop. After a boot, only the routers and cluster.yaml are known.
+    """
+    has_router = False
+    table = _resolved_neighbours()
+    for port in ports:
+        routers = _default_routers(port.index) - port.plan.gateways - set(port.plan.vips)
+        has_router = has_router or bool(routers)
+        known = table.get(port.index, set()) - port.plan.gateways - set(port.plan.vips)
+        hosts = random.sample(sorted(known), min(len(known), HOSTS_PER_ROUND))
+        for host in {*routers, *port.plan.hosts, *hosts}:
+            port.send(probe_frame(port.mac, ip_address(host)))
+    return has_router
+
+
+def _default_routers(index: int) -> set[bytes]:
+    """Return the routers of the default routes through an interface."""
+    routers = set()
+    selector = netlink.u32(uapi.RTA_OIF, index)
+    for version in (4, 6):
+        far = rtnetlink.unassigned_address(version)
+        with suppress(OSError, KernelError), netlink.open_socket(uapi.NETLINK_ROUTE) as sock:
+            for hop_index, router in rtnetlink.lookup_route(sock, far, selector).next_hops():
+                if router and hop_index == index:
+                    routers.add(router)
+    return routers
+
+
+def _resolved_neighbours() -> dict[int, set[bytes]]:
+    """Return some neighbours whose unicast MAC the kernel knows, by interface index."""
+    found: dict[int, set[bytes]] = {}
+    query = rtnetlink.DUMP_REQUESTS[uapi.RTM_GETNEIGH]
+    with suppress(KernelError):
+        entries = netlink.dump(uapi.NETLINK_ROUTE, uapi.RTM_GETNEIGH, query, "neighbours")
+        for _, body in islice(entries, TABLE_ENTRIES_MAX):
+            family, index, address = rtnetlink.parse_neighbour(body) or (0, 0, b"")
+            mac = rtnetlink.neighbour_mac(body)
+            if family in (socket.AF_INET, socket.AF_INET6) and mac and not mac[0] & 1:
+                found.setdefault(index, set()).add(address)
+    return found

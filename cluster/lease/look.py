@@ -1,0 +1,335 @@
+"""Keep a gate closed until a look on the wire has found no other holder (ADR 0073). Pure.
+
+A *look* is a series of rounds. In each, the shell asks for the group's VIPs by ARP and neighbour
+discovery. The look is *clear* after `CLEAR_ROUNDS` consecutive short rounds without an obstacle.
+Anybody can forge the answers, so they never close a gate. A gate needs a clear look to open:
+
+1. If the gateway acts on a permission from before its start, or from before its ports were dead.
+2. With `lease.two_node_fallback`, unless the partner is known to be unable to open its own gate.
+
+The requests of a short round carry a rank. Of two gateways that look at once, the one with the
+worse rank stands back. If that one has already finished, the other's last round finds its VIPs.
+"""
+
+from __future__ import annotations
+
+from cluster.lease.events import NS_PER_MS, Effect, GroupParams, LogEvent, LookResult, LookRound
+from cluster.lease.proposer import Claim
+from cluster.lease.view import NodeView, PeerView
+
+CLEAR_ROUNDS = 3
+ROUND_NS_MIN = 20 * NS_PER_MS
+ROUND_NS_MAX = 100 * NS_PER_MS
+LONG_ROUND_NS = 500 * NS_PER_MS
+"""Switches limit the rate of ARP, so a look that takes long asks twice a second."""
+FAILED_ROUNDS_MAX = 5
+"""After this many rounds with an obstacle, each further one is followed by a long round."""
+CLEAR_ROUNDS_MAX = 20
+"""A gateway that does not use a clear look makes way for its rivals after this many rounds."""
+SEGMENTS_MAX = 8
+PATIENCE_NS = 60_000 * NS_PER_MS
+"""How long a permission waits for a neighbour. Spanning tree blocks a port for up to 50 s."""
+ABSENCE_NS = 10_000 * NS_PER_MS
+"""A process that was suspended for this much longer than a lease is like a new one."""
+SILENT_LEASES = 2
+"""No gateway takes over without a majority before its partner has been silent for this long."""
+
+
+class Rounds:
+    """The schedule and the findings of one look."""
+
+    def __init__(self, round_ns: int, now_ns: int) -> None:
+        self.started_ns = now_ns
+        self.has_neighbour = False
+        self.obstacle: LookResult | None = None
+        """The result of the last round, if that has failed."""
+        self.is_running = False
+        self._round_ns = round_ns
+        self._clear = 0
+        self._failed = 0
+        self._sent_ns = now_ns
+        self._fresh_until_ns = 0
+
+    @property
+    def is_stuck(self) -> bool:
+        """True if the obstacle has outlasted the short rounds."""
+        return self.obstacle is not None and self._failed >= FAILED_ROUNDS_MAX
+
+    def is_clear(self, now_ns: int) -> bool:
+        """Return True if no other gateway has the VIPs, or is about to take them."""
+        return self._clear >= CLEAR_ROUNDS and now_ns < self._fresh_until_ns
+
+    def begin(
+        self, group: int, segments: tuple[str, ...], now_ns: int, *, needs_neighbour: bool
+    ) -> LookRound:
+        """Begin the next round, and return the effect that carries it out."""
+        self.is_running = True
+        self._sent_ns = now_ns
+        is_short = not self.is_stuck and self._clear < CLEAR_ROUNDS_MAX
+        return LookRound(
+            group,
+            segments,
+            length_ns=self._round_ns if is_short else LONG_ROUND_NS,
+            competes=is_short,
+            asks_neighbours=needs_neighbour and not self.has_neighbour,
+        )
+
+    def end(self, result: LookResult, now_ns: int, *, needs_neighbour: bool) -> None:
+        """Count a round. A long or late one starts the count again, since a rival fits into it."""
+        self.is_running = False
+        self._fresh_until_ns = self._sent_ns + self._round_ns * 5 // 2
+        self.has_neighbour = self.has_neighbour or result.neighbour
+        if result.vip or result.rival or (needs_neighbour and not self.has_neighbour):
+            self.obstacle = result
+            self.has_neighbour = False  # The obstacle may vanish only because the port dies.
+            self._failed += 1
+            self._clear = 0
+        else:
+            self.obstacle = None
+            self._clear = self._clear + 1 if now_ns < self._fresh_until_ns else 0
+
+
+class Look:
+    """The rules for when one group's gate needs a look on this node."""
+
+    def __init__(self, group: GroupParams, view: NodeView) -> None:
+        self.group = group
+        self.rounds: Rounds | None = None
+        self.is_open = False
+        """True from the opening of the gate to the end of the lease, whatever its epochs."""
+        self._view = view
+        self._round_ns = min(max(view.params.heartbeat_ns, ROUND_NS_MIN), ROUND_NS_MAX)
+        self._has_been_away = True
+        """True if this node may have missed that another gateway has replaced it."""
+        self._is_waived = False
+        self._segments: tuple[str, ...] = ()
+        self._ticked_ns = 0
+        self._open_ns = 0
+        self._wanted_ns: int | None = None
+        self._unpermitted_ns: int | None = None
+        self._unreadable_until_ns = 0
+        self._released_until_ns = 0
+        self._granted_epoch = 0
+        self._sole_epoch = 0
+
+    # ---- questions, each of which starts a look if it needs one -------------------------------
+
+    def may_claim(self, now_ns: int) -> bool:
+        """Return True if a claim that starts now could open the gate."""
+        if not self._applies():
+            return True
+        if not self._may_be_replaced(now_ns):
+            partner = self._partner()
+            if partner is None or self._is_bound(partner, now_ns) or self._votes(partner, now_ns):
+                return True
+        return self._is_clear(now_ns)
+
+    def may_open(self, claim: Claim, now_ns: int) -> bool:
+        """Return True if the gate may open under a granted claim."""
+        if self.is_open or not self._applies():
+            return True
+        view = self._view
+        if view.pledge.sole:
+            self._sole_epoch = claim.epoch
+        partner = self._partner()
+        if partner is not None and (partner.forced_ns or 0) > self._open_ns:
+            claim.contiguous = False  # The voters know nothing of what the partner held alone.
+        if not self._may_be_replaced(now_ns):
+            if partner is None or self._is_granted(claim, now_ns):
+                return True
+            if claim.epoch != self._sole_epoch and self._is_bound(partner, now_ns):
+                return True
+            if self._votes(partner, now_ns) and now_ns < claim.started_ns + self._round_ns:
+                return False  # The partner's grant is probably on its way.
+        claim.contiguous = False
+        return self._is_clear(now_ns)
+
+    def must_abandon(self, claim: Claim, now_ns: int) -> bool:
+        """Return True if a claim that may not open should free its voters for another gateway."""
+        if self._view.active_peer(self.group.index, now_ns)[0]:
+            return True
+        is_obstructed = self.rounds is not None and self.rounds.obstacle is not None
+        return is_obstructed and now_ns >= claim.started_ns + self._view.params.lease_ns // 2
+
+    def finds_group_orphaned(self, now_ns: int) -> bool:
+        """Return True if a neighbour answers and the VIPs do not."""
+        self._unpermitted_ns = now_ns
+        return self._is_clear(now_ns) and self.rounds is not None and self.rounds.has_neighbour
+
+    def is_unplugged(self, now_ns: int) -> bool:
+        """Return True if a sole voter has no carrier and no peer, and may be replaced unseen."""
+        view = self._view
+        return (
+            view.pledge.needs_no_vote
+            and self._applies()
+            and self._has_only_dead_ports()
+            and not view.alive_peers(now_ns)
+        )
+
+    @property
+    def obstacle(self) -> LookResult | None:
+        """What has kept the look from being clear for some time, or None."""
+        return self.rounds.obstacle if self.rounds is not None and self.rounds.is_stuck else None
+
+    # ---- events -------------------------------------------------------------------------------
+
+    def waive(self) -> None:
+        """Let the gate open once without a look, on an operator's word."""
+        self._is_waived = True
+
+    def on_grant(self, sender: int, epoch: int) -> None:
+        """Record a voter's grant, if the voter is another candidate."""
+        if sender in self.group.order:
+            self._granted_epoch = epoch
+
+    def on_release(self, now_ns: int) -> None:
+        """Record that the peer to which this node had granted the group has given it up."""
+        self._released_until_ns = now_ns + self._view.params.lease_ns
+
+    def on_unreadable(self, now_ns: int) -> None:
+        """Record that a node with another key runs, which may act on an outdated permission."""
+        self._unreadable_until_ns = now_ns + SILENT_LEASES * self._view.params.lease_ns
+
+    def on_result(self, result: LookResult, now_ns: int) -> list[Effect]:
+        """Count a finished round, and log an obstacle that begins to last."""
+        rounds = self.rounds
+        if rounds is None or not rounds.is_running:
+            return []
+        was_stuck = rounds.is_stuck
+        if self._unpermitted_ns is not None:
+            needs_neighbour = True
+        elif self._segments:
+            is_patient = result.expects_neighbour and now_ns < rounds.started_ns + PATIENCE_NS
+            needs_neighbour = is_patient and self._doubts_ports()
+        else:
+            needs_neighbour = self._has_only_dead_ports()
+        rounds.end(result, now_ns, needs_neighbour=needs_neighbour)
+        if was_stuck or not rounds.is_stuck:
+            return []
+        facts = (("group", self.group.index), ("vip", result.vip), ("mac", result.mac))
+        return [LogEvent("claim_held_back", facts)]
+
+    # ---- time ---------------------------------------------------------------------------------
+
+    def observe(self, holder: int, now_ns: int) -> None:
+        """Note what this node has missed or caught up with. Call this before any question."""
+        view = self._view
+        if self._has_only_dead_ports():
+            self._has_been_away = True
+        elif self.is_open or (holder and not view.pledge.sole):
+            self._has_been_away = False
+        elif now_ns - self._ticked_ns > ABSENCE_NS + view.params.lease_ns:
+            self._has_been_away = True
+        self._ticked_ns = now_ns
+        if holder and self._is_waived and not self._has_only_dead_ports():
+            self._is_waived = False
+        if self.is_open:
+            self._open_ns = now_ns
+        if self.rounds is not None and self._segments != self._live_segments():
+            self.rounds = None
+
+    def tick(self, now_ns: int, *, is_free: bool) -> list[Effect]:
+        """Begin the next round or end the look. `is_free` is False while a peer has the lease."""
+        if self._unpermitted_ns != now_ns:
+            self._unpermitted_ns = None
+        if self._is_about_to_claim_alone(now_ns):
+            self._wanted_ns = now_ns
+        if self._wanted_ns is None:
+            return []
+        # An obstacle is remembered across the pause between two claims.
+        lingers = is_free and self.rounds is not None and self.rounds.obstacle is not None
+        until_ns = self._wanted_ns + (2 * self._view.params.step_ns if lingers else 0)
+        if self.is_open or now_ns > until_ns:
+            self._wanted_ns = None
+            self.rounds = None
+            return []
+        if self.rounds is None:
+            self.rounds = Rounds(self._round_ns, now_ns)
+            self._segments = self._live_segments()
+        if self.rounds.is_running:
+            return []
+        asks = self._unpermitted_ns is not None or self._doubts_ports()
+        return [self.rounds.begin(self.group.index, self._segments, now_ns, needs_neighbour=asks)]
+
+    def on_pending_claim(self, now_ns: int) -> None:
+        """Keep a look going while the claim that it has allowed collects its votes."""
+        if self.rounds is not None:
+            self._wanted_ns = now_ns
+
+    # ---- facts --------------------------------------------------------------------------------
+
+    def _applies(self) -> bool:
+        """Return False on routed segments, in two-node mode, and after an operator's command."""
+        has_pledges = self._view.params.pledges is not None
+        return bool(self.group.look_segments) and has_pledges and not self._is_waived
+
+    def _is_clear(self, now_ns: int) -> bool:
+        """Start or continue the look, and return True if it is clear."""
+        self._wanted_ns = now_ns
+        if self._view.active_peer(self.group.index, now_ns)[0]:
+            return False
+        return self.rounds is not None and self.rounds.is_clear(now_ns)
+
+    def _may_be_replaced(self, now_ns: int) -> bool:
+        """Return True if the votes cannot show that no gateway took over during an absence."""
+        if not self._has_been_away or now_ns < self._released_until_ns:
+            return False
+        return self._view.pledge.sole or now_ns < self._unreadable_until_ns
+
+    def _doubts_ports(self) -> bool:
+        """Return True if only a neighbour's answer shows that the VIPs' silence means anything."""
+        pledge = self._view.pledge
+        return pledge.sole and (self._has_been_away or pledge.paired)
+
+    def _partner(self) -> PeerView | None:
+        """Return the other candidate, if it or this node has the fallback."""
+        view = self._view
+        for node in self.group.order:
+            peer = view.peers.get(node)
+            if peer is not None and (view.pledge.falls_back or peer.pledge.falls_back):
+                return peer
+        return None
+
+    def _votes(self, partner: PeerView, now_ns: int) -> bool:
+        """Return True if the partner can be expected to grant a claim."""
+        view = self._view
+        if partner.beat is None or partner.echoed_ns is None or not partner.beat.votes:
+            return False
+        return view.alive(partner.node_id, now_ns) and not view.is_deaf(partner.node_id)
+
+    def _is_granted(self, claim: Claim, now_ns: int) -> bool:
+        """Return True if the partner has granted the claim, and has not begun to look since."""
+        is_recent = now_ns < claim.started_ns + self._view.params.lease_ns // 2
+        return is_recent and claim.epoch == self._granted_epoch
+
+    def _is_bound(self, partner: PeerView, now_ns: int) -> bool:
+        """Return True if both gateways need a majority, as they do in an ordinary failover."""
+        view = self._view
+        if view.pledge.sole or partner.pledge.sole or not partner.pledge.term:
+            return False
+        silence_ns = SILENT_LEASES * view.params.shorter(view.params.lease_ns)
+        if partner.forced_ns is not None and now_ns < partner.forced_ns + silence_ns:
+            return False
+        return partner.echoed_ns is not None and now_ns < partner.echoed_ns + silence_ns
+
+    def _is_about_to_claim_alone(self, now_ns: int) -> bool:
+        """Return True if a paired gateway should look while it waits out its partner's silence."""
+        view = self._view
+        index = self.group.index
+        return (
+            view.pair is not None
+            and self._applies()
+            and view.alone(index, now_ns, holding=True)
+            and view.pair.alone(now_ns + CLEAR_ROUNDS * self._round_ns, holding=False)
+            and view.synced(view.params.node_id, index, now_ns)
+        )
+
+    def _has_only_dead_ports(self) -> bool:
+        """Return True if none of the group's segments has a carrier."""
+        dead = self._view.fitness.faults.dead
+        return bool(dead) and all(name in dead for name, _ in self.group.segments)
+
+    def _live_segments(self) -> tuple[str, ...]:
+        """Return the segments on which to look."""
+        dead = self._view.fitness.faults.dead
+        return tuple(name for name in self.group.look_segments if name not in dead)[:SEGMENTS_MAX]
