@@ -133,6 +133,15 @@ def _caused_by(node: str, condition: Condition) -> SurvivalVerdict:
     return SurvivalVerdict(False, f"on {node}, {condition.text}", do=do)
 
 
+def _list_subjects(differences: Iterable[Difference]) -> str:
+    """Return what differs as a phrase, such as ``routes, kernel settings and MTU``."""
+    subjects = dict.fromkeys(difference.what for difference in differences)
+    names = ["kernel settings" if subject == "sizes" else subject for subject in subjects]
+    if len(names) < 2:
+        return "".join(names)
+    return f"{', '.join(names[:-1])} and {names[-1]}"
+
+
 class _ClusterView:
     """One node's view of the cluster, from which the effect of each loss is predicted."""
 
@@ -227,8 +236,8 @@ class _ClusterView:
         if self._sole_voter in lost:
             return SurvivalVerdict(False, f"no quorum without {self._sole_voter}, the sole voter")
         if len(left) < self._majority and self._sole_voter not in left:
-            remaining = ", ".join(left) or "nobody"
-            cause = f"no quorum: {remaining} of {len(self._members)} voters would vote"
+            remaining = f"only {', '.join(left)}" if left else "none"
+            cause = f"no quorum: {remaining} would be left of {len(self._members)} voters"
             do = "add a third voter, such as a witness" if len(self._members) == 2 else ""
             return SurvivalVerdict(False, cause, do=do)
         if len(left) == 1 and self._two_node and (dead := self._hiding_peer(left[0], group)):
@@ -353,7 +362,7 @@ class _ClusterView:
             if node in self._evidence.incomplete:
                 cause = f"{node} has more problems than its report lists"
                 return SurvivalVerdict(False, cause, unconfirmed=True)
-        what = " and ".join(difference.what for difference in found)
+        what = _list_subjects(found)
         but = f", which differs from the ACTIVE node in {what}" if what else ""
         is_untested = any(
             segment in group.vips for segment in self._evidence.untested.get(name, ())

@@ -40,7 +40,7 @@ def takeover_reason(
     if takeover and takeover.stall_ms and takeover.from_id == from_id:
         return stall_reason(config, takeover)
     if from_id == leased.node_id:
-        return "claimed again by its holder"
+        return "the same gateway won a new lease"
     peer = next((peer for peer in leased.peers if peer.node_id == from_id), None)
     name = config.node_name(from_id)
     if peer is None or not peer.alive:

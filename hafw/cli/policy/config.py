@@ -236,9 +236,8 @@ def history(node: str | None, config_file: Path | None, fmt: str) -> None:
     store = PolicyStore(local_gateway(find_scope(node, config_file)))
     ledger = store.ledger()
     entries = [(lost.generation.alias, lost.state, lost.generation) for lost in ledger.overruled]
-    for generation in ledger.head.history:
-        if generation.pack:
-            entries.append((generation.number, ledger.head.state_of(generation), generation))
+    head = ledger.head
+    entries += [(kept.number, head.state_of(kept), kept) for kept in head.history if kept.pack]
     rows = []
     for number, state, generation in entries:
         changed = generation.changed_files()

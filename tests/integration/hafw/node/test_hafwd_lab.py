@@ -130,8 +130,8 @@ def test_a_stopped_witness_is_the_last_loss_that_is_survived(cluster):
     leased_pid, _ = children(cluster, "wit")
     assert leased_pid is not None
     expected = {
-        active: f"no quorum: {backup} of 3 voters would vote",
-        backup: f"no quorum: {active} of 3 voters would vote",
+        active: f"no quorum: only {backup} would be left of 3 voters",
+        backup: f"no quorum: only {active} would be left of 3 voters",
     }
 
     def fatal_losses():

@@ -183,7 +183,10 @@ def test_members_and_status_say_who_votes_by_the_set_in_force():
     assert "cannot vote" not in problems
     survives = survival_rows(CONFIG, "gw1", acting(1, 9))
     [loss] = [row for row in survives if (row["kind"], row["losing"]) == ("node", "wit")]
-    assert (loss["survives"], loss["why"]) == (False, "no quorum: gw1 of 2 voters would vote")
+    assert (loss["survives"], loss["why"]) == (
+        False,
+        "no quorum: only gw1 would be left of 2 voters",
+    )
 
 
 def test_a_voter_that_the_file_no_longer_has_is_shown_and_can_be_taken_out():
@@ -208,7 +211,10 @@ def test_a_voter_that_the_file_no_longer_has_is_shown_and_can_be_taken_out():
 def test_it_is_lost_already_when_another_node_is_lost():
     survives = survival_rows(CONFIG, "gw1", acting(1, 2, 3, 9))
     [loss] = [row for row in survives if (row["kind"], row["losing"]) == ("node", "wit")]
-    assert (loss["survives"], loss["why"]) == (False, "no quorum: gw1, gw2 of 4 voters would vote")
+    assert (loss["survives"], loss["why"]) == (
+        False,
+        "no quorum: only gw1, gw2 would be left of 4 voters",
+    )
 
 
 def test_nothing_is_changed_without_a_majority_of_the_set_in_force():

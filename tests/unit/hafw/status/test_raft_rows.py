@@ -124,7 +124,7 @@ def test_why_is_what_this_node_hears():
     (alive,) = unrecorded_takeovers(CONFIG, took("gw2", NEXT), raft("gw2"))
     assert alive.move.why == "gw1 has released or lost its lease"
     (anew,) = unrecorded_takeovers(CONFIG, took("gw1", NEXT), raft("gw1"))
-    assert anew.move.why == "claimed again by its holder"
+    assert anew.move.why == "the same gateway won a new lease"
     empty = with_state("gw1", structs.replace(ASSIGNMENT, history=()))
     (first,) = unrecorded_takeovers(CONFIG, took("gw1", NEXT), empty)
     assert (first.move.from_id, first.move.why) == (0, "no previous holder is known")

@@ -63,8 +63,8 @@ def test_a_healthy_cluster_survives_every_single_loss():
 
 def test_without_the_witness_nothing_more_may_be_lost():
     told = ask("gw1", view("gw1", changed("gw1", "wit", alive=False)))
-    assert told["node gw1"] == (False, "no quorum: gw2 of 3 voters would vote")
-    assert told["node gw2"] == (False, "no quorum: gw1 of 3 voters would vote")
+    assert told["node gw1"] == (False, "no quorum: only gw2 would be left of 3 voters")
+    assert told["node gw2"] == (False, "no quorum: only gw1 would be left of 3 voters")
     assert told["node wit"] == (True, "gw1 stays ACTIVE")
     assert told["link sync0"][0]
 
@@ -86,9 +86,9 @@ def test_after_the_fallback_either_gateway_survives_the_other():
 
 def test_a_voter_that_does_not_vote_yet_is_no_quorum():
     told = ask("gw1", view("gw1", changed("gw1", "wit", votes=False)))
-    assert told["node gw2"] == (False, "no quorum: gw1 of 3 voters would vote")
+    assert told["node gw2"] == (False, "no quorum: only gw1 would be left of 3 voters")
     mute = structs.replace(view("gw1"), may_vote=False)
-    assert ask("gw1", mute)["node gw2"] == (False, "no quorum: wit of 3 voters would vote")
+    assert ask("gw1", mute)["node gw2"] == (False, "no quorum: only wit would be left of 3 voters")
 
 
 def test_an_unsynced_successor_would_lose_flows():
