@@ -26,6 +26,7 @@ from collections.abc import Collection, Mapping
 
 from cluster.lease.acceptor import Acceptor
 from cluster.lease.events import GroupParams
+from cluster.lease.preference import Preference
 from cluster.lease.view import NodeView
 
 UNSYNCED_LEASES = 5
@@ -47,18 +48,23 @@ def rank(
 ) -> int | None:
     """Return the 0-based rank of `node` among the live candidates, or None if it is none.
 
-    The criteria, most important first: synced, not drained (`last`), the lowest cost of faults,
-    not `damped`, and the group's `order`. Without `costs`, the nodes in `sound` are the lighter
-    ones. `node` itself always counts as alive.
+    `Preference` has the criteria. `last` are the drained nodes. Without `costs`, the nodes in
+    `sound` are the lighter ones. `node` itself always counts as alive.
     """
     if node not in order:
         return None
     present = [candidate for candidate in order if candidate == node or candidate in alive]
     cost = costs or {node: node not in sound for node in present}
-    ranked = sorted(
-        present, key=lambda node: (node not in synced, node in last, cost[node], node in damped)
-    )
-    return ranked.index(node)
+
+    def preference(candidate: int) -> Preference:
+        return Preference(
+            is_unready=candidate not in synced,
+            is_drained=candidate in last,
+            fault_cost=cost[candidate],
+            is_damped=candidate in damped,
+        )
+
+    return sorted(present, key=preference).index(node)
 
 
 def ranked_successors(view: NodeView, group: GroupParams, now_ns: int) -> list[int]:
@@ -79,7 +85,13 @@ def ranked_successors(view: NodeView, group: GroupParams, now_ns: int) -> list[i
     damped = view.flaps.damped(index, now_ns)
     last = view.standing.last
     costs = view.costs(group, now_ns)
-    return sorted(fit, key=lambda node: (node in last, costs[node], node in damped))
+
+    def preference(node: int) -> Preference:
+        return Preference(
+            is_drained=node in last, fault_cost=costs[node], is_damped=node in damped
+        )
+
+    return sorted(fit, key=preference)
 
 
 class ConditionTimer:

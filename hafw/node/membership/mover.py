@@ -7,9 +7,8 @@ a target that is never synced does not cost an attempt every second.
 
 hafw-leased moves groups too (`cluster.lease.handover`), and two deciders that ranked nodes
 differently would move a group back and forth for ever. So both use one ranking
-(`cluster.lease.candidacy.rank`): synced, not drained, lightest faults, not damped, place in
-the group's order. Every move goes to a node that ranks above the holder. While nothing else
-changes, a group therefore moves at most once per node:
+(`cluster.lease.preference`). Every move goes to a node that ranks above the holder. While nothing
+else changes, a group therefore moves at most once per node:
 
 - A holder that is drained or is to stop voting hands over to the best node that is online and
   synced. No hafw-leased gives the group back unless that node stops being synced or loses a
@@ -27,6 +26,7 @@ from collections.abc import Iterable
 
 import msgspec
 
+from cluster.lease.preference import Preference
 from cluster.raft.state import ClusterMember, GroupSettings, State
 from cluster.raft.state_machine import find_group, find_member
 from hafw.config.model import ClusterConfig
@@ -207,7 +207,15 @@ class MovePlanner:
         silent = {m.name for m in others if _is_silent_on(leased, m, required | links)}
         worse |= silent
         fit = [member for member in others if not problems[member.name]]
-        fit.sort(key=lambda m: (faults[m.name][0], m.name in silent, m.id in damped))
+
+        def preference(member: ClusterMember) -> Preference:
+            return Preference(
+                fault_cost=faults[member.name][0],
+                is_partly_silent=member.name in silent,
+                is_damped=member.id in damped,
+            )
+
+        fit.sort(key=preference)
         self._note_fit(
             group.name, {n: not why and n not in worse for n, why in problems.items()}, now
         )
