@@ -37,6 +37,7 @@ from sync.groups.follower import Follower
 from sync.groups.holder import Holder
 from sync.groups.holder_state import HolderServices
 from sync.groups.host_probe import TcpHostProber
+from sync.groups.merger import Merger
 from sync.groups.publisher import Publisher, RandomBits
 from sync.groups.replica import ReplicaGroup
 from sync.groups.rescue import unrecorded_delta
@@ -181,9 +182,15 @@ class SyncdParts:
             start_sweep=self._start_raw,
             clock_ns=lambda: time.clock_gettime_ns(time.CLOCK_BOOTTIME),
             receiver=self._receiver,
+            end_offer=self._end_offer,
         )
         arrivals = native.make_arrivals(self._receiver, cluster_id=config.cluster_id)
         self.reception = DatagramReader(self.transport, self.inbox, self.follower, arrivals)
+
+    def _end_offer(self, number: int) -> None:
+        """Stop offering a group's flows, and accept its holder's deltas."""
+        self.roles.end_offer(number)
+        self.groups[number].active = self.roles.states[number].rejects_deltas
 
     def _open_balance(self, config: ClusterConfig, node_name: str) -> list[BalancedGroup]:
         """Set up the hand-off for each balanced group that this node is a candidate for."""
@@ -276,7 +283,7 @@ class SyncdParts:
         )
 
     def _open_snapshots(self, config: ClusterConfig, node_name: str, ring: Keyring) -> None:
-        """Create the ZeroMQ snapshot client and server."""
+        """Create the ZeroMQ snapshot client and server, and the merger that needs both."""
         node = config.nodes[node_name]
         port = config.sync.snapshot_port
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -287,6 +294,14 @@ class SyncdParts:
             ways_to=self.transport.addresses_to,
             port=port,
             seals=self.inbox.peer_keys.seals,
+        )
+        self.merger = Merger(
+            registry=self.registry,
+            roles=self.roles.states,
+            applier=self.applier,
+            deletions=self.holder.deleted.log,
+            client=self.client,
+            peer_ids=frozenset(self.transport.peer_ids),
         )
         self.server = SnapshotServer(
             self.context,
@@ -303,6 +318,9 @@ class SyncdParts:
                 native.make_plain(self.registry),
                 self._serve_rescue_from,
                 unrecorded_delta,
+                self.merger.on_offer,
+                self.holder.deleted.log.deltas,
+                self._established_timeout_s,
             ),
             tables=TableServer(
                 LocalConntrackTable(native.gather()),
@@ -418,7 +436,7 @@ class SyncdParts:
             self.follower.counters, self.follower.table.counters,
             self.follower.reconciler.counters,
             self.applier.counters, self.roles.counters, self.server.counters,
-            self.client.counters, self.verifier.counters,
+            self.client.counters, self.verifier.counters, self.merger.counters,
             *(balance.counters() for balance in self.balanced.values()),
             *([self.fast_path.counters()] if self.fast_path else ()),
         ]  # fmt: skip
@@ -460,6 +478,12 @@ class SyncdParts:
                 text = Path("/proc/sys/net/netfilter", name).read_text(encoding="ascii")
                 self.timeouts_s[kind] = int(text)
 
+    def _established_timeout_s(self) -> int:
+        """Return the timeout of established TCP, or 0 if it has changed since the takeover."""
+        before_s = self.timeouts_s.get("tcp_established", 0)
+        self.read_timeouts()
+        return before_s if before_s == self.timeouts_s.get("tcp_established") else 0
+
     def _serve_from(self, number: int) -> tuple[int, int, int] | str:
         """Return the session, stream position and epoch for a snapshot of a group, or why it
         cannot be served.
@@ -468,7 +492,7 @@ class SyncdParts:
             return f"no group has index {number}"
         epoch = self.holder.ready_epoch(number)
         if epoch is None:
-            held = self.groups[number].active
+            held = self.roles.states[number].active
             return "not all flows have been sent yet" if held else "the group is not held here"
         self.outbox.flush()
         return self.outbox.session, self.outbox.position, epoch
@@ -476,7 +500,7 @@ class SyncdParts:
     def _serve_rescue_from(self, number: int, kind: RescueKind) -> tuple[int, int, int] | str:
         """Return the same as `_serve_from`, for the replicas of a group that has no holder."""
         group = self.groups.get(number)
-        if group is None or group.active:
+        if group is None or self.roles.states[number].active:
             return "there are no replicas of the group here"
         if number in self.follower.reconciler.blank and not self.registry.count(number):
             return "the group has no flows here"

@@ -46,6 +46,7 @@ from hafw.ipc.messages import (
     RestAllowed,
     ResyncReply,
     ResyncRequest,
+    Rivals,
     RoleChange,
     StatusRequest,
     SyncBeacon,
@@ -134,6 +135,7 @@ class Syncd:
         )
         self._holder = parts.holder
         self._follower = parts.follower
+        self._merger = parts.merger
         self._reception = parts.reception
         self._server = parts.server
         self._conflicts = ConflictListener(config, node_name)
@@ -270,7 +272,11 @@ class Syncd:
         if not ready.isdisjoint(self._server.sockets):
             self._server.on_readable(now=now)
         self._server.work(now=now)
-        self._follower.work(now=now)
+        if self._merger.has_job and not self._follower.is_fetching:
+            self._follower.reconciler.work(now=now)
+            self._merge(now)
+        else:
+            self._follower.work(now=now)
         self._beacons()
         self._hand_off()
         self._holder.work(now=time.monotonic())
@@ -279,6 +285,20 @@ class Syncd:
         self._parts.verifier.work(now=time.monotonic())
         self._outbox.flush()
         self._every_second()
+
+    def _merge(self, now: float) -> None:
+        """Advance the merge of a rival's flows, and adopt the group again when it is over."""
+        result = self._merger.work(now=now)
+        if result is None:
+            return
+        group = self._names[result.group]
+        peer = self._config.node_name(result.rival_id)
+        if result.is_complete:
+            self._log.info("flows_merged", group=group, peer=peer, **result.outcomes)
+        else:
+            self._log.warning("merge_failed", group=group, peer=peer, **result.outcomes)
+        if result.outcomes or not result.is_complete:
+            self._on_roles(self._roles.on_merged(result.group))
 
     def _hand_off(self) -> None:
         """Deliver received hand-off orders and answers, and run each balanced group's periodic
@@ -315,10 +335,10 @@ class Syncd:
 
     def _next_work(self, now: float) -> float:
         """Return the time at which background work is next due."""
-        parts = (self._server, self._follower, self._parts.verifier)
+        parts = (self._server, self._follower, self._merger, self._parts.verifier)
         if any(part.busy for part in parts) or self._holder.busy(now=now):
             return now
-        polled = (self._server, self._follower.reconciler, self._parts.verifier)
+        polled = (self._server, self._follower.reconciler, self._merger, self._parts.verifier)
         # The follower's snapshots and repairs are polled because it is unsynced meanwhile.
         unsynced = self._last_report is None or bool(self._last_report.reasons)
         return min(
@@ -358,7 +378,7 @@ class Syncd:
 
     def _on_local(self, message: SyncdMessage, sender: str) -> None:
         """Handle one message from hafw-leased, hafwd or hafwctl."""
-        if not isinstance(message, RoleChange | RestAllowed | StatusRequest):
+        if not isinstance(message, RoleChange | Rivals | RestAllowed | StatusRequest):
             self._work_at = 0.0
         if self._holder.held and isinstance(message, StatusRequest | FlowRequest):
             self._read_events()  # The answer must include the gathered flows.
@@ -370,6 +390,8 @@ class Syncd:
                 if message.active and state is not None and not state.active:
                     self._drain_peers()
                 self._on_roles(self._roles.on_role_change(message, now=now))
+            case Rivals():
+                self._roles.on_rivals(message)
             case RestAllowed():
                 self._pace.allow_rest(now=time.monotonic())
             case PositionRequest(group, epoch):
@@ -413,7 +435,7 @@ class Syncd:
         for number, state in self._roles.states.items():
             group = self._groups[number]
             group.epoch = state.epoch
-            group.active = state.active
+            group.active = state.rejects_deltas
         now = time.monotonic()
         for effect in effects:
             self._work_at = 0.0
@@ -436,6 +458,8 @@ class Syncd:
                         known_flows=self._parts.registry.count(effect.group),
                     )
                     self._parts.read_timeouts()
+                    if in_step := self._follower.last_in_step(effect.group):
+                        self._merger.note_in_step(effect.group, *in_step)
                     self._follower.on_held(effect.group, now=now)
                     if self._audience.is_selective:
                         self._send_beacon(now)  # New listeners skip to here.

@@ -27,6 +27,7 @@ from cluster.lease.events import NS_PER_MS, Announce, Effect, GroupParams, LogEv
 from cluster.lease.handover import NODE_STOPS, HandOver, HandOverTarget
 from cluster.lease.look import Look
 from cluster.lease.proposer import Claim, Proposer
+from cluster.lease.rivals import RivalWatch
 from cluster.lease.role import Role
 from cluster.lease.view import NodeView
 from cluster.lease.wire import (
@@ -154,6 +155,7 @@ class GroupCore:
         self.gate_ns = 0
         """The accept deadline last stored in the gate."""
         self.role = Role(params.index, view, self.acceptor, self.proposer)
+        self.rivals = RivalWatch(params.index, view)
         self.moves = 0
         self.renewals = 0
         self.lost_ns = 0
@@ -307,6 +309,7 @@ class GroupCore:
 
     def _on_grant(self, claim: Claim, now_ns: int) -> list[Effect]:
         """Act on a majority's grant: extend the gate's deadline, or open it for a new lease."""
+        self.rivals.on_grant(self.params.order, now_ns)
         if claim.opened:
             self.renewals += 1
             return [] if self.handover.gate_frozen else self.store_gate(claim.deadline_ns)
@@ -439,6 +442,7 @@ class GroupCore:
         effects += self.handover.tick(now_ns)
         if self.proposer.held is not None:
             effects += self._reclaim_if_refused(now_ns)
+        effects += self._watch_rivals(now_ns)
         effects += self._claim_if_due(now_ns)
         if looks:
             effects += self.look.tick(now_ns, is_free=not self.role.holder)
@@ -573,6 +577,28 @@ class GroupCore:
         held.refused = False
         self._view.counters["reclaims"] += 1
         return self.proposer.start(now_ns)
+
+    def _watch_rivals(self, now_ns: int) -> list[Effect]:
+        """After a split that this node has won, announce the group and pass the loser's epoch."""
+        rivals = self.rivals
+        proposer = self.proposer
+        if proposer.held is None:
+            if self.role.holder:
+                rivals.clear()
+            return []
+        if rivals.notice_returns(now_ns):
+            self.announce_again(now_ns)
+        if self.handover.busy:
+            had_rivals = rivals.nodes
+            rivals.forget_returned()
+            return [] if rivals.nodes == had_rivals else [*self.role.report(now_ns)]
+        if rivals.highest_epoch <= proposer.held.epoch or now_ns < proposer.retry_ns:
+            return []
+        has_active_peer = self._view.active_peer(self.params.index, now_ns)[0]
+        if has_active_peer or proposer.claim is not None or not self.active:
+            return []
+        proposer.start_above(rivals.highest_epoch)
+        return proposer.start(now_ns)
 
     def _claim_if_due(self, now_ns: int) -> list[Effect]:
         """Start a claim if the group is free and this node's turn has come."""

@@ -98,10 +98,16 @@ class Role:
     def _current(self) -> RoleChange:
         """Build the `RoleChange` message for the current state."""
         held = self._proposer.held
+        if held is None or not held.opened:
+            return RoleChange(
+                self._group,
+                active=False,
+                epoch=self.epoch,
+                holder_id=self.holder,
+                contiguous=False,
+            )
+        # After a split, `epoch` may be the higher one of the gateway that has lost.
+        own = self._view.params.node_id
         return RoleChange(
-            group=self._group,
-            active=held is not None and held.opened,
-            epoch=self.epoch,
-            holder_id=self.holder,
-            contiguous=held is not None and held.opened and held.contiguous,
+            self._group, active=True, epoch=held.epoch, holder_id=own, contiguous=held.contiguous
         )

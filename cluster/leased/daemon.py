@@ -129,6 +129,7 @@ from hafw.ipc.messages import (
     PositionReply,
     PositionRequest,
     RestAllowed,
+    Rivals,
     RunAloneRequest,
     StatusRequest,
     SyncBeacon,
@@ -706,6 +707,12 @@ class Leased:
             for group in self._loader.plan.balanced:
                 self._send_fitness(group)
 
+    def _send_rivals(self, index: int) -> None:
+        """Tell hafw-syncd which gateways may hold a group beside this one."""
+        group = self._core.groups.get(index)
+        if group is not None and group.active and (nodes := group.rivals.nodes):
+            self._local.send(encode(Rivals(index, nodes)), self._syncd)
+
     def _send_fitness(self, group: int) -> None:
         """Tell hafw-syncd whether this node can forward a balanced group, and for which peers."""
         if balanced := self._loader.plan.balanced.get(group):
@@ -758,6 +765,7 @@ class Leased:
                     self._disk.write_voters(record)
                 case NotifySyncd(message):
                     if self._has_syncd:
+                        self._send_rivals(message.group)
                         self._local.send(encode(message), self._syncd)
                         self._send_fitness(message.group)
                         self._roles.store(message)

@@ -435,6 +435,16 @@ class RoleChange(Message, frozen=True):
     contiguous: bool
 
 
+class Rivals(Message, frozen=True):
+    """The gateways that may hold a group too (`cluster.lease.rivals`), if there are any.
+
+    It precedes each `RoleChange` of the holder. An older hafw-syncd would reject a new field.
+    """
+
+    group: int
+    nodes: frozenset[int]
+
+
 class Fitness(Message, frozen=True, omit_defaults=True):
     """A report to hafw-syncd of whether this node can forward the flows of a balanced group.
 
@@ -976,6 +986,7 @@ LeasedMessage = (
 )
 SyncdMessage = (
     RoleChange
+    | Rivals
     | PositionRequest
     | StatusRequest
     | SyncdStatus

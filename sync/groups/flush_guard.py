@@ -43,6 +43,7 @@ from sync.conntrack.replies import CtEvent, EventKind
 from sync.conntrack.requests import build_create, build_delete, build_update
 from sync.flows.registry import FlowRegistry
 from sync.groups.holder_state import HeldGroupState
+from sync.groups.merge_rules import DeletionLog
 from sync.groups.publisher import PublishEffect, Publisher, with_known
 
 QUIET_S = 0.03
@@ -91,6 +92,7 @@ class FlushGuard:
         self._applier = applier
         self._publisher = publisher
         self._publish = say
+        self.log = DeletionLog(registry)
         self._armed: set[int] = set()
         self._missed_at: dict[int, float] = {}
         self._series: dict[int, _Series] = {}
@@ -239,6 +241,7 @@ class FlushGuard:
             self._publish(self._publisher.publish(now, held.epoch, looked_up=True))
             return
         series.published.append(entry)
+        self.log.add(entry.key)
         held.liberal.on_destroyed(entry.key)
         self._publish(self._publisher.destroyed(entry.key, held.epoch))
 

@@ -14,6 +14,7 @@ A follower that was in sync with the previous holder needs no snapshot from the 
 that it has missed nothing of that node's stream since. The new holder publishes each flow once,
 and its first digest shows what differs. The first snapshot into an empty table needs no sweep.
 While a group has no holder, such a table is filled from the other peers (`sync.groups.rescue`).
+After a split, the holder first merges this node's flows (`sync.groups.merger`).
 
 After a failure, requests back off exponentially and use the next link. A request that the server
 refused is repeated soon. Requests are rarer while the local conntrack table is full, and after the
@@ -229,6 +230,7 @@ class Follower:
         start_sweep: Callable[[int], Dumper],
         clock_ns: Callable[[], int],
         receiver: Receiver | None = None,
+        end_offer: Callable[[int], None] = lambda _: None,
     ) -> None:
         """`start_sweep` starts a dump whose chunks suit `DeltaProcessor.sweep`."""
         self._registry = registry
@@ -239,6 +241,7 @@ class Follower:
         self._client = client
         self._start_sweep = start_sweep
         self._clock_ns = clock_ns
+        self._end_offer = end_offer
         self.table = ReplicaTable(registry, groups)
         self.processor = DeltaProcessor(self.table, applier, receiver)
         self.reconciler = ReplicaReconciler(
@@ -392,6 +395,17 @@ class Follower:
         self.reconciler.blank.add(group)
         self._rescues[group] = RescuePlan()
 
+    def last_in_step(self, group: int) -> tuple[int, float] | None:
+        """Return the group's last holder and when it was heard, if all its flows are here."""
+        source = self.sources.get(group)
+        watch = self.reconciler.watches[group]
+        if source is None or watch.missing or watch.open_buckets:
+            return None
+        view = self._stream.view(source.holder_id)
+        if view is None or view.applied_seq < view.high_water:
+            return None
+        return source.holder_id, view.heard_at
+
     def on_held(self, group: int, *, now: float) -> None:
         """Stop following a group, because this node now holds it."""
         if self._fetch is not None and self._fetch.group == group:
@@ -437,6 +451,11 @@ class Follower:
         """Whether a sweep has results waiting, so that `work` should be called without delay."""
         sweep = None if self._fetch is None else self._fetch.sweep
         return self.reconciler.busy or (sweep is not None and (sweep.ready or sweep.done))
+
+    @property
+    def is_fetching(self) -> bool:
+        """Whether a snapshot is under way, so that the client is in use."""
+        return self._fetch is not None
 
     def left_s(self, group: int, *, now: float) -> float:
         """Estimate the seconds until the group's snapshot is complete, or return 0."""
@@ -513,7 +532,10 @@ class Follower:
             buckets = None if whole else self._to_repair(group)
             if not (whole or buckets) or not self.retries.may_ask(group, now=now):
                 continue
-            holder_id = self._roles[group].holder_id
+            state = self._roles[group]
+            if state.offers and state.is_gate_open:
+                continue  # The split is not over, and this node may yet keep the group.
+            holder_id = state.holder_id
             session = self._stream.accepted_session(holder_id)
             assert session is not None
             self.retries.asked(group, now=now)
@@ -529,7 +551,7 @@ class Follower:
             )
             if not self._client.ask(
                 holder_id, group, attempt=self.retries.links[holder_id], buckets=buckets,
-                failures=watch.failures,
+                failures=watch.failures, offer=state.own_epoch if state.offers else 0,
             ):  # fmt: skip
                 self._abort("no_socket", now)
             return
@@ -581,6 +603,13 @@ class Follower:
         fetch.progress_at = now
         self.retries.answered(fetch.holder_id)
         match message:
+            case SnapshotRefused(wants_offer=True):
+                self._abort("offered", now, next_link=False)
+            case _ if self._roles[fetch.group].offers:
+                # A snapshot needs the deltas since its request, and these were rejected.
+                self._end_offer(fetch.group)
+                self._client.credit(0, done=True)
+                self._abort("offered", now, next_link=False)
             case SnapshotRefused() | SnapshotEnd() if fetch.is_rescue:
                 self._end_rescue(fetch, was_served=isinstance(message, SnapshotEnd))
             case SnapshotRefused():

@@ -88,7 +88,7 @@ class ReplicaGroup(msgspec.Struct):
     epoch: int = 0
     """The newest epoch known."""
     active: bool = False
-    """True if this node holds the group under `epoch`."""
+    """True if this node holds the group under `epoch`, or offers its flows to the holder."""
     suspect: bool = True
     """True if this kernel may have stale entries that the registry does not know."""
     snapshot: bool = False

@@ -12,6 +12,9 @@ stale as soon as another node holds the group::
     follow ------------------> holding ------------------------> follow (BecomeStale if dirty)
       ^                           |
       +------ silent 1 s ---------+   (hafw-leased is dead: the gate closes; stop publishing)
+
+If the next holder of a dirty group was a *rival* (`cluster.lease.rivals`), it cannot have this
+node's flows. This node then *offers* them (`sync.groups.merger`).
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from collections.abc import Mapping
 import msgspec
 
 from hafw.human import epoch_node
-from hafw.ipc.messages import RoleChange
+from hafw.ipc.messages import Rivals, RoleChange
 
 LEASED_SILENT_S = 1.0
 """Without a RoleChange for this long the role is unknown."""
@@ -85,6 +88,17 @@ class RoleState(msgspec.Struct):
     since.
     """
     heard_at: float | None = None
+    is_gate_open: bool = False
+    """True if hafw-leased last reported this node ACTIVE, even under a superseded epoch."""
+    rivals: frozenset[int] = frozenset()
+    """This node's rivals when it last held the group."""
+    offers: bool = False
+    """True while this node keeps its entries for the holder to merge."""
+
+    @property
+    def rejects_deltas(self) -> bool:
+        """True if no peer may change the group's entries in this kernel."""
+        return self.active or self.offers
 
 
 class ListeningClock:
@@ -109,11 +123,26 @@ class GroupRoleTracker:
     def __init__(self, node_id: int, groups: list[int]) -> None:
         self._node_id = node_id
         self.states = {group: RoleState() for group in groups}
+        self._next_rivals: dict[int, frozenset[int]] = {}
         self.counters: Counter[str] = Counter()
 
     def held(self) -> dict[int, int]:
         """Return the epoch of each group that this node holds."""
         return {group: s.epoch for group, s in self.states.items() if s.active}
+
+    def on_rivals(self, message: Rivals) -> None:
+        """Remember the rivals for the group's next `RoleChange`."""
+        if message.group in self.states:
+            self._next_rivals[message.group] = message.nodes
+
+    def end_offer(self, group: int) -> None:
+        """Stop offering a group's flows, because its holder has merged or declined them."""
+        self.states[group].offers = False
+
+    def on_merged(self, group: int) -> list[RoleEffect]:
+        """Take a held group over anew, because a rival has forwarded its packets too."""
+        epoch = self.states[group].epoch
+        return [BecomeStale(group), StartHolding(group, epoch, contiguous=False, first=False)]
 
     def on_role_change(self, message: RoleChange, *, now: float) -> list[RoleEffect]:
         """Apply a role message from hafw-leased, and return the effects."""
@@ -122,11 +151,14 @@ class GroupRoleTracker:
             self.counters["role_unknown_group"] += 1
             return []
         s.heard_at = now
+        s.is_gate_open = message.active
+        rivals = self._next_rivals.pop(message.group, frozenset())
         if message.epoch < s.epoch:
             # A peer's deltas have already shown that this lease is over.
             self.counters["role_old_epoch"] += 1
             return []
         if message.active:
+            s.rivals = rivals
             return self._hold(s, message)
         return self._follow(s, message.group, message.epoch, message.holder_id, known=True)
 
@@ -178,6 +210,7 @@ class GroupRoleTracker:
         if s.dirty and not contiguous:
             effects.append(BecomeStale(message.group))
         s.known = s.active = s.dirty = True
+        s.offers = False
         s.epoch = s.own_epoch = message.epoch
         s.holder_id = s.last_holder_id = self._node_id
         effects.append(StartHolding(message.group, message.epoch, contiguous, first))
@@ -200,6 +233,7 @@ class GroupRoleTracker:
             s.last_holder_id = holder_id
             if s.dirty:
                 s.dirty = False
+                s.offers = holder_id in s.rivals
                 effects.append(BecomeStale(group))
         if changed:
             effects.append(Follow(group, holder_id, epoch))

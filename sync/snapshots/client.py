@@ -101,6 +101,7 @@ class SnapshotClient:
         attempt: int,
         buckets: frozenset[int] | None = None,
         failures: int = 0,
+        offer: int = 0,
     ) -> bool:
         """Request a snapshot of a group, or of some buckets, over the link that `attempt` selects.
 
@@ -114,7 +115,9 @@ class SnapshotClient:
         if buckets is not None:
             self.counters["repairs_asked"] += 1
         numbers = bytes(sorted(buckets or ()))
-        self._send(SnapshotRequest(self._request, self._node_id, group, numbers, failures))
+        self._send(
+            SnapshotRequest(self._request, self._node_id, group, numbers, failures, offer=offer)
+        )
         return True
 
     def ask_for_rescue(self, peer_id: int, group: int, kind: RescueKind, *, attempt: int) -> bool:
@@ -125,6 +128,15 @@ class SnapshotClient:
         self.counters["rescues_asked"] += 1
         self._send(SnapshotRequest(self._request, self._node_id, group, rescue=kind))
         return True
+
+    def ask_for_merge(self, peer_id: int, group: int, *, attempt: int) -> None:
+        """Request the flows that a peer has offered, if a socket can be opened."""
+        self._request += 1
+        if self._open(peer_id, attempt):
+            request = SnapshotRequest(
+                self._request, self._node_id, group, rescue="any", merge=True
+            )
+            self._send(request)
 
     def go_on(self, holder_id: int, group: int, *, attempt: int, have: int) -> bool:
         """Resume the open request at chunk `have`, on a new connection over link `attempt`.

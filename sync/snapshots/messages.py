@@ -83,6 +83,9 @@ class SnapshotRequest(msgspec.Struct, frozen=True, tag=True):
     counts the consecutive repairs that did not help. A nonzero `have` resumes this request at that
     chunk, on another connection. `rescue` asks a node that does not hold the group for its
     replicas (`sync.groups.rescue`). Releases before 0.9 ignore it, and refuse the request.
+
+    `offer` is the last epoch of a follower that has flows for the holder, and `merge` marks the
+    holder's request for them (`sync.groups.merger`). Releases before 0.10 ignore an offer.
     """
 
     request: int
@@ -92,6 +95,8 @@ class SnapshotRequest(msgspec.Struct, frozen=True, tag=True):
     failures: int = 0
     have: int = 0
     rescue: RescueKind | None = None
+    offer: int = 0
+    merge: bool = False
 
 
 class SnapshotCredit(msgspec.Struct, frozen=True, tag=True):
@@ -114,6 +119,8 @@ class SnapshotHead(msgspec.Struct, frozen=True, tag=True):
     epoch: int
     flows: int = 0
     """The group's current number of flows. The first release does not send it."""
+    established_s: int = 0
+    """For a merge, the server's timeout for established TCP connections."""
 
 
 class SnapshotRefused(msgspec.Struct, frozen=True, tag=True):
@@ -121,6 +128,8 @@ class SnapshotRefused(msgspec.Struct, frozen=True, tag=True):
 
     request: int
     reason: str
+    wants_offer: bool = False
+    """True if the client must keep the flows that it has offered, and ask again."""
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, tag=True):

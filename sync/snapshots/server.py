@@ -13,7 +13,8 @@
 The head has the stream position at the start of the dump. Later changes arrive as live deltas,
 which take precedence over the snapshot. A repair (`sync.flows.digests`) requests only some
 buckets. A node serves a group only while it holds it and has published all its flows under its own
-epoch. The exception is a rescue (`sync.groups.rescue`), which copies the replicas of a follower.
+epoch. The exceptions are a rescue (`sync.groups.rescue`) and a merge (`sync.groups.merger`), which
+copy the table of a follower.
 
 The server dumps its kernel and combines each entry with its registry record. It omits entries that
 the registry does not know (not publishable yet) or knows as another incarnation. Expected flows
@@ -90,6 +91,12 @@ class SnapshotServices(msgspec.Struct, frozen=True):
     """Like `start`, for a group that this node does not hold."""
     unrecorded: Callable[[FlowEntry], Upsert | None] = lambda _: None
     """Returns the delta, if any, for a replica that the registry does not know."""
+    on_offer: Callable[[int, int, int], bool] = lambda _group, _node_id, _epoch: False
+    """Takes a follower's offer, and returns True until its flows are merged."""
+    deletions: Callable[[], list[Delta]] = list
+    """Returns the deliberate deletions, which are sent with a merge."""
+    established_s: Callable[[], int] = int
+    """Returns this kernel's timeout for established TCP connections."""
 
 
 class SnapshotJob(msgspec.Struct):
@@ -118,6 +125,7 @@ class SnapshotJob(msgspec.Struct):
     """The children and expectations that remain to be sent after the dump."""
     sends_unrecorded: bool = False
     """True if entries that the registry lacks, as after a restart, are sent too."""
+    sends_deletions: bool = False
 
 
 JOBS_MAX = 4
@@ -371,6 +379,10 @@ class SnapshotServer:
     def _begin(self, identity: bytes, message: SnapshotRequest, now: float) -> None:
         """Start a job for a new request and send its head, or refuse the request."""
         self._drop(message.node_id)
+        if message.offer and self._serving.on_offer(message.group, message.node_id, message.offer):
+            reason = "the offered flows are not merged yet"
+            self._send(identity, SnapshotRefused(message.request, reason, wants_offer=True))
+            return None
         if not self._find_slot(now):
             return self._refuse(identity, message.request, f"{JOBS_MAX} snapshots under way")
         if message.rescue and self._serving.start_rescue is not None:
@@ -388,6 +400,7 @@ class SnapshotServer:
             seq,
             epoch,
             self._registry.count(message.group),
+            self._serving.established_s() if message.merge else 0,
         )
         if self._send(identity, head):
             dumper = self._serving.dump(message.group)
@@ -396,6 +409,7 @@ class SnapshotServer:
                 identity, message.request, message.group, epoch, dumper, buckets, now
             )
             job.sends_unrecorded = message.rescue == "any"
+            job.sends_deletions = message.merge
             self._jobs[message.node_id] = job
         if message.buckets:
             self.counters["repairs_served"] += 1
@@ -430,6 +444,8 @@ class SnapshotServer:
                     join_expectation(self._registry, job, e) for e in job.dumper.expectations
                 ]
                 job.late = [*job.children, *(delta for delta in expected if delta is not None)]
+                if job.sends_deletions:
+                    job.late += self._serving.deletions()
             if job.late:
                 late = job.late[:LATE_PER_CHUNK]
                 job.late = job.late[LATE_PER_CHUNK:]

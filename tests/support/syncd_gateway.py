@@ -22,6 +22,7 @@ from hafw.ipc.messages import (
     PositionReply,
     PositionRequest,
     RestAllowed,
+    Rivals,
     RoleChange,
     StatusRequest,
     SyncBeacon,
@@ -64,6 +65,7 @@ class Gateway:
         self.log = self.paths.run / "syncd.log"
         self.role: RoleChange | None = None
         self._other_roles: dict[int, RoleChange] = {}
+        self.rivals: frozenset[int] = frozenset()
         self.allows_rest = True
         self.beacons: list[SyncBeacon] = []
         self.heard_at: list[float] = []
@@ -159,6 +161,8 @@ class Gateway:
             for other in self._other_roles.values():
                 self._send(other)
             if (role := self.role) is not None:
+                if role.active and self.rivals:
+                    self._send(Rivals(role.group, self.rivals))
                 self._send(role)
                 if self.allows_rest:
                     self._send(RestAllowed())

@@ -1,0 +1,201 @@
+"""Fetches the flows of a gateway that has lost a group when a split healed (ADR 0076). Shell.
+
+::
+
+    loser                                             winner
+      SnapshotRequest(offer) ----------------------->
+      <----------------- SnapshotRefused(wants_offer)     repeated until the merge is over
+      <------------------------ SnapshotRequest(merge)
+      its flows, expectations and deletions -------->     `sync.groups.merge_rules`
+      SnapshotRequest(offer) ----------------------->
+      <------------------------------ any other reply     ends the offer
+
+The loser changes none of its entries while its offer stands. The winner finally adopts its whole
+table again, because its own TCP windows are stale wherever the loser has carried the packets.
+
+A server runs one transfer for each node, so a merge takes turns with the follower's snapshots and
+uses the same client.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Mapping
+
+import msgspec
+
+from sync.conntrack.applier import Applier
+from sync.flows.registry import FlowRegistry
+from sync.groups.follower import NO_PROGRESS_S
+from sync.groups.merge_rules import DeletionLog, FlowMerge
+from sync.groups.roles import RoleState
+from sync.snapshots.client import SnapshotClient
+from sync.snapshots.messages import SnapshotChunk, SnapshotEnd, SnapshotHead, SnapshotReply
+from sync.wire.delta import Delta, DeltaError
+from sync.wire.delta_codec import decode_deltas
+
+ATTEMPTS_MAX = 8
+"""After this many transfers have stalled, the loser's flows are given up so that it can sync."""
+DELTAS_PER_SLICE = 50
+
+
+class MergeResult(msgspec.Struct, frozen=True):
+    """The end of one merge, with the counts of `FlowMerge.outcomes`."""
+
+    group: int
+    rival_id: int
+    is_complete: bool
+    outcomes: Counter[str]
+
+
+class _Transfer(msgspec.Struct):
+    """One attempt to fetch a rival's table."""
+
+    progress_at: float
+    head: SnapshotHead | None = None
+    chunks: int = 0
+    deltas: deque[Delta] = msgspec.field(default_factory=deque)
+    """What remains to be merged of the latest chunk."""
+
+
+class _Offer(msgspec.Struct):
+    """An offer that this node has accepted. `epoch` is the rival's last one."""
+
+    group: int
+    rival_id: int
+    epoch: int
+    merge: FlowMerge
+    attempts: int = 0
+
+
+class Merger:
+    """Accepts the offers for the groups that this node holds, and merges one at a time."""
+
+    def __init__(
+        self,
+        *,
+        registry: FlowRegistry,
+        roles: Mapping[int, RoleState],
+        applier: Applier,
+        deletions: DeletionLog,
+        client: SnapshotClient,
+        peer_ids: frozenset[int],
+    ) -> None:
+        self._registry = registry
+        self._roles = roles
+        self._applier = applier
+        self._deletions = deletions
+        self._client = client
+        self._peer_ids = peer_ids
+        self._offers: dict[tuple[int, int], _Offer] = {}
+        """The accepted offers by group and rival. The first one is being merged."""
+        self._merged: dict[tuple[int, int], int] = {}
+        """The epoch of the last offer that was dealt with, by group and rival."""
+        self._in_step_at: dict[tuple[int, int], float] = {}
+        self._transfer: _Transfer | None = None
+        self.counters: Counter[str] = Counter()
+
+    @property
+    def has_job(self) -> bool:
+        """Whether an accepted offer remains to be merged."""
+        return bool(self._offers)
+
+    @property
+    def busy(self) -> bool:
+        """Whether received flows are waiting, so that `work` should be called without delay."""
+        return self._transfer is not None and bool(self._transfer.deltas)
+
+    def note_in_step(self, group: int, holder_id: int, in_step_at: float) -> None:
+        """Record when this node last had all flows of a group's previous holder."""
+        self._in_step_at[group, holder_id] = in_step_at
+
+    def on_offer(self, group: int, rival_id: int, epoch: int) -> bool:
+        """Accept a rival's offer, and return True while the rival must keep its flows."""
+        key = group, rival_id
+        is_valid = group in self._roles and rival_id in self._peer_ids
+        if not is_valid or self._merged.get(key) == epoch:
+            return False
+        if self._roles[group].active and key not in self._offers:
+            merge = FlowMerge(
+                group,
+                rival_id,
+                registry=self._registry,
+                deletions=self._deletions,
+                look_up=self._applier.look_up,
+                in_step_at=self._in_step_at.get(key),
+            )
+            self._offers[key] = _Offer(group, rival_id, epoch, merge)
+        return True
+
+    def work(self, *, now: float) -> MergeResult | None:
+        """Do one bounded step of the first merge, and return its result when it is over."""
+        offer = next(iter(self._offers.values()))
+        transfer = self._transfer
+        if not self._roles[offer.group].active:
+            self._drop(offer)  # The rival repeats its offer to the next holder.
+        elif transfer is None:
+            self._ask(offer, now)
+        elif transfer.deltas:
+            self._merge_slice(offer, transfer, now)
+        elif (reply := self._client.receive()) is not None:
+            return self._on_reply(offer, transfer, reply, now)
+        elif now - transfer.progress_at > NO_PROGRESS_S:
+            if offer.attempts >= ATTEMPTS_MAX:
+                return self._finish(offer, is_complete=False)
+            self._client.close()
+            self._ask(offer, now)
+        return None
+
+    def _ask(self, offer: _Offer, now: float) -> None:
+        """Request the rival's table over the next link."""
+        self._transfer = _Transfer(now)
+        self._client.ask_for_merge(offer.rival_id, offer.group, attempt=offer.attempts)
+        offer.attempts += 1
+
+    def _on_reply(
+        self, offer: _Offer, transfer: _Transfer, reply: SnapshotReply, now: float
+    ) -> MergeResult | None:
+        """Take one message of the rival. After a refusal or a bad chunk, the transfer stalls."""
+        match reply:
+            case SnapshotHead():
+                transfer.head = reply
+                transfer.progress_at = now
+                offer.merge.established_s = reply.established_s
+            case SnapshotChunk() if transfer.head is not None and reply.index == transfer.chunks:
+                try:
+                    deltas = decode_deltas(reply.deltas, header_epoch=transfer.head.epoch)
+                except DeltaError as error:
+                    self.counters[f"quarantined_{error.reason}"] += 1
+                    return None
+                transfer.deltas.extend(deltas)
+                transfer.chunks += 1
+                transfer.progress_at = now
+                self._client.credit(transfer.chunks)
+            case SnapshotEnd() if reply.chunks == transfer.chunks:
+                return self._finish(offer, is_complete=True)
+        return None
+
+    def _merge_slice(self, offer: _Offer, transfer: _Transfer, now: float) -> None:
+        """Write a few of the received flows. Each is written right after its lookups."""
+        for _ in range(min(DELTAS_PER_SLICE, len(transfer.deltas))):
+            self._applier.apply(offer.merge.on_delta(transfer.deltas.popleft(), now=now))
+        if refused := self._applier.take_refused():
+            offer.merge.outcomes["refused"] += len(refused)
+        transfer.progress_at = now
+
+    def _finish(self, offer: _Offer, *, is_complete: bool) -> MergeResult:
+        """End a merge, which lets the rival fetch its snapshot."""
+        self._drop(offer)
+        self._merged[offer.group, offer.rival_id] = offer.epoch
+        self.counters["merges_done" if is_complete else "merges_failed"] += 1
+        for outcome, count in offer.merge.outcomes.items():
+            self.counters[f"merge_{outcome}"] += count
+        return MergeResult(offer.group, offer.rival_id, is_complete, offer.merge.outcomes)
+
+    def _drop(self, offer: _Offer) -> None:
+        """Forget an offer, and end its transfer."""
+        del self._offers[offer.group, offer.rival_id]
+        if self._transfer is not None:
+            self._client.credit(self._transfer.chunks, done=True)
+            self._client.close()
+            self._transfer = None
