@@ -1,0 +1,22 @@
+"""The conditions of the replication of DHCP leases."""
+
+from __future__ import annotations
+
+from hafw.conditions.model import FAILURE, WARNING, Kind
+
+DHCP_LEASES_NOT_SENT = Kind(
+    "dhcp_leases_not_sent",
+    FAILURE,
+    "DHCP leases do not reach {peer}, which could give out addresses twice: {reason}",
+    "check the sync links, and hafwd and the clock on {peer}",
+    extra=["group"],
+)
+DHCP_LEASES_NOT_STORED = Kind(
+    "dhcp_leases_not_stored", FAILURE, "DHCP leases are not replicated: {error}", extra=["group"]
+)
+DHCP_LEASES_LEFT_OUT = Kind(
+    "dhcp_leases_left_out",
+    WARNING,
+    "the gateways have {count} DHCP leases, but dnsmasq gets only {limit} of them",
+    "raise dhcp-lease-max in dnsmasq's file",
+)
