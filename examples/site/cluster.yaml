@@ -38,6 +38,11 @@ nodes:
       sync0: {device: sync0, address: 10.99.0.9/24}
       sync1: {device: sync1, address: 10.99.1.9/24}
 
+# `hafwctl config apply` copies these files to both gateways, and hafw runs the programs.
+services:
+  dns: {unit: dnsmasq, files: [/etc/dnsmasq.d/site.conf]}
+  vpn: {unit: wg-quick@wg0, files: [/etc/wireguard/wg0.conf]}
+
 groups:
   main:
     index: 1

@@ -13,6 +13,7 @@ import threading
 from contextlib import ExitStack
 from dataclasses import replace
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -36,6 +37,7 @@ HOSTS = {"pc": "lan", "visitor": "guest", "web": "dmz", "outside": "internet"}
 GATEWAYS = ("gw1", "gw2")
 CHECK = re.compile(r"ping |curl |hafwctl (status|conntrack list|cluster history)")
 """The commands that change nothing, and that a reader repeats until the site has settled."""
+SERVICE = re.compile(r"unit: (\S+), files: \[/etc/[^/]+/")
 SETTLE_S = 30
 SETTINGS = TEST_SETTINGS | {"sync": {"beacon_ms": 100}}
 """The page's moves do not wait, and are refused while a beacon of hafw-syncd is late."""
@@ -70,6 +72,7 @@ class Reader:
         self._network = BareNetwork(self._state, folder, PROGRAMS)
         self._machines = self._network.machines
         self._units = {name: [] for name in self._machines}
+        self._declared = []
         self._session = ()
         self._setups = {}
         stack.callback(self._network.close)
@@ -119,21 +122,24 @@ class Reader:
     # ---- files and commands ---------------------------------------------------------------------
 
     def _write(self, file):
-        """Write one of hafw's files on gw1, or another program's file on both gateways."""
-        text = self._network.with_keys(file.text) + SLOW_TIMERS * (file.path == CLUSTER)
-        for name in ["gw1"] if file.path.startswith("/etc/hafw/") else GATEWAYS:
+        """Write a file on gw1. hafw gets the services' files, and `_type` starts their units."""
+        text = self._network.with_keys(file.text)
+        if file.path == CLUSTER:
+            self._declared = SERVICE.findall(text)
             # The only part of /etc that a machine has to itself is /etc/hafw.
-            (self._machines[name].etc / Path(file.path).name).write_text(text)
+            text = SERVICE.sub("files: [/etc/hafw/", text) + SLOW_TIMERS
+        (self._machines["gw1"].etc / Path(file.path).name).write_text(text)
 
     def _type(self, command):
         log.info("%s: %s", command.host, command.line)
         words = command.line.split()
-        if words[0] == "systemctl":
-            self._systemctl(command.host, *words[1:])
-        elif words[:2] == ["hafwctl", "setup"]:
+        if words[:2] == ["hafwctl", "setup"]:
             self._begin_setup(command)
         else:
             self._run(command)
+        if command.line == "hafwctl config apply":
+            for name, unit in product(GATEWAYS, self._declared):
+                self._enable(name, unit)
 
     def _run(self, command):
         if command.host in HOSTS:
@@ -154,14 +160,10 @@ class Reader:
         log.info("%s", outputs[-1])
         assert is_passed, f"{command}\n{outputs[-1]}"
 
-    def _systemctl(self, name, *words):
-        match words:
-            # Debian's package enables dnsmasq.
-            case ("enable", "--now", unit) | ("restart", "dnsmasq" as unit):
-                self._units[name].append(unit)
-                self._start(name, unit)
-            case _:
-                pytest.fail(f"systemctl {' '.join(words)} is not imitated")
+    def _enable(self, name, unit):
+        if unit not in self._units[name]:
+            self._units[name].append(unit)
+            self._start(name, unit)
 
     def _start(self, name, unit):
         machine = self._machines[name]
@@ -205,7 +207,7 @@ class Reader:
     def _finish_setup(self):
         for name in self._setups:
             self._await_setup(name, "start hafwd here")
-            self._systemctl(name, "enable", "--now", "hafwd")
+            self._enable(name, "hafwd")
         wait_until(COMMAND_S, lambda: self._setups["gw1"].poll() is not None, poll_s=0.1)
         for name, process in self._setups.items():
             assert process.poll() == 0, self._setup_output(name)

@@ -22,7 +22,7 @@ def examples(page):
 
 
 CLUSTER, POLICY = examples("install.md")
-ADDED = examples("vpn.md") + examples("../reference/network.md")
+ADDED = examples("../reference/network.md")
 
 
 def merged(whole, part):
@@ -75,5 +75,18 @@ def test_each_step_of_adding_a_vlan_leaves_valid_files(tmp_path):
     assert check(tmp_path, CLUSTER, merged(POLICY, rules))[1].problems, "the order matters"
 
 
+@pytest.mark.parametrize("page", ["dhcp-dns.md", "vpn.md"])
+def test_each_step_of_a_guide_to_services_leaves_valid_files(page, tmp_path):
+    text = (FOLDER / page).read_text()
+    assert not re.search(r"hv\d", text), "setup chooses the VRID"
+    files = {"cluster.yaml": CLUSTER, "policy.yaml": POLICY}
+    blocks = re.findall(r"(?ms)^```yaml\n# (\S+)\n(.*?)^```", text)
+    assert {name for name, _ in blocks} == set(files)
+    for name, block in blocks:
+        files[name] = merged(files[name], YAML(typ="safe").load(block))
+        for report in check(tmp_path, *files.values()):
+            assert report.problems == [], report.file
+
+
 def test_there_are_such_examples():
-    assert len(ADDED) == 7
+    assert len(ADDED) == 5
