@@ -143,8 +143,9 @@ def wait_for_change(scope: Scope, member: ClusterMember, *, add: bool, wait_s: f
         asked, leased = ask_leased(scope)
         voters = leased.voters
         if voters is not None and (member.id in voters.members) is add:
+            count = len(voters.members)
             word = "votes" if add else "no longer votes"
-            click.echo(f"{member.name} {word}: voter set {voters.id} is in force", err=True)
+            click.echo(f"{member.name} {word}: the number of voters is now {count}", err=True)
             if spare := "" if add else redundancy_warning(voters.members):
                 click.echo(spare, err=True)
             return

@@ -68,7 +68,7 @@ def test_a_backup_leaves_and_joins_again_and_its_vote_with_it(cluster):
         assert said == [
             f"{backup} leaves the cluster; joining again requires a token",
             f"{backup} has left",
-            f"{backup} no longer votes: voter set {number + 1} is in force",
+            f"{backup} no longer votes: the number of voters is now 2",
             redundancy_warning([1, 2]),
         ]
         in_force(cluster, *rest)
@@ -82,9 +82,10 @@ def test_a_backup_leaves_and_joins_again_and_its_vote_with_it(cluster):
         said = told("node", "join", "--node", backup, token).splitlines()
         assert said == [
             f"{backup} is a member of the cluster, online",
-            f"{backup} votes: voter set {number + 2} is in force",
+            f"{backup} votes: the number of voters is now 3",
         ]
         in_force(cluster, *cluster.lab.config.nodes)
+        assert sets(active)[0]["set"] == number + 2
         assert members(active)[backup]["votes"] is True
 
 
