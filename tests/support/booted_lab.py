@@ -46,6 +46,17 @@ def added(whole, part):
     return whole + [new for new in part if new not in whole] if isinstance(whole, list) else part
 
 
+def code_blocks(text):
+    """Yield the language, the file name in the first line, and the text of each code block."""
+    for kind, block in re.findall(r"(?ms)^```(\w*)\n(.*?)^```", text):
+        yield kind, block.partition("\n")[0].removeprefix("# "), block
+
+
+def sections_of(page):
+    """Return the sections of a page of the manual, by heading."""
+    return dict(part.split("\n", 1) for part in page.split("\n## ")[1:])
+
+
 def from_the_page(*headings, more=None):
     """Return the files (by path) and the shell commands that sections of the roles page show.
 
@@ -54,13 +65,12 @@ def from_the_page(*headings, more=None):
     page = (ROOT / "docs/reference/roles.md").read_text()
     if "Redistribution" in headings:
         page += (ROOT / "tests/support/redistribution.md").read_text()
-    sections = dict(part.split("\n", 1) for part in page.split("\n## ")[1:])
+    sections = sections_of(page)
     yaml = YAML(typ="safe")
     own = {name: yaml.load(FOLDER / name) for name in ("cluster.yaml", "policy.yaml")}
     files, typed = {}, ""
     for heading in headings or sections:
-        for kind, text in re.findall(r"(?ms)^```(\w*)\n(.*?)^```", sections[heading]):
-            name = text.partition("\n")[0].removeprefix("# ")
+        for kind, name, text in code_blocks(sections[heading]):
             if kind == "sh":
                 typed += text
             elif kind == "yaml":

@@ -35,7 +35,7 @@ def goes_on(site, after):
 
 
 def tell(site):
-    site.install("", *from_the_page("Units", "PPPoE", more=SLOW))
+    site.install("", *from_the_page("PPPoE", more=SLOW))
     provider = site.hosts["server"]
     provider.write(PROVIDER)
     provider.prepare(INTERNET)

@@ -56,7 +56,7 @@ def without_public_vips(files):
 def site(lab_alone, tmp_path_factory):
     assert PROGRAMS.is_dir(), "the programs are not here: make roles-test"
     more = {"lease": {"heartbeat_ms": 100, "lease_ms": 1000}, "damping": {"losses": 0}}
-    files, typed = from_the_page("Units", "DHCP on the WAN", more=more)
+    files, typed = from_the_page("DHCP on the WAN", more=more)
     with booted_lab(tmp_path_factory.mktemp("dhcp")) as made:
         made.install(PACKAGES + HAFW_OF_THIS_TREE, without_public_vips(files), typed)
         server, client = made.hosts["server"], made.hosts["client"]

@@ -21,8 +21,6 @@ from tests.support.waiting import wait_for
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 PROGRAMS = Path(sys.prefix) / "programs"
 SHOWN = (
-    "Units",
-    "dnsmasq",
     "radvd",
     "WireGuard",
     "strongSwan",
@@ -36,6 +34,24 @@ OUTAGE_S = 10
 """Less time than any of the tunnels needs to detect by itself that its peer has changed."""
 SWANCTL = "/etc/swanctl/conf.d/partner.conf"
 LIBIPSEC = "/etc/strongswan.d/hafw.conf"
+BOUND_BY_HAND = {
+    "/etc/dnsmasq.d/lan.conf": """\
+interface=hv1-lan
+dhcp-range=192.0.2.100,192.0.2.199,255.255.255.0,1h
+dhcp-authoritative
+host-record=gateway.home.arpa,192.0.2.254,2001:db8:1::fe
+""",
+    "/etc/systemd/system/dnsmasq.service.d/follow-main.conf": f"""\
+[Unit]
+BindsTo={TARGET}
+After={TARGET}
+StartLimitIntervalSec=0
+[Install]
+WantedBy=
+WantedBy={TARGET}
+""",
+}
+"""A unit that follows `systemd_target` without being one of the `services`."""
 ROUTER = """\
 frr defaults datacenter
 router bgp 64513
@@ -98,7 +114,10 @@ def set_up(site):
     assert PROGRAMS.is_dir(), "the programs are not here: make roles-test"
     # Five machines boot on the CPUs of one, and the faults come faster than damping allows.
     more = {"lease": {"heartbeat_ms": 50, "lease_ms": 300}, "damping": {"losses": 0}}
+    more["groups"] = {"main": {"systemd_target": True}}
     files, typed = from_the_page(*SHOWN, more=more)
+    files |= BOUND_BY_HAND
+    typed += "systemctl enable dnsmasq\n"
     ours, theirs = wireguard_keys(), wireguard_keys()
     wg0 = "/etc/wireguard/wg0.conf"
     files[wg0] = files[wg0].replace("GATEWAY-PRIVATE-KEY", ours[0])
@@ -264,6 +283,7 @@ def test_there_and_back_without_a_pause(site):
 def test_nobody_starts_a_follower_on_a_backup(site):
     assert site.backup.tried("systemctl start dnsmasq").returncode
     site.backup.wait("journalctl -u hafw-lease@main | grep 'is not ACTIVE for main'")
+    site.backup.run("systemctl start radvd; ! pgrep -x radvd")
     units_follow(site)
 
 
@@ -278,8 +298,8 @@ def test_a_crash_disturbs_no_unit(site, daemon):
 
 
 def test_a_failed_unit_is_said_and_a_stopped_target_comes_back(site):
-    site.active.run("systemctl kill --signal=KILL radvd")
-    site.active.wait("hafwctl status --json | grep 'failed: systemctl status radvd.service'")
+    site.active.run("systemctl kill --signal=KILL dnsmasq")
+    site.active.wait("hafwctl status --json | grep 'failed: systemctl status dnsmasq.service'")
     site.active.run(f"systemctl stop {TARGET}")
     units_follow(site)
     site.wait_healthy()
