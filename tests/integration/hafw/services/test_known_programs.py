@@ -1,0 +1,167 @@
+"""Test the built-in checks and the reload of WireGuard against the real programs."""
+
+import asyncio
+import base64
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from hafw.kernel.netns import entered
+from hafw.paths import NodePaths
+from hafw.services import checking, commands
+from hafw.services.commands import ServiceCommands, ServiceError
+from hafw.services.wireguard import sync_peers
+from hafw.services.wireguard_file import check_tunnel, parse_tunnel
+from tests.support.config_edits import edited
+from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.integration
+PATHS = NodePaths("gw1")
+TUNNEL = "hafw-known"
+PRIVATE, FIRST, SECOND, SHARED = (base64.b64encode(bytes([n]) * 32).decode() for n in range(1, 5))
+INTERFACE = f"[Interface]\nPrivateKey = {PRIVATE}\nAddress = 10.8.0.1/24, fd08::1/64\n"
+ONE_PEER = f"{INTERFACE}[Peer]\nPublicKey = {FIRST}\nAllowedIPs = 10.8.0.2, fd08::2\n"
+
+
+@pytest.fixture(autouse=True)
+def _run_directory(tmp_path, monkeypatch):
+    monkeypatch.setenv("HAFW_RUN_ROOT", str(tmp_path))
+    monkeypatch.setattr(checking, "has_systemd", lambda: False)
+
+
+def shell(script):
+    return subprocess.check_output(["sh", "-ec", script], text=True)
+
+
+@pytest.fixture
+def tunnel():
+    """Enter a network namespace with a WireGuard interface."""
+    program = shutil.which("wireguard-go") or "wireguard"
+    shell(f"ip netns add {TUNNEL}")
+    with entered(TUNNEL), subprocess.Popen([program, "--foreground", TUNNEL]) as process:
+        try:
+            wait_for("the tunnel", Path(f"/run/wireguard/{TUNNEL}.sock").exists)
+            shell(f"ip link set {TUNNEL} up")
+            yield
+        finally:
+            process.terminate()
+            shell(f"ip netns delete {TUNNEL}")
+
+
+def sync(text):
+    asyncio.run(sync_peers(ServiceCommands(PATHS, "vpn", 20), TUNNEL, parse_tunnel(text)))
+
+
+def peers():
+    return parse_tunnel(shell(f"wg showconf {TUNNEL}")).peers
+
+
+def problems(unit, files):
+    service = {"unit": unit, "files": list(map(str, files)), "reload": "true"}
+    contents = {str(path): text.encode() for path, text in files.items()}
+    return asyncio.run(checking.check_services(edited({"services.a": service}), PATHS, contents))
+
+
+def test_the_parser_reads_a_file_as_wg_quick_does(tunnel, tmp_path):
+    lines = [
+        "  allowedips=10.9.0.7/24 ,fd09::/64  # a branch\r",
+        "AllowedIPs = 10.9.0.0/33",
+        "AllowedIPs = 10.9.0.0/255.255.0.0",
+        "AllowedIPs = 10.9.0.1 10.9.0.2",
+        "AllowedIPs = 10.9.0.1,",
+        "AllowedIPs =",
+        "Endpoint = [2001:db8::1]:51820",
+        "Endpoint = 192.0.2.1",
+        "PersistentKeepalive = OFF",
+        "PersistentKeepalive = 65536",
+        f"PresharedKey = {SHARED}",
+        f"PresharedKey = {SHARED[1:]}",
+        f"[peer]\nPublicKey={SECOND}",
+        "[Peer]",
+        "Address = 10.9.0.1",
+        "; a comment",
+    ]
+    file = tmp_path / "wg0.conf"
+    for line in lines:
+        file.write_text(ONE_PEER + line)
+        refused = shell(f"wg-quick strip {file} | wg setconf {TUNNEL} /dev/stdin || echo refused")
+        try:
+            parsed = parse_tunnel(ONE_PEER + line).peers
+        except ValueError:
+            parsed = None
+        assert parsed == (None if refused else peers()), line
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ("", "no PrivateKey"),
+        (INTERFACE.replace("=\n", "\n"), "^line 2 has an invalid PrivateKey$"),
+        (f"{INTERFACE}{PRIVATE}", "^line 4 is not a setting of its section$"),
+        (f"{INTERFACE}SaveConfig = true", "SaveConfig"),
+        (f"{ONE_PEER}PublicKey = {SECOND}", "line 7"),
+        (f"{ONE_PEER}[Peer]\nPublicKey = {FIRST}", "same key"),
+        (f"{ONE_PEER}[Peer]\nPublicKey = {SECOND}\nAllowedIPs = fd08::2/128", "share AllowedIPs"),
+    ],
+    ids=["empty", "short-key", "bare-key", "saved", "no-header", "same-key", "same-address"],
+)
+def test_a_harmful_tunnel_file_is_refused(text, words):
+    with pytest.raises(ValueError, match=words):
+        check_tunnel(text)
+
+
+def test_peers_and_their_routes_follow_the_file(tunnel):
+    def routes():
+        shown = shell("ip route show proto boot; ip -6 route show proto boot")
+        return [line.split()[0] for line in shown.splitlines()]
+
+    second = f"{ONE_PEER}[Peer]\nPublicKey = {SECOND}\n"
+    sync(ONE_PEER)
+    shell(f"wg set {TUNNEL} peer {FIRST} endpoint 192.0.2.7:7")
+    roaming = peers()[FIRST]
+    for text, expected in (
+        (f"{second}PresharedKey = {SHARED}\nAllowedIPs = 10.9.0.1", ["10.9.0.1"]),
+        (f"{second}PersistentKeepalive = 9\nAllowedIPs = 10.9.0.1", ["10.9.0.1"]),
+        (f"{second}AllowedIPs = 10.7.0.0/16, fd07::/64", ["10.7.0.0/16", "fd07::/64"]),
+        (ONE_PEER, []),
+    ):
+        sync(text)
+        assert peers() == parse_tunnel(text).peers | {FIRST: roaming}
+        assert routes() == expected
+
+    shell("ip route add blackhole 10.6.0.0/16")
+    with pytest.raises(ServiceError, match="ip route add"):
+        sync(f"{second}AllowedIPs = 10.6.0.0/16")
+    sync(INTERFACE)
+    assert (peers(), routes()) == ({}, ["blackhole"])
+
+
+def test_dnsmasq_checks_the_new_files_together_with_the_others(tmp_path, monkeypatch):
+    main = tmp_path / "dnsmasq.conf"
+    directory = tmp_path / "dnsmasq.d"
+    monkeypatch.setattr(checking, "DNSMASQ_FILE", str(main))
+    monkeypatch.setattr(checking, "DNSMASQ_DIRECTORY", str(directory))
+    directory.mkdir()
+    main.write_text(f"conf-dir={directory}/,*.conf\ndhcp-leasefile=/a\n")
+    own = directory / "office.conf"
+    own.write_text("an-old-mistake")
+    (directory / "office.conf.dpkg-old").write_text("ignored")
+    included = tmp_path / "included"
+
+    assert problems("dnsmasq", {own: f"conf-file={included}", included: "cache-size=9"}) == []
+    assert problems("dnsmasq", {own: "dhcp-leasefile=/b"})
+    (problem,) = problems("dnsmasq", {own: f"conf-file={included}", included: "\nmistake"})
+    assert f"{included}, line 2" in problem
+
+
+@pytest.mark.long
+def test_radvd_checks_a_file_without_its_interface(tmp_path, monkeypatch):
+    shell(f"dpkg -x {sys.prefix}/programs/radvd_*.deb {tmp_path}/radvd")
+    monkeypatch.setattr(commands, "PATH", f"{tmp_path}/radvd/usr/sbin")
+    text = "interface hv9-lan {\nAdvSendAdvert on;\nprefix 2001:db8::/64 {};\n};\n"
+    assert problems("radvd", {"/etc/radvd.conf": text}) == []
+    (problem,) = problems("radvd", {"/etc/radvd.conf": text.replace(" on", " yes")})
+    assert "/etc/radvd.conf, line 2" in problem

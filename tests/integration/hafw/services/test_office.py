@@ -1,0 +1,222 @@
+"""Build an office with DHCP, DNS and a VPN from the manual, on bare hosts under systemd.
+
+The tests build on each other and must run in order. The client has the printer, and the server has
+the laptops of two remote workers, each in a network namespace.
+"""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.support.booted_lab import booted_lab
+from tests.support.booted_office import Office, follow, write_file
+from tests.support.waiting import wait_for
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.long,
+    pytest.mark.sample,
+    pytest.mark.timeout(600),
+]
+DHCP_GUIDE = "operating/dhcp-dns.md"
+VPN_GUIDE = "operating/vpn.md"
+DNSMASQ = "/etc/dnsmasq.d/office.conf"
+WG0 = "/etc/wireguard/wg0.conf"
+SETUP = (
+    "hafwctl setup --yes --name office --gateway gw2 --witness wit --lease-ms 1000 "
+    "--segment lan=lan0 --segment wan=wan0 --link sync0 --link sync1 "
+    "--vip 192.0.2.254 --vip 2001:db8:1::fe --vip 198.51.100.254 --vip 2001:db8:2::fe"
+)
+JOIN = "hafwctl setup join"
+PRINTER = """
+ip netns add printer
+ip link add eth0 link lan0 netns printer address 02:00:00:00:01:30 type macvlan mode bridge
+ip -n printer link set eth0 up
+printf '#!/bin/sh\\necho $1 $ip $router $dns\\n' >/got; chmod +x /got
+"""
+LAPTOP = """
+ip netns add {name}
+ip link add eth0 link wan0 netns {name} type macvlan mode bridge
+ip -n {name} address add 198.51.100.1{number}/24 dev eth0
+ip -n {name} link set eth0 up
+umask 077; wg genkey | tee /root/{name}.key | wg pubkey >/root/{name}.public
+"""
+DNSMASQ_RUN = "systemctl show -P InvocationID dnsmasq"
+
+
+@pytest.fixture(scope="module")
+def office(lab_alone, tmp_path_factory):
+    with booted_lab(tmp_path_factory.mktemp("office")) as site:
+        made = Office(site)
+        made.hosts["client"].run(PRINTER)
+        made.form_cluster(made.hosts["gw1"], SETUP, {"gw2": JOIN, "wit": JOIN})
+        yield made
+
+
+def roles(office):
+    """Return the gateway that runs dnsmasq, and the other one."""
+    gateways = [office.hosts["gw1"], office.hosts["gw2"]]
+
+    def only_server():
+        running = [host for host in gateways if not host.tried("pgrep -x dnsmasq").returncode]
+        return running[0] if len(running) == 1 else None
+
+    active = wait_for("one gateway runs dnsmasq", only_server, 30)
+    gateways.remove(active)
+    return active, gateways[0]
+
+
+def public_key(office, worker):
+    return office.hosts["server"].run(f"cat /root/{worker}.public").strip()
+
+
+def add_worker(office, gateway, name, number):
+    server = office.hosts["server"]
+    server.run(LAPTOP.format(name=name, number=number))
+    words = {
+        "10.0.8.10/": f"10.0.8.{number}/",
+        "8::10/": f"8::{number}/",
+        "LAPTOP-PRIVATE-KEY": server.run(f"cat /root/{name}.key").strip(),
+        "LAPTOP-PUBLIC-KEY": public_key(office, name),
+        "GATEWAY-PUBLIC-KEY": gateway.run("wg show wg0 public-key").strip(),
+    }
+    files = follow(gateway, VPN_GUIDE, "Add a remote worker", words)
+    write_file(server, f"/root/{name}.conf", files["office.conf"])
+
+
+def dial(office, worker):
+    """Connect a laptop afresh, so that no earlier session or timer decides the outcome."""
+    inside = f"ip netns exec {worker}"
+    office.hosts["server"].run(f"""
+        ip -n {worker} link show {worker} || {inside} wg-quick up /root/{worker}.conf >/log 2>&1
+        wg-quick strip /root/{worker}.conf | {inside} wg setconf {worker} /dev/stdin
+    """)
+
+
+def assert_admitted(office, worker):
+    for address in ("192.0.2.10", "2001:db8:1::10"):
+        office.hosts["server"].wait(f"ip netns exec {worker} ping -c1 -W1 {address}", 20)
+
+
+def assert_only_the_current_worker_is_admitted(office, gateway):
+    assert gateway.run("wg show wg0 peers").split() == [public_key(office, "current")]
+    dial(office, "former")
+    dial(office, "current")
+    assert_admitted(office, "current")
+    assert office.hosts["server"].tried("ip netns exec former ping -c1 -W2 192.0.2.10").returncode
+
+
+def assert_dhcp_and_dns(office):
+    client = office.hosts["client"]
+    lease = client.run("ip netns exec printer busybox udhcpc -fnq -t 20 -T 1 -i eth0 -s /got")
+    assert "bound 192.0.2.30 192.0.2.254 192.0.2.254" in lease
+    query = "busybox nslookup -type=a printer.home.arpa"
+    for vip in ("192.0.2.254", "2001:db8:1::fe"):
+        client.wait(f"{query} {vip} | grep -w 192.0.2.30", 10)
+    office.hosts["server"].wait(f"ip netns exec current {query} 10.0.8.254 | grep -w 192.0.2.30")
+
+
+def test_the_guides_build_the_office_from_either_gateway(office):
+    follow(office.hosts["gw1"], DHCP_GUIDE, "Set up dnsmasq")
+    active, backup = roles(office)
+    follow(backup, DHCP_GUIDE, "Reserve an address")
+    dnsmasq = active.run(DNSMASQ_RUN)
+    follow(active, VPN_GUIDE, "Set up WireGuard")
+    add_worker(office, backup, "current", 10)
+    dial(office, "current")
+    assert_admitted(office, "current")
+
+    session = active.run("wg show wg0 latest-handshakes")
+    add_worker(office, active, "former", 11)
+    assert session in active.run("wg show wg0 latest-handshakes")
+    assert active.run(DNSMASQ_RUN) == dnsmasq
+    dial(office, "former")
+    assert_admitted(office, "former")
+
+    follow(backup, VPN_GUIDE, "Resolve the office's names")
+    assert_dhcp_and_dns(office)
+    active.wait("hafwctl status", 60)
+
+
+def test_a_bad_file_is_refused_and_a_failed_start_is_rolled_back(office):
+    active, backup = roles(office)
+    good = active.run(f"cat {DNSMASQ}")
+    # The test mode of dnsmasq does not look the group up.
+    for line, restarts in (("no-such-option", False), ("group=no-such-group", True)):
+        dnsmasq = active.run(DNSMASQ_RUN)
+        write_file(backup, DNSMASQ, f"{good}{line}\n")
+        refusal = backup.tried("hafwctl config apply")
+        assert refusal.returncode, refusal.stdout
+        assert "service dns" in refusal.stdout
+        write_file(backup, DNSMASQ, good)
+        assert_dhcp_and_dns(office)
+        assert active.run(f"cat {DNSMASQ}") == good
+        assert (active.run(DNSMASQ_RUN) != dnsmasq) == restarts
+
+
+def test_a_service_that_cannot_restart_moves_the_group(office):
+    active, backup = roles(office)
+    active.run("mkdir /run/systemd/system/dnsmasq.service.d")
+    fault = "/run/systemd/system/dnsmasq.service.d/fault.conf"
+    write_file(active, fault, "[Service]\nExecStartPre=false\n")
+    active.run("systemctl daemon-reload; systemctl kill --signal=KILL dnsmasq")
+    backup.wait("systemctl is-active dnsmasq", 60)
+    assert_dhcp_and_dns(office)
+    problems = json.loads(backup.tried("hafwctl status --json").stdout)["problems"]
+    assert "service_failed" in {problem["code"] for problem in problems}
+    assert backup.tried(f"hafwctl node drain {backup.name} --yes").returncode
+    active.run(f"rm {fault}; systemctl daemon-reload; systemctl reset-failed dnsmasq")
+    backup.wait("hafwctl status", 60)
+
+
+def test_a_worker_stays_revoked_on_a_gateway_that_was_off(office):
+    active, backup = roles(office)
+    former = public_key(office, "former")
+    assert former in backup.run("wg show wg0 peers")
+    office.power_off(backup)
+    sections = active.run(f"cat {WG0}").split("[Peer]")
+    write_file(active, WG0, "[Peer]".join(text for text in sections if former not in text))
+    active.run("hafwctl config apply")
+    assert_only_the_current_worker_is_admitted(office, active)
+
+    office.power_on(backup)
+    backup.wait("systemctl is-active wg-quick@wg0", 90)
+    backup.wait("hafwctl status", 90)
+    assert backup.run("systemctl show -P ExecMainPID dnsmasq").strip() == "0"
+    office.power_off(active)
+    backup.wait("systemctl is-active dnsmasq")
+    assert_only_the_current_worker_is_admitted(office, backup)
+    assert_dhcp_and_dns(office)
+
+
+def test_the_backup_restores_dhcp_dns_and_the_vpn(office):
+    gateways = [office.hosts["gw1"], office.hosts["gw2"]]
+    survivor = next(host for host in gateways if host.is_on)
+    survivor.run("hafwctl backup /root/office.backup")
+    saved = Path(f"/proc/{survivor.pid}/root/root/office.backup").read_bytes()
+    office.destroy(*gateways)
+    for host in gateways:
+        host.run(f"test ! -e {WG0}; test ! -e {DNSMASQ}")
+
+    office.hosts["wit"].run("systemctl stop hafwd; rm -r /var/lib/hafw")
+    Path(f"/proc/{gateways[0].pid}/root/root/office.backup").write_bytes(saved)
+    joins = {"gw2": JOIN, "wit": f"{JOIN} --force"}
+    office.form_cluster(gateways[0], "hafwctl restore /root/office.backup", joins)
+    for _ in gateways:
+        active, backup = roles(office)
+        assert active.run(f"stat -c %a {WG0}").strip() == "600"
+        assert_only_the_current_worker_is_admitted(office, active)
+        assert_dhcp_and_dns(office)
+        active.wait("hafwctl status", 60)
+        active.run(f"hafwctl group move main {backup.name} --yes --wait 30")
+        backup.wait("systemctl is-active dnsmasq")
+
+
+def test_removed_services_are_left_to_systemd(office):
+    active, backup = roles(office)
+    active.run("sed -i '/^services:/,/^[a-z]/{/^services:/d;/^ /d}' /etc/hafw/cluster.yaml")
+    active.run("hafwctl config apply")
+    for host in (active, backup):
+        host.wait("systemctl is-active dnsmasq; ! ip link show wg0")
+        assert host.run("find /etc/systemd/system -name '*hafw-services*'") == ""
