@@ -13,6 +13,7 @@ import msgspec
 from hafw.conditions import (
     Condition,
     capacity,
+    dhcp,
     hafwd,
     inspection,
     leased,
@@ -54,8 +55,14 @@ ON_SUCCESSOR = (
 """Traffic would be lost after a gateway with one of these conditions has taken over."""
 ON_EITHER = (paths.SENT_TO_OWN_MAC, hafwd.HOSTS_KEEP_OLD_MAC)
 """These describe the hosts, so it does not matter which of the two gateways has seen them."""
-DOUBTS = (*_PROBES_LOST, hafwd.RELAY_FAILED, hafwd.RELAY_BLOCKED)
-"""With these on either gateway, the successor may or may not get the traffic."""
+DOUBTS = (
+    *_PROBES_LOST,
+    hafwd.RELAY_FAILED,
+    hafwd.RELAY_BLOCKED,
+    dhcp.DHCP_LEASES_NOT_SENT,
+    dhcp.DHCP_LEASES_NOT_STORED,
+)
+"""With these on either gateway, the successor may or may not get the traffic or its state."""
 NEEDED_AS_BACKUP = (hafwd.HOSTS_KEEP_OLD_MAC,)
 """Traffic depends on a gateway with one of these conditions, although it is not ACTIVE."""
 EVIDENCE = (

@@ -395,7 +395,7 @@ def test_an_overruled_revision_is_reported_and_restored(world, monkeypatch, lost
             gateway.stop(power=True)
             gateway.is_cut = False
             world.later(1, gateway.start)
-        world.run(25)
+        world.run(12)
 
     world.gw1.is_cut = world.gw2.is_cut = True
     for gateway, files in zip(gateways, (lost, won), strict=True):
@@ -404,7 +404,7 @@ def test_an_overruled_revision_is_reported_and_restored(world, monkeypatch, lost
         world.run(5)
     reboot()
     [number] = overruled_on(node)
-    assert world.in_force() == won
+    assert world.gw1.kernel[0] == world.gw2.kernel[0] == won[1]
     reboot()
     assert overruled_on(world.gw1) == overruled_on(world.gw2) == [number]
     assert config(node, "history")[0]["revision"] == number

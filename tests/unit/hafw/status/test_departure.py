@@ -137,6 +137,7 @@ def failing(condition):
     ],
 )
 def test_the_promise_moves_and_drains_agree_about_services(cluster, code, is_safe):
+    cluster.group("gw2", synced=True)
     for asked in cluster.nodes:
         status = status_on(asked, cluster)
         assert {row["code"] for row in status["problems"]} == {code} - {None}

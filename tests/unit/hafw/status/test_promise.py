@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from cluster.leased.heartbeat_paths import plan_paths
 from cluster.raft.state import encode
 from hafw.attraction.observed import AttractionState
-from hafw.conditions import hafwd, leased, paths, self_test
+from hafw.conditions import dhcp, hafwd, leased, paths, self_test
 from hafw.config.model import ClusterConfig
 from hafw.ipc.messages import LinkStatus
 from hafw.node.network.forwarded_links import routed_link_ends
@@ -216,3 +216,8 @@ def test_stray_packets_raise_no_warning_and_senders_are_bounded():
     for now in (300, 303, 306):
         seen.update(flood, now=now)
     assert seen.confirmed() == flood[:-1]
+
+
+def test_dhcp_leases_that_do_not_arrive_put_a_takeover_in_doubt():
+    unsent = dhcp.DHCP_LEASES_NOT_SENT(peer="gw2", group="main", reason="it does not answer")
+    assert harmful(CONFIG, {"gw1": [unsent]}) == TAKEOVERS
