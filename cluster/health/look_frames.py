@@ -6,7 +6,6 @@ best. The mark is in ARP's unused target MAC, or in a nonce option (RFC 3971, se
 
 from __future__ import annotations
 
-import socket
 import struct
 from collections.abc import Sequence
 
@@ -21,6 +20,7 @@ NO_RANK = 0xFFFFFFFF
 _ARP = 0x0806
 _IPV6 = 0x86DD
 _ARP_REPLY = 2
+_ICMPV6 = 58
 _SOLICITATION = 135
 _ADVERTISEMENT = 136
 _NONCE_OPTION = b"\x0e\x01"
@@ -46,6 +46,8 @@ _LENGTH = 0x80
 _AND = 0x54
 _IF_EQUAL = 0x15
 _IF_AT_LEAST = 0x35
+_PACKET_HOST = 0
+_PACKET_OUTGOING = 4
 _PACKET_TYPE, _VLAN_TAG, _VLAN_TAG_PRESENT = 0xFFFFF004, 0xFFFFF02C, 0xFFFFF030
 """SKF_AD_OFF plus SKF_AD_PKTTYPE, SKF_AD_VLAN_TAG and SKF_AD_VLAN_TAG_PRESENT."""
 
@@ -61,7 +63,7 @@ def marked_probe(mac: str, vip: Address, rank: int) -> bytes:
     length = len(frame) - _ND_TYPE
     struct.pack_into("!H", frame, _IPV6_LENGTH, length)
     struct.pack_into("!H", frame, _ND_CHECKSUM, 0)
-    covered = bytes(frame[_IPV6_ADDRESSES:]) + struct.pack("!II", length, socket.IPPROTO_ICMPV6)
+    covered = bytes(frame[_IPV6_ADDRESSES:]) + struct.pack("!II", length, _ICMPV6)
     struct.pack_into("!H", frame, _ND_CHECKSUM, checksum(covered))
     return bytes(frame)
 
@@ -104,7 +106,7 @@ def neighbour_filter(vips: Sequence[Address]) -> bytes:
             (_IF_EQUAL, "drop", "drop", 0),
             "advertisement",
             (_WORD, "", "", _PACKET_TYPE),
-            (_IF_EQUAL, "pass", "drop", socket.PACKET_HOST),
+            (_IF_EQUAL, "pass", "drop", _PACKET_HOST),
         ]
     )
 
@@ -116,7 +118,7 @@ def _by_message() -> list[Line | str]:
     """
     return [
         (_WORD, "", "", _PACKET_TYPE),
-        (_IF_EQUAL, "drop", "", socket.PACKET_OUTGOING),
+        (_IF_EQUAL, "drop", "", _PACKET_OUTGOING),
         (_WORD, "", "", _VLAN_TAG_PRESENT),
         (_IF_EQUAL, "untagged", "", 0),
         (_WORD, "", "", _VLAN_TAG),
@@ -127,7 +129,7 @@ def _by_message() -> list[Line | str]:
         (_IF_EQUAL, "arp", "", _ARP),
         (_IF_EQUAL, "", "drop", _IPV6),
         (_BYTE, "", "", _IPV6_PROTOCOL),
-        (_IF_EQUAL, "", "drop", socket.IPPROTO_ICMPV6),
+        (_IF_EQUAL, "", "drop", _ICMPV6),
         (_BYTE, "", "", _ND_TYPE),
         (_IF_EQUAL, "solicitation", "", _SOLICITATION),
         (_IF_EQUAL, "advertisement", "drop", _ADVERTISEMENT),

@@ -5,7 +5,8 @@ discovery. The look is *clear* after `CLEAR_ROUNDS` consecutive short rounds wit
 Anybody can forge the answers, so they never close a gate. A gate needs a clear look to open:
 
 1. If the gateway acts on a permission from before its start, or from before its ports were dead.
-2. With `lease.two_node_fallback`, unless the partner is known to be unable to open its own gate.
+2. If a node with another key runs, unless this gateway directly succeeds a known holder.
+3. With `lease.two_node_fallback`, unless the partner is known to be unable to open its own gate.
 
 The requests of a short round carry a rank. Of two gateways that look at once, the one with the
 worse rank stands back. If that one has already finished, the other's last round finds its VIPs.
@@ -105,6 +106,7 @@ class Look:
         self._segments: tuple[str, ...] = ()
         self._ticked_ns = 0
         self._open_ns = 0
+        self._peer_held_ns = 0
         self._wanted_ns: int | None = None
         self._unpermitted_ns: int | None = None
         self._unreadable_until_ns = 0
@@ -225,6 +227,8 @@ class Look:
             self._is_waived = False
         if self.is_open:
             self._open_ns = now_ns
+        elif holder:
+            self._peer_held_ns = now_ns
         if self.rounds is not None and self._segments != self._live_segments():
             self.rounds = None
 
@@ -271,10 +275,13 @@ class Look:
         return self.rounds is not None and self.rounds.is_clear(now_ns)
 
     def _may_be_replaced(self, now_ns: int) -> bool:
-        """Return True if the votes cannot show that no gateway took over during an absence."""
-        if not self._has_been_away or now_ns < self._released_until_ns:
+        """Return True if the votes cannot show that no other gateway has taken over."""
+        if now_ns < self._released_until_ns:
             return False
-        return self._view.pledge.sole or now_ns < self._unreadable_until_ns
+        if self._has_been_away and self._view.pledge.sole:
+            return True
+        is_failover = now_ns < self._peer_held_ns + self._view.params.lease_ns
+        return now_ns < self._unreadable_until_ns and not is_failover
 
     def _doubts_ports(self) -> bool:
         """Return True if only a neighbour's answer shows that the VIPs' silence means anything."""

@@ -81,6 +81,7 @@ class SetupFlags:
     lease_ms: int | None = None
     spare_mac: bool | None = None
     own_mac: tuple[str, ...] = ()
+    two_node_fallback: bool | None = None
 
     @property
     def any(self) -> bool:
@@ -88,7 +89,7 @@ class SetupFlags:
         return any((self.name, self.segments, self.links, self.gateways, self.witness,
                     self.no_witness, self.vips, self.ssh_from, self.vrid, self.routed,
                     self.inside, self.lease_ms is not None, self.spare_mac,
-                    self.own_mac))  # fmt: skip
+                    self.own_mac, self.two_node_fallback))  # fmt: skip
 
 
 @dataclass(slots=True)
@@ -212,6 +213,30 @@ def ask_about_surroundings(
         )
         plan = replace(plan, spare_mac=click.confirm("Probe with a spare MAC?", err=True))
     return plan
+
+
+def ask_about_fallback(plan: ClusterPlan, flags: SetupFlags, answers: Prompter) -> ClusterPlan:
+    """Recommend `lease.two_node_fallback` where it suits. Raises RefusedError for a wrong flag.
+
+    Without a terminal only the flag counts, so an existing script keeps the stronger guarantee.
+    """
+    obstacle = plan.why_no_fallback()
+    if obstacle and flags.two_node_fallback:
+        raise RefusedError(f"--two-node-fallback does not suit this cluster: {obstacle}")
+    if obstacle or flags.two_node_fallback is not None:
+        return replace(plan, two_node_fallback=bool(flags.two_node_fallback))
+    click.echo(
+        "With the two-node fallback, a gateway that has lost both other nodes takes over by "
+        "itself if its neighbours answer and the VIPs do not, instead of waiting for a command. "
+        "The price is that a network which is split in two can have an ACTIVE gateway in each "
+        "part until it heals.",
+        err=True,
+    )
+    if not answers.by_terminal:
+        click.echo("Recommended: --two-node-fallback", err=True)
+        return plan
+    agrees = click.confirm("Use the two-node fallback (recommended)?", default=True, err=True)
+    return replace(plan, two_node_fallback=agrees)
 
 
 def _parse_lease_ms(text: str) -> int:

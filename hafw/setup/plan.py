@@ -141,6 +141,21 @@ class ClusterPlan:
     lease_ms: int | None = None
     spare_mac: bool = False
     own_mac: tuple[str, ...] = ()
+    two_node_fallback: bool = False
+
+    def why_no_fallback(self) -> str:
+        """Return why `lease.two_node_fallback` does not suit this cluster, or an empty string."""
+        gateways = [node for node in self.nodes if not node.is_witness]
+        if self.routed:
+            return "the gateways must share an Ethernet segment"
+        if (len(gateways), len(self.nodes)) != (2, 3):
+            return "it is for two gateways and one witness"
+        first, second = gateways
+        if first.links.keys() & second.links.keys() <= first.segment_links.keys():
+            return "the gateways need a link with an interface of its own, such as a cable or VLAN"
+        if not any(map(_has_ipv4, first.segments.values())):
+            return "some segment must have IPv4 addresses, to carry heartbeats"
+        return ""
 
 
 @dataclass(slots=True)

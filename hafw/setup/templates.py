@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from hafw.config.new_cluster import lease_line, recommended_lines
+from hafw.config.new_cluster import lease_lines, recommended_lines
 from hafw.kernel.logins import SSH_PORT
 from hafw.setup.plan import ClusterPlan, FoundDevice, NodePlan
 
@@ -15,7 +15,7 @@ def cluster_text(plan: ClusterPlan) -> str:
         "# The same file on every node. All keys: /usr/share/doc/hafw/reference/cluster.md",
         f"name: {plan.name}",
         *recommended_lines(routed=plan.routed, spare_mac=plan.spare_mac),
-        *([lease_line(plan.lease_ms)] if plan.lease_ms else ()),
+        *lease_lines(plan.lease_ms, two_node_fallback=plan.two_node_fallback),
         "nodes:",
     ]
     for number, node in enumerate(plan.nodes):

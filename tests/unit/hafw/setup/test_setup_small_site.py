@@ -8,7 +8,12 @@ import pytest
 from click.testing import CliRunner
 
 from hafw.cli import setup_macs
-from hafw.cli.setup_questions import Prompter, SetupFlags, ask_about_surroundings
+from hafw.cli.setup_questions import (
+    Prompter,
+    SetupFlags,
+    ask_about_fallback,
+    ask_about_surroundings,
+)
 from hafw.errors import RefusedError
 from hafw.kernel.hypervisor import Hypervisor, detect_hypervisor
 from hafw.setup.adapt import adapt_cluster, read_cluster, with_own_mac
@@ -127,6 +132,34 @@ def test_the_lease_and_the_spare_mac_need_an_answer(hypervisor, typed, lease_ms,
     config = read_cluster(cluster_text(result.return_value))
     assert (config.lease.lease_ms, config.self_test.spare_mac) == (lease_ms, spare_mac)
     assert (HYPERVISOR.setting in result.output) == bool(hypervisor)
+
+
+@pytest.mark.parametrize(
+    ("flag", "typed", "chosen"),
+    [(None, "\n", True), (None, "n\n", False), (None, "", False), (True, "", True)],
+)
+def test_the_fallback_is_recommended_and_needs_an_answer(flag, typed, chosen):
+    @click.command()
+    def command():
+        flags = SetupFlags(two_node_fallback=flag)
+        return ask_about_fallback(planned(lease_ms=40), flags, Prompter(bool(typed)))
+
+    result = CliRunner().invoke(command, input=typed, standalone_mode=False)
+    lease = written(result.return_value).lease
+    assert (lease.two_node_fallback, lease.lease_ms) == (chosen, 40)
+    assert ("recommended" in result.output.lower()) == (flag is None)
+
+
+def test_the_fallback_is_not_offered_where_it_cannot_work():
+    whole = planned()
+    for plan in (
+        planned(TWO_PORTS),
+        replace(whole, nodes=whole.nodes[:2]),
+        replace(whole, routed=True),
+    ):
+        assert ask_about_fallback(plan, SetupFlags(), Prompter(by_terminal=True)) == plan
+        with pytest.raises(RefusedError, match="--two-node-fallback"):
+            ask_about_fallback(plan, SetupFlags(two_node_fallback=True), Prompter(False))
 
 
 def test_own_mac_is_added_as_the_flag_writes_it():

@@ -16,6 +16,7 @@ def test_each_kind_of_outcome_is_seen_across_resumed_runs(lab_alone, tmp_path, m
     command = "bench-bad-days --slow-timers --lasting-s 5 --resume --json b.json --markdown b.md"
     for selection in (
         "--faults witness-off --events active-reboot,late-repair",
+        "--faults backup-off --events active-dies --systems peer",
         "--faults sync-cut --events active-dies --systems peer",
         "--faults none --events active-cut-off,active-dies --systems peer",
     ):
@@ -26,6 +27,7 @@ def test_each_kind_of_outcome_is_seen_across_resumed_runs(lab_alone, tmp_path, m
 
     for trial in (
         Trial("hafw", "witness-off", "active-reboot"),
+        Trial("hafw", "witness-off", "late-repair"),
         Trial("hafw-strict", "witness-off", "late-repair"),
         Trial("peer", "none", "active-reboot"),
         Trial("peer", "none", "active-dies"),
@@ -35,5 +37,5 @@ def test_each_kind_of_outcome_is_seen_across_resumed_runs(lab_alone, tmp_path, m
     # The control: without replication, traffic returns but no connection survives.
     control = report.outcome(Trial("peer", "sync-cut", "active-dies"))
     assert (control.lasting, control.lost) == (False, 12)
-    assert "| witness-off | late-repair | lasting outage |" in (tmp_path / "b.md").read_text()
+    assert "| backup-off | active-dies | - | lasting outage |" in (tmp_path / "b.md").read_text()
     assert not Lab().exists()

@@ -96,6 +96,14 @@ def test_only_a_missing_outcome_or_two_active_hafw_gateways_fail_the_run():
     assert not result("hafw none active-dies", LASTING).failed
 
 
+def test_only_paired_gateways_may_overlap_and_only_around_a_cut():
+    brief = replace(GOOD, cut_off_dual_ms=1900, split_brain_ms=20)
+    assert not result("hafw witness-off active-cut-off", brief).failed
+    assert result("hafw witness-off active-cut-off", replace(brief, split_brain_ms=261)).failed
+    assert result("hafw witness-off active-reboot", brief).failed
+    assert result("hafw sync-cut active-cut-off", replace(GOOD, cut_off_dual_ms=1)).failed
+
+
 def test_resuming_repeats_failed_measurements_but_keeps_bad_outcomes():
     earlier = [result("hafw none active-dies", SPLIT), result("peer none active-dies", None)]
     report = BadDaysReport(SETUP)
@@ -152,3 +160,4 @@ def test_the_delay_is_shortened_only_for_a_node_that_is_off(tmp_path, fault, alo
     file = tmp_path / "cluster.yaml"
     file.write_text(cluster_text(Trial("hafw", fault, "active-dies")))
     assert load_cluster(file).lease.alone_after_s == alone_after_s
+    assert load_cluster(file).lease.two_node_fallback
