@@ -137,7 +137,7 @@ class Look:
         if partner is not None and (partner.forced_ns or 0) > self._open_ns:
             claim.contiguous = False  # The voters know nothing of what the partner held alone.
         if not self._may_be_replaced(now_ns):
-            if partner is None or self._is_granted(claim, now_ns):
+            if partner is None or self._is_granted(partner, claim, now_ns):
                 return True
             if claim.epoch != self._sole_epoch and self._is_bound(partner, now_ns):
                 return True
@@ -304,9 +304,13 @@ class Look:
             return False
         return view.alive(partner.node_id, now_ns) and not view.is_deaf(partner.node_id)
 
-    def _is_granted(self, claim: Claim, now_ns: int) -> bool:
+    def _is_granted(self, partner: PeerView, claim: Claim, now_ns: int) -> bool:
         """Return True if the partner has granted the claim, and has not begun to look since."""
-        is_recent = now_ns < claim.started_ns + self._view.params.lease_ns // 2
+        asked_ns = claim.started_ns
+        beat = partner.groups.get(self.group.index)
+        if beat is not None and beat.holder == self._view.params.node_id:
+            asked_ns = max(asked_ns, partner.echoed_ns or 0)  # Each heartbeat repeats the request.
+        is_recent = now_ns < asked_ns + self._view.params.lease_ns // 2
         return is_recent and claim.epoch == self._granted_epoch
 
     def _is_bound(self, partner: PeerView, now_ns: int) -> bool:

@@ -1,0 +1,75 @@
+"""Test the requests and filters of a look against the kernel's ARP and neighbour discovery."""
+
+from contextlib import ExitStack, closing
+from ipaddress import ip_address
+
+import pytest
+
+from cluster.blocking_calls import BlockingCallExecutor
+from cluster.health.look_sockets import LookPlan, LookSockets
+from cluster.lease.events import LookResult, LookRound
+from hafw.attraction.claims import probe_frame
+from hafw.kernel.netns import entered
+from tests.integration.cluster.health.test_upstream import FAR, FAR4, FAR6, NODE, ip
+from tests.integration.cluster.health.test_upstream import segment as segment
+from tests.support.waiting import wait_for
+
+VIPS = {FAR4: "192.0.2.254", FAR6: "2001:db8:1::fe"}
+NOTHING = LookResult(1, expects_neighbour=False)
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.parametrize("host", VIPS),
+    pytest.mark.usefixtures("segment"),
+]
+
+
+class Gateway:
+    """A look that goes on until it is closed."""
+
+    def __init__(self, namespace, device, node_id, vip):
+        self.namespace = namespace
+        self.plan = LookPlan(1, "lan", device, (ip_address(vip).packed,), (), frozenset())
+        self.sockets = LookSockets(node_id, BlockingCallExecutor())
+        self.close = self.sockets.close
+
+    def look(self, *, competes=True):
+        """Run a round. Late answers count in the next one."""
+        with entered(self.namespace):
+            self.sockets.begin(LookRound(1, ("lan",), 1, competes, True), [self.plan], 0)
+        return next(self.sockets.finished(1))
+
+
+def test_the_router_and_the_vip_are_found_but_not_the_nodes_own_address(host):
+    ip("-n", NODE, "address", "add", VIPS[host], "dev", "lo")
+    with closing(Gateway(NODE, "lan0", 1, VIPS[host])) as gateway:
+        assert gateway.look() == NOTHING
+        ip("-n", NODE, "route", "add", "default", "via", host)
+        wait_for("the router answers", lambda: gateway.look() == LookResult(1, neighbour=True), 10)
+        ip("-n", FAR, "address", "add", VIPS[host], "dev", "far0", "nodad")
+        wait_for("the VIP answers", lambda: gateway.look().vip == VIPS[host], 10)
+
+
+def test_a_host_in_the_neighbour_table_is_asked(host):
+    ip("-n", NODE, "neighbour", "add", host, "lladdr", "02:00:00:00:00:07", "dev", "lan0")
+    with closing(Gateway(NODE, "lan0", 1, VIPS[host])) as gateway:
+        wait_for("the host answers", lambda: gateway.look().neighbour, 10)
+
+
+def test_only_a_better_rank_is_a_rival_and_only_a_host_is_a_neighbour(host):
+    with ExitStack() as opened:
+        first = opened.enter_context(closing(Gateway(NODE, "lan0", 1, VIPS[host])))
+        second = opened.enter_context(closing(Gateway(FAR, "far0", 2, VIPS[host])))
+        for _ in range(3):
+            assert first.look(competes=False) == NOTHING
+            assert second.look() == NOTHING
+        wait_for("the rival is seen", lambda: first.look() == NOTHING and second.look().rival, 10)
+
+        [port] = second.sockets._looks[1].ports.values()
+        request = probe_frame(port.mac, ip_address(VIPS[host]))
+        for length in range(14, 38):
+            port.send(request[:length])
+        assert first.look() == NOTHING
+        for _ in range(1000):
+            port.send(request)
+        wait_for("the host's request is seen", lambda: first.look().neighbour, 10)
+        wait_for("the requests are forgotten", lambda: first.look() == NOTHING, 10)
