@@ -453,9 +453,10 @@ class LeaseConfig(Model):
     )
     two_node_fallback: bool = Field(
         False,
-        description="When the witness of two gateways has been absent for `alone_after_s`, use "
-        "the rules of `quorum: two-node` until all nodes are back. A crash of either gateway is "
-        "then survived, but both forward (split brain) if all paths between them are cut.",
+        description="Let either of two gateways continue without the other and the witness. It "
+        "takes over if a neighbour answers and the VIPs do not, or by the rules of `quorum: "
+        "two-node` once the witness has been absent for `alone_after_s`. If the network is "
+        "split between the gateways, both may forward (split brain).",
     )
 
     @property
