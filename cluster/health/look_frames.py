@@ -93,14 +93,25 @@ def obstacle_filter(vips: Sequence[Address], rank: int) -> bytes:
 
 
 def neighbour_filter(vips: Sequence[Address]) -> bytes:
-    """Assemble a filter for answers to this interface, and for hosts' requests for the VIPs."""
+    """Assemble a filter for answers to this interface, and for hosts' requests for the VIPs.
+
+    A request without a sender's address only tests whether the VIP is free, and does not count.
+    """
     return assemble(
         [
             *_by_message(),
             "arp",
             (_HALF, "", "", _ARP_OPERATION),
             (_IF_EQUAL, "advertisement", "", _ARP_REPLY),
-            *_if_request(vips, marked="gateway", unmarked="pass"),
+            *_if_request(vips, marked="gateway", unmarked="host"),
+            "host",
+            (_HALF, "", "", _ETHERTYPE),
+            (_IF_EQUAL, "", "host 6", _ARP),
+            (_WORD, "", "", _ARP_SENDER),
+            (_IF_EQUAL, "drop", "pass", 0),
+            "host 6",
+            (_WORD, "", "", _IPV6_ADDRESSES),
+            (_IF_EQUAL, "drop", "pass", 0),
             "gateway 4",
             "gateway 6",
             (_IF_EQUAL, "drop", "drop", 0),

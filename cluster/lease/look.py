@@ -218,7 +218,7 @@ class Look:
         view = self._view
         if self._has_only_dead_ports():
             self._has_been_away = True
-        elif self.is_open or (holder and not view.pledge.sole):
+        elif self.is_open or (holder and not view.pledge.needs_no_vote):
             self._has_been_away = False
         elif now_ns - self._ticked_ns > ABSENCE_NS + view.params.lease_ns:
             self._has_been_away = True

@@ -66,6 +66,9 @@ def test_only_a_better_rank_is_a_rival_and_only_a_host_is_a_neighbour(host):
 
         [port] = second.sockets._looks[1].ports.values()
         request = probe_frame(port.mac, ip_address(VIPS[host]))
+        if host == FAR4:
+            port.send(request)  # It has no sender's address yet.
+            request = request[:28] + ip_address(host).packed + request[32:]
         for length in range(14, 38):
             port.send(request[:length])
         assert first.look() == NOTHING
