@@ -67,10 +67,18 @@ def _copy_access(old: os.stat_result, path: Path, *, private: bool) -> None:
 
 
 def replace_file(
-    path: Path, content: bytes, *, mode: int, durable: bool = True, temporary: Path | None = None
+    path: Path,
+    content: bytes,
+    *,
+    mode: int,
+    durable: bool = True,
+    temporary: Path | None = None,
+    owner: tuple[int, int] | None = None,
 ) -> None:
     """Replace a file atomically, with the options of `staged_file`. Raises OSError."""
-    with staged_file(path, content, mode=mode, durable=durable, temporary=temporary) as staged:
+    with staged_file(
+        path, content, mode=mode, durable=durable, temporary=temporary, owner=owner
+    ) as staged:
         os.replace(staged, path)
     if durable:
         fsync_directory(path.parent)
@@ -85,20 +93,32 @@ def create_file(path: Path, content: bytes, *, mode: int) -> None:
 
 @contextmanager
 def staged_file(
-    path: Path, content: bytes, *, mode: int, durable: bool = True, temporary: Path | None = None
+    path: Path,
+    content: bytes,
+    *,
+    mode: int,
+    durable: bool = True,
+    temporary: Path | None = None,
+    owner: tuple[int, int] | None = None,
 ) -> Iterator[Path]:
     """Yield a temporary file with the next content of `path`, and remove it unless it is renamed.
 
     The umask applies to `mode`. Without `durable`, nothing is fsynced. A file's only writer may
     give a fixed name as `temporary`, so that crashes leave at most one such file behind. Raises
     OSError, also if `path` is a device, a FIFO or a socket.
+
+    With the uid and gid in `owner`, the file gets these and exactly `mode`.
     """
     if _is_special(path):
         raise OSError(errno.EINVAL, "it is not a regular file", str(path))
     temporary = temporary or path.with_name(f".{path.name}.{get_native_id()}")
     try:
         temporary.unlink(missing_ok=True)  # It may have another mode, or be a symbolic link.
-        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+        with open(os.open(temporary, flags, 0o600 if owner else mode), "wb") as file:
+            if owner:
+                os.fchown(file.fileno(), *owner)
+                os.fchmod(file.fileno(), mode)
             file.write(content)
             if durable:
                 file.flush()

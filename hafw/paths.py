@@ -99,6 +99,11 @@ class NodePaths:
         return self.lib / "policy"
 
     @property
+    def replaced_files(self) -> Path:
+        """The directory with copies of the services' files that a revision has overwritten."""
+        return self.lib / "replaced"
+
+    @property
     def staged(self) -> Path:
         """The directory of policies that are staged for loading."""
         return self.run / "policy"

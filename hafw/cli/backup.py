@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+import io
 import os
 import stat
 import sys
 import time
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -30,6 +32,7 @@ from hafw.errors import RefusedError, StateError
 from hafw.paths import NodePaths
 
 if TYPE_CHECKING:
+    from hafw.services.bundle import ServiceFile
     from hafw.setup.backup_file import ApiFile, Backup
     from hafw.setup.node_files import NodeFiles
     from hafw.setup.plan import MachineInventory
@@ -47,7 +50,7 @@ POLL_S = 0.5
 @scope_options
 @json_option
 def backup(file: Path, keys: bool, node: str | None, config_file: Path | None) -> None:
-    """Save the running configuration, policy, address list entries and group settings.
+    """Save the running configuration, policy, services' files, list entries and group settings.
 
     Run the command on a gateway. FILE is readable by its owner only. An existing FILE is
     overwritten only if it is a backup. With "-", the backup goes to standard output.
@@ -65,6 +68,8 @@ def backup(file: Path, keys: bool, node: str | None, config_file: Path | None) -
     content = encode_backup(saved)
     decode_backup(content, "the new backup")
     if to_stdout:
+        if keys or saved.services:
+            _protect_output()
         sys.stdout.buffer.write(content)
         sys.stdout.flush()
     else:
@@ -73,6 +78,16 @@ def backup(file: Path, keys: bool, node: str | None, config_file: Path | None) -
     _describe(saved)
     if keys:
         say("Keep the backup secret: whoever has the keys can take over the cluster.")
+    if saved.services:
+        say("Keep the backup secret: it has the services' files, with all keys in them.")
+
+
+def _protect_output() -> None:
+    """Make standard output private if the shell has opened a file. Raises OSError."""
+    with suppress(io.UnsupportedOperation):  # It has no descriptor.
+        descriptor = sys.stdout.fileno()
+        if stat.S_ISREG(os.fstat(descriptor).st_mode):
+            os.fchmod(descriptor, 0o600)
 
 
 def _require_replaceable(file: Path) -> None:
@@ -141,8 +156,22 @@ def _collect(paths: NodePaths, *, keys: bool) -> Backup:
     return Backup(
         VERSION, running_version(), datetime.now(UTC).isoformat(timespec="seconds"), paths.node,
         files.cluster, files.policy, files.named, saved_lists(lists, now_ms()),
-        saved_groups(state), files.keys if keys else {}, api,
+        saved_groups(state), files.keys if keys else {}, api, _service_files(paths, files.cluster),
     )  # fmt: skip
+
+
+def _service_files(paths: NodePaths, cluster: str) -> dict[str, ServiceFile | None]:
+    """Return the services' files in force, or from the disk if no revision has them yet."""
+    from hafw.policy.store.files import PolicyStore
+    from hafw.policy.store.revisions import bundle_name
+    from hafw.services.disk import declared_paths, read_service_file, stored_bundle
+    from hafw.setup.adapt import read_cluster
+
+    in_force = stored_bundle(PolicyStore(paths), bundle_name(paths)).files
+    return {
+        path: in_force[path] if path in in_force else read_service_file(path)
+        for path in declared_paths(read_cluster(cluster))
+    }
 
 
 def _describe(saved: Backup) -> None:
@@ -158,8 +187,12 @@ def _describe(saved: Backup) -> None:
     say(f"backup of cluster {name}, made on {saved.node} at {saved.created}")
     say(
         f"entries in live lists: {entries}; groups with settings: "
-        f"{', '.join(saved.groups) or 'none'}; keys: {'yes' if saved.keys else 'no'}"
+        f"{', '.join(saved.groups) or 'none'}; {'cluster keys' if saved.services else 'keys'}: "
+        f"{'yes' if saved.keys else 'no'}"
     )
+    if service_files := [path for path, file in saved.services.items() if file]:
+        give_result(service_files=service_files)
+        say(f"files of services, which may hold keys: {', '.join(service_files)}")
 
 
 @click.command()
@@ -178,7 +211,7 @@ def _describe(saved: Backup) -> None:
     "directory",
     type=click.Path(path_type=Path),
     metavar="DIRECTORY",
-    help="Only write cluster.yaml and the policy's files into this empty directory.",
+    help="Only write the backup's configuration files into this empty directory.",
 )
 @click.option("--force", is_flag=True, help="Replace existing files.")
 @handing_options
@@ -284,7 +317,12 @@ def _token_names(api: dict[ApiFile, bytes]) -> str:
 def _start(saved: Backup, node: str) -> None:
     """Start hafwd, restore the groups' settings, and wait for a healthy cluster."""
     from cluster.raft.state import decode_state
-    from hafw.cli.setup_start import print_warnings, start_hafwd, wait_until_healthy
+    from hafw.cli.setup_start import (
+        apply_services,
+        print_warnings,
+        start_hafwd,
+        wait_until_healthy,
+    )
     from hafw.setup.backup_file import group_commands
     from hafw.setup.restore import mark_complete
 
@@ -303,6 +341,7 @@ def _start(saved: Backup, node: str) -> None:
         time.sleep(POLL_S)
     for command in group_commands(saved):
         propose(node, command)
+    apply_services(node, HEALTHY_S)
     mark_complete(node)
     say("the backup is restored")
     wait_until_healthy(node, HEALTHY_S, say)

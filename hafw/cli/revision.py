@@ -6,6 +6,7 @@ The revision goes on if hafwctl ends.
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Iterable, Mapping
 from os import environ
@@ -24,7 +25,7 @@ from hafw.clients.client import Unavailable, ask_hafwd
 from hafw.errors import RefusedError, StateError
 from hafw.node.revision.result import RevisionResult
 from hafw.paths import NodePaths
-from hafw.policy.store.generations import Decision
+from hafw.policy.store.generations import Decision, ReplacedFile
 
 ANSWER_S_MAX = 480.0
 """Longer than hafwd allows for all steps up to a decision."""
@@ -63,16 +64,21 @@ def change_revision(scope: Scope, verb: Any, *, yes: bool, **how: Any) -> Revisi
     print_changes(result.changes)
     for warning in result.warnings:
         click.echo(f"hafwctl: warning: {warning}", err=True)
+    _print_replaced(result.replaced)
     if result.restart:
         click.echo(f"To be restarted, one at a time: {', '.join(result.restart)}", err=True)
     if result.changed and not (result.decided or now.dry_run):
-        confirm("Apply?", yes=False)
+        # A script may overwrite edits, because each gateway keeps a copy.
+        is_at_terminal = sys.stdin and sys.stdin.isatty() and sys.stderr.isatty() and not now.json
+        confirm("Apply?", yes=not (result.restart or is_at_terminal))
         result = _request(paths, msgspec.structs.replace(request, may_restart=True))
     now.note(result.changed)
     give_result(
         revision=result.head.in_force, confirm_left_s=None, changes=result.changes,
         restart=result.restart, nodes={}, warnings=result.warnings,
     )  # fmt: skip
+    if result.replaced:
+        give_result(replaced=[{"node": file.node, "path": file.path} for file in result.replaced])
     if not result.decided:
         if not result.changed:
             click.echo(f"Revision {result.head.in_force} is in force already.", err=True)
@@ -103,6 +109,18 @@ def acknowledge_revision(scope: Scope, number: int) -> None:
     if not now.dry_run:
         click.echo(f"Revision {number} is acknowledged, and stays in the history.", err=True)
         wait_for_reports(scope)
+
+
+def _print_replaced(files: Iterable[ReplacedFile]) -> None:
+    """Show the services' files that a revision overwrites, and where their copies go."""
+    for file in files:
+        copies = NodePaths(file.node).replaced_files
+        click.echo(
+            f"hafwctl: warning: {file.node} has its own version of {file.path}. The revision "
+            f"replaces it, and keeps a copy under {copies}",
+            err=True,
+        )
+        click.echo(file.diff, err=True)
 
 
 def wait_until_reported(scope: Scope, result: RevisionResult) -> None:

@@ -439,11 +439,19 @@ def distribute(files: NodeFiles, *, by_hand: bool, minutes: int) -> NodeFiles:
 def _start(ctx: click.Context, node: str, *, ask: bool, own_mac_if_needed: bool = False) -> None:
     """Start hafwd, wait for a healthy cluster, and try a move unless hafwd was running already."""
     from hafw.cli.setup_macs import offer_own_mac, refused_segments
-    from hafw.cli.setup_start import print_warnings, start_hafwd, try_move, wait_until_healthy
+    from hafw.cli.setup_start import (
+        apply_services,
+        print_warnings,
+        start_hafwd,
+        try_move,
+        wait_until_healthy,
+    )
     from hafw.process.instance import running_pid
 
     runs = running_pid(NodePaths(node), "hafwd") is not None
     start_hafwd(node, say)
+    if not runs:
+        apply_services(node, HEALTHY_S)
     while True:  # Each further round has fewer segments with a virtual MAC.
         try:
             wait_until_healthy(node, HEALTHY_S, say)

@@ -17,13 +17,16 @@ from typing import TypeVar
 import click
 
 from hafw.cli.group import find_holder, move
-from hafw.cli.scope import find_scope
+from hafw.cli.raft import ask_raft
+from hafw.cli.revision import apply_revision
+from hafw.cli.scope import Scope, find_scope
 from hafw.cli.status import collect
 from hafw.conditions import self_test, status
 from hafw.conditions.model import FAILURE
 from hafw.durable import write_output
 from hafw.errors import HafwError, RefusedError, StateError
 from hafw.paths import NodePaths
+from hafw.policy.store.cluster_text import config_if_valid, read_record, stored_head
 from hafw.process.instance import running_pid
 from hafw.process.runner import ProcessSpec, run_process
 from hafw.setup.node_files import CLUSTER, config_directory
@@ -75,6 +78,22 @@ def _set_unit_node_name(node: str) -> None:
     if line not in text.splitlines():
         text = re.sub(r"(?m)^HAFW_NODE=.*\n?", "", text)
         write_output(_DEFAULTS, f"{text.rstrip()}\n{line}\n".lstrip().encode())
+
+
+def apply_services(node: str, within_s: float) -> None:
+    """Send a new cluster this gateway's service files, which only a revision carries.
+
+    Raises HafwError.
+    """
+    paths = NodePaths(node)
+    record = read_record(paths)
+    config = config_if_valid(record.text) if record else None
+    if config is None or not config.services or stored_head(paths).services:
+        return
+    scope = Scope([node], config_directory() / CLUSTER)
+    ask_raft(scope, within_s=within_s)
+    if not stored_head(paths).services:  # hafwd may have learnt a revision meanwhile.
+        retry_refusals(partial(apply_revision, scope, yes=True))
 
 
 def wait_until_healthy(node: str, within_s: float, say: Callable[[str], None]) -> None:

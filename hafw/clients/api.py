@@ -68,9 +68,10 @@ class ConfigRequest(_Request, frozen=True, omit_defaults=True):
 
     `show` returns the ``number``, the ``text`` of cluster.yaml and the policy's ``pack``. The
     other verbs return a `hafw.node.revision.result.RevisionResult`, and do not wait for the nodes.
+    `discard` replaces this gateway's edits of the services' files with the revision in force.
     """
 
-    verb: Literal["apply", "confirm", "rollback", "progress", "show", "acknowledge"]
+    verb: Literal["apply", "confirm", "rollback", "progress", "show", "acknowledge", "discard"]
     user: str = "root"
     file: str = ""
     number: int | None = None
@@ -79,7 +80,7 @@ class ConfigRequest(_Request, frozen=True, omit_defaults=True):
     force: bool = False
     dry_run: bool = False
     may_restart: bool = False
-    """Decide even if nodes must restart. Otherwise such a revision is only planned."""
+    """Decide even if nodes must restart or edits are overwritten. Otherwise that is a plan."""
     nodes: tuple[str, ...] = ()
     """The nodes whose progress is wanted."""
 

@@ -375,6 +375,14 @@ CLUSTER_FILE_EDITED = Kind(
     "on a gateway with the edit: `hafwctl config diff`, then `hafwctl config apply`; or undo the "
     "edit on {node}",
 )
+SERVICE_FILE_EDITED = Kind(
+    "service_file_edited",
+    WARNING,
+    "{file} of service {service} has changes that were not applied",
+    "on {node}: `hafwctl config diff`, then `hafwctl config apply`; or discard all edits with "
+    "`hafwctl config show --to /etc/hafw`",
+)
+"""The other gateways lack the edit, so a failover would undo it."""
 CLUSTER_FILE_NOT_TAKEN = Kind(
     "cluster_file_not_taken",
     WARNING,

@@ -48,6 +48,7 @@ from hafw.node.checks import CheckMonitor
 from hafw.node.children import Children
 from hafw.node.cluster_file import ClusterFile
 from hafw.node.dependencies import HafwdDependencies
+from hafw.node.dhcp_leases import DhcpReplication
 from hafw.node.drill_scheduler import DrillScheduler
 from hafw.node.fast_path import FastPathPermission
 from hafw.node.health_port import HealthPortDaemon
@@ -87,6 +88,7 @@ from hafw.node.policy.manager import PolicyManager
 from hafw.node.policy.peers import GatewayPeers
 from hafw.node.policy.reconciler import PolicyReconciler
 from hafw.node.policy.requests import RevisionOperations
+from hafw.node.policy.service_files import ServiceFiles
 from hafw.node.poller import DaemonPoller
 from hafw.node.readiness import Readiness
 from hafw.node.reporter import ReportExchange
@@ -215,7 +217,7 @@ class Node:
         add(ServingMonitor(config, paths, policy, reporter, lambda: daemons.leased))
         self._add_segment_upkeep(faults, repairs, reporter)
         relay = add(RaftRelay(config, name, daemons.client, daemons.raft, log))
-        generations = self._add_generations(policy, policy_checked, chains)
+        generations = self._add_generations(policy, policy_checked, chains, faults)
         add(
             InspectionMonitor(config, paths, faults.source("inspection"), self._peers.channel, log)
         )
@@ -290,6 +292,9 @@ class Node:
         arguments = self._arguments
         add(RoleDaemon(config, paths, children, arguments, self.switch.settled))
         add(ServiceMonitor(config, self._services, faults.source("units"), self._log))
+        for name, service in config.services_of(self._name).items():
+            if service.program == "dnsmasq" and service.is_active_only:
+                add(DhcpReplication(name, self._peers, self._log))
         add(HealthPortDaemon(config, paths, children, faults.source("health"), arguments))
 
     def _add_api(
@@ -331,6 +336,7 @@ class Node:
         policy: PolicyManager,
         policy_checked: Callable[[], None],
         chains: ForeignChainMonitor,
+        faults: FaultReporter,
     ) -> GenerationManager:
         """Add the components that keep this node on the cluster's policy and cluster.yaml."""
         config = self._config
@@ -345,9 +351,10 @@ class Node:
         peers = self._peers
         store = PolicyStore(paths)
         lists = LiveLists(config, store, policy)
+        files = add(ServiceFiles(peers, store, self._services.load, faults.source("files"), log))
         generations = add(
             GenerationManager(
-                peers, store, policy, lists, policy_checked, chains.withhold, log, cluster
+                peers, store, policy, lists, policy_checked, chains.withhold, log, cluster, files
             )
         )
         self._lists: ListSharing = add(

@@ -1,6 +1,6 @@
 """The file of `hafwctl backup`: one JSON document, compressed with gzip. Pure.
 
-It is not an archive: it has no modes, owners or links, and nothing is extracted from it. gzip's
+It is not an archive: it has no links, and only the files that its configuration names. gzip's
 checksum and length reveal damage and truncation. Everything is validated in `decode_backup`.
 Readers skip unknown fields, so `VERSION` rises only if an older release would restore wrongly.
 """
@@ -38,6 +38,9 @@ from hafw.ipc.untrusted import one_line
 from hafw.policy.reader import read_policy
 from hafw.policy.sources import Sources
 from hafw.policy.store.spans import FOREVER, SPANS_MAX, Lists, active_spans, range_of, spans_of
+from hafw.services.bundle import BYTES_MAX as SERVICE_BYTES_MAX
+from hafw.services.bundle import ServiceFile, contents_of
+from hafw.services.disk import declared_paths
 from hafw.setup.adapt import read_cluster
 
 VERSION = 1
@@ -89,6 +92,8 @@ class Backup(msgspec.Struct, frozen=True):
     """The cluster's keys by file name, if they were asked for."""
     api: dict[ApiFile, Annotated[bytes, msgspec.Meta(max_length=1 << 20)]] = {}
     """With the keys: the tokens and the certificate of `node`'s HTTP API, by file name."""
+    services: dict[str, ServiceFile | None] = {}
+    """The services' files by their paths. None stands for a file that must not exist."""
 
 
 class _Version(msgspec.Struct, frozen=True):
@@ -154,7 +159,7 @@ def _decompress(content: bytes) -> bytes:
 
 
 def _validated(backup: Backup) -> Backup:
-    """Return the backup without files that its policy does not name.
+    """Return the backup without files that its configuration does not name.
 
     Raises ValueError or ConfigError.
     """
@@ -166,6 +171,10 @@ def _validated(backup: Backup) -> Backup:
     named = {name: text for name, text in backup.named.items() if name in sources.used}
     for name in named:
         _check_file_name(name)
+    declared = declared_paths(config)
+    services = {path: file for path, file in backup.services.items() if path in declared}
+    if sum(map(len, contents_of(services).values())) > SERVICE_BYTES_MAX:
+        raise ValueError(f"its services' files have more than {SERVICE_BYTES_MAX >> 20} MiB")
     if backup.keys:
         _check_keys(backup.keys)
     if sum(map(len, backup.lists.values())) > SPANS_MAX:
@@ -173,7 +182,7 @@ def _validated(backup: Backup) -> Backup:
     restored_lists(backup)
     _check_groups(backup, config)
     shown = {key: one_line(getattr(backup, key), 100) for key in ("release", "created", "node")}
-    return msgspec.structs.replace(backup, named=named, **shown)
+    return msgspec.structs.replace(backup, named=named, services=services, **shown)
 
 
 class _RecordingSources(Sources):

@@ -21,6 +21,8 @@ from hafw.policy.store.files import LISTS, PolicyStore, encode_with_checksum
 from hafw.policy.store.kernel_sets import StoredLists, now_ms
 from hafw.policy.store.spans import active_spans
 from hafw.process.instance import running_pid
+from hafw.services.bundle import contents_of, file_digest
+from hafw.services.disk import account_ids, keep_copy, read_service_file, write_service_file
 from hafw.setup.adapt import adapt_cluster, read_cluster
 from hafw.setup.backup_file import Backup, restored_lists
 from hafw.setup.node_files import (
@@ -102,10 +104,37 @@ def restored_files(
                 f"{config_directory()}. Get that file with --unpack DIRECTORY, and copy it to "
                 "each gateway first; nothing was changed"
             )
+    _require_writable_services(backup)
     keys = backup.keys or own_files(node, cluster, backup.policy, "gateway").keys
     if node == backup.node:
         keys = keys | {str(name): content for name, content in backup.api.items()}
     return NodeFiles(node, cluster, backup.policy, keys, backup.named), changes
+
+
+def _require_writable_services(backup: Backup) -> None:
+    """Raise RefusedError if a service's file meets a link, or this machine lacks its owner."""
+    try:
+        for path, file in backup.services.items():
+            read_service_file(path)
+            if file:
+                account_ids(path, file.access)
+    except StateError as error:
+        raise RefusedError(f"{error}; nothing was changed") from None
+
+
+def _install_services(backup: Backup, paths: NodePaths) -> list[Path]:
+    """Write the services' files that differ, and keep what they replace. Raises StateError."""
+    written = []
+    for path, file in backup.services.items():
+        present = read_service_file(path)
+        if file_digest(present) == file_digest(file):
+            continue
+        if present:
+            written.append(keep_copy(paths, path, present))
+        write_service_file(path, file)
+        if file:
+            written.append(Path(path))
+    return written
 
 
 def _with_default_policy(text: str, config: ClusterConfig) -> str:
@@ -146,6 +175,7 @@ def install_backup(backup: Backup, files: NodeFiles, digest: str) -> list[Path]:
     paths.lib.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     paths.lib.mkdir(mode=0o700, exist_ok=True)
     PolicyStore(paths).write(LISTS, encode_with_checksum(stored))
+    written += _install_services(backup, paths)
     write_atomically(_marker(paths), digest.encode(), mode=0o600)
     return written
 
@@ -181,6 +211,8 @@ def unpacked_files(backup: Backup, directory: Path) -> dict[Path, str]:
             path = Path(os.path.normpath(home / name))
             outside = Path(ELSEWHERE, *path.parts[1:])
             named[directory / (path.relative_to(home) if install_path(name) else outside)] = text
+    for name, content in contents_of(backup.services).items():
+        named[directory / ELSEWHERE / name.lstrip("/")] = content.decode(errors="surrogateescape")
     _require_free(directory, named)
     return {directory / CLUSTER: backup.cluster, directory / POLICY: backup.policy, **named}
 
@@ -192,4 +224,4 @@ def write_unpacked(files: dict[Path, str]) -> None:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
             raise StateError(f"cannot create {path.parent}: {error.strerror}") from None
-        write_atomically(path, text.encode(), mode=0o600)
+        write_atomically(path, text.encode(errors="surrogateescape"), mode=0o600)

@@ -25,6 +25,7 @@ from hafw.node.policy.generations import GenerationManager
 from hafw.node.policy.manager import PolicyManager
 from hafw.node.policy.peers import GatewayPeers
 from hafw.node.policy.requests import RevisionOperations
+from hafw.node.policy.service_files import ServiceFiles
 from hafw.node.revision.leader import RevisionLeader
 from hafw.node.revision.result import RevisionResult
 from hafw.node.revision.undo_restart import UndoRestart
@@ -48,6 +49,11 @@ NEW_POLICY = f"{OLD_POLICY}# needs 192.0.2.253\n"
 GATEWAYS = ("gw1", "gw2")
 _process = contextvars.ContextVar("process")
 _parsed = cache(lambda text: parse_cluster(Path("cluster.yaml"), text))
+
+
+def current_node():
+    """Return the node whose hafwd is running this code."""
+    return _process.get().node
 
 
 class _Silent:
@@ -165,8 +171,18 @@ class Process:
         )  # fmt: skip
         self.peers = peers = _Peers(config, paths)
         store = PolicyStore(paths)
+        faults = SimpleNamespace(report=lambda found: setattr(node, "faults", found))
+        self.services = ServiceFiles(peers, store, self._load_services, faults, log)
         self.manager = manager = _Manager(
-            peers, store, self.policy, _NoLists(), self._decide, self._withhold, log, self.cluster
+            peers,
+            store,
+            self.policy,
+            _NoLists(),
+            self._decide,
+            self._withhold,
+            log,
+            self.cluster,
+            self.services,
         )
         if node.name in GATEWAYS:
             operations = RevisionOperations(manager, peers, self.policy, lambda _: True)
@@ -174,6 +190,7 @@ class Process:
                 manager, peers, operations, self.cluster, Restarts(node), log
             )
             parts = manager.run, self.leader.run, self._load_first_policy, self._poll_raft
+            parts += (self.services.run,)
         else:
             parts = (WitnessFollower(self.cluster, peers.channel).run,)
             node.has_daemons = True
@@ -201,6 +218,15 @@ class Process:
         except RefusedError:
             pass
         self.policy.decided = True
+
+    async def _load_services(self, contents, _rewritten):
+        await asyncio.sleep(0.5)
+        self.node.loaded.update(contents)
+        return {
+            name: "the reload has failed"
+            for name, service in self.config.services.items()
+            if any(contents.get(path, b"") == self.node.fatal_content for path in service.files)
+        }
 
     async def _poll_raft(self):
         while True:
@@ -237,6 +263,10 @@ class Node:
         self.edit(world.first_text, OLD_POLICY if name in GATEWAYS else None)
         self.process = self.kernel = self.daemons_run = self.cannot_load = self.roll = None
         self.has_daemons = self.is_cut = False
+        self.loaded = {}
+        """The contents that the services have loaded. They fail to load `fatal_content`."""
+        self.fatal_content = None
+        self.faults = []
         self.problems, self.booted_at = [], world.clock.now
 
     def edit(self, cluster=None, policy=None):
@@ -264,6 +294,7 @@ class Node:
         if power:
             self.kernel, self.roll, self.booted_at = None, None, self.world.clock.now
             shutil.rmtree(self.paths.run)
+            self.loaded = {}
 
     def replace(self, *, daemons):
         self.stop(daemons=daemons)

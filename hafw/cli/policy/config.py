@@ -68,8 +68,8 @@ def _revision_options(command: Command) -> Command:
 def config() -> None:
     """Change cluster.yaml and the policy on all nodes, from any gateway.
 
-    A revision is cluster.yaml, its policy, and the files that the policy names. PATH is a
-    cluster.yaml or its directory, and defaults to the gateway's own.
+    A revision is cluster.yaml, its policy, and the files that the policy and `services` name. PATH
+    is a cluster.yaml or its directory, and defaults to the gateway's own.
     """
 
 
@@ -265,7 +265,8 @@ def history(node: str | None, config_file: Path | None, fmt: str) -> None:
     "--to",
     "directory",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Write all the revision's files into this directory, replacing existing ones.",
+    help="Write cluster.yaml and the policy's files into this directory, replacing existing ones. "
+    "The gateway's own directory also discards edits of the services' files.",
 )
 @scope_options
 @change_options

@@ -46,7 +46,10 @@ from hafw.policy.sources import is_pattern, unpack
 from hafw.policy.store.cluster_text import stored_head, stored_text
 from hafw.policy.store.files import CLUSTER, PolicyStore
 from hafw.policy.store.generations import Generation, content_hash
-from hafw.policy.store.revisions import previous_revision, read_revision
+from hafw.policy.store.revisions import bundle_name, previous_revision, read_revision
+from hafw.services.bundle import ServiceBundle, diff_lines, file_changes
+from hafw.services.disk import collect_bundle, stored_bundle
+from hafw.services.installer import FileInstaller
 
 NOTIFY_S = 5.0
 """How long `show --to` waits for a hafwd that may be hanging."""
@@ -58,6 +61,7 @@ class RevisionFiles(NamedTuple):
     cluster: str
     config: ClusterConfig
     policy: dict[str, str]
+    services: ServiceBundle = ServiceBundle()
 
     def by_path(self) -> dict[str, str]:
         """Return the policy's texts by their paths, relative to cluster.yaml."""
@@ -73,9 +77,15 @@ def print_diff(scope: Scope, sides: tuple[str, ...], *, exit_code: bool) -> None
     """Print the differences between two paths or revisions."""
     both = (None, *(sides or [str(scope.config_file)]))[-2:]
     old, new = (_read_side(scope, side) for side in both)
+    if not (_is_path(both[0]) and _is_path(both[1])):  # Two paths share the services' files.
+        old = _with_services(scope, old, both[0])
+        new = _with_services(scope, new, both[1])
     new_name = sides[-1] if sides else scope.config_file.parent
     text = _differences(old, new, f"({both[0] or 'in force'})", f"({new_name})")
     changes = [change._asdict() for change in compare_configs(old.config, new.config)]
+    changes += [
+        change._asdict() for change in file_changes(old.services.files, new.services.files)
+    ]
     give_result(*text.splitlines(), *([""] if changes else []))
     print_changes(changes)
     give_result(differs=bool(text), changes=changes, diff=text)
@@ -95,12 +105,18 @@ def revision_summary(store: PolicyStore, revision: Generation) -> list[str]:
         text = stored_text(store, cluster) if revision.cluster_back else ""
         return RevisionTexts(text, unpack(store.pack(policy) or b""))
 
+    files = []
+    if revision.services != revision.services_back:
+        with suppress(StateError):
+            before = stored_bundle(store, revision.services_back).files
+            after = stored_bundle(store, revision.services).files
+            files = [change.text for change in file_changes(before, after)]
     with suppress(ConfigError):
         old = read(revision.cluster_back, revision.back or revision.pack)
         new = read(revision.cluster, revision.pack)
         if bool(old.cluster) == bool(new.cluster):
-            return summarize_revision(old, new)
-    return []
+            return summarize_revision(old, new) + files
+    return files
 
 
 def edit_and_apply(scope: Scope, *, yes: bool, **how: Any) -> None:
@@ -118,7 +134,8 @@ def edit_and_apply(scope: Scope, *, yes: bool, **how: Any) -> None:
         finally:
             is_kept = _any_differs(targets)  # An editor may fail after it has saved.
         is_kept = True
-        new = _read_files(copy)
+        old = _with_services(scope, old, None)
+        new = _with_services(scope, _read_files(copy), str(copy))
         if text := _differences(old, new, "(in force)", "(edited)"):
             click.echo(text, err=True)
             print_changes(c._asdict() for c in compare_configs(old.config, new.config) if not yes)
@@ -149,12 +166,18 @@ def show_revision(scope: Scope, revision: int | None, directory: Path | None) ->
         give_result(*files.cluster.splitlines(), cluster=files.cluster, policy=files.by_path())
         return
     targets = _targets(scope, directory, files)
-    give_result(files=list(map(str, targets)))
-    with changing(lambda: _any_differs(targets)):
+    edited = []
+    if revision is None and directory.resolve() == scope.config_file.parent.resolve():
+        installer = FileInstaller(paths, PolicyStore(paths))
+        edited = installer.edited(installer.record.files)
+    give_result(files=[*map(str, targets), *edited])
+    with changing(lambda: bool(edited) or _any_differs(targets)):
+        if edited:
+            ask_about_config(paths, ConfigRequest("discard"))
         # Fetching an older revision counts as a deliberate edit of the one in force.
         base = (files, number) if revision is None else _read_revision(paths, None)
         _write(scope, directory, targets, *base)
-    give_result(*targets)
+    give_result(*targets, *edited)
     warn_of_leftovers((directory / files.config.policy).parent, files.policy)
     with suppress(RefusedError, StateError):  # A running hafwd notes that its file is current.
         ask_about_config(paths, ConfigRequest("show"), NOTIFY_S)
@@ -201,6 +224,21 @@ def _read_side(scope: Scope, side: str | None) -> RevisionFiles:
     return _read_files(path / scope.config_file.name if path.is_dir() else path)
 
 
+def _is_path(side: str | None) -> bool:
+    """Return True if one side of a comparison is a path, and no revision."""
+    return side is not None and not side.isdecimal()
+
+
+def _with_services(scope: Scope, files: RevisionFiles, side: str | None) -> RevisionFiles:
+    """Add the services' files of a revision, or for a path those that an apply would read."""
+    paths = own_gateway(scope)
+    number = int(side) if side and side.isdecimal() else None
+    bundle = stored_bundle(PolicyStore(paths), bundle_name(paths, number))
+    if _is_path(side):
+        bundle = collect_bundle(files.config, bundle)
+    return files._replace(services=bundle)
+
+
 def _read_files(file: Path) -> RevisionFiles:
     """Read a cluster.yaml with its policy. Raises ConfigError."""
     text = read_cluster_text(file)
@@ -223,7 +261,8 @@ def _read_revision(paths: NodePaths, number: int | None) -> tuple[RevisionFiles,
 def _differences(old: RevisionFiles, new: RevisionFiles, old_name: str, new_name: str) -> str:
     """Return a unified diff of all files, without characters that would control a terminal."""
     before, after = ({"cluster.yaml": files.cluster, **files.by_path()} for files in (old, new))
-    return "".join(
+    services = diff_lines(old.services.files, new.services.files, old_name, new_name)
+    text = "".join(
         f"{file_line(line)}\n"
         for name in after | before
         for line in unified_diff(
@@ -231,6 +270,7 @@ def _differences(old: RevisionFiles, new: RevisionFiles, old_name: str, new_name
             name, name, old_name, new_name, lineterm="",
         )
     )  # fmt: skip
+    return text + "".join(f"{line}\n" for line in services)
 
 
 def _policy_files(scope: Scope, files: RevisionFiles) -> PolicyFiles:

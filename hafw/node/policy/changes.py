@@ -105,7 +105,7 @@ class GenerationChange:
         if check_base:
             await check_base(head)
         tried = await self._ask_all(TryPack(wanted.pack))
-        history = self.extend(head, wanted, own, tried)
+        history = self.extend(head, replace(wanted, services=head.services), own, tried)
         if self.dry_run:
             self.planned = Decision(self._step, self.id, history)
             return tried
@@ -140,11 +140,14 @@ class GenerationChange:
             raise RefusedError(f"no policy is in force here to go back to {UNCHANGED}")
         history = head.history if head.step else ()
         is_new = head.last.undone or wanted.confirm_s or wanted.cluster_back
-        if wanted.pack == head.last.pack and not is_new:
+        if (wanted.pack, wanted.services) == (head.last.pack, head.services) and not is_new:
             self.unchanged = {name for name in tried if tried[name].hash == self._hashes[name]}
             return history
         number = head.last.number + 1 if head.step else 0
-        if own and back != head.pack and (back != wanted.pack or wanted.cluster_back):
+        wanted = replace(wanted, services_back=head.services)
+        changes_more = wanted.cluster_back or wanted.services != head.services
+        if own and back != head.pack and (back != wanted.pack or changes_more):
+            own = replace(own, services=head.services, services_back=head.services)
             history += (replace(own, number=number, back=head.pack),)
             number += 1
         if not wanted.cluster_back:
@@ -285,12 +288,11 @@ class GenerationChange:
                 # The next agreed decision then outranks this one, whatever its gateway's clock.
                 await machine.propose(decision.step, decision.id)
             return decision
-        if (
-            len(
-                {(version.pack, version.cluster, version.on_trial) for version in (head, decision)}
-            )
-            == 1
-        ):
+        versions = {
+            (version.pack, version.cluster, version.services, version.on_trial)
+            for version in (head, decision)
+        }
+        if len(versions) == 1:
             return head  # The same file, on several gateways at once.
         raise _overtaken(head)
 

@@ -114,7 +114,9 @@ class PeerExchange(Reconciler):
 
     @property
     def _in_use(self) -> bool:
-        """True if the cluster has ever had a policy generation, or has entries in live lists."""
+        """True if the cluster has a policy generation, entries in live lists, or services."""
+        if self._peers.config.services:
+            return True
         return bool(self._gateway.packs or self.raft_step or self._lists.hash)
 
     def _is_in_step(self, name: str) -> bool:

@@ -32,6 +32,7 @@ from hafw.node.policy.manager import PolicyManager, hash_of_files
 from hafw.node.policy.own_revision import OwnRevision
 from hafw.node.policy.peers import GatewayPeers
 from hafw.node.policy.policy_files import PolicyFiles
+from hafw.node.policy.service_files import ServiceFiles
 from hafw.node.policy.trial_flusher import TrialFlusher
 from hafw.node.runtime.component import (
     TICK_S,
@@ -57,6 +58,8 @@ from hafw.policy.store.generations import (
 
 START_POLL_S = 0.02
 """How often a starting gateway checks whether it may go on: hafw-leased waits for that."""
+UNDO_SERVICES_S = 5.0
+"""How long the undo of a cluster.yaml waits for the services to load their former files."""
 
 
 def describe_decision(before: Decision, head: Decision) -> str:
@@ -83,7 +86,8 @@ class GenerationManager(Component):
 
     It is the `GatewayHost` of a `GenerationFollower`. `decide` is called when a policy may have
     come into force, and `withhold` is for the `PeerExchange`. `cluster` takes the cluster.yaml
-    that a revision names. On a witness, the component only keeps the channel open.
+    that a revision names, and `services` the services' files. On a witness, the component only
+    keeps the channel open.
     """
 
     def __init__(
@@ -96,12 +100,14 @@ class GenerationManager(Component):
         withhold: Callable[[dict[int, Condition]], None],
         log: structlog.stdlib.BoundLogger,
         cluster: ClusterFollower | None = None,
+        services: ServiceFiles | None = None,
     ) -> None:
         self._peers = peers
         self.store = store
         self._policy = policy
         self.lists = lists
         self._cluster = cluster
+        self.services = services
         self._decide = decide
         self._log = log
         self._raft = RaftClient(peers.paths)
@@ -260,7 +266,28 @@ class GenerationManager(Component):
         state = await self._cluster.check(text, on_trial=request.on_trial)
         await self.fetch(request.pack)
         facts = await self._try(request.pack, self.store.path(request.cluster))
-        return PolicyAnswer(facts=facts, cluster=state)
+        if not (request.services and self.services):
+            return PolicyAnswer(facts=facts, cluster=state)
+        await self.fetch(request.services)
+        config = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), text)
+        replaced = await self.services.check(config, request.services)
+        return PolicyAnswer(facts=facts, cluster=state, replaced=tuple(replaced))
+
+    async def _take_services(self) -> None:
+        """Write the head's service files, if this hafwd has the cluster.yaml that lists them."""
+        head = self.gateway.head
+        if self.services and not self._lacks_cluster:
+            await self.services.take(head, self.fetch, is_late=head.id != self._exchange.offered)
+
+    async def _undo_services(self, head: Decision) -> None:
+        """Restore the files before an undone revision, while this hafwd knows its services."""
+        last = head.last
+        if not (self.services and last.undone and last.services != last.services_back):
+            return
+        if self.services.installer.record.bundle == last.services:
+            await self.services.take(head, self.fetch)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self.services.loaded.wait(), UNDO_SERVICES_S)
 
     async def _take_cluster(self, cluster: ClusterFollower) -> None:
         """Take the head's cluster.yaml, which may replace this hafwd. Raises HafwError."""
@@ -268,6 +295,7 @@ class GenerationManager(Component):
         text = cluster.record.text
         if cluster.lacks(head.cluster_id):
             await self.gateway.note()  # The next hafwd must find the head.
+            await self._undo_services(head)
             was_away = (
                 head.id != self._exchange.offered and cluster.record.next_id != head.cluster_id
             )
@@ -304,6 +332,7 @@ class GenerationManager(Component):
         if loaded:
             self._log.info("generation_loaded", number=self.facts().cluster_generation)
         if pack == self.gateway.head.pack:
+            await self._take_services()
             await self._update_files()
         # At a boot, files that were edited before it must still count as edited.
         if loaded or self.started or not self.gateway.ledger.file_hash:
@@ -344,6 +373,11 @@ class GenerationManager(Component):
             answer = msgspec.structs.replace(answer, facts=facts)
         if isinstance(request, AnnounceDecision) and self._cluster:
             answer = msgspec.structs.replace(answer, cluster=self._cluster.state())
+        if answer.followed and self.services:
+            error = self.services.outcome(answer.head)
+            answer = msgspec.structs.replace(
+                answer, followed=error is not None, error=answer.error or error or ""
+            )
         return msgspec.structs.replace(answer, lists=self.lists.hash)
 
     # ---- from hafwd --------------------------------------------------------------------------
@@ -474,9 +508,13 @@ class GenerationManager(Component):
                 self._flusher.wake()
             if self._is_boot and not self.started:  # Do not forward with outdated lists.
                 await self.lists.refresh()
+            if not gateway.behind:  # A write has failed, or a local policy has skipped the load.
+                await self._take_services()
             is_settled = error or gateway.awaits_restart or not gateway.behind
             if not self.started and self._exchange.has_asked and is_settled:
                 self.started = True
+                if self.services:
+                    self.services.begin()
                 self._decide()
                 if gateway.head.step and not (gateway.behind or self.has_local_policy):
                     await self._update_files()

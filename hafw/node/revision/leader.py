@@ -39,6 +39,7 @@ from hafw.node.policy.peers import GatewayPeers
 from hafw.node.policy.requests import ChangeRequest, RevisionOperations, check_policy_base
 from hafw.node.revision.edits import check_base, is_applied_again
 from hafw.node.revision.result import NodeProgress, RevisionResult
+from hafw.node.revision.service_plan import ServicePlan, ServicePlanner
 from hafw.node.revision.witness import WitnessAnswer, WitnessClient
 from hafw.node.runtime.component import ON_TICK, NextPass, Reconciler
 from hafw.policy.store.generations import ALIASES, Decision, Generation, PolicyAnswer, TryRevision
@@ -80,11 +81,12 @@ class Restarts(Protocol):
 
 
 class _Candidate(NamedTuple):
-    """The policy and the cluster.yaml that an operator wants as the next revision."""
+    """The policy, cluster.yaml and service files that an operator wants as the next revision."""
 
     generation: Generation
     text: str
     config: ClusterConfig
+    services: ServicePlan
 
 
 class RevisionLeader(Reconciler):
@@ -112,6 +114,7 @@ class RevisionLeader(Reconciler):
         self._node = peers.paths.node
         self._witnesses = [name for name in peers.config.nodes if name not in peers.names]
         self._client = WitnessClient(cluster, peers.channel)
+        self._services = ServicePlanner(manager, peers)
         self._last_sign = dict.fromkeys(peers.config.nodes, manager.now())
         self._watched = ""
         self._deadline = 0.0
@@ -134,6 +137,10 @@ class RevisionLeader(Reconciler):
             return await self._show(request.number)
         elif request.verb == "progress":
             result = await self._progress(request.nodes)
+        elif request.verb == "discard":
+            if self._manager.services:
+                await self._manager.services.discard_edits()
+            result = RevisionResult(self._gateway.head)
         elif request.verb == "acknowledge":
             change = self._operations.begin(request)
             changed = await change.acknowledge(request.number, self._operations.author(request))
@@ -208,14 +215,19 @@ class RevisionLeader(Reconciler):
             raise RefusedError("\n".join(refused) + f" {UNCHANGED}")
         if request.confirm_s and self._cluster.lacks(head.cluster_id):
             raise RefusedError(f"{self._node} has not taken the last revision yet {UNCHANGED}")
+        if wanted.config.services:
+            await self._services.require_support(request.without)
         pack, back = (manager.store.stage(text.encode()) for text in (wanted.text, in_force))
         if request.verb != "rollback":
             await self._operations.run_tests(wanted.generation.pack, pack)
         new = replace(
-            wanted.generation, by=self._operations.author(request), confirm_s=request.confirm_s
+            wanted.generation,
+            by=self._operations.author(request),
+            confirm_s=request.confirm_s,
+            services=wanted.services.bundle,
         )
         answers, witnesses = await asyncio.gather(
-            change.ask_present(TryRevision(new.pack, pack, bool(new.confirm_s))),
+            change.ask_present(TryRevision(new.pack, pack, bool(new.confirm_s), new.services)),
             self._ask_witnesses(wanted, request),
             return_exceptions=True,
         )
@@ -240,12 +252,14 @@ class RevisionLeader(Reconciler):
         result = RevisionResult(
             Decision(head.step + 1, change.id, history),
             changed=change.unchanged != set(tried),
-            changes=[change._asdict() for change in changes],
+            changes=[change._asdict() for change in (*changes, *wanted.services.changes)],
             restart=restart,
             nodes=dict.fromkeys(states, NodeProgress("taking")),
-            warnings=warnings,
+            warnings=warnings + wanted.services.warnings,
+            replaced=[file for answer in answers.values() for file in answer.replaced],
         )
-        if request.dry_run or not result.changed or (restart and not request.may_restart):
+        needs_consent = (restart or result.replaced) and not request.may_restart
+        if request.dry_run or not result.changed or needs_consent:
             return result
         is_new = history != head.history  # Otherwise there is nothing to undo.
         await self._gateway.note(
@@ -286,8 +300,9 @@ class RevisionLeader(Reconciler):
         warnings += await check_policy_base(
             manager, head, str(policy), "", refuse=not force, cluster_file=file
         )
+        services = await self._services.from_disk(head, config, force=request.force)
         return _Candidate(
-            Generation(0, pack, file=str(policy), cluster_file=str(file)), text, config
+            Generation(0, pack, file=str(policy), cluster_file=str(file)), text, config, services
         )
 
     async def _earlier(self, head: Decision, number: int | None, unchanged: str) -> _Candidate:
@@ -298,18 +313,22 @@ class RevisionLeader(Reconciler):
         if number is not None:
             head = self._gateway.ledger.decision_with(number)
             pack = head.numbered(number).pack
+            bundle = head.numbered(number).services
             cluster = head.cluster if number in ALIASES else head.cluster_during(number)
         else:
             last = [generation for generation in head.history if not generation.undone][-1:]
             if not (last and last[0].back):
                 raise RefusedError("there is no earlier revision: hafwctl config history")
             pack = last[0].back
+            bundle = last[0].services_back
             cluster = last[0].cluster_back
         text = await self._manager.cluster_text(cluster) if cluster else unchanged
         await self._manager.fetch(pack)
         former = head.generation_of(pack) or head.last
         config = await asyncio.to_thread(parse_cluster, Path("cluster.yaml"), text)
-        return _Candidate(Generation(0, pack, file=former.file, is_rollback=True), text, config)
+        services = await self._services.from_history(self._gateway.head, bundle)
+        generation = Generation(0, pack, file=former.file, is_rollback=True)
+        return _Candidate(generation, text, config, services)
 
     async def _text_of(self, head: Decision, number: int | None) -> str:
         """Return the cluster.yaml of a revision, or of the agreed one."""

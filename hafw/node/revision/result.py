@@ -6,7 +6,7 @@ from typing import Literal
 
 import msgspec
 
-from hafw.policy.store.generations import Decision
+from hafw.policy.store.generations import Decision, ReplacedFile
 
 
 class NodeProgress(msgspec.Struct, frozen=True):
@@ -22,7 +22,7 @@ class RevisionResult(msgspec.Struct, frozen=True):
     head: Decision
     changed: bool = False
     decided: bool = False
-    """False for a mere plan: in a dry run, without a change, or if a restart needs consent."""
+    """False for a mere plan: in a dry run, without a change, or if the plan needs consent."""
     changes: list[dict[str, str]] = []
     """The `hafw.config.changes.ConfigChange` of each difference in cluster.yaml."""
     restart: list[str] = []
@@ -36,3 +36,4 @@ class RevisionResult(msgspec.Struct, frozen=True):
     """Why the rolling restart could not begin."""
     members: list[str] = []
     """All nodes of cluster.yaml. Earlier releases leave it empty."""
+    replaced: list[ReplacedFile] = []

@@ -26,9 +26,10 @@ BASES = "bases"
 SOURCES = "sources"
 CLUSTER = "cluster"
 LOCAL = "local-revision"
+SERVICE_FILES = "service-files"
 OWN_POLICY = "own-policy"
 """The pack with which a gateway starts while its policy is not a generation."""
-_CHANGING = (LEDGER, LISTS, BASES, SOURCES, CLUSTER, LOCAL, OWN_POLICY)
+_CHANGING = (LEDGER, LISTS, BASES, SOURCES, CLUSTER, LOCAL, OWN_POLICY, SERVICE_FILES)
 UNUSED_S = 600.0
 """An unreferenced file is kept this long, because it may belong to a change in progress."""
 Stored = TypeVar("Stored")

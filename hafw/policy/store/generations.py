@@ -60,11 +60,16 @@ class Generation(msgspec.Struct, frozen=True):
     cluster_file: str = ""
     restart_s: float = 0.0
     """The time that a trial gets for its rolling restart, before `confirm_s` counts."""
+    services: PackName = ""
+    services_back: PackName = ""
+    """The bundle with the services' files, and the one before it. They are equal if inherited."""
 
     @property
     def packs(self) -> list[str]:
         """The names of all stored files that are needed to load this generation or to undo it."""
-        return [name for name in (self.pack, self.back, self.cluster, self.cluster_back) if name]
+        names = [self.pack, self.back, self.cluster, self.cluster_back]
+        names += [self.services, self.services_back]
+        return [name for name in names if name]
 
     @property
     def alias(self) -> int:
@@ -78,8 +83,9 @@ class Generation(msgspec.Struct, frozen=True):
         return ALIASES[int(digest, 16) % len(ALIASES)]
 
     def changed_files(self) -> list[str]:
-        """Return which of "cluster" and "policy" differ from what was in force before."""
+        """Return which of "cluster", "policy" and "services" differ from the revision before."""
         parts = {"cluster": self.cluster_back, "policy": self.back not in ("", self.pack)}
+        parts["services"] = self.services != self.services_back
         return [name for name in parts if parts[name]]
 
 
@@ -125,6 +131,11 @@ class Decision(msgspec.Struct, frozen=True):
     def cluster(self) -> str:
         """The name of the cluster.yaml that should be in force, or "" for each node's own."""
         return (self.last.undone and self.last.cluster_back) or self.last.cluster
+
+    @property
+    def services(self) -> str:
+        """The name of the bundle with the services' files that should be in force, or ""."""
+        return self.last.services_back if self.last.undone else self.last.services
 
     @property
     def cluster_id(self) -> str:
@@ -278,6 +289,8 @@ class TryRevision(_Request, frozen=True):
     pack: PackName
     cluster: PackName
     on_trial: bool = False
+    services: PackName = ""
+    """A bundle to test as well. The answer has the files that it would overwrite in `replaced`."""
 
 
 class OfferDecision(_Request, frozen=True, tag="Offer"):
@@ -347,6 +360,15 @@ class ClusterState(msgspec.Struct, frozen=True, omit_defaults=True):
     """After a test: True unless the node has this text already."""
 
 
+class ReplacedFile(msgspec.Struct, frozen=True):
+    """A service's file that a revision would overwrite, and whose content no revision has."""
+
+    node: str
+    path: str
+    diff: str
+    """The beginning of the difference. It may quote a secret, so only hafwctl shows it."""
+
+
 class PolicyAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     """A gateway's reply to any policy request.
 
@@ -362,3 +384,4 @@ class PolicyAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     content: bytes = b""
     cluster: ClusterState = ClusterState()
     overruled: tuple[OverruledRevision, ...] = ()
+    replaced: tuple[ReplacedFile, ...] = ()

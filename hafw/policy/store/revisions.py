@@ -67,6 +67,14 @@ def previous_revision(paths: NodePaths) -> StoredRevision:
     return _read_files(paths, number, last.cluster_back or last.cluster, last.back)
 
 
+def bundle_name(paths: NodePaths, number: int | None = None) -> str:
+    """Return the name of a revision's bundle of service files, or "". Raises RefusedError."""
+    head = stored_head(paths)
+    if number is None or not head.step:
+        return head.services
+    return PolicyStore(paths).ledger().decision_with(number).numbered(number).services
+
+
 def running_policy(paths: NodePaths) -> bytes:
     """Return the pack that a gateway has loaded, or else the one that it has stored for a boot."""
     with suppress(OSError):

@@ -1,0 +1,268 @@
+"""Keep this gateway's services on the files of the agreed revision (ADR 0078). Shell.
+
+The files are written right after the policy, and before a booting gateway starts hafw-leased. The
+services load them in a loop of their own, so that a service never holds up the firewall.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import suppress
+from itertools import islice
+
+import structlog
+
+from hafw.conditions import Condition, hafwd
+from hafw.conditions.units import SERVICE_FAILED
+from hafw.config.model import ClusterConfig
+from hafw.errors import RefusedError, StateError
+from hafw.ipc.messages import Fault
+from hafw.node.local.faults import FaultSource
+from hafw.node.policy.peers import GatewayPeers
+from hafw.node.runtime.component import ON_TICK, WHEN_WOKEN, NextPass, Reconciler
+from hafw.policy.store.files import PolicyStore
+from hafw.policy.store.generations import Decision, ReplacedFile
+from hafw.services.bundle import ServiceBundle, contents_of, diff_lines
+from hafw.services.checking import check_services
+from hafw.services.disk import declared_paths, read_service_file, stored_bundle
+from hafw.services.installer import FileInstaller, InstallReport
+
+TOPIC = "service-files"
+"""The channel's topic on which a node shows that its release knows services. It has no data."""
+RETRY_S = 5.0
+SETTLE_MS = 3000
+"""How much later than this gateway another may fail to write the same files."""
+SHOWN_LINES_MAX = 40
+LoadServices = Callable[[Mapping[str, bytes], Collection[str]], Awaitable[Mapping[str, str]]]
+
+
+class ServiceFiles(Reconciler):
+    """The component that writes the services' files, has them loaded, and notices edits.
+
+    `load` gets the contents and the paths that were rewritten, and returns errors by service.
+    """
+
+    gateway_only = True
+
+    def __init__(
+        self,
+        peers: GatewayPeers,
+        store: PolicyStore,
+        load: LoadServices,
+        faults: FaultSource,
+        log: structlog.stdlib.BoundLogger,
+    ) -> None:
+        super().__init__()
+        self._config = peers.config
+        self._paths = peers.paths
+        self._store = store
+        self._load = load
+        self._faults = faults
+        self._log = log
+        self._declared = declared_paths(peers.config)
+        self.installer = FileInstaller(peers.paths, store)
+        self._writing = asyncio.Lock()
+        self._tried = ""
+        self._retry_at = 0.0
+        """The bundle of the last attempt to write, and when to repeat it if it has failed."""
+        self._write_errors: dict[str, str] = {}
+        self._load_errors: Mapping[str, str] = {}
+        self._late: Collection[str] = ()
+        """The services that changed without this gateway, and have not been loaded since."""
+        self._rewritten: set[str] = set()
+        self._has_begun = False
+        self._must_load = False
+        self.loaded = asyncio.Event()
+        """Set while no service is waiting to load its files."""
+        self._edited: list[str] = []
+        self._compared: object = None
+        peers.channel.serve(TOPIC, _acknowledge)
+
+    async def check(self, config: ClusterConfig, name: str) -> list[ReplacedFile]:
+        """Test the changed services of a stored bundle, and return what it would overwrite.
+
+        Raises HafwError.
+        """
+        bundle = await asyncio.to_thread(stored_bundle, self._store, name)
+        endangered = await asyncio.to_thread(self.installer.endangered, bundle)
+        changed = self.installer.changed_services(bundle)
+        services = {key: service for key, service in config.services.items() if key in changed}
+        narrowed = config.model_copy(update={"services": services})
+        if problems := await check_services(narrowed, self._paths, contents_of(bundle.files)):
+            raise RefusedError("\n".join(problems))
+        replaced = []
+        for path in endangered:
+            wanted = {path: bundle.files[path]}
+            lines = diff_lines(endangered, wanted, f"({self._paths.node})", "(new)")
+            shown = await asyncio.to_thread("\n".join, islice(lines, SHOWN_LINES_MAX))
+            replaced.append(ReplacedFile(self._paths.node, path, shown))
+        return replaced
+
+    async def take(
+        self, head: Decision, fetch: Callable[[str], Awaitable[None]], *, is_late: bool = False
+    ) -> None:
+        """Write the files of a decision, unless that is done. A failure becomes a condition."""
+        name = head.services
+        now = asyncio.get_running_loop().time
+        if self.installer.has(name) and not self._write_errors:
+            return
+        if name == self._tried and now() < self._retry_at:
+            return
+        async with self._writing:
+            try:
+                if name:
+                    await fetch(name)
+                is_new = name != self.installer.record.bundle
+                await self._install(name, undone=head.last.services if head.last.undone else "")
+                if is_late and is_new:
+                    self._late = self.installer.record.changed
+            except StateError as error:
+                self._write_errors = dict.fromkeys(self._config.services, str(error))
+            self._tried = name
+            self._retry_at = now() + RETRY_S
+            self._report_faults()
+
+    async def discard_edits(self) -> None:
+        """Replace all edited files with those of the revision. Raises StateError."""
+        async with self._writing:
+            report = await self._install(self.installer.record.bundle, everything=True)
+            self._report_faults()
+        await self.loaded.wait()
+        if report.errors:
+            raise StateError("\n".join(report.errors.values()))
+
+    async def _install(
+        self, name: str, *, undone: str = "", everything: bool = False
+    ) -> InstallReport:
+        """Write a stored bundle, log the result and have it loaded. Raises StateError."""
+        is_new = name != self.installer.record.bundle
+        bundle = await asyncio.to_thread(stored_bundle, self._store, name)
+        report = await asyncio.to_thread(
+            self.installer.install, name, bundle, undone=undone, everything=everything
+        )
+        for path in report.written:
+            if copy := report.copies.get(path):
+                message = f"{path} was replaced; the former file is kept as {copy}"
+                self._log.warning("service_file_replaced", subject=path, message=message)
+        errors = {self._declared.get(path, ""): error for path, error in report.errors.items()}
+        for error in set(errors.values()) - set(self._write_errors.values()):
+            self._log.error("service_file_not_written", error=error)
+        if is_new or report.written or errors != self._write_errors:
+            self._rewritten.update(report.written)
+            self._request_load()
+        self._write_errors = errors
+        return report
+
+    def begin(self) -> None:
+        """Let the services load their files, now that the gateway knows its revision."""
+        if not self._has_begun:
+            self._request_load()
+
+    def _request_load(self) -> None:
+        """Have the loop pass the files to the services."""
+        self._has_begun = True
+        self._must_load = True
+        self.loaded.clear()
+        self.wake()
+
+    def outcome(self, head: Decision) -> str | None:
+        """Return the errors of the services that a decision changes, or None while they load.
+
+        A service that was broken before must not undo an unrelated revision.
+        """
+        if head.last.services == head.last.services_back:
+            return ""
+        if self._writing.locked() or not self.loaded.is_set():
+            return None
+        record = self.installer.record
+        if head.services != self._tried and not self.installer.has(head.services):
+            return None
+        errors = {**self._load_errors, **self._write_errors}
+        concerned = (*record.changed, "") if record.bundle == head.services else errors
+        return "; ".join(dict.fromkeys(errors[name] for name in concerned if name in errors))
+
+    async def reconcile(self) -> NextPass:
+        """Have new files loaded, and look for edits. At rest, that is one stat(2) per file."""
+        if not self._has_begun:
+            return WHEN_WOKEN
+        if self._must_load:
+            async with self._writing:
+                contents = await asyncio.to_thread(self._contents)
+                rewritten = self._rewritten
+                self._rewritten = set()
+                self._must_load = False
+            self._load_errors = await self._load(contents, rewritten)
+        async with self._writing:
+            state = self.installer.record, list(map(_stamp, self._declared))
+            if state != self._compared:
+                self._edited = await asyncio.to_thread(self.installer.edited, self._declared)
+                self._compared = state
+        if not (self._must_load or self.loaded.is_set()):
+            self._late = ()
+            self._report_faults()
+            self.loaded.set()
+        return ON_TICK if self._declared else WHEN_WOKEN
+
+    def _contents(self) -> dict[str, bytes]:
+        """Return the revision's files, or those on the disk where the revision has none."""
+        bundle = ServiceBundle()
+        with suppress(StateError):
+            bundle = stored_bundle(self._store, self.installer.record.bundle)
+        files = {}
+        for path, service in self._declared.items():
+            if path in bundle.files and service not in self._write_errors:
+                files[path] = bundle.files[path]
+            else:
+                with suppress(StateError):
+                    files[path] = read_service_file(path)
+        return contents_of(files)
+
+    def _failures(self) -> dict[str, Condition]:
+        """Return a condition for each service that lacks the revision's files here."""
+        reasons = dict.fromkeys(self._late, "it has not loaded the revision's files yet")
+        reasons |= self._write_errors
+        found = {}
+        for name, reason in reasons.items():
+            if service := self._config.services.get(name):
+                groups = self._config.service_groups(service)
+                found[name] = SERVICE_FAILED(service=name, groups=groups, unit="", reason=reason)
+        return found
+
+    def _report_faults(self) -> None:
+        """Make this gateway less preferred while a service lacks the revision's files."""
+        faults = []
+        for name, condition in self._failures().items():
+            service = self._config.services[name]
+            if not service.weight:
+                continue
+            for group in self._config.service_groups(service):
+                fault = Fault(
+                    self._config.groups[group].index, f"service:{name}", condition,
+                    weight=service.weight, settle_ms=SETTLE_MS, soft=True,
+                )  # fmt: skip
+                faults.append(fault)
+        self._faults.report(faults)
+
+    def conditions(self) -> list[Condition]:
+        """Return the files that could not be written, and each service's first edited file."""
+        found = list(self._failures().values())
+        edited = {self._declared[path]: path for path in reversed(self._edited)}
+        for service, path in sorted(edited.items()):
+            found.append(hafwd.SERVICE_FILE_EDITED(service=service, file=path))
+        return found
+
+
+async def _acknowledge(_request: bytes) -> bytes:
+    """Answer a request on `TOPIC`."""
+    return b""
+
+
+def _stamp(path: str) -> object:
+    """Return a value that changes with a file's content, owner or mode."""
+    try:
+        status = os.lstat(path)
+    except OSError as error:
+        return error.errno
+    return status.st_dev, status.st_ino, status.st_size, status.st_ctime_ns

@@ -1,0 +1,130 @@
+"""Choose the services' files for a new revision, on the gateway that leads it. Shell."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from typing import NamedTuple
+
+from hafw.config.changes import ConfigChange
+from hafw.config.model import ClusterConfig
+from hafw.errors import RefusedError, StateError
+from hafw.node.policy.changes import UNCHANGED
+from hafw.node.policy.generations import GenerationManager
+from hafw.node.policy.peers import TELL_S, GatewayPeers
+from hafw.node.policy.policy_files import reverts
+from hafw.node.policy.service_files import TOPIC
+from hafw.policy.store.generations import Decision
+from hafw.services.bundle import (
+    ServiceBundle,
+    changed_paths,
+    contents_of,
+    encode_bundle,
+    file_changes,
+)
+from hafw.services.disk import collect_bundle, stored_bundle
+
+
+class ServicePlan(NamedTuple):
+    """The name of a stored bundle, and what to tell the operator about it."""
+
+    bundle: str
+    changes: list[ConfigChange]
+    warnings: list[str]
+
+
+class ServicePlanner:
+    """The steps of `config apply` and `config rollback` that concern the services' files."""
+
+    def __init__(self, manager: GenerationManager, peers: GatewayPeers) -> None:
+        self._manager = manager
+        self._peers = peers
+        self._node = peers.paths.node
+
+    async def require_support(self, without: Collection[str]) -> None:
+        """Raise RefusedError if a running node has a release that knows no services."""
+        for name in self._peers.heard():
+            if name in without or name not in self._peers.config.nodes:
+                continue
+            try:
+                await self._peers.channel.ask_about(name, TOPIC, b"", TELL_S)
+            except RefusedError as error:
+                raise RefusedError(
+                    f"`services` needs hafw 0.10.0 on all nodes, and {error} {UNCHANGED}"
+                ) from None
+
+    async def from_disk(
+        self, head: Decision, config: ClusterConfig, *, force: bool
+    ) -> ServicePlan:
+        """Store this gateway's files as a bundle. Raises RefusedError."""
+        if not (config.services or head.services):
+            return ServicePlan("", [], [])
+        files = self._manager.services
+        if files and not (force or files.installer.has(head.services)):
+            raise RefusedError(
+                f"{self._node} has not written the services' files of revision {head.in_force} "
+                f"yet, so its own would revert that revision {UNCHANGED}. See hafwctl status, or "
+                "use another gateway. To apply them all the same: --force"
+            )
+        old = await self._read_if_stored(head.services)
+        try:
+            new = await asyncio.to_thread(collect_bundle, config, old)
+            name = ""
+            if new != ServiceBundle():
+                name = await asyncio.to_thread(self._manager.store.stage, encode_bundle(new))
+        except StateError as error:
+            raise RefusedError(f"{error} {UNCHANGED}") from None
+        plan = _plan(name, old, new)
+        for path, file in new.files.items():
+            if file is None and path not in old.files:
+                plan.warnings.append(f"{path} does not exist here, so no gateway will have it")
+        plan.warnings.extend(await self._reverted(head, old, new))
+        return plan
+
+    async def from_history(self, head: Decision, name: str) -> ServicePlan:
+        """Return the plan for going back to a stored bundle. Raises StateError."""
+        return _plan(name, await self._read_if_stored(head.services), await self._read(name))
+
+    async def _reverted(self, head: Decision, old: ServiceBundle, new: ServiceBundle) -> list[str]:
+        """Warn of files that lack the last change, if that came from another gateway.
+
+        An editor that was open meanwhile saves such a file.
+        """
+        lasting = [revision for revision in head.history if not revision.undone]
+        changes = [revision for revision in lasting if revision.services != revision.services_back]
+        if not changes or changes[-1].is_rollback or changes[-1].by.endswith(f"@{self._node}"):
+            return []
+        newest = changes[-1]
+        base = await self._read_if_stored(newest.services_back)
+        versions = [contents_of(bundle.files) for bundle in (base, old, new)]
+        warnings = []
+        for path in changed_paths(old.files, new.files):
+            texts = [{"": version.get(path, b"").decode("latin-1")} for version in versions]
+            if path in base.files and await asyncio.to_thread(reverts, *texts):
+                what = f"revision {newest.number} by {newest.by}"
+                warnings.append(f"{path} modifies or reverts changes of {what}")
+        return warnings
+
+    async def _read(self, name: str) -> ServiceBundle:
+        """Return a bundle, from another gateway if need be. Raises StateError."""
+        if not name:
+            return ServiceBundle()
+        await self._manager.fetch(name)
+        return await asyncio.to_thread(stored_bundle, self._manager.store, name)
+
+    async def _read_if_stored(self, name: str) -> ServiceBundle:
+        """Return a bundle to compare with, or an empty one if no gateway has it."""
+        try:
+            return await self._read(name)
+        except StateError:
+            return ServiceBundle()
+
+
+def _plan(name: str, old: ServiceBundle, new: ServiceBundle) -> ServicePlan:
+    """Return the plan for replacing one bundle with another."""
+    warnings = [
+        f"{path} is no longer part of the revision, and stays on each gateway as it is"
+        for path, file in old.files.items()
+        if file and path not in new.files
+    ]
+    return ServicePlan(name, file_changes(old.files, new.files), warnings)

@@ -1,0 +1,175 @@
+"""Bring the services' files on one gateway to a revision's bundle (ADR 0078). Shell.
+
+A record says what was written last, so the installer can tell an edit from an outdated file. It
+rewrites only the services that differ from the record. All methods block.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from hafw.errors import StateError
+from hafw.paths import NodePaths
+from hafw.policy.store.files import SERVICE_FILES, PolicyStore, encode_with_checksum
+from hafw.services.bundle import FileMap, ServiceBundle, ServiceFile, file_digest
+from hafw.services.disk import account_ids, keep_copy, read_service_file, write_service_file
+
+_UNWRITTEN = "unwritten"
+"""The digest of a file whose write has begun. After a kill, the next hafwd repeats the write."""
+
+
+class InstalledFiles(msgspec.Struct, frozen=True):
+    """A gateway's persistent record of the bundle that it has written."""
+
+    bundle: str = ""
+    files: dict[str, str] = {}
+    services: dict[str, str] = {}
+    """The digests of the bundle's files and services."""
+    changed: tuple[str, ...] = ()
+    """The services in which the bundle differs from the one before it."""
+    originals: dict[str, ServiceFile | None] = {}
+    """What the bundle has replaced at paths that no earlier revision covered, for an undo."""
+
+
+class InstallReport(NamedTuple):
+    """The paths that were written or deleted, the copies that were kept, and the errors."""
+
+    written: list[str]
+    copies: dict[str, Path]
+    errors: dict[str, str]
+
+
+class FileInstaller:
+    """The writer of one gateway's service files, with its record."""
+
+    def __init__(self, paths: NodePaths, store: PolicyStore) -> None:
+        self._paths = paths
+        self._store = store
+        self.record = store.read(SERVICE_FILES, InstalledFiles) or InstalledFiles()
+
+    def has(self, name: str) -> bool:
+        """Return True if all files of the bundle with this name have been written."""
+        record = self.record
+        return record.bundle == name and _UNWRITTEN not in record.files.values()
+
+    def changed_services(self, bundle: ServiceBundle) -> list[str]:
+        """Return the services of a bundle that differ from those that were written."""
+        known = self.record.services
+        return [name for name, new in bundle.services.items() if new.digest != known.get(name)]
+
+    def edited(self, paths: Iterable[str]) -> list[str]:
+        """Return the paths whose files are not those of the revision, or that it lacks."""
+        found = []
+        for path in paths:
+            known = self.record.files.get(path)
+            with suppress(StateError):
+                if known == _UNWRITTEN or known == file_digest(read_service_file(path)):
+                    continue
+            found.append(path)
+        return found
+
+    def endangered(self, bundle: ServiceBundle) -> dict[str, ServiceFile]:
+        """Return the files that a bundle would replace, although no revision has them.
+
+        Raises StateError if the bundle cannot be written.
+        """
+        found = {}
+        for path, wanted in self._due(bundle).items():
+            present = read_service_file(path)
+            if wanted:
+                account_ids(path, wanted.access)
+            known = file_digest(wanted), self.record.files.get(path)
+            if present and file_digest(present) not in known:
+                found[path] = present
+        return found
+
+    def install(
+        self, name: str, bundle: ServiceBundle, *, undone: str = "", everything: bool = False
+    ) -> InstallReport:
+        """Write what is due, or `everything`. A file that fails does not stop the others.
+
+        `undone` names the bundle of a revision that has been undone.
+        """
+        report = InstallReport([], {}, {})
+        is_undo = bool(undone) and undone == self.record.bundle != name
+        if is_undo:
+            for path, original in self.record.originals.items():
+                if path not in bundle.files:
+                    self._replace(path, original, self.record.files.get(path), report)
+        before = self.record
+        due = bundle.files if everything else self._due(bundle)
+        digests = {path: file_digest(file) for path, file in bundle.files.items()}
+        record = before if name == before.bundle else self._next_record(name, bundle)
+        self._save(replace(record, files=digests | dict.fromkeys(due, _UNWRITTEN)))
+        for path, wanted in due.items():
+            self._replace(path, wanted, before.files.get(path), report, is_undo=is_undo)
+            if path in report.errors:
+                digests[path] = _UNWRITTEN
+        self._save(replace(record, files=digests))
+        return report
+
+    def _due(self, bundle: ServiceBundle) -> FileMap:
+        """Return the changed files, and the other files of their services.
+
+        A service must load exactly what was checked, and so none of this gateway's edits.
+        """
+        paths = set[str]()
+        for name in self.changed_services(bundle):
+            paths.update(bundle.services[name].paths)
+        return {
+            path: file
+            for path, file in bundle.files.items()
+            if path in paths or file_digest(file) != self.record.files.get(path)
+        }
+
+    def _next_record(self, name: str, bundle: ServiceBundle) -> InstalledFiles:
+        """Return the record for another bundle, without the digests of its files."""
+        originals = {}
+        for path in bundle.files.keys() - self.record.files.keys():
+            with suppress(StateError):  # The write reports it.
+                present = read_service_file(path)
+                if file_digest(present) != file_digest(bundle.files[path]):
+                    originals[path] = present
+        return InstalledFiles(
+            name,
+            services={service: entry.digest for service, entry in bundle.services.items()},
+            changed=tuple(self.changed_services(bundle)),
+            originals=originals,
+        )
+
+    def _replace(
+        self,
+        path: str,
+        wanted: ServiceFile | None,
+        known: str | None,
+        report: InstallReport,
+        *,
+        is_undo: bool = False,
+    ) -> None:
+        """Write one file if it differs. Keep a copy, unless it has the `known` digest."""
+        try:
+            present = read_service_file(path)
+            if file_digest(present) == file_digest(wanted):
+                return
+            if present and file_digest(present) != known:
+                report.copies[path] = keep_copy(self._paths, path, present)
+            elif present and is_undo:
+                with suppress(StateError):  # The history has this edit too.
+                    report.copies[path] = keep_copy(self._paths, path, present)
+            write_service_file(path, wanted)
+            report.written.append(path)
+        except StateError as error:
+            report.errors[path] = str(error)
+
+    def _save(self, record: InstalledFiles) -> None:
+        """Store a changed record."""
+        if record != self.record:
+            self.record = record
+            with suppress(StateError):  # The store keeps it in memory until the disk has room.
+                self._store.write(SERVICE_FILES, encode_with_checksum(record))

@@ -1,0 +1,145 @@
+"""Follow a secret in a service's file through setup, failed applies, a backup and a restore.
+
+The lab's gateways share the file itself. tests/simulation/test_service_files.py separates them.
+"""
+
+import base64
+import http.client
+import secrets
+import shutil
+import ssl
+from contextlib import closing, suppress
+
+import pytest
+
+from hafw.lab.lab import Lab
+from hafw.paths import NodePaths
+from hafw.status.gather import node_namespace
+from tests.support.operated_site import FOLDER, Site
+from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.integration
+CLUSTER = (FOLDER / "cluster.yaml").read_text()
+CLUSTER += "lease: {heartbeat_ms: 100, lease_ms: 1000}\nsync: {beacon_ms: 100}\n"
+SETTINGS = """
+start_from: revision
+api: {{enabled: true}}
+notify:
+  all: {{command: 'env >>{folder}/notified'}}
+services:
+  vpn:
+    files: [{file}]
+    check: 'cat "$HAFW_FILE"; cat "$HAFW_FILE" >&2; ! grep invalid "$HAFW_FILE"'
+    reload: 'tee {folder}/$HAFW_NODE.loaded <{file} >&2; ! grep fatal {file}'
+    status: 'cat {file} >&2; test ! -e {folder}/$HAFW_NODE.down'
+"""
+ON_ALL_NODES = ("/", "/metrics", "/api/v1/status", "/api/v1/overview", "/api/v1/history")
+ON_GATEWAYS = (
+    "/api/v1/policy",
+    "/api/v1/revisions",
+    "/api/v1/revisions/diff?old=0&new=1",
+    "/api/v1/revisions/diff?old=1&new=2",
+)
+
+
+@pytest.fixture
+def site(lab_alone, tmp_path):
+    (tmp_path / "cluster.yaml").write_text(CLUSTER)
+    lab = Lab(tmp_path / "cluster.yaml")
+    lab.up(bare=True)
+    try:
+        with closing(Site(lab, tmp_path)) as made:
+            yield made
+    finally:
+        lab.down()
+
+
+def api_answers(site, node):
+    """Return the answers of a node's API by their paths."""
+    token = site.ask(node, "api", "token", "add", "reader")["token"]
+    context = ssl.create_default_context(cafile=site.machines[node].etc / node / "api.pem")
+    context.check_hostname = False
+    answers = {}
+    for path in ON_ALL_NODES + (() if node == "wit" else ON_GATEWAYS):
+        client = http.client.HTTPSConnection("127.0.0.1", 7417, timeout=60, context=context)
+        with node_namespace(node, NodePaths(node)), closing(client):
+            client.request("GET", path, headers={"Authorization": f"Bearer {token}"})
+            response = client.getresponse()
+            answers[f"{node} {path}"] = response.read()
+        assert response.status == 200, answers[f"{node} {path}"]
+    return answers
+
+
+def files_below(*directories):
+    found = {}
+    for directory in directories:
+        for path in directory.rglob("*"):
+            with suppress(FileNotFoundError):
+                if path.is_file():
+                    found[path] = path.read_bytes()
+    return found
+
+
+def holders(secret, contents):
+    """Return the places that have the secret, plainly or in Base64 as JSON would have it."""
+    forms = [secret.encode()]
+    forms += [base64.b64encode(secret[start : start + 24].encode()) for start in range(3)]
+    return [place for place, content in contents.items() if any(form in content for form in forms)]
+
+
+def test_a_secret_stays_with_root_on_the_gateways_and_in_the_backup(site):
+    secret = secrets.token_hex(16)
+    folder = site.folder
+    file = folder / "vpn" / "peers"
+    file.parent.mkdir()
+    good = f"key {secret}\n"
+    file.write_text(good)
+    file.chmod(0o640)
+    shutil.chown(file, "daemon", "daemon")
+    site.set_up(CLUSTER + SETTINGS.format(folder=folder, file=file), "gw2", "wit")
+
+    public = {}
+    for fault in ("invalid", "fatal"):
+        file.write_text(f"{fault} {secret}\n")
+        site.run("gw2", "config", "apply", code=1)
+        public[fault] = site.machines["gw2"].output.read_bytes()
+    assert file.read_text() == (folder / "gw1.loaded").read_text() == good
+    history = site.ask("gw1", "config", "history")
+    assert history[-1]["changes"] == ["services"]
+    public["history"] = str(history).encode()
+    file.write_text(f"draft {secret}\n")
+    assert f"+draft {secret}" in site.ask("gw1", "config", "diff")["diff"]
+    (folder / "gw1.down").touch()
+    notified = folder / "notified"
+    notified.touch()
+    wait_for("the failure is notified", lambda: "status command" in notified.read_text(), 90)
+
+    for node in site.machines:
+        public |= api_answers(site, node)
+    assert b"service_file_edited" in public["wit /api/v1/status"]
+    witness = NodePaths("wit")
+    public |= files_below(witness.lib, witness.run, site.machines["wit"].etc)
+    public |= {log: log.read_bytes() for log in (notified, *folder.glob("*.hafwd.log"))}
+    assert holders(secret, public) == []
+    for paths in map(NodePaths, ("gw1", "gw2")):
+        found = holders(secret, files_below(paths.lib, paths.run))
+        private = (paths.generations, paths.staged, paths.replaced_files, paths.run / "units")
+        assert any(path.parent == paths.generations for path in found)
+        for path in found:
+            assert any(path.is_relative_to(directory) for directory in private)
+            assert (path.stat().st_uid, path.stat().st_mode & 0o077) == (0, 0), path
+
+    backup = folder / "site.backup"
+    assert site.ask("gw2", "backup", backup)["service_files"] == [str(file)]
+    assert backup.stat().st_mode & 0o777 == 0o600
+    site.run("gw1", "config", "show", "--to", site.machines["gw1"].etc)
+    assert file.read_text() == good
+    site.lose(*site.machines)
+    shutil.rmtree(file.parent)
+    for name in ("gw1.down", "gw2.loaded"):
+        (folder / name).unlink()
+    site.build("gw1", ("gw2", "wit"), "restore", backup)
+    assert (folder / "gw2.loaded").read_text() == good
+    assert (file.owner(), file.group(), file.stat().st_mode & 0o777) == ("daemon", "daemon", 0o640)
+    assert holders(secret, files_below(NodePaths("gw2").generations))
+    assert not holders(secret, files_below(witness.lib, witness.run, site.machines["wit"].etc))

@@ -1,0 +1,257 @@
+"""Test that revisions carry the services' files. Each gateway has a file tree of its own."""
+
+import os
+from contextlib import closing, suppress
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from hafw.errors import HafwError, RefusedError
+from hafw.node.policy import service_files
+from hafw.services import disk
+from tests.support.revision_world import OLD, OLD_POLICY, World, current_node
+
+VPN = "/vpn/peers"
+DNS = "/dns/hosts"
+VPN_ONLY = f"{OLD}start_from: revision\nservices:\n  vpn: {{files: [{VPN}]}}\n"
+BOTH = f"{VPN_ONLY}  dns: {{files: [{DNS}]}}\n"
+
+
+def on(node, path):
+    return Path(f"{node.file.parent}{path}")
+
+
+def write(node, path, text):
+    on(node, path).parent.mkdir(exist_ok=True)
+    on(node, path).write_text(text)
+
+
+@pytest.fixture(autouse=True)
+def own_trees(monkeypatch):
+    """Lead each gateway's paths into its directory, and make each write a step."""
+    located = disk._located
+    stamp = service_files._stamp
+    replace_file = disk.replace_file
+
+    def own(path):
+        return str(on(current_node(), path))
+
+    def replace_in_a_step(*arguments, **options):
+        current_node().world.step()
+        replace_file(*arguments, durable=False, **options)
+
+    async def check(config, paths, contents):
+        refused = f"invalid on {paths.node}".encode()
+        files = [path for service in config.services.values() for path in service.files]
+        return [f"{path} fails its check" for path in files if contents.get(path) == refused]
+
+    os_path = SimpleNamespace(lexists=lambda path: os.path.lexists(own(path)))
+    monkeypatch.setattr(disk, "os", SimpleNamespace(**vars(os) | {"path": os_path}))
+    monkeypatch.setattr(disk, "_located", lambda path, **how: located(own(path), **how))
+    monkeypatch.setattr(disk, "replace_file", replace_in_a_step)
+    monkeypatch.setattr(service_files, "_stamp", lambda path: stamp(own(path)))
+    monkeypatch.setattr(service_files, "check_services", check)
+    # The tests need not run as root.
+    for module in ("policy.cluster_follower", "revision.leader"):
+        monkeypatch.setattr(f"hafw.node.{module}.write_access_problem", lambda *_: "")
+
+
+def prepared(directory, monkeypatch):
+    """Return a cluster in which gw1 has the services' files, and has not applied them."""
+    world = World(directory, monkeypatch)
+    write(world.gw1, VPN, "ann\nbob\n")
+    write(world.gw1, DNS, "printer\n")
+    on(world.gw1, VPN).chmod(0o640)
+    world.gw1.edit(BOTH)
+    return world
+
+
+@pytest.fixture
+def fresh(tmp_path, monkeypatch):
+    with closing(prepared(tmp_path, monkeypatch)) as made:
+        yield made
+
+
+@pytest.fixture
+def world(fresh):
+    change(fresh, fresh.gw1)
+    return fresh
+
+
+def change(world, node, verb="apply", **how):
+    result = world.config(node, verb, **how)
+    world.run(8)
+    return result
+
+
+def in_force(world, path):
+    """Return the one text that both gateways have on their disks and have loaded."""
+    texts = set()
+    for node in (world.gw1, world.gw2):
+        texts.add(on(node, path).read_text())
+        texts.add(node.loaded[path].decode())
+    (text,) = texts
+    return text
+
+
+def codes(node):
+    return [condition.code for condition in node.process.services.conditions()]
+
+
+def copies(node):
+    return {file.read_text() for file in node.paths.replaced_files.rglob("*.[0-9]")}
+
+
+def last(world):
+    return world.gw1.process.manager.gateway.head.last
+
+
+def test_an_edit_is_reported_applied_from_either_gateway_and_rolled_back(world):
+    assert on(world.gw2, VPN).stat().st_mode & 0o777 == 0o640
+    assert not change(world, world.gw2).changed
+    write(world.gw2, VPN, "ann\n")
+    world.run(2)
+    assert (codes(world.gw1), codes(world.gw2)) == ([], ["service_file_edited"])
+    untouched = on(world.gw1, DNS).stat().st_ctime_ns
+    result = change(world, world.gw2)
+    assert [entry["path"] for entry in result.changes] == [VPN]
+    assert last(world).changed_files() == ["services"]
+    assert in_force(world, VPN) == "ann\n"
+    assert on(world.gw1, DNS).stat().st_ctime_ns == untouched
+    assert not codes(world.gw2)
+    assert not result.replaced
+    assert not copies(world.gw1)
+    change(world, world.gw1, "rollback")
+    assert in_force(world, VPN) == "ann\nbob\n"
+    change(world, world.gw1, "rollback", number=2)
+    assert in_force(world, VPN) == "ann\n"
+
+
+def test_the_first_apply_shows_and_keeps_what_it_overwrites(fresh):
+    write(fresh.gw2, VPN, "eve\n")
+    plan = change(fresh, fresh.gw1, may_restart=False)
+    (replaced,) = plan.replaced
+    assert (replaced.node, replaced.path, plan.decided) == ("gw2", VPN, False)
+    assert "-eve" in replaced.diff.splitlines()
+    change(fresh, fresh.gw1)
+    assert in_force(fresh, VPN) == "ann\nbob\n"
+    assert copies(fresh.gw2) == {"eve\n"}
+
+
+def test_an_undone_first_apply_gives_each_gateway_its_own_files_back(fresh):
+    write(fresh.gw2, VPN, "eve\n")
+    change(fresh, fresh.gw1, confirm_s=10.0)
+    assert in_force(fresh, VPN) == "ann\nbob\n"
+    fresh.run(15)
+    assert on(fresh.gw2, VPN).read_bytes() == fresh.gw2.loaded[VPN] == b"eve\n"
+    assert not on(fresh.gw2, DNS).exists()
+    assert on(fresh.gw1, VPN).read_text() == "ann\nbob\n"
+
+
+def test_a_failed_check_changes_nothing_and_a_failed_reload_is_undone(world):
+    write(world.gw1, VPN, "invalid on gw2")
+    with pytest.raises(RefusedError, match=r"gw2: .* fails its check"):
+        change(world, world.gw1)
+    assert on(world.gw2, VPN).read_bytes() == world.gw1.loaded[VPN] == b"ann\nbob\n"
+    write(world.gw1, VPN, "fatal")
+    world.gw2.fatal_content = b"fatal"
+    change(world, world.gw1)
+    assert last(world).undone
+    assert in_force(world, VPN) == "ann\nbob\n"
+    assert copies(world.gw1) == {"fatal"}
+
+
+def test_a_broken_or_edited_service_does_not_affect_other_changes(world):
+    world.gw2.fatal_content = b"printer\n"
+    write(world.gw2, DNS, "draft\n")
+    write(world.gw1, VPN, "ann\n")
+    change(world, world.gw1)
+    world.gw2.edit(policy=f"{OLD_POLICY}# other\n")
+    world.policy(world.gw2, "apply")
+    assert last(world).changed_files() == ["policy"]
+    assert in_force(world, VPN) == "ann\n"
+    assert on(world.gw2, DNS).read_text() == "draft\n"
+    change(world, world.gw2, "discard")
+    assert in_force(world, DNS) == "printer\n"
+    assert copies(world.gw2) == {"draft\n"}
+
+
+def test_an_absent_gateway_has_changes_and_deletions_before_its_daemons_start(world):
+    world.gw2.stop(power=True)
+    on(world.gw1, DNS).unlink()
+    world.gw1.edit(VPN_ONLY)
+    change(world, world.gw1)
+    write(world.gw1, VPN, "ann\n")
+    change(world, world.gw1)
+    world.later(0, world.gw2.start)
+    for _ in range(200):
+        world.run(0.05)
+        if world.gw2.has_daemons:
+            assert on(world.gw2, VPN).read_text() == "ann\n"
+            assert not on(world.gw2, DNS).exists()
+            assert world.gw2.loaded.get(VPN) == b"ann\n" or world.gw2.faults
+    assert in_force(world, VPN) == "ann\n"
+    assert world.gw2.has_daemons
+    assert not world.gw2.faults
+
+
+def test_a_gateway_that_cannot_write_is_less_preferred_and_cannot_revert(world, tmp_path):
+    on(world.gw2, VPN).unlink()
+    on(world.gw2, VPN).symlink_to(tmp_path / "target")
+    write(world.gw1, VPN, "ann\n")
+    write(world.gw1, DNS, "scanner\n")
+    with pytest.raises(RefusedError, match="symbolic link"):
+        change(world, world.gw1)
+    change(world, world.gw1, without=("gw2",))
+    assert not (tmp_path / "target").exists()
+    assert in_force(world, DNS) == "scanner\n"
+    assert codes(world.gw2) == ["service_failed"]
+    assert [fault.soft for fault in world.gw2.faults] == [True]
+    with pytest.raises(RefusedError, match="would revert"):
+        change(world, world.gw2)
+    on(world.gw2, VPN).unlink()
+    world.run(8)
+    assert in_force(world, VPN) == "ann\n"
+    assert not codes(world.gw2)
+    assert not world.gw2.faults
+
+
+def test_an_old_copy_that_is_saved_over_a_newer_file_gets_a_warning(world):
+    write(world.gw1, VPN, "ann\n")
+    change(world, world.gw1)
+    write(world.gw2, VPN, "ann\nbob\ncarl\n")
+    (warning,) = change(world, world.gw2, dry_run=True).warnings
+    assert VPN in warning
+
+
+@pytest.mark.parametrize("name", ["gw2", "wit"])
+def test_a_node_of_an_earlier_release_refuses(fresh, name):
+    del fresh.nodes[name].process.peers.channel._topics[b"\0service-files\0"]
+    with pytest.raises(RefusedError, match=f"{name} runs an earlier release"):
+        change(fresh, fresh.gw1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("power", [False, True])
+def test_a_kill_at_any_step_of_a_trial_leaves_the_old_files(tmp_path, monkeypatch, power):
+    for step in count(1):
+        with closing(prepared(tmp_path / str(step), monkeypatch)) as world:
+            change(world, world.gw1)
+            write(world.gw1, VPN, "ann\n")
+            write(world.gw1, DNS, "scanner\n")
+            world.kill_at = world.steps + step
+            world.power = power
+            with suppress(HafwError):
+                world.config(world.gw1, "apply", confirm_s=4.0)
+            world.run(25)
+            for path, old in ((VPN, b"ann\nbob\n"), (DNS, b"printer\n")):
+                assert on(world.gw2, path).read_bytes() == old, step
+                assert world.gw1.loaded[path] == world.gw2.loaded[path] == old, step
+                # If the trial never began here, the edit is still a draft.
+                is_draft = on(world.gw1, path).read_bytes() != old
+                assert is_draft == ("service_file_edited" in codes(world.gw1)), step
+            if not world.killed:
+                assert step > 20
+                return
