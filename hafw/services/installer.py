@@ -103,7 +103,7 @@ class FileInstaller:
                 if path not in bundle.files:
                     self._replace(path, original, self.record.files.get(path), report)
         before = self.record
-        due = bundle.files if everything else self._due(bundle)
+        due = self._due(bundle, everything=everything)
         digests = {path: file_digest(file) for path, file in bundle.files.items()}
         record = before if name == before.bundle else self._next_record(name, bundle)
         self._save(replace(record, files=digests | dict.fromkeys(due, _UNWRITTEN)))
@@ -114,13 +114,13 @@ class FileInstaller:
         self._save(replace(record, files=digests))
         return report
 
-    def _due(self, bundle: ServiceBundle) -> FileMap:
-        """Return the changed files, and the other files of their services.
+    def _due(self, bundle: ServiceBundle, *, everything: bool = False) -> FileMap:
+        """Return the changed files, and the other files of their services or of all services.
 
         A service must load exactly what was checked, and so none of this gateway's edits.
         """
         paths = set[str]()
-        for name in self.changed_services(bundle):
+        for name in bundle.services if everything else self.changed_services(bundle):
             paths.update(bundle.services[name].paths)
         return {
             path: file

@@ -1,15 +1,18 @@
 """Test that revisions carry the services' files. Each gateway has a file tree of its own."""
 
 import os
+import shutil
 from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from hafw.errors import HafwError, RefusedError
 from hafw.node.policy import service_files
+from hafw.policy.store.files import LEDGER, PolicyStore, encode_with_checksum
 from hafw.services import disk
 from tests.support.revision_world import OLD, OLD_POLICY, World, current_node
 
@@ -195,6 +198,25 @@ def test_an_absent_gateway_has_changes_and_deletions_before_its_daemons_start(wo
     assert in_force(world, VPN) == "ann\n"
     assert world.gw2.has_daemons
     assert not world.gw2.faults
+
+
+@pytest.mark.parametrize("event", ["replaced", "upgraded"])
+def test_a_replaced_or_upgraded_gateway_fetches_the_files(world, event):
+    world.gw2.stop(power=True)
+    write(world.gw1, VPN, "ann\n")
+    change(world, world.gw1)
+    if event == "replaced":
+        shutil.rmtree(world.gw2.paths.lib)
+        shutil.rmtree(on(world.gw2, VPN).parent)
+    else:  # Its earlier release has stored the decision without the fields that it did not know.
+        ledger = PolicyStore(world.gw1.paths).ledger()
+        history = [replace(entry, services="", services_back="") for entry in ledger.head.history]
+        ledger = replace(ledger, head=replace(ledger.head, history=tuple(history)))
+        PolicyStore(world.gw2.paths).write(LEDGER, encode_with_checksum(ledger))
+    world.later(0, world.gw2.start)
+    world.run(8)
+    assert in_force(world, VPN) == "ann\n"
+    assert not codes(world.gw2)
 
 
 def test_a_gateway_that_cannot_write_is_less_preferred_and_cannot_revert(world, tmp_path):

@@ -48,7 +48,7 @@ from hafw.policy.store.files import CLUSTER, PolicyStore
 from hafw.policy.store.generations import Generation, content_hash
 from hafw.policy.store.revisions import bundle_name, previous_revision, read_revision
 from hafw.services.bundle import ServiceBundle, diff_lines, file_changes
-from hafw.services.disk import collect_bundle, stored_bundle
+from hafw.services.disk import collect_bundle, declared_paths, stored_bundle
 from hafw.services.installer import FileInstaller
 
 NOTIFY_S = 5.0
@@ -169,7 +169,9 @@ def show_revision(scope: Scope, revision: int | None, directory: Path | None) ->
     edited = []
     if revision is None and directory.resolve() == scope.config_file.parent.resolve():
         installer = FileInstaller(paths, PolicyStore(paths))
-        edited = installer.edited(installer.record.files)
+        edited = installer.edited(
+            sorted(declared_paths(files.config).keys() & installer.record.files)
+        )
     give_result(files=[*map(str, targets), *edited])
     with changing(lambda: bool(edited) or _any_differs(targets)):
         if edited:

@@ -168,6 +168,7 @@ class GenerationFollower:
 
         The revisions that only the loser has are kept, together with those in `overruled`.
         """
+        await self._recover_services(head)
         loser, winner = sorted((head, self.head), key=lambda decision: decision.rank)
         kept = merge_overruled(
             winner, [*self.ledger.overruled, *overruled, *find_overruled(loser, winner)]
@@ -187,6 +188,14 @@ class GenerationFollower:
             )
         elif kept != self.ledger.overruled:
             await self.note(overruled=kept)
+
+    async def _recover_services(self, other: Decision) -> None:
+        """Take another copy of the head, if an earlier release has dropped the services' files."""
+        last = self.head.last
+        if other.id != self.head.id or last.services or last.services_back:
+            return
+        if other.last.services or other.last.services_back:
+            await self.note(head=other.undo(last.undone, keep_flows=last.keeps_flows))
 
     async def learn_agreed(self, step: int, id_: str) -> None:
         """Adopt the stored offer that Raft has chosen, if this gateway has it."""
