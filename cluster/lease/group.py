@@ -204,7 +204,7 @@ class GroupCore:
                     *self.grant_alone(now_ns),
                 ]
             case LeaseAccepted():
-                self.look.on_grant(sender, message.epoch)
+                self.look.on_grant(sender, message)
                 claim = self.proposer.on_accepted(sender, message, now_ns)
                 return [] if claim is None else self._on_grant(claim, now_ns)
             case LeaseNack():
@@ -457,6 +457,8 @@ class GroupCore:
         again = self.proposer.repeat(now_ns)
         if self.active:
             return again
+        if self.proposer.held is not None:
+            self.look.on_renewal(max(self.proposer.held.requests), now_ns)
         return [*again, *self.handover.repeat(now_ns), *self._give_up_lost(now_ns)]
 
     def _give_up_lost(self, now_ns: int) -> list[Message]:

@@ -17,6 +17,7 @@ from __future__ import annotations
 from cluster.lease.events import NS_PER_MS, Effect, GroupParams, LogEvent, LookResult, LookRound
 from cluster.lease.proposer import Claim
 from cluster.lease.view import NodeView, PeerView
+from cluster.lease.wire import LeaseAccepted
 
 CLEAR_ROUNDS = 3
 ROUND_NS_MIN = 20 * NS_PER_MS
@@ -112,6 +113,10 @@ class Look:
         self._unreadable_until_ns = 0
         self._released_until_ns = 0
         self._granted_epoch = 0
+        self._granted_ns = 0
+        """When the last renewal that the partner has granted was sent."""
+        self._renewal = (0, 0)
+        """The number and the time of the last renewal of a lease that has not opened yet."""
         self._sole_epoch = 0
 
     # ---- questions, each of which starts a look if it needs one -------------------------------
@@ -137,7 +142,7 @@ class Look:
         if partner is not None and (partner.forced_ns or 0) > self._open_ns:
             claim.contiguous = False  # The voters know nothing of what the partner held alone.
         if not self._may_be_replaced(now_ns):
-            if partner is None or self._is_granted(partner, claim, now_ns):
+            if partner is None or self._is_granted(claim, now_ns):
                 return True
             if claim.epoch != self._sole_epoch and self._is_bound(partner, now_ns):
                 return True
@@ -179,10 +184,17 @@ class Look:
         """Let the gate open once without a look, on an operator's word."""
         self._is_waived = True
 
-    def on_grant(self, sender: int, epoch: int) -> None:
+    def on_renewal(self, request: int, now_ns: int) -> None:
+        """Record a request to renew a lease whose gate is still closed."""
+        self._renewal = request, now_ns
+
+    def on_grant(self, sender: int, grant: LeaseAccepted) -> None:
         """Record a voter's grant, if the voter is another candidate."""
         if sender in self.group.order:
-            self._granted_epoch = epoch
+            self._granted_epoch = grant.epoch
+            request, sent_ns = self._renewal
+            if grant.request == request:
+                self._granted_ns = sent_ns
 
     def on_release(self, now_ns: int) -> None:
         """Record that the peer to which this node had granted the group has given it up."""
@@ -304,12 +316,9 @@ class Look:
             return False
         return view.alive(partner.node_id, now_ns) and not view.is_deaf(partner.node_id)
 
-    def _is_granted(self, partner: PeerView, claim: Claim, now_ns: int) -> bool:
+    def _is_granted(self, claim: Claim, now_ns: int) -> bool:
         """Return True if the partner has granted the claim, and has not begun to look since."""
-        asked_ns = claim.started_ns
-        beat = partner.groups.get(self.group.index)
-        if beat is not None and beat.holder == self._view.params.node_id:
-            asked_ns = max(asked_ns, partner.echoed_ns or 0)  # Each heartbeat repeats the request.
+        asked_ns = max(claim.started_ns, self._granted_ns)
         is_recent = now_ns < asked_ns + self._view.params.lease_ns // 2
         return is_recent and claim.epoch == self._granted_epoch
 

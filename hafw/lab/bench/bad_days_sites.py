@@ -37,6 +37,8 @@ from hafw.lab.switch import fault_commands
 from hafw.lab.topology import port_name
 
 WITNESS = "wit"
+ROUTER = "198.51.100.10"
+"""The gateways' default router, which is also the host that keepalived pings."""
 SYNC_LINKS = ("sync0", "sync1")
 OFF_S = 1.0
 CUT_OFF_S = 2.0
@@ -144,6 +146,10 @@ class HafwSite(BadDaySite):
     def __init__(self, lab: Lab) -> None:
         super().__init__(lab, ClusterObserver(lab).holder().node)
         self._machines = MachineFaults(lab)
+        # The holder comes first, because it would give way to a gateway with more routes.
+        for node in (self.active, self.backup):
+            run_command("ip", "-n", namespace_of(node), "route", "add", "default", "via", ROUTER)
+        lab.wait_ready(READY_BOUND_S)
 
     def add_fault(self, fault: str) -> None:
         """Inject a standing fault. If a node is off, wait until the others have reacted."""
