@@ -72,7 +72,7 @@ class Liveness(IntEnum):
     UNANSWERED = 1
     """No reply has passed, as when a rival's flow reaches this node before its entry does."""
     INHERITED = 2
-    """A TCP connection of which this kernel has seen no packet."""
+    """A TCP connection of which this kernel has seen no packet since adopting it."""
     USED = 3
 
 
