@@ -251,7 +251,7 @@ class LeaseCore:
         effects: list[Effect] = []
         if self._pledges is not None:
             if view.pledge.falls_back:
-                self._lone_takeover.tick(self._pledges, now_ns)
+                effects += self._lone_takeover.tick(self._pledges, now_ns)
             effects += self._pledges.tick(now_ns)
         effects += self._change_voters(now_ns)
         for group in self.groups.values():

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from cluster.lease.events import Effect, LogEvent
 from cluster.lease.group import GroupCore
 from cluster.lease.look import SILENT_LEASES
 from cluster.lease.pledges import Pledges
@@ -31,20 +32,23 @@ class LoneTakeover:
         """Record a datagram that may be the partner's, with another key."""
         self._unreadable_ns = now_ns
 
-    def tick(self, pledges: Pledges, now_ns: int) -> None:
+    def tick(self, pledges: Pledges, now_ns: int) -> list[Effect]:
         """Look while only the votes are missing, and take over once a group is orphaned."""
         view = self._view
         if view.pledge.sole or not self._is_partner_silent(now_ns):
-            return
+            return []
         if not (view.able() and view.may_vote(now_ns)) or pledges.force_refusal(now_ns):
-            return
+            return []
         own = view.params.node_id
         groups = [group for group in self._groups.values() if own in group.params.order]
         # The permission covers all groups, so each must be able to look for itself.
         if not all(group.params.look_segments for group in groups):
-            return
-        if any(group.look.finds_group_orphaned(now_ns) for group in groups):
-            pledges.take_over()
+            return []
+        if not any(group.look.finds_group_orphaned(now_ns) for group in groups):
+            return []
+        # The permission ends at once if this node's freed vote completes a majority.
+        pledges.take_over()
+        return [LogEvent("took_over_alone")]
 
     def _is_partner_silent(self, now_ns: int) -> bool:
         """Return True if the partner is silent, and was not last heard without the fallback."""

@@ -642,8 +642,6 @@ def _changes_to_log(before: PledgeReport, after: PledgeReport) -> list[Effect]:
         events.append(LogEvent("vote_pledged", (("peer_id", after.to),)))
     if after.paired != before.paired:
         events.append(LogEvent("two_node_rules_began" if after.paired else "two_node_rules_ended"))
-    if after.by_wire and not before.by_wire:
-        events.append(LogEvent("took_over_alone"))
     if after.needs_no_vote and not before.needs_no_vote:
         events.append(LogEvent("sole_voting_began", (("forced", after.forced),)))
     if before.needs_no_vote and not after.needs_no_vote:

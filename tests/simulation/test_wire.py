@@ -228,6 +228,19 @@ def test_a_partner_that_is_heard_but_does_not_grant_is_no_reason_to_skip_the_loo
     assert site.wait(2 * SETTLE_NS) == [3 - holder]
 
 
+def test_the_partners_grant_expires_while_a_move_waits():
+    site = Site("paired", GW1, GW2)
+    [holder] = site.holders()
+    old, target = site.nodes[holder], site.nodes[3 - holder]
+    site._replicate = returning(None)
+    site.move(old, target.id, 0)
+    assert site.run_until(lambda: target.core.groups[1].proposer.held, 2)
+    site.isolate(holder)
+    assert site.run_until(site.holders, 2)
+    target.applied[holder, old.syncd_session] = old.published
+    assert site.wait() == [holder]
+
+
 def test_a_gateway_that_hears_its_partner_does_not_take_over():
     site = Site("full voting")
     site.cut({(GW2, GW1)})
@@ -339,7 +352,7 @@ MISTAKES = [
         Look,
         "_is_granted",
         returning(True),
-        test_a_partner_that_is_heard_but_does_not_grant_is_no_reason_to_skip_the_look,
+        test_the_partners_grant_expires_while_a_move_waits,
     ),
     (
         LoneTakeover,

@@ -11,7 +11,7 @@ from random import Random
 
 from msgspec.structs import replace
 
-from cluster.lease.events import LookResult, LookRound, PledgeRecord, UnreadableDatagram
+from cluster.lease.events import LogEvent, LookResult, LookRound, PledgeRecord, UnreadableDatagram
 from tests.simulation.lease_node import LEASE_NS, MS, RESTART_WAIT_NS, File, ViolationError
 from tests.simulation.pair_world import HEARTBEAT_NS, PAIR
 from tests.simulation.pledge_schedule import HEAL_LEASES, PARAMS, PledgeWorld
@@ -110,6 +110,8 @@ class WireWorld(PledgeWorld):
         super()._transmit(node, peer, sent)
 
     def _do(self, node, effect, decided_ns, won):
+        if type(effect) is LogEvent and effect.event == "took_over_alone":
+            self._may_overlap = True
         if type(effect) is not LookRound:
             super()._do(node, effect, decided_ns, won)
             return
@@ -145,8 +147,7 @@ class WireWorld(PledgeWorld):
 
     def store(self, node, group, announce_ns, accept_ns, won):
         """Apply all of the lease's checkers until a gateway has used the weaker guarantee."""
-        report = node.core.view.pledge
-        if self._may_overlap or report.paired or report.by_wire:
+        if self._may_overlap or node.core.view.pledge.paired:
             self._may_overlap = True
             self.eras_lost = True  # Epochs need not grow from one side of a split to the other.
             node.given.clear()
