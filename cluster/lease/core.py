@@ -508,7 +508,7 @@ class LeaseCore:
         if stall := advertised_stall(beat, sender=sender):
             self.stalls.on_report(sender, stall, now_ns)
         for node, echoed_seq, held_ns in beat.echoes:
-            if node == self.params.node_id:
+            if node == self.params.node_id and not self.lockout.is_ignored_by(sender):
                 self._on_echo(peer, echoed_seq, held_ns, now_ns)
 
     def _on_echo(self, peer: PeerView, seq: int, held_ns: int, now_ns: int) -> None:

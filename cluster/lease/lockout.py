@@ -46,6 +46,10 @@ class LockoutWatch:
         """Record that an envelope of a peer's retired session has been refused."""
         self._retired_ns[sender] = now_ns
 
+    def is_ignored_by(self, node: int) -> bool:
+        """Return True if the peer's last envelope, and so its echo, was for another process."""
+        return node in self._ignored_since_ns
+
     def locked_out(self, now_ns: int) -> list[int]:
         """Return the nodes that run and are ignored, which may include this one."""
         view = self._view
@@ -65,7 +69,7 @@ class LockoutWatch:
         return all(
             self._has_lost_other_machine(peer)
             for peer in self._view.alive_peers(now_ns)
-            if peer.node_id in self._ignored_since_ns
+            if self.is_ignored_by(peer.node_id)
         )
 
     def _ignoring_peers(self, now_ns: int) -> list[PeerView]:

@@ -9,6 +9,7 @@ from hafw.status.verdict import HOLDER_MISSING, newest_reports
 _UNPREDICTABLE = HOLDER_MISSING | {
     comparison.SPLIT_BRAIN.code,
     leased.DUPLICATE_NODE.code,
+    leased.LOCKED_OUT.code,
     status.ACTIVE_GATE_CLOSED.code,
 }
 """The prediction assumes that exactly one gateway forwards each group now."""

@@ -275,6 +275,7 @@ def test_the_original_restarts_once_its_clone_is_gone(cloned):
     site = ClonedSite()
     assert site.do(site.start_clone, cloned) == 0
     assert not site.should_restart()
+    assert site.original.view.peers[GW1].typical_rtt_ns < LEASE_NS
     assert site.do(site.stop_clone, cloned) == 0
     assert site.locked_out(GW1) == site.locked_out(cloned) == [cloned]
     assert site.should_restart()
