@@ -71,11 +71,14 @@ def describe_decision(before: Decision, head: Decision) -> str:
     if before.step and (before.last.number, before.last.pack) == (last.number, last.pack):
         return f"{name} was {'confirmed' if before.on_trial else 'applied again'}"
     source = f"from {last.cluster_file if last.cluster_back else last.file}"
+    changes_services = last.services != last.services_back
+    if changes_services:
+        source = "with changes of services"
     if last.is_rollback:
         earlier = [
             generation.number for generation in head.history[:-1] if generation.pack == last.pack
         ]
-        earlier = [] if last.cluster_back else earlier
+        earlier = [] if last.cluster_back or changes_services else earlier
         source = "as a rollback" + (f" to revision {earlier[-1]}" if earlier else "")
     trial = f"; it is undone unless confirmed within {last.confirm_s:g} s" if head.on_trial else ""
     return f"{name} was applied by {last.by} {source}{trial}"

@@ -25,7 +25,7 @@ SETTINGS = """
 start_from: revision
 api: {{enabled: true}}
 notify:
-  all: {{command: 'env >>{folder}/notified'}}
+  all: {{command: 'env >>{folder}/notified', user: root}}
 services:
   vpn:
     files: [{file}]
@@ -112,7 +112,7 @@ def test_a_secret_stays_with_root_on_the_gateways_and_in_the_backup(site):
     (folder / "gw1.down").touch()
     notified = folder / "notified"
     notified.touch()
-    wait_for("the failure is notified", lambda: "status command" in notified.read_text(), 90)
+    wait_for("the failure is notified", lambda: "status command" in notified.read_text(), 40)
 
     for node in site.machines:
         public |= api_answers(site, node)
