@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from hafw.cli.show.causes import causes
 
 from tests.site import excuses
-from tests.site.features import BGP_SEGMENT
+from tests.site.features import BGP_SEGMENT, PROXY, PROXY_MODE, proxy_text
 from tests.site.model import ALL_LINKS, DISK, PROVIDER
 from tests.site.paths import LINKS, Probe
 
@@ -24,6 +24,7 @@ BOUNDS_S = {
     "connection-stalled": 10,
     "redundancy": 20,
     "true-cause": 20,
+    "services": 20,
     "healthy": 30,
     "promise": 0,
     "no-promise": 30,
@@ -46,6 +47,9 @@ SIGNS = {
     "fail": {"check_fails"},
     "off": {"peer_unreachable"},
     "isolate": {"peer_unreachable"},
+    "apart": {"peer_unreachable", "vote_pledged"},
+    "unheard": {"peer_unreachable"},
+    "crash": {"service_failed"},
 }
 """The codes with which `status` names each kind of fault."""
 HEADLINES = {"no_active_node", "no_majority"}
@@ -63,6 +67,18 @@ class Finding(NamedTuple):
 
     rule: str
     text: str
+
+
+class BrokenRuleError(Exception):
+    """The findings that end a run."""
+
+
+class ServiceCopy(NamedTuple):
+    """A service's file on one gateway, and the text that the service has loaded there."""
+
+    text: str
+    mode: int
+    loaded: str
 
 
 class Connection(NamedTuple):
@@ -92,11 +108,16 @@ class Seen:
     """The groups whose holder has changed or paused since the step began."""
     outages_s: Mapping[tuple[Probe, bool], float] = field(default_factory=dict)
     """The step's longest outage of each probe's new flows (False) and connection (True)."""
+    on_wire: Mapping[tuple[str, str], set[str]] = field(default_factory=dict)
+    """The gateways that answered ARP for a VIP in the last round, by group and segment."""
+    wire_overlaps: frozenset[str] = frozenset()
+    """The groups for which two gateways have answered at once."""
 
 
 def check_packets(state, seen, permitted):
     """Return the findings about traffic. `permitted` was allowed at some time during the step."""
     found = [Finding("split-brain", f"two gates of {group} were open") for group in seen.overlaps]
+    found += _check_wire(state, seen)
     found += [Finding("leak", f"{probe} passed") for probe in seen.ever_arrived - permitted]
     found += [Finding("still-open", f"{probe} passes") for probe in seen.arrived - state.allowed]
     for group in state.groups:
@@ -116,6 +137,17 @@ def check_packets(state, seen, permitted):
             rule = "tunnel" if excuses.needs_a_new_session(probe) else "connection-stalled"
             found.append(Finding(rule, f"{probe} carries no data"))
     return sorted(set(found))
+
+
+def _check_wire(state, seen):
+    for group in seen.wire_overlaps:
+        yield Finding("split-brain", f"two gateways answered for a VIP of {group}")
+    for (group, segment), gateways in seen.on_wire.items():
+        holder = seen.active.get(group)
+        expected = {holder} if holder and state.works(holder, segment) else set()
+        if gateways != expected:
+            text = f"{sorted(gateways)} answer for {group} on {segment}, which {holder} holds"
+            yield Finding("holder", text)
 
 
 def _check_new_flows(state, seen, probe, holder):
@@ -151,6 +183,27 @@ def check_status(state, seen, statuses: Mapping[str, Any]):
     if statuses and (failed := state.usable - seen.answered.keys()):
         node = seen.active.get("main") or next(iter(statuses))
         found += _check_cause(state, seen, failed, node, statuses[node]["problems"])
+    return found
+
+
+def check_services(state, statuses, copies):
+    """Return the findings about the service. `copies` were read after `statuses`."""
+    found = []
+    promisers = [node for node, status in statuses.items() if status["survives_any_loss"]]
+    text = proxy_text(state.edition)
+    for node, copy in copies.items():
+        if copy != ServiceCopy(text, PROXY_MODE, text):
+            # A gateway must catch up before it counts as ready.
+            is_promised = promisers and len(state.gateways) == 2
+            rule = "promise" if is_promised and (not copy or copy.text != text) else "services"
+            found.append(Finding(rule, f"{node} has {copy}, instead of {text!r}"))
+    failed = [node for node in statuses if state.has("crash", node, PROXY)]
+    for node, status in statuses.items():
+        named = {row["scope"] for row in status["problems"] if row["code"] == "service_failed"}
+        if hidden := {other for other in failed if state.linked(node, other)} - named:
+            found.append(Finding("services", f"{node} hides the failed service of {min(hidden)}"))
+    if failed and promisers and len(statuses) - len(failed) < 2:
+        found.append(Finding("services", f"{promisers} promise despite a failed service"))
     return found
 
 
@@ -235,10 +288,16 @@ def _has_settled_its_votes(state, status):
     if not state.is_connected or len(state.nodes) != 3:
         return True
     codes = {row.get("code") for row in status["problems"]}
+    if "took_over_alone" in codes:
+        return False
     if state.present == state.nodes or "lease.strict_majority" in state.features:
-        return codes.isdisjoint({"sole_voter", "runs_alone"})
+        return codes.isdisjoint({"sole_voter", "runs_alone", "two_node_fallback"})
     is_due = "lease.alone_after_s" in state.features and state.candidates
-    return "runs_alone" not in codes and ("sole_voter" in codes or not is_due)
+    due = {"sole_voter"}
+    if state.falls_back:
+        # The two-node rules begin without the witness, and last until all are back.
+        due = {"two_node_fallback", *due} if "wit" in state.present else {"two_node_fallback"}
+    return "runs_alone" not in codes and (due & codes or not is_due)
 
 
 def _check_cause(state, seen, failed, node, problems):

@@ -21,6 +21,14 @@ def has_no_third_vote(state):
     return "two-node" in state.features
 
 
+def may_forward_on_both_sides(state, story):
+    """A gateway that replaces a silent holder cannot stop that holder in a separate network.
+
+    The operator has accepted this, with `node run-alone` or in cluster.yaml.
+    """
+    return state.decides_by_itself or story.replaces_the_holder
+
+
 def may_miss_its_peer(state, gateway, group):
     """Without a third vote, a gateway's own pulled cables could be hiding a peer that forwards."""
     segments = state.groups[group]["vips"].keys()

@@ -8,6 +8,7 @@ import copy
 import json
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Any, Literal
 
 from ruamel.yaml import YAML
@@ -60,6 +61,11 @@ TUNNELS = {"gw1": "wit1", "gw2": "wit2"}
 VXLAN_PORT = 4789
 SERVICE, SERVICE_DOWN = "service", "/run/service-down"
 """The name of a check, and the file that makes it fail on a gateway."""
+PROXY, PROXY_DOWN = "proxy", "/run/proxy-down"
+"""The same for an entry of `services`."""
+PROXY_FILE, PROXY_LOADED = "/etc/proxy/proxy.conf", "/run/proxy.conf"
+"""That service's file, and the copy that each reload makes."""
+PROXY_MODE = 0o640
 
 
 @dataclass
@@ -141,6 +147,7 @@ def files_of(features):
     files = Files(copy.deepcopy(_CLUSTER | TEST_SETTINGS), copy.deepcopy(_POLICY))
     del files.cluster["self_test"]  # It is a feature here, so that sites without it are tested.
     del files.cluster["start_from"]  # So is this one.
+    files.cluster.pop("services", None)  # The example's services need systemd.
     for each in FEATURES.values():
         if each.name in features:
             each.configure(files)
@@ -159,11 +166,16 @@ def policy_texts(features):
     return {"policy.yaml": f"{header}\n{json.dumps(files.policy, indent=1)}\n", **files.named}
 
 
+def proxy_text(edition):
+    return f"edition {edition}\n"
+
+
 def features_in(policy_text):
     """Return the features that `policy_texts` has put into a policy.yaml."""
     return frozenset(policy_text.partition("\n")[0].removeprefix(HEADER).split())
 
 
+@cache
 def changed_by(step):
     """Return the names of the features that a kind of step switches."""
     kinds = ("edit", "apply") if step == "configure" else (step,)
@@ -252,11 +264,32 @@ def remote_witness(files):
     files.add_rule("fibre", ["fibre", "self"], "accept", services=files.service(VXLAN_PORT))
 
 
+@feature(None, chance=0.9, unreleased=True)
+def services(files):
+    """Declare a service whose file can make the check or the reload fail on one gateway."""
+    proxy = {
+        "files": [PROXY_FILE],
+        "group": "main",
+        "run_on": "all",
+        "check": 'grep -qv "invalid on $HAFW_NODE" "$HAFW_FILE"',
+        "reload": f'grep -v "fatal on $HAFW_NODE" {PROXY_FILE} >{PROXY_LOADED}',
+        "status": f"test ! -e {PROXY_DOWN}",
+    }
+    files.cluster["services"] = {PROXY: proxy}
+
+
 # A node cannot talk to a peer that uses other ports or addresses, so these are never edited.
 key(None, "name", "branch-office")
 key(None, "lease.port", 7420)
 key(None, "lease.strict_majority", True, chance=0.15)
-key(None, "lease.alone_after_s", 1, chance=0.4)
+key(None, "lease.alone_after_s", 1, chance=0.7)
+key(
+    None,
+    "lease.two_node_fallback",
+    True,
+    chance=0.55,
+    excludes=(*_WITHOUT_WITNESS, "lease.strict_majority", "routed"),
+)
 key(None, "lease.multicast", "224.0.0.142")
 key(None, "sync.port", 7421)
 key(None, "sync.snapshot_port", 7422)
@@ -419,6 +452,8 @@ key("edit", "cpus.lease", 0)
 key("edit", "damping.losses", 0)
 key("edit", "may_differ.routes", ["10.20.0.0/16"])
 key("edit", "may_differ.sysctls", ["net.netfilter.nf_conntrack_buckets"])
+key("edit", "may_differ.ports", [8080], unreleased=True)
+key("edit", "may_differ.tunnels", ["branch"], unreleased=True)
 key("edit", "metrics.listen", ["lan"])
 key("edit", "metrics.port", 7424)
 key("edit", "metrics.rules_max", 2)

@@ -26,7 +26,8 @@ PLANS = {
     "edit": "groups.main.addresses sync.transport: "
     "edit own-mac second-vip vlan; apply gw1 vlan-zone",
     "trials": "start_from two-node: draft gw1 on-trial blackout; draft gw2 expired reboot",
-    "replace": "lan-link name raft.port start_from: replace gw2; rotate",
+    "replace": "lan-link name raft.port services start_from: "
+    "revise gw1 valid; replace gw2; rotate",
     "restart": "api.enabled groups.main.on_role lease.port notify: restart gw1; kill gw1 hafwd",
     "revision": "public-server start_from: configure gw1 proxy-arp; "
     "strike 7 kill gw2 raftd during configure gw2 reverse-order synproxy",
@@ -46,21 +47,25 @@ PLANS = {
     "lossy gw1 links; deploy gw2 no-smtp",
     "new-classifier": "helpers log_refused remote-witness: "
     "apply gw1 classifier; rollback gw2; trial gw2 netmap; detour",
-    "full-disk": "acknowledged may_differ.routes: fill gw2 disk; fill wit disk; off gw1",
+    "full-disk": "acknowledged may_differ.ports may_differ.routes may_differ.tunnels: "
+    "fill gw2 disk; fill wit disk; off gw1",
     "missing-interface": "devices.mgmt link-local-vip self-test spare-mac: "
     "filter backups; compete backups; remove gw1 dmz; retire gw2",
     # Other faults.
-    "last-gateway": "lease.alone_after_s lease.announce_interval_s: off wit; off gw2",
+    "last-gateway": "lease.alone_after_s lease.announce_interval_s: "
+    "split stale-pledge third-first; off wit; off gw2",
     "snapshot": "sync.beacon_ms sync.refresh_s: "
     "resync; strike 1 kill gw1 hafwd during resync; retire gw1",
     "blackout": "groups.main.index lan-link lan-witness mac-filters nft-file repair_policy: "
     "set gw1 banned blocked; blackout; replug gw1 lan",
-    "partition": "lease.heartbeat_ms one-uplink vrf: isolate gw1; undo isolate gw1; delay 60",
-    "daemons": "cpus.lease sync.segments: freeze gw1 leased; kill gw2 syncd; pause gw2",
+    "partition": "lease.heartbeat_ms one-uplink vrf: "
+    "isolate gw1; undo isolate gw1; delay 60; split rack-edits-first gateway-first",
+    "daemons": "cpus.lease lease.two_node_fallback sync.segments: "
+    "freeze gw1 leased; kill gw2 syncd; pause gw2; split rack-boots-apart together",
     "ruleset": "fast_path.flows_max may_differ.sysctls own-next-hop: stray; flush gw1; "
     "strike 1 kill wit raftd during deploy gw1 netmap",
-    "checks": "checks groups.main.ignore_conflicts metrics.rules_max sync.delay_s: "
-    "fail gw1 service; mute internet wan",
+    "checks": "checks groups.main.ignore_conflicts metrics.rules_max services sync.delay_s: "
+    "revise gw2 missed; break active; crash gw1 proxy; fail gw1 service; mute internet wan",
 }
 
 if __name__ == "__main__":

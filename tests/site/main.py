@@ -1,6 +1,7 @@
 """The command behind `make site-test`. Run it as `tests/world -m tests.site.main`."""
 
 import argparse
+import os
 import secrets
 import shlex
 import sys
@@ -58,6 +59,8 @@ def main():
     )
     parser.add_argument("--revert", choices=REVERTS, help="run the product without this fix")
     options = parser.parse_args()
+    # Without bytecode files, each daemon and each command would compile its sources again.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     seeds = range(options.seed, options.seed + options.seeds)
     plans = ((f"seed-{seed}", draw(seed, options.steps, routed=options.routed)) for seed in seeds)
     text = NAMED_PLANS[options.name] if options.name else options.plan

@@ -9,7 +9,7 @@ from itertools import combinations, product
 from typing import NamedTuple
 
 from tests.site import excuses
-from tests.site.features import FEATURES, REMOTE_WITNESS, SERVICE, TUNNELS, files_of
+from tests.site.features import FEATURES, PROXY, REMOTE_WITNESS, SERVICE, TUNNELS, files_of
 from tests.site.paths import (
     ALLOWED,
     DHCP_PORT,
@@ -62,6 +62,10 @@ class State:
     """The gateways that were away when the policy or a live list changed."""
     past: frozenset[str] = frozenset()
     """The kinds of the steps so far."""
+    edition: int = 0
+    """How often the service's file has been changed."""
+    alone: str = ""
+    """During the step `split`, the gateway that may forward without a majority."""
 
     # ---- the configuration ----------------------------------------------------------------------
 
@@ -78,12 +82,30 @@ class State:
         return _cluster(self.features)["groups"]
 
     @property
+    def first_group(self):
+        """The group whose holder is given the pledges."""
+        return min(self.groups, key=lambda group: self.groups[group]["index"])
+
+    @property
+    def falls_back(self):
+        return "lease.two_node_fallback" in self.features
+
+    @property
+    def decides_by_itself(self):
+        """True if a gateway needs neither a majority nor a command to replace a silent holder."""
+        return self.falls_back or excuses.has_no_third_vote(self)
+
+    @property
     def segments(self):
         return list(_cluster(self.features)["nodes"]["gw1"]["segments"])
 
     @property
     def lease_ms(self):
         return _cluster(self.features)["lease"]["lease_ms"]
+
+    @property
+    def heartbeat_ms(self):
+        return _cluster(self.features)["lease"]["heartbeat_ms"]
 
     @property
     def carriers(self):
@@ -141,7 +163,7 @@ class State:
     # ---- the faults -----------------------------------------------------------------------------
 
     def has(self, kind, node="", network=""):
-        return Fault(kind, node, network) in self.faults
+        return (kind, node, network) in self.faults
 
     def with_fault(self, *fault):
         return replace(self, faults=self.faults | {Fault(*fault)})
@@ -153,12 +175,17 @@ class State:
     @property
     def present(self):
         """The nodes that are running and not isolated."""
-        absences = ("off", "isolate", "deaf")
+        absences = ("off", "isolate", "deaf", "apart", "unheard")
         return [node for node in self.nodes if not any(self.has(kind, node) for kind in absences)]
 
     @property
     def present_gateways(self):
         return [node for node in self.present if node in self.gateways]
+
+    @property
+    def apart(self):
+        """The nodes in a rack without hosts, whose uplink is dead."""
+        return frozenset(node for node in self.nodes if self.has("apart", node))
 
     def has_carrier(self, node, network):
         return not (
@@ -238,6 +265,8 @@ class State:
             if not self.works(gateway, segment)
             and not excuses.has_no_evidence(self, gateway, group, segment)
         }
+        if group == "main" and self.has("crash", gateway, PROXY):
+            dead.add(PROXY)
         return dead | {SERVICE} if self.has("fail", gateway, SERVICE) else dead
 
     def is_better(self, gateway, other, group):
@@ -245,8 +274,8 @@ class State:
         own = self.handicap(gateway, group)
         own |= self.muted_ports(gateway, group)  # An earlier step may have exposed them.
         others = self.handicap(other, group)
-        if self.has("drain", gateway):  # The service's check stops no traffic.
-            return own - {SERVICE} < others - {SERVICE}
+        if self.has("drain", gateway):  # A check or a service stops no traffic.
+            return own - {SERVICE, PROXY} < others - {SERVICE, PROXY}
         return own < others
 
     def unplugged(self, gateway, group):
@@ -304,6 +333,8 @@ class State:
         """
         if self._depends_on_a_pledge:
             return False
+        if self.falls_back and self.last_gateway and any(fault.network for fault in self.faults):
+            return False  # The model does not know which neighbours the gateway would ask.
         if any(fault.kind == "deaf" and fault.network in LINKS for fault in self.faults) and not (
             self.is_connected
         ):
@@ -337,6 +368,8 @@ class State:
     @property
     def candidates(self):
         """The gateways that can get a lease."""
+        if self.alone:
+            return self.present_gateways if self.alone in self.present else []
         return [
             gateway
             for gateway in self.present_gateways

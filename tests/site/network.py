@@ -1,7 +1,7 @@
 """The site's machines, hosts and switches, in namespaces.
 
 Unlike the nodes of the lab, each machine has its own /etc/hafw, /var/lib/hafw, /run, BPF file
-system and processes. A power cut discards all its namespaces, so only the two directories survive.
+system and processes. A power cut discards all its namespaces, so only its files survive.
 """
 
 import os
@@ -27,6 +27,8 @@ from tests.site.features import (
     BIRD_SOCKET,
     EXAMPLE,
     OTHER_VRID,
+    PROXY,
+    PROXY_DOWN,
     REMOTE_WITNESS,
     SERVICE,
     SERVICE_DOWN,
@@ -77,6 +79,7 @@ mount -t sysfs sys /sys
 mount -t bpf bpf /sys/fs/bpf
 mount --bind "$1/etc" /etc/hafw
 mount --bind "$1/lib" /var/lib/hafw
+mount --bind "$1/proxy" /etc/proxy
 echo up
 while :; do sleep 1000 & wait; done
 """
@@ -99,6 +102,8 @@ add rule inet core output icmpv6 type nd-redirect drop
 DISK_BYTES = 4 << 30
 LOSS_PERCENT = 10
 SNAPSHOT_PORTS = "{ 7412, 7422 }"
+CLUSTER_PORTS = "meta l4proto { tcp, udp } th dport 7410-7423"
+OBSERVER_MAC = "02:77:69:72:65:01"
 RELAYED = "udp dport 7417"
 WIREGUARD = ("env", "GOMAXPROCS=1", "wireguard-go", "-f")
 
@@ -162,10 +167,11 @@ class Machine:
         self.name, self.folder, self.programs = name, folder, programs
         self.etc = folder / "etc"
         self.disk = folder / "lib"
+        self._directories = self.etc, self.disk, folder / "proxy"
         self.pid = None
         self._processes = []
         self._hafwd = self._status_loop = None
-        for directory in (self.etc, self.disk):
+        for directory in self._directories:
             directory.mkdir(parents=True)
 
     @property
@@ -229,8 +235,12 @@ class Machine:
             self._status_loop.communicate()
             self._status_loop = None
 
+    def path_of(self, name):
+        """Return the path by which the test reaches a file of the running machine."""
+        return Path(f"/proc/{self.pid}/root{name}")
+
     def set_file(self, name, *, exists):
-        file = Path(f"/proc/{self.pid}/root{name}")
+        file = self.path_of(name)
         if exists:
             file.touch()
         else:
@@ -254,7 +264,7 @@ class Machine:
 
     def wipe(self):
         """Delete all files of a machine that is off."""
-        _run("find", self.etc, self.disk, "-mindepth", "1", "-delete")
+        _run("find", *self._directories, "-mindepth", "1", "-delete")
 
     def signal_daemon(self, daemon, number):
         if daemon == "hafwd":
@@ -325,9 +335,8 @@ class Network:
         self._bird_files = bgp.configurations(state) if "bgp" in state.features else {}
         self._bgp_router = None
         self.bgp_control = folder / "bird.ctl"
-        self._mount_points = [
-            path for path in (Path("/etc/hafw"), Path("/var/lib/hafw")) if not path.exists()
-        ]
+        mount_points = map(Path, ("/etc/hafw", "/var/lib/hafw", "/etc/proxy"))
+        self._mount_points = [path for path in mount_points if not path.exists()]
 
     def build(self):
         """Create the switches and the hosts."""
@@ -339,7 +348,9 @@ class Network:
             create_namespace(namespace)
             _set_sysctls(namespace, HOST_SYSCTLS | CLIENT_SYSCTLS)
         _set_sysctls(namespace_of(SWITCH), SWITCH_SYSCTLS)
-        bridges = (*INSIDE, *UPLINKS, *LINKS)
+        bridges = [*INSIDE, *UPLINKS, *LINKS]
+        bridges += [f"rack-{network}" for network in bridges]
+        self._drop("observer", [f"ether daddr {OBSERVER_MAC}"], "prerouting")
         _ip(_enter(SWITCH), [f"link add {at} up type bridge mcast_snooping 0" for at in bridges])
         for side in ("gateway", "branch"):
             private = _run("wg", "genkey").stdout.strip()
@@ -381,12 +392,13 @@ class Network:
             self._follow_interfaces(state, name)
             if machine.pid is not None:
                 machine.set_file(SERVICE_DOWN, exists=state.has("fail", name, SERVICE))
+                machine.set_file(PROXY_DOWN, exists=state.has("crash", name, PROXY))
         commands = []
         for (host, network), was in self._ports.items():
-            is_bridged = not (state.has("mute", host, network) or state.has("isolate", host))
-            now = self._ports[host, network] = state.has_carrier(host, network), is_bridged
+            bridge = _bridge_of(state, host, network)
+            now = self._ports[host, network] = state.has_carrier(host, network), bridge
             if now != was:
-                master = f"master {network}" if is_bridged else "nomaster"
+                master = f"master {bridge}" if bridge else "nomaster"
                 commands.append(f"link set {host}-{network} {master} {'up' if now[0] else 'down'}")
         _ip(_enter(SWITCH), commands)
         for machine in booted:
@@ -626,7 +638,7 @@ class Network:
         An interface keeps its MAC address over a reboot. The two ends get different indexes,
         because the kernel would otherwise report a change of the carrier up to a second late.
         """
-        self._ports[host, network] = True, True
+        self._ports[host, network] = True, network
         self._created += 1
         mac = self._mac(host, network)
         mtu = LINK_MTU if self._routed and network in LINKS else 1500
@@ -670,6 +682,10 @@ class Network:
             [*_enter("branch"), *WIREGUARD, "wg-branch"],
             stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
         )  # fmt: skip
+        self.connect_branch()
+
+    def connect_branch(self):
+        """Configure the branch's end of the tunnel, which then shakes hands at the next packet."""
         office = [*SITE_PREFIXES, *prefixes("lan")]
         configuration = (
             f"[Interface]\nPrivateKey = {self._keys['branch'][0]}\nListenPort = 51820\n"
@@ -700,12 +716,21 @@ class Network:
         )  # fmt: skip
 
 
+def _bridge_of(state, host, network):
+    """Return the switch that a port belongs to, or None."""
+    if state.has("mute", host, network) or state.has("isolate", host):
+        return None
+    return f"rack-{network}" if state.has("apart", host) else network
+
+
 def _frames_lost_in(state):
     """Return the nftables matches for the one-way cuts and the partial losses of a state."""
     matches = []
     for kind, node, network in state.failures:
         if kind == "deaf":
             matches.append(f'oifname "{node}-{network or "*"}"')
+        elif kind == "unheard":  # As with outdated keys, only the hosts hear the node.
+            matches += [f'{port} "{node}-*" {CLUSTER_PORTS}' for port in ("iifname", "oifname")]
         elif kind == "block":
             matches += [f'iifname "{name}-{network}" {RELAYED}' for name in state.gateways]
         elif (kind, network) == ("lossy", ALL_LINKS):
@@ -720,4 +745,4 @@ def _configure_tunnel(enter, device, configuration, networks):
     listens = [*enter, "grep", "-q", f" 00010000 .*/{device}.sock$", "/proc/net/unix"]
     wait_for(f"wireguard-go serves {device}", lambda: not _run(*listens, check=False).returncode)
     _run(*enter, "wg", "setconf", device, "/dev/stdin", stdin=configuration)
-    _ip(enter, [f"link set {device} up", *(f"route add {at} dev {device}" for at in networks)])
+    _ip(enter, [f"link set {device} up", *(f"route replace {at} dev {device}" for at in networks)])

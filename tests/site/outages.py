@@ -9,12 +9,28 @@ PLANNED_S = 0.5
 """One lost probe, or one retransmission by TCP. A lease that runs out takes twice as long."""
 FAILOVER_S = 3.0
 """Two leases, and the second that TCP may then wait before it retransmits."""
+FALLBACK_S = 4.0
+"""As `FAILOVER_S`, and a second in which a gateway without a majority asks its neighbours."""
 DIAGNOSIS_S = 10.0
 """For a fault that only repeated probes reveal, or that costs a voter or a replica as well."""
 SELF_TEST_S = 20
 """For a fault of forwarding that the self-test must find and confirm."""
 ROUTERS_S = 2.0
 LATE_ROUTERS_S = 3.0
+LEASE_END_S = 1.5
+"""By then, the leases from before a fault have ended."""
+
+
+def loss_s(state, active, node, bound_s=FAILOVER_S):
+    """Return the outage for a fault of a node. It is none if the node carries no traffic."""
+    is_shared = node in state.gateways and state.features & {"balance", "ecmp", "late-routers"}
+    return bound_s if node in active.values() or is_shared else PLANNED_S
+
+
+def healing_s(state):
+    """Return how long the holders of two separate networks may overlap once these are joined."""
+    leases = 1 if excuses.has_no_third_vote(state) else 2
+    return (leases * state.lease_ms + 3 * state.heartbeat_ms) / 1000
 
 
 def check_outages(bound_s, states, earlier, seen, lapsed=None):

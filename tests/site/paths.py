@@ -139,6 +139,8 @@ ALLOWED = (
     port_forward("wan2", stream=True),
 )
 """What examples/site/policy.yaml allows."""
+REOPENED = (Path(GUEST, INTERNET, 443, stream=True), port_forward("wan", stream=True))
+"""The paths that get new connections during a split. The others keep their old ones."""
 FORBIDDEN = (
     Path(GUEST, LAN, 22),
     Path(DMZ, LAN, 22),

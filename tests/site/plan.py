@@ -11,10 +11,10 @@ KIND_CHANCE = 0.55
 """The probability that a seed uses a kind of step. With fewer kinds, each is repeated more."""
 RELEASED_CHANCE = 0.2
 """The probability that a seed starts with only released features, as the step `upgrade` needs."""
-DRAFT_SHARE = 0.12
-"""The weight of the step `draft` against all others together, so that most seeds have one."""
-LOSE_SHARE = 0.1
-"""The same for the step `lose`."""
+REGULAR_CHANCES = {
+    "split": 0.95, "revise": 0.9, "break": 0.7, "lose": 0.75, "draft": 0.65, "retire": 0.45,
+}  # fmt: skip
+"""The probability that a seed gets one step of these kinds for certain, if its features allow."""
 TRIES_MAX = 1000
 _ROUTED = {name for name, each in FEATURES.items() if "routed" in (name, *each.needs)}
 
@@ -68,19 +68,39 @@ def draw(seed, count, *, routed=False):
         for name, kind in KINDS.items()
     }
     weights["undo"] = KINDS["undo"].weight
-    weights["lose"] = sum(weights.values()) * LOSE_SHARE
-    weights["draft"] = sum(weights.values()) * DRAFT_SHARE
     weights["move"] = weights["move"] or 0.5
     weights["reboot"] = weights["reboot"] or 0.1  # A step that is possible in most states.
     state, steps = State(features), list[tuple[str, ...]]()
+    regular = []
+    for name, chance in REGULAR_CHANCES.items():
+        if rng.random() < chance and KINDS[name].choices(state):
+            regular.append(name)
+    regular = rng.sample(regular, min(len(regular), count // 2))
+    if "split" in regular:
+        count -= 1  # It takes as long as two steps.
     for _ in range(count * TRIES_MAX):
-        if len(steps) == count:
+        if len(steps) + len(regular) == count:
             break
         [name] = rng.choices(list(weights), list(weights.values()))
         if (step := _draw_step(rng, state, name)) and (states := outcome(state, step)):
             state = states[1]
             steps.append(step)
-    return Plan(features, tuple(steps))
+    plan = Plan(features, tuple(steps))
+    for name in regular:
+        plan = _with_step(rng, plan, name)
+    return plan
+
+
+def _with_step(rng, plan, name):
+    """Insert a step of one kind at a random place where all later steps stay possible."""
+    states = [State(plan.features), *(after for *_, after in states_of(plan))]
+    for _ in range(TRIES_MAX):
+        place = rng.randint(0, len(plan.steps))
+        if step := _draw_step(rng, states[place], name):
+            longer = Plan(plan.features, (*plan.steps[:place], step, *plan.steps[place:]))
+            if _possible_part(*longer) == longer:
+                return longer
+    return plan
 
 
 def _draw_step(rng, state, name):

@@ -17,17 +17,27 @@ from typing import NamedTuple
 from hafw.lab.machine import CONNTRACK_MAX, require_machine
 from hafw.lab.timeouts import IdleTimeout, wait_until
 from tests.site import bgp, checker, excuses, promise
-from tests.site.checker import BOUNDS_S, Finding
-from tests.site.features import changed_by, cluster_text, features_in, files_of, policy_texts
+from tests.site.checker import BOUNDS_S, BrokenRuleError, Finding
+from tests.site.features import (
+    changed_by,
+    cluster_text,
+    features_in,
+    files_of,
+    policy_texts,
+    proxy_text,
+)
 from tests.site.model import State
 from tests.site.network import COMMAND_S, PROGRAMS, Network
-from tests.site.outages import FAILOVER_S, SELF_TEST_S, check_outages, routers_s
+from tests.site.outages import FAILOVER_S, LEASE_END_S, SELF_TEST_S, check_outages, routers_s
+from tests.site.partitions import Partition
 from tests.site.paths import VIP, prefixes
 from tests.site.plan import Plan, states_of
 from tests.site.routers import Routers
+from tests.site.services import Services
 from tests.site.steps import KINDS
 from tests.site.surroundings import Surroundings
 from tests.site.traffic import Traffic
+from tests.site.wire import Wire
 from tests.support import earlier_release
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_for
@@ -46,7 +56,6 @@ TRIAL_S = 2
 REVISION_TRIAL_S = 8
 DRAFT_CODES = frozenset({"cluster_file_edited", "cluster_file_invalid"})
 FREEZE_S = FAILOVER_S + 1
-LEASE_END_S = 1.5
 OLD_KEY_S = 5
 """How long a rotation must keep the old key."""
 DROPS_SHOWN_S = 30
@@ -70,10 +79,6 @@ class Failure(NamedTuple):
     @property
     def rule(self):
         return self.findings[0].rule
-
-
-class BrokenRuleError(Exception):
-    """The findings that end a run."""
 
 
 def run(plan, logs, say=lambda _text: None):
@@ -126,24 +131,27 @@ class Site:
     def __init__(self, network, stack, say):
         self.network = network
         self.surroundings = Surroundings(self)
+        self.services = Services(self)
         self._stack, self._say = stack, say
         self._machines = network.machines
-        self._traffic = self._seen = self._routers = None
+        self.traffic = self._seen = self._routers = None
         self._deaf_gateways = []
         self._has_booted = False
-        self._expected_codes = frozenset()
+        self.expected_codes = frozenset()
 
     def start(self, state):
         self._stack.callback(self.network.close)
         self.network.build()
         self.network.follow(state)
         gateways = [self._machines[name] for name in state.gateways]
-        self._traffic = Traffic(gateways, state.groups)
-        self._stack.callback(self._traffic.close)
-        self._traffic.begin_step(state.usable, kept=())
-        self._traffic.start()
+        wire = Wire(state)
+        self._stack.callback(wire.close)
+        self.traffic = Traffic(gateways, state.groups, wire.poll)
+        self._stack.callback(self.traffic.close)
+        self.traffic.begin_step(state.usable, kept=())
+        self.traffic.start()
         if state.routed_segments:
-            self._routers = Routers(self.network, state, self._traffic.holders)
+            self._routers = Routers(self.network, state, self.traffic.holders)
             self._routers.start()
             self._stack.callback(self._routers.close)
         self.hafwctl("gw1", "key", "init")
@@ -151,11 +159,19 @@ class Site:
             if name != "gw1":
                 skipped = shutil.ignore_patterns("sync.key") if name == "wit" else None
                 shutil.copytree(gateways[0].etc / "gw1", machine.etc / name, ignore=skipped)
-            _write(machine.etc, {"cluster.yaml": cluster_text(state.features)})
-            _write(machine.etc, policy_texts(state.features))
+            self.write_files(name, state.features)
+            if name != "wit":
+                self.services.write(name, proxy_text(state.edition))
             machine.start_hafwd()
+        self.await_holder(state.gateways, BOUNDS_S["holder"] + START_S)
+        self.network.connect_branch()  # It would repeat its first handshake only after 5 s.
+        if "services" in state.features:  # Setup would apply the service's file too.
+            self.expected_codes = frozenset({"service_file_edited"})
+            self.settle(state, state.allowed, time.monotonic(), START_S)
+            self.hafwctl("gw1", "config", "apply", "--yes")
+            self.expected_codes = frozenset()
         self.settle(state, state.allowed, time.monotonic(), START_S)
-        self._traffic.end_step()
+        self.traffic.end_step()
 
     @property
     def active(self):
@@ -167,24 +183,35 @@ class Site:
 
     def take_step(self, step, before, during, after):
         name, *arguments = step
+        with self.checked_change(
+            (before, during, after),
+            KINDS[name].outage_s(before, self.active, *arguments),
+            lapsed=excuses.cannot_renew(step),
+            has_no_room=excuses.has_no_room(step, self.active),
+        ):
+            KINDS[name].carry_out(self, before, *arguments)
+
+    @contextmanager
+    def checked_change(self, states, bound_s, *, lapsed=None, has_no_room=False):
+        """Check all rules for a block that takes the site through three states."""
+        before, during, after = states
         earlier = self._seen
-        bound_s = KINDS[name].outage_s(before, earlier.active, *arguments)
         is_lost = excuses.has_lost_all_copies(during) or excuses.has_lost_all_copies(after)
-        self._traffic.begin_step(after.usable, () if is_lost else after.usable)
+        self.traffic.begin_step(after.usable, () if is_lost else after.usable)
         self._has_booted = False
-        KINDS[name].carry_out(self, before, *arguments)
+        yield
         permitted = before.allowed | during.allowed | after.allowed
         self.settle(after, permitted, time.monotonic(), START_S * self._has_booted)
         if self._routers and self._routers.admit():
             self.settle(after, permitted, time.monotonic())
-        outages_s = self._traffic.outages_s()
-        if excuses.has_no_room(step, earlier.active):
+        outages_s = self.traffic.outages_s()
+        if has_no_room:
             outages_s = {key: outage_s for key, outage_s in outages_s.items() if key[1]}
         seen = replace(self._seen, outages_s=outages_s)
-        lapsed = excuses.cannot_renew(step)
-        if findings := check_outages(bound_s, (before, during, after), earlier, seen, lapsed):
+        if findings := check_outages(bound_s, states, earlier, seen, lapsed):
             raise BrokenRuleError(*findings)
-        self._traffic.end_step()
+        self.traffic.end_step()
+        self.traffic.begin_step(after.usable, after.usable)  # An enclosing step goes on.
 
     def follow(self, state):
         """Give the network and the routers the faults of a state, and boot what is to run."""
@@ -197,7 +224,7 @@ class Site:
 
     def hold(self, state):
         """Require that the site keeps working after the last step."""
-        self._traffic.begin_step(state.usable, kept=state.usable)
+        self.traffic.begin_step(state.usable, kept=state.usable)
         self.settle(state, state.allowed, time.monotonic() + HOLD_S)
 
     def settle(self, state, permitted, since, extra_s=0):
@@ -205,14 +232,14 @@ class Site:
         timeouts = {rule: IdleTimeout(s + extra_s) for rule, s in BOUNDS_S.items() if s}
         progress_at = time.monotonic() + PROGRESS_S
         while True:
-            seen = self._traffic.observe(since)
+            seen = self.traffic.observe(since)
             since = time.monotonic() - 0.3
             findings = checker.check_packets(state, seen, permitted)
             if not findings and (findings := self._check_status(state, seen)):
                 time.sleep(STATUS_PAUSE_S)
             if not findings:
                 # Packets are observed again, because the site may have changed meanwhile.
-                again = self._traffic.observe(since)
+                again = self.traffic.observe(since)
                 findings = checker.check_packets(state, again, permitted)
                 if not findings and again.active == seen.active:
                     break
@@ -236,8 +263,12 @@ class Site:
             return [Finding("redundancy", f"{name} has no status") for name in silent]
         for status in statuses.values():
             rows = status["problems"]
-            status["problems"] = [row for row in rows if row["code"] not in self._expected_codes]
-        return check(state, seen, statuses)
+            status["problems"] = [row for row in rows if row["code"] not in self.expected_codes]
+        findings = check(state, seen, statuses)
+        if "services" in state.features:
+            copies = {name: self.services.copy_on(name) for name in gateways}
+            findings += checker.check_services(state, statuses, copies)
+        return findings
 
     def status(self, node):
         status = json.loads(self._machines[node].ask("status") or "null")
@@ -288,11 +319,11 @@ class Site:
             self._say("         status makes no promise")
             return
         timers = self.timers(min(promisers))
-        bound_s = promise.promised_s(timers, state, self._traffic.holders(), loss)
+        bound_s = promise.promised_s(timers, state, self.traffic.holders(), loss)
         if bound_s is None:
             raise BrokenRuleError(Finding("promise", "status promises what timers denies"))
         working = promise.working_traffic(state, self._seen, [loss.network])
-        self._traffic.forget_outages()
+        self.traffic.forget_outages()
         self.follow(state.with_fault(*loss))
         self._require_survival(working, bound_s)
         self.follow(state)
@@ -329,8 +360,8 @@ class Site:
         """Watch the traffic until it works, even after the leases from before the loss ended."""
         lapsed_at = time.monotonic() + LEASE_END_S
         while True:
-            seen = self._traffic.observe(max(lapsed_at, time.monotonic()))
-            seen = replace(seen, outages_s=self._traffic.outages_s())
+            seen = self.traffic.observe(max(lapsed_at, time.monotonic()))
+            seen = replace(seen, outages_s=self.traffic.outages_s())
             if findings := promise.check_survival(working, seen, bound_s):
                 raise BrokenRuleError(*findings)
             if promise.has_resumed(working, seen):
@@ -340,7 +371,7 @@ class Site:
     # ---- procedures -----------------------------------------------------------------------------
 
     def hafwctl(self, node, *arguments, check=True):
-        if arguments[:2] in (("policy", "apply"), ("policy", "rollback")):
+        if arguments[:2] in (("policy", "apply"), ("policy", "rollback"), ("config", "apply")):
             # A gateway that is still heard may be forwarding, so only the operator may skip it.
             arguments += tuple(f"--without={name}" for name in self._deaf_gateways)
         machine = self._machines[node]
@@ -396,8 +427,11 @@ class Site:
     def run_alone(self, gateway):
         """Give the emergency command, unless the gateway turns out not to need it."""
         time.sleep(LEASE_END_S)
-        if not self._traffic.holders():
+        if not self.traffic.holders():
             self.hafwctl(gateway, "node", "run-alone", "--listen", "1", "--yes")
+
+    def split(self, state, story, order):
+        Partition(self, state, story).play(order)
 
     def rotate_key(self, gateways):
         first, *others = gateways
@@ -472,7 +506,7 @@ class Site:
         timeout = IdleTimeout(BOUNDS_S["redundancy"] + START_S)
         permitted = before.allowed | after.allowed
         while True:
-            seen = self._traffic.observe(time.monotonic())
+            seen = self.traffic.observe(time.monotonic())
             options = [checker.check_packets(state, seen, permitted) for state in (before, after)]
             # The hosts open only the connections that are wanted after the step.
             options[0] = [finding for finding in options[0] if finding.rule != "connects"]
@@ -508,7 +542,7 @@ class Site:
 
     def await_holder(self, gateways, bound_s):
         """Require that the main group comes to one of these gateways."""
-        holders = self._traffic.holders
+        holders = self.traffic.holders
         if not wait_until(bound_s, lambda: holders().get("main") in gateways, poll_s=0.1):
             raise BrokenRuleError(Finding("holder", f"main does not move to one of {gateways}"))
 
@@ -544,13 +578,13 @@ class Site:
         self.hafwctl(preferred, "group", "move", "main", preferred, "--yes", check=False)
         wait_for(
             f"{preferred} holds main",
-            lambda: self._traffic.observe(0).active.get("main") == preferred,
+            lambda: self.traffic.observe(0).active.get("main") == preferred,
         )
         self.settle(state, state.allowed, time.monotonic())
 
     def swallow(self):
         """Plant a fault that no check of the gateway's own state sees, and await the failover."""
-        holder = self._traffic.observe(0).active["main"]
+        holder = self.traffic.observe(0).active["main"]
 
         def change_rules(verb):
             for network in ("dmz", "vlan", "wan"):  # The probes from the LAN go to one of these.
@@ -562,7 +596,7 @@ class Site:
             return {"self_test_failed", "self_test_forwarding"} <= self._codes(holder)
 
         def has_moved():
-            return self._traffic.observe(0).active.get("main", holder) != holder
+            return self.traffic.observe(0).active.get("main", holder) != holder
 
         change_rules("add")
         if not wait_until(SELF_TEST_S, has_moved, poll_s=0.1):
@@ -608,10 +642,15 @@ class Site:
         time.sleep(TRIAL_S)
         wait_for("the trial ends", lambda: policies() == before, BOUNDS_S["redundancy"])
 
-    def apply_revision(self, node, features):
-        """Apply a gateway's edited files, and require that the other gateways get them."""
+    def write_files(self, node, features):
+        """Write cluster.yaml and the policy to a node's /etc/hafw, and return their texts."""
         texts = {"cluster.yaml": cluster_text(features), **policy_texts(features)}
         _write(self._machines[node].etc, texts)
+        return texts
+
+    def apply_revision(self, node, features):
+        """Apply a gateway's edited files, and require that the other gateways get them."""
+        texts = self.write_files(node, features)
         self.hafwctl(node, "config", "apply", "--yes")
 
         def stale():
@@ -643,9 +682,9 @@ class Site:
         with (etc / "cluster.yaml").open("a") as file:
             file.write("# To be continued.\n")
         yield
-        self._expected_codes = DRAFT_CODES
+        self.expected_codes = DRAFT_CODES
         self.settle(state, state.allowed, time.monotonic(), START_S)
-        self._expected_codes = frozenset()
+        self.expected_codes = frozenset()
         # A node that had taken its draft would see no difference from the file.
         if not wait_until(
             BOUNDS_S["true-cause"], lambda: DRAFT_CODES & self._codes(node), poll_s=1

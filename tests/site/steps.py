@@ -5,12 +5,22 @@ possible and what the model expects of it, which is pure. Only `carry_out` and `
 """
 
 from dataclasses import replace
+from functools import cache
+from itertools import product
 from math import inf
 
-from tests.site import excuses
-from tests.site.features import FEATURES, LISTED, SERVICE, TROUBLED_SEGMENT, changed_by, compatible
+from tests.site import excuses, splits
+from tests.site.features import (
+    FEATURES,
+    LISTED,
+    PROXY,
+    SERVICE,
+    TROUBLED_SEGMENT,
+    changed_by,
+    compatible,
+)
 from tests.site.model import ALL_LINKS, DISK, ORDERS, PROVIDER, Fault
-from tests.site.outages import DIAGNOSIS_S, FAILOVER_S, PLANNED_S, SELF_TEST_S
+from tests.site.outages import DIAGNOSIS_S, FAILOVER_S, FALLBACK_S, PLANNED_S, SELF_TEST_S, loss_s
 from tests.site.paths import LINKS, UPLINKS
 
 KINDS: dict[str, "Kind"] = {}
@@ -69,6 +79,7 @@ class Kind:
         """Do what the step needs beyond the network's faults."""
 
 
+@cache
 def outcome(state, step):
     """Return the states during and after a step, or None if the step is not possible."""
     name, *arguments = step
@@ -88,12 +99,6 @@ def _each(values):
     return [(value,) for value in values]
 
 
-def _loss_s(state, active, node, bound_s=FAILOVER_S):
-    """Return the outage for a fault of a node. It is none if the node carries no traffic."""
-    is_shared = node in state.gateways and state.features & {"balance", "ecmp", "late-routers"}
-    return bound_s if node in active.values() or is_shared else PLANNED_S
-
-
 def _voter_loss_s(state, active, node):
     """Return the outage for the sudden loss of a node with its vote."""
     without = state.with_fault("off", node)
@@ -102,12 +107,12 @@ def _voter_loss_s(state, active, node):
     if not all(without.holders(group) for group in state.groups):
         return inf
     if not all(without.has_majority(holder) for holder in {*active.values()} - {node}):
-        return _loss_s(state, active, node) if without.last_gateway else FAILOVER_S
-    return _loss_s(state, active, node)
+        return loss_s(state, active, node) if without.last_gateway else FAILOVER_S
+    return loss_s(state, active, node)
 
 
 def _first_holder(state, active):
-    return active.get(min(state.groups, key=lambda group: state.groups[group]["index"]))
+    return active.get(state.first_group)
 
 
 def _can_restart(state):
@@ -122,6 +127,7 @@ def _fittest(state, group):
         gateway
         for gateway in state.candidates
         if not state.has("drain", gateway)
+        and not state.has("crash", gateway, PROXY)
         and not state.muted_ports(gateway, group)
         and all(
             state.handicap(gateway, group) <= state.handicap(other, group)
@@ -164,7 +170,7 @@ class _Lasting(Kind):
     def port_outage_s(self, state, active, node, network, bound_s):
         """Return the outage for a dead port. A link matters only to packets that cross it."""
         if network not in LINKS:
-            return _loss_s(state, active, node, bound_s)
+            return loss_s(state, active, node, bound_s)
         is_spare = state.with_fault("cut", node, network).is_connected
         return PLANNED_S if is_spare and not _forwards_over_links(state) else FAILOVER_S
 
@@ -267,7 +273,7 @@ class Remove(_Lasting):
         return _segment_ports(state)
 
     def outage_s(self, state, active, gateway, segment):
-        return _loss_s(state, active, gateway)
+        return loss_s(state, active, gateway)
 
 
 class Fail(_Lasting):
@@ -279,6 +285,19 @@ class Fail(_Lasting):
         return [(gateway, SERVICE) for gateway in state.gateways if "checks" in state.features]
 
 
+class Crash(_Lasting):
+    """Make a gateway's declared service fail."""
+
+    weight = 2
+
+    def faults(self, state):
+        return [(gateway, PROXY) for gateway in state.gateways if "services" in state.features]
+
+    def perform(self, site, state, gateway, service):
+        if gateway in state.present:
+            site.await_code(gateway, "service_failed")
+
+
 class Off(_Lasting):
     """Cut a node's power."""
 
@@ -286,9 +305,12 @@ class Off(_Lasting):
         return [(node, "") for node in state.nodes]
 
     def outage_s(self, state, active, node):
-        return _voter_loss_s(state, active, node)
+        bound_s = _voter_loss_s(state, active, node)
+        return min(bound_s, FALLBACK_S) if state.falls_back else bound_s
 
     def perform(self, site, state, node):
+        if state.falls_back:
+            return
         after = self.after(state, node)
         if excuses.looks_like_a_partition(after, _first_holder(state, site.active)):
             site.run_alone(after.last_gateway)
@@ -307,7 +329,7 @@ class Stop(Kind):
 
     def outage_s(self, state, active, node):
         # No routing protocol tells the test's routers that a gateway is about to stop.
-        return _loss_s(state, active, node) if state.routed_segments else PLANNED_S
+        return loss_s(state, active, node) if state.routed_segments else PLANNED_S
 
     def carry_out(self, site, state, node):
         site.network.machines[node].stop_hafwd()
@@ -453,7 +475,7 @@ class Flush(Kind):
         return _each(state.present_gateways)
 
     def outage_s(self, state, active, gateway):
-        return _loss_s(state, active, gateway, DIAGNOSIS_S)
+        return loss_s(state, active, gateway, DIAGNOSIS_S)
 
     def perform(self, site, state, gateway):
         site.network.machines[gateway].run("nft", "flush", "ruleset")
@@ -533,8 +555,7 @@ def _is_predictable(state):
 class Lose(Kind):
     """If `status` promises to survive it, remove a node, a link or a port for a moment."""
 
-    weight = 0
-    """Every seed has this kind, with `tests.site.plan.LOSE_SHARE`."""
+    weight = 3
 
     def choices(self, state):
         return list(self._losses(state))
@@ -718,10 +739,41 @@ class Replug(_Surrounding):
     def outage_s(self, state, active, node, segment=""):
         if "preempt_after_s" in state.groups["main"]:
             active = {**active, "main": state.groups["main"]["order"][0]}
-        return _loss_s(state, active, node)
+        return loss_s(state, active, node)
 
     def perform(self, site, state, node, segment=""):
         site.surroundings.replug(state, node, segment)
+
+
+class Split(Kind):
+    """Let the nodes part as a story of `tests.site.splits` says, and return in some order."""
+
+    weight = 0
+
+    def choices(self, state):
+        return [] if state.faults else list(product(splits.stories_for(state), splits.RETURNS))
+
+    def after(self, state, story, order):
+        if not splits.STORIES[story].editors:
+            return state
+        return replace(state, features=state.features ^ {splits.PREVAILING}, earlier_policy=None)
+
+    def perform(self, site, state, story, order):
+        site.await_failback(state)
+        site.split(state, splits.STORIES[story], order)
+
+
+class Break(_Surrounding):
+    """Let the service fail on `all` gateways, or on all but the ACTIVE one or a BACKUP."""
+
+    weight = 0
+
+    def variants(self, state):
+        return _each(("active", "backups", "all") if "services" in state.features else ())
+
+    def perform(self, site, state, whom):
+        spared = {"active": site.backup(state), "backups": site.active["main"], "all": None}
+        site.services.break_all_but(state, spared[whom])
 
 
 # ---- operations ---------------------------------------------------------------------------------
@@ -816,6 +868,42 @@ class Set(_OnAGateway):
         for name in names:
             verb = "del" if name in state.features else "add"
             site.hafwctl(gateway, "set", verb, name, *LISTED[name].addresses)
+
+
+class Revise(_OnAGateway):
+    """Edit the service's file on a gateway, and apply it.
+
+    The edit is `valid`, or on another gateway `invalid` for the check, `fatal` for the reload, or
+    `missed` because that gateway is off for a moment.
+    """
+
+    weight = 2
+    FLAWS = ("invalid", "fatal")
+
+    def choices(self, state):
+        if "services" not in state.features or not state.is_manageable:
+            return []
+        if any(fault.kind == "crash" for fault in state.faults):
+            return []  # The service would fail with the new file too, which undoes the revision.
+        edits = ["valid"]
+        if len(state.present_gateways) > 1:
+            edits += self.FLAWS
+        if not state.faults:
+            edits += ["missed", "missed"]  # It is drawn twice as often.
+        return list(product(state.present_gateways, edits))
+
+    def after(self, state, gateway, edit):
+        edition = state.edition + (edit not in self.FLAWS)
+        return replace(self.changed(state, state.features, None), edition=edition)
+
+    def perform(self, site, state, gateway, edit):
+        if edit == "valid":
+            site.services.revise(state, gateway)
+        elif edit == "missed":
+            site.await_failback(state)
+            site.services.revise_without_a_peer(state, gateway)
+        else:
+            site.services.revise_in_vain(state, gateway, edit)
 
 
 class Edit(Kind):

@@ -11,9 +11,10 @@ import socket
 import struct
 import threading
 import time
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -23,7 +24,8 @@ from hafw.kernel.netns import entered
 from tests.site.checker import Connection, Seen
 from tests.site.model import PROBES
 from tests.site.network import namespace_of
-from tests.site.paths import DHCP_PORT
+from tests.site.overlaps import Overlaps
+from tests.site.paths import DHCP_PORT, REOPENED
 from tests.site.promise import ROUND_S
 
 TICK_S = 0.04
@@ -57,6 +59,7 @@ class _Round:
     """The probes by the token that their payload starts with."""
     arrived: set = field(default_factory=set)
     answered: dict = field(default_factory=dict)
+    on_wire: dict = field(default_factory=dict)
 
 
 @dataclass
@@ -70,6 +73,7 @@ class _Stream:
     source: str = ""
     is_reset: bool = False
     must_survive: bool = False
+    is_outdated: bool = False
     checked_at: float = 0.0
     """When both ends were last found to have received data."""
     silent_ticks: int = 0
@@ -90,8 +94,9 @@ class _Stream:
 class Traffic(threading.Thread):
     """The probes, connections and gate samples of one run. All public methods are thread-safe."""
 
-    def __init__(self, machines, groups):
+    def __init__(self, machines, groups, poll_wire):
         super().__init__(name="site-traffic", daemon=True)
+        self._poll_wire = poll_wire
         self._gates = [_Gate(machine) for machine in machines]
         self._groups = {name: group["index"] for name, group in groups.items()}
         self._lock = threading.Lock()
@@ -104,7 +109,10 @@ class Traffic(threading.Thread):
         self._wanted = frozenset()
         self._active, self._changed_at = {}, 0.0
         self._observed = {}
-        self._ever_arrived, self._overlaps = set(), set()
+        self._ever_arrived = set()
+        self._overlaps = Overlaps()
+        self._apart = frozenset()
+        self._open_gateways = set()
         self._interrupted = set()
         self._answers = []
         """The answered probes of each round since the step began."""
@@ -134,6 +142,32 @@ class Traffic(threading.Thread):
         with self._lock:
             for stream in self._observed.values():
                 stream.must_survive = True
+
+    def replace_some_connections(self):
+        """Close the connections on the paths `REOPENED`, and open new ones."""
+        with self._lock:
+            for probe, stream in self._streams.items():
+                stream.is_outdated = probe.path in REOPENED
+                stream.must_survive &= not stream.is_outdated
+
+    @contextmanager
+    def regrouping(self, apart, overlap_s=0, *, has_rivals):
+        """Let the block change which nodes are `apart` from the hosts.
+
+        With `has_rivals`, these may elect a holder of their own. One that the block brings back
+        may stay ACTIVE for `overlap_s`.
+        """
+        with self._lock:
+            self._apart = apart
+            self._overlaps.rivals = apart if has_rivals else frozenset()
+            self._overlaps.healing_s = inf if overlap_s else 0
+        yield
+        with self._lock:
+            self._overlaps.healing_s = overlap_s
+
+    def open_gateways(self):
+        """Return the gateways that have an open gate, including those apart from the hosts."""
+        return self._open_gateways
 
     def outages_s(self):
         """Return the longest outages since the step began, as `Seen.outages_s` has them."""
@@ -195,7 +229,9 @@ class Traffic(threading.Thread):
         }
         return Seen(
             dict(self._active), dict(last.answered), frozenset(last.arrived), connections,
-            frozenset(self._ever_arrived), frozenset(self._overlaps), frozenset(self._interrupted),
+            frozenset(self._ever_arrived), frozenset(self._overlaps.of_gates),
+            frozenset(self._interrupted), on_wire=last.on_wire,
+            wire_overlaps=frozenset(self._overlaps.on_wire),
         )  # fmt: skip
 
     # ---- the loop -------------------------------------------------------------------------------
@@ -214,23 +250,39 @@ class Traffic(threading.Thread):
                     tick = next(ticks)
                     if tick % FEED_TICKS == 0:
                         self._feed_streams(now)
+                        self._sample_wire()
                     if tick % ROUND_TICKS == 0:
                         self._send_round(now)
 
     def _sample_gates(self, now):
         for gate in self._gates:
             gate.follow()
+        self._overlaps.pass_time(TICK_S)
         active = {}
+        open_gateways = set()
         for group, index in self._groups.items():
             # Reading twice excludes a switchover between the readings of two gates.
             opened = [gate for gate in self._gates if gate.is_open(index)]
+            names = {gate.machine.name for gate in opened}
             if len(opened) > 1 and all(gate.is_open(index) for gate in opened):
-                self._overlaps.add(group)
-            if opened:
-                active[group] = opened[-1].machine.name
+                self._overlaps.add_gates(group, names)
+            if serving := names - self._apart:
+                active[group] = max(serving)
+            if len(serving) > 1:
+                self._interrupted.add(group)
+                self._changed_at = now
+            open_gateways |= names
+        self._open_gateways = open_gateways
         if active != self._active:
             self._interrupted.update(group for group, _ in active.items() ^ self._active.items())
             self._active, self._changed_at = active, now
+
+    def _sample_wire(self):
+        answers = self._poll_wire()
+        self._overlaps.add_answers(answers)
+        if self._rounds:
+            for place, gateways in answers.items():
+                self._rounds[-1].on_wire.setdefault(place, set()).update(gateways)
 
     def _socket(self, place, family, kind, port, on_readable):
         spares = self._spares.setdefault((place.host, family, kind), [])
@@ -330,7 +382,8 @@ class Traffic(threading.Thread):
         for probe, stream in list(self._streams.items()):
             oldest = self._rounds[0].sent_at if len(self._rounds) == ROUNDS_KEPT else 0.0
             is_stuck = stream.opened_at < oldest and not stream.moved_since(oldest)
-            if not stream.must_survive and (is_stuck or probe not in self._wanted):
+            is_unwanted = stream.is_outdated or probe not in self._wanted
+            if not stream.must_survive and (is_stuck or is_unwanted):
                 self._abort(probe)
                 continue
             stream.count_silence(now)

@@ -9,9 +9,17 @@ from hafw.cli.timers import timers_document
 from hafw.config.load import load_cluster
 from hafw.status.document import empty_tables
 from tests.site import excuses, promise
-from tests.site.checker import BOUNDS_S, Connection, Seen, check_packets, check_status
+from tests.site.checker import (
+    BOUNDS_S,
+    Connection,
+    Seen,
+    ServiceCopy,
+    check_packets,
+    check_services,
+    check_status,
+)
 from tests.site.excuses import cannot_renew
-from tests.site.features import EXAMPLE
+from tests.site.features import EXAMPLE, PROXY_MODE, proxy_text
 from tests.site.model import Fault, State
 from tests.site.outages import FAILOVER_S, PLANNED_S, check_outages
 from tests.site.paths import DMZ, GUEST, INTERNET, LAN, Path, Probe
@@ -89,6 +97,8 @@ def status(*problems, **tables):
         ("three-gateways: off gw1; remove gw3 lan", ["gw2"]),
         ("two-groups: cut gw1 guest", ["gw1", "gw2"]),
         ("checks: fail gw1 service", ["gw2"]),
+        ("services: crash gw1 proxy", ["gw2"]),
+        ("services: crash gw1 proxy; crash gw2 proxy", ["gw1", "gw2"]),
         ("checks: fail gw1 service; cut gw2 lan", ["gw1", "gw2"]),
         ("checks: drain gw2; fail gw1 service", ["gw1", "gw2"]),
         (": drain gw2; mute gw1 wan", ["gw2"]),
@@ -214,6 +224,42 @@ MISTAKES = {
 def test_a_planted_mistake_breaks_its_rule(rule):
     before, state = State(), state_after(": apply gw1 no-smtp")
     assert rules(check_packets(state, MISTAKES[rule](correct(state)), before.allowed)) == {rule}
+
+
+@pytest.mark.parametrize(
+    ("wire", "broken"),
+    [
+        ({"on_wire": {("main", "lan"): {"gw1"}}}, set()),
+        ({"on_wire": {("main", "lan"): {"gw2"}}}, {"holder"}),
+        ({"on_wire": {("main", "lan"): set()}}, {"holder"}),
+        ({"wire_overlaps": {"main"}}, {"split-brain"}),
+    ],
+)
+def test_the_wire_is_judged_whatever_the_gates_show(wire, broken):
+    seen = replace(correct(State()), **wire)
+    assert rules(check_packets(State(), seen, State().allowed)) == broken
+
+
+@pytest.mark.parametrize(
+    ("fault", "mistake", "problems", "promises", "broken"),
+    [
+        ("", {}, [], True, set()),
+        ("", {"text": proxy_text(0)}, [], False, {"services"}),
+        ("", {"text": proxy_text(0)}, [], True, {"promise"}),
+        ("", {"loaded": proxy_text(0)}, [], True, {"services"}),
+        ("", {"mode": 0o644}, [], True, {"services"}),
+        ("crash gw2 proxy", {}, [problem("service_failed", "gw2")], False, set()),
+        ("crash gw2 proxy", {}, [problem("service_failed", "gw2")], True, {"services"}),
+        ("crash gw2 proxy", {}, [problem("service_failed", "gw1")], False, {"services"}),
+    ],
+)
+def test_an_outdated_or_failed_service_is_caught(fault, mistake, problems, promises, broken):
+    state = state_after(f"services: revise gw1 valid; {fault}")
+    reported = {"problems": problems, "survives_any_loss": promises}
+    statuses = {"gw1": reported, "gw2": reported}
+    copy = ServiceCopy(proxy_text(1), PROXY_MODE, proxy_text(1))
+    copies = {"gw1": copy, "gw2": copy._replace(**mistake)}
+    assert rules(check_services(state, statuses, copies)) == broken
 
 
 def test_a_holder_that_keeps_its_group_beside_a_better_gateway_is_caught():

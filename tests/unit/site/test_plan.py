@@ -7,6 +7,7 @@ import pytest
 
 from tests.site.features import FEATURES, changed_by
 from tests.site.plan import Plan, draw, parse, shrink, states_of
+from tests.site.splits import RETURNS, STORIES
 from tests.site.steps import KINDS
 from tests.support.paths import ROOT
 
@@ -18,7 +19,7 @@ def plans():
 
 def test_a_printed_plan_is_read_back(plans):
     assert [parse(str(plan)) for plan in plans] == plans
-    assert {len(plan.steps) for plan in plans} == {10}
+    assert {len(plan.steps) + str(plan).count(" split ") for plan in plans} == {10}
 
 
 def test_a_seed_gives_the_same_plan_in_another_process(plans):
@@ -43,6 +44,17 @@ def test_most_seeds_cut_the_power_beside_a_draft(plans):
 def test_most_seeds_take_the_product_at_its_word(plans):
     kinds = [{step[0] for step in plan.steps} for plan in plans]
     assert sum(bool(used & {"lose", "retire"}) for used in kinds) > 120
+
+
+@pytest.mark.parametrize(("kind", "seeds"), [("split", 150), ("revise", 110), ("break", 80)])
+def test_many_seeds_split_the_site_and_use_its_service(plans, kind, seeds):
+    assert sum(any(step[0] == kind for step in plan.steps) for plan in plans) > seeds
+
+
+def test_the_seeds_tell_every_story_and_return_in_every_order(plans):
+    splits = [step for plan in plans for step in plan.steps if step[0] == "split"]
+    assert {story for _, story, _ in splits} == STORIES.keys()
+    assert {order for *_, order in splits} == set(RETURNS)
 
 
 def test_faults_overlap_and_are_all_undone_at_the_end(plans):
@@ -94,6 +106,9 @@ def test_a_change_is_repeated_within_a_plan(plans):
         ": filter all",
         "own-mac self-test: filter all",
         "two-node: delay 60",
+        ": split all-apart together",
+        ": off wit; split rack-off together",
+        ": revise gw1 valid",
     ],
 )
 def test_a_plan_that_cannot_be_run_is_refused(text):

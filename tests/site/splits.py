@@ -1,0 +1,119 @@
+"""The stories of the step `split`, in which the nodes part and then return in some order. Pure.
+
+A story names roles instead of nodes, because a plan does not know which gateway is ACTIVE. The
+site settles after each scene, so the model knows who has been given a pledge.
+"""
+
+from dataclasses import replace
+from typing import NamedTuple
+
+from tests.site import excuses
+from tests.site.model import Fault
+
+RETURNS = ("gateway-first", "third-first", "together")
+OVERRULED, PREVAILING = "no-smtp", "ports-in-rules"
+"""The features that the earlier and the later of two separate revisions switch."""
+
+
+class Roles(NamedTuple):
+    """The holder of the first group, another gateway, and the third node if there is one."""
+
+    active: str
+    backup: str
+    third: str = ""
+
+
+class Scene(NamedTuple):
+    """The kind of fault that each role has, and the role that may forward without a majority."""
+
+    active: str = ""
+    backup: str = ""
+    third: str = ""
+    alone: str = "active"
+
+
+class Story(NamedTuple):
+    """The scenes before the nodes return."""
+
+    scenes: tuple[Scene, ...]
+    editors: tuple[str, ...] = ()
+    """The roles that each apply a revision in the last scene, in this order."""
+
+    @property
+    def needs_a_pledge(self):
+        return self.scenes[0].alone == "active"
+
+    @property
+    def replaces_the_holder(self):
+        return self.scenes[-1].alone == "backup"
+
+
+_NO_THIRD = Scene(third="isolate")
+_ALL_APART = Scene(backup="apart", third="isolate")
+_SOLE_VOTER_OFF = Scene(active="off", third="isolate", alone="backup")
+_RACK_OFF = Scene(active="off", third="off", alone="backup")
+_RACK_APART = Scene(active="apart", third="apart", alone="backup")
+STORIES = {
+    "all-apart": Story((_NO_THIRD, _ALL_APART)),
+    "majority-apart": Story((Scene(backup="apart"), Scene(backup="apart", third="apart"))),
+    "sole-voter-reboots": Story(
+        (_NO_THIRD, _ALL_APART, _ALL_APART._replace(active="off"), _ALL_APART)
+    ),
+    "sole-voter-apart": Story(
+        (_NO_THIRD, Scene(active="apart", third="isolate"), Scene(active="apart"))
+    ),
+    "sole-voter-dies": Story(
+        (Scene(backup="off"), Scene(active="off", backup="off"), Scene("off", alone="backup"))
+    ),
+    "stale-pledge": Story(
+        (_NO_THIRD, _SOLE_VOTER_OFF, _SOLE_VOTER_OFF._replace(active="unheard"))
+    ),
+    "rack-off": Story((_RACK_OFF,)),
+    "rack-boots-apart": Story((_RACK_OFF, _RACK_APART)),
+    "rack-edits-first": Story((_RACK_APART,), editors=("active", "backup")),
+    "rack-edits-last": Story((_RACK_APART,), editors=("backup", "active")),
+}
+_WITHOUT_A_THIRD = ("all-apart", "rack-boots-apart", "rack-edits-first", "rack-edits-last")
+_WITH_ROUTERS = ("all-apart", "majority-apart", "rack-off")
+
+
+def stories_for(state):
+    """Return the names of the stories that fit a site's features."""
+    if excuses.has_no_third_vote(state):
+        return [] if state.routed_segments else list(_WITHOUT_A_THIRD)
+    names = list(_WITH_ROUTERS if state.routed_segments else STORIES)
+    if state.falls_back:
+        names.remove("sole-voter-apart")  # The BACKUP would take over, as in other stories.
+    if "lease.alone_after_s" in state.features and "lease.strict_majority" not in state.features:
+        return names
+    return [name for name in names if not STORIES[name].needs_a_pledge]
+
+
+def roles_of(state, holder):
+    return Roles(holder, *(node for node in state.nodes if node != holder))
+
+
+def parting(state, story, roles):
+    """Return the state of each scene that changes something."""
+    states = []
+    for scene in story.scenes:
+        faults = set()
+        for role, node in roles._asdict().items():
+            if node and (kind := getattr(scene, role)):
+                faults.add(Fault(kind, node))
+        if faults:
+            alone = getattr(roles, scene.alone)
+            states.append(replace(state, faults=frozenset(faults), alone=alone))
+    return states
+
+
+def returning(state, order, roles, features):
+    """Return the state after each return. Once two gateways have met, `features` are in force."""
+    whole = replace(state, features=features, faults=frozenset(), alone="")
+    if order == "together" or len(state.faults) == 1:
+        return [whole]
+    third = frozenset(fault for fault in state.faults if fault.node == roles.third)
+    partly = replace(state, faults=third if order == "gateway-first" else state.faults - third)
+    if len(partly.present_gateways) > 1:
+        partly = replace(partly, features=features)
+    return [partly, whole]

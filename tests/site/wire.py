@@ -1,0 +1,67 @@
+"""Ask for the VIPs by ARP, and see from which switch ports the answers come.
+
+The requests must not help the product. They are probes without a sender's address (RFC 5227), so
+no gateway learns a neighbour. The switches drop the answers before they learn from them.
+"""
+
+import socket
+import struct
+from contextlib import suppress
+
+from hafw.kernel.netns import entered
+from hafw.kernel.socket_filter import assemble, attach_filter
+from tests.site.network import OBSERVER_MAC, SWITCH, namespace_of
+from tests.site.paths import VIP, Place
+
+SEGMENTS = ("lan", "wan")
+_OBSERVER = bytes.fromhex(OBSERVER_MAC.replace(":", ""))
+_ETH_P_ALL, _ETH_P_IP, _ETH_P_ARP = 0x0003, 0x0800, 0x0806
+_SOL_PACKET, _PACKET_IGNORE_OUTGOING = 263, 23
+_LOAD_WORD, _IF_EQUAL = 0x20, 0x15
+_TO_THE_OBSERVER = assemble(
+    [(_LOAD_WORD, "", "", 0), (_IF_EQUAL, "pass", "drop", int.from_bytes(_OBSERVER[:4]))]
+)
+_SENDER_ADDRESS = slice(28, 32)
+
+
+class Wire:
+    """An observer on each of `SEGMENTS` that is not routed."""
+
+    def __init__(self, state):
+        self._places = {}
+        """The group and the segment of each VIP."""
+        self._askers = {}
+        with entered(namespace_of(SWITCH)):
+            self._tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ETH_P_ALL))
+        attach_filter(self._tap, _TO_THE_OBSERVER)
+        self._tap.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
+        self._tap.setblocking(False)
+        for group, settings in state.groups.items():
+            for segment in SEGMENTS:
+                if segment in settings["vips"] and segment not in state.routed_segments:
+                    self._add_asker(group, Place(segment, VIP[group]))
+
+    def _add_asker(self, group, place):
+        vip = socket.inet_aton(place.address(4))
+        self._places[vip] = group, place.segment
+        with entered(namespace_of(place.host)):
+            self._askers[vip] = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)
+
+    def poll(self):
+        """Return who has answered since the last call, by group and segment, and ask again."""
+        answers = {place: set() for place in self._places.values()}
+        with suppress(BlockingIOError):
+            while True:
+                frame, (port, *_) = self._tap.recvfrom(64)
+                place = self._places.get(frame[_SENDER_ADDRESS])
+                if place and port:  # A port that has been deleted since has no name.
+                    answers[place].add(port.partition("-")[0])
+        for vip, (_, segment) in self._places.items():
+            request = struct.pack("!HHBBH6s10x4s", 1, _ETH_P_IP, 6, 4, 1, _OBSERVER, vip)
+            with suppress(OSError):  # The segment may be dead.
+                self._askers[vip].sendto(request, (segment, _ETH_P_ARP, 0, 0, b"\xff" * 6))
+        return answers
+
+    def close(self):
+        for each in (self._tap, *self._askers.values()):
+            each.close()
