@@ -599,6 +599,8 @@ class GroupCore:
         has_active_peer = self._view.active_peer(self.params.index, now_ns)[0]
         if has_active_peer or proposer.claim is not None or not self.active:
             return []
+        if not self._view.voters_ready(self.params.index, now_ns):
+            return []  # Voters that had promised would stop renewing, and the claim would fail.
         proposer.start_above(rivals.highest_epoch)
         return proposer.start(now_ns)
 

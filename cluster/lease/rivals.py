@@ -1,7 +1,7 @@
 """Track the gateways that may have held a group at the same time as this one. Pure.
 
-A *rival* is a candidate that was unreachable while this node won or renewed its lease. Usually it
-is switched off, but it may also forward on the other side of a split. Rivals never affect who
+A *rival* is a candidate that was out of contact while this node won or renewed its lease. Usually
+it is switched off, but it may also forward on the other side of a split. Rivals never affect who
 holds the group. They decide what happens when the split heals (ADR 0076):
 
 - If a rival becomes the holder, this node's hafw-syncd offers it the group's flows.
@@ -23,9 +23,9 @@ SETTLED_LEASES = 2
 
 
 class _Rival(msgspec.Struct):
-    """When a rival was heard before its silence, and since when it has been back as a BACKUP."""
+    """When a rival was last in contact, and since when it has been back as a BACKUP."""
 
-    heard_ns: int
+    contact_ns: int
     back_ns: int | None = None
 
 
@@ -45,14 +45,14 @@ class RivalWatch:
         return frozenset(self._rivals)
 
     def on_grant(self, candidates: Iterable[int], now_ns: int) -> None:
-        """Add the candidates that are unreachable, and drop the rivals that are long back."""
+        """Add the candidates that are out of contact, and drop the rivals that are long back."""
         view = self._view
         for node in candidates:
             rival = self._rivals.get(node)
             if rival is not None and rival.back_ns is None:
                 continue
-            if node in view.peers and not view.alive(node, now_ns):
-                self._rivals[node] = _Rival(view.peers[node].heard_ns)
+            if node in view.peers and not self._is_in_contact(node, now_ns):
+                self._rivals[node] = _Rival(view.peers[node].echoed_ns or 0)
             elif rival and now_ns - (rival.back_ns or 0) > SETTLED_LEASES * view.params.lease_ns:
                 del self._rivals[node]
 
@@ -62,16 +62,20 @@ class RivalWatch:
         has_returned = False
         for node, rival in self._rivals.items():
             beat = view.peers[node].groups.get(self._group)
-            if beat is None or not view.alive(node, now_ns):
+            if beat is None or not self._is_in_contact(node, now_ns):
                 continue
             if beat.active:
                 rival.back_ns = None
             elif rival.back_ns is None:
                 rival.back_ns = now_ns
-                if now_ns - rival.heard_ns > view.params.lease_ns:
+                if now_ns - rival.contact_ns > view.params.lease_ns:
                     has_returned = True
                     self._note_promise(node, beat.promised)
         return has_returned
+
+    def _is_in_contact(self, node: int, now_ns: int) -> bool:
+        """Return True if heartbeats pass in both directions between a peer and this node."""
+        return self._view.alive(node, now_ns) and not self._view.is_deaf(node)
 
     def _note_promise(self, node: int, promised: int) -> None:
         """Record an epoch for which a rival has voted itself. Its lease may have ended unseen."""
