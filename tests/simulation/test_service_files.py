@@ -277,3 +277,20 @@ def test_a_kill_at_any_step_of_a_trial_leaves_the_old_files(tmp_path, monkeypatc
             if not world.killed:
                 assert step > 20
                 return
+
+
+def test_an_overruled_revocation_is_restored_from_the_other_gateway(world, monkeypatch):
+    monkeypatch.setattr("hafw.node.policy.peers.GatewayPeers.may_decide_alone", True)
+    monkeypatch.setattr("hafw.node.policy.requests.now_ms", lambda: 1e3 * world.clock.now)
+    world.gw1.is_cut = world.gw2.is_cut = True
+    for node, peers in ((world.gw1, "ann\n"), (world.gw2, "ann\nbob\neve\n")):
+        write(node, VPN, peers)
+        change(world, node, without=("wit",))
+    world.gw1.is_cut = world.gw2.is_cut = False
+    world.run(25)
+    assert in_force(world, VPN) == "ann\nbob\neve\n"
+    store = PolicyStore(world.gw2.paths)
+    [overruled] = store.ledger().overruled
+    assert store.on_disk(overruled.generation.services)
+    change(world, world.gw2, "rollback", number=overruled.generation.alias)
+    assert in_force(world, VPN) == "ann\n"
