@@ -229,6 +229,7 @@ class BootedLab(Connections):
     def boot(self):
         for name in self.lab.config.nodes:
             self.hosts[name].boot()
+        self.active.wait("hafwctl config apply", 90)  # The first revision with the services.
         self.wait_healthy()
 
         def with_target():

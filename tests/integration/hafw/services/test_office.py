@@ -167,6 +167,7 @@ def test_a_service_that_cannot_restart_moves_the_group(office):
     assert "service_failed" in {problem["code"] for problem in problems}
     assert backup.tried(f"hafwctl node drain {backup.name} --yes").returncode
     active.run(f"rm {fault}; systemctl daemon-reload; systemctl reset-failed dnsmasq")
+    backup.run(f"hafwctl node undamp {active.name}")  # Its next failure would damp it.
     backup.wait("hafwctl status", 60)
 
 
