@@ -39,7 +39,7 @@ from cluster.lease.events import DampingParams
 
 LEASED_RESTARTED = "its leased restarted"
 SILENT = "silent on every link and segment"
-NO_UPSTREAM = "a check or a service fails"
+NO_UPSTREAM = "one of its checks fails"
 
 
 class DampedState(msgspec.Struct, frozen=True):

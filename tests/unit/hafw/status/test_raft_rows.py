@@ -99,9 +99,7 @@ def test_the_history_names_the_fault_of_the_old_holder():
         return unrecorded_takeovers(CONFIG, status, raft("gw2"))[0].move.why
 
     assert why(reasons={1: "no carrier"}).endswith("; gw1 reports: no carrier")
-    assert why(reasons={}, upstream={1: False}).endswith(
-        "; gw1 reports: a check or a service fails"
-    )
+    assert why(reasons={}, upstream={1: False}).endswith("; gw1 reports: one of its checks fails")
     assert len(why(reasons={1: "x" * 80})) == 120
 
 
