@@ -94,10 +94,13 @@ class _Port:
             self.neighbours = self._listen(opened, neighbour_filter(self.vips))
             self.close = opened.pop_all().close
 
-    def send(self, frame: bytes) -> None:
-        """Send a request. A port that cannot send gets no neighbour's answer either."""
-        with suppress(OSError):
+    def send(self, frame: bytes) -> bool:
+        """Send a request, and return False if the kernel refuses it."""
+        try:
             self.obstacles.send(frame)
+        except OSError:
+            return False
+        return True
 
     def _listen(self, opened: ExitStack, program: bytes) -> socket.socket:
         """Return a packet socket that receives what a filter passes. Raises OSError."""
@@ -114,6 +117,7 @@ class _Look(msgspec.Struct):
 
     ports: dict[LookPlan, _Port] = {}
     ends_ns: int | None = None
+    unsent: bool = False
     has_router: bool = True
     """Whether a default router is on these segments. That is assumed until it is known."""
     asking: Future[bool] | None = None
@@ -143,9 +147,12 @@ class LookSockets:
                 with suppress(OSError):  # The next round tries again.
                     look.ports[plan] = _Port(plan, self._rank)
         self._close(unused.values())
+        rank = self._rank if effect.competes else NO_RANK
+        look.unsent = bool(effect.segments)
         for port in look.ports.values():
             for vip in port.vips:
-                port.send(marked_probe(port.mac, vip, self._rank if effect.competes else NO_RANK))
+                if port.send(marked_probe(port.mac, vip, rank)):
+                    look.unsent = False
         if effect.asks_neighbours and look.ports and look.asking is None:
             look.asking = self._executor.submit(_ask_neighbours, list(look.ports.values()))
 
@@ -180,7 +187,7 @@ def _read_result(group: int, look: _Look) -> LookResult:
     if look.asking is not None and look.asking.done():
         look.has_router = look.asking.result()
         look.asking = None
-    result = LookResult(group, expects_neighbour=look.has_router)
+    result = LookResult(group, expects_neighbour=look.has_router, unsent=look.unsent)
     for port in look.ports.values():
         if _drain(port.neighbours):
             result = replace(result, neighbour=True)

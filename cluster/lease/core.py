@@ -328,9 +328,7 @@ class LeaseCore:
             return "with quorum: two-node, a gateway continues alone without a command"
         # A claim that has its votes may skip its look even if the permission is refused.
         held_back = [
-            group
-            for index, group in self.groups.items()
-            if group.look.obstacle is not None and self.view.voters_ready(index, now_ns)
+            group for group in self.groups.values() if group.look.is_only_obstacle(now_ns)
         ]
         refusal = self._pledges.force_refusal(now_ns)
         if refusal and not held_back:

@@ -492,6 +492,7 @@ class LookResult(msgspec.Struct, frozen=True):
     - `segment`, `mac`: where that machine or gateway is.
     - `neighbour`: True if a host has answered this node, or has asked for a VIP.
     - `expects_neighbour`: False if this node knows of no router that should have answered.
+    - `unsent`: True if no request could be sent, so that the silence means nothing.
     """
 
     group: int
@@ -501,6 +502,7 @@ class LookResult(msgspec.Struct, frozen=True):
     mac: str = ""
     neighbour: bool = False
     expects_neighbour: bool = True
+    unsent: bool = False
 
 
 Event = (

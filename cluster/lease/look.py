@@ -81,7 +81,8 @@ class Rounds:
         self.is_running = False
         self._fresh_until_ns = self._sent_ns + self._round_ns * 5 // 2
         self.has_neighbour = self.has_neighbour or result.neighbour
-        if result.vip or result.rival or (needs_neighbour and not self.has_neighbour):
+        is_blind = result.unsent or (needs_neighbour and not self.has_neighbour)
+        if result.vip or result.rival or is_blind:
             self.obstacle = result
             self.has_neighbour = False  # The obstacle may vanish only because the port dies.
             self._failed += 1
@@ -178,6 +179,15 @@ class Look:
         """What has kept the look from being clear for some time, or None."""
         return self.rounds.obstacle if self.rounds is not None and self.rounds.is_stuck else None
 
+    def is_only_obstacle(self, now_ns: int) -> bool:
+        """Return True if a claim that is held back has its votes, and no peer knows a holder."""
+        view = self._view
+        for peer in view.alive_peers(now_ns):
+            beat = peer.groups.get(self.group.index)
+            if beat is not None and (beat.active or beat.holder not in (0, view.params.node_id)):
+                return False
+        return self.obstacle is not None and view.voters_ready(self.group.index, now_ns)
+
     # ---- events -------------------------------------------------------------------------------
 
     def waive(self) -> None:
@@ -235,8 +245,9 @@ class Look:
         elif now_ns - self._ticked_ns > ABSENCE_NS + view.params.lease_ns:
             self._has_been_away = True
         self._ticked_ns = now_ns
-        if holder and self._is_waived and not self._has_only_dead_ports():
-            self._is_waived = False
+        if self._is_waived:
+            is_used = holder and not self._has_only_dead_ports()
+            self._is_waived = not is_used and view.voters_ready(self.group.index, now_ns)
         if self.is_open:
             self._open_ns = now_ns
         elif holder:

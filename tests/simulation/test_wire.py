@@ -119,6 +119,21 @@ def test_a_host_delays_a_claim_until_the_command_but_deposes_nobody(fallback):
     assert site.do(site.restart, GW1) == []
 
 
+def test_the_command_does_not_override_a_peer_that_knows_the_holder():
+    site = replaced_gateway()
+    site.cut({(GW1, GW2), (GW2, GW1)})
+    site.nodes[GW1].voters_least_ns = 10 * SETTLE_NS  # It stays the sole voter.
+    site.do(site.start, GW1)
+    assert site.do(site.run_alone, GW1) == [GW2]
+
+
+def test_requests_that_were_not_sent_prove_nothing():
+    site = Site("stale pledge", GW1, fallback=False)
+    site.has_old_keys = True
+    site.cannot_ask = True
+    assert site.do(site.start, GW2, WITNESS) == [GW1]
+
+
 def test_a_gateway_that_was_unplugged_looks_again():
     site = Site("stale pledge", GW1, fallback=False)
     site.isolate(GW1)
@@ -305,6 +320,13 @@ def never_late(rounds, result, now_ns, end=Rounds.end, **options):
 
 
 MISTAKES = [
+    (
+        Look,
+        "is_only_obstacle",
+        returning(True),
+        test_the_command_does_not_override_a_peer_that_knows_the_holder,
+    ),
+    (Rounds, "end", misreading(unsent=False), test_requests_that_were_not_sent_prove_nothing),
     (
         Look,
         "_may_be_replaced",

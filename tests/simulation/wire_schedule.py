@@ -52,6 +52,7 @@ class WireWorld(PledgeWorld):
         self.has_impostor = False
         """Whether a host answers for the VIPs."""
         self.has_old_keys = False
+        self.cannot_ask = False
         self.rounds = 0
         self.overlaps = 0
         self._apart_at = 0
@@ -123,6 +124,9 @@ class WireWorld(PledgeWorld):
 
     def _ask(self, node, effect):
         found = self._found.get((node.id, effect.group), {})
+        if self.cannot_ask:
+            found["unsent"] = True
+            return
         other = self.nodes[3 - node.id]
         live = set(effect.segments) - node.segments_down
         if live and effect.asks_neighbours and node.id in self.with_hosts:

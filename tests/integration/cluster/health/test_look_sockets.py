@@ -49,6 +49,14 @@ def test_the_router_and_the_vip_are_found_but_not_the_nodes_own_address(host):
         wait_for("the VIP answers", lambda: gateway.look().vip == VIPS[host], 10)
 
 
+def test_a_round_without_a_request_says_so(host):
+    with closing(Gateway(NODE, "lan0", 1, VIPS[host])) as gateway:
+        ip("-n", NODE, "link", "set", "lan0", "down")
+        assert gateway.look().unsent
+        ip("-n", NODE, "link", "del", "lan0")
+        assert gateway.look().unsent
+
+
 def test_a_host_in_the_neighbour_table_is_asked(host):
     ip("-n", NODE, "neighbour", "add", host, "lladdr", "02:00:00:00:00:07", "dev", "lan0")
     with closing(Gateway(NODE, "lan0", 1, VIPS[host])) as gateway:
