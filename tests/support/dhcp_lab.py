@@ -20,25 +20,43 @@ OPTIONS = "/etc/dnsmasq.d/office.conf"
 LEASES = "/var/lib/misc/dnsmasq.leases"
 VIP = "192.0.2.254"
 ANSWER_S = 30
-_PACKAGE = f"""
-dpkg-deb --fsys-tarfile {sys.prefix}/programs/dnsmasq_*.deb | tar -xC / --keep-directory-symlink
+PAGE = ROOT / "docs/operating/dhcp-dns.md"
+_PACKAGES = f"""
+for package in {sys.prefix}/programs/dnsmasq_*.deb {sys.prefix}/programs/radvd_*.deb; do
+  dpkg-deb --fsys-tarfile $package | tar -xC / --keep-directory-symlink
+done
 """
+
+
+def _files_in(text):
+    """Return the lab's files, with the additions that a part of the page shows."""
+    yaml = YAML(typ="safe")
+    own = {name: yaml.load(FOLDER / name) for name in ("cluster.yaml", "policy.yaml")}
+    own["cluster.yaml"]["lease"] = {"heartbeat_ms": 100, "lease_ms": 1000}
+    own["cluster.yaml"]["damping"] = {"losses": 0}
+    for name, block in re.findall(r"(?ms)^```yaml\n# (\S+)\n(.*?)^```", text):
+        own[name] = added(own[name], yaml.load(block))
+    return {f"/etc/hafw/{name}": json.dumps(content, indent=1) for name, content in own.items()}
+
+
+def add_ipv6(site):
+    """Follow the section "Add IPv6" on the ACTIVE gateway."""
+    page = PAGE.read_text()
+    for path, text in _files_in(page).items():
+        Path(f"/proc/{site.active.pid}/root{path}").write_text(text)
+    site.active.run(re.search(r"(?s)## Add IPv6.*?```sh\n(.*?)```", page)[1])
+    site.wait_healthy()
 
 
 @contextmanager
 def dhcp_lab(folder, options=""):
-    """Yield a healthy BootedLab. `options` are further lines for dnsmasq."""
-    page = (ROOT / "docs/operating/dhcp-dns.md").read_text()
-    shown = dict(re.findall(r"(?ms)^```\w+\n# (\S+)\n(.*?)^```", page))
-    shown["cluster.yaml"] += "lease: {heartbeat_ms: 100, lease_ms: 1000}\ndamping: {losses: 0}\n"
+    """Yield a healthy BootedLab that serves IPv4. `options` are further lines for dnsmasq."""
+    text = PAGE.read_text().partition("## Add IPv6")[0]
+    files = _files_in(text)
     # dnsmasq would ping each new address for three seconds.
-    files = {OPTIONS: f"{shown[OPTIONS]}no-ping\nno-resolv\n{options}"}
-    yaml = YAML(typ="safe")
-    for name in ("cluster.yaml", "policy.yaml"):
-        content = added(yaml.load(FOLDER / name), yaml.load(shown[name]))
-        files[f"/etc/hafw/{name}"] = json.dumps(content, indent=1)
+    files[OPTIONS] = re.search(r"(?s)```ini\n(.*?)```", text)[1] + f"no-ping\nno-resolv\n{options}"
     with booted_lab(folder) as site:
-        site.install(_PACKAGE + HAFW_OF_THIS_TREE, files, "")
+        site.install(_PACKAGES + HAFW_OF_THIS_TREE, files, "")
         for name in site.lab.config.nodes:
             site.hosts[name].boot()
         site.active.wait("hafwctl group move main gw1 --yes --wait 30", 90)
@@ -103,6 +121,7 @@ def lease6(host, name):
     options = {
         1: b"\0\3\0\1" + _mac(host),
         3: struct.pack("!III", 1, 0, 0),
+        6: struct.pack("!H", 23),
         14: b"",
         39: bytes([1, len(name)]) + name.encode(),
     }
@@ -110,6 +129,7 @@ def lease6(host, name):
     for code, value in options.items():
         request += struct.pack("!HH", code, len(value)) + value
     reply = _options6(_ask(request, "ff02::1:2", 547, 546, slice(1, 4))[4:])
+    assert reply[23] == socket.inet_pton(socket.AF_INET6, "2001:db8:1::fe"), "the name server"
     return socket.inet_ntop(socket.AF_INET6, _options6(reply[3][12:])[5][:16]), reply[2]
 
 

@@ -19,22 +19,22 @@ from cluster.gate.deadlines import GateReader
 from hafw.lab.bench.harness import wait_for
 from tests.support.dhcp_lab import dhcp_lab, lease4, lease_file, offer4, resolve
 
-SIZES = (100, 1000, 10_000)
-ROUNDS = 3
+SERIES = ((100, 100, 3), (10_000, 1000, 3), (10_000, 10_000, 1))
+"""The numbers of leases, of host names and of rounds. dnsmasq itself is slow with many names."""
 
 
-def fill(site, count):
-    """Have the ACTIVE gateway's dnsmasq start with more leases, each with a host name."""
+def fill(site, count, names):
+    """Have the ACTIVE gateway's dnsmasq start with these numbers of leases and host names."""
     ends = int(time.time()) + 3600
     lines = []
-    for host in range(lease_file(site.active).read_text().count(" host"), count):
+    for host in range(count):
         mac = host.to_bytes(6).hex(":")
-        lines.append(f"{ends} {mac} 10.0.{host >> 8}.{host & 255} host{host} 01:{mac}\n")
-    with lease_file(site.active).open("a") as file:
-        file.write("".join(lines))
+        name = f"host{host}" if host < names else "*"
+        lines.append(f"{ends} {mac} 10.0.{host >> 8}.{host & 255} {name} 01:{mac}\n")
+    lease_file(site.active).write_text("".join(lines))
     site.active.run("systemctl restart dnsmasq")
-    assert resolve(f"host{count - 1}")
-    await_name(site.backup, f"host{count - 1}")
+    assert resolve(f"host{names - 1}")
+    await_name(site.backup, f"host{names - 1}")
 
 
 def await_name(host, name):
@@ -68,20 +68,20 @@ def measure_round(site, pool, host):
 
 
 def main():
-    sys.stdout.write(f"median (worst) of {ROUNDS} rounds; load {os.getloadavg()[0]:.2f} before\n")
+    sys.stdout.write(f"median (worst); load {os.getloadavg()[0]:.2f} before\n")
     with (
         tempfile.TemporaryDirectory() as folder,
         dhcp_lab(Path(folder), "dhcp-lease-max=20000\n") as site,
         ThreadPoolExecutor() as pool,
     ):
-        for count in SIZES:
-            fill(site, count)
-            rounds = [measure_round(site, pool, count + number) for number in range(ROUNDS)]
+        for count, names, repeats in SERIES:
+            fill(site, count, names)
+            rounds = [measure_round(site, pool, names + number) for number in range(repeats)]
             for name in rounds[0]:
                 values = [times[name] for times in rounds]
                 median = statistics.median(values)
                 figures = f"{median:.2f} s ({max(values):.2f} s)"
-                sys.stdout.write(f"{count:6} leases  {name:22} {figures}\n")
+                sys.stdout.write(f"{count:6} leases {names:6} names  {name:22} {figures}\n")
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ from subprocess import PIPE
 
 import pytest
 
-from tests.support.dhcp_lab import LEASES, dhcp_lab, lease4, lease6, offer4, resolve
+from tests.support.dhcp_lab import LEASES, add_ipv6, dhcp_lab, lease4, lease6, offer4, resolve
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.sample]
@@ -40,16 +40,17 @@ def has_router(site):
 
 
 def await_backup(site):
-    leases = site.active.run(f"sort {LEASES}")
-    wait_for(
-        "the BACKUP's leases", lambda: site.backup.tried(f"sort {LEASES}").stdout == leases, 30
-    )
+    def leases(host):
+        return host.tried(f"sort {LEASES}").stdout
+
+    wait_for("the BACKUP's leases", lambda: leases(site.backup) == leases(site.active), 30)
 
 
 def test_leases_follow_a_move_a_split_a_power_cut_and_a_lost_file(lab_alone, tmp_path):
     with dhcp_lab(tmp_path) as site:
         accept_ra = ["sysctl", "-qw", "net.ipv6.conf.lan0.accept_ra=2"]
         assert site.lab.spawn("client", accept_ra).wait() == 0
+        add_ipv6(site)
         hosts = Hosts()
         hosts.add("first")
         odd = lease4(50, "a b\n$(touch /run/named)", "192.0.2.150")
