@@ -216,6 +216,9 @@ fast-path-test: install box ## the fast path on Debian's kernel, with VLANs on b
 	tests/vm/package
 	tests/world -m pytest -s tests/vm/test_fast_path.py
 
+paused-guest-test: install box ## qemu stops and resumes the ACTIVE gateway, which must yield to its successor
+	tests/world -m pytest -s tests/vm/test_paused_guest.py
+
 rows-test: install box ## each match and target of iptables with real packets, in one virtual machine
 	tests/vm/package
 	tests/world -m pytest -s tests/vm/test_iptables_rows.py
@@ -357,8 +360,8 @@ soak-site/%:
 	$(MAKE) site-seeds SEED=$$((($(or $(ROUND),0) * 64 + $*) * 3 + 1)) SEEDS=3 JOBS=3 $$([ $$(($* % 4)) != 3 ] || echo ROUTED=1)
 
 SOAK_TARGETS = $(SOAK_FILES) $(addprefix soak-site/,$(shell seq 0 63)) api-fuzz lowest-test platform-test \
-  drill-slow-path drill-balance drill-routed drill-shards compose-drill vagrant-drill pppoe-test rows-test vrf-test vm-test $(BLOCKS)
-.PHONY: soak bench-help
+  drill-slow-path drill-balance drill-routed drill-shards compose-drill vagrant-drill paused-guest-test pppoe-test rows-test vrf-test vm-test $(BLOCKS)
+.PHONY: soak bench-help paused-guest-test
 soak: ## all that CI and the gate leave out, for MINUTES=; continues where it stopped (TARGETS=names, REPEAT=names, TABLE=1)
 	@$(PYTHON) -m tests.soak $(or $(TARGETS),$(SOAK_TARGETS)) $(if $(MINUTES),--minutes '$(MINUTES)') $(RUNNER_OPTIONS)
 
