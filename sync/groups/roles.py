@@ -140,7 +140,7 @@ class GroupRoleTracker:
         self.states[group].offers = False
 
     def on_merged(self, group: int) -> list[RoleEffect]:
-        """Take a held group over anew, because a rival has forwarded its packets too."""
+        """Take a held group over again, because a rival has forwarded its packets too."""
         epoch = self.states[group].epoch
         return [BecomeStale(group), StartHolding(group, epoch, contiguous=False, first=False)]
 
