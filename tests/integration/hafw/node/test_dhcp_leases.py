@@ -72,7 +72,7 @@ def test_leases_follow_a_move_a_split_a_power_cut_and_a_lost_file(lab_alone, tmp
         site.power_on()
         wait_for("the leases are merged", lambda: resolve("unsent"), 30)
         hosts.assert_known()
-        assert site.active.run("journalctl -u hafwd").count("dhcp_leases_merged") == 1
+        assert site.active.run("journalctl -u hafwd").count("dhcp leases merged") == 1
 
         hosts.add("last")
         await_backup(site)

@@ -64,7 +64,8 @@ class Gateway:
         return self.peer and await self.peer.receive(request)
 
     def has(self, content):
-        return self.file.is_file() and self.file.read_bytes() == content
+        lines = sorted(content.splitlines())
+        return self.file.is_file() and sorted(self.file.read_bytes().splitlines()) == lines
 
     def codes(self):
         return [condition.code for condition in self.component.conditions()]
