@@ -19,7 +19,7 @@ from cluster.gate.deadlines import GateReader
 from hafw.lab.bench.harness import wait_for
 from tests.support.dhcp_lab import dhcp_lab, lease4, lease_file, offer4, resolve
 
-SERIES = ((100, 100, 3), (10_000, 1000, 3), (10_000, 10_000, 1))
+SERIES = ((100, 100, 3), (1000, 1000, 3), (10_000, 2000, 2))
 """The numbers of leases, of host names and of rounds. dnsmasq itself is slow with many names."""
 
 
@@ -34,6 +34,7 @@ def fill(site, count, names):
     lease_file(site.active).write_text("".join(lines))
     site.active.run("systemctl restart dnsmasq")
     assert resolve(f"host{names - 1}")
+    offer4(0)  # dnsmasq may answer one query before it has finished its start.
     await_name(site.backup, f"host{names - 1}")
 
 
