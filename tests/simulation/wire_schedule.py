@@ -125,7 +125,7 @@ class WireWorld(PledgeWorld):
     def _ask(self, node, effect):
         found = self._found.get((node.id, effect.group), {})
         if self.cannot_ask:
-            found["unsent"] = True
+            found.update(unsent=True, neighbour=True)  # The requests of hosts still arrive.
             return
         other = self.nodes[3 - node.id]
         live = set(effect.segments) - node.segments_down
