@@ -92,6 +92,10 @@ class ConflictListener:
         ]
         return self._detector.conditions() + refused[:1]
 
+    def settle_again(self, group: int) -> None:
+        """Treat a group as just taken over, from the next poll on."""
+        self._detector.settle_again(group)
+
     def poll(self, held: Mapping[int, int], *, now: float) -> None:
         """Read the waiting frames and send the probes that are due. Call it once a second.
 

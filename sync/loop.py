@@ -297,6 +297,8 @@ class Syncd:
             self._log.info("flows_merged", group=group, peer=peer, **result.outcomes)
         else:
             self._log.warning("merge_failed", group=group, peer=peer, **result.outcomes)
+        # With `own_mac`, the loser's last frames looked like those of a host that has the VIPs.
+        self._conflicts.settle_again(result.group)
         if result.outcomes or not result.is_complete:
             self._on_roles(self._roles.on_merged(result.group))
 

@@ -136,6 +136,12 @@ class ConflictDetector:
             for interface, vip in self._due_probes(now)
         ]
 
+    def settle_again(self, group: int) -> None:
+        """Make the next tick drop a group's conflicts. Those that last are found again."""
+        for lease in list(self._held_since):
+            if lease[0] == group:
+                del self._held_since[lease]
+
     def taps_to_empty(self) -> set[str]:
         """Return the interfaces whose frames must be read now, before their group is judged.
 

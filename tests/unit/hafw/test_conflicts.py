@@ -165,3 +165,12 @@ def test_a_quiet_segment_is_heard_but_never_probed(tmp_path):
     claims = arp(OTHER_MAC, "198.51.100.254"), advertisement(OTHER_MAC, "2001:db8:2::fe")
     assert gateway.hear(*claims, on="wan0") == ["vip_conflict"]
     assert {name for name, _ in gateway.first_probes + gateway.wait(61)} == {"hv1-lan"}
+
+
+def test_after_a_split_only_a_conflict_that_lasts_is_reported():
+    gateway = Gateway()
+    assert gateway.hear(arp(OTHER_MAC, VIP4)) == ["vip_conflict"]
+    gateway.detector.settle_again(1)
+    assert gateway.wait(3) == gateway.first_probes
+    assert gateway.codes == []
+    assert gateway.hear(arp(OTHER_MAC, VIP4)) == ["vip_conflict"]
