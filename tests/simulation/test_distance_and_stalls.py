@@ -9,9 +9,9 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from cluster.lease.core import LeaseCore
 from cluster.lease.damping import NO_UPSTREAM
 from cluster.lease.events import Announce
+from cluster.lease.group import GroupCore
 from cluster.lease.stalls import REMEMBERED_NS, STALLS_MAX, StallWatch
 from cluster.lease.view import NodeView
 from cluster.leased.meters import DelayMeter, LinkMeter
@@ -304,7 +304,7 @@ RESUME = test_a_holder_whose_clock_stopped_yields_at_the_first_sign
         (NodeView, "claim_timeout_ns", LEASE_NS, TAKEOVER, 63, "is slow"),
         (NodeView, "outranked", False, RESUME, "queued frames", "does not yield"),
         (StallWatch, "is_overdrawn", False, RESUME, "only the witness", "does not yield"),
-        (LeaseCore, "_announce_after_rival", None, RESUME, "new frames", "does not announce"),
+        (GroupCore, "announce_again", None, RESUME, "new frames", "does not announce"),
     ],
 )
 def test_planted_mistake_is_caught(owner, method, result, check, argument, message):
