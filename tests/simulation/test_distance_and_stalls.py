@@ -9,6 +9,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from cluster.lease.core import LeaseCore
 from cluster.lease.damping import NO_UPSTREAM
 from cluster.lease.events import Announce
 from cluster.lease.group import GroupCore
