@@ -66,6 +66,9 @@ REVERTS = {
             "_wait_until_spare(scope, member.name, held, wait_s)": "pass",
         },
     },
+    "stale-pledge": {
+        "cluster/lease/events.py": {"_look_segments(config, group_name),": "(),"},
+    },
 }
 """The source files of each fix, and the replacements that undo it."""
 SHORT_PLANS = {
@@ -74,8 +77,9 @@ SHORT_PLANS = {
     "dependent-witness": "remote-witness: detour",
     "reply-to-sender": ": mirror",
     "drain-to-a-dead-port": ": mute gw2 lan; retire gw1",
+    "stale-pledge": "lease.alone_after_s: split stale-pledge together",
 }
-"""A plan that passes with each of these fixes, and breaks the rule `promise` without it."""
+"""A plan that passes with each of these fixes, and breaks `promise` or `split-brain` without it."""
 
 
 def source_without(name, file):
